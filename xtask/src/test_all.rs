@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const SHOWN_LINES: usize = 200;
 
 /// The packages that follow the layers: what lies below them, and the store above. Then come the tools.
-const STORE: [&str; 5] = ["protocol", "net", "cluster", "gateway", "synod"];
+const STORE: [&str; 7] = ["protocol", "net", "table", "datastore", "cluster", "gateway", "synod"];
 
 /// The number of packages that are tested at once. The second fills the time in which the first waits.
 const PARALLEL_PACKAGES: usize = 2;

@@ -38,6 +38,11 @@ pub(crate) const LAYERS: [&str; 10] = [
     "pbservice",
 ];
 
+/// Returns the crates that get a verdict: the layers, the map below them and the store above.
+pub(crate) fn judged_crates() -> Vec<&'static str> {
+    [&["table"][..], &LAYERS, &["datastore"]].concat()
+}
+
 /// The packages that test several layers together.
 const TEST_PACKAGES: [&str; 2] = ["synod-tests", "synod-virtual"];
 
@@ -85,7 +90,8 @@ enum Outcome {
 /// Runs the command. Returns false if the verdict is *wrong* or *incomplete*.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     let layer = &*options.layer;
-    ensure!(LAYERS.contains(&layer), "there is no layer {layer}; use one of {}", LAYERS.join(", "));
+    let known = judged_crates();
+    ensure!(known.contains(&layer), "there is no layer {layer}; use one of {}", known.join(", "));
     let mut run = Run { workspace, options, differing: 0 };
     let mut fault = match run.build(&[layer]) {
         Some(programs) => run.test_packages(&[layer], &programs)?,
@@ -123,16 +129,16 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
 /// Returns the layers that are built on `layer`, then the test packages that use any of them.
 fn packages_above<'a>(layer: &'a str, metadata: &'a Value) -> Vec<&'a str> {
     let packages = || metadata["packages"].as_array().into_iter().flatten();
-    let by_name = |name: &&str| packages().find(|found| found["name"] == *name);
-    let layers = LAYERS.iter().filter_map(by_name);
-    let simulations = TEST_PACKAGES.iter().filter_map(by_name);
+    let by_name = |name: &str| packages().find(|found| found["name"] == name);
+    let layers = judged_crates().into_iter().filter_map(by_name);
+    let simulations = TEST_PACKAGES.into_iter().filter_map(by_name);
     let mut found = vec![layer];
     for package in layers.chain(simulations) {
         let name = package["name"].as_str().unwrap_or_default();
         let mut dependencies = package["dependencies"].as_array().into_iter().flatten();
         // What only a layer's tests use is not below that layer.
         if dependencies.any(|dependency| {
-            (dependency["kind"].is_null() || !LAYERS.contains(&name))
+            (dependency["kind"].is_null() || TEST_PACKAGES.contains(&name))
                 && found.iter().any(|below| dependency["name"] == *below)
         }) {
             found.push(name);
@@ -357,9 +363,11 @@ mod tests {
             package("paxosrsm", "paxos", None),
             package("pbservice", "paxos", Some("dev")),
             package("synod", "paxos", None),
+            package("datastore", "txn2pc", None),
         ];
         let metadata = json!({ "packages": packages });
         assert_eq!(packages_above("paxos", &metadata), ["paxosrsm", "kvpaxos", "synod-tests"]);
+        assert_eq!(packages_above("txn2pc", &metadata), ["datastore"]);
         assert!(packages_above("pbservice", &metadata).is_empty());
     }
 }

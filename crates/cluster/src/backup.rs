@@ -43,7 +43,7 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
 use bytes::Bytes;
-use kvpaxos::{BackupSummary, MAX_KEY, MAX_VALUE, Timestamp};
+use datastore::{BackupSummary, MAX_KEY, MAX_VALUE, Timestamp};
 use protocol::{ClusterId, codec};
 
 /// A key, its value, and its deadline if it expires.

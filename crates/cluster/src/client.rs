@@ -7,15 +7,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::future::select_ok;
-use kvpaxos::{
-    Entry, Expect, Expiry, KeyRange, Scan, Version,
-    watch::{Position, Watch, WatchError},
+use datastore::{
+    Entry, Expect, Expiry, KeyRange, Scan, Version, Watch, WatchError, watch::Position,
 };
+use futures_util::future::select_ok;
 use lockmgr::{OwnerOptions, Session};
 use net::{Addr, Network, TcpNetwork, random_nonce};
-use shardkv::{Query, ShardRequest};
-use tokio::time::Instant;
+use shardkv::{GroupQuery, Query};
 use txn2pc::Txn;
 
 use crate::{AdminError, discover, registry::FIRST_SET};
@@ -67,7 +65,8 @@ impl Error {
 /// default 5 s.
 #[derive(Clone)]
 pub struct Client {
-    store: shardkv::Client,
+    store: datastore::Client,
+    /// Its single requests keep the default timeout, whatever that of a transaction is.
     transactions: txn2pc::Client,
     locks: lockmgr::Connections,
 }
@@ -86,8 +85,8 @@ impl Client {
     pub async fn connect_over(network: Arc<dyn Network>, addrs: &str) -> Result<Self, Error> {
         let addrs = Vec::from_iter(addrs.split(',').map(|addr| Addr::from(addr.trim())));
         let (location, seed) = (discover(&network, &addrs, DEFAULT_TIMEOUT).await?, random_nonce());
-        let store = shardkv::Client::new(location.store(&network, seed), seed);
-        let transactions = txn2pc::Client::from_store(store.clone(), seed);
+        let store = datastore::Client::new(location.store(&network, seed).into(), seed);
+        let transactions = store.txn2pc().clone();
         let locks = location.locks(&network, seed);
         Ok(Self { store, transactions, locks }.with_timeout(DEFAULT_TIMEOUT))
     }
@@ -95,7 +94,8 @@ impl Client {
     /// Returns a client whose operations are retried for up to `timeout`.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        (self.store.timeout, self.transactions.timeout) = (timeout, timeout);
+        self.store = self.store.with_timeout(timeout);
+        self.transactions.timeout = timeout;
         self
     }
 
@@ -105,17 +105,16 @@ impl Client {
     ///
     /// If none has within `time_limit`.
     pub async fn reaches_a_group(&self, time_limit: Duration) -> Result<(), Error> {
-        let (started, mut store) = (Instant::now(), self.store.clone());
+        let mut store = self.store.shardkv().clone();
         store.timeout = time_limit;
+        let deadline = store.deadline();
         let map = match store.map() {
             Some(map) => map,
             None => store.latest_map().await?.into(),
         };
-        store.timeout = time_limit.saturating_sub(started.elapsed());
         // The map may be from before the first join. Asking for a group that it lacks renews it.
         let gids = BTreeSet::from_iter(map.groups.keys().copied().chain([FIRST_SET]));
-        let ask =
-            |gid| Box::pin(store.request(ShardRequest::GroupQuery(gid, Query::Read(Vec::new()))));
+        let ask = |gid| Box::pin(store.request(GroupQuery(gid, Query::TopLayer), deadline));
         Ok(select_ok(gids.into_iter().map(ask)).await.map(drop)?)
     }
 
@@ -129,7 +128,7 @@ impl Client {
         &self,
         key: impl Into<Bytes>,
     ) -> Result<Option<(Bytes, Version)>, Error> {
-        Ok(self.store.get(key.into()).await?)
+        Ok(self.store.shardkv().get(key.into()).await?)
     }
 
     /// Returns the values of `keys` at one moment, in the same order.
@@ -147,7 +146,7 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Version, Error> {
-        Ok(self.store.put(key.into(), value.into()).await?)
+        Ok(self.store.shardkv().put(key.into(), value.into()).await?)
     }
 
     /// Appends `tail` to the value of `key`, and returns the new version.
@@ -156,12 +155,12 @@ impl Client {
         key: impl Into<Bytes>,
         tail: impl Into<Bytes>,
     ) -> Result<Version, Error> {
-        Ok(self.store.append(key.into(), tail.into()).await?)
+        Ok(self.store.shardkv().append(key.into(), tail.into()).await?)
     }
 
     /// Deletes `key`, and returns whether it existed.
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
-        Ok(self.store.delete(key.into()).await?)
+        Ok(self.store.shardkv().delete(key.into()).await?)
     }
 
     /// Sets `key` to `value` if it matches `expect`. Returns the new version, or `None` if it did not.
@@ -171,7 +170,7 @@ impl Client {
         expect: Expect,
         value: impl Into<Bytes>,
     ) -> Result<Option<Version>, Error> {
-        Ok(self.store.cas(key.into(), expect, value.into()).await?.ok())
+        Ok(self.store.shardkv().cas(key.into(), expect, value.into()).await?.ok())
     }
 
     /// Like [`put`](Self::put), but the key is deleted at `expiry`.
@@ -190,7 +189,7 @@ impl Client {
     }
 
     /// Returns all keys of `range`. Each was current at some moment of the call, but together they
-    /// are not a snapshot. For a large range, read pages with [`shardkv::Client::scan`].
+    /// are not a snapshot. For a large range, read pages with [`datastore::Client::scan`].
     pub async fn list(&self, range: KeyRange) -> Result<BTreeMap<Bytes, Entry>, Error> {
         let (mut entries, mut next) = (BTreeMap::new(), Some(range.start));
         while let Some(start) = next {
@@ -205,7 +204,7 @@ impl Client {
     /// Watches `range` from now on, or from the `saved` position of an earlier watch.
     ///
     /// To mirror a range: start the watch, [`list`](Self::list) the keys, and
-    /// [apply](kvpaxos::Change::apply_to) each change to them.
+    /// [apply](datastore::Change::apply_to) each change to them.
     pub async fn watch(&self, range: KeyRange, saved: Option<Position>) -> Result<Watch, Error> {
         Ok(self.store.watch(range, saved).await?)
     }
@@ -213,7 +212,7 @@ impl Client {
     /// Returns the client of the sharded store, which also has pages, backups, and a
     /// compare-and-set with an expiry.
     #[must_use]
-    pub fn store(&self) -> &shardkv::Client {
+    pub fn store(&self) -> &datastore::Client {
         &self.store
     }
 
@@ -236,7 +235,7 @@ impl Client {
     /// Opens a session of the lock service. It renews itself, and its locks are released `lease` after
     /// this program has died.
     pub async fn lock_session(&self, lease: Duration) -> Result<Session, Error> {
-        let options = OwnerOptions::session(lease);
-        Ok(Session::open(self.locks.clone(), options, self.store.timeout, random_nonce()).await?)
+        let (options, timeout) = (OwnerOptions::session(lease), self.transactions.timeout);
+        Ok(Session::open(self.locks.clone(), options, timeout, random_nonce()).await?)
     }
 }

@@ -78,12 +78,20 @@ pub use admin::Admin;
 pub use bytes::Bytes;
 pub use client::{Client, Error};
 pub use config::{Config, DEFAULT_ADDR};
+pub use datastore::{
+    Change, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version, Write,
+};
 pub use discovery::{Location, discover};
 pub use error::{AdminError, NodeError, RecoveryError};
-pub use kvpaxos::{
-    Change, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version, Write, watch,
-};
 pub use lockmgr;
 pub use message::SERVICE;
 pub use node::Node;
 pub use txn2pc::{self, Txn};
+
+/// What [`Client::watch`] takes and returns.
+pub mod watch {
+    pub use datastore::{
+        Watch, WatchError,
+        watch::{Position, WatchEnded},
+    };
+}

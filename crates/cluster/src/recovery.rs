@@ -28,8 +28,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use datastore::{Entry, Store};
 use futures_util::future::try_join_all;
-use kvpaxos::Entry;
 use lockmgr::LockStateMachine;
 use net::{
     Addr, Identity, Network,
@@ -38,7 +38,6 @@ use net::{
 use paxos::Membership;
 use paxosrsm::{Sessions, Slot, StateMachine, Survivor, SurvivorError};
 use protocol::{Gid, NodeId};
-use shardkv::Group;
 use shardmaster::ShardMaster;
 
 use crate::{
@@ -60,7 +59,7 @@ const SKIPPED_TOKENS: u64 = 1_000_000_000_000;
 pub struct StoppedNode {
     files: Files,
     set: Gid,
-    group: Survivor<Group>,
+    group: Survivor<Store>,
     services: Option<Services>,
 }
 
@@ -97,7 +96,7 @@ impl StoppedNode {
     pub fn open(storage: Arc<dyn Storage>) -> Result<Self, RecoveryError> {
         let (dir, file, set) = open_directory(storage)?;
         let mut files = Files { dir, file, replicas: Vec::new(), others: BTreeSet::new() };
-        let group = files.read(GroupId::Shards(set), Group::new(set))?;
+        let group = files.read(GroupId::Shards(set), Store::new(set))?;
         let services = (set == FIRST_SET).then(|| files.read_services()).transpose()?;
         Ok(Self { files, set, group, services })
     }
@@ -203,7 +202,8 @@ impl Recovery {
 pub fn read_keys(storage: Arc<dyn Storage>) -> Result<BTreeMap<Bytes, Entry>, RecoveryError> {
     let (dir, file, set) = open_directory(storage)?;
     let storage = dir.open_replica(&file, GroupId::Shards(set))?;
-    let group = Survivor::read_state(file.id, storage, Group::new(set))?;
+    let state = Survivor::read_state(file.id, storage, Store::new(set))?;
+    let group = state.group();
     // A group that finds itself outdated stops serving, and keeps its shards without an owner.
     let stopped = group.retired().filter(|(.., it)| !it.to.is_some() && !it.is_dropped);
     let served = group.owned().filter(|(_, it)| it.phase.is_serving());
@@ -222,7 +222,7 @@ fn open_directory(storage: Arc<dyn Storage>) -> Result<(DataDir, NodeFile, Gid),
 
 /// Lets a group catch up with the running shardmaster of the cluster at `addrs`.
 async fn prepare_later_set(
-    group: &mut Survivor<Group>,
+    group: &mut Survivor<Store>,
     network: &Arc<dyn Network>,
     addrs: &[Addr],
     timeout: Duration,
@@ -238,7 +238,7 @@ impl Services {
     /// Prepares all groups of the first set, and the copy of the registry in `file`.
     async fn prepare(
         &mut self,
-        group: &mut Survivor<Group>,
+        group: &mut Survivor<Store>,
         file: &mut NodeFile,
         view: Overview,
         network: &Arc<dyn Network>,
@@ -257,7 +257,7 @@ impl Services {
         // The shardmaster may not know yet of every group that the registry lists.
         let seed = net::random_nonce();
         let store = shardkv::Connections::new(Arc::clone(network), [].into(), seed);
-        let mut maps = vec![group.machine_mut().map().clone()];
+        let mut maps = vec![group.machine_mut().group().map().clone()];
         for &gid in registry.sets.keys().filter(|gid| **gid != FIRST_SET) {
             maps.extend(shards::adopted_maps(store.group_at(gid, addrs_of(&registry, gid))).await);
         }

@@ -1,9 +1,5 @@
 //! The async client of the store.
 
-mod backup;
-mod expiry;
-mod watch;
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,9 +9,7 @@ use crate::{
     Page, Scan, Version,
     command::{Command, Expect, Query, QueryResult, Response, VersionedValue},
     state_machine::Store,
-    watch::SharedByWatches,
 };
-pub use backup::Backup;
 
 /// Connections to the servers of a store, which any number of clients can share.
 pub type Connections = paxosrsm::Connections<Store>;
@@ -27,7 +21,6 @@ pub type Error = net::ClientError;
 /// twice.
 pub struct Client {
     inner: RetryingClient,
-    watch_connections: SharedByWatches<paxosrsm::Connections<()>>,
     /// The time limit of an operation, including all retries. Default: 5 seconds.
     pub timeout: Duration,
 }
@@ -37,23 +30,23 @@ impl Client {
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         let inner = RetryingClient::new(connections, seed);
-        Self { inner, watch_connections: Default::default(), timeout: Duration::from_secs(5) }
+        Self { inner, timeout: Duration::from_secs(5) }
     }
 
     /// Sets `key` to `value` and returns the new version.
     pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<Version, Error> {
-        self.write(Command::Put(key, value)).await
+        self.submit(Command::Put(key, value)).await?.written()
     }
 
     /// Appends `suffix` to the value of `key`, creating the key if necessary. Returns the new
     /// version.
     pub async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<Version, Error> {
-        self.write(Command::Append(key, suffix)).await
+        self.submit(Command::Append(key, suffix)).await?.written()
     }
 
     /// Deletes `key` and returns whether it existed.
     pub async fn delete(&mut self, key: Bytes) -> Result<bool, Error> {
-        self.write_existing(Command::Delete(key)).await
+        self.submit(Command::Delete(key)).await?.existed()
     }
 
     /// Sets `key` to `value` if the key's current state matches `expect`.
@@ -66,7 +59,7 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
-        self.write_if(Command::Cas(key, expect, value)).await
+        self.submit(Command::Cas(key, expect, value)).await?.compared()
     }
 
     /// Returns the value and version of `key`. The read is linearizable.
@@ -89,7 +82,7 @@ impl Client {
             return Ok(Vec::new());
         }
         // The pairs received consecutive versions, and the response has the last one.
-        let Version(last) = self.write(Command::PutMany(pairs)).await?;
+        let Version(last) = self.submit(Command::PutMany(pairs)).await?.written()?;
         Ok((0..count).rev().map(|offset| Version(last.saturating_sub(offset))).collect())
     }
 
@@ -132,40 +125,38 @@ impl Client {
         }
     }
 
-    async fn write(&mut self, command: Command) -> Result<Version, Error> {
-        match self.submit(command).await? {
-            Response::Written(version) => Ok(version),
-            _ => Err(Error::OutcomeUnknown),
-        }
-    }
-
-    async fn write_if(
-        &mut self,
-        command: Command,
-    ) -> Result<Result<Version, Option<Version>>, Error> {
-        match self.submit(command).await? {
-            Response::Written(version) => Ok(Ok(version)),
-            Response::CompareFailed(version) => Ok(Err(version)),
-            _ => Err(Error::OutcomeUnknown),
-        }
-    }
-
-    async fn write_existing(&mut self, command: Command) -> Result<bool, Error> {
-        match self.submit(command).await? {
-            Response::Existed(existed) => Ok(existed),
-            _ => Err(Error::OutcomeUnknown),
-        }
-    }
-
     async fn submit(&mut self, command: Command) -> Result<Response, Error> {
         if !command.is_within_limits() {
             return Err(Error::TooLarge);
         }
         let response = self.inner.submit(command, self.timeout).await?;
-        match Response::decode(&response) {
-            Some(Response::TooLarge) => Err(Error::TooLarge),
-            Some(response) => Ok(response),
-            None => Err(Error::OutcomeUnknown),
+        Response::decode(&response).ok_or(Error::OutcomeUnknown)
+    }
+}
+
+/// What a client returns for a response.
+impl Response {
+    /// Returns the version that a put or an append has written.
+    pub fn written(self) -> Result<Version, Error> {
+        self.compared()?.map_err(|_| Error::OutcomeUnknown)
+    }
+
+    /// Returns the result of a compare-and-set, as [`Client::cas`] does.
+    pub fn compared(self) -> Result<Result<Version, Option<Version>>, Error> {
+        match self {
+            Self::Written(version) => Ok(Ok(version)),
+            Self::CompareFailed(version) => Ok(Err(version)),
+            Self::TooLarge => Err(Error::TooLarge),
+            Self::Existed(_) => Err(Error::OutcomeUnknown),
+        }
+    }
+
+    /// Returns whether a deleted key existed.
+    pub fn existed(self) -> Result<bool, Error> {
+        match self {
+            Self::Existed(existed) => Ok(existed),
+            Self::TooLarge => Err(Error::TooLarge),
+            Self::Written(_) | Self::CompareFailed(_) => Err(Error::OutcomeUnknown),
         }
     }
 }

@@ -7,10 +7,7 @@ use bytes::Bytes;
 use paxosrsm::state_machine::{Codec, Reader, decode, encode, put_bytes};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    BackupSummary, Expiry, MAX_KEY, MAX_VALUE, Page, Scan, Timestamp, Version,
-    watch::{Changes, ChangesQuery},
-};
+use crate::{MAX_KEY, MAX_VALUE, Page, Scan, Version};
 
 /// The maximum size of an encoded command in bytes, enough for the largest key and value.
 pub const MAX_COMMAND: usize = MAX_VALUE + (8 << 10);
@@ -37,33 +34,6 @@ pub enum Command {
     Cas(Bytes, Expect, Bytes),
     /// Writes 1 to [`MAX_KEYS_PER_CALL`] pairs atomically, in order.
     PutMany(Vec<(Bytes, Bytes)>),
-    /// A write that sets a deadline. The leader fills in its time.
-    Expiring(Timestamp, ExpiringCommand),
-    /// Deletes keys whose deadline is not after this time. Only the leader proposes it.
-    Tick(Timestamp),
-    /// Makes the store record its changes from now on.
-    StartWatch,
-    /// Leaves the versions up to this one unused.
-    SkipVersions(Version),
-    /// Shrinks the change history to this many bytes. Only the leader proposes it.
-    Shrink(u64),
-}
-
-/// A write that sets or removes a deadline.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExpiringCommand {
-    /// Like [`Command::PutMany`].
-    PutMany(Vec<(Bytes, Bytes, Expiry)>),
-    /// Like [`Command::Cas`].
-    Cas(Bytes, Expect, Bytes, Expiry),
-    /// Changes only the deadline of a key.
-    Expire(Bytes, Expiry),
-}
-
-impl ExpiringCommand {
-    pub(crate) fn needs_space(&self) -> bool {
-        !matches!(self, Self::Expire(..))
-    }
 }
 
 /// The condition of a compare-and-set.
@@ -78,11 +48,11 @@ pub enum Expect {
 }
 
 /// The result of a [`Command`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// The command was applied, and this is the store's latest version: that of the last key written.
     Written(Version),
-    /// Whether the key existed that was to be deleted or given a deadline.
+    /// Whether the key that was to be deleted existed.
     Existed(bool),
     /// Not applied: the condition is false. Contains the key's version if the key exists.
     CompareFailed(Option<Version>),
@@ -113,29 +83,24 @@ impl Command {
                     && 9 + size <= MAX_COMMAND
                     && pairs.iter().all(|(key, value)| is_valid_pair(key, value))
             }
-            Self::Expiring(_, command) => {
-                let is_valid = match command {
-                    ExpiringCommand::PutMany(puts) => {
-                        (1..=MAX_KEYS_PER_CALL).contains(&puts.len())
-                            && puts.iter().all(|(key, value, _)| is_valid_pair(key, value))
-                    }
-                    ExpiringCommand::Cas(key, _, value, _) => is_valid_pair(key, value),
-                    ExpiringCommand::Expire(key, _) => key.len() <= MAX_KEY,
-                };
-                // The overhead is a tag and a time.
-                is_valid && 10 + protocol::codec::size(command) <= MAX_COMMAND as u64
-            }
-            Self::SkipVersions(clock) => *clock < Version::SKIP_LIMIT,
-            Self::Tick(_) | Self::Shrink(_) | Self::StartWatch => true,
         }
     }
 
-    /// Decodes `bytes` only if they are an [`Expiring`](Self::Expiring) command.
-    pub(crate) fn decode_if_expiring(bytes: &Bytes) -> Option<ExpiringCommand> {
-        match Self::decode(Some(bytes).filter(|bytes| bytes.first() == Some(&EXPIRING))?)? {
-            Self::Expiring(_, command) => Some(command),
-            _ => None,
+    /// Returns the key, unless the command is a [`PutMany`](Self::PutMany).
+    #[must_use]
+    pub fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Put(key, _) | Self::Append(key, _) | Self::Delete(key) | Self::Cas(key, ..) => {
+                Some(key)
+            }
+            Self::PutMany(_) => None,
         }
+    }
+
+    /// Returns whether the command can make the store larger.
+    #[must_use]
+    pub fn needs_space(&self) -> bool {
+        !matches!(self, Self::Delete(_))
     }
 }
 
@@ -151,14 +116,6 @@ pub enum Query {
     GetMany(Vec<Bytes>),
     /// Reads one page of a range of keys.
     Scan(Scan),
-    /// Reads the changes for a watch.
-    Changes(ChangesQuery),
-    /// Makes the leader keep an image of the store.
-    BeginBackup,
-    /// Reads the page that starts at this key, from the image with this version.
-    BackupPage(Version, Bytes),
-    /// Frees the image with this version.
-    EndBackup(Version),
 }
 
 /// The result of a [`Query`].
@@ -168,14 +125,8 @@ pub enum QueryResult {
     One(Option<VersionedValue>),
     /// The result of [`Query::GetMany`], in the order of the keys.
     Many(Vec<Option<VersionedValue>>),
-    /// The result of [`Query::Scan`] and [`Query::BackupPage`].
+    /// The result of [`Query::Scan`].
     Page(Page),
-    /// The result of [`Query::Changes`].
-    Changes(Changes),
-    /// The result of [`Query::BeginBackup`].
-    Backup(BackupSummary),
-    /// The leader does not have the image, or has freed it.
-    NoImage,
     /// The values exceed [`MAX_RESULT_BYTES`] in total, or the query itself exceeds a limit.
     TooLarge,
 }
@@ -191,9 +142,6 @@ impl Query {
                     && keys.iter().all(|key| key.len() <= MAX_KEY)
             }
             Self::Scan(scan) => scan.range.is_within_limits(),
-            Self::Changes(query) => query.range.is_within_limits() && query.after.len() == 1,
-            Self::BackupPage(_, start) => start.len() <= MAX_KEY,
-            Self::BeginBackup | Self::EndBackup(_) => true,
         }
     }
 }
@@ -205,11 +153,6 @@ const APPEND: u8 = 1;
 const DELETE: u8 = 2;
 const CAS: u8 = 3;
 const PUT_MANY: u8 = 4;
-const EXPIRING: u8 = 5;
-const TICK: u8 = 6;
-const START_WATCH: u8 = 7;
-const SKIP_VERSIONS: u8 = 8;
-const SHRINK: u8 = 9;
 
 impl Codec for Command {
     fn encode(&self, buf: &mut Vec<u8>) {
@@ -236,11 +179,6 @@ impl Codec for Command {
                     put_bytes(buf, value);
                 }
             }
-            Self::Expiring(now, command) => encode(&(EXPIRING, now, command), buf),
-            Self::Tick(now) => encode(&(TICK, now), buf),
-            Self::StartWatch => buf.push(START_WATCH),
-            Self::SkipVersions(clock) => encode(&(SKIP_VERSIONS, clock), buf),
-            Self::Shrink(bytes) => encode(&(SHRINK, bytes), buf),
         }
     }
 
@@ -263,11 +201,6 @@ impl Codec for Command {
             PUT_MANY => {
                 Self::PutMany(read_list(&mut reader, |it| Some((it.bytes()?, it.bytes()?)))?)
             }
-            EXPIRING => return decode(&bytes[1..]).map(|(now, it)| Self::Expiring(now, it)),
-            TICK => return decode(&bytes[1..]).map(Self::Tick),
-            START_WATCH => Self::StartWatch,
-            SKIP_VERSIONS => return decode(&bytes[1..]).map(Self::SkipVersions),
-            SHRINK => return decode(&bytes[1..]).map(Self::Shrink),
             _ => return None,
         };
         reader.finish(command)
@@ -326,10 +259,6 @@ fn read_list<T>(
 const GET: u8 = 0;
 const GET_MANY: u8 = 1;
 const SCAN: u8 = 2;
-const CHANGES: u8 = 3;
-const BEGIN_BACKUP: u8 = 4;
-const BACKUP_PAGE: u8 = 5;
-const END_BACKUP: u8 = 6;
 
 impl Codec for Query {
     fn encode(&self, buf: &mut Vec<u8>) {
@@ -344,10 +273,6 @@ impl Codec for Query {
                 keys.iter().for_each(|key| put_bytes(buf, key));
             }
             Self::Scan(scan) => encode(&(SCAN, scan), buf),
-            Self::Changes(query) => encode(&(CHANGES, query), buf),
-            Self::BeginBackup => buf.push(BEGIN_BACKUP),
-            Self::BackupPage(clock, start) => encode(&(BACKUP_PAGE, clock, start), buf),
-            Self::EndBackup(clock) => encode(&(END_BACKUP, clock), buf),
         }
     }
 
@@ -357,10 +282,6 @@ impl Codec for Query {
             GET => Self::Get(reader.bytes()?),
             GET_MANY => Self::GetMany(read_list(&mut reader, |reader| reader.bytes())?),
             SCAN => return decode(&bytes[1..]).map(Self::Scan),
-            CHANGES => return decode(&bytes[1..]).map(Self::Changes),
-            BEGIN_BACKUP => Self::BeginBackup,
-            BACKUP_PAGE => return decode(&bytes[1..]).map(|(at, key)| Self::BackupPage(at, key)),
-            END_BACKUP => return decode(&bytes[1..]).map(Self::EndBackup),
             _ => return None,
         };
         reader.finish(query)
@@ -373,9 +294,6 @@ const PRESENT: u8 = 1;
 const MANY: u8 = 2;
 const PAGE: u8 = 3;
 const TOO_LARGE: u8 = 4;
-const CHANGED: u8 = 5;
-const BACKUP: u8 = 6;
-const NO_IMAGE: u8 = 7;
 
 impl Codec for QueryResult {
     fn encode(&self, buf: &mut Vec<u8>) {
@@ -398,9 +316,6 @@ impl Codec for QueryResult {
                 }
             }
             Self::Page(page) => encode(&(PAGE, page), buf),
-            Self::Changes(changes) => encode(&(CHANGED, changes), buf),
-            Self::Backup(summary) => encode(&(BACKUP, summary), buf),
-            Self::NoImage => buf.push(NO_IMAGE),
             Self::TooLarge => buf.push(TOO_LARGE),
         }
     }
@@ -415,9 +330,6 @@ impl Codec for QueryResult {
             }
             MANY => Self::Many(read_list(&mut reader, read_optional_value)?),
             PAGE => return decode(&bytes[1..]).map(Self::Page),
-            CHANGED => return decode(&bytes[1..]).map(Self::Changes),
-            BACKUP => return decode(&bytes[1..]).map(Self::Backup),
-            NO_IMAGE => Self::NoImage,
             TOO_LARGE => Self::TooLarge,
             _ => return None,
         };

@@ -26,11 +26,6 @@
 //!   compare-and-set by version has no ABA problem.
 //! - **Ordered listing.** [`Client::scan`] returns keys in byte order, at a cost that depends on the
 //!   result.
-//! - **Expiry by the log.** All replicas delete an expired key at the same position, and never before
-//!   its deadline by the clocks of a majority.
-//! - **Complete watches.** A [`Watch`](watch::Watch) returns each change once and in order, or says
-//!   that it has fallen behind.
-//! - **Consistent backups.** A [`Backup`] is the store at one moment, and stops no write.
 //!
 //! # Assumptions
 //!
@@ -44,30 +39,18 @@
 //!
 //! # Where to start reading
 //!
-//! `table.rs` for the map, `state_machine.rs` and `command.rs` for the operations, then [`server`]
-//! and [`Client`]. `scan.rs`, `expiry.rs`, [`watch`] and `backup.rs` each add one feature, and can
-//! be skipped. `docs/kvpaxos.md` explains the design.
+//! `state_machine.rs` for the operations and `command.rs` for their encodings, then [`server`] and
+//! [`Client`]. The map itself is the crate `table`. `docs/kvpaxos.md` explains the design.
 
-mod backup;
 mod client;
 mod command;
-mod expiry;
-mod scan;
 pub mod server;
 mod state_machine;
-mod table;
-pub mod watch;
 
-pub use backup::{BackupError, BackupFailed, BackupSummary, IMAGE_IDLE_TIMEOUT};
-pub use client::{Backup, Client, Connections, Error};
+pub use client::{Client, Connections, Error};
 pub use command::{
-    Command, Expect, ExpiringCommand, MAX_COMMAND, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, Query,
-    QueryResult, Response, VersionedValue,
+    Command, Expect, MAX_COMMAND, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, Query, QueryResult,
+    Response, VersionedValue,
 };
-pub use expiry::{Expiry, ExpiryTimer, MAX_KEYS_PER_TICK, Timestamp};
-pub use scan::{KeyRange, MAX_PAGE_BYTES, MAX_PAGE_KEYS, Page, Projection, Scan};
-pub use state_machine::{Store, StoreScheduler};
-pub use table::{
-    Change, Entry, History, MAX_HISTORY_BYTES, MAX_KEY, MAX_VALUE, Table, Version, Write, append,
-    read_collection,
-};
+pub use state_machine::Store;
+pub use table::{Entry, KeyRange, MAX_KEY, MAX_VALUE, Page, Projection, Scan, Version};

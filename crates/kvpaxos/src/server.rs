@@ -1,13 +1,10 @@
 //! Starts a replica of the store and validates the requests of its clients.
 
-use std::{sync::Arc, time::SystemTime};
-
 use bytes::Bytes;
-use net::Role;
 use paxosrsm::{
     Codec, Config, ConsensusEngine, NetworkConfig, RequestError, Sessions,
     client_service::{self, RequestValidator},
-    server::{OpenError, ReplicaNode, run_clock},
+    server::{OpenError, ReplicaNode},
     sessions,
     storage::NodeStorage,
 };
@@ -32,44 +29,21 @@ pub async fn open<E: ConsensusEngine>(
     let log = storage.wal.clone();
     let initial = Sessions::new(Store::default());
     let mount = |server, handles: &_| client_service::mount::<E, Store>(server, handles, log);
-    let mut node =
-        paxosrsm::server::open(engine, config, storage, network_config, initial, mount).await?;
-    node.tasks.spawn(run_clock::<E>(node.handle.clone(), Arc::new(SystemTime::now)));
-    Ok(node)
+    paxosrsm::server::open(engine, config, storage, network_config, initial, mount).await
 }
 
-/// Rejects oversized and malformed requests, the leader's own commands, and writes without a session.
+/// Rejects oversized and malformed requests, and writes without a session.
 impl RequestValidator for Store {
     const SERVICE: &'static str = "kv";
 
     fn validate_command(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register { .. }) => Ok(()),
-            Some(sessions::Command::Execute {
-                command: Command::Tick(_) | Command::Shrink(_),
-                ..
-            }) => Err(RequestError::Malformed),
             Some(sessions::Command::Execute { command, .. }) if command.is_within_limits() => {
                 Ok(())
             }
             Some(sessions::Command::Execute { .. }) => Err(RequestError::TooLarge),
             Some(sessions::Command::Idempotent(_)) | None => Err(RequestError::Malformed),
-        }
-    }
-
-    fn role_for_command(bytes: &Bytes) -> Role {
-        match sessions::Command::<Command>::decode(bytes) {
-            Some(sessions::Command::Execute { command: Command::SkipVersions(_), .. }) => {
-                Role::Admin
-            }
-            _ => Role::Client,
-        }
-    }
-
-    fn role_for_query(bytes: &Bytes) -> Role {
-        match Query::decode(bytes) {
-            Some(Query::BeginBackup | Query::BackupPage(..) | Query::EndBackup(_)) => Role::Admin,
-            _ => Role::Client,
         }
     }
 

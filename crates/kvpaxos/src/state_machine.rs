@@ -5,21 +5,60 @@
 
 #![deny(clippy::disallowed_methods)]
 
-mod expiring;
-mod scheduler;
-
 use bytes::Bytes;
 use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
 use serde::{Deserialize, Serialize};
+use table::{Entry, MAX_VALUE, Table, Write};
 
-use crate::{
-    BackupSummary, MAX_HISTORY_BYTES, MAX_VALUE, Table, Write,
-    command::{Command, Expect, MAX_RESULT_BYTES, Query, QueryResult, Response, VersionedValue},
+use crate::command::{
+    Command, Expect, MAX_RESULT_BYTES, Query, QueryResult, Response, VersionedValue,
 };
-pub use scheduler::StoreScheduler;
 
 /// The format of a snapshot of the store.
-const FORMAT_VERSION: u8 = 2;
+const FORMAT_VERSION: u8 = 3;
+
+impl Command {
+    /// Applies the command to `table`.
+    pub fn apply_to(self, table: &mut Table) -> Response {
+        match self {
+            _ if !self.is_within_limits() => return Response::TooLarge,
+            Self::Put(key, value) => {
+                table.write(&key, &Write::Set(value, None));
+            }
+            Self::Append(key, suffix) => {
+                if table.get(&key).is_some_and(|old| old.value.len() + suffix.len() > MAX_VALUE) {
+                    return Response::TooLarge;
+                }
+                table.write(&key, &Write::Append(suffix));
+            }
+            Self::Delete(key) => return Response::Existed(table.write(&key, &Write::Delete)),
+            Self::Cas(key, expect, value) => {
+                let current = table.get(&key);
+                if !expect.matches(current) {
+                    return Response::CompareFailed(current.map(|current| current.version));
+                }
+                table.write(&key, &Write::Set(value, None));
+            }
+            Self::PutMany(pairs) => {
+                for (key, value) in pairs {
+                    table.write(&key, &Write::Set(value, None));
+                }
+            }
+        }
+        Response::Written(table.clock())
+    }
+}
+
+impl Expect {
+    fn matches(&self, current: Option<&Entry>) -> bool {
+        match (self, current) {
+            (Self::Absent, None) => true,
+            (Self::Value(value), Some(current)) => *value == current.value,
+            (Self::Version(version), Some(current)) => *version == current.version,
+            _ => false,
+        }
+    }
+}
 
 /// A map from keys to values, each with the version of its last write.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,48 +74,19 @@ impl StateMachine for Store {
     type Response = Response;
     type Query = Query;
     type QueryResult = QueryResult;
-    type Scheduler = StoreScheduler;
+    type Scheduler = ();
 
     fn apply(&mut self, command: Command) -> Response {
-        if !command.is_within_limits() {
-            return Response::TooLarge;
+        let before = self.table.bytes();
+        let response = command.apply_to(&mut self.table);
+        if response == Response::Existed(true) {
+            self.freed_bytes += (before - self.table.bytes()) as u64;
         }
-        match command {
-            Command::Put(key, value) => self.write(&key, Write::Set(value, None)),
-            Command::Append(key, suffix) => self.append(&key, suffix),
-            Command::Delete(key) => Response::Existed(self.delete(&key)),
-            Command::Cas(key, expect, value) => self.cas(&key, &expect, Write::Set(value, None)),
-            Command::PutMany(pairs) => {
-                for (key, value) in pairs {
-                    self.write(&key, Write::Set(value, None));
-                }
-                Response::Written(self.table.clock())
-            }
-            Command::Expiring(now, command) => self.apply_expiring(now, command),
-            Command::Tick(now) => self.delete_due_keys(now),
-            Command::Shrink(max_bytes) => {
-                self.freed_bytes += self.table.trim_history(max_bytes as usize) as u64;
-                Response::Written(self.table.clock())
-            }
-            Command::StartWatch => Response::Written(self.table.start_history()),
-            Command::SkipVersions(clock) => {
-                self.table.skip_to(clock);
-                Response::Written(self.table.clock())
-            }
-        }
+        response
     }
 
     fn needs_space(&self, command: &Command) -> bool {
-        match command {
-            Command::Put(..) | Command::Append(..) | Command::Cas(..) | Command::PutMany(_) => true,
-            Command::Expiring(_, command) => command.needs_space(),
-            Command::Delete(_) | Command::Tick(_) | Command::Shrink(_) => false,
-            Command::StartWatch | Command::SkipVersions(_) => false,
-        }
-    }
-
-    fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
-        (self.table.history()?.bytes() as u64 > max_bytes).then_some(Command::Shrink(max_bytes))
+        command.needs_space()
     }
 
     fn take_freed_bytes(&mut self) -> u64 {
@@ -89,13 +99,6 @@ impl StateMachine for Store {
             Query::Get(key) => QueryResult::One(self.get(&key)),
             Query::GetMany(keys) => self.get_many(&keys),
             Query::Scan(scan) => QueryResult::Page(scan.read([&self.table])),
-            Query::Changes(query) => QueryResult::Changes(query.read(|shard| self.shard(shard))),
-            Query::BeginBackup => {
-                let (keys, clock) = (self.table.len() as u64, self.table.clock());
-                QueryResult::Backup(BackupSummary { keys, clock })
-            }
-            // Only the leader's scheduler has an image.
-            Query::BackupPage(..) | Query::EndBackup(_) => QueryResult::NoImage,
         }
     }
 
@@ -119,51 +122,6 @@ impl Store {
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<VersionedValue> {
         self.table.get(key).map(|entry| (entry.value.clone(), entry.version))
-    }
-
-    /// Returns the table as the only shard of a watch.
-    fn shard(&self, shard: u16) -> Option<&Table> {
-        (shard == 0).then_some(&self.table)
-    }
-
-    fn write(&mut self, key: &[u8], write: Write) -> Response {
-        if write == Write::Delete {
-            let size = self.table.get(key).map_or(0, |entry| key.len() + entry.value.len());
-            self.freed_bytes += size as u64;
-        }
-        self.table.write(key, &write);
-        self.table.trim_history(MAX_HISTORY_BYTES);
-        Response::Written(self.table.clock())
-    }
-
-    /// Removes a key, and returns whether it existed.
-    fn delete(&mut self, key: &[u8]) -> bool {
-        let before = self.table.clock();
-        self.write(key, Write::Delete);
-        self.table.clock() > before
-    }
-
-    /// Extends a value, or creates it, unless it would exceed [`MAX_VALUE`].
-    fn append(&mut self, key: &[u8], suffix: Bytes) -> Response {
-        match self.table.get(key) {
-            Some(entry) if entry.value.len() + suffix.len() > MAX_VALUE => Response::TooLarge,
-            _ => self.write(key, Write::Append(suffix)),
-        }
-    }
-
-    /// Writes only if the key matches `expect` at this position in the log.
-    fn cas(&mut self, key: &[u8], expect: &Expect, write: Write) -> Response {
-        let current = self.table.get(key);
-        let is_match = match (expect, current) {
-            (Expect::Absent, None) => true,
-            (Expect::Value(value), Some(current)) => *value == current.value,
-            (Expect::Version(version), Some(current)) => *version == current.version,
-            _ => false,
-        };
-        if is_match {
-            return self.write(key, write);
-        }
-        Response::CompareFailed(current.map(|current| current.version))
     }
 
     /// Reads all keys at one position in the log, unless the values exceed [`MAX_RESULT_BYTES`].

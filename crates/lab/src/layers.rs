@@ -6,10 +6,11 @@ use anyhow::{Context, Result, bail, ensure};
 use histcheck::{Invocation, Verdict};
 use paxosrsm::message::Request;
 use protocol::{Gid, NodeId, Time};
-use shardkv::{Compare, MiniTransaction, Op, ShardId, TxnStatus};
+use shardkv::ShardId;
 use shardmaster::{Change, Scheme};
 use sim::{CheckResult, Fault, FaultPlan};
 use testkit::{
+    Layer::{Shardkv, Txn2pc},
     b,
     simulation::{
         group::GroupParams,
@@ -23,7 +24,7 @@ use testkit::{
         workload::WorkloadParams,
     },
 };
-use txn2pc::Outcome;
+use txn2pc::{Compare, MiniTransaction, Op, Outcome, TxnStatus};
 
 use crate::{
     arguments::Arguments,
@@ -88,8 +89,8 @@ pub(crate) fn start(arguments: &mut Arguments<'_>) -> Result<Box<dyn Simulation>
         "paxos" => Box::new(Replicas::start(setup, false)),
         "kvpaxos" => Box::new(Replicas::start(setup, true)),
         "pbservice" => Box::new(Servers::start(setup)),
-        "shardkv" => Box::new(Shards::start(setup, false)),
-        "txn2pc" => Box::new(Shards::start(setup, true)),
+        "shardkv" => Box::new(Shards::start(setup, Shardkv)),
+        "txn2pc" => Box::new(Shards::start(setup, Txn2pc)),
         "lockmgr" => Box::new(Locks::start(setup)),
         _ => bail!("there is no such layer; use {}", LAYERS.map(|(name, _)| name).join(", ")),
     })
@@ -278,21 +279,25 @@ struct Shards {
 }
 
 impl Shards {
-    fn start(Setup { plan, group, workload, clients }: Setup, has_txns: bool) -> Session<Self> {
+    fn start(
+        Setup { plan, group, workload, clients }: Setup,
+        layer: testkit::Layer,
+    ) -> Session<Self> {
         let defaults = shard::Params::new(2, 0, SHARDS);
-        let params = shard::Params { group, workload, scheme: Scheme::FirstByte, ..defaults };
+        let params =
+            shard::Params { layer, group, workload, scheme: Scheme::FirstByte, ..defaults };
         let mut cluster = ShardedCluster::new(params, plan);
         cluster.world.present(Box::new(Groups::WithoutPaxos), CLIENT_DELAY);
         cluster.join(&[1, 2]);
         cluster.wait_until_installed();
         let mut coordinators = Vec::new();
-        if has_txns {
+        if layer == Txn2pc {
             let zeros = ["a", "b", "c", "d"].map(|key| (key, txn_script::put_op("0")));
             for client in cluster.add_txn_clients(CLIENTS) {
                 cluster.commit(client, &txn_script::txn_of(&zeros));
                 coordinators.push((client, 0));
             }
-            cluster.world.system.scripted_txns.begun.clear();
+            cluster.world.system.txns.scripted.begun.clear();
         } else {
             for client in cluster.add_clients(clients) {
                 for key in ["d", "c", "b", "a"] {
@@ -367,12 +372,12 @@ impl Layer for Shards {
 
     fn after_step(&mut self, cluster: &mut ShardedCluster) -> CheckResult {
         let view = cluster.world.view();
-        let latest = cluster.world.system.scripted_txns.begun.iter().rev().take(2 * CLIENTS);
+        let latest = cluster.world.system.txns.scripted.begun.iter().rev().take(2 * CLIENTS);
         for (id, (.., txn)) in latest {
-            let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
-            let shards = groups.flat_map(|group| group.owned());
+            let participants = view.cores().filter_map(|(_, core)| core.machine()?.participant());
+            let shards = participants.flat_map(|it| it.group().owned());
             let mut known =
-                Vec::from_iter(shards.map(|(_, it)| it.shard.txn_status(txn.id, false)));
+                Vec::from_iter(shards.map(|(_, it)| it.shard.attachment.status(txn.id, false)));
             known.extend(match cluster.outcome(*id) {
                 Some(Outcome::Committed(_)) => Some(TxnStatus::Committed),
                 Some(Outcome::Aborted(_)) => Some(TxnStatus::Aborted),

@@ -324,7 +324,8 @@ impl<V> Connections<V> {
                 AttemptResult::Error(error)
             }
             Ok(Reply::Error(RequestError::Busy)) => {
-                retries.set_cause(to, format!("{to} is busy (overloaded, or short of space)"));
+                let causes = "overloaded, short of space, or waiting for a conflicting request";
+                retries.set_cause(to, format!("{to} is busy ({causes})"));
                 AttemptResult::Error(RequestError::Busy)
             }
             Ok(reply) => reply.into(),

@@ -7,8 +7,6 @@
 //! then receives [`Response::Expired`], so its retries are never applied. The table is part of the
 //! snapshot, because all replicas must make the same decisions.
 
-mod scheduler;
-
 use std::fmt;
 
 use bytes::Bytes;
@@ -19,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use crate::state_machine::{
     Codec, LazySnapshot, Reader, SnapshotReader, StateMachine, put_bytes, read_serde,
 };
-pub use scheduler::SessionScheduler;
 
 /// The default capacity of the session table.
 pub const MAX_SESSIONS: usize = 131_072;
@@ -118,8 +115,6 @@ impl<R> Session<R> {
 }
 
 /// A state machine that wraps `M` and deduplicates its commands.
-///
-/// [`SessionScheduler`] says what the [`Scheduler`](crate::Scheduler) of `M` may do.
 #[derive(Debug)]
 pub struct Sessions<M: StateMachine> {
     machine: M,
@@ -196,12 +191,12 @@ impl<M: StateMachine> Sessions<M> {
     }
 }
 
-impl<M: StateMachine> StateMachine for Sessions<M> {
+impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
     type Command = Command<M::Command>;
     type Response = Response<M::Response>;
     type Query = M::Query;
     type QueryResult = M::QueryResult;
-    type Scheduler = SessionScheduler<M::Scheduler>;
+    type Scheduler = ();
 
     fn apply(&mut self, command: Self::Command) -> Self::Response {
         match command {

@@ -4,7 +4,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{Lsn, codec};
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 /// An error from decoding a record.
 #[derive(Debug, thiserror::Error)]

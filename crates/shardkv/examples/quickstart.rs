@@ -46,7 +46,6 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
             network_config,
             master,
             snapshot_bytes: 1 << 20,
-            resolver: Arc::new(shardkv::server::NoResolver),
             clock: Arc::new(std::time::SystemTime::now),
         };
         nodes.insert(

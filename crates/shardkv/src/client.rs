@@ -1,11 +1,6 @@
 //! The async client: runs the [`Clerk`] over real connections and renews the client id.
 
-mod backup;
-mod decisions;
-mod expiry;
 mod master;
-mod scan;
-mod watch;
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvpaxos::{Expect, Expiry, Version, watch::SharedByWatches};
+use kvpaxos::{Command, Expect, Version};
 use net::{Addr, Network, Retries, deadline_after};
 use paxosrsm::{ClientId, ClientRequest, clerk};
 use protocol::{Gid, NodeId};
@@ -26,18 +21,13 @@ use tokio::{
 };
 
 use crate::{
-    AbortReason, Clerk, Command, Compare, Group, MiniTransaction, Op, OpResult, ParticipantCommand,
-    QueryResult, ReadResult, Response, StartTimestamp, TxnId, TxnStart,
-    clerk::{Attempt, MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
-    participant::{Correction, wall_clock},
-    session::RequestOutcome,
+    Attempt, Clerk, Get, Group, MAX_MAP_WAIT, PendingRequest, QueryResult, RefusalReason, Request,
+    RequestId, Response, Step, WriteRequest,
 };
-
-pub use backup::Backup;
 use master::{MasterCalls, MasterRequest};
 
-/// The maximum number of calls to one node that may wait for a key. The rest of the connection's
-/// capacity is reserved for the requests that unlock keys.
+/// The maximum number of calls to one node that [may wait](Request::may_wait). The rest of the
+/// connection's capacity is reserved for the requests that they wait for.
 pub const MAX_WAITING_CALLS: usize =
     <Group as paxosrsm::client_service::RequestValidator>::LIMITS.max_in_flight * 3 / 4;
 
@@ -45,15 +35,7 @@ pub const MAX_WAITING_CALLS: usize =
 const IDENTIFY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The error of an operation. Each variant states whether the operation may have been applied.
-pub type Error = net::ClientError<MultipleGroups>;
-
-/// The keys of an operation belong to several groups.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "not applied: the keys belong to several groups; give related keys the same hash tag, as in \
-     {{7}}/name and {{7}}/age"
-)]
-pub struct MultipleGroups;
+pub type Error = net::ClientError;
 
 /// Connections to a sharded store, which any number of clients can share.
 #[derive(Clone)]
@@ -62,7 +44,6 @@ pub struct Connections {
     master: shardmaster::Connections,
     /// Enforces [`MAX_WAITING_CALLS`] for each node.
     waiting_calls: Arc<Mutex<crate::Map<NodeId, Arc<Semaphore>>>>,
-    batches: Arc<decisions::Batches>,
 }
 
 impl Connections {
@@ -88,7 +69,7 @@ impl Connections {
         groups: paxosrsm::Connections<Group>,
         master: shardmaster::Connections,
     ) -> Self {
-        Self { groups, master, waiting_calls: Arc::default(), batches: Arc::default() }
+        Self { groups, master, waiting_calls: Arc::default() }
     }
 
     /// Returns the connections to the shardmaster.
@@ -129,7 +110,7 @@ impl Connections {
                 break;
             }
         }
-        Err(retries.give_up(false).widen())
+        Err(retries.give_up(false))
     }
 
     /// Returns connections to a group at the addresses listed in `map`.
@@ -145,31 +126,23 @@ pub struct Client {
     shared: Arc<Shared>,
     /// How long an operation is retried before it fails. The default is 5 seconds.
     pub timeout: Duration,
-    /// The source of start timestamps. The default is [`wall_clock`].
-    pub clock: fn() -> StartTimestamp,
-    /// Whether this clone serves a transaction that has locked keys. Its requests then do not count
-    /// towards [`MAX_WAITING_CALLS`], because the calls that use up that limit may be waiting for
-    /// this transaction's locks.
-    pub has_locks: bool,
 }
 
 struct Shared {
     clerk: Mutex<Clerk>,
     connections: Connections,
     master: MasterCalls,
-    correction: Mutex<Option<Correction>>,
-    watch_client: SharedByWatches<Client>,
 }
 
 /// Abandons a pending request when its future is dropped.
-struct RequestGuard<'a> {
+struct RequestGuard<'a, R: Request> {
     shared: &'a Shared,
-    pending: PendingRequest,
+    pending: PendingRequest<R>,
 }
 
-impl Drop for RequestGuard<'_> {
+impl<R: Request> Drop for RequestGuard<'_, R> {
     fn drop(&mut self) {
-        self.shared.clerk().abandon(&self.pending);
+        self.shared.clerk().abandon(&mut self.pending);
     }
 }
 
@@ -191,15 +164,8 @@ impl Client {
             clerk: Mutex::new(Clerk::new(seed)),
             master: MasterCalls::new(&connections.master, seed ^ 0x3A57),
             connections,
-            correction: Mutex::default(),
-            watch_client: SharedByWatches::default(),
         };
-        Self {
-            shared: Arc::new(shared),
-            timeout: Duration::from_secs(5),
-            clock: wall_clock,
-            has_locks: false,
-        }
+        Self { shared: Arc::new(shared), timeout: Duration::from_secs(5) }
     }
 
     /// Returns the cached shard map, if one has been fetched.
@@ -214,7 +180,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn put(&self, key: Bytes, value: Bytes) -> Result<Version, Error> {
-        written_version(self.exec_single(key, Op::Put(value)).await?)
+        self.write(Command::Put(key, value)).await?.written()
     }
 
     /// Appends `tail` to the value of `key` and returns the new version.
@@ -223,7 +189,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn append(&self, key: Bytes, tail: Bytes) -> Result<Version, Error> {
-        written_version(self.exec_single(key, Op::Append(tail)).await?)
+        self.write(Command::Append(key, tail)).await?.written()
     }
 
     /// Deletes `key` and returns whether it existed.
@@ -232,10 +198,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn delete(&self, key: Bytes) -> Result<bool, Error> {
-        match self.exec_single(key, Op::Delete).await? {
-            OpResult::Deleted(existed) => Ok(existed),
-            _ => Err(Error::OutcomeUnknown),
-        }
+        self.write(Command::Delete(key)).await?.existed()
     }
 
     /// Sets `key` to `value` if it matches `expect`. The inner result holds the new version, or the
@@ -250,56 +213,7 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
-        self.put_if(key, Some(expect), value, Expiry::Never).await
-    }
-
-    async fn put_if(
-        &self,
-        key: Bytes,
-        expect: Option<Expect>,
-        value: Bytes,
-        expiry: Expiry,
-    ) -> Result<Result<Version, Option<Version>>, Error> {
-        let checks = match expect {
-            None => Vec::new(),
-            Some(Expect::Absent) => vec![Compare::Absent],
-            Some(Expect::Value(value)) => vec![Compare::Value(value)],
-            Some(Expect::Version(version)) => vec![Compare::Exists, Compare::Version(version)],
-        };
-        let compares = checks.into_iter().map(|compare| (key.clone(), compare)).collect();
-        let mut ops = vec![(key.clone(), Op::Put(value))];
-        ops.extend((expiry != Expiry::Never).then_some((key, Op::Expire(expiry))));
-        match self.exec(MiniTransaction { compares, ops }).await? {
-            Ok(results) => {
-                written_version(results.into_iter().next().ok_or(Error::OutcomeUnknown)?).map(Ok)
-            }
-            Err(AbortReason::CompareFailed(_, current)) => Ok(Err(current)),
-            Err(AbortReason::NoTime) => Err(Error::NoTime),
-            Err(_) => Err(Error::TooLarge),
-        }
-    }
-
-    /// Executes `body` atomically. The inner result holds the operations' results, or the reason
-    /// for the abort.
-    ///
-    /// # Errors
-    ///
-    /// [`MultipleGroups`] unless one group serves all keys. See also [`Error`].
-    pub async fn exec(
-        &self,
-        body: MiniTransaction,
-    ) -> Result<Result<Vec<OpResult>, AbortReason>, Error> {
-        self.renew_id_if_due().await;
-        let started = self.shared.clerk().exec(body, self.txn_start());
-        match self.run(started, self.deadline()).await? {
-            ShardReply::Response(Response::Outcome(RequestOutcome::Committed(results))) => {
-                Ok(Ok(results))
-            }
-            ShardReply::Response(Response::Outcome(RequestOutcome::Aborted(reason))) => {
-                Ok(Err(reason))
-            }
-            _ => Err(Error::OutcomeUnknown),
-        }
+        self.write(Command::Cas(key, expect, value)).await?.compared()
     }
 
     /// Returns the value and version of `key`. The read is linearizable.
@@ -308,84 +222,59 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn get(&self, key: Bytes) -> Result<Option<(Bytes, Version)>, Error> {
-        let found = self.read(vec![key], self.deadline()).await?;
-        found.and_then(|mut found| found.pop()).map(value_and_version).ok_or(Error::Malformed)
-    }
-
-    /// Reads `keys` atomically and returns their values and versions in the same order.
-    ///
-    /// # Errors
-    ///
-    /// [`MultipleGroups`] unless one group serves all keys. See also [`Error`].
-    pub async fn get_many(&self, keys: Vec<Bytes>) -> Result<Vec<Option<(Bytes, Version)>>, Error> {
-        if keys.is_empty() {
-            return Ok(Vec::new());
-        }
-        let (deadline, mut can_try_command) = (self.deadline(), true);
-        loop {
-            if let Some(found) = self.read(keys.clone(), deadline).await? {
-                return Ok(found.into_iter().map(value_and_version).collect());
-            }
-            // The read was blocked by locks. Try once as a command, which the leader queues for all
-            // its keys. A command has lower size limits and needs a client id, so if it fails, keep
-            // reading until the deadline.
-            if std::mem::take(&mut can_try_command) {
-                let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
-                let command = self.exec(MiniTransaction { compares: Vec::new(), ops });
-                // The three nested `Ok`s belong to the timeout, the request and the transaction.
-                if let Ok(Ok(Ok(results))) = timeout((deadline - Instant::now()) / 2, command).await
-                    && !results.contains(&OpResult::Discarded)
-                {
-                    let reads = results.into_iter().filter_map(OpResult::into_read);
-                    return Ok(reads.map(value_and_version).collect());
-                }
-            }
-        }
-    }
-
-    /// Reads `keys` atomically. Returns `None` if a multi-key read stayed blocked by locks.
-    async fn read(
-        &self,
-        keys: Vec<Bytes>,
-        deadline: Instant,
-    ) -> Result<Option<Vec<ReadResult>>, Error> {
-        let started = self.shared.clerk().read(keys);
-        match self.run(started, deadline).await? {
-            ShardReply::QueryResult(QueryResult::Read(found)) => Ok(Some(found)),
-            ShardReply::QueryResult(QueryResult::Blocked(_)) => Ok(None),
-            ShardReply::QueryResult(QueryResult::TooLarge) => Err(Error::ReplyTooLarge),
+        match self.read(key).await? {
+            Some(QueryResult::Value(value)) => Ok(value),
             _ => Err(Error::Malformed),
         }
     }
 
-    /// Sends `request` to the group that serves its shards, retrying until it is answered or the
-    /// [`timeout`](Self::timeout) expires.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`]. If the listed shards are in several groups, the call succeeds with
-    /// [`ShardReply::Split`].
-    pub async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
-        if let ShardRequest::Command(_, Command::Participant(command)) = &request
-            && let ParticipantCommand::Decide { decisions, can_wait: true } = command
-            && let Some(statuses) = self.decide_in_batch(decisions).await?
-        {
-            return Ok(ShardReply::Response(Response::TxnStatus(statuses)));
+    // These two are boxed, so that they are compiled only in this crate.
+    #[inline(never)]
+    fn read(&self, key: Bytes) -> BoxFuture<'_, Result<Option<QueryResult>, Error>> {
+        Box::pin(self.request(Get(key), self.deadline()))
+    }
+
+    #[inline(never)]
+    fn write(&self, op: Command) -> BoxFuture<'_, Result<kvpaxos::Response, Error>> {
+        Box::pin(async move {
+            if !op.is_within_limits() {
+                return Err(Error::TooLarge);
+            }
+            self.renew_id_if_due().await;
+            match self.request(WriteRequest::new(op), self.deadline()).await? {
+                Some(Response::Done(response)) => Ok(response),
+                _ => Err(Error::OutcomeUnknown),
+            }
+        })
+    }
+}
+
+/// The calls for a [higher layer](crate::layer), and the retry loop of all requests.
+impl Client {
+    /// Returns the client's connections.
+    #[must_use]
+    pub fn connections(&self) -> &Connections {
+        &self.shared.connections
+    }
+
+    /// Returns a new client with its own connections to the groups. It starts with this one's map,
+    /// because the shardmaster may be down.
+    #[must_use]
+    pub fn reopen(&self, seed: u64) -> Self {
+        let Connections { groups, master, .. } = self.connections();
+        let client = Self::new(Connections::from_parts(groups.reopen(), master.clone()), seed);
+        if let Some(map) = self.map() {
+            client.shared.clerk().update_map(Arc::unwrap_or_clone(map));
         }
-        self.request_alone(request).await
+        client
     }
 
-    async fn request_alone(&self, request: ShardRequest) -> Result<ShardReply, Error> {
-        let started = self.shared.clerk().submit(request);
-        self.run(started, self.deadline()).await
-    }
-
-    /// Allocates a transaction id, to be released with [`close_txn`](Self::close_txn).
+    /// Allocates a request id, to be released with [`close_request`](Self::close_request).
     ///
     /// # Errors
     ///
     /// If the shardmaster is needed and cannot be reached in time.
-    pub async fn open_txn(&self) -> Result<TxnId, Error> {
+    pub async fn open_request(&self) -> Result<RequestId, Error> {
         self.renew_id_if_due().await;
         let deadline = self.deadline();
         loop {
@@ -393,7 +282,7 @@ impl Client {
                 let mut clerk = self.shared.clerk();
                 if clerk.map().is_none() {
                     MasterRequest::FetchMap(ConfigNum(0))
-                } else if let Some(id) = clerk.open_txn() {
+                } else if let Some(id) = clerk.open_request() {
                     return Ok(id);
                 } else {
                     MasterRequest::Register(None)
@@ -406,15 +295,15 @@ impl Client {
         }
     }
 
-    /// Allows the shards to forget a transaction. Call this only after every participant has
-    /// applied the decision.
-    pub fn close_txn(&self, id: TxnId) {
-        self.shared.clerk().close_txn(id);
+    /// Allows the shards to forget a request.
+    pub fn close_request(&self, id: RequestId) {
+        self.shared.clerk().close_request(id);
     }
 
-    /// Gives up a transaction without letting the shards forget it. See [`Clerk::leave_txn_open`].
-    pub fn leave_txn_open(&self, id: TxnId) {
-        self.shared.clerk().leave_txn_open(id);
+    /// Gives up a request without letting the shards forget it. See
+    /// [`Clerk::leave_request_open`].
+    pub fn leave_request_open(&self, id: RequestId) {
+        self.shared.clerk().leave_request_open(id);
     }
 
     /// Partitions `shards` by the group believed to serve them.
@@ -431,19 +320,6 @@ impl Client {
     pub async fn replace_id(&self, old: ClientId) -> Result<(), Error> {
         let result = self.call_master(MasterRequest::Register(Some(old)), self.deadline()).await;
         result.map_err(Error::Unreachable)
-    }
-
-    /// Returns the start timestamp for a new request. Leaders use it only to order conflicting
-    /// requests.
-    #[must_use]
-    pub fn txn_start(&self) -> TxnStart {
-        self.corrected(TxnStart { timestamp: (self.clock)(), should_check: true })
-    }
-
-    /// Corrects `start` if a leader has recently refused a timestamp of this client.
-    #[must_use]
-    pub fn corrected(&self, start: TxnStart) -> TxnStart {
-        lock(&self.shared.correction).map_or(start, |correction| correction.apply(start))
     }
 
     /// Fetches the latest shard map. It may be outdated while the shardmaster has no majority.
@@ -465,6 +341,36 @@ impl Client {
         self.map().map(Arc::unwrap_or_clone).ok_or(Error::Malformed)
     }
 
+    /// Returns a map from which to compute the shards of keys. Waits for the store's first group,
+    /// because the number of shards can change until then.
+    ///
+    /// # Errors
+    ///
+    /// If no group joins in time, or the shardmaster cannot be reached.
+    pub async fn fixed_map(&self) -> Result<Arc<ShardMap>, Error> {
+        match self.map() {
+            Some(map) if map.is_sharding_fixed() => Ok(map),
+            _ => self.wait_for_first_group().await,
+        }
+    }
+
+    fn wait_for_first_group(&self) -> BoxFuture<'_, Result<Arc<ShardMap>, Error>> {
+        Box::pin(async move {
+            let deadline = self.deadline();
+            loop {
+                let map = self.latest_map().await?;
+                if map.is_sharding_fixed() {
+                    return Ok(map.into());
+                }
+                if Instant::now() >= deadline {
+                    let cause = ": no group has joined yet".to_owned();
+                    return Err(Error::Unreachable(cause));
+                }
+                sleep(clerk::MAX_BACKOFF).await;
+            }
+        })
+    }
+
     /// Returns the groups that may serve shards: the current ones, and those still draining.
     ///
     /// # Errors
@@ -481,44 +387,30 @@ impl Client {
     }
 
     /// Returns the deadline of an operation that starts now.
-    fn deadline(&self) -> Instant {
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
         deadline_after(self.timeout)
     }
 
-    async fn exec_single(&self, key: Bytes, op: Op) -> Result<OpResult, Error> {
-        match self.exec(MiniTransaction::single(key, op)).await? {
-            Ok(mut results) if results.len() == 1 => Ok(results.remove(0)),
-            Ok(_) => Err(Error::OutcomeUnknown),
-            Err(AbortReason::NoTime) => Err(Error::NoTime),
-            Err(_) => Err(Error::TooLarge),
-        }
-    }
-
-    /// Retries until there is a reply or the deadline passes. Boxed, so that it is compiled only in
-    /// this crate.
-    #[inline(never)]
-    fn run(
+    /// Sends `request` until it is answered or `deadline` passes. Returns `None` if it must be
+    /// [split](Step::Split).
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn request<R: Request>(
         &self,
-        (pending, step): (PendingRequest, Step),
+        request: R,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<ShardReply, Error>> {
-        Box::pin(self.retry(RequestGuard { shared: &self.shared, pending }, step, deadline))
-    }
-
-    async fn retry(
-        &self,
-        mut guard: RequestGuard<'_>,
-        mut step: Step,
-        deadline: Instant,
-    ) -> Result<ShardReply, Error> {
+    ) -> Result<Option<R::Reply>, Error> {
+        let (pending, mut step) = self.shared.clerk().submit(request);
+        let mut guard = RequestGuard { shared: &self.shared, pending };
         let mut retries = Retries::until(deadline);
         loop {
             let request = match step {
-                Step::Done(reply) => return Ok(reply),
+                Step::Done(reply) => return Ok(Some(reply)),
+                Step::Split => return Ok(None),
                 Step::OutcomeUnknown => return Err(Error::OutcomeUnknown),
-                Step::Refused(RefusalReason::MultipleGroups) => {
-                    return Err(Error::Refused(MultipleGroups));
-                }
                 Step::Refused(RefusalReason::TooLarge) => return Err(Error::TooLarge),
                 Step::Refused(RefusalReason::NoSpace(node)) => return Err(Error::NoSpace(node)),
                 Step::Refused(RefusalReason::Malformed) => return Err(retries.refusal()),
@@ -534,10 +426,10 @@ impl Client {
                             retries.set_cause(NodeId(u16::MAX), "no group has joined yet".into());
                         }
                     }
-                    return Err(retries.give_up(guard.pending.may_have_applied()).widen());
+                    return Err(retries.give_up(guard.pending.may_have_applied()));
                 }
                 Step::Send(attempt) => {
-                    let _permit = match self.call_limit(&guard.pending, attempt.to) {
+                    let _permit = match self.call_limit(&guard.pending.request, attempt.to) {
                         Some(limit) => match timeout_at(deadline, limit.acquire_owned()).await {
                             Ok(permit) => permit.ok(),
                             Err(_) => {
@@ -549,10 +441,6 @@ impl Client {
                     };
                     let result = self.send(attempt, &mut retries).await;
                     step = self.shared.clerk().on_result(&mut guard.pending, result);
-                    if let Some(time) = guard.pending.leader_time.take() {
-                        *lock(&self.shared.correction) =
-                            Some(Correction::new(time, (self.clock)()));
-                    }
                     continue;
                 }
                 Step::FetchMap(known, delay) if self.shared.clerk().map().is_some() => {
@@ -601,25 +489,13 @@ impl Client {
     }
 
     /// Returns the semaphore of `node` if the request counts towards [`MAX_WAITING_CALLS`].
-    fn call_limit(&self, pending: &PendingRequest, node: NodeId) -> Option<Arc<Semaphore>> {
-        let is_limited = !self.has_locks && pending.may_wait_for_key();
-        is_limited.then(|| {
+    fn call_limit(&self, request: &impl Request, node: NodeId) -> Option<Arc<Semaphore>> {
+        request.may_wait().then(|| {
             let mut limits = lock(&self.shared.connections.waiting_calls);
             Arc::clone(
                 limits.entry(node).or_insert_with(|| Semaphore::new(MAX_WAITING_CALLS).into()),
             )
         })
-    }
-}
-
-fn value_and_version(read: ReadResult) -> Option<(Bytes, Version)> {
-    Some((read.value?, read.version))
-}
-
-fn written_version(result: OpResult) -> Result<Version, Error> {
-    match result {
-        OpResult::Written(version) => Ok(version),
-        _ => Err(Error::OutcomeUnknown),
     }
 }
 

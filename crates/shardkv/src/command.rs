@@ -1,105 +1,49 @@
 //! The commands and queries of a group, and their results.
-//!
-//! The scheduler, the limits, the space check and the access check have no default case. A new
-//! command gets the answer of its nested enum, or does not compile until it has its own.
 
 use bytes::Bytes;
-use kvpaxos::{
-    Page, Scan, Timestamp, Version,
-    watch::{Changes, ChangesQuery},
+use kvpaxos::VersionedValue;
+use paxosrsm::{
+    ClientId, Codec, SeqNum,
+    state_machine::{Reader, decode, encode},
 };
-use lockmgr::StartTimestamp;
-use paxosrsm::{Codec, SeqNum, impl_codec};
-use protocol::codec;
 use serde::{Deserialize, Serialize};
-use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupMembers, MAX_SHARDS, ShardId, ShardMap};
-use strum::EnumDiscriminants;
+use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupMembers, ShardId, ShardMap};
 
-use crate::{
-    BackupCommand, BackupQuery, BackupReply, MiniTransaction, ReadResult, TxnId, TxnStart,
-    participant::{TxnStatus, Vote},
-    session::RequestOutcome,
-    transfer::{TransferChunk, TransferCursor},
-    txn::MAX_PARTICIPANTS,
-};
-
-/// The maximum number of decisions in one [`ParticipantCommand::Decide`].
-pub const MAX_DECISIONS: usize = 256;
+use crate::{LAYER, RequestId, TransferChunk, TransferCursor, impl_layer_codec};
 
 /// A change to a group's state.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
-#[strum_discriminants(name(CommandKind), vis(pub(crate)), derive(Deserialize))]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Executes a transaction whose keys are all in this group.
-    Exec {
-        /// The leader's time, if the body sets a deadline; see [`MiniTransaction::time_placeholder`].
-        /// It comes first, so that the leader need not decode other commands.
-        leader_time: Option<Timestamp>,
-        /// The request id, the same in every retry.
-        id: TxnId,
-        /// The client's lowest unfinished sequence number. Earlier requests can be forgotten.
-        first_incomplete: SeqNum,
-        /// The compares and operations.
-        body: MiniTransaction,
-        /// The start timestamp, the same in every retry. Older requests get contended keys first.
-        start: TxnStart,
-    },
-    /// A step of two-phase commit.
-    Participant(ParticipantCommand),
-    /// Discards the records of expired clients' transactions. Sent after every participant has
-    /// applied the decision.
-    Forget(Vec<(TxnId, ShardId)>),
+    /// A client's write of one key.
+    Write(WriteRequest),
     /// A change of the configuration or of a shard's ownership.
     Migrator(MigratorCommand),
-    /// Deletes keys whose deadline is not after this time. Only the leader proposes it.
-    Tick(Timestamp),
-    /// Makes these shards record their changes from now on.
-    StartWatch(Vec<ShardId>),
-    /// Makes these shards leave the versions up to this one unused.
-    SkipVersions(Vec<ShardId>, Version),
-    /// A step of a backup.
-    Backup(BackupCommand),
-    /// Shrinks the change histories to this many bytes, and also the values that are kept for retried
-    /// requests. Only the leader proposes it.
-    Shrink(u64),
 }
 
-/// A step of two-phase commit, sent by a coordinator or a resolver.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
-#[strum_discriminants(name(ParticipantKind), vis(), derive(Deserialize))]
-pub enum ParticipantCommand {
-    /// Phase 1: each shard that `body` touches votes on the transaction.
-    Prepare {
-        /// As in [`Command::Exec`].
-        leader_time: Option<Timestamp>,
-        /// The transaction.
-        id: TxnId,
-        /// The client's lowest unfinished sequence number. Earlier requests can be forgotten.
-        first_incomplete: SeqNum,
-        /// This group's part of the transaction.
-        body: MiniTransaction,
-        /// All shards of the transaction, sorted.
-        participants: Vec<ShardId>,
-        /// The start timestamp, for wound-wait.
-        start: TxnStart,
-    },
-    /// Phase 2: applies commit or abort decisions and releases the locks.
-    Decide {
-        /// At most [`MAX_DECISIONS`] decisions, of any transactions.
-        decisions: Vec<Decision>,
-        /// Whether the transactions' outcomes are reported already. The command may then be
-        /// delayed to share a batch with others.
-        can_wait: bool,
-    },
-    /// Records a no vote if the shard has not voted yet, so that a late `Prepare` cannot succeed.
-    Fence {
-        /// The transaction.
-        id: TxnId,
-        /// The shard to fence.
-        shard: ShardId,
-        /// All shards of the transaction, sorted.
-        participants: Vec<ShardId>,
-    },
+/// A put, append, delete or compare-and-set, which is applied at most once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WriteRequest {
+    /// The request id, the same in every retry.
+    pub id: RequestId,
+    /// The client's lowest unfinished sequence number. Earlier requests can be forgotten.
+    pub first_incomplete: SeqNum,
+    /// The operation, which must have [one key](kvpaxos::Command::key).
+    pub op: kvpaxos::Command,
+}
+
+impl WriteRequest {
+    /// Creates a request for a [`Clerk`](crate::Clerk), which fills in the other fields.
+    #[must_use]
+    pub fn new(op: kvpaxos::Command) -> Self {
+        Self { id: RequestId::NONE, first_incomplete: SeqNum(0), op }
+    }
+
+    /// Returns the key, or `None` if the request is invalid or too large.
+    #[must_use]
+    pub fn key(&self) -> Option<&Bytes> {
+        let has_valid_id = self.id.is_valid() && self.first_incomplete <= self.id.seq;
+        self.op.key().filter(|_| has_valid_id && self.op.is_within_limits())
+    }
 }
 
 /// A command that a [`Migrator`](crate::migrator::Migrator) sends.
@@ -164,138 +108,26 @@ pub enum MigratorCommand {
     StopIfBehind(ConfigNum),
 }
 
-/// A transaction's commit or abort decision, addressed to one shard.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decision {
-    /// The transaction.
-    pub id: TxnId,
-    /// The shard that applies the decision.
-    pub shard: ShardId,
-    /// `true` to commit, `false` to abort.
-    pub commit: bool,
-    /// All shards of the transaction, sorted.
-    pub participants: Vec<ShardId>,
-}
-
-impl Command {
-    /// Returns the variant that `bytes` encode, without decoding its fields.
-    pub(crate) fn peek(mut bytes: &[u8]) -> Option<CommandKind> {
-        codec::decode_prefix(&mut bytes).ok()
-    }
-
-    /// Decodes `bytes` only if they are a transaction that waits for the leader's time.
-    pub(crate) fn decode_if_needs_time(bytes: &Bytes) -> Option<Self> {
-        let rest = &mut &bytes[..];
-        let has_time_field = match codec::decode_prefix(rest).ok()? {
-            CommandKind::Participant => {
-                codec::decode_prefix(rest).ok() == Some(ParticipantKind::Prepare)
-            }
-            kind => kind == CommandKind::Exec,
-        };
-        let leader_time: Option<Timestamp> =
-            has_time_field.then(|| codec::decode_prefix(rest).ok())??;
-        leader_time.and_then(|_| Self::decode(bytes))
-    }
-
-    /// Sets the leader's time in a transaction.
-    #[must_use]
-    pub fn with_leader_time(mut self, time: Timestamp) -> Self {
-        if let Self::Exec { leader_time, .. }
-        | Self::Participant(ParticipantCommand::Prepare { leader_time, .. }) = &mut self
-        {
-            *leader_time = Some(time);
-        }
-        self
-    }
-
-    /// Returns whether the command's ids, participant list and sizes are valid.
-    #[must_use]
-    pub fn is_within_limits(&self) -> bool {
-        let is_valid_set = |shards: &[ShardId]| {
-            (1..=MAX_PARTICIPANTS).contains(&shards.len()) && shards.is_sorted_by(|a, b| a < b)
-        };
-        // Client ids and sequence numbers start at 1.
-        let is_valid_id = |id: &TxnId| id.client.number > 0 && id.seq.0 > 0;
-        let is_valid_body = |body: &MiniTransaction, leader_time: &Option<_>| {
-            body.is_within_limits() && leader_time.is_some() == body.time_placeholder().is_some()
-        };
-        match self {
-            Self::Exec { leader_time, id, first_incomplete, body, .. } => {
-                is_valid_id(id) && *first_incomplete <= id.seq && is_valid_body(body, leader_time)
-            }
-            Self::Participant(ParticipantCommand::Prepare {
-                leader_time,
-                id,
-                first_incomplete,
-                body,
-                participants,
-                ..
-            }) => {
-                is_valid_id(id)
-                    && *first_incomplete <= id.seq
-                    && is_valid_body(body, leader_time)
-                    && is_valid_set(participants)
-            }
-            Self::Participant(ParticipantCommand::Decide { decisions, .. }) => {
-                let is_valid = |decision: &Decision| {
-                    is_valid_id(&decision.id) && is_valid_set(&decision.participants)
-                };
-                decisions.len() <= MAX_DECISIONS && decisions.iter().all(is_valid)
-            }
-            Self::Participant(ParticipantCommand::Fence { id, participants, .. }) => {
-                is_valid_id(id) && is_valid_set(participants)
-            }
-            Self::StartWatch(shards) => is_shard_list(shards),
-            Self::SkipVersions(shards, to) => is_shard_list(shards) && *to < Version::SKIP_LIMIT,
-            // These create no record from a client's input. `Install` checks its own chunk.
-            Self::Forget(_) | Self::Migrator(_) | Self::Tick(_) | Self::Backup(_) => true,
-            Self::Shrink(_) => true,
-        }
-    }
-}
-
-/// Returns whether `shards` is not empty, and no longer than a store's list of shards can be.
-pub(crate) fn is_shard_list<T>(shards: &[T]) -> bool {
-    (1..=usize::from(MAX_SHARDS)).contains(&shards.len())
-}
-
 /// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// The outcome of an `Exec`, from this attempt or an earlier one.
-    Outcome(RequestOutcome),
-    /// Not applied: this group does not serve a shard that the command needs.
+    /// The result of a write, from this attempt or an earlier one.
+    Done(kvpaxos::Response),
+    /// Not applied: this group does not serve the key's shard.
     WrongGroup(WrongGroup),
-    /// Not applied: this prepared transaction holds a conflicting lock.
-    Blocked(TxnId),
     /// The client id has expired. This attempt was not applied, but an earlier one may have been.
     ClientExpired,
     /// The client has declared the request finished: its sequence number is below
     /// `first_incomplete`. This attempt was not applied.
     Closed,
-    /// The same id was prepared for two-phase commit and is not yet decided in all its shards.
-    Undecided,
     /// Not applied: a shard already stores the maximum number of outcomes for this client.
     SessionFull,
-    /// Each shard's vote on a `Prepare`.
-    Votes(Vec<(ShardId, Vote)>),
-    /// The transaction's status in each shard after a `Decide` or `Fence`.
-    TxnStatus(Vec<TxnStatus>),
     /// The command was applied, or had nothing left to do.
     Ok,
     /// Not applied: the group has not reached the command's configuration yet.
     ConfigNotReached,
     /// Not applied: the command is invalid or outdated.
     Refused,
-    /// This attempt was not applied: the start timestamp of the new transaction is too old.
-    /// Carries the leader's time.
-    ClockBehind(StartTimestamp),
-    /// The latest versions of those of the command's shards that this group serves.
-    Clocks(Vec<(ShardId, Version)>),
-    /// The reply to a step of a backup.
-    Backup(BackupReply),
-    /// Not applied: the group is paused for a backup. The leader passes this on as `Busy`.
-    Paused,
 }
 
 /// Routing hints from a group that does not serve a requested shard.
@@ -308,15 +140,10 @@ pub struct WrongGroup {
 }
 
 /// A read-only request to a group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
-#[strum_discriminants(name(QueryKind), vis(pub(crate)), derive(Deserialize))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// Reads these keys atomically.
-    Read(Vec<Bytes>),
-    /// Reads one page from those of these shards that the group serves.
-    Scan(Vec<ShardId>, Scan),
-    /// Returns a transaction's status in a shard.
-    TxnStatus(TxnId, ShardId),
+    /// Reads one key.
+    Get(Bytes),
     /// Reads the next chunk of an outgoing shard. Only nodes may send this.
     Chunk {
         /// The migrating shard.
@@ -330,49 +157,21 @@ pub enum Query {
     PendingMigrations,
     /// Lists the served shards, for operators and tests.
     Overview,
-    /// Reads these keys and locks them at the leader. An empty list releases the transaction's
-    /// locks.
-    ///
-    /// The locks are not replicated, and the leader does not confirm its leadership first. The
-    /// values may therefore be outdated, and the transaction must validate them. A value that is
-    /// committed but not yet applied [has no version](ReadResult::lacks_version).
-    ReadForUpdate(TxnId, TxnStart, Vec<Bytes>),
-    /// Checks that each `(key, exists, version)` is still current.
-    Validate(Vec<(Bytes, bool, Version)>),
-    /// Returns a transaction's participants, if any shard of this group has a record of it.
-    Participants(TxnId),
-    /// Lists decided transactions of expired clients whose records are still stored, starting after
-    /// the given record. Only nodes may send this.
-    OrphanedTxns(Option<(ShardId, TxnId)>),
-    /// Lists the prepared transactions, for operators.
-    PreparedTxns,
     /// Returns the configuration at the replica that is asked, which needs no leader.
     LocalMap,
-    /// Reads the changes for a watch.
-    Changes(ChangesQuery),
-    /// A read for a backup.
-    Backup(BackupQuery),
     /// Returns figures of the replica that is asked, which needs no leader.
     LocalStats,
-    /// Returns the time of the group that serves this shard.
-    Time(ShardId),
+    /// Returns the number of the highest [layer](crate::layer) that the group runs.
+    TopLayer,
 }
 
 /// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueryResult {
-    /// The values, in the order of the requested keys.
-    Read(Vec<ReadResult>),
-    /// One page of a scan, and the shards that it lacks because this group does not serve them.
-    Page(Page, Vec<ShardId>),
-    /// This group does not serve a shard that the query needs.
+    /// The key's value and version, if it exists.
+    Value(Option<VersionedValue>),
+    /// This group does not serve the key's shard.
     WrongGroup(WrongGroup),
-    /// This prepared transaction holds a write lock on a requested key.
-    Blocked(TxnId),
-    /// The result exceeds the size limit. Request fewer keys.
-    TooLarge,
-    /// The transaction's status in the shard.
-    TxnStatus(TxnStatus),
     /// The requested chunk.
     Chunk(TransferChunk),
     /// The group has not reached the query's configuration yet.
@@ -387,27 +186,12 @@ pub enum QueryResult {
     PendingMigrations(Box<PendingMigrations>),
     /// The served shards.
     Overview(GroupOverview),
-    /// Validation succeeded. A failed validation returns the current values as
-    /// [`Read`](Self::Read).
-    Unchanged,
-    /// The transaction's shards, sorted, or `None` if it is unknown here.
-    Participants(Option<Vec<ShardId>>),
-    /// The decisions to deliver again before the records can be discarded.
-    OrphanedTxns(Vec<Decision>),
-    /// The prepared transactions.
-    PreparedTxns(Vec<PreparedTxn>),
-    /// No key was locked. See [`Response::ClockBehind`].
-    ClockBehind(StartTimestamp),
     /// The replica's configuration.
     Map(Box<ShardMap>),
-    /// The changes for a watch.
-    Changes(Changes),
-    /// The result of a read for a backup.
-    Backup(BackupReply),
     /// The replica's figures.
     Stats(GroupStats),
-    /// The group's time, if it has one. The leader fills it in.
-    Time(Option<Timestamp>),
+    /// The number of the highest layer.
+    TopLayer(u8),
 }
 
 /// The figures of one replica, for monitoring.
@@ -425,25 +209,6 @@ pub struct GroupStats {
     pub frozen: u64,
     /// The number of shards received since the replica last started from a snapshot.
     pub received: u64,
-    /// The start of the oldest prepared transaction, by its client's clock.
-    pub oldest_prepared: Option<StartTimestamp>,
-}
-
-/// A summary of a prepared transaction, for operators. The key and waiter lists may be truncated.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PreparedTxn {
-    /// The transaction.
-    pub id: TxnId,
-    /// The start timestamp.
-    pub start_ts: StartTimestamp,
-    /// All shards of the transaction.
-    pub participants: Vec<ShardId>,
-    /// The keys that it has write-locked in this group.
-    pub writes: Vec<Bytes>,
-    /// The keys that it has read-locked in this group.
-    pub reads: Vec<Bytes>,
-    /// The requests that wait for it at the leader. A read appears as [`TxnId::NONE`].
-    pub waiters: Vec<TxnId>,
 }
 
 /// A group's migration state, as polled by its migrator.
@@ -490,21 +255,57 @@ pub struct GroupOverview {
     pub serving: Vec<(ShardId, u64)>,
 }
 
-impl Query {
-    /// Returns the variant that `bytes` encode, without decoding its fields.
-    pub(crate) fn peek(mut bytes: &[u8]) -> Option<QueryKind> {
-        codec::decode_prefix(&mut bytes).ok()
+impl_layer_codec!(LAYER, Response);
+impl_layer_codec!(LAYER, Query);
+impl_layer_codec!(LAYER, QueryResult);
+
+// The tags of an encoded `Command`. A write is encoded by hand, so that decoding copies nothing.
+const WRITE: u8 = 0;
+const MIGRATOR: u8 = 1;
+
+impl Command {
+    /// Returns whether `bytes` encode a write, without decoding them.
+    #[must_use]
+    pub fn is_write(bytes: &[u8]) -> bool {
+        bytes.starts_with(&[LAYER, WRITE])
+    }
+}
+
+impl Codec for Command {
+    fn encode(&self, buf: &mut Vec<u8>) {
+        match self {
+            Self::Write(request) => request.encode(buf),
+            Self::Migrator(command) => encode(&(LAYER, MIGRATOR, command), buf),
+        }
     }
 
-    /// Returns whether the query reads several keys, which overlapping transactions could keep
-    /// locked indefinitely.
-    pub(crate) fn can_starve(&self) -> bool {
-        match self {
-            Self::Read(keys) => keys.len() > 1,
-            Self::Validate(expected) => expected.len() > 1,
-            _ => false,
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        match bytes.strip_prefix(&[LAYER, MIGRATOR]) {
+            Some(command) => decode(command).map(Self::Migrator),
+            None => WriteRequest::decode(bytes).map(Self::Write),
         }
     }
 }
 
-impl_codec!(Command, Response, Query, QueryResult);
+/// The encoding of a [`Command::Write`].
+impl Codec for WriteRequest {
+    fn encode(&self, buf: &mut Vec<u8>) {
+        let RequestId { client, seq } = self.id;
+        buf.extend([LAYER, WRITE]);
+        for number in [client.number, client.nonce, seq.0, self.first_incomplete.0] {
+            buf.extend(number.to_le_bytes());
+        }
+        self.op.encode(buf);
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        if [reader.u8()?, reader.u8()?] != [LAYER, WRITE] {
+            return None;
+        }
+        let client = ClientId { number: reader.u64()?, nonce: reader.u64()? };
+        let id = RequestId { client, seq: SeqNum(reader.u64()?) };
+        let first_incomplete = SeqNum(reader.u64()?);
+        Some(Self { id, first_incomplete, op: Codec::decode(&reader.remaining())? })
+    }
+}

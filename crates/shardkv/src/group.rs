@@ -1,41 +1,24 @@
 //! The replicated state of a group: its configuration and its shards.
 //!
 //! A group serves a shard only if its own log says so, and reads pass the same ownership check as
-//! writes. `migration.rs` changes ownership, `execute.rs` writes, and `queries.rs` reads.
-//! `scan.rs`, `expiry.rs`, `watch.rs` and `backup.rs` each add one feature.
+//! writes. `migration.rs` changes ownership, `write.rs` writes, and `queries.rs` reads.
 
 #![deny(clippy::disallowed_methods)]
 
-mod backup;
-mod execute;
-mod expiry;
 mod lost;
 mod migration;
 mod queries;
-mod scan;
-mod shrink;
-mod watch;
+mod write;
 
 use std::collections::BTreeMap;
 
-use kvpaxos::{Table, Timestamp};
 use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, ExpiredClients, Gid, Scheme, ShardId, ShardMap};
+use table::History;
 
 use crate::{
-    Map,
-    command::{Response, WrongGroup},
-    shard::{OpCounter, Shard},
-    transfer::TransferCursor,
+    Attachment, ClientId, LAYER, Map, Shard, TransferCursor, WrongGroup, shard::OpCounter,
 };
-pub use backup::{
-    BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, MAX_PAUSE, ShardCopy,
-};
-pub(crate) use backup::{BackupPhase, MAX_TXNS_PER_QUERY};
-
-/// The maximum number of entries in the lists for the migrator, recovery and operators. Incoming
-/// shards are counted per old owner.
-pub(crate) const MAX_LISTED: usize = 32;
 
 /// The migration phase of an owned shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,44 +51,42 @@ impl Phase {
 
 /// A shard that this group serves or is receiving.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnedShard {
+pub struct OwnedShard<A = ()> {
     /// The migration phase.
     pub phase: Phase,
     /// The shard's data.
-    pub shard: Shard,
+    pub shard: Shard<A>,
 }
 
 /// A shard that this group no longer serves. It is *frozen* until the new owner has installed it,
 /// and then *dropped* until its memory is freed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RetiredShard {
+pub struct RetiredShard<A = ()> {
     /// The new owner. [`Gid::NONE`] if the shard is unassigned or the copy was abandoned.
     pub to: Gid,
     /// The shard's data when it was frozen.
-    pub shard: Shard,
+    pub shard: Shard<A>,
     /// Whether this copy can be freed: the new owner has installed the shard, or the copy is an
     /// abandoned partial one.
     pub is_dropped: bool,
 }
 
-/// The state machine of one replica group.
+/// The state machine of one replica group. `A` is what a [higher layer](crate::layer) keeps in each
+/// shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Group {
+pub struct Group<A = ()> {
     gid: Gid,
-    pub(crate) map: ShardMap,
-    pub(crate) expired: ExpiredClients,
-    pub(crate) owned: BTreeMap<ShardId, OwnedShard>,
+    pub(crate) top_layer: u8,
+    map: ShardMap,
+    expired: ExpiredClients,
+    owned: BTreeMap<ShardId, OwnedShard<A>>,
     /// Also keyed by configuration, because a shard can return and leave again before its old copy
     /// is freed.
-    retired: BTreeMap<(ShardId, ConfigNum), RetiredShard>,
+    retired: BTreeMap<(ShardId, ConfigNum), RetiredShard<A>>,
     /// For each shard, the last configuration that reassigned it while this group held it unfrozen.
     /// It proves to a group that waits under an earlier configuration that the shard will not come.
     last_held: Map<ShardId, ConfigNum>,
-    /// The leader's time in the latest command that had one. `None` until a key has a deadline.
-    pub(crate) now: Option<Timestamp>,
-    /// `None` until a shard is watched.
-    history_budget: Option<watch::HistoryBudget>,
-    pub(crate) backup: backup::BackupState,
+    history_growth: usize,
     /// Bytes freed by deletes and from dropped shards since the last call of `take_freed_bytes`.
     #[serde(skip)]
     pub(crate) freed_bytes: u64,
@@ -117,16 +98,24 @@ impl Group {
     /// Creates a group with no shards, at the initial configuration.
     #[must_use]
     pub fn new(gid: Gid) -> Self {
+        Self::below(LAYER, gid)
+    }
+}
+
+impl<A: Attachment> Group<A> {
+    /// Creates a group to be wrapped by the layers up to `top_layer`. It takes shards only from groups
+    /// with the same layers.
+    #[must_use]
+    pub fn below(top_layer: u8, gid: Gid) -> Self {
         Self {
             gid,
+            top_layer,
             map: ShardMap::initial(Scheme::default(), 1),
             expired: ExpiredClients::default(),
             owned: BTreeMap::new(),
             retired: BTreeMap::new(),
             last_held: Map::default(),
-            now: None,
-            history_budget: None,
-            backup: backup::BackupState::default(),
+            history_growth: 0,
             freed_bytes: 0,
             received_shards: OpCounter::default(),
         }
@@ -144,78 +133,96 @@ impl Group {
         &self.map
     }
 
+    /// Returns whether the group refuses this client id, and may have discarded its records.
+    #[must_use]
+    pub fn is_expired(&self, client: ClientId) -> bool {
+        self.expired.contains(client)
+    }
+
     /// Returns the shards that the group serves or is receiving.
-    pub fn owned(&self) -> impl Iterator<Item = (ShardId, &OwnedShard)> {
+    pub fn owned(&self) -> impl Iterator<Item = (ShardId, &OwnedShard<A>)> {
         self.owned.iter().map(|(shard, owned)| (*shard, owned))
     }
 
     /// Returns the frozen and dropped shards that are not freed yet, each with the configuration
     /// that reassigned it.
-    pub fn retired(&self) -> impl Iterator<Item = (ShardId, ConfigNum, &RetiredShard)> {
+    pub fn retired(&self) -> impl Iterator<Item = (ShardId, ConfigNum, &RetiredShard<A>)> {
         self.retired.iter().map(|((shard, config), retired)| (*shard, *config, retired))
     }
 
     /// Returns the shard of `key`, if this group serves it.
     #[must_use]
-    pub fn shard_for_key(&self, key: &[u8]) -> Option<&Shard> {
+    pub fn shard_for_key(&self, key: &[u8]) -> Option<&Shard<A>> {
         self.serving(self.map.shard_of(key))
     }
 
-    pub(crate) fn serving(&self, shard: ShardId) -> Option<&Shard> {
+    /// Returns a shard, if this group serves it.
+    #[must_use]
+    pub fn serving(&self, shard: ShardId) -> Option<&Shard<A>> {
         let owned = self.owned.get(&shard)?;
         owned.phase.is_serving().then_some(&owned.shard)
     }
 
-    pub(crate) fn serving_mut(&mut self, shard: ShardId) -> Option<&mut Shard> {
-        let owned = self.owned.get_mut(&shard)?;
-        owned.phase.is_serving().then_some(&mut owned.shard)
-    }
-
-    pub(crate) fn is_serving(&self, shard: ShardId) -> bool {
+    /// Returns whether this group serves `shard`.
+    #[must_use]
+    pub fn is_serving(&self, shard: ShardId) -> bool {
         self.owned.get(&shard).is_some_and(|owned| owned.phase.is_serving())
     }
 
-    pub(crate) fn served_shards(&self) -> impl Iterator<Item = (ShardId, &Shard)> {
+    /// Returns the shards that this group serves, in order.
+    pub fn served_shards(&self) -> impl Iterator<Item = (ShardId, &Shard<A>)> {
         let served = self.owned.iter().filter(|(_, owned)| owned.phase.is_serving());
         served.map(|(shard, owned)| (*shard, &owned.shard))
     }
 
-    /// Calls `update` for those of `shards` that are served here, and returns their clocks.
-    pub(crate) fn update_tables(
+    /// Calls `update` for a shard that this group serves. Clients change a shard in no other way.
+    ///
+    /// # Errors
+    ///
+    /// If the shard is not served here.
+    pub fn update_if_serving<T>(
         &mut self,
-        shards: &[ShardId],
-        update: impl Fn(&mut Table),
-    ) -> Response {
-        self.reject_if_none_served(shards).unwrap_or_else(|| {
-            let clocks = shards.iter().filter_map(|shard| {
-                let table = &mut self.serving_mut(*shard)?.table;
-                update(table);
-                Some((*shard, table.clock()))
-            });
-            Response::Clocks(clocks.collect())
-        })
+        shard: ShardId,
+        update: impl FnOnce(&mut Shard<A>) -> T,
+    ) -> Result<T, WrongGroup> {
+        let owned = self.owned.get_mut(&shard).filter(|owned| owned.phase.is_serving());
+        let Some(OwnedShard { shard, .. }) = owned else { return Err(self.hints(shard)) };
+        let history_bytes = |shard: &Shard<A>| shard.table.history().map_or(0, History::bytes);
+        let (clock, bytes, history) = (shard.clock(), shard.table.bytes(), history_bytes(shard));
+        let result = update(shard);
+        if shard.table.last_deletion() > clock {
+            self.freed_bytes += bytes.saturating_sub(shard.table.bytes()) as u64;
+        }
+        self.history_growth += history_bytes(shard).saturating_sub(history);
+        Ok(result)
     }
 
-    /// Returns a `WrongGroup` response if none of `shards` is served here.
-    pub(crate) fn reject_if_none_served(&self, shards: &[ShardId]) -> Option<Response> {
-        self.wrong_group_for_all(shards).map(Response::WrongGroup)
+    /// Returns the bytes that updates have added to the tables' [histories](History) since the last
+    /// call. A layer that starts a history must bound it.
+    pub fn take_history_growth(&mut self) -> usize {
+        std::mem::take(&mut self.history_growth)
+    }
+
+    /// Returns routing hints if any of `shards` is not served here.
+    #[must_use]
+    pub fn wrong_group(&self, shards: &[ShardId]) -> Option<WrongGroup> {
+        shards.iter().find(|shard| !self.is_serving(**shard)).map(|missing| self.hints(*missing))
     }
 
     /// Returns routing hints if none of `shards` is served here.
-    fn wrong_group_for_all(&self, shards: &[ShardId]) -> Option<WrongGroup> {
+    #[must_use]
+    pub fn wrong_group_for_all(&self, shards: &[ShardId]) -> Option<WrongGroup> {
         if shards.iter().any(|shard| self.is_serving(*shard)) {
             return None;
         }
         self.wrong_group(shards)
     }
 
-    /// Returns routing hints if any of `shards` is not served here.
-    pub(crate) fn wrong_group(&self, shards: &[ShardId]) -> Option<WrongGroup> {
-        let missing = shards.iter().find(|shard| !self.is_serving(**shard))?;
-        let previous_owner = match self.owned.get(missing).map(|owned| &owned.phase) {
-            Some(Phase::Incoming { .. }) => self.map.sources(*missing).next().unwrap_or(Gid::NONE),
+    fn hints(&self, missing: ShardId) -> WrongGroup {
+        let previous_owner = match self.owned.get(&missing).map(|owned| &owned.phase) {
+            Some(Phase::Incoming { .. }) => self.map.sources(missing).next().unwrap_or(Gid::NONE),
             _ => Gid::NONE,
         };
-        Some(WrongGroup { config: self.map.num, previous_owner })
+        WrongGroup { config: self.map.num, previous_owner }
     }
 }

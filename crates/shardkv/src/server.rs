@@ -1,6 +1,5 @@
-//! Runs a node that hosts replicas of one or more groups. Each replica has three background tasks:
-//! a [`Migrator`] moves shards, an [`IntentResolver`] finishes stuck transactions, and a timer
-//! tells the replica the wall-clock time.
+//! Runs a node that hosts replicas of one or more groups. Each replica has two background tasks: a
+//! [`Migrator`] moves shards, and a timer tells the replica the wall-clock time.
 
 use std::{
     collections::BTreeMap,
@@ -12,10 +11,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use net::{Addr, Role, RunningNode};
 use paxosrsm::{
     Codec, Config, ConsensusEngine, Members, NetworkConfig, RequestError, RetryingClient,
+    StateMachine,
     client_service::{self, RequestValidator},
     message::{Reply, Request},
     server::{
@@ -31,12 +31,9 @@ use tokio::{
 };
 
 use crate::{
-    Command, Connections, Group, MigratorCommand, Query,
+    Command, Connections, Group, LAYER, MigratorCommand, Query,
     client::addrs,
-    command::{CommandKind, QueryKind, is_shard_list},
     migrator::{Migrator, MigratorReply, MigratorRequest, MigratorRequestId},
-    participant::StuckTxn,
-    txn::MAX_OPERATIONS,
 };
 
 /// The timeout of one migrator request with its retries: enough for large chunks on a slow link.
@@ -51,16 +48,17 @@ pub struct NodeOptions {
     pub master: BTreeMap<NodeId, Addr>,
     /// The bytes of applied commands after which a group takes a snapshot.
     pub snapshot_bytes: u64,
-    /// The resolver for stuck transactions.
-    pub resolver: Arc<dyn IntentResolver>,
-    /// The node's wall clock. The clocks of a group's voters decide when its keys expire.
+    /// The node's wall clock. Only higher layers use the [time](paxosrsm::GroupClock) of a group.
     pub clock: WallClock,
 }
 
-/// Starts this node's replica of each group. The replicas share one log and one address.
+/// A running node.
 ///
-/// The node's handle has the shardmaster's members, which the node follows. Save them when they
+/// Its handle has the shardmaster's members, which the node follows. Save them when they
 /// change: at the next start, [`NodeOptions::master`] must list at least one that still exists.
+pub type Node = RunningNode<watch::Receiver<Members>>;
+
+/// Starts this node's replica of each group. The replicas share one log and one address.
 ///
 /// # Errors
 ///
@@ -68,12 +66,26 @@ pub struct NodeOptions {
 pub async fn open<E: ConsensusEngine>(
     options: NodeOptions,
     groups: Vec<(E, NodeStorage)>,
-) -> Result<RunningNode<watch::Receiver<Members>>, OpenError> {
-    let NodeOptions { mut network_config, master, snapshot_bytes, resolver, clock } = options;
+) -> Result<Node, OpenError> {
+    Ok(open_wrapped(options, groups, Group::new).await?.0)
+}
+
+/// Like [`open`], for a state machine that [wraps](crate::layer) a [`Group`]. Also returns what that
+/// layer's own background tasks need.
+///
+/// # Errors
+///
+/// As for [`open`].
+pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine + RequestValidator>(
+    options: NodeOptions,
+    groups: Vec<(E, NodeStorage)>,
+    new_state: fn(Gid) -> M,
+) -> Result<(Node, Vec<ReplicaContext>), OpenError> {
+    let NodeOptions { mut network_config, master, snapshot_bytes, clock } = options;
     let log = groups.first().and_then(|(_, storage)| storage.wal.clone());
     let (me, seed) = (network_config.me, network_config.seed);
     let with_state = |(engine, storage): (E, NodeStorage)| {
-        let initial = Group::new(storage.group);
+        let initial = new_state(storage.group);
         (engine, storage, initial)
     };
     let groups = groups.into_iter().map(with_state).collect();
@@ -83,7 +95,7 @@ pub async fn open<E: ConsensusEngine>(
     let config = Config { me, snapshot_bytes };
     let (mut node, replicas) =
         open_all(groups, config, network_config, |server, handles: &ReplicaHandles<E>| {
-            client_service::mount::<E, Group>(server, handles, log)
+            client_service::mount::<E, M>(server, handles, log)
         })
         .await?;
     let identity = replicas[0].identity.clone();
@@ -97,6 +109,7 @@ pub async fn open<E: ConsensusEngine>(
     let master_members = master_members.ok_or(OpenError::Config("no shardmaster".to_owned()))?;
     let other_groups =
         paxosrsm::Connections::<Group>::with_identity(network, identity, BTreeMap::new(), seed);
+    let mut contexts = Vec::new();
     for RunningReplica { group: gid, handle, notifications, .. } in replicas {
         let seed = seed ^ u64::from(gid.0);
         let is_leader = Arc::new(AtomicBool::new(false));
@@ -112,15 +125,19 @@ pub async fn open<E: ConsensusEngine>(
         };
         node.tasks.spawn(run_migrator::<E>(transport));
         let connections = Connections::from_parts(other_groups.clone(), master.clone());
-        let context =
-            ResolverContext { me, gid, connections, seed: seed ^ 0x9E7, notifications, is_leader };
-        node.tasks.spawn(resolver.run(context));
+        contexts.push(ReplicaContext {
+            gid,
+            connections,
+            seed: seed ^ 0x9E7,
+            notifications,
+            is_leader,
+        });
     }
-    Ok(node.with_handle(master_members))
+    Ok((node.with_handle(master_members), contexts))
 }
 
-/// Clients may send the commands of transactions, watches and backups. Other nodes may also copy and
-/// freeze a shard. The rest come from the local migrator and scheduler, which bypass this service.
+/// Clients may write and read keys. Other nodes may also copy and freeze a shard. The rest comes from
+/// the local migrator, which bypasses this service.
 impl RequestValidator for Group {
     const SERVICE: &'static str = "shards";
 
@@ -129,116 +146,46 @@ impl RequestValidator for Group {
         net::ConnectionLimits { max_in_flight: 1024, ..net::ConnectionLimits::CLIENT };
 
     fn validate_command(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
-        let command = Command::decode(bytes).ok_or(RequestError::Malformed)?;
-        let is_allowed = match &command {
-            Command::Exec { .. } | Command::Participant(_) | Command::Forget(_) => true,
-            Command::StartWatch(_) | Command::SkipVersions(..) | Command::Backup(_) => true,
-            Command::Migrator(MigratorCommand::Freeze { .. }) => node.is_some(),
-            Command::Migrator(_) | Command::Tick(_) | Command::Shrink(_) => false,
-        };
-        match (is_allowed, command.is_within_limits()) {
-            (true, true) => Ok(()),
-            (true, false) => Err(RequestError::TooLarge),
-            (false, _) => Err(RequestError::Malformed),
+        match Command::decode(bytes).ok_or(RequestError::Malformed)? {
+            Command::Write(request) => request.key().map(drop).ok_or(RequestError::TooLarge),
+            Command::Migrator(MigratorCommand::Freeze { .. }) if node.is_some() => Ok(()),
+            Command::Migrator(_) => Err(RequestError::Malformed),
         }
     }
 
     fn role_for_command(bytes: &Bytes) -> Role {
-        use CommandKind as Kind;
-        match Command::peek(bytes) {
-            None | Some(Kind::Exec | Kind::Participant | Kind::StartWatch) => Role::Client,
-            Some(Kind::SkipVersions | Kind::Backup) => Role::Admin,
-            Some(Kind::Forget | Kind::Migrator | Kind::Tick | Kind::Shrink) => Role::Node,
-        }
-    }
-
-    fn role_for_query(query: &Bytes) -> Role {
-        if Query::peek(query) == Some(QueryKind::Backup) { Role::Admin } else { Role::Client }
+        // A command of a higher layer is refused as malformed, whoever sends it.
+        let is_of_migrator = bytes.first() == Some(&LAYER) && !Command::is_write(bytes);
+        if is_of_migrator { Role::Node } else { Role::Client }
     }
 
     fn validate_query(node: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
         match Query::decode(query).ok_or(RequestError::Malformed)? {
-            Query::Read(keys) if keys.len() > MAX_OPERATIONS => Err(RequestError::TooLarge),
-            Query::Chunk { .. } | Query::OrphanedTxns(_) if node.is_none() => {
-                Err(RequestError::Malformed)
-            }
-            Query::ReadForUpdate(_, _, keys) if keys.len() > MAX_OPERATIONS => {
-                Err(RequestError::TooLarge)
-            }
-            Query::Validate(expected) if expected.len() > MAX_OPERATIONS => {
-                Err(RequestError::TooLarge)
-            }
-            Query::Scan(shards, scan)
-                if !is_shard_list(&shards) || !scan.range.is_within_limits() =>
-            {
-                Err(RequestError::TooLarge)
-            }
-            Query::Changes(it) if !is_shard_list(&it.after) || !it.range.is_within_limits() => {
-                Err(RequestError::TooLarge)
-            }
-            Query::PendingMigrations => Err(RequestError::Malformed),
-            Query::Read(_)
-            | Query::Scan(..)
-            | Query::Changes(_)
-            | Query::Backup(_)
-            | Query::TxnStatus(..)
-            | Query::Chunk { .. }
+            Query::Get(_)
             | Query::Overview
             | Query::LocalMap
             | Query::LocalStats
-            | Query::Time(_)
-            | Query::ReadForUpdate(..)
-            | Query::Validate(_)
-            | Query::Participants(_)
-            | Query::OrphanedTxns(_)
-            | Query::PreparedTxns => Ok(()),
+            | Query::TopLayer => Ok(()),
+            Query::Chunk { .. } if node.is_some() => Ok(()),
+            Query::Chunk { .. } | Query::PendingMigrations => Err(RequestError::Malformed),
         }
     }
 }
 
-/// Resolves prepared transactions whose coordinator has failed or which are deadlocked.
-///
-/// A group can detect such a transaction but cannot decide it alone. `txn2pc` provides the
-/// implementation.
-pub trait IntentResolver: Send + Sync + 'static {
-    /// Returns the resolver task for one replica. The task is dropped when the node shuts down.
-    fn run(&self, context: ResolverContext) -> BoxFuture<'static, ()>;
-}
-
-/// A resolver that does nothing. A prepared transaction keeps its locks until a client decides it.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct NoResolver;
-
-impl IntentResolver for NoResolver {
-    fn run(&self, _: ResolverContext) -> BoxFuture<'static, ()> {
-        Box::pin(std::future::ready(()))
-    }
-}
-
-/// The identity, connections and notifications that a replica gives its [`IntentResolver`].
-pub struct ResolverContext {
-    /// The local node.
-    pub me: NodeId,
+/// What a replica gives to a background task of a higher layer.
+pub struct ReplicaContext {
     /// The replica's group.
     pub gid: Gid,
     /// Connections to all groups and the shardmaster, with the permissions of a node.
     pub connections: Connections,
     /// A random seed that differs between replicas.
     pub seed: u64,
-    notifications: mpsc::Receiver<Bytes>,
+    /// The replica's [notifications](paxosrsm::message::Output::Notification). They end when it stops.
+    pub notifications: mpsc::Receiver<Bytes>,
     is_leader: Arc<AtomicBool>,
 }
 
-impl ResolverContext {
-    /// Waits for the next stuck transaction. Returns `None` once the replica has stopped.
-    pub async fn next_stuck(&mut self) -> Option<StuckTxn> {
-        loop {
-            if let Some(stuck) = StuckTxn::decode(&self.notifications.recv().await?) {
-                return Some(stuck);
-            }
-        }
-    }
-
+impl ReplicaContext {
     /// Returns whether the replica was the leader when its migrator last checked.
     #[must_use]
     pub fn is_leader(&self) -> bool {
@@ -254,7 +201,7 @@ struct MigratorTransport<E: ConsensusEngine> {
     other_groups: paxosrsm::Connections<Group>,
     master: shardmaster::Connections,
     seed: u64,
-    /// Updated at each tick of the migrator, and shared with the [`ResolverContext`].
+    /// Updated at each tick of the migrator, and shared with the [`ReplicaContext`].
     is_leader: Arc<AtomicBool>,
 }
 

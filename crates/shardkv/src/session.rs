@@ -1,276 +1,208 @@
-//! Per-shard client sessions, which apply each request at most once, even across migrations.
+//! A shard's record of each request that its client may still repeat.
 //!
-//! One table holds the records of single operations and of two-phase commits. Each request carries
-//! the client's lowest unfinished sequence number, `first_incomplete`. Requests below it are
-//! *closed*: their records are discarded, and late duplicates are refused.
+//! The records belong to the shard, not to the group, and move with it. So whichever group serves a
+//! key also knows the requests that were applied to it (Lee et al., *Implementing Linearizability at
+//! Large Scale and Low Latency*, 2015).
+//!
+//! A record is discarded only when its request is refused from then on. Each request carries its
+//! client's lowest unfinished sequence number, `first_incomplete`, which *closes* those below it. And
+//! the shardmaster lets client ids *expire*.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{fmt, sync::Arc};
 
+use indexmap::map::Entry;
 use paxosrsm::{ClientId, SeqNum};
 use serde::{Deserialize, Serialize};
-use shardmaster::{ExpiredClients, ShardId};
+use shardmaster::ExpiredClients;
+use smallvec::SmallVec;
 
-use crate::{AbortReason, OpResult, ReadResult, TxnId};
+use crate::Map;
 
 /// The maximum number of records per client in one shard. At the limit, new requests are refused
 /// until the client finishes its oldest request.
 pub const MAX_RECORDS: usize = 1024;
 
-/// The maximum total size of the `Get` results that one shard keeps to answer retried
-/// transactions. Beyond this size, the oldest values become [`OpResult::Discarded`].
-pub const MAX_KEPT_READ_BYTES: usize = 4 << 20;
-
-/// The final outcome of a request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RequestOutcome {
-    /// The request was applied, with these results.
-    Committed(Vec<OpResult>),
-    /// The request was not applied and never will be.
-    Aborted(AbortReason),
+/// Identifies a request. A resent request keeps its id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RequestId {
+    /// The client that issued it.
+    pub client: ClientId,
+    /// The client's sequence number.
+    pub seq: SeqNum,
 }
 
-impl RequestOutcome {
-    /// Returns whether the request was applied.
+impl RequestId {
+    /// A placeholder that matches no request, because client ids start at 1.
+    pub const NONE: Self = Self { client: ClientId::lowest(0), seq: SeqNum(0) };
+
+    /// Returns whether a client can have issued the id.
     #[must_use]
-    pub fn is_committed(&self) -> bool {
-        matches!(self, Self::Committed(_))
+    pub fn is_valid(self) -> bool {
+        self.client.number > 0 && self.seq.0 > 0
     }
 }
 
-/// A shard's record of one request.
+impl fmt::Display for RequestId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.client, self.seq.0)
+    }
+}
+
+/// One client's records in one shard. The record `R` of a write is its response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RequestRecord {
-    /// The shard voted yes and waits for the decision.
-    Prepared,
-    /// The request was committed or aborted.
-    Finished {
-        /// The outcome, with the results of this shard's operations only.
-        outcome: RequestOutcome,
-        /// All shards of a two-phase commit. Empty for a single-group request.
-        participants: Vec<ShardId>,
-        /// The record's place in the order in which `Get` results are discarded, lowest first. It
-        /// is stored here so that it migrates with the record.
-        read_order: u64,
-    },
-}
-
-impl RequestRecord {
-    /// Creates the record of a finished request. [`ShardSessions::set`] assigns its `read_order`.
-    #[must_use]
-    pub fn finished(outcome: RequestOutcome, participants: Vec<ShardId>) -> Self {
-        Self::Finished { outcome, participants, read_order: 0 }
-    }
-
-    /// Returns the order and total size of the read values, if the record holds any.
-    fn kept_reads(&self) -> Option<(u64, usize)> {
-        let Self::Finished { outcome: RequestOutcome::Committed(results), read_order, .. } = self
-        else {
-            return None;
-        };
-        let bytes = results.iter().map(value_bytes).sum();
-        (bytes > 0).then_some((*read_order, bytes))
-    }
-}
-
-fn value_bytes(result: &OpResult) -> usize {
-    match result {
-        OpResult::Read(ReadResult { value: Some(value), .. }) => value.len(),
-        _ => 0,
-    }
-}
-
-/// An index of the records that hold read values.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct KeptReads {
-    by_order: BTreeSet<(u64, TxnId)>,
-    bytes: usize,
-}
-
-impl KeptReads {
-    fn insert(&mut self, id: TxnId, record: &RequestRecord) {
-        if let Some((order, bytes)) = record.kept_reads() {
-            self.by_order.insert((order, id));
-            self.bytes += bytes;
-        }
-    }
-
-    fn remove(&mut self, id: TxnId, record: &RequestRecord) {
-        if let Some((order, bytes)) = record.kept_reads() {
-            self.by_order.remove(&(order, id));
-            self.bytes -= bytes;
-        }
-    }
-}
-
-/// One client's records in one shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SessionState {
+#[serde(bound(deserialize = "R: Deserialize<'de>"))]
+pub struct Session<R> {
     /// The lowest sequence number that the client may still retry.
-    pub first_incomplete: SeqNum,
-    /// The records, sorted by sequence number. Usually only a few.
-    pub records: Vec<(SeqNum, RequestRecord)>,
+    first_incomplete: SeqNum,
+    /// Sorted by sequence number. Usually there is one, which is stored inline.
+    #[serde(deserialize_with = "table::read_collection::<_, (SeqNum, R), _>")]
+    records: SmallVec<[(SeqNum, R); 1]>,
 }
 
-impl SessionState {
+impl<R> Session<R> {
+    /// Returns the record of a request.
+    #[must_use]
+    pub fn record(&self, seq: SeqNum) -> Option<&R> {
+        self.find(seq).ok().map(|index| &self.records[index].1)
+    }
+
+    /// Returns whether the client has declared the request finished.
+    #[must_use]
+    pub fn is_closed(&self, seq: SeqNum) -> bool {
+        seq < self.first_incomplete
+    }
+
+    /// Returns whether a record for `seq` would exceed [`MAX_RECORDS`]. The client's oldest open
+    /// request is always accepted, because the session cannot shrink until it finishes.
+    #[must_use]
+    pub fn is_full(&self, seq: SeqNum, first_incomplete: SeqNum) -> bool {
+        let first_kept = self.records.partition_point(|(seq, _)| *seq < first_incomplete);
+        seq > first_incomplete && self.records.len() - first_kept >= MAX_RECORDS
+    }
+
+    /// Closes the requests below `first_incomplete`, and discards those of their records that
+    /// `should_keep` does not select.
+    pub fn close_below(
+        &mut self,
+        first_incomplete: SeqNum,
+        mut should_keep: impl FnMut(SeqNum, &R) -> bool,
+    ) {
+        if first_incomplete > self.first_incomplete {
+            self.first_incomplete = first_incomplete;
+            self.records
+                .retain(|(seq, record)| *seq >= first_incomplete || should_keep(*seq, record));
+        }
+    }
+
+    /// Stores the record of a request, unless it has one.
+    pub fn insert(&mut self, seq: SeqNum, record: R) {
+        if let Err(index) = self.find(seq) {
+            self.records.insert(index, (seq, record));
+        }
+    }
+
+    /// Removes and returns the record of a request.
+    pub fn remove(&mut self, seq: SeqNum) -> Option<R> {
+        self.find(seq).ok().map(|index| self.records.remove(index).1)
+    }
+
+    /// Returns all records, sorted by sequence number.
+    #[must_use]
+    pub fn records(&self) -> &[(SeqNum, R)] {
+        &self.records
+    }
+
     fn find(&self, seq: SeqNum) -> Result<usize, usize> {
         self.records.binary_search_by_key(&seq, |(seq, _)| *seq)
     }
 }
 
-/// The sessions of all clients of one shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShardSessions {
-    /// A snapshot shares each session until that session changes.
-    clients: BTreeMap<ClientId, Arc<SessionState>>,
-    kept_reads: KeptReads,
+/// Selects no record to keep. Only a higher layer needs one after its request is refused.
+pub(crate) fn keep_none<Id, R>(_: Id, _: &R) -> bool {
+    false
 }
 
-impl ShardSessions {
+/// The sessions of all clients of one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardSessions<R> {
+    /// Sorted, but found by hash: most sessions are not in the processor's cache, and a tree would
+    /// miss it at every level. A snapshot shares them until the shard's next request.
+    clients: Arc<Map<ClientId, Session<R>>>,
+}
+
+/// A part of a migrating session: its client, its `first_incomplete`, and one record if it has any.
+pub type SessionItem<R> = (ClientId, SeqNum, Option<(SeqNum, R)>);
+
+impl<R> Default for ShardSessions<R> {
+    fn default() -> Self {
+        Self { clients: Arc::default() }
+    }
+}
+
+impl<R: Clone> ShardSessions<R> {
+    /// Returns the session of `client`, if it has used this shard.
+    #[must_use]
+    pub fn get(&self, client: ClientId) -> Option<&Session<R>> {
+        self.clients.get(&client)
+    }
+
+    /// Returns the session of `client`, which may be a new one.
+    pub fn open(&mut self, client: ClientId) -> &mut Session<R> {
+        match Arc::make_mut(&mut self.clients).entry(client) {
+            Entry::Occupied(session) => session.into_mut(),
+            Entry::Vacant(place) => {
+                place
+                    .insert_sorted(Session {
+                        first_incomplete: SeqNum(0),
+                        records: SmallVec::new(),
+                    })
+                    .1
+            }
+        }
+    }
+
     /// Returns the record of a request.
     #[must_use]
-    pub fn record(&self, id: TxnId) -> Option<&RequestRecord> {
-        let session = self.clients.get(&id.client)?;
-        session.find(id.seq).ok().map(|index| &session.records[index].1)
+    pub fn record(&self, id: RequestId) -> Option<&R> {
+        self.get(id.client)?.record(id.seq)
     }
 
-    /// Returns whether a record for `id` would exceed [`MAX_RECORDS`]. The client's oldest open
-    /// request is always accepted, because the session cannot shrink until it finishes.
-    #[must_use]
-    pub fn is_full(&self, id: TxnId, first_incomplete: SeqNum) -> bool {
-        id.seq > first_incomplete
-            && self.clients.get(&id.client).is_some_and(|session| {
-                let first_kept =
-                    session.records.partition_point(|(seq, _)| *seq < first_incomplete);
-                session.records.len() - first_kept >= MAX_RECORDS
-            })
+    /// Returns the sessions in the order of their clients.
+    pub fn iter(&self) -> impl Iterator<Item = (ClientId, &Session<R>)> {
+        self.clients.iter().map(|(client, session)| (*client, session))
     }
 
-    /// Returns whether the session can still record an abort. Aborts have a higher limit, so
-    /// that a full session does not block the resolution of a transaction.
-    #[must_use]
-    pub fn can_record_abort(&self, client: ClientId) -> bool {
-        self.clients.get(&client).is_none_or(|session| session.records.len() < 2 * MAX_RECORDS)
-    }
-
-    /// Returns whether the request is below its client's `first_incomplete`.
-    #[must_use]
-    pub fn is_closed(&self, id: TxnId) -> bool {
-        self.clients.get(&id.client).is_some_and(|session| id.seq < session.first_incomplete)
-    }
-
-    /// Raises the client's `first_incomplete` and discards the records below it. Prepared
-    /// transactions are kept until they are decided.
-    pub fn close_below(&mut self, client: ClientId, first_incomplete: SeqNum) {
-        let session = Arc::make_mut(self.clients.entry(client).or_default());
-        if first_incomplete > session.first_incomplete {
-            session.first_incomplete = first_incomplete;
-            let closed = session.records.extract_if(.., |(seq, record)| {
-                *seq < first_incomplete && *record != RequestRecord::Prepared
-            });
-            closed.for_each(|(seq, record)| self.kept_reads.remove(TxnId { client, seq }, &record));
-        }
-    }
-
-    /// Inserts or replaces the record of a request.
-    pub fn set(&mut self, id: TxnId, mut record: RequestRecord) {
-        let session = Arc::make_mut(self.clients.entry(id.client).or_default());
-        // The outcome of a request that the client has already closed is not needed.
-        if id.seq < session.first_incomplete && record != RequestRecord::Prepared {
-            return self.remove(id);
-        }
-        if let RequestRecord::Finished { read_order, .. } = &mut record
-            && let Some((newest, _)) = self.kept_reads.by_order.last()
-        {
-            *read_order = newest.saturating_add(1);
-        }
-        self.kept_reads.insert(id, &record);
-        match session.find(id.seq) {
-            Ok(index) => {
-                let old = std::mem::replace(&mut session.records[index].1, record);
-                self.kept_reads.remove(id, &old);
-            }
-            Err(index) => session.records.insert(index, (id.seq, record)),
-        }
-        self.trim_reads(MAX_KEPT_READ_BYTES);
-    }
-
-    /// Returns the total size of the stored results of `Get`s.
-    pub(crate) fn read_bytes(&self) -> usize {
-        self.kept_reads.bytes
-    }
-
-    /// Discards the oldest stored results of `Get`s until the rest fit into `max_bytes`. The records
-    /// stay. Returns the bytes freed.
-    pub(crate) fn trim_reads(&mut self, max_bytes: usize) -> usize {
-        let before = self.kept_reads.bytes;
-        while self.kept_reads.bytes > max_bytes
-            && let Some(&(_, id)) = self.kept_reads.by_order.first()
-        {
-            let session = self.clients.get_mut(&id.client).expect("an indexed session exists");
-            let index = session.find(id.seq).expect("an indexed record exists");
-            let record = &mut Arc::make_mut(session).records[index].1;
-            self.kept_reads.remove(id, record);
-            if let RequestRecord::Finished { outcome: RequestOutcome::Committed(results), .. } =
-                record
-            {
-                let reads = results.iter_mut().filter(|result| value_bytes(result) > 0);
-                reads.for_each(|result| *result = OpResult::Discarded);
-            }
-        }
-        before - self.kept_reads.bytes
-    }
-
-    /// Discards the record of a request.
-    pub fn remove(&mut self, id: TxnId) {
-        if let Some(session) = self.clients.get_mut(&id.client)
-            && let Ok(index) = session.find(id.seq)
-        {
-            self.kept_reads.remove(id, &Arc::make_mut(session).records.remove(index).1);
-        }
-    }
-
-    /// Discards the records of expired clients. Two-phase commit records are kept, because another
-    /// participant may still need the decision.
-    pub fn expire(&mut self, expired: ExpiredClients) {
-        let mut emptied = Vec::new();
-        for (client, session) in self.clients.range_mut(..expired.below) {
-            let session = Arc::make_mut(session);
-            let discarded = session.records.extract_if(.., |(_, record)| match record {
-                RequestRecord::Prepared => false,
-                RequestRecord::Finished { participants, .. } => participants.is_empty(),
-            });
-            for (seq, record) in discarded {
-                self.kept_reads.remove(TxnId { client: *client, seq }, &record);
-            }
-            emptied.extend(session.records.is_empty().then_some(*client));
-        }
-        for client in emptied {
-            self.clients.remove(&client);
-        }
-    }
-
-    /// Returns the sessions of the clients with ids from `first` on, in order.
-    pub fn iter_from(&self, first: ClientId) -> impl Iterator<Item = (ClientId, &SessionState)> {
-        self.clients.range(first..).map(|(client, session)| (*client, &**session))
-    }
-
-    /// Adds session state copied from the shard's old owner.
-    pub fn install(
+    /// Discards the sessions of expired clients, except the records that `should_keep` selects.
+    pub fn expire(
         &mut self,
-        client: ClientId,
-        first_incomplete: SeqNum,
-        record: Option<(SeqNum, RequestRecord)>,
+        expired: ExpiredClients,
+        mut should_keep: impl FnMut(RequestId, &R) -> bool,
     ) {
-        let session = Arc::make_mut(self.clients.entry(client).or_default());
+        Arc::make_mut(&mut self.clients).retain(|&client, Session { records, .. }| {
+            if !expired.contains(client) {
+                return true;
+            }
+            records.retain(|(seq, record)| should_keep(RequestId { client, seq: *seq }, record));
+            !records.is_empty()
+        });
+    }
+
+    /// Returns the sessions as items for the shard's new owner, without the first `skip`.
+    pub fn items(&self, skip: usize) -> impl Iterator<Item = SessionItem<R>> {
+        let indexes = self.iter().flat_map(|(client, session)| {
+            (0..session.records.len().max(1)).map(move |index| (client, session, index))
+        });
+        indexes.skip(skip).map(|(client, session, index)| {
+            (client, session.first_incomplete, session.records.get(index).cloned())
+        })
+    }
+
+    /// Adds an item from the shard's old owner.
+    pub fn install(&mut self, (client, first_incomplete, record): SessionItem<R>) {
+        let session = self.open(client);
         session.first_incomplete = session.first_incomplete.max(first_incomplete);
-        if let Some((seq, record)) = record
-            && let Err(index) = session.find(seq)
-        {
-            self.kept_reads.insert(TxnId { client, seq }, &record);
-            session.records.insert(index, (seq, record));
+        if let Some((seq, record)) = record {
+            session.insert(seq, record);
         }
     }
 }

@@ -3,66 +3,46 @@
 #![deny(clippy::disallowed_methods)]
 
 use bytes::Bytes;
-use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
+use paxosrsm::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};
 
 use crate::{
-    Group, GroupScheduler, TxnId,
-    command::{
-        Command, MigratorCommand, ParticipantCommand, Query, QueryKind, QueryResult, Response,
-    },
-    transfer::TransferCursor,
+    Attachment, Command, Group, MigratorCommand, Query, QueryResult, Response, TransferCursor,
+    WriteRequest,
 };
 
 /// The format version, stored in the first byte of a snapshot.
-const SNAPSHOT_VERSION: u8 = 6;
+const SNAPSHOT_VERSION: u8 = 7;
 
-impl StateMachine for Group {
+impl<A: Attachment> StateMachine for Group<A> {
     type Command = Command;
     type Response = Response;
     type Query = Query;
     type QueryResult = QueryResult;
-    type Scheduler = GroupScheduler;
+    type Scheduler = ();
 
     fn apply(&mut self, command: Command) -> Response {
-        if !command.is_within_limits() {
-            return Response::Refused;
-        }
-        let response = match command {
-            Command::Backup(command) => Response::Backup(self.apply_backup(command)),
-            _ if self.is_paused() => return Response::Paused,
-            Command::Exec { leader_time, id, first_incomplete, body, .. } => {
-                self.now = leader_time.or(self.now);
-                self.exec(id, first_incomplete, &body)
-            }
-            Command::Participant(command) => self.apply_participant(command),
-            Command::Forget(txns) => {
-                txns.into_iter().for_each(|(id, shard)| self.forget(id, shard));
-                Response::Ok
-            }
+        match command {
+            Command::Write(request) => self.write(request, |_, _| true),
             Command::Migrator(command) => self.apply_migrator(command),
-            Command::Tick(now) => self.tick(now),
-            Command::Shrink(max_bytes) => self.shrink(max_bytes),
-            Command::StartWatch(shards) => self.start_watch(&shards),
-            Command::SkipVersions(shards, to) => self.update_tables(&shards, |it| it.skip_to(to)),
-        };
-        self.trim_histories();
-        response
+        }
     }
 
+    /// Keeps the retries of a large write from filling the log. Small ones are not looked up: logging
+    /// their rare retries costs less than a second search for every request.
     fn cached_response(&self, command: &Bytes) -> Option<Response> {
-        self.recorded_outcome(command)
+        if command.len() <= net::limits::LARGE_FRAME {
+            return None;
+        }
+        self.recorded_response(&WriteRequest::decode(command)?).cloned().map(Response::Done)
     }
 
     fn needs_space(&self, command: &Command) -> bool {
         match command {
-            // A retry only asks for the recorded result.
-            Command::Exec { id, body, .. }
-            | Command::Participant(ParticipantCommand::Prepare { id, body, .. }) => {
-                // For a shard that is served elsewhere, the client must get `WrongGroup`.
-                body.ops
-                    .iter()
-                    .any(|(key, op)| op.needs_space() && self.shard_for_key(key).is_some())
-                    && !self.has_record(*id, body)
+            // A retry must still get its response, and a write for another group its `WrongGroup`.
+            Command::Write(request) => {
+                let shard = request.key().and_then(|key| self.shard_for_key(key));
+                request.op.needs_space()
+                    && shard.is_some_and(|shard| shard.sessions.record(request.id).is_none())
             }
             // Refusing these chunks blocks no key, because the old owner still serves the shard.
             // Later chunks may follow the freeze, and must be accepted. In the rare case that a copy
@@ -73,11 +53,8 @@ impl StateMachine for Group {
                     TransferCursor::Start | TransferCursor::History(..) | TransferCursor::Keys(..)
                 )
             }
-            // A full group must still release locks, hand over shards and free space.
-            Command::Participant(
-                ParticipantCommand::Decide { .. } | ParticipantCommand::Fence { .. },
-            )
-            | Command::Migrator(
+            // A full group must still hand over shards and free space.
+            Command::Migrator(
                 MigratorCommand::Reconfigure(_)
                 | MigratorCommand::ExpireClients(_)
                 | MigratorCommand::Freeze { .. }
@@ -86,47 +63,28 @@ impl StateMachine for Group {
                 | MigratorCommand::Abandon { .. }
                 | MigratorCommand::StartEmpty { .. }
                 | MigratorCommand::StopIfBehind(_),
-            )
-            | Command::Forget(_)
-            | Command::Tick(_)
-            | Command::Shrink(_)
-            | Command::StartWatch(_)
-            | Command::SkipVersions(..)
-            | Command::Backup(_) => false,
+            ) => false,
         }
     }
 
     fn query(&self, query: Query) -> QueryResult {
         match query {
-            Query::Read(keys) => self.read(&keys, TxnId::NONE),
-            Query::ReadForUpdate(id, _, keys) => self.read(&keys, id),
-            Query::Validate(expected) => self.validate(&expected),
-            Query::Scan(shards, scan) => self.scan(&shards, scan),
-            Query::Changes(query) => self.changes(&query),
-            Query::Backup(query) => QueryResult::Backup(self.query_backup(query)),
-            Query::TxnStatus(id, shard) => self.txn_status(id, shard),
-            Query::Participants(id) => QueryResult::Participants(self.participants(id)),
-            Query::OrphanedTxns(after) => QueryResult::OrphanedTxns(self.orphaned_txns(after)),
-            Query::PreparedTxns => QueryResult::PreparedTxns(self.prepared_txns()),
+            Query::Get(key) => self.get(&key),
             Query::Chunk { shard, config, from } => self.transfer_chunk(shard, config, from),
             Query::PendingMigrations => {
                 QueryResult::PendingMigrations(Box::new(self.pending_migrations()))
             }
             Query::Overview => QueryResult::Overview(self.overview()),
-            Query::LocalMap => QueryResult::Map(Box::new(self.map.clone())),
+            Query::LocalMap => QueryResult::Map(Box::new(self.map().clone())),
             Query::LocalStats => QueryResult::Stats(self.stats()),
-            Query::Time(shard) => {
-                self.wrong_group(&[shard]).map_or(QueryResult::Time(None), QueryResult::WrongGroup)
-            }
+            Query::TopLayer => QueryResult::TopLayer(self.top_layer),
         }
     }
 
     fn allows_stale_read(query: &Bytes) -> bool {
-        matches!(Query::peek(query), Some(QueryKind::LocalMap | QueryKind::LocalStats))
-    }
-
-    fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
-        self.can_shrink(max_bytes).then_some(Command::Shrink(max_bytes))
+        // A layer and a tag are all that these have, so no key is decoded here.
+        query.len() == 2
+            && matches!(Query::decode(query), Some(Query::LocalMap | Query::LocalStats))
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -1,25 +1,26 @@
 //! Copies a shard in chunks while it is being written.
 //!
 //! ```text
-//!   ◀──────── the old owner serves ────────▶ Freeze ◀──────── no group serves ────────▶
-//!   Start ── History ── Keys ── Changes ───────┴─── Changes ── Sessions ── Intents ── End
+//!   ◀──────── the old owner serves ────────▶ Freeze ◀───────── no group serves ──────────▶
+//!   Start ── History ── Keys ── Changes ───────┴─── Changes ── Sessions ── Attachment ── End
 //! ```
 //!
 //! The keys are copied in byte order. Keys written or deleted during the copy are sent again as
-//! changes, in version order. Sessions and prepared transactions are copied after the freeze, when
+//! changes, in version order. The sessions and the [`Attachment`] are copied after the freeze, when
 //! they can no longer change.
 //!
-//! A watched shard also has a history. What it held when the migration began is copied first, and
-//! the rest along with the changes. The copy of the keys does not rely on it, because it is bounded.
+//! A higher layer may make the table keep a history of its changes. What that held when the migration
+//! began is copied first, and the rest along with the changes. The copy of the keys does not rely on
+//! it, because it is bounded.
 
 use bytes::Bytes;
-use kvpaxos::{Change, Entry, History, MAX_KEY, MAX_VALUE, Version};
-use paxosrsm::{ClientId, SeqNum};
+use paxosrsm::state_machine::{decode, encode};
 use protocol::codec;
 use serde::{Deserialize, Serialize};
 use shardmaster::ExpiredClients;
+use table::{Change, Entry, History, MAX_KEY, MAX_VALUE, Version};
 
-use crate::{TxnId, participant::Intent, session::RequestRecord, shard::Shard};
+use crate::{Attachment, SessionItem, Shard};
 
 /// The maximum size of a chunk. A larger item gets a chunk of its own.
 ///
@@ -43,10 +44,10 @@ pub enum TransferCursor {
     Keys(Bytes, Version),
     /// The changed keys are copied up to the first version, and the history up to the second.
     Changes(Version, Version),
-    /// Session records up to this client and sequence number are copied.
-    Sessions(ClientId, SeqNum),
-    /// Prepared transactions up to this one are copied.
-    Intents(Option<TxnId>),
+    /// This many items of the sessions are copied.
+    Sessions(usize),
+    /// This many items of the attachment are copied.
+    Attachment(usize),
     /// The copy is complete.
     End,
 }
@@ -58,10 +59,10 @@ pub enum TransferItem {
     Key(Bytes, Entry),
     /// A key that was deleted during the copy.
     Deleted(Bytes),
-    /// A client, its `first_incomplete`, and optionally one of its request records.
-    Session(ClientId, SeqNum, Option<(SeqNum, RequestRecord)>),
-    /// A prepared transaction.
-    Intent(TxnId, Intent),
+    /// A part of a client's session.
+    Session(SessionItem<kvpaxos::Response>),
+    /// An encoded [`Attachment::Item`].
+    Attachment(Bytes),
     /// The versions of the shard's last write and last deletion, and the start of its history.
     Clocks(Version, Version, Option<Version>),
     /// A change in the shard's history.
@@ -81,18 +82,15 @@ pub struct TransferChunk {
     /// The expired clients. The old owner has discarded their responses, so the new owner must
     /// refuse their retries too.
     pub expired: ExpiredClients,
+    /// The old owner's highest layer. A group with a different top layer refuses the first chunk, so
+    /// that the shard is not frozen for it.
+    pub top_layer: u8,
 }
 
-impl Shard {
+impl<A: Attachment> Shard<A> {
     /// Returns the chunk that starts at `from`. Only a frozen shard can be copied beyond
     /// [`TransferCursor::Changes`].
-    #[must_use]
-    pub fn chunk(
-        &self,
-        from: TransferCursor,
-        is_frozen: bool,
-        expired: ExpiredClients,
-    ) -> TransferChunk {
+    pub(crate) fn chunk(&self, from: TransferCursor, is_frozen: bool) -> TransferChunk {
         let mut writer = ChunkWriter {
             items: Vec::new(),
             bytes_left: MAX_CHUNK_BYTES,
@@ -100,7 +98,7 @@ impl Shard {
             is_caught_up: false,
         };
         // Without a change tracker, there are no changes to send after the keys.
-        let tracked_since = self.changes.as_ref().map_or(self.clock(), |changes| changes.since);
+        let tracked_since = self.changes.since.unwrap_or(self.clock());
         let is_outdated = match from {
             TransferCursor::History(_, since) | TransferCursor::Keys(_, since) => {
                 since != tracked_since
@@ -127,12 +125,13 @@ impl Shard {
                     self.copy_changes((since, history), is_frozen, &mut writer)
                 }
                 _ if !is_frozen => break,
-                TransferCursor::Sessions(after, seq) => self.copy_sessions(after, seq, &mut writer),
-                TransferCursor::Intents(after) => self.copy_intents(after, &mut writer),
+                TransferCursor::Sessions(copied) => self.copy_sessions(copied, &mut writer),
+                TransferCursor::Attachment(copied) => self.copy_attachment(copied, &mut writer),
                 TransferCursor::End => TransferCursor::End,
             };
         }
-        TransferChunk { items: writer.items, next, is_caught_up: writer.is_caught_up, expired }
+        let ChunkWriter { items, is_caught_up, .. } = writer;
+        TransferChunk { items, next, is_caught_up, ..TransferChunk::default() }
     }
 
     fn copy_keys(&self, start: &[u8], since: Version, writer: &mut ChunkWriter) -> TransferCursor {
@@ -150,8 +149,7 @@ impl Shard {
         is_frozen: bool,
         writer: &mut ChunkWriter,
     ) -> TransferCursor {
-        let since = last_copied;
-        for (version, key) in self.changes.iter().flat_map(|changes| changes.after(since)) {
+        for (version, key) in self.changes.after(last_copied) {
             if !writer.try_push_key(key, self.table.get(key)) {
                 return TransferCursor::Changes(last_copied, history);
             }
@@ -159,7 +157,7 @@ impl Shard {
         }
         let history = self.copy_history(history, self.clock(), writer);
         if is_frozen && !writer.is_full {
-            return TransferCursor::Sessions(ClientId::lowest(0), SeqNum(0));
+            return TransferCursor::Sessions(0);
         }
         writer.is_caught_up = !writer.is_full;
         TransferCursor::Changes(last_copied, history)
@@ -176,54 +174,30 @@ impl Shard {
         copied.last().map_or(after, |change| change.version)
     }
 
-    fn copy_sessions(
-        &self,
-        after: ClientId,
-        seq: SeqNum,
-        writer: &mut ChunkWriter,
-    ) -> TransferCursor {
-        let mut last_copied = (after, seq);
-        // The last client of the previous chunk may have more records.
-        for (client, session) in self.sessions.iter_from(after) {
-            if client > after {
-                if !writer
-                    .try_push(0, || TransferItem::Session(client, session.first_incomplete, None))
-                {
-                    return TransferCursor::Sessions(last_copied.0, last_copied.1);
-                }
-                last_copied = (client, SeqNum(0));
+    fn copy_sessions(&self, mut copied: usize, writer: &mut ChunkWriter) -> TransferCursor {
+        for item in self.sessions.items(copied) {
+            if !writer.try_push(codec::size(&item) as usize, || TransferItem::Session(item)) {
+                return TransferCursor::Sessions(copied);
             }
-            let last_seq = last_copied.1;
-            for (seq, record) in session.records.iter().filter(|(seq, _)| *seq > last_seq) {
-                let item = || {
-                    TransferItem::Session(
-                        client,
-                        session.first_incomplete,
-                        Some((*seq, record.clone())),
-                    )
-                };
-                if !writer.try_push(encoded_size(record), item) {
-                    return TransferCursor::Sessions(client, last_copied.1);
-                }
-                last_copied.1 = *seq;
-            }
+            copied += 1;
         }
-        TransferCursor::Intents(None)
+        TransferCursor::Attachment(0)
     }
 
-    fn copy_intents(&self, after: Option<TxnId>, writer: &mut ChunkWriter) -> TransferCursor {
-        let mut last_copied = after;
-        for (id, intent) in self.intents.iter().filter(|(id, _)| Some(**id) > after) {
-            if !writer.try_push(encoded_size(intent), || TransferItem::Intent(*id, intent.clone()))
-            {
-                return TransferCursor::Intents(last_copied);
+    /// Copies the attachment, and then the clocks, which are the last item.
+    fn copy_attachment(&self, mut copied: usize, writer: &mut ChunkWriter) -> TransferCursor {
+        for item in self.attachment.items(copied) {
+            let mut bytes = Vec::new();
+            encode(&item, &mut bytes);
+            if !writer.try_push(bytes.len(), || TransferItem::Attachment(bytes.into())) {
+                return TransferCursor::Attachment(copied);
             }
-            last_copied = Some(*id);
+            copied += 1;
         }
         let (deleted, history) =
             (self.table.last_deletion(), self.table.history().map(History::start));
         if !writer.try_push(0, || TransferItem::Clocks(self.clock(), deleted, history)) {
-            return TransferCursor::Intents(last_copied);
+            return TransferCursor::Attachment(copied);
         }
         TransferCursor::End
     }
@@ -232,7 +206,7 @@ impl Shard {
     pub(crate) fn install_chunk(
         &mut self,
         chunk: &TransferChunk,
-        owns_key: impl Fn(&Bytes) -> bool,
+        owns_key: impl Fn(&[u8]) -> bool,
     ) -> bool {
         let versions = chunk.items.iter().filter_map(|item| match item {
             TransferItem::Key(_, entry) => Some(entry.version),
@@ -248,10 +222,8 @@ impl Shard {
             TransferItem::Change(it) => is_valid_write(&it.key, it.write.size(), it.version),
             TransferItem::Deleted(key) => owns_key(key),
             TransferItem::Session(..) => true,
-            TransferItem::Intent(_, intent) => {
-                !intent.participants.is_empty()
-                    && intent.writes.iter().all(|(key, _)| owns_key(key))
-                    && intent.reads.iter().all(&owns_key)
+            TransferItem::Attachment(item) => {
+                decode(item).is_some_and(|item| A::is_valid(&item, &owns_key))
             }
             TransferItem::Clocks(clock, deleted, _) => {
                 deleted <= clock && latest <= *clock && clock.0 <= MAX_VERSION
@@ -265,10 +237,10 @@ impl Shard {
                 TransferItem::Key(key, entry) => self.table.install(key, Some(entry)),
                 TransferItem::Deleted(key) => self.table.install(key, None),
                 TransferItem::Change(change) => self.table.install_change(change),
-                TransferItem::Session(client, first_incomplete, record) => {
-                    self.sessions.install(client, first_incomplete, record);
+                TransferItem::Session(item) => self.sessions.install(item),
+                TransferItem::Attachment(item) => {
+                    self.attachment.install(decode(&item).expect("the item is valid"))
                 }
-                TransferItem::Intent(id, intent) => self.prepare(id, intent),
                 TransferItem::Clocks(clock, deleted, history) => {
                     self.table.install_clocks(clock, deleted);
                     self.table.install_history_start(history);
@@ -277,10 +249,6 @@ impl Shard {
         }
         true
     }
-}
-
-fn encoded_size<T: Serialize>(value: &T) -> usize {
-    usize::try_from(codec::size(value)).unwrap_or(usize::MAX)
 }
 
 /// Collects items up to [`MAX_CHUNK_BYTES`].

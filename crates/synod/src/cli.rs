@@ -180,7 +180,7 @@ pub(crate) fn print_version(is_verbose: bool, format: Format) -> Result<(), CliE
         "build": if cfg!(debug_assertions) { "debug" } else { "release" },
         "system": format!("{} {}", std::env::consts::OS, std::env::consts::ARCH),
         "log_format": wal::format::VERSION, "wire_format": net::handshake::VERSION,
-        "max_key_bytes": kvpaxos::MAX_KEY, "max_value_bytes": kvpaxos::MAX_VALUE,
+        "max_key_bytes": datastore::MAX_KEY, "max_value_bytes": datastore::MAX_VALUE,
     });
     match format {
         Format::Json => output::print_json(&info),

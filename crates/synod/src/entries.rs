@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use kvpaxos::{Entry, Projection, Timestamp, Version};
+use datastore::{Entry, Projection, Timestamp, Version};
 use serde_json::{Value, json};
 
 use crate::{

@@ -2,10 +2,8 @@
 
 use std::fmt;
 
-use kvpaxos::{
-    BackupError, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE,
-    watch::{WatchEnded, WatchError},
-};
+use datastore::{BackupError, MAX_KEY, MAX_VALUE, WatchError, watch::WatchEnded};
+use kvpaxos::MAX_KEYS_PER_CALL;
 use net::ClientError;
 use testbed::ErrorKind;
 
@@ -151,12 +149,6 @@ fn from_store_error<R: std::error::Error>(error: &ClientError<R>) -> CliError {
 
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
-        from_store_error(&error)
-    }
-}
-
-impl From<shardkv::Error> for CliError {
-    fn from(error: shardkv::Error) -> Self {
         from_store_error(&error)
     }
 }

@@ -19,10 +19,12 @@ const GROUPS: [(&str, &str); 6] = [
 ];
 
 /// The layers of `synod serve`, each with the shorter words that people try.
-const LAYERS: [(&str, &[&str]); 6] = [
+const LAYERS: [(&str, &[&str]); 8] = [
     ("kvpaxos", &["kv"]),
     ("shardmaster", &["master"]),
     ("shardkv", &["shard"]),
+    ("txn2pc", &["txn", "2pc"]),
+    ("datastore", &["store"]),
     ("viewservice", &["view"]),
     ("pbservice", &["pb"]),
     ("lockmgr", &["lock", "locks"]),

@@ -55,7 +55,7 @@ impl Inspection {
                 let query = kvpaxos::Query::Get(Bytes::new()).to_bytes();
                 inspect::single_group(group, query, time_limit).await.into()
             }
-            Connections::Shard(store) => inspect::sharded(&store, time_limit).await.into(),
+            Connections::Shard(store) => inspect::sharded(store.shardkv(), time_limit).await.into(),
             Connections::Pb(store) => {
                 let pair = pair::inspect(&store, time_limit).await.map_err(|reason| {
                     let message = format!("cannot reach {store_addr} ({reason}): is it running?");

@@ -50,6 +50,7 @@ mod dispatch;
 mod endpoints;
 mod entries;
 mod error;
+mod features;
 mod flags;
 mod gateway;
 mod help;

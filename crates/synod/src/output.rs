@@ -8,7 +8,7 @@ use std::{
     time::SystemTime,
 };
 
-use kvpaxos::Timestamp;
+use datastore::Timestamp;
 use serde_json::Value;
 
 use crate::{

@@ -18,6 +18,8 @@ pub(crate) enum Service {
     Kvpaxos,
     Shardmaster,
     Shardkv,
+    Txn2pc,
+    Datastore,
     Lockmgr,
     Viewservice,
     Pbservice,
@@ -30,7 +32,7 @@ impl Service {
     pub(crate) fn of(dir: &Path) -> Result<Option<Self>, CliError> {
         let path = dir.join(SERVICE_FILE);
         Ok(Some(match data_dir::replica_of_start(dir).map(|(_, group)| group) {
-            Some(GroupId::Shards(_)) => Self::Shardkv,
+            Some(GroupId::Shards(_)) => Self::Datastore,
             Some(GroupId::Registry) => Self::Registry,
             Some(GroupId::Shardmaster) => Self::Shardmaster,
             Some(GroupId::Locks) => Self::Lockmgr,

@@ -4,11 +4,8 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use bytes::Bytes;
 use cluster::backup::Put;
+use datastore::{Entry, Expect, Expiry, KeyRange, Projection, Scan, Version};
 use futures_util::future::try_join_all;
-use kvpaxos::{
-    BackupSummary, Entry, Expect, Expiry, KeyRange, Projection, Scan, Version,
-    watch::{Position, Watch},
-};
 use net::{Addr, NodeAddrs};
 use paxosrsm::Codec;
 use protocol::NodeId;
@@ -18,8 +15,10 @@ use txn2pc::{MiniTransaction, Op, OpResult};
 use crate::{
     endpoints::{Contact, NodeKind},
     error::{CliError, Exit},
+    features::{Feature, layer_of_store, unsupported},
     flags::ClientFlags,
     security,
+    service::Service,
 };
 
 const HAS_NO_KEYS: &str = "use `synod lock`, or give the address of a store";
@@ -41,8 +40,6 @@ pub(crate) enum Need {
     Any,
     /// A store of any kind.
     Keys,
-    /// A sharded store.
-    Transactions,
     /// A sharded store, which need not have a group yet.
     Shardmaster,
     /// A lock service.
@@ -106,13 +103,12 @@ impl StoreAddr {
             (NodeKind::Shardmaster, Need::Any | Need::Shardmaster) => {
                 return Ok(Self::Shard { master: nodes });
             }
-            (NodeKind::Shardmaster, Need::Keys | Need::Transactions) => {
+            (NodeKind::Shardmaster, Need::Keys) => {
                 check_has_group(&nodes, node, timeout).await?;
                 return Ok(Self::Shard { master: nodes });
             }
             (_, Need::Locks) => "give the address of a lock service",
             (NodeKind::ShardNode, _) => "give the shardmaster's address",
-            (_, Need::Transactions) => "only a sharded store has transactions",
             (_, Need::Shardmaster) => "only a sharded store has groups and shards",
             (NodeKind::PbServer, _) => "give the view service's address",
             (NodeKind::Locks, _) => HAS_NO_KEYS,
@@ -127,9 +123,9 @@ impl StoreAddr {
         Ok(match self.clone() {
             Self::Kv { peers } => Connections::Kv(kvpaxos::Connections::new(tcp, peers.0, seed)),
             Self::Pb { view } => Connections::Pb(pbservice::Connections::new(tcp, view, seed)),
-            Self::Cluster { location } => Connections::Shard(location.store(&tcp, seed)),
+            Self::Cluster { location } => Connections::Shard(location.store(&tcp, seed).into()),
             Self::Shard { master } => {
-                Connections::Shard(shardkv::Connections::new(tcp, master.0, seed))
+                Connections::Shard(txn2pc::Connections::new(tcp, master.0, seed))
             }
             Self::Locks { .. } => {
                 return Err(CliError::usage(format!("this is a lock service: {HAS_NO_KEYS}")));
@@ -150,7 +146,21 @@ impl StoreAddr {
         // Seed with the process id, so that repeated commands do not always try the same node
         // first.
         let seed = u64::from(std::process::id());
-        Ok(Client::new(&self.connect(seed)?, seed, timeout))
+        Ok(self.client_over(&self.connect(seed)?, seed, timeout))
+    }
+
+    /// Like [`client`](Self::client), over connections that several clients share.
+    pub(crate) fn client_over(
+        &self,
+        connections: &Connections,
+        seed: u64,
+        timeout: Duration,
+    ) -> Client {
+        let mut client = Client::new(connections, seed, timeout);
+        if let Self::Cluster { .. } = self {
+            client.layer = Some(Service::Datastore);
+        }
+        client
     }
 
     /// Returns the nodes that a client calls first.
@@ -200,31 +210,20 @@ impl fmt::Display for StoreAddr {
     }
 }
 
-/// Returns the usage error for a feature that a primary/backup store lacks.
-#[must_use]
-pub(crate) fn unsupported_by_pb(feature: &str) -> CliError {
-    let message = format!(
-        "a primary/backup store does not support {feature}: only put, append, get, delete, load, \
-         shell and status"
-    );
-    CliError::new(Exit::Usage, message)
-}
-
 /// Deletes the keys that begin with `prefix`, not atomically, and returns the count.
 pub(crate) async fn delete_prefix(
-    store: &Connections,
+    store_addr: &StoreAddr,
     prefix: Bytes,
     timeout: Duration,
 ) -> Result<u64, CliError> {
-    if let Connections::Pb(_) = store {
-        return Err(unsupported_by_pb("--prefix"));
-    }
     let incomplete = |error| {
         let hint = "some keys may have been deleted: repeat the command";
         CliError::new(Exit::Unknown, format!("a request failed ({error}); {hint}"))
     };
-    let seeds = (u64::from(std::process::id())..).take(DELETE_CLIENTS);
-    let mut clients = Vec::from_iter(seeds.map(|seed| Client::new(store, seed, timeout)));
+    let first_seed = u64::from(std::process::id());
+    let (store, seeds) = (store_addr.connect(first_seed)?, (first_seed..).take(DELETE_CLIENTS));
+    let mut clients =
+        Vec::from_iter(seeds.map(|seed| store_addr.client_over(&store, seed, timeout)));
     let mut range = KeyRange::prefix(prefix);
     let mut deleted = 0;
     loop {
@@ -249,35 +248,66 @@ pub(crate) async fn delete_prefix(
 ///
 /// A request that fails with [`Exit::Unknown`] may have been applied. After any other error it was
 /// not applied.
-pub enum Client {
-    /// A client of a single Paxos group.
+pub struct Client {
+    kind: Kind,
+    /// The layer of a sharded store, if known. It is asked for when a request first depends on it.
+    layer: Option<Service>,
+}
+
+enum Kind {
     Kv(kvpaxos::Client),
-    /// A client of a primary/backup store.
     Pb(pbservice::Client),
-    /// A client of a sharded store, with cross-group transactions.
-    Shard(txn2pc::Client),
+    Shard(datastore::Client),
 }
 
 impl Client {
     /// Creates a client that retries each request for up to `timeout`.
     #[must_use]
     pub fn new(connections: &Connections, seed: u64, timeout: Duration) -> Self {
-        match connections {
+        let kind = match connections.clone() {
             Connections::Kv(connections) => {
-                let mut client = kvpaxos::Client::new(connections.clone(), seed);
+                let mut client = kvpaxos::Client::new(connections, seed);
                 client.timeout = timeout;
-                Self::Kv(client)
+                Kind::Kv(client)
             }
             Connections::Pb(connections) => {
-                let mut client = pbservice::Client::new(connections.clone(), seed);
+                let mut client = pbservice::Client::new(connections, seed);
                 client.timeout = timeout;
-                Self::Pb(client)
+                Kind::Pb(client)
             }
             Connections::Shard(connections) => {
-                let mut store = shardkv::Client::new(connections.clone(), seed);
-                store.timeout = timeout;
-                Self::Shard(txn2pc::Client::from_store(store, seed))
+                Kind::Shard(datastore::Client::new(connections, seed).with_timeout(timeout))
             }
+        };
+        Self { kind, layer: None }
+    }
+
+    /// Returns the highest layer that the store runs.
+    pub(crate) async fn layer(&mut self) -> Result<Service, CliError> {
+        Ok(match (&self.kind, self.layer) {
+            (Kind::Kv(_), _) => Service::Kvpaxos,
+            (Kind::Pb(_), _) => Service::Pbservice,
+            (Kind::Shard(_), Some(layer)) => layer,
+            (Kind::Shard(client), None) => {
+                let client = client.shardkv();
+                // The groups also serve while the shardmaster is down.
+                let latest = client.latest_map().await.map(Into::into);
+                let map = latest.or_else(|error| client.map().ok_or(error))?;
+                let layer = layer_of_store(client.connections(), &map, client.timeout).await?;
+                *self.layer.insert(layer)
+            }
+        })
+    }
+
+    /// Returns the client of a sharded store that has `feature`, or a usage error.
+    pub(crate) async fn require(
+        &mut self,
+        feature: Feature,
+    ) -> Result<&datastore::Client, CliError> {
+        let layer = self.layer().await?;
+        match &self.kind {
+            Kind::Shard(client) => feature.check(layer).map(|()| client),
+            Kind::Kv(_) | Kind::Pb(_) => Err(unsupported(layer, feature)),
         }
     }
 
@@ -291,16 +321,14 @@ impl Client {
         value: Bytes,
         ttl: Option<Duration>,
     ) -> Result<Result<Version, Option<Version>>, CliError> {
-        Ok(match (self, ttl.map(Expiry::In)) {
-            (Self::Kv(client), None) => client.cas(key, expect, value).await?,
-            (Self::Kv(client), Some(expiry)) => {
-                client.cas_expiring(key, expect, value, expiry).await?
+        Ok(match (&mut self.kind, ttl) {
+            (Kind::Pb(_), _) => return Err(unsupported(Service::Pbservice, Feature::Cas)),
+            (Kind::Kv(client), None) => client.cas(key, expect, value).await?,
+            (Kind::Shard(client), None) => client.shardkv().cas(key, expect, value).await?,
+            (_, Some(ttl)) => {
+                let client = self.require(Feature::Expiry).await?;
+                client.cas_expiring(key, expect, value, Expiry::In(ttl)).await?
             }
-            (Self::Shard(client), None) => client.store().cas(key, expect, value).await?,
-            (Self::Shard(client), Some(expiry)) => {
-                client.store().cas_expiring(key, expect, value, expiry).await?
-            }
-            (Self::Pb(_), _) => return Err(unsupported_by_pb("cas")),
         })
     }
 
@@ -309,21 +337,18 @@ impl Client {
         &mut self,
         keys: Vec<Bytes>,
     ) -> Result<Vec<Option<(Bytes, Version)>>, CliError> {
-        Ok(match self {
-            Self::Kv(client) => client.get_many(keys).await?,
-            Self::Shard(client) => {
-                let reads = client.get_many(keys).await?.into_iter();
-                reads.map(|read| read.value.map(|value| (value, read.version))).collect()
-            }
-            Self::Pb(_) => return Err(unsupported_by_pb("mget")),
-        })
+        if let Kind::Kv(client) = &mut self.kind {
+            return Ok(client.get_many(keys).await?);
+        }
+        let reads = self.require(Feature::Mget).await?.txn2pc().get_many(keys).await?.into_iter();
+        Ok(reads.map(|read| read.value.map(|value| (value, read.version))).collect())
     }
 
     /// Waits for pending transaction decisions to be delivered. Call it before exiting, so that no
     /// keys stay locked.
     pub async fn drain(&self) {
-        if let Self::Shard(client) = self {
-            client.drain().await;
+        if let Kind::Shard(client) = &self.kind {
+            client.txn2pc().drain().await;
         }
     }
 
@@ -333,53 +358,41 @@ impl Client {
         &mut self,
         pairs: Vec<(Bytes, Bytes)>,
     ) -> Result<Vec<Option<Version>>, CliError> {
-        Ok(match self {
-            Self::Kv(client) => client.put_many(pairs).await?.into_iter().map(Some).collect(),
-            Self::Shard(client) => {
-                let ops = pairs.into_iter().map(|(key, value)| (key, Op::Put(value))).collect();
-                let results = client.txn(MiniTransaction { compares: Vec::new(), ops }).await?;
-                let version = |result| match result {
-                    OpResult::Written(version) if version.0 > 0 => Some(version),
-                    _ => None,
-                };
-                results.into_iter().map(version).collect()
-            }
-            Self::Pb(_) => return Err(unsupported_by_pb("mset")),
-        })
+        if let Kind::Kv(client) = &mut self.kind {
+            return Ok(client.put_many(pairs).await?.into_iter().map(Some).collect());
+        }
+        let client = self.require(Feature::Mset).await?.txn2pc();
+        let ops = pairs.into_iter().map(|(key, value)| (key, Op::Put(value))).collect();
+        let results = client.txn(MiniTransaction { compares: Vec::new(), ops }).await?;
+        let version = |result| match result {
+            OpResult::Written(version) if version.0 > 0 => Some(version),
+            _ => None,
+        };
+        Ok(results.into_iter().map(version).collect())
     }
 
     /// Sets several keys, not atomically: after an error, some may be set. They must fit into one
     /// command, in which a deadline counts as a second operation on its key.
     pub async fn put_batch(&mut self, puts: Vec<Put>) -> Result<(), CliError> {
-        let has_deadline = puts.iter().any(|(.., deadline)| deadline.is_some());
-        match self {
-            Self::Kv(client) if has_deadline => {
-                let expiring = |(key, value, deadline): Put| {
-                    (key, value, deadline.map_or(Expiry::Never, Expiry::At))
-                };
-                client.put_many_expiring(puts.into_iter().map(expiring).collect()).await?;
-            }
-            Self::Kv(client) => {
+        let layer = self.layer().await?;
+        if puts.iter().any(|(.., deadline)| deadline.is_some()) {
+            Feature::Expiry.check(layer)?;
+        }
+        match &mut self.kind {
+            Kind::Kv(client) => {
                 let pairs = puts.into_iter().map(|(key, value, _)| (key, value));
                 client.put_many(pairs.collect()).await?;
             }
-            Self::Shard(client) => put_by_group(client, puts).await?,
-            Self::Pb(_) if has_deadline => return Err(unsupported_by_pb("expiry")),
-            Self::Pb(client) => {
+            Kind::Shard(client) if layer != Service::Shardkv => {
+                put_by_group(client.txn2pc(), puts).await?
+            }
+            Kind::Shard(_) | Kind::Pb(_) => {
                 for (key, value, _) in puts {
-                    client.put(key, value).await?;
+                    self.put(key, value).await?;
                 }
             }
         }
         Ok(())
-    }
-
-    /// Returns the transaction client. Fails unless the store is sharded.
-    pub(crate) fn txn_client(&self) -> Result<&txn2pc::Client, CliError> {
-        match self {
-            Self::Shard(client) => Ok(client),
-            _ => Err(CliError::usage("only a sharded store has transactions")),
-        }
     }
 
     /// Passes the first `scan.limit` keys of a range to `on_page`, in byte order. Returns the key
@@ -390,10 +403,9 @@ impl Client {
         on_page: OnPage<'_>,
     ) -> Result<Option<Bytes>, CliError> {
         while scan.limit > 0 {
-            let page = match self {
-                Self::Kv(client) => client.scan(scan.clone()).await?,
-                Self::Shard(client) => client.store().scan(scan.clone()).await?,
-                Self::Pb(_) => return Err(unsupported_by_pb("listing or expiry")),
+            let page = match &mut self.kind {
+                Kind::Kv(client) => client.scan(scan.clone()).await?,
+                _ => self.require(Feature::Listing).await?.scan(scan.clone()).await?,
             };
             scan.limit = scan.limit.saturating_sub(page.entries.len());
             on_page(page.entries)?;
@@ -414,96 +426,34 @@ impl Client {
         Ok(found.pop().map(|(_, entry)| entry))
     }
 
-    /// Sets a key that expires after `ttl`, and returns its new version.
-    pub(crate) async fn put_expiring(
-        &mut self,
-        key: Bytes,
-        value: Bytes,
-        ttl: Duration,
-    ) -> Result<Version, CliError> {
-        Ok(match self {
-            Self::Kv(client) => client.put_expiring(key, value, Expiry::In(ttl)).await?,
-            Self::Shard(client) => client.store().put_expiring(key, value, Expiry::In(ttl)).await?,
-            Self::Pb(_) => return Err(unsupported_by_pb("expiry")),
-        })
-    }
-
-    /// Returns the time by which `key` expires. Only a sharded store tells its own.
-    pub(crate) async fn time(&mut self, key: &[u8]) -> Result<kvpaxos::Timestamp, CliError> {
-        Ok(match self {
-            Self::Shard(client) => client.store().time(key).await?,
-            Self::Kv(_) | Self::Pb(_) => std::time::SystemTime::now().into(),
-        })
-    }
-
-    /// Sets or removes the deadline of a key. Returns whether the key existed.
-    pub(crate) async fn expire(&mut self, key: Bytes, expiry: Expiry) -> Result<bool, CliError> {
-        Ok(match self {
-            Self::Kv(client) => client.expire(key, expiry).await?,
-            Self::Shard(client) => client.store().expire(key, expiry).await?,
-            Self::Pb(_) => return Err(unsupported_by_pb("expiry")),
-        })
-    }
-
-    /// Watches `range` from now on, or from the `saved` position.
-    pub(crate) async fn watch(
-        &mut self,
-        range: KeyRange,
-        saved: Option<Position>,
-    ) -> Result<Watch, CliError> {
-        Ok(match self {
-            Self::Kv(client) => client.watch(range, saved).await?,
-            Self::Shard(client) => client.store().watch(range, saved).await?,
-            Self::Pb(_) => return Err(unsupported_by_pb("watch")),
-        })
-    }
-
-    /// Begins a backup.
-    pub(crate) async fn backup(&mut self) -> Result<Backup<'_>, CliError> {
-        Ok(match self {
-            Self::Kv(client) => Backup::Kv(client.backup().await?),
-            Self::Shard(client) => Backup::Shard(Box::new(client.store().backup().await?)),
-            Self::Pb(_) => return Err(unsupported_by_pb("backup")),
-        })
-    }
-
-    /// Makes all later versions higher than `clock`.
-    pub(crate) async fn skip_versions(&mut self, clock: Version) -> Result<(), CliError> {
-        match self {
-            Self::Kv(client) => Ok(client.skip_versions(clock).await?),
-            Self::Shard(client) => Ok(client.store().skip_versions(clock).await?),
-            Self::Pb(_) => Err(unsupported_by_pb("restore")),
-        }
-    }
-
     /// Returns the value of a key, and its version if the store has versions.
     pub async fn get(&mut self, key: Bytes) -> Result<Option<(Bytes, Option<Version>)>, CliError> {
-        Ok(match self {
-            Self::Kv(client) => {
+        Ok(match &mut self.kind {
+            Kind::Kv(client) => {
                 client.get(key).await?.map(|(value, version)| (value, Some(version)))
             }
-            Self::Pb(client) => client.get(key).await?.map(|value| (value, None)),
-            Self::Shard(client) => {
-                client.store().get(key).await?.map(|(value, version)| (value, Some(version)))
+            Kind::Pb(client) => client.get(key).await?.map(|value| (value, None)),
+            Kind::Shard(client) => {
+                client.shardkv().get(key).await?.map(|(value, version)| (value, Some(version)))
             }
         })
     }
 
     /// Sets a key. Returns its new version if the store has versions.
     pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<Option<Version>, CliError> {
-        Ok(match self {
-            Self::Kv(client) => Some(client.put(key, value).await?),
-            Self::Shard(client) => Some(client.store().put(key, value).await?),
-            Self::Pb(client) => client.put(key, value).await.map(|_| None)?,
+        Ok(match &mut self.kind {
+            Kind::Kv(client) => Some(client.put(key, value).await?),
+            Kind::Shard(client) => Some(client.shardkv().put(key, value).await?),
+            Kind::Pb(client) => client.put(key, value).await.map(|_| None)?,
         })
     }
 
     /// Appends to a key's value. Returns its new version if the store has versions.
     pub async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<Option<Version>, CliError> {
-        Ok(match self {
-            Self::Kv(client) => Some(client.append(key, suffix).await?),
-            Self::Shard(client) => Some(client.store().append(key, suffix).await?),
-            Self::Pb(client) => client.append(key, suffix).await.map(|_| None)?,
+        Ok(match &mut self.kind {
+            Kind::Kv(client) => Some(client.append(key, suffix).await?),
+            Kind::Shard(client) => Some(client.shardkv().append(key, suffix).await?),
+            Kind::Pb(client) => client.append(key, suffix).await.map(|_| None)?,
         })
     }
 
@@ -518,10 +468,10 @@ impl Client {
 
     /// Deletes a key. Returns whether it existed.
     pub async fn delete(&mut self, key: Bytes) -> Result<bool, CliError> {
-        Ok(match self {
-            Self::Kv(client) => client.delete(key).await?,
-            Self::Pb(client) => client.delete(key).await?,
-            Self::Shard(client) => client.store().delete(key).await?,
+        Ok(match &mut self.kind {
+            Kind::Kv(client) => client.delete(key).await?,
+            Kind::Pb(client) => client.delete(key).await?,
+            Kind::Shard(client) => client.shardkv().delete(key).await?,
         })
     }
 }
@@ -529,9 +479,9 @@ impl Client {
 /// Writes `puts` by transactions that each stay within one group, and so need no two-phase commit.
 /// With a stale map the writes are slower but still correct.
 async fn put_by_group(client: &txn2pc::Client, puts: Vec<Put>) -> Result<(), CliError> {
-    let map = match client.store().map() {
+    let map = match client.shardkv().map() {
         Some(map) => map,
-        None => client.store().latest_map().await?.into(),
+        None => client.shardkv().latest_map().await?.into(),
     };
     let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
     for (key, value, deadline) in puts {
@@ -541,32 +491,9 @@ async fn put_by_group(client: &txn2pc::Client, puts: Vec<Put>) -> Result<(), Cli
         ops.extend(deadline.map(|deadline| (key, Op::Expire(Expiry::At(deadline)))));
     }
     for shards in groups.into_values() {
-        for part in Vec::from_iter(shards.into_values()).chunks(shardkv::MAX_PARTICIPANTS) {
+        for part in Vec::from_iter(shards.into_values()).chunks(txn2pc::MAX_PARTICIPANTS) {
             client.txn(MiniTransaction { compares: Vec::new(), ops: part.concat() }).await?;
         }
     }
     Ok(())
-}
-
-/// A store at one moment, which is downloaded page by page.
-pub(crate) enum Backup<'a> {
-    Kv(kvpaxos::Backup<'a>),
-    Shard(Box<shardkv::Backup>),
-}
-
-impl Backup<'_> {
-    pub(crate) fn summary(&self) -> BackupSummary {
-        match self {
-            Self::Kv(backup) => backup.summary(),
-            Self::Shard(backup) => backup.summary(),
-        }
-    }
-
-    /// Returns the next keys, or `None` after the last.
-    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Entry)>>, CliError> {
-        Ok(match self {
-            Self::Kv(backup) => backup.next_page().await?,
-            Self::Shard(backup) => backup.next_page().await?,
-        })
-    }
 }

@@ -15,11 +15,11 @@ use bytes::Bytes;
 use histcheck::{Operation, StepKind, TxnStep, TxnVerdict, check_serializable};
 use protocol::Rng;
 use serde_json::{Value, json};
-use shardkv::{
-    Command, ParticipantCommand, Query, QueryResult, ReadResult, ShardReply, ShardRequest,
-};
 use tokio::task::JoinSet;
-use txn2pc::{Client, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn, TxnHandle};
+use txn2pc::{
+    Client, Command, Connections, GlobalTxnStatus, MiniTransaction, Op, OpResult, Query,
+    QueryResult, ReadResult, ShardReply, ShardRequest, Txn, TxnHandle,
+};
 
 use crate::{
     Check, Error, Recorder, check_failed,
@@ -107,7 +107,7 @@ fn record_resolved(operation: &mut Operation, is_committed: bool) {
 /// A running bank workload.
 pub struct Bank {
     accounts: u64,
-    connections: shardkv::Connections,
+    connections: Connections,
     seed: u64,
     shared: Rc<SharedState>,
     tasks: JoinSet<()>,
@@ -122,17 +122,15 @@ fn parse_balance(value: Option<&[u8]>) -> i64 {
 }
 
 /// Creates a client with a long timeout, for requests whose failure ends the run.
-fn long_timeout_client(connections: &shardkv::Connections, seed: u64) -> Client {
-    let mut store = shardkv::Client::new(connections.clone(), seed);
-    store.timeout = TIMEOUT;
-    Client::from_store(store, seed)
+fn long_timeout_client(connections: &Connections, seed: u64) -> Client {
+    Client::new(connections.clone(), seed).with_timeout(TIMEOUT)
 }
 
 impl Bank {
     /// Creates the accounts, then starts the workers and the auditor in the current `LocalSet`.
     pub async fn start(
         recorder: &Rc<Recorder>,
-        connections: &shardkv::Connections,
+        connections: &Connections,
         seed: u64,
         accounts: u64,
         workers: u64,
@@ -173,8 +171,8 @@ impl Bank {
     /// read of the locked account then takes.
     pub async fn abandon_transfer(&self) -> Result<Duration, Error> {
         let client = long_timeout_client(&self.connections, self.seed ^ 0xDEAD);
-        let store = client.store();
-        let id = store.open_txn().await?;
+        let store = client.shardkv();
+        let id = store.open_request().await?;
         let map = store.latest_map().await?;
         let from = account_key(0);
         let to =
@@ -188,21 +186,21 @@ impl Bank {
                 MiniTransaction::single(key, Op::Add { delta, min: i64::MIN, max: i64::MAX });
             // This client has no older unfinished transaction.
             let first_incomplete = id.seq;
-            let start = client.store().txn_start().timestamp.into();
+            let start = client.txn_start().timestamp.into();
             let participants = participants.clone();
-            let prepare = Command::Participant(ParticipantCommand::Prepare {
+            let prepare = Command::Prepare {
                 leader_time: None,
                 id,
                 first_incomplete,
                 body,
                 participants,
                 start,
-            });
-            store.request(ShardRequest::Command(vec![shard], prepare)).await?;
+            };
+            client.request(ShardRequest::Command(vec![shard], prepare)).await?;
         }
         let started = Instant::now();
         long_timeout_client(&self.connections, self.seed ^ 0x100C)
-            .store()
+            .shardkv()
             .get(account_key(0))
             .await?;
         Ok(started.elapsed())
@@ -243,10 +241,9 @@ impl Bank {
 }
 
 async fn has_no_prepared_txns(client: &Client) -> bool {
-    let Ok(map) = client.store().latest_map().await else { return false };
+    let Ok(map) = client.shardkv().latest_map().await else { return false };
     for gid in map.groups.into_keys() {
-        let reply =
-            client.store().request(ShardRequest::GroupQuery(gid, Query::PreparedTxns)).await;
+        let reply = client.request(ShardRequest::GroupQuery(gid, Query::PreparedTxns)).await;
         match reply {
             Ok(ShardReply::QueryResult(QueryResult::PreparedTxns(txns))) if txns.is_empty() => {}
             _ => return false,

@@ -87,7 +87,7 @@ pub async fn start(
             settle(nodes, "the store to serve", |_| true).await?;
         if let (2.., Connections::Shard(store), Some(shards)) = (groups, connect(nodes, 0), shards)
         {
-            wait_until_installed(&store, shards.latest).await?;
+            wait_until_installed(store.shardkv(), shards.latest).await?;
         }
         let first = node_names(registry.nodes_of(FIRST_SET));
         return Ok(format!("group 1, the shardmaster and the locks run on {first}"));
@@ -97,6 +97,7 @@ pub async fn start(
         Connections::Kv(group) => format!("node {} leads", wait_for_leader(group, None).await?.0),
         Connections::Pb(store) => wait_for_healthy_view(store, None).await?.to_string(),
         Connections::Shard(store) => {
+            let store = store.shardkv();
             if let Some(shards) = shards {
                 let change = Change::SetSharding(shardmaster::Scheme::HashTag, shards);
                 master_client(store).change(change).await?;
@@ -274,6 +275,7 @@ pub async fn check_replicas_equal(connections: &Connections) -> Result<(), Error
                 .then_some(primary_digest.state == backup_digest.state)
         }
         Connections::Shard(store) => {
+            let store = store.shardkv();
             let map = shard_map(store).await.ok()?;
             let mut is_equal = has_equal_states(store.master()).await?;
             for gid in map.groups.keys() {

@@ -62,6 +62,8 @@ pub struct Processes {
     pub peers: NodeAddrs,
     /// Whether Paxos replicas are started with `--leader-lease`.
     pub leader_lease: bool,
+    /// The layer that the groups of [`Topology::Sharded`] run. The default is `datastore`.
+    pub shard_layer: &'static str,
     /// The `--down-after` of `synod start`, if not the default.
     pub down_after: Option<Duration>,
     /// The only `SYNOD_*` variables of the nodes. At first, the `SYNOD_LOG` of this process.
@@ -104,6 +106,7 @@ impl Processes {
             topology,
             peers,
             leader_lease: false,
+            shard_layer: "datastore",
             down_after: None,
             variables: Vec::from_iter(std::env::var(LOG_VAR).map(|filter| (LOG_VAR, filter))),
             join: None,
@@ -274,7 +277,8 @@ impl Processes {
             Topology::Sharded(_) => {
                 let groups: Vec<_> = self.groups_of(node).iter().map(u32::to_string).collect();
                 format!(
-                    "serve shardkv {replica} --groups {} --master {endpoints}",
+                    "serve {} {replica} --groups {} --master {endpoints}",
+                    self.shard_layer,
                     groups.join(",")
                 )
             }

@@ -134,7 +134,7 @@ impl Testbed {
                 Ok(cluster::wait_for_healthy_view(store, except).await?.primary)
             }
             Connections::Shard(store) => {
-                let group = store.group_at(gid, self.nodes.members(gid).0);
+                let group = store.shardkv().group_at(gid, self.nodes.members(gid).0);
                 cluster::wait_for_leader(&group, except).await
             }
         }
@@ -161,7 +161,7 @@ impl Testbed {
             Connections::Kv(_) => (keys.next(), "the leader".to_owned()),
             Connections::Pb(_) => (keys.next(), "the primary".to_owned()),
             Connections::Shard(store) => {
-                let map = cluster::shard_map(store).await?;
+                let map = cluster::shard_map(store.shardkv()).await?;
                 let key = keys.find(|key| map.owner(map.shard_of(key)) == gid);
                 (key, format!("the leader of {gid}"))
             }
@@ -205,7 +205,7 @@ impl Testbed {
         let view = cluster::settle(&mut self.nodes, event, has_happened).await?;
         self.reconnect();
         if let (Connections::Shard(store), Some(shards)) = (&self.connections, view.shards) {
-            cluster::wait_until_installed(store, shards.latest).await?;
+            cluster::wait_until_installed(store.shardkv(), shards.latest).await?;
         }
         Ok(view.registry)
     }
@@ -216,7 +216,8 @@ impl Testbed {
         if let (Connections::Shard(store), Some(&gid)) =
             (&self.connections, registry.sets.keys().last())
         {
-            let counts = cluster::describe_shard_counts(&cluster::shard_map(store).await?);
+            let counts =
+                cluster::describe_shard_counts(&cluster::shard_map(store.shardkv()).await?);
             let nodes = node_names(registry.nodes_of(gid));
             self.recorder.mark(MarkKind::Note, format!("{nodes} formed {gid}; {counts}"));
         }

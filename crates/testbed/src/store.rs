@@ -18,7 +18,7 @@ pub enum Connections {
     /// Connections to a primary/backup store.
     Pb(pbservice::Connections),
     /// Connections to a sharded store.
-    Shard(shardkv::Connections),
+    Shard(txn2pc::Connections),
 }
 
 impl Connections {
@@ -28,7 +28,7 @@ impl Connections {
         let tcp = Arc::new(TcpNetwork);
         match topology {
             Topology::Start(_) | Topology::Sharded(_) => {
-                Self::Shard(shardkv::Connections::new(tcp, endpoints, seed))
+                Self::Shard(txn2pc::Connections::new(tcp, endpoints, seed))
             }
             Topology::PrimaryBackup { .. } => {
                 Self::Pb(pbservice::Connections::new(tcp, endpoints[&SERVICE_NODE].clone(), seed))
@@ -82,7 +82,9 @@ impl Client {
         let mut client = match connections.clone() {
             Connections::Kv(group) => Self::Kv(kvpaxos::Client::new(group, seed)),
             Connections::Pb(store) => Self::Pb(pbservice::Client::new(store, seed)),
-            Connections::Shard(store) => Self::Shard(shardkv::Client::new(store, seed)),
+            Connections::Shard(store) => {
+                Self::Shard(shardkv::Client::new(store.shardkv().clone(), seed))
+            }
         };
         match &mut client {
             Self::Kv(client) => client.timeout = timeout,

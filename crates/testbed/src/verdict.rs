@@ -31,7 +31,7 @@ pub async fn run_checks(
         ("replicas_equal", "all replicas hold the same state", equal),
     ];
     if let Connections::Shard(store) = connections {
-        let result = cluster::check_one_owner(store).await;
+        let result = cluster::check_one_owner(store.shardkv()).await;
         checks.push(("one_owner", "every shard is served by one group", result));
     }
     checks

@@ -1,14 +1,20 @@
 //! A sharded store without a network or replicas: each request is applied by a function call.
 
+#[cfg(feature = "datastore")]
+mod backup;
 mod migration;
+#[cfg(feature = "txn2pc")]
 mod routing;
+#[cfg(feature = "txn2pc")]
+pub mod txn_model;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use paxosrsm::StateMachine;
 use protocol::NodeId;
 use shardkv::{
-    Gid, Group, Response,
+    Gid, Response,
     migrator::{Migrator, MigratorReply, MigratorRequest},
 };
 use shardmaster::{
@@ -16,17 +22,22 @@ use shardmaster::{
     Scheme, ShardMaster,
 };
 
+use crate::GroupMachine;
+
+#[cfg(feature = "datastore")]
+pub use backup::deliver_backup;
 pub use migration::pending_migrations;
-pub use routing::{deliver, deliver_backup, shards_of, value};
+#[cfg(feature = "txn2pc")]
+pub use routing::{deliver, shards_of};
 
 /// The identity of every group, unless a test replaces one. A new migrator has it too.
 pub const IDENTITY: GroupIdentity = GroupIdentity(0);
 
 /// A shardmaster and its groups. A key belongs to the shard that its first digit names.
 #[derive(Clone)]
-pub struct Harness {
+pub struct Harness<M> {
     pub master: ShardMaster,
-    pub groups: BTreeMap<Gid, Group>,
+    pub groups: BTreeMap<Gid, M>,
     /// What the migrators of these groups report, in place of [`IDENTITY`] and membership 0.
     pub members: BTreeMap<Gid, Members>,
 }
@@ -45,7 +56,13 @@ pub fn joining(gids: &[u32]) -> Change {
     Change::Join(joining_groups(gids))
 }
 
-impl Harness {
+/// Returns the stored value of `key`, ignoring locks.
+pub fn value(machine: &impl GroupMachine, key: &str) -> Option<Bytes> {
+    let shard = machine.group().shard_for_key(key.as_bytes())?;
+    Some(shard.table().get(key.as_bytes())?.value.clone())
+}
+
+impl<M: GroupMachine> Harness<M> {
     /// Creates a store whose shards are assigned to `gids` round-robin.
     pub fn new(shards: u16, gids: &[u32]) -> Self {
         Self::with_scheme(Scheme::FirstByte, shards, gids)
@@ -67,8 +84,12 @@ impl Harness {
     }
 
     /// Returns a group, which is created on first use.
-    pub fn group(&mut self, gid: u32) -> &mut Group {
-        self.groups.entry(Gid(gid)).or_insert_with(|| Group::new(Gid(gid)))
+    pub fn group(&mut self, gid: u32) -> &mut M {
+        self.groups.entry(Gid(gid)).or_insert_with(|| M::new(Gid(gid)))
+    }
+
+    pub fn value(&self, key: &str) -> Option<Bytes> {
+        self.groups.values().find_map(|group| value(group, key))
     }
 
     /// Returns a new migrator for a group.
@@ -98,7 +119,8 @@ impl Harness {
         }
     }
 
-    /// Executes a request from the migrator of group `local`.
+    /// Executes a request from the migrator of group `local`. A command that a higher layer refuses
+    /// times out.
     pub fn run(&mut self, local: Gid, request: MigratorRequest) -> MigratorReply {
         let query_master = |query| match self.master.query(query) {
             QueryResult::NextConfig(map, expired) => MigratorReply::NextConfig(map, expired),
@@ -106,19 +128,18 @@ impl Harness {
             QueryResult::Outdated(config) => MigratorReply::Outdated(config),
             other => panic!("unexpected answer: {other:?}"),
         };
+        let apply = |group: &mut M, command: shardkv::Command| {
+            group.apply_as(&command).map_or(MigratorReply::Timeout, MigratorReply::Response)
+        };
         match request {
             MigratorRequest::LocalQuery(query) => {
-                MigratorReply::QueryResult(self.group(local.0).query(query))
+                MigratorReply::QueryResult(self.group(local.0).query_shardkv(query))
             }
             MigratorRequest::RemoteQuery(gid, _, query) => {
-                MigratorReply::QueryResult(self.group(gid.0).query(query))
+                MigratorReply::QueryResult(self.group(gid.0).query_shardkv(query))
             }
-            MigratorRequest::LocalCommand(command) => {
-                MigratorReply::Response(self.group(local.0).apply(command))
-            }
-            MigratorRequest::RemoteCommand(gid, _, command) => {
-                MigratorReply::Response(self.group(gid.0).apply(command))
-            }
+            MigratorRequest::LocalCommand(command) => apply(self.group(local.0), command),
+            MigratorRequest::RemoteCommand(gid, _, command) => apply(self.group(gid.0), command),
             MigratorRequest::NextConfig(gid, current, identity, membership) => {
                 query_master(Query::NextConfig { gid, current, identity, membership })
             }

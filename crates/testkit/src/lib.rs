@@ -19,8 +19,9 @@
 //! # Features
 //!
 //! The default, `full`, builds every layer. Without it, each of the features `kvpaxos`, `lockmgr`,
-//! `shardkv` and `pbservice` adds the equipment for that layer, so that its tests run while another
-//! layer does not compile. [`check_consensus`] needs `kvpaxos`, and [`check_stores`] needs `full`.
+//! `shardkv`, `txn2pc`, `datastore` and `pbservice` adds the equipment for that layer and those
+//! below it, so that its tests run while another layer does not compile. [`check_consensus`] needs
+//! `kvpaxos`, and [`check_stores`] needs `full`.
 //!
 //! # Limits
 //!
@@ -42,6 +43,8 @@ mod consensus;
 #[allow(missing_docs, reason = "equipment of Synod's own tests")]
 #[cfg(feature = "shardkv")]
 pub mod direct;
+#[cfg(feature = "shardkv")]
+mod layer;
 #[allow(missing_docs, reason = "equipment of Synod's own tests")]
 pub mod simulation;
 #[cfg(feature = "full")]
@@ -54,6 +57,8 @@ pub use cluster::VIEW_LABEL;
 pub use cluster::{Parts, SHARDS, Service, TestCluster, wait_until};
 #[cfg(feature = "kvpaxos")]
 pub use consensus::{MAX_TRAILING_ENTRIES, check_consensus};
+#[cfg(feature = "shardkv")]
+pub use layer::{GroupMachine, Layer};
 #[cfg(feature = "full")]
 pub use stores::check_stores;
 

@@ -1,12 +1,12 @@
 //! Runs the real servers of the stores on any parts, and checks what their clients saw.
 
-use std::{rc::Rc, sync::Arc};
+use std::rc::Rc;
 
 use histcheck::Completion;
 use protocol::{Gid, NodeId};
 use testbed::{Bank, Check, Connections, Recorder, Workload, cluster::wait_for_leader, run_checks};
 
-use crate::{Parts, TestCluster, wait_until};
+use crate::{Layer, Parts, TestCluster, wait_until};
 
 /// The number of clients that use single keys, and of those that transfer money.
 const CLIENTS: u64 = 4;
@@ -52,11 +52,10 @@ async fn check_kv(parts: Parts) -> Vec<Check> {
 }
 
 async fn check_sharded(parts: Parts) -> Vec<Check> {
-    let resolver = Arc::new(txn2pc::RecoveryRunner);
-    let cluster = TestCluster::sharded_on(parts, &[&[1, 2], &[3]], resolver).await;
+    let cluster = TestCluster::sharded_on(parts, Layer::Datastore, &[&[1, 2], &[3]]).await;
     cluster.join(1).await;
     cluster.join(2).await;
-    let (store, recorder) = (cluster.shard_connections(SEED), Recorder::new());
+    let (store, recorder) = (cluster.txn_connections(SEED), Recorder::new());
     let connections = Connections::Shard(store.clone());
     let bank = Bank::start(&recorder, &store, SEED, ACCOUNTS, CLIENTS).await;
     let mut bank = bank.expect("progress: the accounts are opened");
@@ -64,7 +63,7 @@ async fn check_sharded(parts: Parts) -> Vec<Check> {
     let mut run = Run { cluster, recorder };
     run.cluster.join(3).await;
     let map = run.cluster.master().map(None).await.expect("progress: the shardmaster answers");
-    run.fail_leaders(&store.group(Gid(1), &map)).await;
+    run.fail_leaders(&store.shardkv().group(Gid(1), &map)).await;
     run.cluster.leave(2).await;
     run.cut_all_power().await;
     workload.stop().await;

@@ -14,9 +14,9 @@ use std::{
 use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{Config, NetworkConfig, paxos, storage::NodeStorage};
 use protocol::{Gid, NodeId};
-use shardkv::{Connections, server::NodeOptions};
+use shardkv::server::NodeOptions;
 use shardmaster::{Change, Scheme, ShardMaster};
-use txn2pc::{Client, MiniTransaction, Op, RecoveryRunner, Txn};
+use txn2pc::{Client, Connections, MiniTransaction, Op, Txn};
 
 const SHARDS: u16 = 8;
 const SEED: u64 = 1;
@@ -40,19 +40,18 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let storage =
             NodeStorage { group: Gid(u32::from(gid)), ..NodeStorage::in_memory(u64::from(gid)) };
         let (network_config, master) = (network_config(10 * gid), address(1));
-        let resolver = Arc::new(RecoveryRunner);
         let options = NodeOptions {
             network_config,
             master,
             snapshot_bytes: 1 << 20,
-            resolver,
             clock: Arc::new(std::time::SystemTime::now),
         };
-        nodes.push(shardkv::server::open(options, vec![(single_node(10 * gid), storage)]).await?);
-        let group = connections.identify(Gid(u32::from(gid)), address(10 * gid), TIMEOUT).await?;
+        nodes.push(txn2pc::server::open(options, vec![(single_node(10 * gid), storage)]).await?);
+        let group =
+            connections.shardkv().identify(Gid(u32::from(gid)), address(10 * gid), TIMEOUT).await?;
         groups.insert(Gid(u32::from(gid)), group);
     }
-    let mut admin = shardmaster::Client::new(connections.master().clone(), SEED);
+    let mut admin = shardmaster::Client::new(connections.shardkv().master().clone(), SEED);
     admin.change(Change::Join(groups)).await?;
 
     let bank = Client::new(connections, SEED);

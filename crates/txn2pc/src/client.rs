@@ -2,28 +2,33 @@
 //!
 //! The large futures are boxed, so that their code is generated here and not in each calling crate.
 
+mod calls;
+pub(crate) mod clock;
+mod decisions;
+pub(crate) mod interactive;
+pub(crate) mod snapshot_read;
+
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use protocol::Rng;
-use shardkv::{
-    AbortReason, Connections, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
-    Query, QueryResult, ReadResult, ShardId, ShardMap, ShardReply, ShardRequest, TxnId, TxnStart,
-    deadline_after,
-};
+use net::{Addr, Network, deadline_after};
+use protocol::{NodeId, Rng};
+use shardkv::{ShardId, ShardMap};
 use tokio::{
     sync::{oneshot, watch},
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
 use crate::{
-    AckAt, Coordinator, GlobalTxnStatus, Outcome, RequestDriver, Resolver, SnapshotRead,
-    SnapshotReadResult, TxnHandle, server::send_request,
+    AbortReason, AckAt, Compare, Coordinator, GlobalTxnStatus, MAX_OPERATIONS, MAX_PARTICIPANTS,
+    MiniTransaction, Op, OpResult, Outcome, Query, QueryResult, ReadResult, RequestDriver,
+    Resolver, ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult, StartTimestamp,
+    TxnHandle, TxnId, TxnStart, wall_clock,
 };
 
 /// The maximum size of a transaction's keys and values over all groups.
@@ -35,7 +40,7 @@ const ABORT_GRACE: Duration = Duration::from_secs(1);
 pub const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The initial backoff between attempts.
-pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(1);
 /// The backoff doubles up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_millis(64);
 /// The size of the largest transaction whose start timestamp leaders compare with their clocks.
@@ -93,32 +98,69 @@ impl From<shardkv::Error> for Error {
     }
 }
 
+/// Connections to a store with transactions. The clients of all its clones send their decisions in
+/// common batches.
+#[derive(Clone)]
+pub struct Connections {
+    shardkv: shardkv::Connections,
+    batches: Arc<decisions::Batches>,
+}
+
+impl Connections {
+    /// Creates connections to the store whose shardmaster replicas are `master`.
+    #[must_use]
+    pub fn new(network: Arc<dyn Network>, master: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
+        shardkv::Connections::new(network, master, seed).into()
+    }
+
+    /// Returns the connections to the groups and the shardmaster.
+    #[must_use]
+    pub fn shardkv(&self) -> &shardkv::Connections {
+        &self.shardkv
+    }
+}
+
+impl From<shardkv::Connections> for Connections {
+    fn from(shardkv: shardkv::Connections) -> Self {
+        Self { shardkv, batches: Arc::default() }
+    }
+}
+
 /// A client for transactions across groups. Transactions may run concurrently, and clones share one
 /// session.
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) store: shardkv::Client,
+    store: shardkv::Client,
     shared: Arc<Shared>,
-    /// How long a transaction is retried before it fails.
+    /// How long a transaction is retried before it fails. Each of its requests, and the wait for the
+    /// first group, has the limit of [`with_timeout`](Self::with_timeout).
     pub timeout: Duration,
     /// The point at which a cross-group commit is acknowledged.
     pub ack_at: AckAt,
+    /// The source of start timestamps. The default is [`wall_clock`].
+    pub clock: fn() -> StartTimestamp,
+    /// Whether this clone serves a transaction that has locked keys. Its requests then do not count
+    /// towards [`shardkv::MAX_WAITING_CALLS`], because the calls that use up that limit may be waiting for
+    /// this transaction's locks.
+    has_locks: bool,
 }
 
 struct Shared {
     rng: Mutex<Rng>,
+    batches: Arc<decisions::Batches>,
+    correction: Mutex<Option<clock::Correction>>,
     /// The number of running coordinator tasks.
     unfinished: watch::Sender<usize>,
     /// Finished transactions whose callers may have got [`Error::OutcomeUnknown`].
     unknown: Mutex<BTreeSet<TxnId>>,
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Starts a task. All tasks have one type, so that tokio's task code is generated once.
-pub(crate) fn spawn(task: BoxFuture<'static, ()>) {
+fn spawn(task: BoxFuture<'static, ()>) {
     tokio::spawn(task);
 }
 
@@ -126,24 +168,36 @@ impl Client {
     /// Creates a client. Each client should have a different `seed`.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        Self::from_store(shardkv::Client::new(connections, seed), seed)
-    }
-
-    /// Creates a client that shares the session and connections of `store`.
-    #[must_use]
-    pub fn from_store(store: shardkv::Client, seed: u64) -> Self {
+        let store = shardkv::Client::new(connections.shardkv, seed);
         let shared = Shared {
             rng: Mutex::new(Rng::new(seed ^ 0x7C0)),
+            batches: connections.batches,
+            correction: Mutex::default(),
             unfinished: watch::Sender::new(0),
             unknown: Mutex::default(),
         };
         let timeout = store.timeout;
-        Self { store, shared: Arc::new(shared), timeout, ack_at: AckAt::default() }
+        Self {
+            store,
+            shared: Arc::new(shared),
+            timeout,
+            ack_at: AckAt::default(),
+            clock: wall_clock,
+            has_locks: false,
+        }
     }
 
-    /// Returns the underlying client for single-group operations.
+    /// Returns a client that retries each transaction, and also each single request, for up to
+    /// `timeout`.
     #[must_use]
-    pub fn store(&self) -> &shardkv::Client {
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        (self.timeout, self.store.timeout) = (timeout, timeout);
+        self
+    }
+
+    /// Returns the client for single keys, which shares this one's session.
+    #[must_use]
+    pub fn shardkv(&self) -> &shardkv::Client {
         &self.store
     }
 
@@ -154,7 +208,7 @@ impl Client {
     ///
     /// See [`Error`]: each variant states whether the transaction may have committed.
     pub async fn txn(&self, body: MiniTransaction) -> Result<Vec<OpResult>, Error> {
-        self.txn_started_at(self.store.txn_start(), body).await
+        self.txn_started_at(self.txn_start(), body).await
     }
 
     /// Like [`txn`](Self::txn), with a given start timestamp.
@@ -169,7 +223,7 @@ impl Client {
             loop {
                 match self.attempt(body.clone(), start, deadline, None).await {
                     Err(Error::Aborted(AbortReason::Conflict(_) | AbortReason::Preempted)) => {
-                        start = self.store.corrected(start).timestamp.into();
+                        start = self.corrected(start).timestamp.into();
                         self.back_off(&mut backoff, deadline).await?;
                     }
                     result => return result,
@@ -179,11 +233,7 @@ impl Client {
     }
 
     /// Sleeps for a random, growing delay. Fails if the delay could pass `deadline`.
-    pub(crate) async fn back_off(
-        &self,
-        backoff: &mut Duration,
-        deadline: Instant,
-    ) -> Result<(), Error> {
+    async fn back_off(&self, backoff: &mut Duration, deadline: Instant) -> Result<(), Error> {
         if Instant::now() + *backoff >= deadline {
             return Err(Error::Contended);
         }
@@ -194,7 +244,7 @@ impl Client {
     }
 
     /// Runs one attempt, under `id` if given and under a new id otherwise.
-    pub(crate) async fn attempt(
+    async fn attempt(
         &self,
         body: MiniTransaction,
         mut start: TxnStart,
@@ -205,7 +255,7 @@ impl Client {
         let bytes = payload_bytes(&body);
         if !(1..=MAX_OPERATIONS).contains(&count) || bytes > MAX_BYTES {
             if let Some(id) = id {
-                self.store.close_txn(id);
+                self.store.close_request(id);
             }
             return Err(Error::TooLarge);
         }
@@ -220,15 +270,15 @@ impl Client {
                 Some(id) if !self.store.is_stale() => id,
                 old => {
                     if let Some(old) = old {
-                        self.store.close_txn(old);
+                        self.store.close_request(old);
                     }
-                    self.store.open_txn().await?
+                    self.store.open_request().await?
                 }
             };
             let coordinator = Coordinator::new(txn_id, start, body.clone(), &map, self.ack_at);
             let participants = coordinator.participants().to_vec();
             if participants.len() > MAX_PARTICIPANTS {
-                self.store.close_txn(txn_id);
+                self.store.close_request(txn_id);
                 return Err(Error::TooLarge);
             }
             let handle = TxnHandle { id: txn_id, participants };
@@ -244,9 +294,9 @@ impl Client {
                 // A leader refused the timestamp. Begin again, and send the corrected timestamp to
                 // all groups.
                 Ok(Ok(Outcome::Aborted(AbortReason::Preempted)))
-                    if self.store.corrected(start) != start && Instant::now() < deadline =>
+                    if self.corrected(start) != start && Instant::now() < deadline =>
                 {
-                    start = self.store.corrected(start);
+                    start = self.corrected(start);
                     continue;
                 }
                 Ok(Ok(Outcome::Aborted(reason))) => Err(Error::Aborted(reason)),
@@ -263,34 +313,12 @@ impl Client {
         }
     }
 
-    /// Returns a map from which to compute the shards of keys. Waits for the store's first group,
-    /// because the number of shards can change until then.
-    pub(crate) async fn map(&self) -> Result<Arc<ShardMap>, Error> {
-        match self.store.map() {
-            Some(map) if map.is_sharding_fixed() => Ok(map),
-            _ => self.wait_for_first_group().await,
-        }
-    }
-
-    fn wait_for_first_group(&self) -> BoxFuture<'_, Result<Arc<ShardMap>, Error>> {
-        Box::pin(async move {
-            let deadline = deadline_after(self.timeout);
-            loop {
-                let map = self.store.latest_map().await?;
-                if map.is_sharding_fixed() {
-                    return Ok(map.into());
-                }
-                if Instant::now() >= deadline {
-                    let cause = ": no group has joined yet".to_owned();
-                    return Err(shardkv::Error::Unreachable(cause).into());
-                }
-                sleep(MAX_BACKOFF).await;
-            }
-        })
+    async fn map(&self) -> Result<Arc<ShardMap>, Error> {
+        Ok(self.store.fixed_map().await?)
     }
 
     /// Returns whether one transaction may touch all of `keys`.
-    pub(crate) async fn fits_in_txn(
+    async fn fits_in_txn(
         &self,
         keys: impl ExactSizeIterator<Item = &Bytes>,
     ) -> Result<bool, Error> {
@@ -318,7 +346,7 @@ impl Client {
         let mut sender = Some(sender);
         let mut requests = coordinator.start(&by_owner);
         loop {
-            in_flight.extend(requests.into_iter().map(|outgoing| send_request(store, outgoing)));
+            in_flight.extend(requests.into_iter().map(|outgoing| self.send(outgoing)));
             if let Some(outcome) = coordinator.outcome()
                 && let Some(sender) = sender.take()
             {
@@ -346,9 +374,9 @@ impl Client {
             };
         }
         if !coordinator.is_finished() {
-            store.leave_txn_open(id);
+            store.leave_request_open(id);
         } else if was_reported_in_time {
-            store.close_txn(id);
+            store.close_request(id);
         } else {
             self.keep_outcome(id);
         }
@@ -370,7 +398,7 @@ impl Client {
         if unknown.len() > MAX_UNKNOWN
             && let Some(oldest) = unknown.pop_first()
         {
-            self.store.close_txn(oldest);
+            self.store.close_request(oldest);
         }
     }
 
@@ -400,7 +428,7 @@ impl Client {
             if keys.len() > MAX_OPERATIONS {
                 return Err(Error::TooLarge);
             }
-            let (start, deadline) = (self.store.txn_start(), deadline_after(self.timeout));
+            let (start, deadline) = (self.txn_start(), deadline_after(self.timeout));
             let (mut backoff, mut fits_in_txn) =
                 (MIN_BACKOFF, self.fits_in_txn(keys.iter()).await?);
             let results = loop {
@@ -431,7 +459,7 @@ impl Client {
         })
     }
 
-    pub(crate) async fn read_snapshot(&self, mut snapshot: SnapshotRead) -> SnapshotReadResult {
+    async fn read_snapshot(&self, mut snapshot: SnapshotRead) -> SnapshotReadResult {
         self.run_driver(&mut snapshot).await;
         snapshot.result().cloned().unwrap_or(SnapshotReadResult::Timeout)
     }
@@ -442,8 +470,7 @@ impl Client {
         let mut in_flight = FuturesUnordered::new();
         let mut requests = driver.start(&by_owner);
         while !driver.is_finished() {
-            in_flight
-                .extend(requests.into_iter().map(|outgoing| send_request(&self.store, outgoing)));
+            in_flight.extend(requests.into_iter().map(|outgoing| self.send(outgoing)));
             let Some((request_id, result)) = in_flight.next().await else { return };
             requests = driver.on_result(request_id, result, &by_owner);
         }
@@ -512,8 +539,7 @@ impl Client {
     /// Returns a transaction's participants, if any group has a record of it.
     async fn find_participants(&self, id: TxnId) -> Result<Option<Vec<ShardId>>, Error> {
         let groups = self.store.serving_groups().await?.into_iter();
-        let query =
-            |gid| self.store.request(ShardRequest::GroupQuery(gid, Query::Participants(id)));
+        let query = |gid| self.request(ShardRequest::GroupQuery(gid, Query::Participants(id)));
         let mut replies: FuturesUnordered<_> = groups.map(query).collect();
         let mut last_error = None;
         while let Some(reply) = replies.next().await {
@@ -533,7 +559,7 @@ impl Client {
 fn payload_bytes(body: &MiniTransaction) -> usize {
     let ops = body.ops.iter().map(|(key, op)| key.len() + op.size());
     let compares = body.compares.iter().map(|(key, compare)| match compare {
-        shardkv::Compare::Value(value) => key.len() + value.len(),
+        Compare::Value(value) => key.len() + value.len(),
         _ => key.len(),
     });
     ops.chain(compares).sum()

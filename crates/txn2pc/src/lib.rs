@@ -30,40 +30,64 @@
 //!
 //! # Assumptions
 //!
-//! - A shard votes once, and its votes migrate with it ([`shardkv::Vote`]).
-//! - Every node is started with [`RecoveryRunner`], which runs a [`RecoveryManager`] for each replica.
+//! - One group at a time serves a shard, and its [`Votes`] migrate with it (`shardkv`).
+//! - Every group is started by [`server::open`], or by a layer above it.
 //! - Clocks only set priorities in conflicts. A wrong clock affects waiting times, not safety.
 //!
 //! # Limits
 //!
 //! Each key has one version, so there are no historical reads. There are no range operations.
-//! Interactive transactions are optimistic and can fail validation at commit.
+//! Interactive transactions are optimistic and can fail validation at commit. Setting a deadline
+//! aborts with [`AbortReason::NoTime`] unless the groups run `datastore`.
 //!
 //! # Where to start reading
 //!
-//! `coordinator.rs` for the normal case, `recovery.rs` for coordinator failures, then
-//! `snapshot_read.rs` and `interactive.rs`. `client.rs` and `server.rs` add the I/O. The participant
-//! and its locks are in `shardkv/src/participant/`. `docs/txn2pc.md` explains the design.
+//! 1. `commit/` is two-phase commit: coordinator, votes, locks and recovery. All guarantees rest on it.
+//!    `state_machine.rs` wraps it around a group of `shardkv`.
+//! 2. `waiting/` decides at the leader who waits for whom, and breaks deadlocks.
+//! 3. `client/` builds consistent reads and interactive transactions on it.
+//!
+//! `txn.rs` says what a transaction is, and `command.rs` lists the messages. `docs/txn2pc.md` explains
+//! the design.
 
 mod client;
-mod coordinator;
-mod interactive;
-mod message;
-mod recovery;
-mod server;
-mod snapshot_read;
+mod command;
+mod commit;
+mod request;
+pub mod server;
+mod state_machine;
+mod txn;
+mod waiting;
 
-pub use client::{Client, Error, FINISH_TIMEOUT, MAX_BYTES, MAX_UNKNOWN};
-pub use coordinator::Coordinator;
-pub use interactive::{OpenTxn, Txn};
-pub use message::{
-    AckAt, GlobalTxnStatus, GroupByOwner, Outcome, OutgoingRequest, RequestDriver, RequestResult,
-    TxnHandle, TxnRequestId,
+pub use client::{
+    Client, Connections, Error, FINISH_TIMEOUT, MAX_BYTES, MAX_UNKNOWN,
+    clock::wall_clock,
+    interactive::{OpenTxn, Txn},
+    snapshot_read::{SnapshotRead, SnapshotReadResult},
 };
-pub use recovery::{RecoveryManager, Resolver};
-pub use server::RecoveryRunner;
-pub use shardkv::{
-    AbortReason, Compare, Connections, Expiry, MiniTransaction, Op, OpResult, ReadResult, ShardId,
-    StartTimestamp, Token, TxnId, Version,
+pub use command::{
+    Command, Decision, LAYER, MAX_DECISIONS, PreparedTxn, Query, QueryResult, Response, StuckTxn,
+    TxnStart,
 };
-pub use snapshot_read::{SnapshotRead, SnapshotReadResult};
+pub use commit::{
+    coordinator::Coordinator,
+    driver::{
+        AckAt, GlobalTxnStatus, GroupByOwner, Outcome, OutgoingRequest, RequestDriver,
+        RequestResult, TxnHandle, TxnRequestId,
+    },
+    locks::{Intent, KeyLocks},
+    migration::VotesItem,
+    participant::Participant,
+    records::{MAX_KEPT_READ_BYTES, RequestOutcome, TxnRecord, TxnRecords},
+    recovery::{RecoveryManager, Resolver},
+    votes::{TxnStatus, Vote, Votes},
+};
+pub use lockmgr::{StartTimestamp, Token};
+pub use request::{ShardReply, ShardRequest};
+pub use shardkv::ShardId;
+pub use table::{Expiry, Version};
+pub use txn::{
+    AbortReason, Compare, MAX_BYTES_PER_GROUP, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction,
+    Op, OpResult, Plan, ReadResult, StoredValue, TxnId, plan,
+};
+pub use waiting::{QUEUE_TIMEOUT, TxnScheduler};

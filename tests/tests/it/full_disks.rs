@@ -4,11 +4,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kvpaxos::{Client, Connections};
-use net::{Addr, ClientError, MemoryNetwork, Network};
+use net::{Addr, ClientError, MemoryNetwork, Network, RunningNode};
 use paxosrsm::{Config, NetworkConfig, server::ReplicaNode};
-use protocol::NodeId;
+use protocol::{Gid, NodeId};
+use shardkv::server::NodeOptions;
+use shardmaster::ShardMaster;
 use wal::{NodeStorage, SimDisk, storage::SnapshotExecutor};
 
+const NODES: [u16; 3] = [1, 2, 3];
 const SMALL_DISK_BYTES: u64 = 600 << 10;
 const UNLIMITED_BYTES: u64 = 1 << 40;
 const VALUE: Bytes = Bytes::from_static(&[7; 2000]);
@@ -17,29 +20,75 @@ fn log_config() -> wal::Config {
     wal::Config { segment_bytes: 64 << 10, inline: true, ..wal::Config::default() }
 }
 
+fn addrs(ids: &[u16]) -> BTreeMap<NodeId, Addr> {
+    ids.iter().map(|id| (NodeId(*id), Addr::from(format!("n{id}")))).collect()
+}
+
+fn engine(me: NodeId) -> paxos::Config {
+    paxos::Config { trailing_bytes: 16 << 10, ..paxos::Config::new(me, NODES.map(NodeId)) }
+}
+
+fn open(disk: &SimDisk, me: NodeId, gid: Gid, quota_bytes: u64) -> NodeStorage {
+    let opened =
+        NodeStorage::open_shared_on(Arc::new(disk.clone()), me, log_config(), &[gid].into());
+    let snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
+    NodeStorage { quota_bytes, snapshot_executor, ..opened.unwrap().remove(0) }
+}
+
 async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<paxos::Config>>, Client) {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
-    let addrs = BTreeMap::from([1, 2, 3].map(|id| (NodeId(id), Addr::from(format!("n{id}")))));
     let mut nodes = Vec::new();
-    for (&me, disk) in addrs.keys().zip(disks) {
-        let mut storage = NodeStorage::open_on(Arc::new(disk.clone()), me, log_config()).unwrap();
-        storage.quota_bytes = quota_bytes;
-        storage.snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
-        let members = addrs.keys().copied();
-        let engine = paxos::Config { trailing_bytes: 16 << 10, ..paxos::Config::new(me, members) };
-        let network = NetworkConfig::new(&network, me, addrs.clone());
-        nodes.push(kvpaxos::server::open(engine, Config::new(me), storage, network).await.unwrap());
+    for (me, disk) in NODES.map(NodeId).into_iter().zip(disks) {
+        let storage = open(disk, me, Gid::NONE, quota_bytes);
+        let network = NetworkConfig::new(&network, me, addrs(&NODES));
+        nodes.push(
+            kvpaxos::server::open(engine(me), Config::new(me), storage, network).await.unwrap(),
+        );
     }
-    (nodes, Client::new(Connections::new(network, addrs, 1), 1))
+    (nodes, Client::new(Connections::new(network, addrs(&NODES), 1), 1))
+}
+
+/// Like [`start`], for one group of `datastore` with one shard.
+async fn start_datastore(
+    disks: &[SimDisk],
+    quota_bytes: u64,
+) -> (Vec<RunningNode>, datastore::Client) {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let (gid, me) = (Gid(1), NodeId(9));
+    let master = addrs(&[me.0]);
+    let master_node = shardmaster::server::open(
+        paxos::Config::new(me, [me]),
+        Config::new(me),
+        open(&new_disk(me.0, UNLIMITED_BYTES), me, Gid::NONE, UNLIMITED_BYTES),
+        NetworkConfig::new(&network, me, master.clone()),
+        ShardMaster::new(<_>::default(), 1),
+    );
+    let mut nodes = vec![master_node.await.unwrap()];
+    for (me, disk) in NODES.map(NodeId).into_iter().zip(disks) {
+        let options = NodeOptions {
+            network_config: NetworkConfig::new(&network, me, addrs(&NODES)),
+            master: master.clone(),
+            snapshot_bytes: Config::new(me).snapshot_bytes,
+            clock: Arc::new(std::time::SystemTime::now),
+        };
+        let groups = vec![(engine(me), open(disk, me, gid, quota_bytes))];
+        nodes.push(datastore::server::open(options, groups).await.unwrap().with_handle(()));
+    }
+    let store = shardkv::Connections::new(network, master, 1);
+    let group = store.identify(gid, addrs(&NODES), Duration::from_secs(60)).await.unwrap();
+    shardmaster::Client::new(store.master().clone(), 1).join(gid, group).await.unwrap();
+    (nodes, datastore::Client::new(store.into(), 1))
+}
+
+fn new_disk(id: u16, bytes: u64) -> SimDisk {
+    let disk = SimDisk::new();
+    disk.set_quota(Some(bytes));
+    wal::init(&disk, protocol::DiskId(id.into()), NodeId(id), &log_config()).unwrap();
+    disk
 }
 
 fn new_disks(disk_bytes: [u64; 3]) -> [SimDisk; 3] {
-    [1, 2, 3].map(|id| {
-        let disk = SimDisk::new();
-        disk.set_quota(Some(disk_bytes[usize::from(id) - 1]));
-        wal::init(&disk, protocol::DiskId(id.into()), NodeId(id), &log_config()).unwrap();
-        disk
-    })
+    NODES.map(|id| new_disk(id, disk_bytes[usize::from(id) - 1]))
 }
 
 fn key(number: u32) -> Bytes {
@@ -96,10 +145,10 @@ async fn full_disks_refuse_puts_until_keys_are_deleted() {
 #[tokio::test(start_paused = true)]
 async fn change_history_fills_neither_disk_nor_quota() {
     for (disk_bytes, quota) in [(SMALL_DISK_BYTES, UNLIMITED_BYTES), (UNLIMITED_BYTES, 100_000)] {
-        let (_nodes, mut client) = start(&new_disks([disk_bytes; 3]), quota).await;
-        client.watch(kvpaxos::KeyRange::prefix("other"), None).await.unwrap();
+        let (_nodes, client) = start_datastore(&new_disks([disk_bytes; 3]), quota).await;
+        client.watch(datastore::KeyRange::prefix("other"), None).await.unwrap();
         for _ in 0..200 {
-            client.put(key(0), VALUE).await.expect("the store has one key");
+            client.shardkv().put(key(0), VALUE).await.expect("the store has one key");
         }
     }
 }

@@ -9,13 +9,13 @@ use anyhow::Result;
 use super::{ARCHITECTURE, TEST_TOOLS, allowed};
 use crate::{
     process::{cargo, stdout},
-    test_layer::LAYERS,
+    test_layer::judged_crates,
 };
 
 /// Compares what cargo builds for the tests of each layer with the table in `page`.
 pub(super) fn check(root: &Path, page: &str) -> Result<Vec<String>> {
     let mut findings = Vec::new();
-    for layer in LAYERS {
+    for layer in judged_crates() {
         let tree = stdout(cargo(root).args(["tree", "--prefix", "none", "--package", layer]))?;
         findings.extend(not_below(page, layer, &tree).iter().map(|name| {
             format!("the tests of {layer} build {name}, which is not below it: see {ARCHITECTURE}")

@@ -93,11 +93,11 @@ pub(super) async fn unreached(host: &Host) -> BTreeSet<GroupId> {
         .collect()
 }
 
-/// Sends an empty linearizable query to all replicas of `group`. Followers forward it.
+/// Sends a cheap linearizable query to all replicas of `group`. Followers forward it.
 async fn answers(host: &Host, book: &Registry, group: GroupId) -> bool {
     let query = match group {
         GroupId::Shardmaster => shardmaster::Query::Installed(Vec::new()).to_bytes(),
-        _ => shardkv::Query::Read(Vec::new()).to_bytes(),
+        _ => shardkv::Query::TopLayer.to_bytes(),
     };
     let replicas = host.connections.group(book, group);
     let calls = replicas.servers().iter().map(|node| replicas.query_once(*node, query.clone()));

@@ -218,15 +218,10 @@ async fn open(host: &Host, group: GroupId, storage: NodeStorage) -> Result<Repli
             let groups =
                 vec![(engine, NodeStorage { quota_bytes: options.quota_bytes, ..storage })];
             let (master, snapshot_bytes) = (addrs_of(&book, FIRST_SET), config.snapshot_bytes);
-            let (resolver, clock) = (Arc::new(txn2pc::RecoveryRunner), Arc::clone(&options.clock));
-            let options = shardkv::server::NodeOptions {
-                network_config,
-                master,
-                snapshot_bytes,
-                resolver,
-                clock,
-            };
-            let server = shardkv::server::open(options, groups).await?;
+            let clock = Arc::clone(&options.clock);
+            let options =
+                shardkv::server::NodeOptions { network_config, master, snapshot_bytes, clock };
+            let server = datastore::server::open(options, groups).await?;
             let members = server.handle.clone();
             return Ok(Replica { server: server.with_handle(Some(members)), book });
         }

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use datastore::Store;
 use futures_util::future::join_all;
 use net::Addr;
 use paxosrsm::{Codec, RetryingClient, StateMachine, Survivor};
@@ -14,6 +15,7 @@ use shardkv::{
     ShardId, ShardMap,
 };
 use shardmaster::{Overview, ShardMaster};
+use txn2pc::Votes;
 
 use super::history;
 use crate::{RecoveryError, inspect::group_overview, overview::format_ranges, registry::FIRST_SET};
@@ -100,12 +102,13 @@ pub(super) fn no_master(cause: impl std::fmt::Display) -> RecoveryError {
 /// The group must not serve a shard that it has handed over. Nor may it wait for one that it has
 /// reported as received, because the old owner has dropped that.
 pub(super) async fn catch_up(
-    survivor: &mut Survivor<Group>,
+    survivor: &mut Survivor<Store>,
     mut master: Master<'_>,
     store: &Connections,
     timeout: Duration,
 ) -> Result<String, RecoveryError> {
-    let (identity, group) = (survivor.membership().group, survivor.machine_mut());
+    let (identity, state) = (survivor.membership().group, survivor.machine_mut());
+    let group = state.group();
     let (gid, overview) = (group.gid(), master.overview().await?);
     let is_listed = overview.map.group_info(gid).is_some_and(|info| info.identity == identity);
     if group.map().num > overview.map.num {
@@ -132,31 +135,37 @@ pub(super) async fn catch_up(
     let maps = missed_maps(group, &overview, installed, &mut master).await?;
     let elsewhere = served_elsewhere(group, &maps, &overview, store, timeout).await?;
 
-    group.end_backup();
+    state.end_backup();
     let mut emptied = BTreeSet::new();
     for map in [None].into_iter().chain(maps.into_iter().map(Some)) {
         if let Some(map) = map {
-            group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map))));
+            apply(state, MigratorCommand::Reconfigure(Box::new(map)));
         }
-        emptied.extend(finish_moves(group, &elsewhere, installed));
+        emptied.extend(finish_moves(state, &elsewhere, installed));
         if let Master::Recovered(_, as_node) = &master {
-            let dropped = end_dropped_shards(group, &overview.map, as_node, timeout).await;
+            let dropped = end_dropped_shards(state, &overview.map, as_node, timeout).await;
             emptied.extend(&dropped - &elsewhere);
         }
     }
-    let is_duplicate = |(shard, owned): (ShardId, &shardkv::OwnedShard)| {
+    let is_duplicate = |(shard, owned): (ShardId, &shardkv::OwnedShard<_>)| {
         owned.phase.is_serving() && elsewhere.contains(&shard)
     };
-    if group.map().num < installed || group.owned().any(is_duplicate) {
+    let num = state.group().map().num;
+    if num < installed || state.group().owned().any(is_duplicate) {
         return Err(too_far_behind(gid));
     }
-    group.skip_versions();
-    let mut remark = format!("{gid} goes on from {}", group.map().num);
+    state.skip_versions();
+    let mut remark = format!("{gid} goes on from {num}");
     if !emptied.is_empty() {
         let shards = format_ranges(emptied.into_iter().map(|shard| shard.0));
         remark += &format!("; these shards arrived later and LOSE ALL KEYS: {shards}");
     }
     Ok(remark + "; its latest transactions may stay half applied")
+}
+
+/// Applies a step that the group's migrator would have proposed.
+fn apply(state: &mut Store, command: MigratorCommand) {
+    state.apply(txn2pc::Command::from(Command::Migrator(command)).into());
 }
 
 /// Refuses a survivor of `gid` that cannot catch up.
@@ -174,7 +183,7 @@ fn too_far_behind(gid: Gid) -> RecoveryError {
 /// Returns the configurations that the group may have adopted in its lost entries. It reports each
 /// one as installed when it goes on to the next.
 async fn missed_maps(
-    group: &Group,
+    group: &Group<Votes>,
     overview: &Overview,
     installed: ConfigNum,
     master: &mut Master<'_>,
@@ -197,7 +206,7 @@ async fn missed_maps(
 
 /// Returns the shards that other groups serve, among those that may have moved to or from `group`.
 async fn served_elsewhere(
-    group: &Group,
+    group: &Group<Votes>,
     missed: &[ShardMap],
     overview: &Overview,
     store: &Connections,
@@ -250,13 +259,13 @@ async fn served_elsewhere(
 /// Finishes the moves of the group's configuration that are over for the others. Returns the shards
 /// that start empty.
 fn finish_moves(
-    group: &mut Group,
+    state: &mut Store,
     elsewhere: &BTreeSet<ShardId>,
     installed: ConfigNum,
 ) -> BTreeSet<ShardId> {
     use MigratorCommand::{Abandon, Drop, Freeze, StartEmpty};
     let (mut commands, mut emptied) = (Vec::new(), BTreeSet::new());
-    for (shard, owned) in group.owned() {
+    for (shard, owned) in state.group().owned() {
         match (owned.phase.clone(), elsewhere.contains(&shard)) {
             (Phase::Outgoing { config, .. }, true) => {
                 commands.extend([Freeze { shard, config }, Drop { shard, config }]);
@@ -271,27 +280,28 @@ fn finish_moves(
             _ => {}
         }
     }
-    commands.into_iter().for_each(|command| _ = group.apply(Command::Migrator(command)));
+    commands.into_iter().for_each(|command| apply(state, command));
     emptied
 }
 
 /// Ends the wait for the incoming shards that no old owner has any more. Returns those that start
 /// empty, because the group had received them. Only a node may ask for a shard's data.
 async fn end_dropped_shards(
-    group: &mut Group,
+    state: &mut Store,
     latest: &ShardMap,
     as_node: &paxosrsm::Connections<Group>,
     timeout: Duration,
 ) -> BTreeSet<ShardId> {
     let mut emptied = BTreeSet::new();
     for (shard, phase) in
-        Vec::from_iter(group.owned().map(|(shard, owned)| (shard, owned.phase.clone())))
+        Vec::from_iter(state.group().owned().map(|(shard, owned)| (shard, owned.phase.clone())))
     {
         let Phase::Incoming { config, cursor, .. } = phase else { continue };
         let query = Query::Chunk { shard, config, from: cursor }.to_bytes();
         let mut answers = Vec::new();
         // An old owner that is no longer listed has handed over all its shards, or is lost.
-        for from in group.map().sources(shard).filter(|it| !latest.is_lost(*it)).collect::<Vec<_>>()
+        for from in
+            state.group().map().sources(shard).filter(|it| !latest.is_lost(*it)).collect::<Vec<_>>()
         {
             let Some(members) = latest.members(from) else { continue };
             let addrs = members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str())));
@@ -301,9 +311,9 @@ async fn end_dropped_shards(
             answers.push(QueryResult::decode(&result));
         }
         if answers.contains(&Some(QueryResult::Superseded)) {
-            group.apply(Command::Migrator(MigratorCommand::Abandon { shard, config }));
+            apply(state, MigratorCommand::Abandon { shard, config });
         } else if answers.iter().all(|answer| *answer == Some(QueryResult::NoSuchShard)) {
-            group.apply(Command::Migrator(MigratorCommand::StartEmpty { shard, config }));
+            apply(state, MigratorCommand::StartEmpty { shard, config });
             emptied.insert(shard);
         }
     }

@@ -84,7 +84,7 @@ async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
         let storage = simulation.storages.remove(&from).unwrap();
         simulation.storages.insert(to, storage);
         simulation.start(to).await;
-        let store = client_of(&simulation, 1).await.store().clone();
+        let store = client_of(&simulation, 1).await.store().shardkv().clone();
         let is_listed = |map: shardkv::ShardMap| {
             map.groups.values().any(|it| it.members.values().any(|it| it == addr(to).as_str()))
         };
@@ -106,7 +106,7 @@ async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
     simulation.storages.insert(1, storage);
     simulation.start(1).await;
     let view = simulation.wait_for_layout(1, 1).await;
-    assert!(view.shards.unwrap().latest < client.store().map().unwrap().num);
+    assert!(view.shards.unwrap().latest < client.store().shardkv().map().unwrap().num);
     assert_works(&client).await;
 }
 

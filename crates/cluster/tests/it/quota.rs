@@ -1,7 +1,7 @@
 //! What counts toward the quota besides the keys gives way to them.
 
 use cluster::{Client, Config, KeyRange, Node};
-use shardkv::{MiniTransaction, Op};
+use txn2pc::Op;
 
 use crate::simulation::Simulation;
 
@@ -35,7 +35,7 @@ async fn values_kept_for_retries_do_not_fill_the_quota() {
     for number in 0..60 {
         let key = bytes::Bytes::from(number.to_string());
         client.put(key.clone(), VALUE).await.expect("the store has no keys");
-        let ops = vec![(key.clone(), Op::Get), (key, Op::Delete)];
-        client.store().exec(MiniTransaction { compares: Vec::new(), ops }).await.unwrap().unwrap();
+        let ops = vec![Op::Get, Op::Delete];
+        client.transactions().update(key, Vec::new(), ops).await.unwrap().unwrap();
     }
 }

@@ -8,7 +8,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use axum::http::{HeaderMap, StatusCode, header, uri::Authority};
 use base64::{Engine, engine::general_purpose::STANDARD};
-use kvpaxos::MAX_KEY;
+use datastore::MAX_KEY;
 
 use super::error::Error;
 use crate::{

@@ -5,10 +5,9 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use kvpaxos::watch::WatchError;
+use datastore::WatchError;
 use serde_json::{Value, json};
-use shardkv::AbortReason;
-use txn2pc::TxnHandle;
+use txn2pc::{AbortReason, TxnHandle};
 
 use super::json::Data;
 
@@ -59,8 +58,8 @@ impl Error {
     }
 }
 
-impl From<shardkv::Error> for Error {
-    fn from(error: shardkv::Error) -> Self {
+impl From<datastore::Error> for Error {
+    fn from(error: datastore::Error) -> Self {
         use net::ClientError::{OutcomeUnknown, ReplyTooLarge, TooLarge};
         match error {
             OutcomeUnknown => {

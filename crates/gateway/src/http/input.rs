@@ -7,8 +7,8 @@ use axum::{
     http::{StatusCode, Uri},
 };
 use bytes::Bytes;
+use datastore::{Expiry, Version};
 use futures_util::StreamExt;
-use kvpaxos::{Expiry, Version};
 use percent_encoding::percent_decode_str;
 use tokio::time::timeout;
 

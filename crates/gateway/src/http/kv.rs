@@ -9,13 +9,13 @@ use axum::{
     response::{AppendHeaders, IntoResponse, Response},
 };
 use bytes::Bytes;
-use kvpaxos::{
+use datastore::{
     Entry, Expiry, KeyRange, MAX_KEY, MAX_PAGE_BYTES, MAX_VALUE, Page, Projection, Scan, Version,
 };
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
-use shardkv::{AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult};
 use tokio::time::timeout;
+use txn2pc::{AbortReason, Compare, Op, OpResult, ReadResult};
 
 use super::{access::Caller, error::Error, input, json};
 use crate::users::Role;
@@ -62,7 +62,7 @@ pub(super) async fn put(
     let mut ops = vec![Op::Put(input::body(body, MAX_VALUE).await?)];
     ops.extend((expiry != Expiry::Never).then_some(Op::Expire(expiry)));
     let [OpResult::Written(version), ..] = write(&caller, &key, &headers, ops).await?[..] else {
-        return Err(shardkv::Error::OutcomeUnknown.into());
+        return Err(datastore::Error::OutcomeUnknown.into());
     };
     Ok((etag(version), Json(json::entry(key, None, Some(version), None))).into_response())
 }
@@ -98,11 +98,8 @@ async fn write(
         }
         compares.push(Compare::Absent);
     }
-    let body = MiniTransaction {
-        compares: compares.into_iter().map(|compare| (key.clone(), compare)).collect(),
-        ops: ops.into_iter().map(|op| (key.clone(), op)).collect(),
-    };
-    caller.client().await?.store().exec(body).await?.map_err(precondition_failed)
+    let client = caller.client().await?.transactions();
+    client.update(key.clone(), compares, ops).await?.map_err(precondition_failed)
 }
 
 fn precondition_failed(reason: AbortReason) -> Error {

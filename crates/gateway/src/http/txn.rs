@@ -14,8 +14,7 @@ use serde::{
     de::{self, SeqAccess, Visitor},
 };
 use serde_json::{Value, json};
-use shardkv::{Compare, MAX_OPERATIONS, MiniTransaction, Op, OpResult};
-use txn2pc::{GlobalTxnStatus, TxnHandle};
+use txn2pc::{Compare, GlobalTxnStatus, MAX_OPERATIONS, MiniTransaction, Op, OpResult, TxnHandle};
 
 use super::{
     access::Caller,

@@ -13,11 +13,8 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
+use datastore::{Change, KeyRange, Watch, WatchError, Write};
 use futures_util::{StreamExt, stream};
-use kvpaxos::{
-    Change, KeyRange, Write,
-    watch::{Watch, WatchError},
-};
 use serde_json::{Value, json};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},

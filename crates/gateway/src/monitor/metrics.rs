@@ -16,6 +16,7 @@ use paxosrsm::{Codec, message::NodeStatus, wal};
 use protocol::{Histogram, NodeId};
 use shardkv::{GroupStats, Query, QueryResult};
 use tokio::time::{Instant, timeout};
+use txn2pc::StartTimestamp;
 
 use crate::metrics::{Labels, Samples};
 
@@ -35,9 +36,15 @@ pub(super) async fn add_node(
     node: &Probe,
     round_trips: &Mutex<BTreeMap<NodeId, Histogram>>,
 ) {
-    let stats = join_all(node.replicas.iter().map(|replica| shard_stats(replica, node.id)));
+    let ask = |replica| {
+        join(
+            ask_shards(replica, node.id, Query::LocalStats),
+            ask_shards(replica, node.id, txn2pc::Query::OldestPrepared),
+        )
+    };
+    let stats = join_all(node.replicas.iter().map(ask));
     let (stats, measured) = join(stats, measure_peers(node)).await;
-    for (replica, stats) in node.replicas.iter().zip(stats) {
+    for (replica, (stats, oldest)) in node.replicas.iter().zip(stats) {
         let labels = &[("group", replica.group.as_str())];
         // A replica that does not run must raise the same alert as one without a leader.
         let has_leader = replica.status.iter().any(|it| it.replica.consensus.leader.is_some());
@@ -48,7 +55,12 @@ pub(super) async fn add_node(
             samples.gauge("synod_server_voters_possible", help, labels, count as f64);
         }
         replica.status.iter().for_each(|status| add_replica(samples, labels, status));
-        stats.into_iter().for_each(|stats| add_shards(samples, &replica.group, stats));
+        if let Some(QueryResult::Stats(stats)) = stats {
+            add_shards(samples, &replica.group, stats);
+        }
+        if let Some(txn2pc::QueryResult::OldestPrepared(start)) = oldest {
+            add_oldest_prepared(samples, labels, start);
+        }
     }
     let mut round_trips = round_trips.lock().unwrap_or_else(PoisonError::into_inner);
     round_trips.retain(|peer, _| measured.contains_key(peer));
@@ -61,11 +73,10 @@ pub(super) async fn add_node(
     }
 }
 
-async fn shard_stats(replica: &Replica, me: NodeId) -> Option<GroupStats> {
+/// Sends a local query to a replica, if it has shards.
+async fn ask_shards<R: Codec>(replica: &Replica, me: NodeId, query: impl Codec) -> Option<R> {
     replica.has_shards.then_some(())?;
-    let result = replica.connections.query_once(me, Query::LocalStats.to_bytes()).await.ok()?;
-    let QueryResult::Stats(stats) = QueryResult::decode(&result)? else { return None };
-    Some(stats)
+    R::decode(&replica.connections.query_once(me, query.to_bytes()).await.ok()?)
 }
 
 /// Returns the time of a call to each peer, or `None` if it does not answer.
@@ -153,7 +164,7 @@ pub fn add_storage(
 }
 
 fn add_shards(samples: &mut Samples, group: &str, stats: GroupStats) {
-    let GroupStats { keys, serving, outgoing, incoming, frozen, received, oldest_prepared } = stats;
+    let GroupStats { keys, serving, outgoing, incoming, frozen, received } = stats;
     let labels = [("group", group)];
     add_keys(samples, &labels, keys);
     let phases =
@@ -164,7 +175,10 @@ fn add_shards(samples: &mut Samples, group: &str, stats: GroupStats) {
     }
     let help = "Shards received from other groups.";
     samples.counter("synod_shard_moves_total", help, &labels, received as f64);
-    let micros = oldest_prepared.map_or(0, |at| shardkv::wall_clock().0.saturating_sub(at.0));
+}
+
+fn add_oldest_prepared(samples: &mut Samples, labels: Labels, start: Option<StartTimestamp>) {
+    let micros = start.map_or(0, |at| txn2pc::wall_clock().0.saturating_sub(at.0));
     let help = "The age of the oldest prepared transaction, or 0.";
-    samples.gauge("synod_oldest_prepared_transaction_seconds", help, &labels, micros as f64 / 1e6);
+    samples.gauge("synod_oldest_prepared_transaction_seconds", help, labels, micros as f64 / 1e6);
 }

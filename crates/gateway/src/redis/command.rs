@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvpaxos::{Expiry, MAX_VALUE, Timestamp};
+use datastore::{Expiry, MAX_VALUE, Timestamp};
 
 use super::{
     database::Database,

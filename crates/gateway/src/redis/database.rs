@@ -1,7 +1,7 @@
 //! The 16 databases, as ranges of the store's keys.
 
 use bytes::Bytes;
-use kvpaxos::MAX_KEY;
+use datastore::MAX_KEY;
 
 use super::{
     reply::{Reply, err},

@@ -4,8 +4,8 @@
 //! case that the command succeeds. After an abort, the general form finds the reply.
 
 use bytes::Bytes;
-use kvpaxos::{Expiry, Timestamp};
-use shardkv::{Compare, MiniTransaction, Op, OpResult};
+use datastore::{Expiry, Timestamp};
+use txn2pc::{Compare, MiniTransaction, Op, OpResult};
 
 use super::{
     command::{Command, ExpireIf, Read, Set, SetReply},
@@ -34,7 +34,7 @@ impl Batch {
             ops.iter().filter(|(_, op)| matches!(op, Op::Delete | Op::Expire(Expiry::At(_))));
         let mut keys = compares.iter().map(|(key, _)| key).chain(deletes.map(|(key, _)| key));
         let count = self.body.keys().count() + compares.len() + ops.len();
-        if count > shardkv::MAX_OPERATIONS || keys.any(is_written) {
+        if count > txn2pc::MAX_OPERATIONS || keys.any(is_written) {
             return false;
         }
         if matches!(command, Command::Read(_, Read::Deadline(_))) {

@@ -6,9 +6,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use kvpaxos::{Timestamp, Version};
-use shardkv::{AbortReason, Compare, MAX_OPERATIONS, MiniTransaction, OpResult};
-use txn2pc::{Client, Error, Txn, TxnHandle};
+use datastore::{Timestamp, Version};
+use txn2pc::{
+    AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, OpResult, Txn, TxnHandle,
+};
 
 use super::{
     command::Command,
@@ -92,7 +93,7 @@ impl Executor {
             Err(
                 Error::Aborted(_)
                 | Error::TooLarge
-                | Error::Store(shardkv::Error::ReplyTooLarge | shardkv::Error::NoSpace(_)),
+                | Error::Store(datastore::Error::ReplyTooLarge | datastore::Error::NoSpace(_)),
             ) => Ok(None),
             Err(error) if is_read => Err(not_applied(error)),
             Err(error) => Err(self.write_failure(error)),
@@ -106,20 +107,24 @@ impl Executor {
         results: &[OpResult],
     ) -> Result<Timestamp, Reply> {
         let Some(key) = batch.time_needed(results) else { return Ok(Timestamp(0)) };
-        self.client().await?.store().time(key).await.map_err(|error| not_applied(error.into()))
+        self.client().await?.time(key).await.map_err(|error| not_applied(error.into()))
     }
 
     /// Returns the client, once no earlier write of the connection can take effect any more.
-    pub(super) async fn client(&mut self) -> Result<Client, Reply> {
+    pub(super) async fn store(&mut self) -> Result<&datastore::Client, Reply> {
         let store = self.shared.store.as_ref().ok_or_else(|| err("this server has no store"))?;
         let client = store.client().await.map_err(|error| try_again(&error.to_string()))?;
-        let client = client.transactions();
         if let Some(handle) = &self.unresolved {
             let cause = format!("the outcome of the earlier transaction {handle} is still unknown");
-            client.resolve(handle).await.map_err(|_| try_again(&cause))?;
+            client.transactions().resolve(handle).await.map_err(|_| try_again(&cause))?;
             self.unresolved = None;
         }
-        Ok(client.clone())
+        Ok(client.store())
+    }
+
+    /// Like [`store`](Self::store), for transactions.
+    pub(super) async fn client(&mut self) -> Result<Client, Reply> {
+        Ok(self.store().await?.txn2pc().clone())
     }
 
     fn write_failure(&mut self, error: Error) -> Reply {
@@ -162,13 +167,13 @@ async fn attempt(txn: Txn, steps: &[Step], watched: &Watched) -> Result<Option<V
 /// Returns the reply to a request that has failed and written nothing.
 pub(super) fn not_applied(error: Error) -> Reply {
     match error {
-        Error::Store(error @ shardkv::Error::NoSpace(_)) => Reply::Error(format!("OOM {error}")),
+        Error::Store(error @ datastore::Error::NoSpace(_)) => Reply::Error(format!("OOM {error}")),
         Error::TooLarge | Error::Aborted(AbortReason::TooLarge) => err(format_args!(
             "not applied: a transaction may have {MAX_OPERATIONS} reads and writes, write 1 MiB \
              in each group and return {} MiB; split it",
             MAX_REPLY_BYTES >> 20
         )),
-        Error::Store(shardkv::Error::OutcomeUnknown)
+        Error::Store(datastore::Error::OutcomeUnknown)
         | Error::OutcomeUnknown(_)
         | Error::Forgotten(_) => try_again("no answer before the timeout"),
         error => try_again(&error.to_string()),

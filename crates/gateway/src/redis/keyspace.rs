@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, ops::Range};
 
 use bigdecimal::{BigDecimal, RoundingMode};
 use bytes::Bytes;
-use kvpaxos::{Expiry, MAX_VALUE, Timestamp};
-use shardkv::ReadResult;
+use datastore::{Expiry, MAX_VALUE, Timestamp};
+use txn2pc::ReadResult;
 
 use super::{
     command::{Command, ExpireIf, Read, Set, SetReply, TimeFormat, value_too_large},

@@ -4,10 +4,10 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use datastore::{KeyRange, Projection, Scan};
 use hashlink::LruCache;
-use kvpaxos::{KeyRange, Projection, Scan};
 use net::random_nonce;
-use shardkv::MAX_PARTICIPANTS;
+use txn2pc::MAX_PARTICIPANTS;
 
 use super::{
     database::Database,
@@ -38,7 +38,7 @@ impl Default for Cursors {
 /// The reason why a listing has failed.
 pub(super) enum Error {
     Refused(Reply),
-    Store(shardkv::Error),
+    Store(datastore::Error),
 }
 
 impl From<Reply> for Error {
@@ -50,7 +50,7 @@ impl From<Reply> for Error {
 /// The keys that a client can list.
 #[derive(Clone)]
 pub(super) struct Listing {
-    pub(super) store: shardkv::Client,
+    pub(super) store: datastore::Client,
     pub(super) user: Arc<Permissions>,
     /// `None` stands for all databases.
     pub(super) db: Option<Database>,

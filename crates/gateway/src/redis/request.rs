@@ -6,7 +6,7 @@
 use std::mem::take;
 
 use bytes::{Buf, Bytes, BytesMut};
-use kvpaxos::MAX_VALUE;
+use datastore::MAX_VALUE;
 
 use super::reply::{ITEM_OVERHEAD, Reply, err};
 

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, mem::take, sync::Arc, time::Instant};
 
 use bytes::{Bytes, BytesMut};
-use shardkv::{MAX_OPERATIONS, MiniTransaction, Op};
+use txn2pc::{MAX_OPERATIONS, MiniTransaction, Op};
 
 use super::{
     client::{Client, Context, no_login},
@@ -281,7 +281,7 @@ impl Session {
     }
 
     async fn listing(&mut self, user: Arc<Permissions>) -> Result<Listing, Reply> {
-        let store = self.executor.client().await?.store().clone();
+        let store = self.executor.store().await?.clone();
         Ok(Listing { store, user, db: Some(self.client.db) })
     }
 
@@ -332,7 +332,7 @@ fn admit(request: &Request, user: &Permissions) -> Result<&'static Spec, Reply> 
         true if request.size() > MAX_REQUEST_BYTES => Err(err(format_args!(
             "a command may have {} MiB, and a value {} MiB",
             MAX_REQUEST_BYTES >> 20,
-            kvpaxos::MAX_VALUE >> 20
+            datastore::MAX_VALUE >> 20
         ))),
         true => Err(value_too_large()),
         false => table::lookup(&request.args, user),

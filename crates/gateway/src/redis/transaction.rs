@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use datastore::Expiry;
 use futures_util::future::try_join_all;
-use kvpaxos::Expiry;
-use shardkv::{MAX_OPERATIONS, ReadResult};
-use txn2pc::{Error, Txn};
+use txn2pc::{Error, MAX_OPERATIONS, ReadResult, Txn};
 
 use super::{
     command::Command,

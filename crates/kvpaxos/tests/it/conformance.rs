@@ -1,15 +1,11 @@
 //! Runs the state machine conformance suite on the store.
 
-use kvpaxos::{
-    Command, Expect, ExpiringCommand, Expiry, KeyRange, Projection, Query, Scan, Store, Timestamp,
-    Version, watch::ChangesQuery,
-};
+use kvpaxos::{Command, Expect, KeyRange, Projection, Query, Scan, Store, Version};
 use paxosrsm::conformance;
 
 use crate::b;
 
 fn commands() -> Vec<Command> {
-    let expire = |key| ExpiringCommand::Expire(b(key), Expiry::At(Timestamp(2)));
     vec![
         Command::Put(b("k"), b("a")),
         Command::Append(b("k"), b("b")),
@@ -18,23 +14,18 @@ fn commands() -> Vec<Command> {
         Command::Put(b("j"), b("same-size")),
         Command::Cas(b("k"), Expect::Value(b("ab")), b("c")),
         Command::Cas(b("k"), Expect::Version(Version(1)), b("d")),
-        Command::StartWatch,
         Command::Delete(b("j")),
         Command::Cas(b("j"), Expect::Absent, b("")),
         Command::Append(b("j"), b("tail")),
         Command::Put(b(""), b("")),
-        Command::Expiring(Timestamp(1), expire("i")),
-        Command::Tick(Timestamp(2)),
     ]
 }
 
 fn queries() -> Vec<Query> {
     let keys = ["k", "j", "", "i", "never written"].map(b);
     let scan = |projection| Query::Scan(Scan { projection, ..Scan::new(KeyRange::default()) });
-    let after = vec![(0, Version(8))];
     let mut all: Vec<Query> = keys.iter().cloned().map(Query::Get).collect();
     all.extend([Query::GetMany(keys.to_vec()), scan(Projection::Keys), scan(Projection::Values)]);
-    all.push(Query::Changes(ChangesQuery { range: KeyRange::default(), after, can_wait: false }));
     all
 }
 

@@ -126,15 +126,3 @@ async fn timeout_at_busy_leader_names_cause() {
     let error = client.put(b("k"), b("w")).await.expect_err("the leader is busy");
     assert!(error.to_string().contains("is busy"), "{error}");
 }
-
-#[tokio::test(start_paused = true)]
-async fn full_leader_keeps_the_history_until_the_others_could_report_their_space() {
-    let cluster = in_memory().await;
-    let mut client = cluster.kv_client(1);
-    let mut watch = client.watch(kvpaxos::KeyRange::prefix("k"), None).await.expect("watch");
-    let version = client.put(b("k"), b("v")).await.expect("put");
-    let leader = cluster.handle::<Handle>(cluster.kv_leader().await);
-    leader.request(None, Request::Headroom(0)).await.expect("the leader is running");
-    client.delete(b("k")).await.expect("delete");
-    assert_eq!(watch.next().await.expect("the history has the put").version, version);
-}

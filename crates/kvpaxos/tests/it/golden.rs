@@ -1,21 +1,17 @@
 //! Golden bytes of all encodings. They are stored in logs and snapshots, so they must not change.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use kvpaxos::{
-    BackupSummary, Change, Command, Entry, Expect, ExpiringCommand, Expiry, KeyRange, Page,
-    Projection, Query, QueryResult, Response, Scan, Store, Timestamp, Version, Write,
-    watch::{Changes, ChangesQuery},
+    Command, Entry, Expect, KeyRange, Page, Projection, Query, QueryResult, Response, Scan, Store,
+    Version,
 };
 use paxosrsm::{Codec, StateMachine, conformance::assert_canonical_encoding};
 use protocol::Rng;
+use table::Timestamp;
 
 use crate::b;
 
 fn commands() -> Vec<Command> {
-    let expiring = |command| Command::Expiring(Timestamp(300), command);
-    let (soon, late) = (Expiry::In(Duration::from_micros(5)), Expiry::At(Timestamp(900)));
     vec![
         Command::Put(b("k"), b("value")),
         Command::Append(b(""), b("v")),
@@ -24,43 +20,17 @@ fn commands() -> Vec<Command> {
         Command::Cas(b("k"), Expect::Value(b("w")), b("v")),
         Command::Cas(b("k"), Expect::Version(Version(0x0102)), b("")),
         Command::PutMany(vec![(b("a"), b("x")), (b("b"), b(""))]),
-        Command::SkipVersions(Version(300)),
-        Command::StartWatch,
-        expiring(ExpiringCommand::PutMany(vec![(b("a"), b("x"), soon), (b("b"), b(""), late)])),
-        expiring(ExpiringCommand::Cas(b("c"), Expect::Absent, b("v"), late)),
-        expiring(ExpiringCommand::Cas(b("c"), Expect::Value(b("w")), b("v"), late)),
-        expiring(ExpiringCommand::Cas(b("c"), Expect::Version(Version(3)), b("v"), late)),
-        expiring(ExpiringCommand::Expire(b("c"), Expiry::Never)),
-        Command::Tick(Timestamp(305)),
-        Command::Shrink(1 << 20),
     ]
 }
 
 fn queries() -> Vec<Query> {
-    let (range, after) = (KeyRange::prefix("p"), vec![(0, Version(300))]);
+    let range = KeyRange::prefix("p");
     vec![
         Query::Get(b("k")),
         Query::GetMany(vec![b("k"), b("")]),
-        Query::Scan(Scan { range: range.clone(), limit: 300, projection: Projection::Keys }),
+        Query::Scan(Scan { range, limit: 300, projection: Projection::Keys }),
         Query::Scan(Scan { range: KeyRange::default(), limit: 1, projection: Projection::Values }),
-        Query::Changes(ChangesQuery { range, after, can_wait: true }),
-        Query::BeginBackup,
-        Query::BackupPage(Version(300), b("k")),
-        Query::EndBackup(Version(300)),
     ]
-}
-
-fn changes() -> Changes {
-    let deadline = Some(Timestamp(900));
-    let writes =
-        [Write::Set(b("v"), deadline), Write::Append(b("v")), Write::Deadline(None), Write::Delete];
-    Changes {
-        changes: writes.map(|write| (0, Change { key: b("k"), version: Version(3), write })).into(),
-        examined: vec![(0, Version(300))],
-        moved: vec![1],
-        is_partial: true,
-        is_compacted: false,
-    }
 }
 
 fn query_results() -> Vec<QueryResult> {
@@ -72,9 +42,6 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::Many(vec![None, Some((b("v"), Version(3)))]),
         QueryResult::Page(Page { entries, next: None }),
         QueryResult::Page(Page { entries: vec![], next: Some(b("n")) }),
-        QueryResult::Changes(changes()),
-        QueryResult::Backup(BackupSummary { keys: 5, clock: Version(300) }),
-        QueryResult::NoImage,
         QueryResult::TooLarge,
     ]
 }
@@ -106,7 +73,8 @@ fn decoding_random_bytes_never_panics() {
         // A checksum protects snapshots, but `restore` must still tolerate any input.
         drop(Store::restore(&random_bytes));
     });
-    let forged = paxosrsm::LazySnapshot::from_serde(2, u64::MAX).into_bytes();
+    let format = Store::default().snapshot().into_bytes()[0];
+    let forged = paxosrsm::LazySnapshot::from_serde(format, u64::MAX).into_bytes();
     assert!(Store::restore(&forged.into()).is_none(), "a forged count is rejected");
 }
 
@@ -139,13 +107,6 @@ fn encodings_match_golden_bytes() {
         "cas value" => Command::Cas(_, Expect::Value(_), _),
         "cas version" => Command::Cas(_, Expect::Version(_), _),
         "put many" => Command::PutMany(_),
-        "skip versions" => Command::SkipVersions(_),
-        "start watch" => Command::StartWatch,
-        "expiring put many" => Command::Expiring(_, ExpiringCommand::PutMany(_)),
-        "expiring cas" => Command::Expiring(_, ExpiringCommand::Cas(..)),
-        "expire" => Command::Expiring(_, ExpiringCommand::Expire(..)),
-        "tick" => Command::Tick(_),
-        "shrink" => Command::Shrink(_),
     );
     golden.add_all(&commands(), variants, encode, decode);
     golden.section("responses, as cached in the session table of a snapshot");
@@ -161,10 +122,6 @@ fn encodings_match_golden_bytes() {
         "get" => Query::Get(_),
         "get many" => Query::GetMany(_),
         "scan" => Query::Scan(_),
-        "changes" => Query::Changes(_),
-        "begin backup" => Query::BeginBackup,
-        "backup page" => Query::BackupPage(..),
-        "end backup" => Query::EndBackup(_),
     );
     golden.add_all(&queries(), variants, encode, decode);
     golden.section("query results");
@@ -172,19 +129,15 @@ fn encodings_match_golden_bytes() {
         "one" => QueryResult::One(_),
         "many" => QueryResult::Many(_),
         "page" => QueryResult::Page(_),
-        "changed" => QueryResult::Changes(_),
-        "backup" => QueryResult::Backup(_),
-        "no image" => QueryResult::NoImage,
         "result too large" => QueryResult::TooLarge,
     );
     golden.add_all(&query_results(), variants, encode, decode);
-    golden.section("snapshot: format, entries, clock, last deletion, deadlines, history");
+    golden
+        .section("snapshot: format, entries, their size, clock, last deletion, deadlines, history");
     let mut store = Store::default();
     for command in commands() {
         store.apply(command);
     }
-    assert_eq!(store.table().deadlines().count(), 1);
-    assert!(store.table().history().is_some_and(|history| history.bytes() > 0));
     golden.add("snapshot", &store.snapshot().into_bytes());
     golden.finish();
 }

@@ -16,11 +16,6 @@ mod multi_key_client;
 mod shutdown;
 mod validation;
 
-// Expiry, watches and backups
-mod backup;
-mod expiry;
-mod watch;
-
 // Simulated scenarios
 mod scenarios;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvpaxos::{
-    Command, Expect, KeyRange, MAX_KEYS_PER_CALL, MAX_PAGE_BYTES, MAX_PAGE_KEYS, MAX_RESULT_BYTES,
-    MAX_VALUE, Page, Projection, Query, QueryResult, Response, Scan, Store, Version,
+    Command, Expect, KeyRange, MAX_RESULT_BYTES, MAX_VALUE, Page, Query, QueryResult, Response,
+    Scan, Store, Version,
 };
 use paxosrsm::StateMachine;
 use protocol::Rng;
@@ -21,17 +21,6 @@ fn scan(store: &Store, scan: Scan) -> Page {
         QueryResult::Page(page) => page,
         other => panic!("expected a page, got {other:?}"),
     }
-}
-
-/// Returns the number of entries in each page of a whole scan.
-fn page_sizes(store: &Store, prefix: &str, projection: Projection) -> Vec<usize> {
-    let page_at = |start| {
-        let range = KeyRange { start, ..KeyRange::prefix(b(prefix)) };
-        scan(store, Scan { projection, ..Scan::new(range) })
-    };
-    let pages =
-        std::iter::successors(Some(page_at(b(prefix))), |page| page.next.clone().map(page_at));
-    pages.take(store.table().len() + 1).map(|page| page.entries.len()).collect()
 }
 
 #[test]
@@ -71,34 +60,6 @@ fn get_many_result_size_is_limited() {
     );
     store.apply(Command::Put(b("d"), b("x")));
     assert_eq!(get_many(&store, &["a", "b", "c", "d"]), QueryResult::TooLarge);
-}
-
-#[test]
-fn scan_page_is_bounded_in_keys_and_bytes() {
-    let mut store = Store::default();
-    let batches = 3 * MAX_PAGE_KEYS / MAX_KEYS_PER_CALL;
-    for batch in 0..batches {
-        let pair = |n: usize| (b(&format!("{}{batch}.{n}", ["x", "y"][n % 2])), b("v"));
-        store.apply(Command::PutMany((0..MAX_KEYS_PER_CALL).map(pair).collect()));
-    }
-    assert_eq!(page_sizes(&store, "", Projection::Keys), [MAX_PAGE_KEYS; 3]);
-    // Keys without the prefix do not count toward the limit.
-    assert_eq!(page_sizes(&store, "y", Projection::Keys), [MAX_PAGE_KEYS, MAX_PAGE_KEYS / 2]);
-    assert_eq!(page_sizes(&store, "z", Projection::Keys), [0]);
-    // A client may send any limit.
-    for (limit, size) in [(0, 1), (7, 7), (MAX_PAGE_KEYS + 1, MAX_PAGE_KEYS)] {
-        let (range, projection) = (KeyRange::default(), Projection::Keys);
-        let page = scan(&store, Scan { range, limit, projection });
-        assert_eq!(page.entries.len(), size);
-        assert!(page.entries.iter().all(|(_, entry)| entry.value.is_empty()));
-    }
-    // The page ends with the value that reaches the byte limit.
-    let mut store = Store::default();
-    for n in 0..4 {
-        store.apply(Command::Put(b(&format!("l{n}")), Bytes::from(vec![0; MAX_PAGE_BYTES / 2])));
-    }
-    assert_eq!(page_sizes(&store, "l", Projection::Values), [2, 2]);
-    assert_eq!(page_sizes(&store, "l", Projection::Keys), [4]);
 }
 
 /// Applies a random command to the store and to a reference model, and checks that they agree.

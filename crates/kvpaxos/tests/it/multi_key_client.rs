@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kvpaxos::{
-    Client, Error, KeyRange, MAX_KEYS_PER_CALL, MAX_PAGE_BYTES, MAX_RESULT_BYTES, MAX_VALUE, Scan,
-};
+use kvpaxos::{Client, Error, KeyRange, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_VALUE, Scan};
+use table::MAX_PAGE_BYTES;
 
 use crate::{b, harness::in_memory};
 

@@ -49,8 +49,8 @@ enum Role {
 
 /// The leader's part of the lock service: runs the timers and holds long polls.
 ///
-/// It cannot propose entries itself. It emits them as notifications, which
-/// [`server`](crate::server) submits.
+/// It emits its entries as notifications, because only [`server`](crate::server) knows the
+/// configured policy that a new epoch needs. The server submits them.
 #[derive(Debug, Default)]
 pub struct LockScheduler {
     now: Time,

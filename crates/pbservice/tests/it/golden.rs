@@ -101,7 +101,7 @@ fn malformed_or_wrong_version_records_are_rejected() {
     assert!(protocol::record::decode::<Record>(&[&bytes[..], b"x"].concat()).is_err());
     bytes[0] += 1;
     let error = protocol::record::decode::<Record>(&bytes).expect_err("another version");
-    assert_eq!(error.to_string(), "a record of version 5; this program reads version 4");
+    assert_eq!(error.to_string(), "a record of version 6; this program reads version 5");
     assert!(protocol::record::decode::<Record>(&[]).is_err());
 }
 

@@ -230,11 +230,11 @@ fn replay_assigns_lsns_and_rejects_undecodable_records() {
         protocol::record::replay::<u8, Vec<_>>((Lsn(5), records), |decoded| decoded.collect())
     };
     assert_eq!(replay(vec![]).unwrap(), (vec![], Lsn(4)));
-    assert_eq!(replay(vec![vec![4, 7]]).unwrap(), (vec![(Lsn(5), 7)], Lsn(5)));
-    // A valid record is `[4, value]`, where 4 is the format version. The cases below are an empty
+    assert_eq!(replay(vec![vec![5, 7]]).unwrap(), (vec![(Lsn(5), 7)], Lsn(5)));
+    // A valid record is `[5, value]`, where 5 is the format version. The cases below are an empty
     // record, a missing value, an unknown version and a trailing byte.
-    for unreadable in [vec![], vec![4], vec![5, 7], vec![4, 7, 7]] {
-        assert!(replay(vec![vec![4, 7], unreadable, vec![4, 8]]).is_err());
+    for unreadable in [vec![], vec![5], vec![6, 7], vec![5, 7, 7]] {
+        assert!(replay(vec![vec![5, 7], unreadable, vec![5, 8]]).is_err());
     }
 }
 

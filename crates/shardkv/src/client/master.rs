@@ -105,7 +105,7 @@ impl Client {
     /// After a failure the old id is used: it stays valid if the shardmaster is down. But if only
     /// this client is cut off, the shardmaster will expire the id, so the attempts go on until one
     /// succeeds.
-    pub(super) async fn renew_id_if_due(&self) {
+    pub async fn renew_id_if_due(&self) {
         let (now, state) = (Instant::now(), &self.shared.master.renewal);
         let should_wait = {
             let mut renewal = lock(state);

@@ -6,13 +6,13 @@ use kvpaxos::Version;
 use shardmaster::{ConfigNum, Gid, ShardId};
 
 use super::{Group, Phase};
-use crate::{command::Response, shard::Shard};
+use crate::{Attachment, command::Response, shard::Shard};
 
 /// More versions than a shard issues between two configurations. A version that was issued for a
 /// lost write must not be issued again, or a compare could match another value.
 const SKIPPED_VERSIONS: u64 = 1_000_000_000_000;
 
-impl Group {
+impl<A: Attachment> Group<A> {
     /// Serves an incoming shard without keys.
     pub(super) fn start_empty(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if let Some(owned) = self.owned.get_mut(&shard)
@@ -38,14 +38,14 @@ impl Group {
         Response::Ok
     }
 
-    /// Prepares a state that lacks the end of its log for new use: skips the versions that the
+    /// Makes a state that lacks the end of its log fit for use: skips the versions that the
     /// missing writes may have had.
     pub fn skip_versions(&mut self) {
         for owned in self.owned.values_mut().filter(|owned| owned.phase.is_serving()) {
             owned.shard.table.skip_to(Version(owned.shard.clock().0 + SKIPPED_VERSIONS));
             // A new owner may have copied some of the missing writes, so it must start again.
-            if owned.shard.changes.is_some() {
-                owned.shard.track_changes();
+            if owned.shard.changes.since.is_some() {
+                owned.shard.changes.start(owned.shard.clock());
             }
         }
     }

@@ -16,15 +16,17 @@ use shardmaster::{ConfigNum, ExpiredClients, Gid, ShardAssignment, ShardId, Shar
 
 use super::{Group, OwnedShard, Phase, RetiredShard};
 use crate::{
+    Attachment,
     command::{MigratorCommand, Response},
-    shard::Shard,
+    session::keep_none,
+    shard::{ChangeTracker, Shard},
     transfer::{TransferChunk, TransferCursor},
 };
 
 /// The number of keys that one `FreeDropped` command frees.
 const KEYS_FREED_PER_STEP: usize = 1000;
 
-impl Group {
+impl<A: Attachment> Group<A> {
     pub(crate) fn apply_migrator(&mut self, command: MigratorCommand) -> Response {
         match command {
             MigratorCommand::Reconfigure(map) => self.reconfigure(*map),
@@ -85,11 +87,11 @@ impl Group {
         if let Some(owned) = self.owned.get_mut(&shard) {
             // If the shard was outgoing, the group that was copying it can no longer freeze it.
             self.last_held.insert(shard, config);
-            (owned.phase, owned.shard.changes) = (Phase::Serving, None);
+            (owned.phase, owned.shard.changes) = (Phase::Serving, ChangeTracker::default());
             if to == Gid::NONE {
                 self.retire(shard, to, config, false);
             } else if to != self.gid {
-                owned.shard.track_changes();
+                owned.shard.changes.start(owned.shard.clock());
                 owned.phase = Phase::Outgoing { to, config };
             }
         } else if to == self.gid {
@@ -133,7 +135,7 @@ impl Group {
         let Phase::Incoming { config: expected_config, ref cursor } = owned.phase else {
             return Response::Refused;
         };
-        if expected_config != config {
+        if expected_config != config || chunk.top_layer != self.top_layer {
             return Response::Refused;
         }
         if *cursor != from {
@@ -159,13 +161,6 @@ impl Group {
         {
             self.received_shards.increment();
             owned.phase = Phase::Serving;
-            if owned.shard.has_deadlines() {
-                // The last time that this group has logged may be from a wrong clock, long ago.
-                self.now = Some(<_>::default());
-            }
-            if let Some(history) = owned.shard.table.history() {
-                self.history_budget.get_or_insert_default().growth += history.bytes();
-            }
         }
         Response::Ok
     }
@@ -210,7 +205,7 @@ impl Group {
     }
 
     /// Removes and returns the copy of `shard` that was kept while it had no owner.
-    fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard> {
+    fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard<A>> {
         let mut copies = self.retired.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
         let key = *copies.find(|(_, retired)| retired.to == Gid::NONE && !retired.is_dropped)?.0;
         self.retired.remove(&key)
@@ -229,7 +224,8 @@ impl Group {
         if expired > self.expired {
             self.expired = expired;
             for owned in self.owned.values_mut().filter(|owned| owned.phase.is_serving()) {
-                owned.shard.sessions.expire(expired);
+                owned.shard.sessions.expire(expired, keep_none);
+                owned.shard.attachment.expire_clients(expired);
             }
         }
         Response::Ok

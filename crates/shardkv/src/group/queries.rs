@@ -1,71 +1,22 @@
-//! The read path: reads and validation for clients, and the queries of migrators.
+//! The read path: gets for clients, and the queries of migrators.
 
-use bytes::Bytes;
-use kvpaxos::Version;
 use shardmaster::{ConfigNum, Gid, ShardId};
 
-use super::{Group, MAX_LISTED, OwnedShard, Phase};
+use super::{Group, OwnedShard, Phase};
 use crate::{
-    Map, ReadResult, StoredValue, TxnId,
-    command::{GroupOverview, GroupStats, IncomingShard, PendingMigrations, QueryResult},
-    transfer::TransferCursor,
-    txn::MAX_OPERATIONS,
+    Attachment, GroupOverview, GroupStats, IncomingShard, Map, PendingMigrations, QueryResult,
+    Shard, TransferChunk, TransferCursor,
 };
 
-/// The maximum total size of the values in one read result. A single value always fits.
-const MAX_RESULT_BYTES: usize = 2 << 20;
+/// The maximum number of shards in a list for the migrator. Incoming ones are counted per old owner.
+const MAX_LISTED: usize = 32;
 
-impl Group {
-    /// Reads `keys`, ignoring the locks held by transaction `id`.
-    pub(crate) fn read(&self, keys: &[Bytes], id: TxnId) -> QueryResult {
-        if keys.len() > MAX_OPERATIONS {
-            return QueryResult::TooLarge;
-        }
-        let shards = self.map.shards_of_keys(keys.iter());
-        if let Some(wrong_group) = self.wrong_group(&shards) {
-            return QueryResult::WrongGroup(wrong_group);
-        }
-        let (mut found, mut bytes_left) = (Vec::with_capacity(keys.len()), MAX_RESULT_BYTES);
-        for key in keys {
-            let shard = &self.owned[&self.map.shard_of(key)].shard;
-            shard.op_count.increment();
-            // Shared locks do not block reads.
-            if let Some(blocker) = shard.locks.conflicting_txn(key, false, id) {
-                return QueryResult::Blocked(blocker);
-            }
-            let StoredValue { value, version, deadline } = shard.get(key);
-            let size = value.map_or(0, Bytes::len);
-            let Some(remaining) = bytes_left.checked_sub(size) else {
-                return QueryResult::TooLarge;
-            };
-            bytes_left = remaining;
-            found.push(ReadResult { value: value.cloned(), version, deadline });
-        }
-        QueryResult::Read(found)
-    }
-
-    /// Checks that the keys are unchanged and not write-locked. Returns the current values if any
-    /// has changed.
-    pub(crate) fn validate(&self, expected: &[(Bytes, bool, Version)]) -> QueryResult {
-        if let Some(wrong_group) =
-            self.wrong_group(&self.map.shards_of_keys(expected.iter().map(|(key, ..)| key)))
-        {
-            return QueryResult::WrongGroup(wrong_group);
-        }
-        let mut is_unchanged = true;
-        for (key, existed, version) in expected {
-            let shard = &self.owned[&self.map.shard_of(key)].shard;
-            if let Some(blocker) = shard.locks.conflicting_txn(key, false, TxnId::NONE) {
-                return QueryResult::Blocked(blocker);
-            }
-            let StoredValue { value, version: current, .. } = shard.get(key);
-            is_unchanged &= (value.is_some(), current) == (*existed, *version);
-        }
-        if is_unchanged {
-            return QueryResult::Unchanged;
-        }
-        let keys: Vec<Bytes> = expected.iter().map(|(key, ..)| key.clone()).collect();
-        self.read(&keys, TxnId::NONE)
+impl<A: Attachment> Group<A> {
+    pub(crate) fn get(&self, key: &[u8]) -> QueryResult {
+        let id = self.map.shard_of(key);
+        let Some(shard) = self.serving(id) else { return QueryResult::WrongGroup(self.hints(id)) };
+        shard.count_operation();
+        QueryResult::Value(shard.table.get(key).map(|entry| (entry.value.clone(), entry.version)))
     }
 
     /// Reads a chunk of an outgoing or frozen shard for its new owner.
@@ -78,16 +29,20 @@ impl Group {
         if config > self.map.num {
             return QueryResult::ConfigNotReached;
         }
+        let chunk = |shard: &Shard<A>, is_frozen| {
+            let (expired, top_layer) = (self.expired, self.top_layer);
+            QueryResult::Chunk(TransferChunk { expired, top_layer, ..shard.chunk(from, is_frozen) })
+        };
         if let Some(retired) =
             self.retired.get(&(shard, config)).filter(|retired| !retired.is_dropped)
         {
-            return QueryResult::Chunk(retired.shard.chunk(from, true, self.expired));
+            return chunk(&retired.shard, true);
         }
         match self.owned.get(&shard) {
             Some(OwnedShard { phase: Phase::Outgoing { config: expected, .. }, shard })
                 if *expected == config =>
             {
-                QueryResult::Chunk(shard.chunk(from, false, self.expired))
+                chunk(shard, false)
             }
             _ if self.is_superseded(shard, config) => QueryResult::Superseded,
             _ => QueryResult::NoSuchShard,
@@ -134,7 +89,6 @@ impl Group {
         let count = |is_in: fn(&Phase) -> bool| {
             self.owned.values().filter(|owned| is_in(&owned.phase)).count() as u64
         };
-        let intents = self.served_shards().flat_map(|(_, shard)| shard.intents.values());
         GroupStats {
             keys: self.served_shards().map(|(_, shard)| shard.len() as u64).sum(),
             serving: count(|phase| matches!(phase, Phase::Serving)),
@@ -142,7 +96,6 @@ impl Group {
             incoming: count(|phase| matches!(phase, Phase::Incoming { .. })),
             frozen: self.retired.values().filter(|copy| !copy.is_dropped).count() as u64,
             received: self.received_shards.total(),
-            oldest_prepared: intents.map(|intent| intent.start_ts).min(),
         }
     }
 

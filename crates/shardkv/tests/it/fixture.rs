@@ -1,73 +1,50 @@
 //! Test helpers that build commands.
 
 use bytes::Bytes;
+pub use kvpaxos::Command as Op;
 use paxosrsm::{ClientId, SeqNum, StateMachine};
 use shardkv::{
-    Command, Group, MiniTransaction, Op, OpResult, ParticipantCommand, Query, QueryResult,
-    RequestOutcome, Response, ShardId, StartTimestamp, TxnId, Version,
+    Attachment, Command, Group, Query, QueryResult, RequestId, Response, Version, WriteRequest,
 };
 use shardmaster::ExpiredClients;
 pub use testkit::{b, direct::pending_migrations};
 
-pub fn id(client: u64, seq: u64) -> TxnId {
-    TxnId { client: ClientId::lowest(client), seq: SeqNum(seq) }
+pub type Harness = testkit::direct::Harness<Group>;
+
+pub fn id(client: u64, seq: u64) -> RequestId {
+    RequestId { client: ClientId::lowest(client), seq: SeqNum(seq) }
 }
 
-/// Builds a transaction without compares.
-pub fn body(ops: &[(&str, Op)]) -> MiniTransaction {
-    let ops = ops.iter().map(|(key, op)| (b(key), op.clone())).collect();
-    MiniTransaction { compares: Vec::new(), ops }
+/// Applies a write with `first_incomplete` 1, so that no record is discarded.
+pub fn write(group: &mut Group<impl Attachment>, id: RequestId, op: Op) -> Response {
+    group.apply(write_command(id, 1, op))
 }
 
-/// Applies an `Exec` with `first_incomplete` 1, so that no record is discarded.
-pub fn exec(group: &mut Group, id: TxnId, body: MiniTransaction) -> Response {
-    group.apply(exec_command(id, 1, body))
+pub fn write_command(id: RequestId, first_incomplete: u64, op: Op) -> Command {
+    Command::Write(WriteRequest { id, first_incomplete: SeqNum(first_incomplete), op })
 }
 
-pub fn exec_command(id: TxnId, first_incomplete: u64, body: MiniTransaction) -> Command {
-    Command::Exec {
-        leader_time: body.time_placeholder(),
-        id,
-        first_incomplete: SeqNum(first_incomplete),
-        body,
-        start: StartTimestamp(id.seq.0).into(),
-    }
+pub fn put(key: &str, value: &str) -> Op {
+    Op::Put(b(key), b(value))
 }
 
-/// Builds a `Prepare` whose start timestamp is its sequence number.
-pub fn prepare_command(id: TxnId, body: MiniTransaction, participants: &[u16]) -> Command {
-    let participants = participants.iter().copied().map(ShardId).collect();
-    Command::Participant(ParticipantCommand::Prepare {
-        leader_time: body.time_placeholder(),
-        id,
-        first_incomplete: SeqNum(1),
-        body,
-        participants,
-        start: StartTimestamp(id.seq.0).into(),
-    })
-}
-
-pub fn append(key: &str, tail: &str) -> MiniTransaction {
-    MiniTransaction::single(b(key), Op::Append(b(tail)))
+pub fn append(key: &str, tail: &str) -> Op {
+    Op::Append(b(key), b(tail))
 }
 
 pub fn expired(below: u64) -> ExpiredClients {
     ExpiredClients { below: ClientId::lowest(below) }
 }
 
-/// Returns the response to a single write that produced `version`.
+/// Returns the response to a write that produced `version`.
 pub fn written(version: u64) -> Response {
-    committed(&[OpResult::Written(Version(version))])
-}
-
-pub fn committed(results: &[OpResult]) -> Response {
-    Response::Outcome(RequestOutcome::Committed(results.to_vec()))
+    Response::Done(kvpaxos::Response::Written(Version(version)))
 }
 
 /// Reads `key` with a query.
-pub fn value(group: &Group, key: &str) -> Option<Bytes> {
-    match group.query(Query::Read(vec![b(key)])) {
-        QueryResult::Read(mut read) => read.pop().and_then(|read| read.value),
+pub fn value(group: &Group<impl Attachment>, key: &str) -> Option<Bytes> {
+    match group.query(Query::Get(b(key))) {
+        QueryResult::Value(found) => found.map(|(value, _)| value),
         other => panic!("{key} cannot be read: {other:?}"),
     }
 }

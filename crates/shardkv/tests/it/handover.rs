@@ -3,9 +3,9 @@
 use paxosrsm::StateMachine;
 use shardkv::{Command, ConfigNum, Gid, Group, MigratorCommand, Response, ShardId};
 use shardmaster::{Change, GroupIdentity, JoiningGroup, Members};
-use testkit::direct::{Harness, joining, members};
+use testkit::direct::{joining, members};
 
-use crate::fixture::{append, b, exec, exec_command, id, prepare_command, value, written};
+use crate::fixture::{Harness, append, b, id, value, write, write_command, written};
 
 /// The freeze that group 2 would send next in [`half_migrated`].
 const FREEZE: Command =
@@ -14,7 +14,7 @@ const FREEZE: Command =
 /// Returns the groups `gids` and one shard, which group 2 has copied from group 1 but not frozen.
 fn half_migrated(gids: &[u32]) -> Harness {
     let mut harness = Harness::new(1, gids);
-    exec(harness.group(1), id(1, 1), append("0k", "a"));
+    write(harness.group(1), id(1, 1), append("0k", "a"));
     harness.begin_migration(0);
     harness.copy_chunk();
     harness
@@ -31,7 +31,7 @@ fn old_owner_keeps_shard_when_dead_group_leaves() {
     harness.migrate_without(&[2]);
     assert!(harness.overview().is_installed(ConfigNum(3)));
     assert_eq!(harness.group(1).apply(FREEZE), Response::Refused);
-    assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "b")), written(2));
+    assert_eq!(write(harness.group(1), id(1, 2), append("0k", "b")), written(2));
     // Group 2 comes back and drops its copy.
     harness.migrate();
     assert_eq!((harness.group(2).owned().count(), harness.group(2).retired().count()), (0, 0));
@@ -43,7 +43,7 @@ fn shard_skips_dead_group_which_can_join_again() {
     harness.change(leaving(&[1, 2]));
     assert!(harness.reconfigure(Gid(1)));
     assert_eq!(harness.group(1).apply(FREEZE), Response::Refused);
-    assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "b")), written(2));
+    assert_eq!(write(harness.group(1), id(1, 2), append("0k", "b")), written(2));
     harness.migrate_without(&[2]);
     assert!(harness.overview().is_installed(ConfigNum(3)));
     assert_eq!(value(harness.group(3), "0k"), Some(b("ab")));
@@ -71,7 +71,7 @@ fn frozen_shard_waits_for_its_new_owner() {
 #[test]
 fn replaced_group_gets_no_configuration_and_cannot_report() {
     let mut harness = Harness::new(1, &[1, 2]);
-    exec(harness.group(1), id(1, 1), append("0k", "a"));
+    write(harness.group(1), id(1, 1), append("0k", "a"));
     let new = GroupIdentity(8);
     harness.change(leaving(&[1]));
     harness.migrate();
@@ -94,8 +94,6 @@ fn full_group_redirects_writes_to_shards_that_it_does_not_serve() {
     let mut harness = Harness::new(1, &[1, 2]);
     harness.assign(0, 2);
     harness.migrate();
-    let body = append("0a", "x");
-    for write in [exec_command(id(7, 1), 1, body.clone()), prepare_command(id(7, 2), body, &[0])] {
-        assert_eq!([1, 2].map(|gid| harness.group(gid).needs_space(&write)), [false, true]);
-    }
+    let write = write_command(id(7, 1), 1, append("0a", "x"));
+    assert_eq!([1, 2].map(|gid| harness.group(gid).needs_space(&write)), [false, true]);
 }

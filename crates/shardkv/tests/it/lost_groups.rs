@@ -7,9 +7,9 @@ use shardkv::{
     migrator::{MigratorReply, MigratorRequest},
 };
 use shardmaster::{Change, Refusal};
-use testkit::direct::{Harness, drive, joining, value};
+use testkit::direct::{drive, joining, value};
 
-use crate::fixture::{append, b, exec, id};
+use crate::fixture::{Harness, append, b, id, write};
 
 /// Runs the migrators of all groups but `dead`, which does not answer either.
 fn migrate_without(harness: &mut Harness, dead: u32) {
@@ -34,7 +34,7 @@ fn servers(harness: &Harness) -> Vec<u32> {
 /// Returns groups 1 to 4 and one shard, which has a key and is with group 1.
 fn one_shard() -> Harness {
     let mut harness = Harness::new(1, &[1, 2, 3, 4]);
-    exec(harness.group(1), id(1, 1), append("0k", "a"));
+    write(harness.group(1), id(1, 1), append("0k", "a"));
     harness
 }
 

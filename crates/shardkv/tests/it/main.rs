@@ -5,10 +5,7 @@
 mod fixture;
 
 // One group
-mod kept_reads;
 mod state_machine;
-mod txn;
-mod txn_scheduler;
 
 // The clerk
 mod clerk;
@@ -26,11 +23,8 @@ mod end_to_end;
 mod lost_groups;
 mod master_calls;
 
-// Listing, expiry, watches and backups
-mod backup;
-mod expiry;
-mod scan;
-mod watch;
+// What a higher layer needs
+mod layer;
 
 // Simulated scenarios
 mod scenarios;

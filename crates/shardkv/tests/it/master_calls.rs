@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use shardkv::Client;
-use testkit::TestCluster;
+use testkit::{Layer, TestCluster};
 use tokio::time::{Instant, sleep};
 
 /// Lets a client fetch a map and an id, then stops the shardmaster and returns the client.
 async fn cut_off_client() -> Client {
-    let mut cluster = TestCluster::sharded(&[]).await;
+    let mut cluster = TestCluster::sharded(Layer::Shardkv, &[]).await;
     let mut client = cluster.shard_client(1);
     client.timeout = Duration::from_secs(60);
-    client.open_txn().await.expect("an id");
+    client.open_request().await.expect("an id");
     cluster.stop_all().await;
     tokio::time::pause();
     client
@@ -30,11 +30,11 @@ async fn waiting_requests_share_a_failure() {
 async fn failed_renewal_does_not_make_id_younger() {
     let client = cut_off_client().await;
     sleep(Duration::from_secs(29 * 60)).await;
-    client.open_txn().await.expect("the old id");
+    client.open_request().await.expect("the old id");
     // After a failed renewal, requests do not wait for the following renewal attempts.
     for _ in 0..15 {
         let started = Instant::now();
-        client.open_txn().await.expect("the old id");
+        client.open_request().await.expect("the old id");
         assert_eq!(started.elapsed(), Duration::ZERO);
         sleep(Duration::from_secs(1)).await;
     }
@@ -46,7 +46,7 @@ async fn failed_renewal_does_not_make_id_younger() {
 /// for a newer map, so the timeout itself must start the fetch.
 #[tokio::test]
 async fn request_that_times_out_refreshes_map() {
-    let mut cluster = TestCluster::sharded(&[&[1]]).await;
+    let mut cluster = TestCluster::sharded(Layer::Shardkv, &[&[1]]).await;
     let mut client = cluster.shard_client(1);
     let stale = client.latest_map().await.expect("a map").num;
     cluster.join(1).await;

@@ -6,13 +6,14 @@ use protocol::Time;
 use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 
 use shardkv::{
-    Command, ConfigNum, Entry, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query,
-    QueryResult, Response, ShardId, ShardMap, TransferChunk, TransferCursor, TransferItem, Version,
+    Command, ConfigNum, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
+    Response, ShardId, ShardMap, TransferChunk, TransferCursor, TransferItem, Version,
     migrator::{
         MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, MigratorRequestId,
         POLL_INTERVAL, Requests,
     },
 };
+use table::Entry;
 use testkit::direct::{IDENTITY, members};
 
 use crate::fixture::{b, expired};

@@ -13,17 +13,19 @@ use std::{
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Codec, SeqNum, StateMachine,
+    Codec, StateMachine,
     state_machine::{encode, fingerprint},
 };
 use protocol::Rng;
 use shardkv::{
-    Command, Group, MiniTransaction, Op, Phase, RequestOutcome, Response, TxnId,
+    Command, Group, Phase, Response, WriteRequest,
     migrator::{Migrator, MigratorReply, MigratorRequest},
 };
 use shardmaster::{Change, Gid, ShardId};
 use sim::{Model, explore};
-use testkit::direct::{Harness, drive, joining};
+use testkit::direct::{drive, joining};
+
+use crate::fixture::{Harness, Op, id, write_command};
 
 /// A state-changing request, with the group whose migrator sent it. A client's request is modeled
 /// as a `LocalCommand` of the group that receives it.
@@ -86,12 +88,11 @@ impl<'a> State<'a> {
     fn send_append(&mut self, client: u8, seq: u8) {
         let token = self.scenario.token(client, seq);
         let key = Bytes::from(vec![b'0' + self.scenario.shard(client, seq)]);
-        let id =
-            TxnId { client: ClientId::lowest(u64::from(client) + 1), seq: SeqNum(u64::from(seq)) };
-        let body = MiniTransaction::single(key, Op::Append(Bytes::from(vec![token])));
+        let id = id(u64::from(client) + 1, u64::from(seq));
+        let op = Op::Append(key, Bytes::from(vec![token]));
         for gid in self.harness.groups.keys().copied().collect::<Vec<_>>() {
-            let exec = crate::fixture::exec_command(id, id.seq.0, body.clone());
-            self.send(Rc::new((gid, MigratorRequest::LocalCommand(exec))));
+            let write = write_command(id, id.seq.0, op.clone());
+            self.send(Rc::new((gid, MigratorRequest::LocalCommand(write))));
         }
     }
 
@@ -123,9 +124,8 @@ impl<'a> State<'a> {
     }
 
     fn deliver(&mut self, (gid, request): &(Gid, MigratorRequest)) {
-        if let MigratorReply::Response(Response::Outcome(RequestOutcome::Committed(_))) =
-            self.harness.run(*gid, request.clone())
-            && let MigratorRequest::LocalCommand(Command::Exec { id, .. }) = request
+        if let MigratorReply::Response(Response::Done(_)) = self.harness.run(*gid, request.clone())
+            && let MigratorRequest::LocalCommand(Command::Write(WriteRequest { id, .. })) = request
         {
             let (client, seq) = (id.client.number as u8 - 1, id.seq.0 as u8);
             let is_new = self.acknowledged.insert(self.scenario.token(client, seq));
@@ -163,7 +163,8 @@ impl<'a> State<'a> {
             let Some(served) = serving.first().and_then(|group| group.shard_for_key(&key)) else {
                 continue;
             };
-            let value = served.get(&key).value.cloned().unwrap_or_default();
+            let value =
+                served.table().get(&key).map(|entry| entry.value.clone()).unwrap_or_default();
             self.check_exactly_once(shard, &value)?;
         }
         Ok(())

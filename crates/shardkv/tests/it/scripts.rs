@@ -9,12 +9,12 @@ use goldenscript::{Command as Line, Runner};
 use paxosrsm::StateMachine;
 use protocol::Time;
 use shardkv::{
-    Command, Gid, MigratorCommand, OpResult, Query, QueryResult, RequestOutcome, Response,
+    Command, Gid, MigratorCommand, Query, QueryResult, Response,
     migrator::{Migrator, MigratorReply, MigratorRequest, Requests},
 };
-use testkit::direct::{Harness, joining};
+use testkit::direct::joining;
 
-use crate::fixture::{append, exec, id, value};
+use crate::fixture::{Harness, append, id, value, write};
 
 struct ScriptRunner {
     harness: Harness,
@@ -138,13 +138,10 @@ impl Runner for ScriptRunner {
                 format!("{gid}  replies {:?}", String::from_utf8_lossy(&value))
             }
             "append" => {
-                let (request, body) = (next_arg()?, append(&next_arg()?, &next_arg()?));
+                let (request, op) = (next_arg()?, append(&next_arg()?, &next_arg()?));
                 let (client, seq) = request.split_once('/').ok_or("expected CLIENT/SEQ")?;
-                match exec(self.harness.group(gid.0), id(client.parse()?, seq.parse()?), body) {
-                    Response::Outcome(RequestOutcome::Committed(results)) => {
-                        let [OpResult::Written(version)] = results[..] else {
-                            panic!("{results:?}")
-                        };
+                match write(self.harness.group(gid.0), id(client.parse()?, seq.parse()?), op) {
+                    Response::Done(kvpaxos::Response::Written(version)) => {
                         format!("{gid}  replies ok, version {}", version.0)
                     }
                     Response::WrongGroup(wrong_group) => {

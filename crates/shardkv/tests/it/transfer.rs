@@ -4,21 +4,20 @@
 
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
-use lockmgr::StartTimestamp;
-use paxosrsm::{SeqNum, StateMachine};
+use paxosrsm::StateMachine;
 use protocol::Rng;
 use shardmaster::Change;
 
 use shardkv::{
-    Command, ConfigNum, Decision, Entry, Gid, Group, IncomingShard, Intent, MAX_CHUNK_BYTES,
-    MigratorCommand, MiniTransaction, Op, ParticipantCommand, Query, QueryResult, RequestOutcome,
-    Response, ShardId, TransferChunk, TransferCursor, TransferItem, TxnId, Version, Write,
-    WrongGroup,
+    Command, ConfigNum, Expect, Gid, Group, IncomingShard, MAX_CHUNK_BYTES, MAX_RECORDS,
+    MigratorCommand, Query, QueryResult, Response, ShardId, TransferChunk, TransferCursor,
+    TransferItem, Version, WrongGroup,
 };
-use testkit::direct::{Harness, joining};
+use table::{Entry, Write};
+use testkit::direct::joining;
 
 use crate::fixture::{
-    append, b, body, exec, exec_command, expired, id, pending_migrations, prepare_command, value,
+    Harness, Op, append, b, expired, id, pending_migrations, put, value, write, write_command,
     written,
 };
 
@@ -27,26 +26,25 @@ struct Writers {
     rng: Rng,
     /// Each client's last sequence number.
     seqs: [u64; 3],
-    prepared: Vec<TxnId>,
     large: Bytes,
 }
 
 impl Writers {
     fn new(seed: u64) -> Self {
         let large = Bytes::from(vec![b'x'; 80_000]);
-        Self { rng: Rng::new(seed), seqs: [0; 3], prepared: Vec::new(), large }
+        Self { rng: Rng::new(seed), seqs: [0; 3], large }
     }
 
-    /// Returns a random operation. The large values make keys and sessions span several chunks.
-    fn op(&mut self) -> Op {
+    /// Returns a random operation. The large values make the keys span several chunks.
+    fn op(&mut self, key: Bytes) -> Op {
         match self.rng.below(8) {
-            0 => Op::Get,
-            1 | 2 => Op::Delete,
-            3 => Op::Append(b("+")),
-            4 => Op::Put(b("small")),
+            0 => Op::Cas(key, Expect::Absent, b("first")),
+            1 | 2 => Op::Delete(key),
+            3 => Op::Append(key, b("+")),
+            4 => Op::Put(key, b("small")),
             _ => {
                 let size = self.rng.range(60_000, 80_000) as usize;
-                Op::Put(self.large.slice(..size))
+                Op::Put(key, self.large.slice(..size))
             }
         }
     }
@@ -59,33 +57,8 @@ impl Writers {
         self.seqs[client] += 1;
         let seq = self.seqs[client];
         let id = id(client as u64 + 1, seq);
-        let first_incomplete = SeqNum(seq - self.rng.below(seq.min(4)));
-        let body = MiniTransaction::single(key, self.op());
-        let participants = vec![ShardId(0)];
-        if self.rng.chance(200) {
-            let (participants, start) = (participants.clone(), StartTimestamp(seq).into());
-            group.apply(Command::Participant(ParticipantCommand::Prepare {
-                leader_time: None,
-                id,
-                first_incomplete,
-                body,
-                participants,
-                start,
-            }));
-            self.prepared.push(id);
-        } else {
-            group.apply(exec_command(id, first_incomplete.0, body));
-        }
-        if self.rng.chance(250)
-            && let Some(id) = self.prepared.pop()
-        {
-            let (shard, commit) = (ShardId(0), self.rng.chance(500));
-            let decisions = vec![Decision { id, shard, commit, participants }];
-            group.apply(Command::Participant(ParticipantCommand::Decide {
-                decisions,
-                can_wait: false,
-            }));
-        }
+        let first_incomplete = seq - self.rng.below(seq.min(4));
+        group.apply(write_command(id, first_incomplete, self.op(key)));
     }
 }
 
@@ -170,14 +143,14 @@ fn copy_is_exact_despite_chunks_read_at_different_versions() {
     for is_early_first in [true, false] {
         let mut harness = Harness::new(1, &[1, 2]);
         let large = Bytes::from(vec![b'x'; MAX_CHUNK_BYTES / 3 - 1000]);
-        let put = |key: &str| MiniTransaction::single(b(key), Op::Put(large.clone()));
+        let put = |key: &str| Op::Put(b(key), large.clone());
         for (seq, key) in (1..).zip(["0a", "0b", "0c", "0d", "0e", "0f"]) {
-            exec(harness.group(1), id(1, seq), put(key));
+            write(harness.group(1), id(1, seq), put(key));
         }
         harness.begin_migration(0);
         let (incoming, early) = harness.fetch(Gid(2)).expect("a chunk");
-        exec(harness.group(1), id(1, 7), MiniTransaction::single(b("0a"), Op::Delete));
-        exec(harness.group(1), id(1, 8), put("0bb"));
+        write(harness.group(1), id(1, 7), Op::Delete(b("0a")));
+        write(harness.group(1), id(1, 8), put("0bb"));
         let (_, late) = harness.fetch(Gid(2)).expect("a chunk");
         assert!(early.next == late.next && early.items != late.items, "{:?}", early.next);
         for chunk in if is_early_first { [early, late] } else { [late, early] } {
@@ -215,27 +188,27 @@ fn at_most_one_group_serves_migrating_shard() {
         Command::Migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
     assert_eq!(harness.group(1).apply(early), Response::ConfigNotReached);
     assert!(harness.reconfigure(Gid(1)));
-    assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "x")), wrong_group(1));
-    assert_eq!(exec(harness.group(1), id(1, 1), append("0k", "x")), written(1));
+    assert_eq!(write(harness.group(2), id(1, 1), append("0k", "x")), wrong_group(1));
+    assert_eq!(write(harness.group(1), id(1, 1), append("0k", "x")), written(1));
     // The first chunk holds every key, so the old owner is frozen after it.
     assert!(harness.step_migration(Gid(2)));
-    assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "x")), wrong_group(0));
-    assert_eq!(exec(harness.group(2), id(1, 2), append("0k", "x")), wrong_group(1));
+    assert_eq!(write(harness.group(1), id(1, 2), append("0k", "x")), wrong_group(0));
+    assert_eq!(write(harness.group(2), id(1, 2), append("0k", "x")), wrong_group(1));
     assert!(harness.step_migration(Gid(2)) && !harness.step_migration(Gid(2)));
-    assert_eq!(exec(harness.group(2), id(1, 2), append("0k", "x")), written(2));
+    assert_eq!(write(harness.group(2), id(1, 2), append("0k", "x")), written(2));
 }
 
 #[test]
 fn returning_shard_keeps_writes_and_sessions() {
     let mut harness = Harness::new(1, &[1, 2]);
-    assert_eq!(exec(harness.group(1), id(1, 1), append("0k", "a")), written(1));
+    assert_eq!(write(harness.group(1), id(1, 1), append("0k", "a")), written(1));
     harness.assign(0, 2);
     harness.finish_migrations();
-    assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "a")), written(1), "a duplicate");
-    assert_eq!(exec(harness.group(2), id(1, 2), append("0k", "b")), written(2));
+    assert_eq!(write(harness.group(2), id(1, 1), append("0k", "a")), written(1), "a duplicate");
+    assert_eq!(write(harness.group(2), id(1, 2), append("0k", "b")), written(2));
     harness.assign(0, 1);
     harness.finish_migrations();
-    assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "b")), written(2), "a duplicate");
+    assert_eq!(write(harness.group(1), id(1, 2), append("0k", "b")), written(2), "a duplicate");
     assert_eq!(value(harness.group(1), "0k"), Some(b("ab")));
     // The copy from the first migration is kept until it is dropped, and does not interfere.
     let retired: Vec<ConfigNum> = harness.group(1).retired().map(|(_, config, _)| config).collect();
@@ -246,13 +219,36 @@ fn returning_shard_keeps_writes_and_sessions() {
 }
 
 #[test]
+fn sessions_move_in_several_chunks() {
+    let mut harness = Harness::new(1, &[1, 2]);
+    let ids = (1..=5).flat_map(|client| (1..=MAX_RECORDS as u64).map(move |seq| id(client, seq)));
+    let send_all = |group: &mut Group| {
+        for (version, id) in (1..).zip(ids.clone()) {
+            assert_eq!(write(group, id, append("0k", "x")), written(version));
+        }
+    };
+    send_all(harness.group(1));
+    harness.begin_migration(0);
+    assert!(harness.step_migration(Gid(2)));
+    for _ in 0..2 {
+        assert!(matches!(harness.copy_chunk().next, TransferCursor::Sessions(1..)));
+    }
+    harness.finish_migrations();
+    send_all(harness.group(2));
+}
+
+/// Applies `ops` as the requests of client 9, each of which closes the one before.
+fn write_all(group: &mut Group, ops: impl IntoIterator<Item = Op>) {
+    for (seq, op) in (1..).zip(ops) {
+        assert!(matches!(group.apply(write_command(id(9, seq), seq, op)), Response::Done(_)));
+    }
+}
+
+#[test]
 fn unassigned_shards_are_kept_for_next_group() {
     let mut harness = Harness::new(4, &[1]);
-    let put = ["0k", "1k", "2k", "3k"].map(|key| (key, Op::Put(b("v"))));
-    assert!(matches!(
-        exec(harness.group(1), id(1, 1), body(&put)),
-        Response::Outcome(RequestOutcome::Committed(_))
-    ));
+    let keys = ["0k", "1k", "2k", "3k"];
+    write_all(harness.group(1), keys.map(|key| put(key, "v")));
     // First the same group rejoins, then a different group joins.
     for next in [1, 2] {
         harness.change(Change::Leave { gids: [Gid(1)].into(), allow_empty: true });
@@ -260,7 +256,7 @@ fn unassigned_shards_are_kept_for_next_group() {
         assert_eq!((harness.group(1).owned().count(), harness.group(1).retired().count()), (0, 4));
         harness.change(joining(&[next]));
         harness.finish_migrations();
-        for (key, _) in &put {
+        for key in keys {
             assert_eq!(value(harness.group(next), key), Some(b("v")));
         }
     }
@@ -270,21 +266,12 @@ fn unassigned_shards_are_kept_for_next_group() {
 #[test]
 fn transfer_restarts_after_too_many_deletions() {
     let mut harness = Harness::new(1, &[1, 2]);
-    exec(harness.group(1), id(1, 1), body(&[("0old", Op::Put(b("v")))]));
+    write(harness.group(1), id(1, 1), put("0old", "v"));
     harness.begin_migration(0);
     harness.copy_chunk();
-    // Creates and deletes 65 batches of 1,024 keys, just over the limit of 65,536 deletions.
-    for seq in 2..132 {
-        let op = if seq % 2 == 0 { Op::Put(b("x")) } else { Op::Delete };
-        let keys = (0..1024).map(|number| b(&format!("0{}/{number}", seq / 2)));
-        let body = MiniTransaction {
-            compares: Vec::new(),
-            ops: keys.map(|key| (key, op.clone())).collect(),
-        };
-        let (id, first_incomplete) = (id(1, seq), SeqNum(seq));
-        let response = harness.group(1).apply(exec_command(id, first_incomplete.0, body));
-        assert!(matches!(response, Response::Outcome(RequestOutcome::Committed(_))));
-    }
+    // Just over the limit of 65,536 deletions.
+    let keys = (0..65 * 1024).map(|number| format!("0/{number}"));
+    write_all(harness.group(1), keys.flat_map(|key| [put(&key, "x"), Op::Delete(b(&key))]));
     let (incoming, chunk) = harness.fetch(Gid(2)).expect("a chunk");
     assert_eq!((chunk.items.len(), &chunk.next), (0, &TransferCursor::Start));
     assert_eq!(harness.install(Gid(2), &incoming, &chunk), Response::Ok);
@@ -295,12 +282,12 @@ fn transfer_restarts_after_too_many_deletions() {
 #[test]
 fn client_expiry_migrates_with_shard() {
     let mut harness = Harness::new(1, &[1, 2]);
-    exec(harness.group(1), id(1, 1), append("0k", "x"));
+    write(harness.group(1), id(1, 1), append("0k", "x"));
     harness.group(1).apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
     harness.assign(0, 2);
     harness.finish_migrations();
     // The record is discarded, so only the expiry prevents a second append.
-    assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "x")), Response::ClientExpired);
+    assert_eq!(write(harness.group(2), id(1, 1), append("0k", "x")), Response::ClientExpired);
     assert_eq!(value(harness.group(2), "0k"), Some(b("x")));
     assert_eq!(pending_migrations(harness.group(2)).expired, expired(2));
 }
@@ -308,11 +295,7 @@ fn client_expiry_migrates_with_shard() {
 #[test]
 fn dropped_shard_is_freed_in_batches() {
     let mut harness = Harness::new(1, &[1, 2]);
-    for seq in 1..=5 {
-        let keys = (0..500).map(|number| b(&format!("0{seq}/{number}")));
-        let ops = keys.map(|key| (key, Op::Put(b("x")))).collect();
-        exec(harness.group(1), id(1, seq), MiniTransaction { compares: Vec::new(), ops });
-    }
+    write_all(harness.group(1), (0..2500).map(|number| put(&format!("0/{number}"), "x")));
     harness.assign(0, 2);
     harness.finish_migrations();
     let (shard, config) = (ShardId(0), ConfigNum(2));
@@ -341,7 +324,7 @@ fn dropped_shard_is_freed_in_batches() {
 /// Returns a group that has copied one key of shard 0, and the cursor of the copy.
 fn partly_copied_group() -> (Group, TransferCursor) {
     let mut harness = Harness::new(4, &[1, 2]);
-    exec(harness.group(1), id(1, 1), body(&[("0a", Op::Put(b("v")))]));
+    write(harness.group(1), id(1, 1), put("0a", "v"));
     harness.begin_migration(0);
     let chunk = harness.copy_chunk();
     (harness.groups.remove(&Gid(2)).expect("group 2"), chunk.next)
@@ -372,7 +355,7 @@ fn item(key: Bytes, value: Bytes, version: u64) -> TransferItem {
 
 fn deletion(key: &str, version: u64) -> TransferItem {
     let (key, version) = (b(key), Version(version));
-    TransferItem::Change(kvpaxos::Change { key, version, write: Write::Delete })
+    TransferItem::Change(table::Change { key, version, write: Write::Delete })
 }
 
 #[test]
@@ -380,18 +363,6 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
     let (mut group, cursor) = partly_copied_group();
     let before = group.clone();
     let long = |size| Bytes::from(vec![b'0'; size]);
-    let intent = |participants: &[u16], written: &str, read: &str| {
-        let participants = participants.iter().copied().map(ShardId).collect();
-        let (writes, reads) = (vec![(b(written), Write::Delete)], vec![b(read)]);
-        let intent = Intent {
-            participants,
-            start_ts: StartTimestamp(1),
-            writes,
-            reads,
-            results: Vec::new(),
-        };
-        TransferItem::Intent(id(1, 2), intent)
-    };
     let invalid = [
         key("1a", 2),
         item(long(MAX_KEY + 1), b("v"), 2),
@@ -402,9 +373,8 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         deletion("1a", 2),
         deletion("0b", 0),
         deletion("0b", u64::MAX),
-        intent(&[], "0b", "0c"),
-        intent(&[0], "1b", "0c"),
-        intent(&[0], "0b", "1c"),
+        // This group keeps no attachment.
+        TransferItem::Attachment(Bytes::new()),
         TransferItem::Clocks(Version(0), Version(0), None),
         // Below the version of a key in the same chunk.
         TransferItem::Clocks(Version(1), Version(0), None),
@@ -422,11 +392,7 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         Response::Refused
     );
     assert!(group == before, "a refused restart discarded the copy");
-    let valid = vec![
-        key("0b", 2),
-        intent(&[0], "0c", "0d"),
-        TransferItem::Clocks(Version(3), Version(3), None),
-    ];
+    let valid = vec![key("0b", 2), TransferItem::Clocks(Version(3), Version(3), None)];
     assert_eq!(install(&mut group, &cursor, TransferCursor::End, valid), Response::Ok);
     assert_eq!(value(&group, "0b"), Some(b("v")));
 }
@@ -434,7 +400,7 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
 #[test]
 fn replayed_migration_commands_change_nothing() {
     let mut harness = Harness::new(2, &[1, 2]);
-    exec(harness.group(1), id(1, 1), MiniTransaction::single(b("0k"), Op::Append(b("x"))));
+    write(harness.group(1), id(1, 1), append("0k", "x"));
     let old = harness.master.latest().clone();
     harness.begin_migration(0);
     let (shard, config) = (ShardId(0), ConfigNum(2));
@@ -481,7 +447,7 @@ fn migrators_install_configuration_and_free_old_copies() {
     let mut harness = Harness::new(4, &[1]);
     let keys = ["0k", "1k", "2k", "3k"];
     for key in keys {
-        assert_eq!(exec(harness.group(1), id(1, 1), append(key, key)), written(1));
+        assert_eq!(write(harness.group(1), id(1, 1), append(key, key)), written(1));
     }
     harness.change(joining(&[2, 3]));
     harness.migrate();
@@ -495,28 +461,4 @@ fn migrators_install_configuration_and_free_old_copies() {
     assert!(
         matches!(result, shardmaster::QueryResult::Overview(status) if status.is_installed(map.num))
     );
-}
-
-#[test]
-fn prepared_transaction_survives_client_expiry_and_migration() {
-    let mut harness = Harness::new(2, &[1, 2]);
-    harness.master.apply(shardmaster::Command::Register { nonce: 0 });
-    harness.group(1).apply(prepare_command(id(1, 1), append("0k", "x"), &[0, 1]));
-    for _ in 0..=shardmaster::LIFETIME_TICKS {
-        harness.master.apply(shardmaster::Command::Tick);
-    }
-    harness.assign(0, 2);
-    harness.migrate();
-    let group = harness.group(2);
-    assert_eq!(exec(group, id(1, 2), append("0j", "y")), Response::ClientExpired);
-    let participants = vec![ShardId(0), ShardId(1)];
-    let decision = Decision { id: id(1, 1), shard: ShardId(0), commit: true, participants };
-    group.apply(Command::Participant(ParticipantCommand::Decide {
-        decisions: vec![decision.clone()],
-        can_wait: false,
-    }));
-    assert_eq!(value(group, "0k"), Some(b("x")));
-    // The other participant may still ask for the outcome.
-    group.apply(Command::Migrator(MigratorCommand::ExpireClients(expired(3))));
-    assert_eq!(group.query(Query::OrphanedTxns(None)), QueryResult::OrphanedTxns(vec![decision]));
 }

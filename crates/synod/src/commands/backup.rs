@@ -9,16 +9,16 @@ use bytesize::ByteSize;
 use clap::Args;
 use cluster::backup::{Header, Totals, Writer};
 use serde_json::json;
-use testbed::Connections;
 
 use crate::{
     error::CliError,
+    features::Feature,
     flags::{ClientFlags, Format},
     output,
     output_file::OutputFile,
     progress::Progress,
     signals,
-    store::{Client, Need, StoreAddr},
+    store::{Need, StoreAddr},
 };
 
 /// The default `--timeout` of a backup or restore, where one failed request costs the whole run.
@@ -57,15 +57,11 @@ pub(crate) async fn run(flags: &BackupFlags, format: Format) -> Result<(), CliEr
 }
 
 async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals), CliError> {
-    let seed = std::process::id().into();
-    let connections = StoreAddr::find(&flags.client, Need::Keys).await?.connect(seed)?;
-    let mut client = Client::new(&connections, seed, flags.client.timeout);
-    let mut backup = client.backup().await?;
-    let cluster = match &connections {
-        Connections::Kv(group) => group.cluster(),
-        Connections::Shard(store) => store.master().cluster(),
-        Connections::Pb(_) => None,
-    };
+    let store_addr = StoreAddr::find(&flags.client, Need::Keys).await?;
+    let mut client = store_addr.client(flags.client.timeout)?;
+    let store = client.require(Feature::Backups).await?;
+    let mut backup = store.backup().await?;
+    let cluster = store.shardkv().connections().master().cluster();
     let (cluster, summary) = (cluster.unwrap_or_default(), backup.summary());
     let header = Header { cluster, time: SystemTime::now().into(), summary };
     let failed = |error| file.error(&error);

@@ -13,10 +13,12 @@ use tokio::task::JoinSet;
 
 use crate::{
     error::{CliError, Exit},
+    features::{Feature, unsupported},
     flags::{ClientFlags, Format, StoreKind, value_name},
     local_cluster::{pass_or_fail, supervise},
     output,
-    store::{self, Client, Need, StoreAddr, unsupported_by_pb},
+    service::Service,
+    store::{self, Client, Need, StoreAddr},
 };
 pub(crate) use flags::BenchFlags;
 use flags::{CommitProtocol, ReadMode, WorkloadKind};
@@ -38,7 +40,7 @@ const MAX_TXN_KEYS: u64 = 10_000_000;
 pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliError> {
     let running = find_running(flags).await?;
     let store = match &running {
-        Some(StoreAddr::Pb { .. }) => return Err(unsupported_by_pb("bench --addr")),
+        Some(StoreAddr::Pb { .. }) => return Err(unsupported(Service::Pbservice, "bench --addr")),
         _ if flags.workload == WorkloadKind::Lock => flags.store,
         Some(StoreAddr::Shard { .. } | StoreAddr::Cluster { .. }) => Some(StoreKind::Shard),
         _ => flags.store,
@@ -92,11 +94,14 @@ async fn find_running(flags: &BenchFlags) -> Result<Option<StoreAddr>, CliError>
     let need = match flags.workload {
         _ if flags.addr.is_none() => return Ok(None),
         WorkloadKind::Lock => Need::Locks,
-        workload if workload.is_transactional() => Need::Transactions,
         _ => Need::Keys,
     };
     let client = ClientFlags { addr: flags.addr.clone(), timeout: REQUEST_TIMEOUT };
-    StoreAddr::find(&client, need).await.map(Some)
+    let store_addr = StoreAddr::find(&client, need).await?;
+    if flags.workload.is_transactional() {
+        store_addr.client(REQUEST_TIMEOUT)?.require(Feature::Transactions).await?;
+    }
+    Ok(Some(store_addr))
 }
 
 /// Returns the topology that the flags describe. Rejects flags that would have no effect.
@@ -115,7 +120,7 @@ fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, Cl
             store == Some(StoreKind::Kv) && is_sharded,
             "--store kv has one group, and no transactions",
         ),
-        (flags.size > kvpaxos::MAX_VALUE as u64, "--size exceeds the largest value, 1MiB"),
+        (flags.size > datastore::MAX_VALUE as u64, "--size exceeds the largest value, 1MiB"),
         (is_lock && (is_pb || is_sharded), "the lock workload takes no --store and no groups"),
         (flags.leader_lease && is_pb, "a primary/backup store has no leader lease"),
         (
@@ -203,7 +208,7 @@ async fn run_workload(
     };
     let connections = seeds.map(connect).collect::<Result<Vec<_>, _>>()?;
     let map = match &connections[0] {
-        Connections::Shard(store) => Some(cluster::shard_map(store).await?),
+        Connections::Shard(store) => Some(cluster::shard_map(store.shardkv()).await?),
         _ => None,
     };
     let workload = Rc::new(Workload::new(flags, map)?);
@@ -219,8 +224,8 @@ async fn run_workload(
     }
     let clients = setup_tasks.join_all().await.into_iter().collect::<Result<_, CliError>>()?;
     let report = measure_with_load(clients, flags, &nodes).await;
-    if flags.addr.is_some() {
-        delete_keys(&connections[0], flags.workload).await;
+    if let Some(store_addr) = &running {
+        delete_keys(store_addr, flags.workload).await;
     }
     let mut report = report?;
     report["groups"] = workload.map.as_ref().map_or(1, |map| map.groups.len()).into();
@@ -259,9 +264,15 @@ async fn measure_with_load(
 }
 
 /// Deletes the keys of a workload from the user's store.
-async fn delete_keys(connections: &Connections, kind: WorkloadKind) {
-    if store::delete_prefix(connections, prefix(kind).into(), REQUEST_TIMEOUT).await.is_err() {
-        eprintln!("cannot delete the benchmark's keys: run synod delete --prefix {KEY_PREFIX}");
+async fn delete_keys(store_addr: &StoreAddr, kind: WorkloadKind) {
+    match store::delete_prefix(store_addr, prefix(kind).into(), REQUEST_TIMEOUT).await {
+        Ok(_) => {}
+        Err(error) if error.exit == Exit::Usage => {
+            eprintln!("the benchmark's keys stay, because {error}")
+        }
+        Err(_) => {
+            eprintln!("cannot delete the benchmark's keys: run synod delete --prefix {KEY_PREFIX}")
+        }
     }
 }
 

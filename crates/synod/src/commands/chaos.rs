@@ -15,7 +15,6 @@ use crate::{
     error::CliError,
     flags::{Format, StoreKind, TestbedFlags, parse_duration, value_name},
     local_cluster::{Reporter, new_testbed, supervise},
-    store,
 };
 
 /// The number of groups of the sharded store.
@@ -63,7 +62,9 @@ pub(crate) struct ChaosFlags {
 pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliError> {
     let store = flags.store;
     if store == StoreKind::Pb {
-        return Err(store::unsupported_by_pb("chaos"));
+        return Err(CliError::usage(
+            "a primary/backup store does not support chaos: use `synod demo`",
+        ));
     }
     if flags.replace && store == StoreKind::Kv {
         return Err(CliError::usage("the members of --store kv are fixed: omit it or --replace"));
@@ -80,7 +81,7 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
         if let Connections::Shard(store) = &connections {
             recorder.log(&format!("the spares form groups once they are up for {FORM_AFTER:?}"));
             if !flags.replace {
-                kill_new_groups(&mut testbed, store).await?;
+                kill_new_groups(&mut testbed, store.shardkv()).await?;
             }
             testbed.wait_for_groups(GROUPS.into()).await?;
         }
@@ -190,6 +191,7 @@ async fn move_shards(
     end: Instant,
 ) -> Result<usize, CliError> {
     let Connections::Shard(store) = connections else { return Ok(0) };
+    let store = store.shardkv();
     let mut rng = Rng::new(seed).fork(MOVE_SALT);
     let mut moves = 0;
     let mut map = cluster::shard_map(store).await?;

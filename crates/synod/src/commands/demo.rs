@@ -71,7 +71,7 @@ pub(crate) async fn run(
         match &connections {
             Connections::Kv(_) => demo.run_kv_faults().await?,
             Connections::Pb(store) => demo.run_pb_faults(store).await?,
-            Connections::Shard(store) => demo.run_shard_faults(store).await?,
+            Connections::Shard(store) => demo.run_shard_faults(store.shardkv()).await?,
         }
         demo.pause().await;
         let store = value_name(&flags.store);

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use kvpaxos::{Expiry, KeyRange};
+use datastore::{Expiry, KeyRange};
 use serde_json::json;
 
 use crate::{
     entries::{describe_remaining, entry_to_json, not_found, raw_bytes, seconds_until},
     error::CliError,
+    features::Feature,
     flags::{Format, parse_duration},
     output,
     store::Client,
@@ -51,7 +52,8 @@ pub(crate) async fn expire(
     ExpireFlags { key, ttl, .. }: ExpireFlags,
     format: Format,
 ) -> Result<(), CliError> {
-    if !client.expire(key.clone(), ttl.map_or(Expiry::Never, Expiry::In)).await? {
+    let store = client.require(Feature::Expiry).await?;
+    if !store.expire(key.clone(), ttl.map_or(Expiry::Never, Expiry::In)).await? {
         return Err(not_found(&[key]));
     }
     let table = match ttl {
@@ -64,11 +66,12 @@ pub(crate) async fn expire(
 }
 
 pub(crate) async fn ttl(client: &mut Client, key: Bytes, format: Format) -> Result<(), CliError> {
+    let store = client.require(Feature::Expiry).await?.clone();
     let Some(entry) = client.first_entry(KeyRange::single(key.clone())).await? else {
         return Err(not_found(&[key]));
     };
     let seconds = match entry.deadline {
-        Some(deadline) => Some(seconds_until(deadline, client.time(&key).await?)),
+        Some(deadline) => Some(seconds_until(deadline, store.txn2pc().time(&key).await?)),
         None => None,
     };
     let mut object = entry_to_json(&key, None, Some(entry.version));

@@ -4,7 +4,7 @@ use std::{io::Read, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use kvpaxos::{Entry, Expect, Projection, Version};
+use datastore::{Entry, Expect, Expiry, Projection, Version};
 use serde_json::json;
 
 use crate::{
@@ -14,6 +14,7 @@ use crate::{
     },
     entries::{entry_to_json, format_entry, not_found, raw_bytes},
     error::{CliError, Exit},
+    features::Feature,
     flags::{ClientFlags, Format},
     output,
     output_file::OutputFile,
@@ -144,7 +145,7 @@ pub(crate) async fn run(
         && pair.value == "-"
     {
         // One byte above the limit is enough for the value to be refused.
-        let limit = kvpaxos::MAX_VALUE as u64 + 1;
+        let limit = datastore::MAX_VALUE as u64 + 1;
         let mut value = Vec::new();
         std::io::stdin().take(limit).read_to_end(&mut value)?;
         pair.value = value.into();
@@ -165,7 +166,10 @@ pub(crate) async fn execute(
     match command {
         KvCommand::Put { pair: KeyValue { key, value }, ttl: TtlFlag { ttl } } => {
             let version = match ttl {
-                Some(ttl) => Some(client.put_expiring(key.clone(), value, ttl).await?),
+                Some(ttl) => {
+                    let store = client.require(Feature::Expiry).await?;
+                    Some(store.put_expiring(key.clone(), value, Expiry::In(ttl)).await?)
+                }
                 None => client.put(key.clone(), value).await?,
             };
             print_written(&key, version, format)
@@ -185,9 +189,8 @@ pub(crate) async fn execute(
             Err(CliError::usage("an empty prefix would delete every key: give at least one byte"))
         }
         KvCommand::Delete { key, base64, .. } => {
-            let connections = store_addr.connect(std::process::id().into())?;
             let count =
-                store::delete_prefix(&connections, decode_key(&key, base64)?, timeout).await?;
+                store::delete_prefix(store_addr, decode_key(&key, base64)?, timeout).await?;
             let table = format!("ok, keys deleted: {count}");
             output::print_result(format, &json!({"count": count}), &count.to_string(), &table)
         }

@@ -15,14 +15,16 @@ use std::{
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use cluster::backup::{self, Put};
-use kvpaxos::{MAX_KEY, MAX_VALUE};
+use datastore::{MAX_KEY, MAX_VALUE};
 use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::JoinSet};
 
 use crate::{
     error::{CliError, Exit},
+    features::Feature,
     flags::{ClientFlags, Format},
     output,
+    service::Service,
     store::{Client, Need, StoreAddr},
 };
 
@@ -30,7 +32,7 @@ const MAX_BATCH_LINES: usize = 256;
 /// The size limit for the keys and values of a batch. A larger line is sent on its own.
 const MAX_BATCH_BYTES: usize = 256 << 10;
 // A line with a deadline takes two operations, each with the key.
-const _: () = assert!(2 * MAX_BATCH_LINES <= shardkv::MAX_OPERATIONS);
+const _: () = assert!(2 * MAX_BATCH_LINES <= txn2pc::MAX_OPERATIONS);
 const _: () = assert!(2 * MAX_BATCH_BYTES <= MAX_VALUE);
 /// The capacity of each client's queue.
 const MAX_QUEUED_BATCHES: usize = 2;
@@ -76,8 +78,9 @@ type Batch = Vec<Put>;
 pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliError> {
     let start = Instant::now();
     let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
+    let layer = store_addr.client(flags.writers.client.timeout)?.layer().await?;
     let (file, input_format) = (flags.file.clone(), flags.format);
-    let read = move |batches: &mut Batches| read_lines(&file, input_format, batches);
+    let read = move |batches: &mut Batches| read_lines(&file, input_format, layer, batches);
     let written = write_all(&store_addr, &flags.writers, read).await;
     let Written { count: lines, input } = written.map_err(|error| {
         let message =
@@ -118,7 +121,8 @@ pub(crate) async fn write_all(
     let mut batches = Batches(Vec::new());
     for number in 0..flags.clients {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
-        let client = Client::new(&connections, seed + u64::from(number), flags.client.timeout);
+        let client =
+            store_addr.client_over(&connections, seed + u64::from(number), flags.client.timeout);
         writers.spawn(write_batches(client, receiver));
         batches.0.push(Queue { sender, unsent: Batch::new(), unsent_bytes: 0 });
     }
@@ -187,6 +191,7 @@ async fn write_batches(
 fn read_lines(
     file: &Path,
     input_format: InputFormat,
+    layer: Service,
     batches: &mut Batches,
 ) -> Result<(), CliError> {
     let input: Box<dyn Read> = match file == Path::new("-") {
@@ -211,7 +216,7 @@ fn read_lines(
         match &line[..] {
             b"" => return Ok(()),
             b"\n" => {}
-            _ => batches.push(parse_line(line, input_format).map_err(|error| {
+            _ => batches.push(parse_line(line, input_format, layer).map_err(|error| {
                 CliError::new(error.exit, format!("line {line_number}: {error}"))
             })?)?,
         }
@@ -250,7 +255,11 @@ fn detect_line_ends(mut input: impl BufRead) -> std::io::Result<(impl BufRead, b
     Ok((BufReader::new(ahead).chain(input), is_crlf))
 }
 
-fn parse_line(mut line: Vec<u8>, input_format: InputFormat) -> Result<Put, CliError> {
+fn parse_line(
+    mut line: Vec<u8>,
+    input_format: InputFormat,
+    layer: Service,
+) -> Result<Put, CliError> {
     let check_size = |part: &str, bytes: &[u8], limit: usize| match bytes.len() <= limit {
         true => Ok(()),
         false => Err(CliError::new(Exit::Refused, format!("the {part} exceeds {limit} bytes"))),
@@ -269,6 +278,9 @@ fn parse_line(mut line: Vec<u8>, input_format: InputFormat) -> Result<Put, CliEr
     let (key, value, deadline) = put.map_err(CliError::usage)?;
     check_size("key", &key, MAX_KEY)?;
     check_size("value", &value, MAX_VALUE)?;
+    if deadline.is_some() {
+        Feature::Expiry.check(layer)?;
+    }
     Ok((key, value, deadline))
 }
 

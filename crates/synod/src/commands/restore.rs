@@ -12,7 +12,7 @@ use std::{
 
 use clap::Args;
 use cluster::backup::{Header, ReadError, Reader, Totals, Writer};
-use kvpaxos::{KeyRange, Timestamp, Version};
+use datastore::{KeyRange, Timestamp, Version};
 
 use crate::{
     commands::{
@@ -20,9 +20,10 @@ use crate::{
         load::{self, Batches, WriterFlags},
     },
     error::{CliError, Exit},
+    features::Feature,
     flags::Format,
     progress::Progress,
-    store::{Need, StoreAddr, unsupported_by_pb},
+    store::{Need, StoreAddr},
 };
 
 /// The flags of `synod restore`.
@@ -42,10 +43,8 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
     let path = flags.file.clone();
     let (file, header, totals) = open_verified(&path)?;
     let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
-    if let StoreAddr::Pb { .. } = store_addr {
-        return Err(unsupported_by_pb("restore"));
-    }
     let mut client = store_addr.client(flags.writers.client.timeout)?;
+    let store = client.require(Feature::Backups).await?.clone();
     if !flags.force && client.first_entry(KeyRange::default()).await?.is_some() {
         let hint = "restore into a new store, or use --force to write over its keys";
         return Err(CliError::new(
@@ -56,7 +55,7 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
     // The old store may have issued versions after the backup, which clients may still compare.
     // So may an earlier restore of the same file, which the time in microseconds has outrun.
     let skipped = Timestamp::from(SystemTime::now()).0;
-    client.skip_versions(Version(header.summary.clock.0.saturating_add(skipped))).await?;
+    store.skip_versions(Version(header.summary.clock.0.saturating_add(skipped))).await?;
     let read = move |batches: &mut Batches| {
         let failed = |error| read_error(&path, error);
         let (mut reader, _) = Reader::open(file).map_err(failed)?;

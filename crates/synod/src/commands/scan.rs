@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use clap::Args;
-use kvpaxos::{KeyRange, Projection, Scan};
+use datastore::{KeyRange, Projection, Scan};
 use serde_json::json;
 
 use crate::{

@@ -43,9 +43,15 @@ pub(crate) enum Layer {
     /// Run a replica of a sharded store's shardmaster.
     #[command(after_help = MASTER_HELP)]
     Shardmaster(ReplicaFlags),
-    /// Run a node of a sharded store, with a replica of one or more groups.
-    #[command(after_help = SHARD_HELP)]
+    /// Run a node of a sharded store of single keys, with a replica of one or more groups.
+    #[command(after_help = shard_help(Service::Shardkv))]
     Shardkv(ShardFlags),
+    /// Run a node of a sharded store that also has transactions.
+    #[command(after_help = shard_help(Service::Txn2pc))]
+    Txn2pc(ShardFlags),
+    /// Run a node of a sharded store that also has transactions, listing, expiry, watches and backups.
+    #[command(after_help = shard_help(Service::Datastore))]
+    Datastore(ShardFlags),
     /// Run the view service, which assigns the primary and the backup.
     #[command(after_help = VIEW_HELP)]
     Viewservice(ViewFlags),
@@ -103,7 +109,7 @@ pub(crate) struct ReplicaFlags {
     leader_lease: bool,
 }
 
-/// The flags of `synod serve shardkv`.
+/// The flags of `synod serve shardkv`, `txn2pc` and `datastore`.
 #[derive(Args)]
 pub(crate) struct ShardFlags {
     #[command(flatten)]
@@ -164,7 +170,9 @@ pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
     let result = match layer {
         Layer::Kvpaxos(flags) => run_kv(flags, format).await,
         Layer::Shardmaster(flags) => run_master(flags, format).await,
-        Layer::Shardkv(flags) => run_shard(flags, format).await,
+        Layer::Shardkv(flags) => run_shard(Service::Shardkv, flags, format).await,
+        Layer::Txn2pc(flags) => run_shard(Service::Txn2pc, flags, format).await,
+        Layer::Datastore(flags) => run_shard(Service::Datastore, flags, format).await,
         Layer::Viewservice(flags) => run_view(flags, format).await,
         Layer::Pbservice(flags) => run_pb(flags, format).await,
         Layer::Lockmgr(flags) => run_locks(flags, format).await,
@@ -221,7 +229,7 @@ impl Role {
             Service::Kvpaxos => Hosted::Kvpaxos,
             Service::Shardmaster => Hosted::Groups(vec![GroupId::Shardmaster]),
             Service::Lockmgr => Hosted::Groups(vec![GroupId::Locks]),
-            Service::Shardkv => {
+            Service::Shardkv | Service::Txn2pc | Service::Datastore => {
                 Hosted::Groups(self.groups.iter().copied().map(GroupId::Shards).collect())
             }
             _ => Hosted::Groups(Vec::new()),
@@ -402,10 +410,10 @@ async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError
     node.run(server, format).await
 }
 
-async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
+async fn run_shard(layer: Service, flags: &ShardFlags, format: Format) -> Result<(), CliError> {
     let ShardFlags { replica, groups, master } = flags;
     let id = NodeId(replica.id);
-    let paxos_config = replica.paxos_config(Service::Shardkv)?;
+    let paxos_config = replica.paxos_config(layer)?;
     if replica.listen.is_none() {
         security::check_reachable(
             &replica.peers.0[&id],
@@ -414,17 +422,26 @@ async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
         )?;
     }
     let groups = groups.iter().copied().map(Gid).collect();
-    let (node, storages) = replica.open_groups(Service::Shardkv, groups).await?;
+    let (node, storages) = replica.open_groups(layer, groups).await?;
     let seed = storages.first().map_or(0, |storage| storage.seed);
+    // A replica must not join those of another layer, whose commands it could not apply.
+    let peer_service = match layer {
+        Service::Shardkv => "shardkv-replica",
+        Service::Txn2pc => "txn2pc-replica",
+        _ => "datastore-replica",
+    };
     let options = shardkv::server::NodeOptions {
-        network_config: replica.network_config(seed),
+        network_config: NetworkConfig { peer_service, ..replica.network_config(seed) },
         master: master.0.clone(),
         snapshot_bytes: replica.snapshot_size,
-        resolver: Arc::new(txn2pc::RecoveryRunner),
         clock: Arc::new(std::time::SystemTime::now),
     };
     let groups = storages.into_iter().map(|storage| (paxos_config.clone(), storage)).collect();
-    let server = shardkv::server::open(options, groups).await?;
+    let server = match layer {
+        Service::Shardkv => shardkv::server::open(options, groups).await?,
+        Service::Txn2pc => txn2pc::server::open(options, groups).await?,
+        _ => datastore::server::open(options, groups).await?,
+    };
     node.run(server.with_handle(()), format).await
 }
 
@@ -570,15 +587,20 @@ up. To write, they need a majority.
 
 The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
-const SHARD_HELP: &str = "\
+fn shard_help(layer: Service) -> String {
+    format!(
+        "\
 Examples:
-  synod serve shardkv --id 11 --groups 1 --data data/11 --bootstrap \\
+  synod serve {layer} --id 11 --groups 1 --data data/11 --bootstrap \\
       --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 \\
       --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
-A group serves no keys until it is added with `synod shard join`.
+A group serves no keys until it is added with `synod shard join`. All groups of a store must run the
+same layer.
 
-The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7)."
+    )
+}
 
 const VIEW_HELP: &str = "\
 Examples:

@@ -19,18 +19,21 @@ use futures_util::future::join_all;
 use net::{CallError, NodeAddrs};
 use protocol::NodeId;
 use serde_json::json;
-use shardkv::{ConfigNum, Gid, ShardId};
+use shardkv::{ConfigNum, Gid, ShardId, ShardMap};
 use shardmaster::{Change, Client, JoiningGroup, Refusal};
 use tokio::time::{Instant, sleep};
 
 use crate::{
     error::{CliError, Exit, placed_by_cluster},
+    features::{layer_of_group, layer_of_store},
     flags::{ClientFlags, Format},
     output::{self, row},
     security,
     store::{Need, StoreAddr},
 };
 
+/// The time limit for a store's groups to name their layer. It covers an election.
+const LAYER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for `--wait` and `--drain`, unless `--timeout` is longer.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often `--wait` and `--drain` print their progress.
@@ -52,7 +55,7 @@ pub(crate) enum ShardCommand {
     /// List the groups with their shard counts and installed configuration.
     #[command(after_help = GROUPS_HELP)]
     Groups,
-    /// Add a group of `synod serve shardkv`, and assign it a share of the shards.
+    /// Add a group of `synod serve`, and assign it a share of the shards.
     #[command(after_help = JOIN_HELP)]
     Join {
         /// Add the group with this id. Repeat --group and --peers to add several groups at once.
@@ -182,8 +185,9 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
         ShardCommand::Config { number } => admin.print_config(number.map(ConfigNum)).await,
         ShardCommand::Join { group, peers, wait } => {
             // Learn the shardmaster's cluster first, so that a group of another cluster is refused.
-            admin.master.map(None).await?;
+            let map = admin.master.map(None).await?;
             let joining = admin.prepare_join(group, peers).await?;
+            admin.check_one_layer(&map, &joining).await?;
             admin.reconfigure(Change::Join(joining), wait).await
         }
         ShardCommand::Leave { group, lost: true, .. } => admin.declare_lost(&group).await,
@@ -414,6 +418,30 @@ impl Admin {
         Ok(joining)
     }
 
+    /// Fails if the groups would run different layers, between which a shard cannot move.
+    async fn check_one_layer(
+        &self,
+        map: &ShardMap,
+        joining: &BTreeMap<Gid, JoiningGroup>,
+    ) -> Result<(), CliError> {
+        // A group must be able to join a store whose groups are all lost.
+        let mut common = layer_of_store(&self.store, map, LAYER_TIMEOUT).await.ok();
+        for (&gid, group) in joining {
+            let addrs = group.members.iter().map(|(node, addr)| (*node, addr.as_str().into()));
+            let group = self.store.group_at(gid, addrs.collect());
+            let layer = layer_of_group(group, self.master.timeout).await?;
+            let common = *common.get_or_insert(layer);
+            if layer != common {
+                let message = format!(
+                    "not applied: {gid} runs {layer}, but the other groups run {common}: start its \
+                     nodes with `synod serve {common}` in new directories"
+                );
+                return Err(CliError::new(Exit::Refused, message));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the configuration in which the last of `gids` left, so that a repeated `leave
     /// --drain` can wait for it. Fails if one of `gids` is not listed as having left. The error
     /// then names `absent`, the group that the shardmaster did not find.
@@ -452,7 +480,8 @@ impl Admin {
                 Err(problem) => {
                     let error = nodes.iter().find_map(|(_, status)| status.as_ref().err());
                     let error = error.map_or(String::new(), |error| format!(" ({error})"));
-                    let hint = "start its nodes with `synod serve shardkv`, and this shardmaster as --master";
+                    let hint =
+                        "start its nodes with `synod serve`, and this shardmaster as --master";
                     let message = format!("it has {problem}{error}; {hint}");
                     return Err(CliError::new(Exit::Environment, message));
                 }

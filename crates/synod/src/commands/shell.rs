@@ -221,7 +221,7 @@ impl Shell {
                 }
                 Action::Txn(steps) => {
                     let format = self.format;
-                    txn::execute(self.client()?.txn_client()?, &steps, format).await?;
+                    txn::execute(self.client()?, &steps, format).await?;
                 }
                 Action::Program(arguments) => self.run_program(&arguments).await?,
                 Action::Help(text) => eprintln!("{}", text.trim_end()),

@@ -5,19 +5,22 @@ use std::{collections::BTreeSet, path::PathBuf};
 use anyhow::Context;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use kvpaxos::Expiry;
+use datastore::Expiry;
 use lockmgr::Token;
 use serde_json::{Value, json};
-use shardkv::{Query, QueryResult, ReadResult, ShardReply, ShardRequest};
-use txn2pc::{Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn};
+use txn2pc::{
+    Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Query, QueryResult,
+    ReadResult, ShardReply, ShardRequest, Txn,
+};
 
 use crate::{
     commands::expiry::parse_ttl,
     error::{CliError, Exit},
+    features::Feature,
     flags::{ClientFlags, Format},
     line_editor::split_commands,
     output::{self, row},
-    store::{Need, StoreAddr},
+    store::{self, Need, StoreAddr},
 };
 
 /// The arguments of `synod txn`.
@@ -63,9 +66,9 @@ pub(crate) enum TxnCommand {
 }
 
 pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError> {
-    let store_addr = StoreAddr::find(&flags.client, Need::Transactions).await?;
-    let client = store_addr.client(flags.client.timeout)?;
-    let client = client.txn_client()?;
+    let store_addr = StoreAddr::find(&flags.client, Need::Keys).await?;
+    let mut store = store_addr.client(flags.client.timeout)?;
+    let client = &store.require(Feature::Transactions).await?.txn2pc().clone();
     match &flags.command {
         TxnCommand::Run { steps, file } => {
             let text = match file.as_ref().filter(|file| file.as_os_str() != "-") {
@@ -73,7 +76,7 @@ pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError
                 None if steps.is_empty() => std::io::read_to_string(std::io::stdin())?,
                 None => steps.join("\n"),
             };
-            let result = execute(client, &text, format).await;
+            let result = execute(&mut store, &text, format).await;
             // The participants keep their locks until they learn the decision.
             client.drain().await;
             result
@@ -87,8 +90,17 @@ pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError
 }
 
 /// Runs the transaction that `text` describes, one step per line, and prints its results.
-pub(crate) async fn execute(client: &Client, text: &str, format: Format) -> Result<(), CliError> {
+pub(crate) async fn execute(
+    store: &mut store::Client,
+    text: &str,
+    format: Format,
+) -> Result<(), CliError> {
+    let client = store.require(Feature::Transactions).await?.txn2pc().clone();
     let script = &Script::parse(text)?;
+    let mut ops = script.then_ops.iter().chain(script.else_ops.iter().flatten());
+    if ops.any(|(_, op)| matches!(op, Op::Expire(_))) {
+        store.require(Feature::Expiry).await?;
+    }
     // A minitransaction aborts if a condition fails, so `else` needs an interactive transaction.
     let outcome = match &script.else_ops {
         None => {
@@ -134,7 +146,7 @@ async fn run_if_else(
     let mut results = Vec::with_capacity(steps.len());
     for (key, op) in steps {
         // Versions are not printed, so 0 serves as a placeholder.
-        let mut result = OpResult::Written(kvpaxos::Version(0));
+        let mut result = OpResult::Written(datastore::Version(0));
         match op {
             Op::Put(value) => txn.put(key.clone(), value.clone()),
             Op::Append(suffix) => txn.append(key.clone(), suffix.clone()),
@@ -235,12 +247,12 @@ fn print_status(
 
 /// Prints the prepared transactions of each group that answers.
 async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> {
-    let store = client.store();
-    let gids = BTreeSet::from_iter(store.serving_groups().await?);
+    let gids = BTreeSet::from_iter(client.shardkv().serving_groups().await?);
     let (mut rows, mut silent) = (Vec::new(), Vec::new());
     let query = |gid| {
-        let (store, request) = (store.clone(), ShardRequest::GroupQuery(gid, Query::PreparedTxns));
-        (gid, tokio::spawn(async move { store.request(request).await }))
+        let (client, request) =
+            (client.clone(), ShardRequest::GroupQuery(gid, Query::PreparedTxns));
+        (gid, tokio::spawn(async move { client.request(request).await }))
     };
     // Start all queries before waiting for the first.
     let queries = Vec::from_iter(gids.into_iter().map(query));
@@ -343,7 +355,7 @@ fn parse_compare(words: &[&str]) -> Result<(Bytes, Compare), String> {
         [key, "exists"] => (key, Compare::Exists),
         [key, "absent"] => (key, Compare::Absent),
         [key, "version", version] => {
-            (key, Compare::Version(kvpaxos::Version(parse_number(version)?)))
+            (key, Compare::Version(datastore::Version(parse_number(version)?)))
         }
         _ => return Err("not a condition: see synod help txn run".into()),
     };

@@ -396,6 +396,8 @@ fn format_record(service: Option<Service>, bytes: &[u8]) -> Option<String> {
         Service::Kvpaxos => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
         Service::Shardmaster => format_paxos_record::<Command<shardmaster::Command>>(bytes),
         Service::Shardkv => format_paxos_record::<shardkv::Command>(bytes),
+        Service::Txn2pc => format_paxos_record::<txn2pc::Command>(bytes),
+        Service::Datastore => format_paxos_record::<datastore::Command>(bytes),
         Service::Lockmgr => format_paxos_record::<lockmgr::LogEntry>(bytes),
         Service::Registry => format_paxos_record::<cluster::registry::Command>(bytes),
     }

@@ -15,9 +15,9 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use kvpaxos::{
-    Change, Entry, KeyRange, Scan, Version, Write,
-    watch::{Position, Watch, WatchEnded, WatchError},
+use datastore::{
+    Change, Entry, KeyRange, Scan, Version, Watch, WatchError, Write,
+    watch::{Position, WatchEnded},
 };
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::{
     entries::{describe_deadline, describe_entry, entry_to_json, raw_bytes},
     error::{CliError, Exit},
+    features::Feature,
     flags::{ClientFlags, Format},
     output,
     output_file::OutputFile,
@@ -39,7 +40,7 @@ const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after an error, which may come at once.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Enough for 20 digits and a comma for each shard.
-const MAX_POSITION_BYTES: u64 = 32 * kvpaxos::watch::MAX_WATCHED_SHARDS as u64;
+const MAX_POSITION_BYTES: u64 = 32 * shardmaster::MAX_SHARDS as u64;
 
 /// The flags of `synod watch`.
 #[derive(Args, Clone, Debug)]
@@ -68,7 +69,7 @@ pub(crate) async fn run(flags: &WatchFlags, format: Format) -> Result<(), CliErr
     let mut client = store_addr.client(flags.client.timeout)?;
     let range = KeyRange::prefix(flags.prefix.clone());
     let origin = if saved.is_some() { "the saved position" } else { "now on" };
-    let watch = client.watch(range.clone(), saved).await?;
+    let watch = client.require(Feature::Watches).await?.watch(range.clone(), saved).await?;
     let listing = match should_list {
         true => Some(Listing::print(&mut client, range, format).await?),
         false => None,
@@ -161,7 +162,16 @@ impl Listing {
             })
         };
         client.scan(Scan::new(range.clone()), &mut on_page).await?;
-        Ok(Self { versions, end: client.watch(range, None).await?.position().clone() })
+        Ok(Self {
+            versions,
+            end: client
+                .require(Feature::Watches)
+                .await?
+                .watch(range, None)
+                .await?
+                .position()
+                .clone(),
+        })
     }
 
     /// Returns whether `change` is new, by the rules of [`Change::apply_to`] but without values.

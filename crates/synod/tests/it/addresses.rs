@@ -37,7 +37,7 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
         ("status", shard, "this is a shard node: give the shardmaster's address"),
         ("get k", pb, "this is a pb server: give the view service"),
         ("lock list", kv, "give the address of a lock service"),
-        ("txn run 'get k'", kv, "only a sharded store has transactions"),
+        ("txn run 'get k'", kv, "`synod serve kvpaxos` does not support transactions"),
         ("shard groups", view, "only a sharded store has groups"),
     ] {
         assert_fails(&run(&format!("{line} --addr {addr}")), EXIT_USAGE, cause);

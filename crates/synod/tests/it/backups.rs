@@ -2,13 +2,16 @@
 
 use std::{fs, process::Stdio};
 
-use kvpaxos::{MAX_KEY, MAX_VALUE};
+use datastore::{MAX_KEY, MAX_VALUE};
 use serde_json::Value;
 use testbed::Topology;
 
-use crate::harness::{
-    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, TestCluster,
-    assert_fails, assert_ok, exit_code, json_lines, wait_until,
+use crate::{
+    harness::{
+        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE,
+        TestCluster, assert_fails, assert_ok, exit_code, json_lines, wait_until,
+    },
+    sharded::start_two_groups,
 };
 
 /// Returns the keys, values and deadlines of a store, and apart from them the versions.
@@ -35,13 +38,14 @@ fn fill(store: &TestCluster) -> usize {
 
 #[test]
 fn backup_is_restored_into_stores_of_other_kinds_and_sizes() {
-    let mut old = TestCluster::kv();
+    let mut old = start_two_groups();
     let count = fill(&old);
     let (expected, _) = contents(&old);
-    for topology in [Topology::Start(3), Topology::Start(1), Topology::Kv] {
+    let one_node = || TestCluster::launch(Topology::Start(1));
+    for start in [TestCluster::store, one_node, start_two_groups] {
         assert_eq!(old.run_json("backup saved")["keys"], count);
         let lost_version: u64 = old.run_ok("put later 1").parse().unwrap();
-        let new = TestCluster::launch(topology);
+        let new = start();
         let restore = format!("restore {:?} --clients 1", old.dir.path().join("saved"));
         assert_eq!(new.run_json(&restore)["keys"], count);
         let (entries, versions) = contents(&new);
@@ -79,8 +83,8 @@ fn backup_is_piped_into_restore() {
 
 #[test]
 fn key_that_expires_after_the_backup_is_not_restored() {
-    for topology in [Topology::Kv, Topology::Start(3)] {
-        let store = TestCluster::launch(topology);
+    for start in [start_two_groups, TestCluster::store] {
+        let store = start();
         wait_until("a backup has the key", || {
             store.run_ok("put brief v --ttl 1s");
             store.run_json("backup saved --force")["keys"] == 1

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use lockmgr::{LockMode, LockSpec, OwnerOptions, Policy, Session};
 use net::{FaultInjector, MemoryNetwork, Network};
 use synod::{CliError, Exit};
-use testkit::{Parts, Service, TestCluster};
+use testkit::{Layer, Parts, Service, TestCluster};
 use tokio::time::{Instant, sleep};
 use txn2pc::{MiniTransaction, Op};
 
@@ -46,8 +46,7 @@ impl Store {
             Kind::Lock => TestCluster::group(parts, Service::Locks(Policy::Detect)).await,
             Kind::Pb => TestCluster::pair(servers).await,
             Kind::Shard | Kind::Txn => {
-                let resolver = Arc::new(txn2pc::RecoveryRunner);
-                let cluster = TestCluster::sharded_on(parts, &[&[1, 2]], resolver).await;
+                let cluster = TestCluster::sharded_on(parts, Layer::Datastore, &[&[1, 2]]).await;
                 cluster.join(1).await;
                 cluster.join(2).await;
                 cluster
@@ -72,10 +71,8 @@ impl Store {
         let seed = timeout.as_millis() as u64;
         let (network, addrs) = (|| self.network(label), || self.cluster.addrs());
         let sharded = || {
-            let mut client =
-                shardkv::Client::new(shardkv::Connections::new(network(), addrs(), 0), seed);
-            client.timeout = timeout;
-            client
+            let connections = txn2pc::Connections::new(network(), addrs(), 0);
+            txn2pc::Client::new(connections, seed).with_timeout(timeout)
         };
         match self.kind {
             Kind::Kv => {
@@ -89,8 +86,8 @@ impl Store {
                 client.timeout = timeout;
                 Client::Pb(client)
             }
-            Kind::Shard => Client::Shard(sharded()),
-            Kind::Txn => Client::Txn(txn2pc::Client::from_store(sharded(), seed)),
+            Kind::Shard => Client::Shard(sharded().shardkv().clone()),
+            Kind::Txn => Client::Txn(sharded()),
             Kind::Lock => {
                 let service = lockmgr::Connections::new(network(), addrs(), 0);
                 let options = OwnerOptions::session(lockmgr::MAX_DURATION);

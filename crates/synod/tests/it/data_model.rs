@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use bytes::Bytes;
-use kvpaxos::{Entry, KeyRange, watch::WatchError};
+use datastore::{Entry, KeyRange, WatchError};
 use protocol::Rng;
 use testbed::{Connections, RunOptions, Testbed, Topology, cluster};
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
@@ -40,9 +40,9 @@ async fn start_mirror(client: &::cluster::Client) -> watch::Receiver<Mirror> {
 /// Takes backups while shards with accounts move. A leader is killed as every second one begins.
 async fn take_backups(testbed: &mut Testbed, dir: &Path) {
     let Connections::Shard(store) = testbed.connections.clone() else { panic!("a sharded store") };
-    let (mut master, mut rng) = (cluster::master_client(&store), Rng::new(testbed.seed));
+    let (mut master, mut rng) = (cluster::master_client(store.shardkv()), Rng::new(testbed.seed));
     for number in 0..BACKUPS {
-        let (map, mut last) = (cluster::shard_map(&store).await.unwrap(), None);
+        let (map, mut last) = (cluster::shard_map(store.shardkv()).await.unwrap(), None);
         let groups = Vec::from_iter(map.groups.keys().copied());
         let first = rng.below(ACCOUNTS - MOVES_PER_BACKUP as u64);
         for account in (first..).take(MOVES_PER_BACKUP) {
@@ -62,7 +62,7 @@ async fn take_backups(testbed: &mut Testbed, dir: &Path) {
         if let Some(killed) = killed {
             testbed.restart(&[killed]).await.unwrap();
         }
-        cluster::wait_until_installed(&store, last.expect("a move")).await.unwrap();
+        cluster::wait_until_installed(store.shardkv(), last.expect("a move")).await.unwrap();
     }
 }
 

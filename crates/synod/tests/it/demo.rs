@@ -223,7 +223,8 @@ async fn replica_check_includes_shardmaster() {
     let mut store = crate::sharded::start_two_groups();
     let connections = cluster::connect(&store, SEED);
     let testbed::Connections::Shard(sharded) = &connections else { unreachable!() };
-    let leader = cluster::wait_for_leader(sharded.master(), None).await.expect("a leader");
+    let leader =
+        cluster::wait_for_leader(sharded.shardkv().master(), None).await.expect("a leader");
     let follower = NodeId(leader.0 % REPLICAS + 1);
     store.kill(follower).expect("killed");
     let mut check = std::pin::pin!(cluster::check_replicas_equal(&connections));

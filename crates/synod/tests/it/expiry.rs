@@ -4,9 +4,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::harness::{
-    EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, TIMEOUT, TestCluster, assert_fails, assert_ok,
-    exit_code, run, wait_until,
+use crate::{
+    harness::{
+        EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, TIMEOUT, TestCluster, assert_fails, assert_ok,
+        exit_code, run, wait_until,
+    },
+    sharded::start_two_groups,
 };
 
 const HOUR_SECONDS: u64 = 3600;
@@ -55,8 +58,8 @@ fn check_expiry(store: &TestCluster) {
 }
 
 #[test]
-fn one_group_sets_renews_and_removes_deadlines() {
-    check_expiry(&TestCluster::kv());
+fn datastore_alone_sets_renews_and_removes_deadlines() {
+    check_expiry(&start_two_groups());
 }
 
 #[test]

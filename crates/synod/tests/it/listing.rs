@@ -4,7 +4,7 @@ use crate::harness::{TestCluster, assert_ok};
 
 fn check_listing(store: &TestCluster) {
     // More keys than one page has, written out of order.
-    let count = 2 * kvpaxos::MAX_PAGE_KEYS + 10;
+    let count = 2 * datastore::MAX_PAGE_KEYS + 10;
     let keys = Vec::from_iter((0..count).map(|n| format!("k/{n:04}")));
     let lines = String::from_iter(keys.iter().rev().map(|key| format!("{key}\tv\n")));
     assert_ok(&store.run_with_stdin("load -", lines + "a\t1\nk\t2\nk0\t3\n"));

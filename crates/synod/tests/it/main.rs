@@ -19,6 +19,7 @@ mod harness;
 mod hosts;
 mod identity;
 mod keys;
+mod layers;
 mod leases;
 mod listing;
 mod load;

@@ -98,7 +98,7 @@ fn pb_store_supports_only_basic_commands() {
     let expiry = ["put k v --ttl 1h", "expire k 1h", "ttl k"];
     let others = ["cas k v --if-absent", "mget k", "mset k v", "scan", "watch", "backup f"];
     for line in expiry.into_iter().chain(others) {
-        assert_fails(&store.run(line), EXIT_USAGE, "a primary/backup store does not support");
+        assert_fails(&store.run(line), EXIT_USAGE, "`synod serve pbservice` does not support");
     }
 }
 

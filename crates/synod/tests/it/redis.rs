@@ -9,7 +9,7 @@ use std::{
     net::{SocketAddr, TcpListener},
 };
 
-use kvpaxos::MAX_VALUE;
+use datastore::MAX_VALUE;
 use protocol::NodeId;
 use rustix::process::{Resource, getrlimit};
 use testbed::{Topology, free_addresses};

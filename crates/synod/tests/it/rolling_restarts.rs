@@ -76,7 +76,7 @@ async fn use_locks(load: &Load, NodeAddrs(nodes): NodeAddrs, seed: u64) {
 
 /// Adds to keys of both groups in one transaction, and reads them back.
 async fn run_transactions([load]: &[Load; 1], NodeAddrs(master): NodeAddrs, seed: u64) {
-    let connections = shardkv::Connections::new(Arc::new(TcpNetwork), master, seed);
+    let connections = txn2pc::Connections::new(Arc::new(TcpNetwork), master, seed);
     let mut client = txn2pc::Client::new(connections, seed);
     client.timeout = TIMEOUT;
     let keys = Vec::from_iter((0..6).map(|key| bytes::Bytes::from(format!("{seed}/{key}"))));

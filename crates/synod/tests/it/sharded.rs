@@ -17,7 +17,13 @@ pub(crate) fn join_flags(store: &TestCluster, gid: u32) -> String {
 }
 
 pub(crate) fn start_two_groups() -> TestCluster {
-    let store = TestCluster::launch(Topology::Sharded(vec![vec![1, 2]]));
+    start_two_groups_of("datastore")
+}
+
+pub(crate) fn start_two_groups_of(layer: &'static str) -> TestCluster {
+    let mut store = TestCluster::unstarted(Topology::Sharded(vec![vec![1, 2]]));
+    store.shard_layer = layer;
+    let store = store.started();
     store.run_ok(&format!("shard join --wait {} {}", join_flags(&store, 1), join_flags(&store, 2)));
     store
 }
@@ -80,7 +86,7 @@ fn foreign_or_leaderless_group_cannot_join() {
     let other_master = TestCluster::launch(Topology::Sharded(Vec::new()));
     let join = format!("shard join {}", join_flags(&store, 1));
     assert_fails(&other_master.run(&join), EXIT_ENVIRONMENT, "belongs to another cluster");
-    let _nodes = store.isolate("serve shardkv --groups 1,2", [11, 12, 13].map(NodeId));
+    let _nodes = store.isolate("serve datastore --groups 1,2", [11, 12, 13].map(NodeId));
     store.wait_for_status("not serving: group 1 has no leader");
     let join = || stderr(&store.run(&format!("{join} --timeout 300ms")));
     wait_until("a majority replies in time", || join().contains("cannot join: it has no leader"));
@@ -127,7 +133,7 @@ fn transaction_applies_all_steps_or_none() {
 #[test]
 fn multi_key_commands_span_groups() {
     let store = start_two_groups();
-    let text = format!("{}large\t{}", tsv_lines(3000), "v".repeat(kvpaxos::MAX_VALUE));
+    let text = format!("{}large\t{}", tsv_lines(3000), "v".repeat(datastore::MAX_VALUE));
     assert_ok(&store.run_with_stdin("load - --clients 2", &text));
     assert_store_matches(&store, &text);
     assert_eq!(store.run_ok("scan --limit 50").lines().count(), 50);

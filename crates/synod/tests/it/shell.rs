@@ -34,7 +34,7 @@ fn script_stops_at_first_failure() {
         ("lock status", EXIT_USAGE, "use `synod status`"),
         ("serve kvpaxos", EXIT_USAGE, "run `synod serve` in another terminal"),
         ("-o json demo", EXIT_USAGE, "run `synod demo` in another terminal"),
-        ("txn 'get k'", EXIT_USAGE, "only a sharded store"),
+        ("txn 'get k'", EXIT_USAGE, "does not support transactions"),
         ("cas k x --if-value y\n", EXIT_REFUSED, "line 1: not applied"),
     ] {
         assert_fails(&script(text), exit, message);

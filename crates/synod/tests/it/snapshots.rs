@@ -39,7 +39,9 @@ impl Operator {
         let all = testbed::cluster::connect(store, 1);
         let connections = match all.clone() {
             Connections::Kv(group) => group.untyped(),
-            Connections::Shard(shards) => shards.group_at(Gid(1), store.endpoints().0).untyped(),
+            Connections::Shard(shards) => {
+                shards.shardkv().group_at(Gid(1), store.endpoints().0).untyped()
+            }
             Connections::Pb(_) => unreachable!(),
         };
         let client = Client::new(&all, 1, TIMEOUT);

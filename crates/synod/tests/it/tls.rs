@@ -172,14 +172,13 @@ async fn gateway_needs_only_the_certificate_of_a_client() {
 }
 
 #[test]
-fn single_group_has_roles() {
+fn single_group_uses_tls() {
     let mut site = Site::new();
     let own = site.addr(1).to_owned();
     let serve = "serve kvpaxos --bootstrap --certs node";
     site.spawn(&format!("{serve} --id 1 --data 1 --peers 1={own}"));
     site.run_ok("put k v --certs client");
-    site.assert_needs_admin("backup store.backup");
-    site.assert_needs_admin("restore store.backup --force");
+    site.assert_refused("put k v", EXIT_ENVIRONMENT, "uses TLS: pass --certs");
 }
 
 #[test]
@@ -189,10 +188,11 @@ fn sharded_layers_have_roles() {
     let flags = "--bootstrap --certs node";
     site.spawn(&format!("serve shardmaster {flags} --id 1 --data 1 --peers {master}"));
     let group = format!("--groups 1 --peers {node} --master {master}");
-    site.spawn(&format!("serve shardkv {flags} --id 2 --data 2 {group}"));
+    site.spawn(&format!("serve datastore {flags} --id 2 --data 2 {group}"));
     site.assert_needs_admin(&format!("shard join --group 1 --peers {node}"));
     site.run_ok("put k v --certs client");
     site.assert_needs_admin("backup store.backup");
+    site.assert_needs_admin("restore store.backup --force");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use crate::harness::{
     EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, NODES, TestCluster, assert_fails, json_lines, stdout,
     wait_until,
 };
+use crate::sharded::start_two_groups_of;
 use crate::snapshots::{install_snapshot, take_snapshot};
 
 #[test]
@@ -29,7 +30,11 @@ fn dump_decodes_log_of_every_service() {
         "put colour green",
     );
     check(TestCluster::launch(Topology::Locks), "lock with colour -- true");
-    check(crate::sharded::start_two_groups(), "put colour green");
+    check(start_two_groups_of("shardkv"), "put colour green");
+    check(start_two_groups_of("txn2pc"), "mset colour green shape round");
+    let store = start_two_groups_of("datastore");
+    store.run_ok("watch --count 0");
+    check(store, "put colour green");
 }
 
 #[test]

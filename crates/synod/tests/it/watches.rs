@@ -2,12 +2,16 @@
 
 use std::fs;
 
+use protocol::NodeId;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::harness::{
-    BackgroundProcess, EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
-    json_lines, signal, wait_until,
+use crate::{
+    harness::{
+        BackgroundProcess, EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
+        json_lines, signal, wait_until,
+    },
+    sharded::start_two_groups,
 };
 
 const EXIT_TERMINATED: i32 = 143;
@@ -51,7 +55,7 @@ fn check_output(store: &TestCluster) {
     assert!(table.contains("append s/a += z  (") && table.contains("does not expire"), "{table}");
 }
 
-fn check_resumption(store: &mut TestCluster) {
+fn check_resumption(store: &mut TestCluster, replicas: [NodeId; 3]) {
     let put = |store: &TestCluster, value: &str| {
         store.run_ok("put other v");
         format!("put\tr/k\t{value}\t{}", store.run_ok(&format!("put r/k {value}")))
@@ -60,7 +64,7 @@ fn check_resumption(store: &mut TestCluster) {
     let existing = put(store, "0");
     let mut watch = start_watch(store, line);
     assert!(watch.output().starts_with(&existing), "{}", watch.output());
-    for node in NODES {
+    for node in replicas {
         store.kill(node).unwrap();
         watch.wait_for_output(&put(store, "1"));
         store.start(node).unwrap();
@@ -84,24 +88,24 @@ fn check_resumption(store: &mut TestCluster) {
 }
 
 #[test]
-fn one_group_prints_each_change_and_resumes() {
-    let mut store = TestCluster::kv();
+fn datastore_alone_prints_each_change_and_resumes() {
+    let mut store = start_two_groups();
     check_output(&store);
-    check_resumption(&mut store);
+    check_resumption(&mut store, [11, 12, 13].map(NodeId));
 }
 
 #[test]
 fn cluster_prints_each_change_and_resumes() {
     let mut store = TestCluster::store();
     check_output(&store);
-    check_resumption(&mut store);
+    check_resumption(&mut store, NODES);
 }
 
 #[test]
 fn initial_listing_is_not_repeated_by_changes() {
     let store = TestCluster::store();
     // The first page fills the pipe, so the second is listed only after the writes below.
-    let value = "v".repeat(kvpaxos::MAX_PAGE_BYTES);
+    let value = "v".repeat(datastore::MAX_PAGE_BYTES);
     assert_ok(&store.run_with_stdin("load -", format!("a\t{value}\nb\t1\nc\t1\n")));
     let mut command = store.command("watch --initial --count 1 -o json");
     let mut watch = command.stdout(std::process::Stdio::piped()).spawn().unwrap();

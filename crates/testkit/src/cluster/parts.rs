@@ -34,7 +34,7 @@ pub enum Service {
     Master,
     /// A replica of each of these groups of the sharded store.
     #[cfg(feature = "shardkv")]
-    Shards(BTreeSet<Gid>, Arc<dyn shardkv::server::IntentResolver>),
+    Shards(BTreeSet<Gid>, crate::Layer),
     /// The view service.
     #[cfg(feature = "pbservice")]
     Views,

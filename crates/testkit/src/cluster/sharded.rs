@@ -1,37 +1,29 @@
 //! A sharded store in a [`TestCluster`]: a shardmaster, and the nodes that host groups.
 
-use std::sync::Arc;
-
 use net::conformance::free_addrs;
 use protocol::Gid;
-use shardkv::{
-    Client, Connections,
-    server::{IntentResolver, NoResolver},
-};
+use shardkv::{Client, Connections};
 use shardmaster::{GroupMembers, JoiningGroup};
 
 use super::{Parts, Service, TIMEOUT, TestCluster};
+use crate::Layer;
 
 /// Lists of group ids. The groups of each list share their nodes.
 pub type Placement = &'static [&'static [u32]];
 
 impl TestCluster {
-    /// Starts a sharded store on [`Parts::fast`], which resolves no stuck transactions.
-    pub async fn sharded(placement: Placement) -> Self {
-        Self::sharded_on(Parts::fast(), placement, Arc::new(NoResolver)).await
+    /// Starts a sharded store on [`Parts::fast`].
+    pub async fn sharded(layer: Layer, placement: Placement) -> Self {
+        Self::sharded_on(Parts::fast(), layer, placement).await
     }
 
     /// Starts a sharded store that no group has joined yet. The nodes of the shardmaster are numbered
     /// from 1, those of the first list of groups from 11, and so on.
-    pub async fn sharded_on(
-        parts: Parts,
-        placement: Placement,
-        resolver: Arc<dyn IntentResolver>,
-    ) -> Self {
+    pub async fn sharded_on(parts: Parts, layer: Layer, placement: Placement) -> Self {
         let mut cluster = Self::group(parts, Service::Master).await;
         for (row, gids) in (1..).zip(placement) {
             let groups = gids.iter().copied().map(Gid).collect();
-            cluster.add_group(Service::Shards(groups, Arc::clone(&resolver)), row * 10 + 1).await;
+            cluster.add_group(Service::Shards(groups, layer), row * 10 + 1).await;
         }
         cluster
     }
@@ -42,7 +34,7 @@ impl TestCluster {
         Connections::new(self.network("client"), self.addrs(), seed)
     }
 
-    /// Returns a client of the sharded store.
+    /// Returns a client for single keys, which every layer serves.
     #[must_use]
     pub fn shard_client(&self, seed: u64) -> Client {
         Client::new(self.shard_connections(seed), seed)
@@ -102,5 +94,27 @@ impl TestCluster {
         for node in self.addrs().into_keys() {
             self.stop(node).await;
         }
+    }
+}
+
+#[cfg(feature = "txn2pc")]
+impl TestCluster {
+    /// Connects to a sharded store that has transactions.
+    #[must_use]
+    pub fn txn_connections(&self, seed: u64) -> txn2pc::Connections {
+        txn2pc::Connections::from(self.shard_connections(seed))
+    }
+
+    /// Returns a client for transactions.
+    #[must_use]
+    pub fn txn_client(&self, seed: u64) -> txn2pc::Client {
+        txn2pc::Client::new(self.txn_connections(seed), seed)
+    }
+
+    /// Returns a client of all layers.
+    #[cfg(feature = "datastore")]
+    #[must_use]
+    pub fn datastore_client(&self, seed: u64) -> datastore::Client {
+        datastore::Client::new(self.txn_connections(seed), seed)
     }
 }

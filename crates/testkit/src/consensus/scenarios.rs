@@ -83,9 +83,9 @@ fn commits_concurrent_commands<E: ConsensusEngine>(subject: Subject<E>, seed: u6
         cluster.wait_until_idle(&clients, Duration::from_secs(20));
     }
     cluster.execute(client, get("a"));
-    cluster.execute(client, put("large", vec![b'x'; kvpaxos::MAX_VALUE]));
+    cluster.execute(client, put("large", vec![b'x'; table::MAX_VALUE]));
     let length = cluster.get(client, "large").map(|value| value.len());
-    assert!(length == Some(kvpaxos::MAX_VALUE), "progress: a command of 1 MiB is refused");
+    assert!(length == Some(table::MAX_VALUE), "progress: a command of 1 MiB is refused");
     cluster.quiesce_and_verify();
 }
 

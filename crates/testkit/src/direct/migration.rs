@@ -2,23 +2,24 @@
 
 use paxosrsm::StateMachine;
 use shardkv::{
-    Command, Gid, Group, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
-    Response, Shard, ShardId, TransferChunk, TransferCursor,
+    Command, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult, Response,
+    Shard, ShardId, TransferChunk, TransferCursor,
     migrator::{MigratorReply, MigratorRequest},
 };
 use shardmaster::Change;
 
 use super::{Harness, IDENTITY, drive};
+use crate::GroupMachine;
 
-pub fn pending_migrations(group: &Group) -> PendingMigrations {
-    match group.query(Query::PendingMigrations) {
+pub fn pending_migrations(group: &impl GroupMachine) -> PendingMigrations {
+    match group.query_shardkv(Query::PendingMigrations) {
         QueryResult::PendingMigrations(migrations) => *migrations,
         other => panic!("expected pending migrations: {other:?}"),
     }
 }
 
 /// Migrates shards step by step, without a migrator.
-impl Harness {
+impl<M: GroupMachine> Harness<M> {
     pub fn assign(&mut self, shard: u16, to: u32) {
         self.change(Change::Move(ShardId(shard), Gid(to)));
     }
@@ -52,7 +53,7 @@ impl Harness {
         };
         let Some(map) = map.filter(|_| can_reconfigure) else { return false };
         assert_eq!(
-            group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map)))),
+            group.apply_shardkv(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map)))),
             Response::Ok
         );
         true
@@ -65,7 +66,7 @@ impl Harness {
         migrations.incoming.into_iter().find_map(|incoming| {
             let IncomingShard { shard, config, ref cursor, .. } = incoming;
             let from = cursor.clone();
-            match self.groups[&incoming.from].query(Query::Chunk { shard, config, from }) {
+            match self.groups[&incoming.from].query_shardkv(Query::Chunk { shard, config, from }) {
                 QueryResult::Chunk(chunk) => Some((incoming, chunk)),
                 _ => None,
             }
@@ -80,7 +81,7 @@ impl Harness {
     ) -> Response {
         let IncomingShard { shard, config, cursor, .. } = incoming.clone();
         let chunk = chunk.clone();
-        self.group(to.0).apply(Command::Migrator(MigratorCommand::Install {
+        self.group(to.0).apply_shardkv(Command::Migrator(MigratorCommand::Install {
             shard,
             config,
             from: cursor,
@@ -97,7 +98,7 @@ impl Harness {
         if chunk.is_caught_up {
             let response = self
                 .group(from.0)
-                .apply(Command::Migrator(MigratorCommand::Freeze { shard, config }));
+                .apply_shardkv(Command::Migrator(MigratorCommand::Freeze { shard, config }));
             assert_eq!(response, Response::Ok);
         }
         if chunk.next == TransferCursor::End {
@@ -108,12 +109,16 @@ impl Harness {
     }
 
     /// Returns the old owner's frozen copy of a shard and the new owner's copy.
-    pub fn old_and_new_copy(&self, to: Gid, incoming: &IncomingShard) -> (&Shard, &Shard) {
+    pub fn old_and_new_copy(
+        &self,
+        to: Gid,
+        incoming: &IncomingShard,
+    ) -> (&Shard<M::Attachment>, &Shard<M::Attachment>) {
         let key = (incoming.shard, incoming.config);
-        let mut retired = self.groups[&incoming.from].retired();
+        let mut retired = self.groups[&incoming.from].group().retired();
         let (.., old) =
             retired.find(|(shard, config, _)| (*shard, *config) == key).expect("the old copy");
-        let mut owned = self.groups[&to].owned();
+        let mut owned = self.groups[&to].group().owned();
         let (_, new) = owned.find(|(shard, _)| *shard == incoming.shard).expect("the new copy");
         (&old.shard, &new.shard)
     }
@@ -133,7 +138,7 @@ impl Harness {
 }
 
 /// Migrates shards with real migrators.
-impl Harness {
+impl<M: GroupMachine> Harness<M> {
     pub fn overview(&self) -> shardmaster::Overview {
         match self.master.query(shardmaster::Query::Overview) {
             shardmaster::QueryResult::Overview(overview) => overview,

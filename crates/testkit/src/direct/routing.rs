@@ -1,49 +1,32 @@
 //! Delivers the requests of transactions to groups.
 
-use bytes::Bytes;
-use paxosrsm::StateMachine;
-use shardkv::{
-    BackupReply, BackupRequest, Group, QueryResult, Response, ShardId, ShardReply, ShardRequest,
-};
-use txn2pc::RequestResult;
+use shardkv::ShardId;
+use txn2pc::{RequestResult, ShardReply, ShardRequest};
 
 use super::Harness;
+use crate::GroupMachine;
 
 pub fn shards_of(request: &ShardRequest) -> &[ShardId] {
     match request {
         ShardRequest::Command(shards, _) | ShardRequest::Query(shards, _) => shards,
-        ShardRequest::GroupQuery(..) => &[],
+        ShardRequest::GroupQuery(..) | ShardRequest::OneKey(..) => &[],
     }
 }
 
-pub fn deliver(group: &mut Group, request: ShardRequest) -> RequestResult {
-    RequestResult::Reply(match request {
-        ShardRequest::Command(_, command) => ShardReply::Response(group.apply(command)),
-        ShardRequest::Query(_, query) | ShardRequest::GroupQuery(_, query) => {
-            ShardReply::QueryResult(group.query(query))
+/// Delivers `request`. If a higher layer refuses it, it times out, as the clerk's retries would.
+pub fn deliver(group: &mut impl GroupMachine, request: ShardRequest) -> RequestResult {
+    let reply = match request {
+        ShardRequest::Command(_, command) | ShardRequest::OneKey(_, command) => {
+            group.apply_as(&command).map(ShardReply::Response)
         }
-    })
+        ShardRequest::Query(_, query) | ShardRequest::GroupQuery(_, query) => {
+            group.query_as(&query).map(ShardReply::QueryResult)
+        }
+    };
+    reply.map_or(RequestResult::Timeout, RequestResult::Reply)
 }
 
-pub fn deliver_backup(group: &mut Group, request: BackupRequest) -> BackupReply {
-    match request {
-        BackupRequest::Command(command) => match group.apply(command) {
-            Response::Backup(reply) => reply,
-            other => panic!("a backup is answered with {other:?}"),
-        },
-        BackupRequest::Query(query) => match group.query(query) {
-            QueryResult::Backup(reply) => reply,
-            other => panic!("a backup is answered with {other:?}"),
-        },
-    }
-}
-
-/// Returns the stored value of `key`, ignoring locks.
-pub fn value(group: &Group, key: &str) -> Option<Bytes> {
-    group.shard_for_key(key.as_bytes())?.get(key.as_bytes()).value.cloned()
-}
-
-impl Harness {
+impl<M: GroupMachine> Harness<M> {
     /// Splits `shards` by their owner.
     pub fn group_by_owner(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
         let owner = |shard: &ShardId| self.master.latest().owner(*shard);
@@ -56,9 +39,5 @@ impl Harness {
     pub fn route(&mut self, request: ShardRequest) -> RequestResult {
         let owner = self.master.latest().owner(shards_of(&request)[0]);
         deliver(self.group(owner.0), request)
-    }
-
-    pub fn value(&self, key: &str) -> Option<Bytes> {
-        self.groups.values().find_map(|group| value(group, key))
     }
 }

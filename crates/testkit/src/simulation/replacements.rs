@@ -70,7 +70,7 @@ pub fn run_kv(seed: u64) -> CodeProbes {
 }
 
 /// Replaces replicas of the shardmaster and of two groups, under transactions and shard moves.
-#[cfg(feature = "shardkv")]
+#[cfg(feature = "txn2pc")]
 pub fn run_transactions(seed: u64) -> CodeProbes {
     use crate::simulation::shard;
 

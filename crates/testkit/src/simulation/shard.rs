@@ -1,13 +1,18 @@
 //! The simulated sharded store: a shardmaster, replica groups, migrators, clients and
 //! administrators.
 //!
+//! [`Params::layer`] chooses the groups' state machine. Each layer above `shardkv` adds its clients
+//! and invariants as an `Extension`: `transactions.rs` and `data_model.rs`.
+//!
 //! Everything outside the nodes runs on callbacks: each timer and request carries the code to run
 //! when it completes.
 
 pub mod admin;
 pub mod background;
 pub mod clients;
+#[cfg(feature = "datastore")]
 mod data_model;
+mod extension;
 mod invariants;
 pub mod network;
 pub mod node;
@@ -17,27 +22,27 @@ pub mod random_run;
 pub mod script;
 #[cfg(feature = "full")]
 pub mod throughput;
-pub mod txn_script;
-pub mod txn_workload;
+#[cfg(feature = "txn2pc")]
+mod transactions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
+use bytes::Bytes;
 use paxos::core::Paxos;
 use paxosrsm::{
-    Codec, Consensus, Replica, Sessions,
+    Consensus, Replica, Sessions,
     message::{Output, Reply, Request},
 };
 use protocol::{Action, Gid, NodeId, Rng, Time};
-use shardkv::{Group, StuckTxn, migrator::Migrator};
+use shardkv::migrator::Migrator;
 use shardmaster::ShardMaster;
 use sim::{
     CheckResult, ClusterView, Fault, FaultPlan, LinkProfile, Record, SystemUnderTest, World,
     observation::Presenter,
 };
-use txn2pc::RecoveryManager;
 
 use crate::simulation::{
     code_probes::CodeProbes,
@@ -47,11 +52,21 @@ use crate::simulation::{
     sim_cluster::{SimStore, StoreParams},
     workload::Workload,
 };
-use background::BackgroundTasks;
-use node::{Machine, ObservedGroup, gid_of};
+use extension::Extension;
+use node::{Machine, gid_of};
 
 pub use admin::Admin;
 pub use params::Params;
+#[cfg(feature = "txn2pc")]
+pub use transactions::script as txn_script;
+
+/// The extensions of the layers above `shardkv`, the lowest first.
+const EXTENSIONS: &[&dyn Extension] = &[
+    #[cfg(feature = "txn2pc")]
+    &transactions::Txn2pc,
+    #[cfg(feature = "datastore")]
+    &data_model::Datastore,
+];
 
 /// A Multi-Paxos replica of the shardmaster or of a group.
 pub type Node = Replica<Paxos, Machine>;
@@ -73,15 +88,19 @@ pub struct ShardedStore {
     /// The client of each stream. A stream runs one operation at a time; a client may have several.
     stream_clients: Vec<usize>,
     workload: Workload,
-    txn_workload: txn_workload::TxnWorkload,
+    /// The keys that are also written outside `workload`. The linearizability check skips them.
+    shared_keys: BTreeSet<Bytes>,
+    #[cfg(feature = "txn2pc")]
+    pub txns: transactions::Transactions,
+    #[cfg(feature = "datastore")]
     data_model: data_model::DataModel,
-    pub scripted_txns: txn_script::ScriptedTxns,
     /// While this is set, the invariants are not checked, because that takes most of a run's time.
     is_unchecked: bool,
     #[cfg(feature = "full")]
     measurement: Option<throughput::Measurement>,
     groups: BTreeMap<Gid, ReplicaGroup>,
-    tasks: BTreeMap<NodeId, BackgroundTasks>,
+    /// The migrator of each running replica of a group.
+    migrators: BTreeMap<NodeId, Migrator>,
     migration_checker: invariants::MigrationChecker,
     /// Every configuration that any shardmaster replica has created.
     maps: BTreeMap<shardkv::ConfigNum, shardmaster::ShardMap>,
@@ -115,14 +134,16 @@ impl ShardedStore {
                 params.workload.clients * params.streams_per_client,
                 plan.fault_phase_end,
             ),
-            txn_workload: Default::default(),
+            shared_keys: BTreeSet::new(),
+            #[cfg(feature = "txn2pc")]
+            txns: Default::default(),
+            #[cfg(feature = "datastore")]
             data_model: Default::default(),
-            scripted_txns: Default::default(),
             is_unchecked: false,
             #[cfg(feature = "full")]
             measurement: None,
             groups: (0..=params.groups).map(group).collect(),
-            tasks: BTreeMap::new(),
+            migrators: BTreeMap::new(),
             migration_checker: Default::default(),
             maps: BTreeMap::new(),
             leaders: BTreeSet::new(),
@@ -146,6 +167,11 @@ impl ShardedStore {
             }
         }
         store
+    }
+
+    /// Returns the extensions of the layers that this store has.
+    fn extensions(&self) -> &'static [&'static dyn Extension] {
+        &EXTENSIONS[..self.params.layer as usize]
     }
 
     fn schedule(
@@ -183,7 +209,7 @@ impl ShardedStore {
     fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
         let empty = if gid != Gid::NONE {
-            Machine::Group(Box::new(ObservedGroup::new(Group::new(gid))))
+            Machine::new_group(self.params.layer, gid)
         } else {
             let master = ShardMaster::new(self.params.scheme, self.params.shards);
             Machine::Master(Box::new(Sessions::new(master)))
@@ -202,10 +228,8 @@ impl ShardedStore {
             self.maps.extend(new.filter_map(|num| Some((num, master.map(num)?.clone()))));
             return Ok(());
         }
-        let (Some(group), Some(observed)) = (machine.group(), machine.observed()) else {
-            return Ok(());
-        };
-        self.migration_checker.check_transfers(gid, observed)?;
+        let Some(group) = machine.group() else { return Ok(()) };
+        self.migration_checker.check_transfers(gid, group.transfers())?;
         let map = self.maps.get(&group.map().num);
         self.migration_checker.check(gid, upto, group, map, &mut self.probes)
     }
@@ -220,15 +244,14 @@ impl SystemUnderTest for ShardedStore {
         self.leaders.remove(&node);
         let core = self.recover_node(node, seed, records);
         if let Some(group) = core.machine().and_then(Machine::group)
-            && group.owned().any(|(_, owned)| !owned.phase.is_serving() && !owned.shard.is_empty())
+            && group.owned().any(|(_, owned)| !owned.phase.is_serving() && !owned.table.is_empty())
         {
             self.probes.hit("snapshot restored with a partially received shard");
         }
         self.groups.get_mut(&gid_of(node)).expect("a known group").on_start(node, &core);
         if gid != Gid::NONE {
-            let client = self.add_client(Some(node));
-            let (migrator, recovery_manager) = (Migrator::new(gid), RecoveryManager::new(gid));
-            self.tasks.insert(node, BackgroundTasks { migrator, recovery_manager, client });
+            self.migrators.insert(node, Migrator::new(gid));
+            self.extensions().iter().for_each(|it| it.on_replica_start(self, node));
         }
         core
     }
@@ -267,21 +290,20 @@ impl SystemUnderTest for ShardedStore {
 
     fn pending_work(&self, _: Time) -> Vec<String> {
         let mut pending = self.workload.describe_pending();
-        pending.extend(self.txn_workload.pending.iter().map(|txn| format!("transaction {txn:?}")));
+        pending.extend(self.extensions().iter().flat_map(|it| it.pending_work(self)));
         pending
     }
 
     fn on_output(&mut self, node: NodeId, output: Output, io: &mut Io) {
         if let Output::Notification(notification) = &output {
-            let stuck = StuckTxn::decode(notification).expect("a stuck transaction");
-            self.run_recovery_manager(io, node, |recovery_manager, group_by_owner| {
-                recovery_manager.on_stuck(stuck, group_by_owner)
-            });
+            self.extensions()
+                .iter()
+                .for_each(|it| it.on_notification(self, io, node, notification));
         }
         if let Output::Membership { membership, addresses } = &output
-            && let Some(tasks) = self.tasks.get_mut(&node)
+            && let Some(migrator) = self.migrators.get_mut(&node)
         {
-            tasks.migrator.set_members(paxosrsm::Members::new(membership, addresses));
+            migrator.set_members(paxosrsm::Members::new(membership, addresses));
         }
         let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
         group.on_output(node, output, &self.hosts, &mut self.probes, io);
@@ -299,13 +321,7 @@ impl SystemUnderTest for ShardedStore {
                     store.begin_operation(io, stream)
                 });
             }
-            for _ in 0..self.params.txn_clients {
-                let client = self.add_client(None);
-                self.schedule_txn(io, client, None);
-            }
-            if self.params.has_data_model {
-                self.start_data_model(io);
-            }
+            self.extensions().iter().for_each(|it| it.start(self, io));
             return self.poll(io);
         }
         match self.timers.pending.remove(&token) {
@@ -320,9 +336,8 @@ impl SystemUnderTest for ShardedStore {
 
     fn on_crash(&mut self, node: NodeId) {
         self.hosts.down.insert(node);
-        if let Some(tasks) = self.tasks.remove(&node) {
-            self.kill_client(tasks.client, |_| false);
-        }
+        self.migrators.remove(&node);
+        self.extensions().iter().for_each(|it| it.on_crash(self, node));
     }
 
     fn check_action(
@@ -359,29 +374,21 @@ impl SystemUnderTest for ShardedStore {
             if self.migration_checker.is_sending(gid) {
                 self.probes.hit("leader replaced while sending a shard");
             }
-            if core
-                .machine()
-                .and_then(Machine::group)
-                .is_some_and(|group| !group.prepared().is_empty())
-            {
-                self.probes.hit("leader replaced with a prepared transaction");
-            }
+            self.extensions().iter().for_each(|it| it.on_new_leader(self, core));
         }
-        self.check_migration(node, core)
+        self.check_migration(node, core)?;
+        self.extensions().iter().try_for_each(|it| it.check(self, node, core))
     }
 
     fn check_quiescent(&self, view: &ClusterView<'_, Node>) -> CheckResult {
         self.workload.check_quiescent()?;
-        if self.txn_workload.finished_clients < self.params.txn_clients {
-            return Err("transactions are still pending".into());
-        }
         let must_join = self.params.change_interval.is_some() && !self.absent_groups().is_empty();
         if must_join || !self.admins.iter().all(Admin::is_idle) {
             return Err("configurations are still being changed".into());
         }
         invariants::check_quiescent(view, self.maps.values().next_back())?;
         self.groups.values().try_for_each(|group| group.check_quiescent(view))?;
-        self.check_data_model(view)
+        self.extensions().iter().try_for_each(|it| it.check_quiescent(self, view))
     }
 }
 

@@ -80,11 +80,8 @@ async fn check_read_only_anomaly(client1: &Client, client2: &Client) {
 #[tokio::test]
 async fn isolation_anomalies_are_prevented() {
     let mut cluster = start_cluster().await;
-    let (client1, client2) = (
-        Client::new(cluster.shard_connections(1), 1),
-        Client::new(cluster.shard_connections(2), 2),
-    );
-    let map = client1.store().latest_map().await.expect("a map");
+    let (client1, client2) = (cluster.txn_client(1), cluster.txn_client(2));
+    let map = client1.shardkv().latest_map().await.expect("a map");
     assert_ne!(map.owner(map.shard_of(&b("x"))), map.owner(map.shard_of(&b("k"))));
 
     // P4, lost update: both transactions read and increment x.
@@ -153,7 +150,7 @@ async fn isolation_anomalies_are_prevented() {
 #[tokio::test]
 async fn single_locking_read_is_validated() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     let (older, younger) = begin(&client, &client).await;
     // A value that is not applied yet would be read again in any case.
     client.drain().await;

@@ -1,14 +1,13 @@
 //! Coordinators against in-memory groups: late requests, reused ids and the time of acknowledgment.
 //! A key's first digit is its shard.
 
-use shardkv::{Command, Decision, ParticipantCommand, ShardRequest};
-use testkit::{b, direct::Harness};
+use testkit::b;
 use txn2pc::{
-    AckAt, Compare, Coordinator, MiniTransaction, Op, Outcome, OutgoingRequest, RequestDriver,
-    ShardId, StartTimestamp,
+    AckAt, Command, Compare, Coordinator, Decision, MiniTransaction, Op, Outcome, OutgoingRequest,
+    RequestDriver, ShardId, ShardRequest, StartTimestamp,
 };
 
-use crate::fixture::{id, on_each_key};
+use crate::fixture::{Harness, id, on_each_key};
 
 const KEYS: [&str; 2] = ["0a", "1b"];
 
@@ -73,10 +72,7 @@ fn decision_for_unknown_attempt_is_harmless() {
                 let decision = Decision { id, shard, commit, participants: participants.into() };
                 harness.route(ShardRequest::Command(
                     vec![shard],
-                    Command::Participant(ParticipantCommand::Decide {
-                        decisions: vec![decision],
-                        can_wait: false,
-                    }),
+                    Command::Decide { decisions: vec![decision], can_wait: false },
                 ));
                 harness
                     .route(ShardRequest::Command(vec![shard], Command::Forget(vec![(id, shard)])));

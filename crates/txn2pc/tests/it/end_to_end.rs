@@ -1,26 +1,21 @@
 //! End-to-end tests of transactions with real servers and log files.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use protocol::NodeId;
-use shardkv::{
-    Command, ParticipantCommand, QUEUE_TIMEOUT, Query, QueryResult, ShardId, ShardReply,
-    ShardRequest, StartTimestamp, TxnStatus,
-};
-use testkit::{Parts, TestCluster, b};
+use testkit::{Layer, TestCluster, b};
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{
-    AbortReason, AckAt, Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult,
-    RecoveryRunner, TxnHandle,
+    AbortReason, AckAt, Client, Command, Compare, Error, GlobalTxnStatus, MiniTransaction, Op,
+    OpResult, Query, QueryResult, ShardId, ShardReply, ShardRequest, TxnHandle, TxnStatus,
 };
 
 /// Starts groups 1 and 2 on three shared nodes. Group 3 runs on three others and has not joined.
 /// The keys `x` and `k` are in different groups.
 pub async fn start_cluster() -> TestCluster {
-    let cluster =
-        TestCluster::sharded_on(Parts::fast(), &[&[1, 2], &[3]], Arc::new(RecoveryRunner)).await;
+    let cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1, 2], &[3]]).await;
     cluster.join(1).await;
     cluster.join(2).await;
     let mut master = cluster.master();
@@ -57,14 +52,14 @@ async fn total(client: &Client) -> i64 {
 #[tokio::test]
 async fn transfers_conserve_total_while_group_joins() {
     let mut cluster = start_cluster().await;
-    let bank = Client::new(cluster.shard_connections(1), 1);
+    let bank = cluster.txn_client(1);
     let deposits = (0..10).map(|number| (account(number), Op::Put(b("100"))));
     bank.txn(MiniTransaction { compares: Vec::new(), ops: deposits.collect() })
         .await
         .expect("ten accounts");
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..6_u64 {
-        let mut client = Client::new(cluster.shard_connections(10 + worker), 10 + worker);
+        let mut client = cluster.txn_client(10 + worker);
         client.ack_at = [AckAt::Votes, AckAt::DecisionLogged][worker as usize % 2];
         workers.spawn(async move {
             for round in 0..40 {
@@ -93,7 +88,7 @@ async fn concurrent_increments_lose_no_update() {
     let mut cluster = start_cluster().await;
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..6_u64 {
-        let client = Client::new(cluster.shard_connections(worker), worker);
+        let client = cluster.txn_client(worker);
         workers.spawn(async move {
             for _ in 0..10 {
                 let counted = client.run(|txn| async move {
@@ -111,7 +106,7 @@ async fn concurrent_increments_lose_no_update() {
         });
     }
     workers.join_all().await;
-    let client = Client::new(cluster.shard_connections(99), 99);
+    let client = cluster.txn_client(99);
     let read = client.get_many(vec![b("counter"), b("mirror")]).await.expect("both");
     let read: Vec<i64> = read.into_iter().map(|read| parse_number(read.value)).collect();
     assert_eq!(read, [60, -60]);
@@ -121,7 +116,7 @@ async fn concurrent_increments_lose_no_update() {
 #[tokio::test]
 async fn canceled_calls_conserve_total_and_release_session() {
     let mut cluster = start_cluster().await;
-    let bank = Client::new(cluster.shard_connections(1), 1);
+    let bank = cluster.txn_client(1);
     let deposits = (0..10).map(|number| (account(number), Op::Put(b("100"))));
     bank.txn(MiniTransaction { compares: Vec::new(), ops: deposits.collect() })
         .await
@@ -135,8 +130,8 @@ async fn canceled_calls_conserve_total_and_release_session() {
     assert_eq!(total(&bank).await, 1000);
     // A session holds 1,024 records, so these puts would fill it if a canceled call stayed open.
     for round in 0..1100_u32 {
-        let put = bank.store().put(account(0), Bytes::from(round.to_string()));
-        put.await.expect("the session is not full");
+        let put = bank.update(account(0), Vec::new(), vec![Op::Put(round.to_string().into())]);
+        put.await.expect("the session is not full").expect("a commit");
     }
     cluster.stop_all().await;
 }
@@ -144,9 +139,9 @@ async fn canceled_calls_conserve_total_and_release_session() {
 #[tokio::test]
 async fn timing_crashed_client_leaves_nothing_locked() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     client.txn(transfer(0, 0, 0)).await.expect("the first transaction registers");
-    let store = client.store();
+    let store = client.shardkv();
     let map = store.latest_map().await.expect("a map");
     let shard = |number| map.shard_of(&account(number));
     let other = (1..10).find(|number| map.owner(shard(*number)) != map.owner(shard(0)));
@@ -154,19 +149,19 @@ async fn timing_crashed_client_leaves_nothing_locked() {
     let mut participants: Vec<ShardId> = vec![shard(0), shard(other)];
     participants.sort();
     for prepared_shards in [1, 2] {
-        let id = store.open_txn().await.expect("an id");
+        let id = store.open_request().await.expect("an id");
         for number in [0, other].into_iter().take(prepared_shards) {
             let body = MiniTransaction::single(account(number), Op::Put(b("7")));
             let (first_incomplete, participants) = (id.seq, participants.clone());
-            let prepare = Command::Participant(ParticipantCommand::Prepare {
+            let prepare = Command::Prepare {
                 leader_time: None,
                 id,
                 first_incomplete,
                 body,
                 participants,
-                start: store.txn_start().timestamp.into(),
-            });
-            store
+                start: client.txn_start().timestamp.into(),
+            };
+            client
                 .request(ShardRequest::Command(vec![shard(number)], prepare))
                 .await
                 .expect("a vote");
@@ -174,7 +169,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
         // No decision is sent, as if the client had crashed. The read blocks until recovery
         // resolves the transaction.
         let started = Instant::now();
-        let read = client.store().get(account(0)).await.expect("the lock is released");
+        let read = client.shardkv().get(account(0)).await.expect("the lock is released");
         let took = started.elapsed();
         println!("{prepared_shards} of 2 prepared: unlocked after {took:?}");
         assert!(took < Duration::from_secs(3), "{took:?}");
@@ -195,7 +190,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
 #[tokio::test]
 async fn failed_transaction_leaves_no_writes_or_locks() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     let put = |key: &str, value: &str| (b(key), Op::Put(b(value)));
     client
         .txn(MiniTransaction { compares: Vec::new(), ops: vec![put("a", "x"), put("b", "y")] })
@@ -240,10 +235,7 @@ async fn failed_transaction_leaves_no_writes_or_locks() {
 #[tokio::test]
 async fn timing_oversized_or_canceled_transaction_releases_locks() {
     let mut cluster = start_cluster().await;
-    let (client1, client2) = (
-        Client::new(cluster.shard_connections(1), 1),
-        Client::new(cluster.shard_connections(2), 2),
-    );
+    let (client1, client2) = (cluster.txn_client(1), cluster.txn_client(2));
     let large = Bytes::from(vec![7; 900_000]);
     for _ in 0..3 {
         let txn = client1.begin();
@@ -264,7 +256,7 @@ async fn timing_oversized_or_canceled_transaction_releases_locks() {
         Ok(read)
     });
     assert_eq!(canceled.await, Ok(Some(b("free"))));
-    let read = client2.store().get(b("first")).await.expect("get").expect("the key exists");
+    let read = client2.shardkv().get(b("first")).await.expect("get").expect("the key exists");
     assert_eq!(read.0, b("free"));
     cluster.stop_all().await;
 }
@@ -273,8 +265,8 @@ async fn timing_oversized_or_canceled_transaction_releases_locks() {
 #[tokio::test]
 async fn transactions_that_wait_for_each_other_both_commit() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
-    let map = client.store().latest_map().await.expect("a map");
+    let client = cluster.txn_client(1);
+    let map = client.shardkv().latest_map().await.expect("a map");
     assert_ne!(map.owner(map.shard_of(b"x")), map.owner(map.shard_of(b"k")));
     let barrier = Barrier::new(2);
     let increment = |first: &'static str, second: &'static str| {
@@ -333,10 +325,9 @@ pub async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
 #[tokio::test]
 async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
     let mut cluster = start_cluster().await;
-    let mut store = cluster.shard_client(1);
-    store.put(account(0), b("0")).await.expect("the first put registers");
-    store.timeout = Duration::from_secs(1);
-    let client = Client::from_store(store.clone(), 1);
+    let client = cluster.txn_client(1).with_timeout(Duration::from_secs(1));
+    let put = || client.update(account(0), Vec::new(), vec![Op::Put(b("0"))]);
+    wait_until("the first put registers", async || put().await.is_ok()).await;
     let mut handles = time_out_writes(&mut cluster, &client, txn2pc::MAX_UNKNOWN + 1).await;
     handles.sort_by_key(|handle| handle.id);
     for node in MAJORITY {
@@ -344,8 +335,8 @@ async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
     }
     let status = async |index: usize| {
         let (id, shard) = (handles[index].id, handles[index].participants[0]);
-        let _ = store.put(account(0), b("0")).await; // Lets the shard discard closed records.
-        match store.request(ShardRequest::Query(vec![shard], Query::TxnStatus(id, shard))).await {
+        let _ = put().await; // Lets the shard discard closed records.
+        match client.request(ShardRequest::Query(vec![shard], Query::TxnStatus(id, shard))).await {
             Ok(ShardReply::QueryResult(QueryResult::TxnStatus(status))) => Some(status),
             _ => None,
         }
@@ -361,10 +352,10 @@ async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
 #[tokio::test]
 async fn unknown_outcome_can_be_queried_after_outage() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     client.txn(transfer(0, 1, 0)).await.expect("the first transaction registers");
     let (store, handle) =
-        (client.store(), time_out_writes(&mut cluster, &client, 1).await.remove(0));
+        (client.shardkv(), time_out_writes(&mut cluster, &client, 1).await.remove(0));
     for node in 1..=3 {
         cluster.start(NodeId(node)).await;
     }
@@ -372,7 +363,8 @@ async fn unknown_outcome_can_be_queried_after_outage() {
     for node in MAJORITY {
         cluster.start(node).await;
     }
-    let has_new_id = async || store.open_txn().await.is_ok_and(|id| id.client != handle.id.client);
+    let has_new_id =
+        async || store.open_request().await.is_ok_and(|id| id.client != handle.id.client);
     wait_until("a new id", has_new_id).await;
     client.resolve(&handle).await.expect("the groups are back");
     client.drain().await;
@@ -389,7 +381,7 @@ async fn unknown_outcome_can_be_queried_after_outage() {
 #[tokio::test]
 async fn write_with_stale_fencing_token_is_aborted() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     let write = |token| {
         let add = Op::Add { delta: 1, min: 0, max: i64::MAX };
         let ops = vec![(b("lock"), Op::Token(txn2pc::Token(token))), (account(0), add)];
@@ -398,33 +390,5 @@ async fn write_with_stale_fencing_token_is_aborted() {
     write(2).await.expect("the newest token");
     assert_eq!(write(1).await, Err(Error::Aborted(AbortReason::StaleToken(b("lock")))));
     assert_eq!(total(&client).await, 1);
-    cluster.stop_all().await;
-}
-
-#[tokio::test]
-async fn blocked_read_too_large_for_transaction_is_retried() {
-    // Without a resolver, the key stays locked until the test resolves the transaction.
-    let mut cluster = TestCluster::sharded(&[&[1]]).await;
-    cluster.join(1).await;
-    let client = Client::from_store(cluster.shard_client(1), 1);
-    let (store, large) = (client.store(), b(&"v".repeat(64 << 10)));
-    let id = store.open_txn().await.expect("an id");
-    let shards = vec![store.map().expect("a map").shard_of(b"a")];
-    let (body, participants) =
-        (MiniTransaction::single(b("a"), Op::Put(large.clone())), shards.clone());
-    let prepare = Command::Participant(ParticipantCommand::Prepare {
-        leader_time: None,
-        id,
-        first_incomplete: id.seq,
-        body,
-        participants,
-        start: StartTimestamp(1).into(),
-    });
-    store.request(ShardRequest::Command(shards.clone(), prepare)).await.expect("a vote");
-    let (read, _) = tokio::join!(client.get_many(vec![b("a"); 20]), async {
-        tokio::time::sleep(2 * QUEUE_TIMEOUT).await;
-        client.resolve(&TxnHandle { id, participants: shards }).await
-    });
-    assert!(read.expect("the values").into_iter().map(|read| read.value).eq(vec![Some(large); 20]));
     cluster.stop_all().await;
 }

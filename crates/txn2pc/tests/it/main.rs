@@ -4,6 +4,16 @@
 // Helpers, without tests
 mod fixture;
 
+// One group
+mod kept_reads;
+mod state_machine;
+mod txn;
+mod txn_scheduler;
+
+// Retries and migration
+mod clerk;
+mod transfer;
+
 // One transaction at a time
 mod attempts;
 
@@ -14,6 +24,7 @@ mod model_check;
 mod anomalies;
 mod end_to_end;
 mod outages;
+mod requests;
 mod shared_client;
 
 // Simulated scenarios
@@ -23,6 +34,7 @@ mod scenarios;
 mod random_runs;
 
 // Recorded traces and byte formats
+mod golden;
 mod scripts;
 
 // The example

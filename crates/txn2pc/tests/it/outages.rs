@@ -5,18 +5,22 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, future::join_all};
 use paxosrsm::StateMachine;
-use shardkv::{ClientId, Gid, Query, QueryResult, ShardRequest, StuckTxn, TxnStatus};
+use shardkv::{ClientId, Gid};
 use shardmaster::{Change, Scheme};
-use testkit::{TestCluster, b, direct::Harness};
+use testkit::{
+    Layer, TestCluster, b,
+    direct::{deliver, shards_of},
+};
 use tokio::time::{Instant, sleep};
 use txn2pc::{
-    AckAt, Client, Coordinator, Error, FINISH_TIMEOUT, GlobalTxnStatus, Op, OutgoingRequest,
-    RecoveryManager, RequestDriver, RequestResult, ShardId, StartTimestamp, TxnHandle,
+    AckAt, Coordinator, Error, FINISH_TIMEOUT, GlobalTxnStatus, Op, OutgoingRequest, Query,
+    QueryResult, RecoveryManager, RequestDriver, RequestResult, ShardId, ShardRequest,
+    StartTimestamp, StuckTxn, TxnHandle, TxnId, TxnStatus,
 };
 
 use crate::{
     end_to_end::start_cluster,
-    fixture::{deliver, expire, id, on_each_key, shards_of},
+    fixture::{Harness, expire, id, on_each_key},
 };
 
 /// The only shard of group 3, the group that becomes unreachable.
@@ -105,7 +109,7 @@ fn transaction_stays_atomic_when_group_returns_after_client_expired() {
 #[tokio::test]
 async fn coordinators_end_while_group_is_away() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     let write = || client.txn(on_each_key(&["x", "k"], Op::Put(b("v"))));
     write().await.expect("the first transaction registers");
     cluster.stop_all().await;
@@ -122,7 +126,7 @@ async fn coordinators_end_while_group_is_away() {
 /// Group 1 has left, but still serves all shards, because group 2 is dead.
 #[tokio::test]
 async fn transaction_is_found_at_group_that_has_left() {
-    let mut cluster = TestCluster::sharded(&[&[1], &[2]]).await;
+    let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1], &[2]]).await;
     cluster.join(1).await;
     let group = cluster.identify(2).await;
     for node in cluster.members(2).into_keys() {
@@ -131,10 +135,10 @@ async fn transaction_is_found_at_group_that_has_left() {
     let mut master = cluster.master();
     master.join(Gid(2), group).await.expect("join");
     master.leave(Gid(1)).await.expect("leave");
-    let client = Client::new(cluster.shard_connections(1), 1);
-    let previous = client.store().open_txn().await.expect("an id");
+    let client = cluster.txn_client(1);
+    let previous = client.shardkv().open_request().await.expect("an id");
     client.txn(on_each_key(&["x", "k"], Op::Put(b("v")))).await.expect("a commit");
-    let id = shardkv::TxnId { seq: shardkv::SeqNum(previous.seq.0 + 1), ..previous };
+    let id = TxnId { seq: shardkv::SeqNum(previous.seq.0 + 1), ..previous };
     let status = client.status(&TxnHandle { id, participants: Vec::new() }).await;
     assert_eq!(status, Ok(Some(GlobalTxnStatus::Committed)));
     cluster.stop_all().await;
@@ -143,7 +147,7 @@ async fn transaction_is_found_at_group_that_has_left() {
 #[tokio::test]
 async fn status_is_unavailable_while_participants_are_away() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     let handles = ["9.1@0,1", "9.1"].map(|text| text.parse::<TxnHandle>().expect("a handle"));
     assert_eq!(client.status(&handles[0]).await, Ok(None));
     cluster.stop_all().await;
@@ -158,9 +162,9 @@ async fn status_is_unavailable_while_participants_are_away() {
 /// With the client's first map, a transaction would name the wrong shards as its participants.
 #[tokio::test]
 async fn client_that_started_before_first_group_uses_final_sharding() {
-    let mut cluster = TestCluster::sharded(&[&[1, 2]]).await;
-    let client = Client::new(cluster.shard_connections(1), 1);
-    client.store().open_txn().await.expect("a map and an id");
+    let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1, 2]]).await;
+    let client = cluster.txn_client(1);
+    client.shardkv().open_request().await.expect("a map and an id");
     cluster.master().change(Change::SetSharding(Scheme::FirstByte, 2)).await.expect("two shards");
     cluster.join(1).await;
     cluster.join(2).await;
@@ -170,8 +174,8 @@ async fn client_that_started_before_first_group_uses_final_sharding() {
 
 #[tokio::test]
 async fn new_client_waits_for_shardmaster_until_its_timeout() {
-    let mut cluster = TestCluster::sharded(&[]).await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[]).await;
+    let client = cluster.txn_client(1);
     cluster.stop_all().await;
     tokio::time::pause();
     let started = Instant::now();
@@ -183,11 +187,11 @@ async fn new_client_waits_for_shardmaster_until_its_timeout() {
 /// An id that stays open makes the shards keep all later outcomes of its client.
 #[tokio::test]
 async fn transaction_dropped_before_first_group_leaves_no_id_open() {
-    let mut cluster = TestCluster::sharded(&[]).await;
-    let client = Client::new(cluster.shard_connections(1), 1);
-    let before = client.store().open_txn().await.expect("an id");
+    let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[]).await;
+    let client = cluster.txn_client(1);
+    let before = client.shardkv().open_request().await.expect("an id");
     assert_eq!(client.txn(on_each_key(&["k"], Op::Delete)).now_or_never(), None);
-    let after = client.store().open_txn().await.expect("an id");
+    let after = client.shardkv().open_request().await.expect("an id");
     assert_eq!(after.seq.0, before.seq.0 + 1, "the dropped transaction took an id");
     cluster.stop_all().await;
 }

@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use testkit::simulation::{
-    random_runs::{run, run_seeds, with_drift},
-    replacements,
-    shard::{
-        Params,
-        params::random_plan,
-        random_run::{run_data_model, run_transactions},
+use testkit::{
+    Layer,
+    simulation::{
+        random_runs::{run, run_seeds, with_drift},
+        replacements,
+        shard::{Params, params::random_plan, random_run::run_transactions},
+        sim_cluster::scenario,
+        slow_hardware::{self, group_params, workload},
     },
-    sim_cluster::scenario,
-    slow_hardware::{self, group_params, workload},
 };
 
 /// The rare states that `cargo xtask soak` must reach, as labels of code probes.
@@ -23,6 +22,8 @@ const PROBES: &[&str] = &[
     "leader replaced with a prepared transaction",
     "in-doubt transaction committed",
     "in-doubt transaction aborted",
+    "plain write met a lock",
+    "plain get met a lock",
     "client expired",
     "shard returned to an earlier owner",
 ];
@@ -30,16 +31,6 @@ const PROBES: &[&str] = &[
 #[test]
 fn transactions_survive_faults() {
     run_seeds(150, run_transactions, PROBES);
-}
-
-#[test]
-fn listings_watches_backups_and_expiry_survive_faults() {
-    let probes = ["keys listed", "backup taken", "key expired", "watched shard moved"];
-    let runs = run_seeds(60, run_data_model, &probes);
-    for label in probes.into_iter().filter(|_| !sim::is_replay()) {
-        let reached = runs.iter().filter(|(probes, _)| probes.count(label) > 0).count();
-        assert!(2 * reached >= runs.len(), "only {reached} runs: {label}");
-    }
 }
 
 #[test]
@@ -70,6 +61,7 @@ fn shards_and_transactions_make_progress_on_slow_hardware() {
             workload: workload(seed),
             change_interval: Some(Duration::from_secs(4)),
             txn_clients: 2,
+            layer: Layer::Txn2pc,
             ..Params::new(2, 3, 4)
         };
         slow_hardware::run(&params, random_plan(seed, &params));

@@ -9,17 +9,16 @@ use std::{collections::BTreeMap, error::Error};
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Command as Line, Runner};
 use paxosrsm::StateMachine;
-use shardkv::{
-    Command, Gid, MiniTransaction, Op, ParticipantCommand, QueryResult, Response, ShardId,
-    ShardReply, ShardRequest, StartTimestamp, TxnId, Vote,
-};
+use shardkv::Gid;
 use shardmaster::Change;
-use testkit::direct::Harness;
+use testkit::direct::shards_of;
 use txn2pc::{
-    AckAt, Coordinator, Outcome, OutgoingRequest, RequestDriver, RequestResult, Resolver,
+    AckAt, Command, Coordinator, MiniTransaction, Op, Outcome, OutgoingRequest, QueryResult,
+    RequestDriver, RequestResult, Resolver, Response, ShardId, ShardReply, ShardRequest,
+    StartTimestamp, TxnId, Vote,
 };
 
-use crate::fixture::{expire, id, shards_of};
+use crate::fixture::{Harness, expire, id};
 
 type BoxError = Box<dyn Error>;
 
@@ -39,17 +38,14 @@ struct ScriptRunner {
 
 fn describe_request(request: &ShardRequest) -> &'static str {
     match request {
-        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Prepare { .. })) => {
-            "prepare"
+        ShardRequest::Command(_, Command::Prepare { .. }) => "prepare",
+        ShardRequest::Command(_, Command::Decide { decisions, .. })
+            if decisions.iter().all(|decision| decision.commit) =>
+        {
+            "commit"
         }
-        ShardRequest::Command(
-            _,
-            Command::Participant(ParticipantCommand::Decide { decisions, .. }),
-        ) if decisions.iter().all(|decision| decision.commit) => "commit",
-        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Decide { .. })) => {
-            "abort"
-        }
-        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Fence { .. })) => "fence",
+        ShardRequest::Command(_, Command::Decide { .. }) => "abort",
+        ShardRequest::Command(_, Command::Fence { .. }) => "fence",
         ShardRequest::Query(..) => "status",
         _ => "?",
     }

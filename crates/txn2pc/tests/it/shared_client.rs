@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, future::join_all};
-use shardkv::{MAX_RECORDS, MAX_WAITING_CALLS, wall_clock};
+use shardkv::{MAX_RECORDS, MAX_WAITING_CALLS};
 use testkit::b;
 use tokio::sync::Notify;
-use txn2pc::{Client, Op, StartTimestamp, Version};
+use txn2pc::{Op, StartTimestamp, Version, wall_clock};
 
 use crate::{
     end_to_end::{start_cluster, wait_until},
@@ -17,9 +17,7 @@ use crate::{
 #[tokio::test]
 async fn many_tasks_on_one_key_all_commit() {
     let mut cluster = start_cluster().await;
-    let mut store = cluster.shard_client(1);
-    store.timeout = Duration::from_secs(20);
-    let client = Client::from_store(store, 1);
+    let client = cluster.txn_client(1).with_timeout(Duration::from_secs(20));
     let extend = |_| {
         client.run(|txn| async move {
             let length = txn.get_for_update("x").await?.unwrap_or_default().len();
@@ -37,7 +35,7 @@ async fn many_tasks_on_one_key_all_commit() {
 #[tokio::test]
 async fn commit_overtakes_requests_that_wait_for_it() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     let holder = client.begin();
     holder.get_for_update("x").await.expect("the lock");
     // These reads are polled only once, so they keep all `MAX_WAITING_CALLS` permits.
@@ -56,7 +54,7 @@ async fn commit_overtakes_requests_that_wait_for_it() {
 async fn open_transaction_does_not_stop_others() {
     const BATCH: usize = 64;
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     let open = client.begin();
     open.get_for_update("k").await.expect("the lock");
     for _ in 0..=MAX_RECORDS / BATCH {
@@ -74,9 +72,8 @@ async fn slow_client_adopts_the_time_of_the_leader() {
     const HOUR_MICROS: u64 = 3_600_000_000;
     let mut cluster = start_cluster().await;
     for is_locking in [false, true] {
-        let mut store = cluster.shard_client(1);
-        store.clock = || StartTimestamp(wall_clock().0 - HOUR_MICROS);
-        let client = Client::from_store(store, 1);
+        let mut client = cluster.txn_client(1);
+        client.clock = || StartTimestamp(wall_clock().0 - HOUR_MICROS);
         // A new leader accepts any timestamp until it has read its clock, hence the repetition.
         let is_corrected = async || {
             let txn = client.begin();
@@ -89,7 +86,7 @@ async fn slow_client_adopts_the_time_of_the_leader() {
             for read in client.get_many(vec![b("x"), b("k")]).await.expect("both") {
                 assert_eq!(read.value.expect("a value").len(), before + 1);
             }
-            client.store().txn_start().timestamp.0.abs_diff(wall_clock().0) < HOUR_MICROS / 60
+            client.txn_start().timestamp.0.abs_diff(wall_clock().0) < HOUR_MICROS / 60
         };
         wait_until("the clock is corrected", is_corrected).await;
     }
@@ -100,10 +97,10 @@ async fn slow_client_adopts_the_time_of_the_leader() {
 #[tokio::test]
 async fn wounded_transaction_runs_again_without_a_failed_commit() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.shard_connections(1), 1);
+    let client = cluster.txn_client(1);
     let older = client.begin();
     older.get_for_update("x").await.expect("the lock");
-    let first_id = client.store().open_txn().await.expect("an id");
+    let first_id = client.shardkv().open_request().await.expect("an id");
     let has_locked = &Notify::new();
     let younger = client.run(|txn| async move {
         let read = txn.get_for_update("k").await?;
@@ -121,7 +118,7 @@ async fn wounded_transaction_runs_again_without_a_failed_commit() {
         older.commit().await
     };
     tokio::try_join!(younger, wound).expect("both commit");
-    let next_id = client.store().open_txn().await.expect("an id");
+    let next_id = client.shardkv().open_request().await.expect("an id");
     assert_eq!(next_id.seq.0, first_id.seq.0 + 2, "a failed commit uses up an id");
     assert_eq!(client.begin().get("x").await, Ok(Some(b("older"))));
     cluster.stop_all().await;
@@ -131,7 +128,7 @@ async fn wounded_transaction_runs_again_without_a_failed_commit() {
 #[tokio::test]
 async fn values_that_are_passed_on_are_validated_and_get_their_version() {
     let mut cluster = start_cluster().await;
-    let mut client = Client::new(cluster.shard_connections(1), 1);
+    let mut client = cluster.txn_client(1);
     client.timeout = Duration::from_secs(20);
     let extend = |number: usize| {
         client.run(move |txn| async move {

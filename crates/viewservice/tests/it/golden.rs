@@ -73,7 +73,7 @@ fn golden_bytes_of_every_record() {
         }
         bytes[0] += 1;
         let error = decode::<Record>(&bytes).expect_err("another version").to_string();
-        assert!(error.contains("a record of version 5"), "{error}");
+        assert!(error.contains("a record of version 6"), "{error}");
     }
     golden.finish();
 }

@@ -122,7 +122,7 @@ async fn measure_other_clients(
     is_move: bool,
 ) -> Result<Value> {
     let Connections::Shard(store) = testbed.connections.clone() else { bail!("not sharded") };
-    let map = cluster::shard_map(&store).await?;
+    let map = cluster::shard_map(store.shardkv()).await?;
     keys.retain(|key| !is_move || map.shard_of(key) != MOVING_SHARD);
     let keys = Rc::new(keys);
     let clients = (1..=flag("--clients")?).map(|seed| {
@@ -138,9 +138,9 @@ async fn measure_other_clients(
     let repeat = async {
         loop {
             if is_move {
-                let owner = cluster::shard_map(&store).await?.owner(MOVING_SHARD);
+                let owner = cluster::shard_map(store.shardkv()).await?.owner(MOVING_SHARD);
                 let other = if owner == Gid(1) { Gid(2) } else { Gid(1) };
-                cluster::reconfigure(&store, Change::Move(MOVING_SHARD, other)).await?;
+                cluster::reconfigure(store.shardkv(), Change::Move(MOVING_SHARD, other)).await?;
             } else {
                 let leader = testbed.wait_for_leader(Gid(1), None).await?;
                 let follower = testbed.nodes.running().into_iter().find(|node| *node != leader);

@@ -170,7 +170,7 @@ async fn run_seed(seed: u64, keys: Vec<String>, addrs: [SocketAddr; 2]) {
 /// Returns keys that share no shard with any other key of the test, in databases 0 and 1. Deleting a
 /// key fails a `WATCH` of the missing keys of its shard, which Redis would not.
 async fn keys_in_own_shards(cluster: &Cluster) -> Vec<String> {
-    let map = cluster.client.store().latest_map().await.unwrap();
+    let map = cluster.client.store().shardkv().latest_map().await.unwrap();
     let shards =
         |key: &str| [&b""[..], b"\xFFd\x01"].map(|db| map.shard_of(&[db, key.as_bytes()].concat()));
     let mut taken =

@@ -1,6 +1,6 @@
 //! Bad and oversized input.
 
-use kvpaxos::MAX_VALUE;
+use datastore::MAX_VALUE;
 use protocol::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

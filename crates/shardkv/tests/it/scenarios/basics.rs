@@ -9,14 +9,17 @@ use histcheck::Completion;
 use protocol::{Gid, NodeId, Rng, Time};
 use shardmaster::{Change, Command, GroupReport, ShardId, ShardMap};
 use sim::{Fault, FaultPlan};
-use testkit::simulation::{
-    scenarios::{NO_LOSS, scenario_on},
-    shard::{
-        Params,
-        admin::IDENTITY,
-        script::{KEYS, ShardedCluster, keys, serving_groups, unjoined_groups},
+use testkit::{
+    Layer,
+    simulation::{
+        scenarios::{NO_LOSS, scenario_on},
+        shard::{
+            Params,
+            admin::IDENTITY,
+            script::{KEYS, ShardedCluster, keys, serving_groups, unjoined_groups},
+        },
+        sim_cluster::{append, get, put, scenario},
     },
-    sim_cluster::{append, get, put, scenario},
 };
 
 /// Reads all ten keys concurrently, and asserts that exactly those owned by `alive` groups are
@@ -145,7 +148,7 @@ fn many_clients_survive_leaves_and_joins() {
 
 #[test]
 fn hot_key_survives_hundreds_of_migrations() {
-    scenario_on(1, serving_groups(3, 150), |cluster, _| {
+    scenario_on(1, serving_groups(Layer::Shardkv, 3, 150), |cluster, _| {
         let clients = cluster.add_clients(5);
         let moves: u32 = if sim::is_soak() { 1000 } else { 250 };
         for number in 0..moves {
@@ -288,7 +291,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
 /// group waited for its incoming shard before releasing the outgoing one.
 #[test]
 fn cyclic_migration_does_not_deadlock() {
-    scenario_on(10, serving_groups(3, 200), |cluster, _| {
+    scenario_on(10, serving_groups(Layer::Shardkv, 3, 200), |cluster, _| {
         let clients = cluster.populate(10);
         for _ in 0..4 {
             force_cyclic_rebalance(cluster);

@@ -11,6 +11,7 @@ use txn2pc::{AckAt, MiniTransaction, Op};
 use super::flags::{BenchFlags, CommitProtocol, ReadMode, WorkloadKind};
 use crate::{
     error::{CliError, Exit},
+    features::Feature,
     store::Client,
 };
 
@@ -63,16 +64,13 @@ impl Workload {
         self.attempts.get() as f64 / self.commits.get() as f64
     }
 
-    /// Configures and connects a client. Writes its share of the keys if the workload reads them.
+    /// Connects a client. Writes its share of the keys if the workload reads them.
     pub(super) async fn prepare(
         &self,
         client: &mut Client,
         client_number: u64,
     ) -> Result<(), CliError> {
-        let BenchFlags { workload, keys, commit, .. } = self.flags;
-        if let (Client::Shard(client), Some(CommitProtocol::Classic)) = (&mut *client, commit) {
-            client.ack_at = AckAt::DecisionLogged;
-        }
+        let BenchFlags { workload, keys, .. } = self.flags;
         if matches!(workload, WorkloadKind::Get | WorkloadKind::Mixed) {
             for number in (client_number..keys).step_by(self.flags.clients() as usize) {
                 client.put(key(workload, number), self.value.clone()).await?;
@@ -89,9 +87,7 @@ impl Workload {
     ) -> Result<&'static str, CliError> {
         let kind = self.flags.workload;
         let value = self.value.clone();
-        if let Client::Shard(client) = client
-            && let Some(keys) = &self.txn_keys
-        {
+        if let Some(keys) = &self.txn_keys {
             return Box::pin(self.transaction(client, &keys.draw(rng))).await;
         }
         let key = key(kind, rng.below(self.flags.keys));
@@ -112,9 +108,13 @@ impl Workload {
     /// Runs a transaction on `keys` and returns its kind: `one_group` or `cross_group`.
     async fn transaction(
         &self,
-        client: &txn2pc::Client,
+        client: &mut Client,
         keys: &[Bytes],
     ) -> Result<&'static str, CliError> {
+        let mut client = client.require(Feature::Transactions).await?.txn2pc().clone();
+        if let Some(CommitProtocol::Classic) = self.flags.commit {
+            client.ack_at = AckAt::DecisionLogged;
+        }
         if self.flags.workload == WorkloadKind::Contended {
             let update = |txn: txn2pc::Txn| async move {
                 self.attempts.update(|count| count + 1);

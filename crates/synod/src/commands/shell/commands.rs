@@ -52,7 +52,7 @@ impl Commands {
     /// Adds the shell's commands to those of `program`, and hides those that `store` lacks.
     pub(super) fn of(program: Command, store: &StoreAddr) -> Self {
         let lacking = match store {
-            StoreAddr::Kv { .. } => "txn shard node lock",
+            StoreAddr::Kv { .. } => "txn shard node lock expire ttl watch backup restore",
             StoreAddr::Pb { .. } => {
                 "txn shard node lock cas mget mset scan expire ttl watch backup restore"
             }

@@ -89,17 +89,18 @@ impl Run {
 /// Moves a shard with lists and kills a leader, again and again.
 async fn cause_faults(testbed: &mut Testbed, rounds: u64) {
     let Connections::Shard(store) = testbed.connections.clone() else { panic!("a sharded store") };
-    let (mut master, mut ticks) = (cluster::master_client(&store), interval(KILL_INTERVAL));
+    let (mut master, mut ticks) =
+        (cluster::master_client(store.shardkv()), interval(KILL_INTERVAL));
     for round in 0..rounds {
         ticks.tick().await;
-        let map = cluster::shard_map(&store).await.unwrap();
+        let map = cluster::shard_map(store.shardkv()).await.unwrap();
         let shard = map.shard_of(format!("{{{}}}", round % LISTS).as_bytes());
         let groups = Vec::from_iter(map.groups.keys().copied());
         let other = groups.iter().find(|gid| **gid != map.owner(shard)).unwrap();
         let moved = master.move_shard(shard, *other).await;
         let killed = testbed.kill_leader(groups[round as usize % 2]).await.unwrap();
         testbed.restart(&[killed]).await.unwrap();
-        cluster::wait_until_installed(&store, moved.unwrap()).await.unwrap();
+        cluster::wait_until_installed(store.shardkv(), moved.unwrap()).await.unwrap();
     }
 }
 

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use cluster::registry::{self, NodeEntry, Registry};
+use datastore::{BackupCommand, BackupId, BackupQuery, Command, Query};
 use net::{
     Addr, CallError, ConnectionLimits, Denied, Identity, Network, PeerTransport, Peers,
     PeersConfig, Role,
@@ -17,7 +18,7 @@ use paxosrsm::{
     sessions,
 };
 use protocol::{Gid, NodeId};
-use shardkv::{BackupCommand, BackupId, BackupQuery, Command, MigratorCommand, Query};
+use shardkv::MigratorCommand;
 use shardmaster::{Change, ConfigNum, ShardId};
 
 use super::Site;
@@ -76,9 +77,9 @@ fn privileged_requests() -> Vec<(&'static str, Request<Never>, Role)> {
         ("shards", to_group(Command::Backup(pause)), Role::Admin),
         ("shards", Request::query(Query::Backup(BackupQuery::Inventory).to_bytes()), Role::Admin),
         ("shards", to_group(Command::SkipVersions(vec![shard], <_>::default())), Role::Admin),
-        ("shards", to_group(Command::Migrator(freeze)), Role::Node),
+        ("shards", Request::command(shardkv::Command::Migrator(freeze).to_bytes()), Role::Node),
         ("shards", to_group(Command::Tick(<_>::default())), Role::Node),
-        ("shards", to_group(Command::Forget(Vec::new())), Role::Node),
+        ("shards", to_group(txn2pc::Command::Forget(Vec::new()).into()), Role::Node),
     ];
     for service in ["shards", "master", "registry", "lock"] {
         let change = MembershipChange::Remove(NodeId(2));

@@ -62,17 +62,22 @@ async fn open<E: ConsensusEngine>(
             erase(node.await?)
         }
         #[cfg(feature = "shardkv")]
-        Service::Shards(_, resolver) => {
+        Service::Shards(_, layer) => {
             let groups = storages.into_iter().map(|storage| (engine(), storage)).collect();
             let master = directory;
             let options = shardkv::server::NodeOptions {
                 network_config,
                 master,
                 snapshot_bytes,
-                resolver,
                 clock: Arc::new(std::time::SystemTime::now),
             };
-            erase(shardkv::server::open(options, groups).await?)
+            match layer {
+                crate::Layer::Shardkv => erase(shardkv::server::open(options, groups).await?),
+                #[cfg(feature = "txn2pc")]
+                crate::Layer::Txn2pc => erase(txn2pc::server::open(options, groups).await?),
+                #[cfg(feature = "datastore")]
+                crate::Layer::Datastore => erase(datastore::server::open(options, groups).await?),
+            }
         }
         _ => unreachable!("this service has no consensus"),
     })

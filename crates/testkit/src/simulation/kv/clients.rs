@@ -8,6 +8,7 @@ use paxosrsm::{
     clerk::{Attempt, AttemptResult, NextStep},
     message::Request,
 };
+use table::Version;
 
 use super::Node;
 use crate::simulation::{
@@ -18,18 +19,10 @@ use crate::simulation::{
 
 impl<C: Consensus> Clerk<Node<C>> for paxosrsm::Clerk {
     fn begin(&mut self, action: Invocation) -> Step<Node<C>> {
-        let command = match action {
-            Invocation::Get { key } => return send(self.query(Query::Get(key.into()).to_bytes())),
-            Invocation::Put { key, value } => Command::Put(key.into(), value.into()),
-            Invocation::Append { key, value } => Command::Append(key.into(), value.into()),
-            Invocation::Delete { key } => Command::Delete(key.into()),
-            Invocation::Cas { key, expect, value } => {
-                let expect = expect.map_or(Expect::Absent, |value| Expect::Value(value.into()));
-                Command::Cas(key.into(), expect, value.into())
-            }
-            Invocation::Txn { .. } => unreachable!("this store has no transactions"),
-        };
-        send(self.submit(command.to_bytes()))
+        send(match action {
+            Invocation::Get { key } => self.query(Query::Get(key.into()).to_bytes()),
+            write => self.submit(to_command(write).to_bytes()),
+        })
     }
 
     fn on_result(
@@ -71,20 +64,41 @@ fn send<C: Consensus>(next: Attempt) -> Step<Node<C>> {
     Step::Send(next.delay, next.to, Request::Client(next.request))
 }
 
+pub(crate) fn to_command(write: Invocation) -> Command {
+    match write {
+        Invocation::Put { key, value } => Command::Put(key.into(), value.into()),
+        Invocation::Append { key, value } => Command::Append(key.into(), value.into()),
+        Invocation::Delete { key } => Command::Delete(key.into()),
+        Invocation::Cas { key, expect, value } => {
+            let expect = expect.map_or(Expect::Absent, |value| Expect::Value(value.into()));
+            Command::Cas(key.into(), expect, value.into())
+        }
+        Invocation::Get { .. } | Invocation::Txn { .. } => unreachable!("{write:?} is no write"),
+    }
+}
+
 pub(crate) fn decode(action: &Invocation, bytes: &Bytes) -> OperationResult {
     if let Invocation::Get { .. } = action {
         let Some(QueryResult::One(found)) = QueryResult::decode(bytes) else {
             panic!("invalid result of a get: {bytes:?}")
         };
-        let (value, version) = found.map(|(value, version)| (value.to_vec(), version.0)).unzip();
-        return (Completion::Ok(ReturnValue::Value(value)), version);
+        return get_result(found);
     }
+    write_result(action, Response::decode(bytes).expect("a response"))
+}
+
+pub(crate) fn get_result(found: Option<(Bytes, Version)>) -> OperationResult {
+    let (value, version) = found.map(|(value, version)| (value.to_vec(), version.0)).unzip();
+    (Completion::Ok(ReturnValue::Value(value)), version)
+}
+
+pub(crate) fn write_result(action: &Invocation, response: Response) -> OperationResult {
     let answer = if let Invocation::Cas { .. } = action {
         ReturnValue::Swapped(true)
     } else {
         ReturnValue::Done
     };
-    match Response::decode(bytes).expect("a response") {
+    match response {
         Response::Written(version) => (Completion::Ok(answer), Some(version.0)),
         Response::Existed(_) => (Completion::Ok(answer), None),
         Response::CompareFailed(_) => (Completion::Ok(ReturnValue::Swapped(false)), None),

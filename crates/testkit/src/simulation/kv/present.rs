@@ -121,13 +121,12 @@ impl Service for KvStore {
     }
 }
 
-fn command_text(command: &Command) -> String {
+pub(crate) fn command_text(command: &Command) -> String {
     match command {
         Command::Put(key, value) => format!("put {} {}", text(key), text(value)),
         Command::Append(key, value) => format!("append {} {}", text(key), text(value)),
         Command::Delete(key) => format!("delete {}", text(key)),
         Command::Cas(key, _, value) => format!("cas {} {}", text(key), text(value)),
         Command::PutMany(pairs) => format!("put {} keys", pairs.len()),
-        other => format!("{other:?}"),
     }
 }

@@ -72,33 +72,33 @@ rules! {
         "A group adopts one configuration at a time, through its log. The old owner of a shard \
          goes on serving it while the new one copies it.";
     COPY: "Serve only a complete shard", "MIT 6.824, lab on sharding", "shardkv/src/transfer.rs",
-        "The new owner copies the keys, then the changes. After the freeze come the sessions and the \
-         prepared transactions, and the last chunk starts the service.";
+        "The new owner copies the keys, then the changes. After the freeze come the sessions, and what \
+         a higher layer keeps in the shard. The last chunk starts the service.";
     FREEZE: "One owner at a time", "MIT 6.824, lab on sharding", "shardkv/src/group/migration.rs",
         "The old owner stops serving a shard at one slot of its log, before the new owner can start.";
     DROP: "Drop the old copy last", "MIT 6.824, lab on sharding", "shardkv/src/group/migration.rs",
         "The old owner keeps a frozen shard until the shardmaster knows that the new owner has it.";
-    OWNER: "Check the owner in the log", "MIT 6.824, lab on sharding", "shardkv/src/group/execute.rs",
+    OWNER: "Check the owner in the log", "MIT 6.824, lab on sharding", "shardkv/src/group/write.rs",
         "A group checks that it serves a shard when it applies a request, not when it receives it. \
          A client that is refused asks the other group.";
     TXN_VOTE: "A vote is a log entry", "Consensus on Transaction Commit, section 3",
-        "shardkv/src/participant/votes.rs",
+        "txn2pc/src/commit/votes.rs",
         "Each shard votes once, in its group's log. With a yes it locks the keys, and can no longer \
          abort on its own.";
     DECIDE: "The votes are the decision", "Consensus on Transaction Commit, section 4",
-        "txn2pc/src/coordinator.rs",
+        "txn2pc/src/commit/coordinator.rs",
         "A transaction is committed exactly if all its shards have voted yes. The coordinator only \
          passes that on, so it needs no log.";
     RESOLVE: "Anyone can finish a transaction", "Consensus on Transaction Commit, section 4",
-        "txn2pc/src/recovery.rs",
+        "txn2pc/src/commit/recovery.rs",
         "If a transaction stays prepared, its group's leader asks the other shards for their votes, \
          and passes on the decision that follows from them.";
     FENCE: "Fence before aborting", "Consensus on Transaction Commit, section 4",
-        "shardkv/src/participant/votes.rs",
+        "txn2pc/src/commit/votes.rs",
         "A shard that has not voted could still vote yes on a late Prepare. To abort, a resolver \
          first makes it log a no.";
     QUEUE: "Wound-wait", "Rosenkrantz, Stearns and Lewis, 1978",
-        "shardkv/src/participant/scheduler.rs",
+        "txn2pc/src/waiting.rs",
         "A request waits at the leader while its keys are locked. If it is older than the holder, \
          the holder is aborted unless it has all its votes, so no cycle lasts.";
 

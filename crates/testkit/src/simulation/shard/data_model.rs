@@ -1,7 +1,8 @@
-//! Random clients that list, watch, take backups and set deadlines, beside the transactions.
+//! What `datastore` adds to the simulation: clients that list, watch, back up and set deadlines.
 //!
 //! - **Listing:** keys ascend, and each list of the transactions enters their history as one read.
 //! - **Backup:** it enters that history as one read of all lists, and its accounts add up to zero.
+//! - **Pause:** no shard of a group changes while a backup has paused it.
 //! - **Watch:** a watcher of all keys sees every version of every shard once and in order. A watcher
 //!   of a prefix sees the same changes of its keys. At the end their mirrors equal the store.
 //! - **Expiry:** no key is deleted before its deadline, although one clock of three is an hour
@@ -13,17 +14,18 @@ mod watchers;
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use bytes::Bytes;
-use histcheck::{Completion, Invocation, Operation, ReturnValue, StepKind, TxnStep};
-use paxosrsm::message::Request;
-use protocol::Time;
-use shardkv::{
-    Entry, Expiry, KeyRange, MiniTransaction, Op, Query, QueryResult, Response, Scan, ShardId,
-    ShardReply, ShardRequest, StartTimestamp, Step, Timestamp,
-};
+use datastore::{Query, QueryResult, Response, ShardQuery, Store};
+use histcheck::{Completion, ReturnValue, StepKind, TxnStep};
+use paxosrsm::{ClientRequest, Codec, message};
+use protocol::{NodeId, Time};
+use shardkv::{Request, ShardId, Step};
 use sim::{CheckResult, ClusterView};
-use txn2pc::AckAt;
+use table::{Entry, Expiry, KeyRange, Scan, Timestamp};
+use txn2pc::{AckAt, MiniTransaction, Op, StartTimestamp};
 
-use super::{Callback, Io, Node, ShardedStore, clients::Call, txn_workload::parse_list};
+use super::{
+    Callback, Extension, Io, Node, ShardedStore, clients::Call, transactions::workload::parse_list,
+};
 
 /// The Unix time at which a run begins.
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);
@@ -39,6 +41,7 @@ type Entries = BTreeMap<Bytes, Entry>;
 #[derive(Default)]
 pub(super) struct DataModel {
     watchers: Vec<watchers::Watcher>,
+    pauses: backups::Pauses,
     /// The clients that have not finished.
     running: usize,
 }
@@ -47,42 +50,87 @@ fn wall_time(now: Time) -> Timestamp {
     Timestamp(0).plus(EPOCH + now.since(Time::ZERO))
 }
 
-impl ShardedStore {
-    pub(super) fn start_data_model(&mut self, io: &mut Io) {
-        self.tell_time(io);
-        self.data_model.running = 5;
-        self.start_watcher(io, KeyRange::default());
-        self.schedule_within(io, Duration::from_secs(1), |store, io| {
+pub(super) struct Datastore;
+
+impl Extension for Datastore {
+    fn start(&self, store: &mut ShardedStore, io: &mut Io) {
+        if store.params.txn_clients == 0 {
+            return;
+        }
+        store.tell_time(io);
+        store.data_model.running = 5;
+        store.start_watcher(io, KeyRange::default());
+        store.schedule_within(io, Duration::from_secs(1), |store, io| {
             store.start_watcher(io, KeyRange::prefix("l"))
         });
-        let (lister, leaser) = (self.add_client(None), self.add_client(None));
-        self.list_repeatedly(io, lister);
-        self.set_deadlines(io, leaser);
-        self.back_up_repeatedly(io);
+        let (lister, leaser) = (store.add_client(None), store.add_client(None));
+        store.list_repeatedly(io, lister);
+        store.set_deadlines(io, leaser);
+        store.back_up_repeatedly(io);
+    }
+
+    fn timeout(&self, request: &ClientRequest, usual: Duration) -> Duration {
+        match Query::decode(&request.bytes) {
+            Some(Query::Changes(query)) if !request.is_command => query.timeout(usual),
+            _ => usual,
+        }
+    }
+
+    fn check(&self, store: &mut ShardedStore, node: NodeId, core: &Node) -> CheckResult {
+        match core.machine().and_then(|machine| machine.downcast::<Store>()) {
+            Some(state) if state.is_paused() => store.check_pause(node, state),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that all clients have finished, all leases have expired, and the mirrors are complete.
-    pub(super) fn check_data_model(&self, view: &ClusterView<'_, Node>) -> CheckResult {
-        if self.data_model.running > 0 {
+    fn check_quiescent(&self, store: &ShardedStore, view: &ClusterView<'_, Node>) -> CheckResult {
+        if store.data_model.running > 0 {
             return Err("a listing, a backup or a lease is still pending".into());
         }
         let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
         let entries = groups.flat_map(|group| group.owned()).flat_map(|(_, owned)| {
-            owned.shard.table().iter_from(&[]).map(|(key, entry)| (key.clone(), entry.clone()))
+            owned.table.iter_from(&[]).map(|(key, entry)| (key.clone(), entry.clone()))
         });
         let stored = Entries::from_iter(entries);
         match stored.keys().find(|key| key.starts_with(b"lease")) {
             Some(key) => Err(format!("expiry: {key:?} has not expired")),
-            None => watchers::check(&self.data_model.watchers, &stored),
+            None => watchers::check(&store.data_model.watchers, &stored),
         }
     }
+}
 
+/// A reply from a group that may serve only some of the shards that it was asked about.
+trait PartialReply {
+    fn unserved(&self, asked: Vec<ShardId>) -> Vec<ShardId>;
+}
+
+impl PartialReply for QueryResult {
+    fn unserved(&self, asked: Vec<ShardId>) -> Vec<ShardId> {
+        match self {
+            Self::Page(_, moved) => moved.clone(),
+            Self::Changes(changes) => changes.moved.clone(),
+            _ => asked,
+        }
+    }
+}
+
+impl PartialReply for Response {
+    fn unserved(&self, mut asked: Vec<ShardId>) -> Vec<ShardId> {
+        if let Self::Clocks(clocks) = self {
+            asked.retain(|shard| clocks.iter().all(|(served, _)| served != shard));
+        }
+        asked
+    }
+}
+
+impl ShardedStore {
     /// Tells each running replica of a group the time. The third one's clock is an hour ahead.
     fn tell_time(&mut self, io: &mut Io) {
-        for node in Vec::from_iter(self.tasks.keys().copied()) {
+        for node in Vec::from_iter(self.migrators.keys().copied()) {
             if self.hosts.remaining_pause(node, io.now).is_none() {
                 let error = Duration::from_secs(if node.0 % 10 == 3 { 3600 } else { 0 });
-                let reading = Request::WallClock(EPOCH + io.now.since(Time::ZERO) + error);
+                let reading = message::Request::WallClock(EPOCH + io.now.since(Time::ZERO) + error);
                 io.request(Duration::ZERO, node, self.pending.next_id(), reading);
             }
         }
@@ -144,11 +192,11 @@ impl ShardedStore {
     ) {
         let asked = scan.clone();
         let request = Rc::new(move |shards: Vec<_>| {
-            ShardRequest::Query(shards.clone(), Query::Scan(shards, asked.clone()))
+            ShardQuery(shards.clone(), Query::Scan(shards, asked.clone()))
         });
-        let on_replies: Callback<Vec<ShardReply>> = Box::new(move |store, io, replies| {
+        let on_replies: Callback<Vec<QueryResult>> = Box::new(move |store, io, replies| {
             let page = scan.merge(Vec::from_iter(replies.into_iter().map(|reply| match reply {
-                ShardReply::QueryResult(QueryResult::Page(page, _)) => page,
+                QueryResult::Page(page, _) => page,
                 other => panic!("a scan is answered with {other:?}"),
             })));
             for (key, entry) in page.entries {
@@ -177,37 +225,29 @@ impl ShardedStore {
 
     /// Adds a read-only transaction to the history.
     fn record_reads(&mut self, steps: Vec<TxnStep>, began: Time, ended: Time) {
-        let id = self.txn_workload.history.len() as u64 + 1;
-        let mut operation = Operation::invoked(id, id, began.0, Invocation::Txn { steps });
+        let operation = self.txns.workload.invoke(steps, began);
         operation.return_time = Some(ended.0);
         operation.outcome = Completion::Ok(ReturnValue::Done);
-        self.txn_workload.history.push(operation);
     }
 
     /// Sends `request` for each of `sets`, and for what remains of them, until all shards are served.
-    fn ask_owners(
+    fn ask_owners<R: Request<Reply: PartialReply> + 'static>(
         &mut self,
         io: &mut Io,
         client: usize,
-        request: Rc<dyn Fn(Vec<ShardId>) -> ShardRequest>,
-        (mut sets, mut replies): (Vec<Vec<ShardId>>, Vec<ShardReply>),
-        callback: Callback<Vec<ShardReply>>,
+        request: Rc<dyn Fn(Vec<ShardId>) -> R>,
+        (mut sets, mut replies): (Vec<Vec<ShardId>>, Vec<R::Reply>),
+        callback: Callback<Vec<R::Reply>>,
     ) {
         let Some(set) = sets.pop() else { return callback(self, io, replies) };
         let first = request(set.clone());
-        let on_reply: Callback<ShardReply> = Box::new(move |store, io, reply| {
+        let on_reply: Callback<Option<R::Reply>> = Box::new(move |store, io, reply| {
             let unserved = match &reply {
-                ShardReply::QueryResult(QueryResult::Page(_, moved)) => moved.clone(),
-                ShardReply::QueryResult(QueryResult::Changes(changes)) => {
-                    changes.moved.iter().copied().map(ShardId).collect()
-                }
-                ShardReply::Response(Response::Clocks(clocks)) => {
-                    set.into_iter().filter(|it| clocks.iter().all(|(done, _)| done != it)).collect()
-                }
-                _ => set,
+                Some(reply) => reply.unserved(set),
+                None => set,
             };
             sets.extend(store.clients[client].clerk.group_by_owner(&unserved));
-            replies.extend(Some(reply).filter(|reply| *reply != ShardReply::Split));
+            replies.extend(reply);
             store.schedule_within(io, Duration::from_millis(1), move |store, io| {
                 store.ask_owners(io, client, request, (sets, replies), callback)
             });
@@ -215,18 +255,20 @@ impl ShardedStore {
         self.request(io, client, first, on_reply);
     }
 
-    /// Retries `request` until it is answered.
-    fn request(
+    /// Retries `request` until it is answered. The reply is `None` if its shards are in several groups.
+    fn request<R: Request + 'static>(
         &mut self,
         io: &mut Io,
         client: usize,
-        request: ShardRequest,
-        on_reply: Callback<ShardReply>,
+        request: R,
+        on_reply: Callback<Option<R::Reply>>,
     ) {
         let (request, step) = self.clients[client].clerk.submit(request);
-        let callback: Callback<Step> = Box::new(|store, io, step| match step {
-            Step::Done(reply) => on_reply(store, io, reply),
-            other => panic!("a request that is safe to repeat has ended with {other:?}"),
+        let callback: Callback<_> = Box::new(|store, io, step| match step {
+            Step::Done(reply) => on_reply(store, io, Some(reply)),
+            Step::Split => on_reply(store, io, None),
+            Step::Refused(reason) => panic!("a request is refused: {reason:?}"),
+            _ => panic!("a request that is safe to repeat has an unknown outcome"),
         });
         let call = Call { client, request, should_give_up: Box::new(|_, _| false), callback };
         self.advance_call(io, call, step, Duration::ZERO);

@@ -22,17 +22,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use histcheck::{TxnVerdict, check_serializable};
 use paxosrsm::Slot;
 use protocol::Gid;
-use shardkv::{ConfigNum, Group, Phase, ShardId, Version};
+use shardkv::{ConfigNum, Phase, ShardId};
 use shardmaster::ShardMap;
 use sim::{CheckResult, ClusterView, World};
+use table::Version;
 
-use super::{Node, ShardedStore, node::ObservedGroup};
+use super::{
+    Node, ShardedStore,
+    node::{AnyGroup, Transfers},
+};
 use crate::simulation::{
     code_probes::CodeProbes,
-    history::{assert_appended_once, assert_linearizable, count_acknowledged},
+    history::{assert_appended_once, assert_linearizable},
 };
 
 /// The shards of a group after it has applied its log up to `upto`.
@@ -66,7 +69,7 @@ impl MigrationChecker {
         &mut self,
         gid: Gid,
         upto: Slot,
-        group: &Group,
+        group: &dyn AnyGroup,
         map: Option<&ShardMap>,
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -112,10 +115,10 @@ impl MigrationChecker {
         }
         for (shard, owned) in group.owned().filter(|(_, owned)| owned.phase.is_serving()) {
             let clock = self.clocks.entry(shard).or_default();
-            if owned.shard.clock() < *clock {
+            if owned.table.clock() < *clock {
                 return Err(format!("monotonic versions: the clock of {shard} went back at {gid}"));
             }
-            *clock = owned.shard.clock();
+            *clock = owned.table.clock();
         }
         self.groups.insert(gid, after);
         self.check_single_owner()
@@ -123,11 +126,11 @@ impl MigrationChecker {
 
     /// Checks that each shard that this replica installed equals the one that its previous owner
     /// froze.
-    pub(crate) fn check_transfers(&mut self, gid: Gid, observed: &ObservedGroup) -> CheckResult {
-        for (shard, config, digest) in &observed.frozen {
+    pub(crate) fn check_transfers(&mut self, gid: Gid, transfers: &Transfers) -> CheckResult {
+        for (shard, config, digest) in &transfers.frozen {
             self.frozen_digests.entry((*shard, *config)).or_insert(*digest);
         }
-        for (shard, config, digest) in &observed.installed {
+        for (shard, config, digest) in &transfers.installed {
             // The freeze may not have been observed yet.
             let frozen = self.frozen_digests.get(&(*shard, *config));
             if frozen.is_some_and(|frozen| frozen != digest) {
@@ -141,7 +144,7 @@ impl MigrationChecker {
     fn check_new_owner(
         &mut self,
         (gid, shard): (Gid, ShardId),
-        group: &Group,
+        group: &dyn AnyGroup,
         map: Option<&ShardMap>,
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -207,7 +210,7 @@ impl MigrationChecker {
     }
 }
 
-fn group_shards(upto: Slot, group: &Group) -> GroupShards {
+fn group_shards(upto: Slot, group: &dyn AnyGroup) -> GroupShards {
     let mut shards = GroupShards { upto, config: group.map().num, ..GroupShards::default() };
     for (shard, owned) in group.owned() {
         match owned.phase {
@@ -222,27 +225,24 @@ fn group_shards(upto: Slot, group: &Group) -> GroupShards {
     shards
 }
 
-/// Checks that all migrations have finished and no transaction is still prepared.
+/// Checks that all migrations have finished.
 pub(super) fn check_quiescent(
     view: &ClusterView<'_, Node>,
     newest: Option<&ShardMap>,
 ) -> CheckResult {
     for group in view.cores().filter_map(|(_, core)| core.machine()?.group()) {
         newest.map_or(Ok(()), |newest| check_migrations_done(group, newest))?;
-        if let Some(id) = group.prepared().first() {
-            return Err(format!("{}: transaction {id} is still prepared", group.gid()));
-        }
     }
     Ok(())
 }
 
-fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
+fn check_migrations_done(group: &dyn AnyGroup, newest: &ShardMap) -> CheckResult {
     let (gid, map) = (group.gid(), group.map());
     // A group that has left and handed over its shards receives no further configurations.
     if map.num != newest.num && newest.members(gid).is_some() {
         return Err(format!("{gid} is at {}, the newest is {}", map.num, newest.num));
     }
-    if let Some((shard, owned)) = group.owned().find(|(_, owned)| owned.phase != Phase::Serving) {
+    if let Some((shard, owned)) = group.owned().find(|(_, owned)| *owned.phase != Phase::Serving) {
         return Err(format!("{gid} has {shard} {:?}", owned.phase));
     }
     if let Some((shard, config, _)) = group.retired().next() {
@@ -259,32 +259,22 @@ fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
 /// Returns the value of `key` at the group that serves it.
 pub(super) fn final_value(world: &World<ShardedStore>, key: &[u8]) -> Bytes {
     let view = world.view();
-    let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
-    let mut serving = groups.filter_map(|group| group.shard_for_key(key));
-    serving.next().and_then(|shard| shard.get(key).value.cloned()).unwrap_or_default()
+    let mut groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
+    let table = groups.find_map(|group| group.served_table(group.map().shard_of(key)));
+    table.and_then(|table| Some(table.get(key)?.value.clone())).unwrap_or_default()
 }
 
-/// Asserts that operations are linearizable and transactions serializable.
+/// Asserts that the operations are linearizable, and what the higher layers guarantee.
 pub(super) fn verify(world: &World<ShardedStore>) -> CodeProbes {
-    let (store, txns) = (&world.system, &world.system.txn_workload);
+    let store = &world.system;
     let mut operations = store.workload.history.operations();
-    operations
-        .retain(|op| op.key().is_none_or(|key| !store.scripted_txns.written_keys.contains(key)));
+    operations.retain(|op| op.key().is_none_or(|key| !store.shared_keys.contains(key)));
     assert_appended_once(&operations, &|key| Some(final_value(world, key)));
     assert_linearizable(&operations);
-    if let Err(reason) = txns.check_counter(&final_value(world, b"counter")) {
-        panic!("{reason}");
-    }
-    match check_serializable(&txns.history) {
-        TxnVerdict::Ok(_) => {}
-        TxnVerdict::Illegal(reason) => panic!("serializability: {reason}"),
-        TxnVerdict::Incomplete(count) => panic!("serializability: {count} transactions unchecked"),
-    }
     let mut probes = store.probes.clone();
-    for group in world.view().cores().filter_map(|(_, core)| core.machine()?.observed()) {
-        probes.add("retry answered after a move", group.retries_after_migration);
-        probes.add("prepared transaction moved", group.installed_with_prepared);
+    for group in world.view().cores().filter_map(|(_, core)| core.machine()?.group()) {
+        probes.add("retry answered after a move", group.transfers().retries_after_migration);
     }
-    probes.add("acknowledged", count_acknowledged(&txns.history) + txns.committed);
+    store.extensions().iter().for_each(|it| it.verify(world, &mut probes));
     probes
 }

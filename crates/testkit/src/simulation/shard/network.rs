@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use paxosrsm::{
-    Clerk, ClientRequest, Codec,
+    Clerk, ClientRequest,
     clerk::{Attempt, AttemptResult, NextStep},
     message::{Reply, Request},
 };
@@ -79,10 +79,8 @@ impl ShardedStore {
         self.pending.in_transit.insert(request_id);
         self.pending.senders.extend(from.map(|node| (request_id, node)));
         let mut timeout = attempt.delay + self.params.workload.timeout;
-        if self.params.has_data_model
-            && let Some(shardkv::Query::Changes(query)) = Codec::decode(&attempt.request.bytes)
-        {
-            timeout = query.timeout(timeout);
+        for extension in self.extensions() {
+            timeout = extension.timeout(&attempt.request, timeout);
         }
         self.complete(io, timeout, request_id, AttemptResult::NoReply);
         let is_duplicated =

@@ -7,10 +7,15 @@ use shardmaster::Scheme;
 use sim::{Fault, FaultPlan};
 
 use super::node::replicas;
-use crate::simulation::{group::GroupParams, workload::WorkloadParams};
+use crate::{
+    Layer,
+    simulation::{group::GroupParams, workload::WorkloadParams},
+};
 
 #[derive(Clone, Debug)]
 pub struct Params {
+    /// The state machine of the groups.
+    pub layer: Layer,
     /// The number of running groups, joined or not.
     pub groups: u32,
     /// The parameters of each group and of the shardmaster.
@@ -29,17 +34,17 @@ pub struct Params {
     /// The share of clients that let their id expire instead of renewing it, per mille.
     pub expiring_client_rate: u64,
     /// The number of clients that run random transactions. A client runs one transaction at a time.
+    /// If there are any, the other random clients of `txn2pc` and `datastore` run beside them.
     pub txn_clients: usize,
     /// The share of transactions during which the client crashes, per mille.
     pub txn_crash_rate: u64,
-    /// Whether further clients list, watch, take backups and set deadlines.
-    pub has_data_model: bool,
 }
 
 impl Params {
-    /// Returns the defaults, with scripted clients only.
+    /// Returns the defaults: `shardkv`, with scripted clients only.
     pub fn new(groups: u32, replicas: u16, shards: u16) -> Self {
         Self {
+            layer: Layer::Shardkv,
             groups,
             group: GroupParams::new(replicas),
             workload: WorkloadParams::SCRIPTED,
@@ -52,14 +57,14 @@ impl Params {
             expiring_client_rate: 0,
             txn_clients: 0,
             txn_crash_rate: 0,
-            has_data_model: false,
         }
     }
 
     /// Draws random parameters with contending transactions and few other clients.
+    #[cfg(feature = "txn2pc")]
     pub fn with_transactions(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(0x7_AD_E5);
-        let mut params = Self::from_seed(seed);
+        let mut params = Self { layer: Layer::Txn2pc, ..Self::from_seed(seed) };
         params.workload.clients = rng.below(3) as usize;
         params.streams_per_client = 1;
         params.txn_clients = 2 + rng.below(5) as usize;
@@ -67,7 +72,13 @@ impl Params {
         params
     }
 
-    /// Draws random parameters without transactions.
+    /// Draws random parameters with transactions, listings, watches, backups and keys that expire.
+    #[cfg(feature = "datastore")]
+    pub fn with_data_model(seed: u64) -> Self {
+        Self { layer: Layer::Datastore, ..Self::with_transactions(seed) }
+    }
+
+    /// Draws random parameters for `shardkv` alone.
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(0x5_4A_9E);
         let replicas = [1, 1, 3, 3, 3, 3, 3, 3][rng.below(8) as usize];

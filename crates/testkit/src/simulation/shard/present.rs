@@ -1,45 +1,78 @@
-//! Describes the sharded store and its transactions. `T4.1` is request 1 of the client with id 4.
+//! Describes the sharded store. The messages of the layers above `shardkv` are in the submodules.
+
+#[cfg(feature = "datastore")]
+mod data_model;
+#[cfg(feature = "txn2pc")]
+mod transactions;
+
+use std::{any::Any, fmt::Debug};
 
 use bytes::Bytes;
 use paxos::Slot;
 use paxosrsm::{ClientRequest, Codec, sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
-    Command, Group, MigratorCommand, MiniTransaction, Op, OpResult, ParticipantCommand, Phase,
-    Query, QueryResult, RequestOutcome, Response, Shard, ShardId, TransferCursor, TxnStatus, Vote,
+    Command, MigratorCommand, Phase, Query, QueryResult, Response, ShardId, TransferCursor,
 };
 use shardmaster::{Change, ShardMaster};
-use sim::observation::{ClientView, Effect, Label, Step, Tone};
-use txn2pc::Outcome;
+use sim::observation::{ClientView, Effect, Label, Rule, Step, Tone};
+use table::Table;
 
 use super::{
-    ShardedStore,
-    node::{Machine, gid_of},
+    Node, ShardedStore,
+    node::{AnyGroup, Machine, gid_of},
 };
-use crate::simulation::present::{
-    OPERATOR, client_name, client_views, entries,
-    groups::{Node, Service},
-    operation_text, other, rules, text, value_text,
+use crate::simulation::{
+    kv::present::command_text,
+    present::{
+        OPERATOR, client_name, client_views, entries, groups::Service, operation_text, other,
+        rules, text, value_text,
+    },
+    sim_cluster::SimStore,
 };
-use crate::simulation::sim_cluster::SimStore;
+
+/// Describes the messages and the state of one layer. For those of a higher one it returns nothing.
+#[allow(unused_variables, reason = "the defaults have nothing to say")]
+trait LayerPresenter {
+    fn command(&self, bytes: &Bytes) -> Option<Label>;
+    fn query(&self, bytes: &Bytes) -> Option<Label>;
+    fn response(&self, bytes: &Bytes) -> Option<Label>;
+    fn query_result(&self, bytes: &Bytes) -> Option<Label>;
+
+    /// Says what a command with this label has done.
+    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<String> {
+        None
+    }
+
+    /// Says why a command that has just arrived waits.
+    fn received(&self, step: &Step<'_, Node>, bytes: &Bytes) -> Option<Effect> {
+        None
+    }
+
+    /// Lists what the layer keeps in a shard.
+    fn attachment(&self, attachment: &dyn Any) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns the latest operation of `client`, and whether it is pending.
+    fn activity(&self, store: &ShardedStore, client: usize) -> Option<(String, bool)> {
+        None
+    }
+}
+
+/// The lowest layer comes first, because a higher one also decodes its messages.
+const LAYERS: &[&dyn LayerPresenter] = &[
+    &Shardkv,
+    #[cfg(feature = "txn2pc")]
+    &transactions::Txn2pc,
+    #[cfg(feature = "datastore")]
+    &data_model::Datastore,
+];
 
 impl ShardedStore {
     /// Returns the indexes of the clients that do not run on a node. They are named in this order.
     fn external_clients(&self) -> impl Iterator<Item = usize> {
         (0..self.clients.len()).filter(|client| self.clients[*client].node.is_none())
-    }
-
-    /// Describes the latest scripted transaction of `client`.
-    fn txn_activity(&self, client: usize) -> Option<(String, bool)> {
-        let txns = &self.scripted_txns;
-        let (id, (_, body, handle)) = txns.begun.iter().rfind(|(_, begun)| begun.0 == client)?;
-        let result = match txns.outcomes.get(id) {
-            None => "",
-            Some(Outcome::Committed(_)) => ": committed",
-            Some(Outcome::Aborted(_)) => ": aborted",
-            Some(_) => ": outcome unknown",
-        };
-        Some((format!("T{} {}{result}", handle.id, body_text(body)), result.is_empty()))
     }
 }
 
@@ -67,8 +100,9 @@ impl Service for ShardedStore {
         let views = self.external_clients().enumerate().map(|(number, client)| {
             let stream = self.stream_clients.iter().position(|owner| *owner == client);
             let stream = stream.map(|stream| streams[stream].clone()).unwrap_or_default();
-            let (activity, is_busy) = match self.txn_activity(client) {
-                Some(txn) if stream.activity.is_empty() || txn.1 => txn,
+            let higher = LAYERS.iter().find_map(|layer| layer.activity(self, client));
+            let (activity, is_busy) = match higher {
+                Some(higher) if stream.activity.is_empty() || higher.1 => higher,
                 _ => (stream.activity, stream.is_busy),
             };
             let is_down = self.clients[client].is_dead;
@@ -88,36 +122,7 @@ impl Service for ShardedStore {
         if gid_of(node) == Gid::NONE {
             return master_command(bytes);
         }
-        let command = Command::decode(bytes)?;
-        let label = |text: String, rule| Label::new(Tone::Request, text).rule(rule);
-        let label = match &command {
-            Command::Exec { body, .. } => label(body_text(body), rules::OWNER),
-            Command::Participant(ParticipantCommand::Prepare { id, .. }) => {
-                label(format!("Prepare T{id}"), rules::TXN_VOTE)
-            }
-            Command::Participant(ParticipantCommand::Decide { decisions, .. }) => {
-                let verb = if decisions.first()?.commit { "Commit" } else { "Abort" };
-                label(format!("{verb} T{}", decisions[0].id), rules::DECIDE)
-            }
-            Command::Participant(ParticipantCommand::Fence { id, .. }) => {
-                label(format!("Fence T{id}"), rules::FENCE)
-            }
-            Command::Migrator(MigratorCommand::Reconfigure(map)) => {
-                label(map.num.to_string(), rules::ADOPT_CONFIG)
-            }
-            Command::Migrator(MigratorCommand::Freeze { shard, .. }) => {
-                label(format!("Freeze {shard}"), rules::FREEZE)
-            }
-            Command::Migrator(MigratorCommand::Install { shard, .. }) => {
-                label(format!("Install {shard}"), rules::COPY)
-            }
-            Command::Migrator(MigratorCommand::Drop { shard, .. }) => {
-                label(format!("Drop {shard}"), rules::DROP)
-            }
-            Command::Migrator(command) => other(&format!("{command:?}")),
-            command => other(&format!("{command:?}")),
-        };
-        Some(label.details(format!("{command:?}")))
+        LAYERS.iter().find_map(|layer| layer.command(bytes))
     }
 
     fn query(node: NodeId, bytes: &Bytes) -> Option<Label> {
@@ -125,15 +130,7 @@ impl Service for ShardedStore {
             let details = format!("{:?}", shardmaster::Query::decode(bytes)?);
             return Some(other(&details).details(details));
         }
-        let query = Query::decode(bytes)?;
-        let label = |text: String, rule| Label::new(Tone::Request, text).rule(rule);
-        let label = match &query {
-            Query::Read(keys) => label(format!("get {}", text(keys.first()?)), rules::OWNER),
-            Query::TxnStatus(id, _) => label(format!("Status of T{id}"), rules::RESOLVE),
-            Query::Chunk { shard, .. } => label(format!("Copy {shard}"), rules::COPY),
-            _ => other(&format!("{query:?}")),
-        };
-        Some(label.details(format!("{query:?}")))
+        LAYERS.iter().find_map(|layer| layer.query(bytes))
     }
 
     fn result(node: NodeId, request: &ClientRequest, result: &Bytes) -> Option<Label> {
@@ -148,23 +145,45 @@ impl Service for ShardedStore {
                 _ => Label::new(Tone::Yes, "ok"),
             },
             (Gid::NONE, false) => Label::new(Tone::Yes, "a result"),
-            (_, true) => {
-                let response = Response::decode(result)?;
-                response_label(&response).details(format!("{response:?}"))
-            }
-            (_, false) => {
-                let result = QueryResult::decode(result)?;
-                result_label(&result).details(format!("{result:?}"))
-            }
+            (_, true) => LAYERS.iter().find_map(|layer| layer.response(result))?,
+            (_, false) => LAYERS.iter().find_map(|layer| layer.query_result(result))?,
         })
     }
 
-    fn applied(&self, step: &Step<'_, Node<Self>>, _: Slot, bytes: &Bytes) -> Option<Effect> {
-        let group = step.core.machine()?.group()?;
-        let serves = |shard| group.owned().any(|(id, it)| id == shard && it.phase.is_serving());
+    fn applied(&self, step: &Step<'_, Node>, _: Slot, bytes: &Bytes) -> Option<Effect> {
         let label = Self::command(step.node, bytes)?;
-        let has_changed = step.before.state != step.after.state;
-        let clause = match Command::decode(bytes)? {
+        let clause = LAYERS.iter().find_map(|layer| layer.applied(step, bytes, &label))?;
+        Some(Effect::new(clause, label.rule))
+    }
+
+    fn received(step: &Step<'_, Node>, bytes: &Bytes) -> Option<Effect> {
+        LAYERS.iter().find_map(|layer| layer.received(step, bytes))
+    }
+}
+
+struct Shardkv;
+
+impl LayerPresenter for Shardkv {
+    fn command(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, command_label)
+    }
+
+    fn query(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, query_label)
+    }
+
+    fn response(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, response_label)
+    }
+
+    fn query_result(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, result_label)
+    }
+
+    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<String> {
+        let group = step.core.machine()?.group()?;
+        let serves = |shard| group.served_table(shard).is_some();
+        Some(match Command::decode(bytes)? {
             Command::Migrator(MigratorCommand::Reconfigure(map)) => format!("adopts {}", map.num),
             Command::Migrator(MigratorCommand::Freeze { shard, .. }) if !serves(shard) => {
                 format!("stops serving {shard}")
@@ -176,42 +195,18 @@ impl Service for ShardedStore {
             Command::Migrator(MigratorCommand::Drop { shard, .. }) => {
                 format!("drops its copy of {shard}")
             }
-            Command::Participant(ParticipantCommand::Prepare { id, body, .. })
-                if has_changed && group.prepared().contains(&id) =>
-            {
-                let keys = Vec::from_iter(body.keys().map(|key| text(key)));
-                format!("locks {} for T{id}", keys.join(", "))
-            }
-            Command::Exec { body, .. }
-                if !body.keys().all(|key| serves(group.map().shard_of(key))) =>
-            {
-                format!("lacks the shard for “{}”", label.text)
-            }
-            Command::Participant(ParticipantCommand::Decide { decisions, .. })
-                if !decisions.iter().any(|decision| serves(decision.shard)) =>
-            {
-                format!("lacks the shard for “{}”", label.text)
+            Command::Write(write) if !serves(group.map().shard_of(write.op.key()?)) => {
+                lacks_shard(label)
             }
             _ => return None,
-        };
-        Some(Effect::new(clause, label.rule))
+        })
     }
+}
 
-    fn received(step: &Step<'_, Node<Self>>, bytes: &Bytes) -> Option<Effect> {
-        let group = step.core.machine()?.group().filter(|_| step.after.is_leader)?;
-        let (Command::Exec { id, body, .. }
-        | Command::Participant(ParticipantCommand::Prepare { id, body, .. })) =
-            Command::decode(bytes)?
-        else {
-            return None;
-        };
-        let holder = body.keys().find_map(|key| {
-            let mut intents = group.shard_for_key(key)?.intents();
-            intents.find(|(other, it)| **other != id && it.writes.iter().any(|(k, _)| k == key))
-        });
-        let clause = format!("queues it behind the lock of T{}", holder?.0);
-        step.saved.is_empty().then(|| Effect::new(clause, rules::QUEUE))
-    }
+/// Decodes a message and labels it, with its `Debug` text as the details.
+fn describe<T: Codec + Debug>(bytes: &Bytes, label: fn(&T) -> Label) -> Option<Label> {
+    let message = T::decode(bytes)?;
+    Some(label(&message).details(format!("{message:?}")))
 }
 
 fn change_of(bytes: &Bytes) -> Option<Change> {
@@ -236,66 +231,77 @@ fn master_command(bytes: &Bytes) -> Option<Label> {
     Some(label.rule(rules::ASSIGN).details(format!("{command:?}")))
 }
 
-fn body_text(body: &MiniTransaction) -> String {
-    let ops = body.ops.iter().map(|(key, op)| match op {
-        Op::Put(value) if body.ops.len() > 1 => format!("{}={}", text(key), text(value)),
-        Op::Put(value) => format!("put {} {}", text(key), text(value)),
-        Op::Append(value) => format!("append {} {}", text(key), text(value)),
-        op => format!("{} {}", other(&format!("{op:?}")).text.to_lowercase(), text(key)),
-    });
-    Vec::from_iter(ops).join(" ")
-}
-
-fn status_label(status: TxnStatus) -> Label {
-    let tone =
-        if let TxnStatus::Prepared | TxnStatus::Committed = status { Tone::Yes } else { Tone::No };
-    match status {
-        TxnStatus::WrongGroup => wrong_group(),
-        TxnStatus::Absent => Label::new(tone, "no vote yet"),
-        _ => Label::new(tone, format!("{status:?}").to_lowercase()),
-    }
-}
-
 fn wrong_group() -> Label {
     Label::new(Tone::No, "wrong group").rule(rules::OWNER)
 }
 
-fn response_label(response: &Response) -> Label {
-    match response {
-        Response::Outcome(RequestOutcome::Committed(results)) => match results.first() {
-            Some(OpResult::Read(read)) => Label::new(Tone::Yes, value_text(read.value.as_ref())),
-            _ => Label::new(Tone::Yes, "ok"),
-        },
-        Response::Outcome(RequestOutcome::Aborted(_)) => Label::new(Tone::No, "aborted"),
-        Response::WrongGroup(_) => wrong_group(),
-        Response::Votes(votes) => {
-            match votes.iter().find(|(_, vote)| !matches!(vote, Vote::Yes(_) | Vote::Committed(_)))
-            {
-                None => Label::new(Tone::Yes, "vote yes"),
-                Some((_, Vote::WrongGroup)) => wrong_group(),
-                Some(_) => Label::new(Tone::No, "vote no"),
-            }
+fn not_yet() -> Label {
+    Label::new(Tone::No, "not yet").rule(rules::ADOPT_CONFIG)
+}
+
+fn request(text: String, rule: Rule) -> Label {
+    Label::new(Tone::Request, text).rule(rule)
+}
+
+/// Labels a reply by the name of its variant.
+fn other_reply(reply: &impl Debug) -> Label {
+    Label::new(Tone::No, other(&format!("{reply:?}")).text)
+}
+
+fn lacks_shard(command: &Label) -> String {
+    format!("lacks the shard for “{}”", command.text)
+}
+
+fn command_label(command: &Command) -> Label {
+    match command {
+        Command::Write(write) => request(command_text(&write.op), rules::OWNER),
+        Command::Migrator(MigratorCommand::Reconfigure(map)) => {
+            request(map.num.to_string(), rules::ADOPT_CONFIG)
         }
-        Response::TxnStatus(statuses) if !statuses.is_empty() => status_label(statuses[0]),
-        Response::Ok => Label::new(Tone::Yes, "ok"),
-        Response::ConfigNotReached => Label::new(Tone::No, "not yet").rule(rules::ADOPT_CONFIG),
-        _ => Label::new(Tone::No, other(&format!("{response:?}")).text),
+        Command::Migrator(MigratorCommand::Freeze { shard, .. }) => {
+            request(format!("Freeze {shard}"), rules::FREEZE)
+        }
+        Command::Migrator(MigratorCommand::Install { shard, .. }) => {
+            request(format!("Install {shard}"), rules::COPY)
+        }
+        Command::Migrator(MigratorCommand::Drop { shard, .. }) => {
+            request(format!("Drop {shard}"), rules::DROP)
+        }
+        Command::Migrator(command) => other(&format!("{command:?}")),
+    }
+}
+
+fn query_label(query: &Query) -> Label {
+    match query {
+        Query::Get(key) => request(format!("get {}", text(key)), rules::OWNER),
+        Query::Chunk { shard, .. } => request(format!("Copy {shard}"), rules::COPY),
+        _ => other(&format!("{query:?}")),
+    }
+}
+
+fn response_label(response: &Response) -> Label {
+    use kvpaxos::Response::{Existed, Written};
+    match response {
+        Response::Ok | Response::Done(Written(_) | Existed(_)) => Label::new(Tone::Yes, "ok"),
+        Response::Done(_) => Label::new(Tone::No, "refused"),
+        Response::WrongGroup(_) => wrong_group(),
+        Response::ConfigNotReached => not_yet(),
+        _ => other_reply(response),
     }
 }
 
 fn result_label(result: &QueryResult) -> Label {
     match result {
-        QueryResult::Read(reads) if !reads.is_empty() => {
-            Label::new(Tone::Yes, value_text(reads[0].value.as_ref()))
+        QueryResult::Value(found) => {
+            Label::new(Tone::Yes, value_text(found.as_ref().map(|(value, _)| value)))
         }
         QueryResult::WrongGroup(_) => wrong_group(),
-        QueryResult::TxnStatus(status) => status_label(*status),
         QueryResult::Chunk(chunk) if chunk.next == TransferCursor::End => {
             Label::new(Tone::Yes, "the last chunk")
         }
         QueryResult::Chunk(_) => Label::new(Tone::Yes, "a chunk"),
-        QueryResult::ConfigNotReached => Label::new(Tone::No, "not yet").rule(rules::ADOPT_CONFIG),
-        _ => Label::new(Tone::No, other(&format!("{result:?}")).text),
+        QueryResult::ConfigNotReached => not_yet(),
+        _ => other_reply(result),
     }
 }
 
@@ -308,19 +314,19 @@ fn master_state(master: &ShardMaster) -> Vec<String> {
     [map.num.to_string()].into_iter().chain(owners).collect()
 }
 
-fn group_state(group: &Group) -> Vec<String> {
-    let line = |id: ShardId, phase: &str, shard: &Shard| {
-        let pairs = shard.table().iter_from(&[]);
+fn group_state(group: &dyn AnyGroup) -> Vec<String> {
+    let line = |id: ShardId, phase: &str, table: &Table, attachment: &dyn Any| {
+        let pairs = table.iter_from(&[]);
         let mut items = entries(pairs.map(|(key, entry)| (key.clone(), entry.value.clone())));
-        items.extend(shard.intents().map(|(txn, _)| format!("locked by T{txn}")));
+        items.extend(LAYERS.iter().flat_map(|layer| layer.attachment(attachment)));
         format!("{id}{phase}: {}", if items.is_empty() { "empty".into() } else { items.join(", ") })
     };
     let owned = group.owned().map(|(id, owned)| match owned.phase {
-        Phase::Serving => line(id, "", &owned.shard),
-        Phase::Outgoing { .. } => line(id, " (outgoing)", &owned.shard),
-        Phase::Incoming { .. } => line(id, " (incoming)", &owned.shard),
+        Phase::Serving => line(id, "", owned.table, owned.attachment),
+        Phase::Outgoing { .. } => line(id, " (outgoing)", owned.table, owned.attachment),
+        Phase::Incoming { .. } => line(id, " (incoming)", owned.table, owned.attachment),
     });
     let frozen = group.retired().filter(|(.., retired)| !retired.is_dropped);
-    let frozen = frozen.map(|(id, _, retired)| line(id, " (frozen)", &retired.shard));
+    let frozen = frozen.map(|(id, _, it)| line(id, " (frozen)", it.table, it.attachment));
     [group.map().num.to_string()].into_iter().chain(owned).chain(frozen).collect()
 }

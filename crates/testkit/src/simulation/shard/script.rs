@@ -18,13 +18,19 @@ use super::{
     Params, ShardedStore,
     admin::{AdminRequest, join_change},
 };
-use crate::simulation::{
-    scenarios::Setup,
-    sim_cluster::{SimCluster, get, lossy_plan, put},
+use crate::{
+    Layer,
+    simulation::{
+        scenarios::Setup,
+        sim_cluster::{SimCluster, get, lossy_plan, put, reliable_plan},
+    },
 };
 
 /// How long a script waits for an operation or a migration.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(50);
+
+/// The timeouts on lossy links: between nodes, and between clients and nodes.
+const LOSSY_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(80));
 
 /// One key for each of ten shards under `Scheme::FirstByte`.
 pub const KEYS: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
@@ -47,12 +53,32 @@ impl ShardedCluster {
         Self::new(params, plan)
     }
 
+    /// Starts a cluster whose groups have all joined and installed their share of ten shards.
+    pub fn with_joined_groups(layer: Layer, groups: u32, seed: u64, loss: u64) -> Self {
+        let mut params = Params { layer, ..Params::new(groups, 3, 10) };
+        let mut plan = reliable_plan(seed);
+        params.scheme = Scheme::FirstByte;
+        params.workload.loss = loss;
+        plan.profile.loss = loss;
+        if loss > 0 {
+            // A call takes under 1 ms and choosing a value takes two calls, so short timeouts
+            // suffice.
+            (plan.profile.call_timeout, params.workload.timeout) = LOSSY_TIMEOUTS;
+        }
+        let mut cluster = Self::new(params, plan);
+        cluster.join(&(1..=groups).collect::<Vec<_>>());
+        cluster.wait_until_installed();
+        cluster
+    }
+
     /// Adds `count` clients for single-key operations.
     pub fn add_clients(&mut self, count: usize) -> Vec<usize> {
-        self.add_txn_clients(count)
-            .into_iter()
-            .map(|client| self.world.system.add_stream(client))
-            .collect()
+        let store = &mut self.world.system;
+        let add = |_| {
+            let client = store.add_client(None);
+            store.add_stream(client)
+        };
+        (0..count).map(add).collect()
     }
 
     /// Adds `count` clients and uses them to set each of `KEYS` to its own name.
@@ -261,8 +287,8 @@ pub fn unjoined_groups(groups: u32, loss: u64) -> Setup<ShardedCluster> {
 }
 
 /// Sets up groups that have all joined and installed their shards.
-pub fn serving_groups(groups: u32, loss: u64) -> Setup<ShardedCluster> {
-    Box::new(move |seed| SimCluster::with_joined_groups(groups, seed, loss))
+pub fn serving_groups(layer: Layer, groups: u32, loss: u64) -> Setup<ShardedCluster> {
+    Box::new(move |seed| SimCluster::with_joined_groups(layer, groups, seed, loss))
 }
 
 /// Sets up groups that have not joined yet, with reliable links and custom log compaction.

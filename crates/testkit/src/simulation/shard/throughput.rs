@@ -7,14 +7,13 @@ use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use serde_json::Value;
-use shardkv::{AbortReason, MiniTransaction, Op, StartTimestamp};
 use sim::{CpuCosts, Hardware};
 pub use testbed::TxnMix;
 use testbed::{Latencies, TxnKeys};
-use txn2pc::{AckAt, Outcome};
+use txn2pc::{AbortReason, AckAt, MiniTransaction, Op, Outcome, StartTimestamp};
 
 use super::{Callback, Io, Params, ShardedStore, node::gid_of, script::ShardedCluster};
-use crate::simulation::sim_cluster::reliable_plan;
+use crate::{Layer, simulation::sim_cluster::reliable_plan};
 
 /// The CPU time of a node's work, measured with a release build on an AMD EPYC.
 ///
@@ -120,6 +119,7 @@ impl Benchmark {
     /// Starts a cluster with the production settings, and waits until its groups serve.
     fn start_cluster(&self) -> ShardedCluster {
         let mut params = Params::new(self.groups, testbed::REPLICAS, SHARDS);
+        params.layer = Layer::Datastore;
         let defaults = paxos::Config::new(protocol::NodeId(1), []);
         params.group.max_in_flight_batches = defaults.max_in_flight_batches;
         params.workload.timeout = ATTEMPT_TIMEOUT;

@@ -6,17 +6,19 @@
 use std::time::Duration;
 
 use protocol::{NodeId, Rng, Time};
-use shardkv::{MiniTransaction, Op};
 use sim::Fault;
-use testkit::simulation::{
-    scenarios::{NO_LOSS, scenario_on},
-    shard::{
-        script::{KEYS, ShardedCluster, keys, serving_groups},
-        txn_script::{Value, append_op, put_op, txn_of},
+use testkit::{
+    Layer,
+    simulation::{
+        scenarios::{NO_LOSS, scenario_on},
+        shard::{
+            script::{KEYS, ShardedCluster, keys, serving_groups},
+            txn_script::{Value, append_op, put_op, txn_of},
+        },
+        sim_cluster::{put, scenario},
     },
-    sim_cluster::scenario,
 };
-use txn2pc::Outcome;
+use txn2pc::{MiniTransaction, Op, Outcome, QUEUE_TIMEOUT};
 
 use super::faults::poll_until;
 
@@ -28,7 +30,8 @@ pub(crate) fn expected_values(texts: &[&str]) -> Vec<Value> {
 #[test]
 fn all_operations_work_within_and_across_groups() {
     scenario(4, |seed| {
-        let mut cluster = ShardedCluster::with_joined_groups(1 + (seed % 2) as u32, seed, NO_LOSS);
+        let mut cluster =
+            ShardedCluster::with_joined_groups(Layer::Txn2pc, 1 + (seed % 2) as u32, seed, NO_LOSS);
         let client = cluster.add_txn_clients(1)[0];
         cluster
             .commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("b")), ("2", put_op("c"))]));
@@ -57,7 +60,7 @@ fn all_operations_work_within_and_across_groups() {
 #[test]
 fn transaction_across_partition_blocks_until_healing() {
     // An external client would reach both groups, so run the coordinators on replica nodes.
-    scenario_on(4, serving_groups(2, NO_LOSS), |cluster, _| {
+    scenario_on(4, serving_groups(Layer::Txn2pc, 2, NO_LOSS), |cluster, _| {
         let [client1, client2] =
             [11, 21].map(|node| cluster.world.system.add_client(Some(NodeId(node))));
         let key_in = |gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid).expect("a key");
@@ -86,7 +89,7 @@ fn transaction_across_partition_blocks_until_healing() {
 
 #[test]
 fn snapshot_reads_never_see_partial_transactions() {
-    scenario_on(4, serving_groups(3, NO_LOSS), |cluster, _| {
+    scenario_on(4, serving_groups(Layer::Txn2pc, 3, NO_LOSS), |cluster, _| {
         let clients = cluster.add_txn_clients(8);
         let mut reads = 0;
         cluster.commit(clients[0], &txn_of(&KEYS.map(|key| (key, put_op("start")))));
@@ -117,7 +120,7 @@ fn snapshot_reads_never_see_partial_transactions() {
 /// groups in parallel, so the order in which keys are locked varies.
 #[test]
 fn contending_clients_all_commit_eventually() {
-    scenario_on(4, serving_groups(3, NO_LOSS), |cluster, _| {
+    scenario_on(4, serving_groups(Layer::Txn2pc, 3, NO_LOSS), |cluster, _| {
         let clients = cluster.add_txn_clients(10);
         let start = cluster.world.now();
         let mut pending: Vec<(usize, u64)> = Vec::new();
@@ -144,7 +147,7 @@ fn contending_clients_all_commit_eventually() {
 
 #[test]
 fn retried_transaction_is_applied_once() {
-    scenario_on(10, serving_groups(2, 200), |cluster, _| {
+    scenario_on(10, serving_groups(Layer::Txn2pc, 2, 200), |cluster, _| {
         let client = cluster.add_txn_clients(1)[0];
         let mut expected = [String::new(), String::new()];
         for round in 0..12 {
@@ -193,7 +196,7 @@ fn applied(cluster: &ShardedCluster) -> Vec<u64> {
 /// snapshot read (a read-only transaction without locks) takes none.
 #[test]
 fn transactions_use_minimal_log_entries() {
-    scenario_on(2, serving_groups(2, NO_LOSS), |cluster, _| {
+    scenario_on(2, serving_groups(Layer::Txn2pc, 2, NO_LOSS), |cluster, _| {
         let client = cluster.add_txn_clients(1)[0];
         let group1_keys: Vec<&str> =
             KEYS.into_iter().filter(|key| cluster.owner(key) == 1).take(2).collect();
@@ -254,7 +257,7 @@ struct PendingTxn<'a> {
 
 /// Runs five clients on random keys for 50 seconds, and checks atomicity and latency.
 fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
-    let mut cluster = ShardedCluster::with_joined_groups(3, seed, loss);
+    let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 3, seed, loss);
     let (clients, mut rng, all_keys) = (cluster.add_txn_clients(5), Rng::new(seed), keys(100));
     let mut pending: Vec<PendingTxn<'_>> = Vec::new();
     let mut max_latency = Duration::ZERO;
@@ -320,7 +323,7 @@ fn random_transactions_have_bounded_latency_during_migration() {
 #[test]
 fn prepared_transaction_migrates_with_its_shard() {
     let moved = sim::seeds(10, |seed| {
-        let mut cluster = ShardedCluster::with_joined_groups(3, seed, NO_LOSS);
+        let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 3, seed, NO_LOSS);
         let clients = cluster.add_txn_clients(12);
         let (mut max_latency, mut txns) = (Duration::ZERO, Vec::new());
         for round in 0..4 {
@@ -359,7 +362,7 @@ fn prepared_transaction_migrates_with_its_shard() {
 /// commit at the first attempt.
 #[test]
 fn conflicting_prepare_waits_instead_of_aborting() {
-    scenario_on(10, serving_groups(2, NO_LOSS), |cluster, seed| {
+    scenario_on(10, serving_groups(Layer::Txn2pc, 2, NO_LOSS), |cluster, seed| {
         let clients = cluster.add_txn_clients(8);
         let key_in =
             |cluster: &ShardedCluster, gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid);
@@ -373,5 +376,36 @@ fn conflicting_prepare_waits_instead_of_aborting() {
         cluster.wait_for_outcomes(&txn_ids, Duration::from_secs(2));
         let committed = cluster.verify_tagged(clients[0], &txns);
         assert!(committed >= 5, "only {committed} of 8 committed");
+    });
+}
+
+/// A put has no timestamp of its own. Behind many clients it waits longer than [`QUEUE_TIMEOUT`], and
+/// must not lose its place when it is retried.
+#[test]
+fn put_of_hot_key_ends_under_constant_transactions() {
+    scenario_on(2, serving_groups(Layer::Txn2pc, 2, NO_LOSS), |cluster, seed| {
+        let (count, min_wait) = [(8, Duration::ZERO), (800, QUEUE_TIMEOUT)][seed as usize % 2];
+        let (clients, writer) = (cluster.add_txn_clients(count), cluster.add_clients(1)[0]);
+        let hot_keys = [1, 2]
+            .map(|gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid).expect("a key"));
+        let txn = txn_of(&hot_keys.map(|key| (key, put_op("txn"))));
+        let mut pending = vec![None; count];
+        let mut run_transactions = |cluster: &mut ShardedCluster| {
+            for (client, id) in clients.iter().zip(&mut pending) {
+                if id.is_none_or(|id| cluster.has_outcome(id)) {
+                    *id = Some(cluster.submit_txn(*client, txn.clone()));
+                }
+            }
+            cluster.run_for(Duration::from_millis(2));
+        };
+        (0..50).for_each(|_| run_transactions(cluster));
+        cluster.submit(writer, put(hot_keys[0], "plain"));
+        let (start, mut waited) = (cluster.world.now(), Duration::ZERO);
+        while cluster.is_busy(writer) {
+            run_transactions(cluster);
+            waited = cluster.world.now().since(start);
+            assert!(waited < Duration::from_secs(3), "the put starves behind {count} clients");
+        }
+        assert!(waited > min_wait, "the put waited only {waited:?}");
     });
 }

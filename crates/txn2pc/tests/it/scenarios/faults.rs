@@ -7,17 +7,19 @@ use std::time::Duration;
 
 use histcheck::Invocation;
 use protocol::NodeId;
-use shardkv::Op;
 use sim::Fault;
-use testkit::simulation::{
-    scenarios::{NO_LOSS, scenario_on},
-    shard::{
-        script::{ShardedCluster, serving_groups},
-        txn_script::{put_op, txn_of},
+use testkit::{
+    Layer,
+    simulation::{
+        scenarios::{NO_LOSS, scenario_on},
+        shard::{
+            script::{ShardedCluster, serving_groups},
+            txn_script::{put_op, txn_of},
+        },
+        sim_cluster::{get, put, scenario},
     },
-    sim_cluster::{get, put, scenario},
 };
-use txn2pc::{AbortReason, Outcome};
+use txn2pc::{AbortReason, Op, Outcome};
 
 use super::basics::expected_values;
 
@@ -35,7 +37,7 @@ fn assert_atomic_after_fault(
     delay: Duration,
     inject_fault: impl FnOnce(&mut ShardedCluster, usize),
 ) {
-    let mut cluster = ShardedCluster::with_joined_groups(2, seed, NO_LOSS);
+    let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 2, seed, NO_LOSS);
     let (client, reader) = (cluster.add_txn_clients(1)[0], cluster.add_txn_clients(1)[0]);
     cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
     cluster.commit(reader, &txn_of(&[("2", put_op("a"))]));
@@ -103,7 +105,7 @@ pub fn poll_until(cluster: &mut ShardedCluster, condition: impl Fn(&ShardedClust
 #[test]
 fn reads_resolve_transaction_of_crashed_coordinator() {
     let aborted = sim::seeds(10, |seed| {
-        let mut cluster = ShardedCluster::with_joined_groups(2, seed, NO_LOSS);
+        let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 2, seed, NO_LOSS);
         let (client, readers) = (cluster.add_txn_clients(1)[0], cluster.add_clients(2));
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
         let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
@@ -144,7 +146,7 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
 /// A restarted group restores the locks of prepared transactions before it admits new requests.
 #[test]
 fn prepared_transaction_keeps_locks_across_restart() {
-    scenario_on(10, serving_groups(2, NO_LOSS), |cluster, _| {
+    scenario_on(10, serving_groups(Layer::Txn2pc, 2, NO_LOSS), |cluster, _| {
         let (client, writer) = (cluster.add_txn_clients(1)[0], cluster.add_clients(1)[0]);
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
         let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
@@ -153,7 +155,7 @@ fn prepared_transaction_keeps_locks_across_restart() {
         cluster.world.system.kill_client(client, |_| false);
         let prepared = |cluster: &ShardedCluster| {
             let view = cluster.world.view();
-            let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
+            let groups = view.cores().filter_map(|(_, core)| core.machine()?.participant());
             groups.map(|group| group.prepared().len()).sum::<usize>()
         };
         let before = prepared(cluster);
@@ -171,7 +173,7 @@ fn prepared_transaction_keeps_locks_across_restart() {
 
 #[test]
 fn failed_condition_aborts_all_participants() {
-    scenario_on(2, serving_groups(2, NO_LOSS), |cluster, _| {
+    scenario_on(2, serving_groups(Layer::Txn2pc, 2, NO_LOSS), |cluster, _| {
         let client = cluster.add_txn_clients(1)[0];
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("7"))]));
         let add = Op::Add { delta: 1, min: 0, max: 7 };

@@ -1,6 +1,6 @@
 //! The libraries `cjson` and `bit`, which Redis adds to Lua, and a check for its patterns.
 
-use kvpaxos::MAX_VALUE;
+use datastore::MAX_VALUE;
 use mlua::{Error, Lua, LuaString, Table, Value, Variadic};
 use serde_json::Value as Json;
 

@@ -2,14 +2,22 @@
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
-use paxosrsm::Codec;
-use protocol::{Gid, Time};
-use shardkv::{BackupDriver, BackupReply, BackupRequest, QueryResult, Response};
+use datastore::{
+    BackupDriver, BackupId, BackupQuery, BackupReply, BackupRequest, Inventory, Query, QueryResult,
+    Response, Store,
+};
+use histcheck::StepKind;
+use paxosrsm::{Codec, StateMachine};
+use protocol::{Gid, NodeId, Time};
+use sim::CheckResult;
 
 use super::{Entries, Io, MAX_PAUSE, ShardedStore};
 use crate::simulation::shard::network::{command, query};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// What each group held when it was first seen paused for a backup.
+pub(super) type Pauses = BTreeMap<(Gid, BackupId), Inventory>;
 
 struct Backup {
     driver: BackupDriver,
@@ -19,6 +27,26 @@ struct Backup {
 }
 
 impl ShardedStore {
+    /// Checks that the paused `state` of `node` has not changed during its pause.
+    pub(super) fn check_pause(&mut self, node: NodeId, state: &Store) -> CheckResult {
+        let (group, result) = (state.group(), state.query(Query::Backup(BackupQuery::Inventory)));
+        let QueryResult::Backup(BackupReply::Inventory(held)) = result else {
+            panic!("an inventory is answered with {result:?}")
+        };
+        if let Some(step) = &self.txns.pending_plain
+            && step.kind == StepKind::Append
+            && self.leaders.contains(&node)
+            && group.shard_for_key(&step.key).is_some()
+        {
+            self.probes.hit("plain write met a pause");
+        }
+        let first = self.data_model.pauses.entry((group.gid(), held.last_backup));
+        if *first.or_insert_with(|| held.clone()) != held {
+            return Err(format!("pause: a shard of {} has changed during a pause", group.gid()));
+        }
+        Ok(())
+    }
+
     /// Begins an attempt. Some have a short time limit, or do not know all groups.
     pub(super) fn back_up_repeatedly(&mut self, io: &mut Io) {
         let groups = self.params.gids().filter(|_| !io.rng.chance(100)).collect();

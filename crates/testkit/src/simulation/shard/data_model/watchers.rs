@@ -3,16 +3,14 @@
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
-use kvpaxos::{
-    Change,
+use datastore::{
+    Command, Query, QueryResult, Response, ShardCommand, ShardQuery,
     watch::{Changes, ChangesQuery, Position, WatchProgress},
 };
 use protocol::ClusterId;
-use shardkv::{
-    Command, KeyRange, Query, QueryResult, Response, Scan, ShardId, ShardReply, ShardRequest,
-    Version, Write,
-};
+use shardkv::ShardId;
 use sim::CheckResult;
+use table::{Change, KeyRange, Scan, Version, Write};
 
 use super::{Callback, Entries, Io, ShardedStore, wall_time};
 
@@ -22,7 +20,7 @@ pub(super) struct Watcher {
     start: Position,
     progress: WatchProgress,
     /// The number of the open query for each set of shards.
-    open: BTreeMap<Vec<u16>, u64>,
+    open: BTreeMap<Vec<ShardId>, u64>,
     mirror: Entries,
     seen: BTreeMap<(u16, Version), Change>,
 }
@@ -31,14 +29,14 @@ impl ShardedStore {
     /// Starts the watch, lists its range, and then applies its changes.
     pub(super) fn start_watcher(&mut self, io: &mut Io, range: KeyRange) {
         let client = self.add_client(None);
-        let request = |it: Vec<_>| ShardRequest::Command(it.clone(), Command::StartWatch(it));
-        let on_replies: Callback<Vec<ShardReply>> = Box::new(move |store, io, replies| {
+        let request = |it: Vec<_>| ShardCommand(it.clone(), Command::StartWatch(it));
+        let on_replies: Callback<Vec<_>> = Box::new(move |store, io, replies| {
             let clocks = BTreeMap::from_iter(replies.into_iter().flat_map(|reply| match reply {
-                ShardReply::Response(Response::Clocks(clocks)) => clocks,
+                Response::Clocks(clocks) => clocks,
                 other => panic!("the start of a watch is answered with {other:?}"),
             }));
             let versions = clocks.into_values().collect();
-            let start = Position::new(ClusterId(1), &range, 0, versions);
+            let start = Position::new(ClusterId(1), &range, ShardId(0), versions);
             let progress = WatchProgress::new(range.clone(), start.clone(), None).expect("a start");
             let scan = Scan::new(range.clone());
             let on_listed: Callback<Entries> = Box::new(move |store, io, mirror| {
@@ -82,10 +80,7 @@ impl ShardedStore {
             }
         }
         let (client, clerk) = (watcher.client, &self.clients[watcher.client].clerk);
-        let sets = watcher.progress.shard_sets(|shards| {
-            let sets = clerk.group_by_owner(&shard_ids(shards)).into_iter();
-            sets.map(|set| set.into_iter().map(|shard| shard.0).collect()).collect()
-        });
+        let sets = watcher.progress.shard_sets(|shards| clerk.group_by_owner(shards));
         watcher.open.retain(|open, _| sets.contains(open));
         for set in sets {
             let watcher = &mut self.data_model.watchers[index];
@@ -116,14 +111,14 @@ impl ShardedStore {
         on_reply: Callback<Changes>,
     ) {
         let asked = Vec::from_iter(query.after.iter().map(|(shard, _)| *shard));
-        let (shards, can_wait) = (shard_ids(&asked), query.can_wait);
+        let (shards, can_wait) = (asked.clone(), query.can_wait);
         let request = move |shards: Vec<ShardId>| {
             let mut part = query.clone();
-            part.after.retain(|(shard, _)| shards.contains(&ShardId(*shard)));
-            ShardRequest::Query(shards, Query::Changes(part))
+            part.after.retain(|(shard, _)| shards.contains(shard));
+            ShardQuery(shards, Query::Changes(part))
         };
         let changes = move |reply| match reply {
-            ShardReply::QueryResult(QueryResult::Changes(changes)) => changes,
+            Some(QueryResult::Changes(changes)) => changes,
             _ => Changes { moved: asked.clone(), ..Changes::default() },
         };
         if can_wait {
@@ -131,17 +126,13 @@ impl ShardedStore {
                 Box::new(move |store, io, reply| on_reply(store, io, changes(reply)));
             return self.request(io, client, request(shards), on_reply);
         }
-        let on_replies: Callback<Vec<ShardReply>> = Box::new(move |store, io, replies| {
+        let on_replies: Callback<Vec<_>> = Box::new(move |store, io, replies| {
             let mut all = Changes::default();
-            replies.into_iter().for_each(|reply| all.extend(changes(reply)));
+            replies.into_iter().for_each(|reply| all.extend(changes(Some(reply))));
             on_reply(store, io, Changes { moved: Vec::new(), ..all });
         });
         self.ask_owners(io, client, Rc::new(request), (vec![shards], Vec::new()), on_replies);
     }
-}
-
-fn shard_ids(numbers: &[u16]) -> Vec<ShardId> {
-    numbers.iter().copied().map(ShardId).collect()
 }
 
 /// Checks that the mirrors equal `stored`, and that no watcher has missed a change.

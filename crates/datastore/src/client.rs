@@ -1,0 +1,113 @@
+//! The async client of the store. Each feature adds its calls in a file of its own.
+
+mod backup;
+mod expiry;
+mod scan;
+pub(crate) mod watch;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::try_join_all;
+use shardkv::{Request, ShardId};
+use tokio::time::{Instant, sleep};
+
+use crate::{Command, Connections, Error, KeyRange, Response, ShardCommand, Version};
+pub use backup::Backup;
+
+/// The pause before shards that were not where they were expected are asked for again.
+const REGROUP_DELAY: Duration = Duration::from_millis(2);
+
+/// A client of the store. Requests may run concurrently, and clones share one session.
+#[derive(Clone)]
+pub struct Client {
+    txn2pc: txn2pc::Client,
+    watches: Arc<watch::SharedByWatches>,
+}
+
+impl Client {
+    /// Creates a client that retries each operation for 5 s. Each should have a different `seed`.
+    #[must_use]
+    pub fn new(connections: Connections, seed: u64) -> Self {
+        Self { txn2pc: txn2pc::Client::new(connections, seed), watches: Arc::default() }
+    }
+
+    /// Returns a client that retries each operation of every layer for up to `timeout`.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { txn2pc: self.txn2pc.with_timeout(timeout), ..self }
+    }
+
+    /// Returns the client for transactions.
+    #[must_use]
+    pub fn txn2pc(&self) -> &txn2pc::Client {
+        &self.txn2pc
+    }
+
+    /// Returns the client for single keys.
+    #[must_use]
+    pub fn shardkv(&self) -> &shardkv::Client {
+        self.txn2pc.shardkv()
+    }
+
+    /// Returns the shards that can hold a key of `range`: all, or the one of its hash tag.
+    async fn shards_of_range(&self, range: &KeyRange) -> Result<Vec<ShardId>, Error> {
+        if !range.is_within_limits() {
+            return Err(Error::TooLarge);
+        }
+        let map = self.shardkv().fixed_map().await?;
+        let tagged = map.scheme.deciding_prefix(&range.start);
+        Ok(match tagged.map(|prefix| KeyRange::prefix(range.start.slice_ref(prefix))) {
+            Some(tagged) if tagged.covers(range) => vec![map.shard_of(&range.start)],
+            _ => map.shards().map(|(shard, _)| shard).collect(),
+        })
+    }
+
+    /// Applies `command` to each of `shards` at its owner, and returns their latest versions.
+    async fn update_shards(
+        &self,
+        shards: Vec<ShardId>,
+        command: impl Fn(Vec<ShardId>) -> Command,
+    ) -> Result<BTreeMap<ShardId, Version>, Error> {
+        let mut clocks = BTreeMap::new();
+        let request = |shards: Vec<_>| ShardCommand(shards.clone(), command(shards));
+        let on_reply = |asked: &[ShardId], reply| {
+            let Response::Clocks(served) = reply else { return None };
+            clocks.extend(served);
+            Some(asked.iter().copied().filter(|shard| !clocks.contains_key(shard)).collect())
+        };
+        ask_owners(self.shardkv(), shards, request, on_reply).await?;
+        Ok(clocks)
+    }
+}
+
+/// Sends `request` to the owners of `shards` until each shard has been served once.
+///
+/// `on_reply` gets the shards that were asked for and their reply. It returns those that the
+/// group does not serve, or `None` for an unexpected reply.
+async fn ask_owners<R: Request>(
+    client: &shardkv::Client,
+    shards: Vec<ShardId>,
+    request: impl Fn(Vec<ShardId>) -> R,
+    mut on_reply: impl FnMut(&[ShardId], R::Reply) -> Option<Vec<ShardId>>,
+) -> Result<(), Error> {
+    let deadline = client.deadline();
+    let mut sets = client.group_by_owner(&shards);
+    loop {
+        let send = |set: &Vec<_>| client.request(request(set.clone()), deadline);
+        let replies = try_join_all(sets.iter().map(send)).await?;
+        // Unserved shards stay apart from others, so that their next reply is a `WrongGroup`,
+        // from which the clerk learns the owner.
+        for (set, reply) in std::mem::take(&mut sets).into_iter().zip(replies) {
+            let unserved = match reply {
+                None => set,
+                Some(reply) => on_reply(&set, reply).ok_or(Error::Malformed)?,
+            };
+            sets.extend(client.group_by_owner(&unserved));
+        }
+        let Some(shard) = sets.iter().flatten().next() else { return Ok(()) };
+        if Instant::now() >= deadline {
+            return Err(Error::Unreachable(format!(": no group that answers serves {shard}")));
+        }
+        sleep(REGROUP_DELAY).await;
+    }
+}

@@ -1,0 +1,77 @@
+//! The store that `synod start` runs: `txn2pc` with listing, expiry, watches and backups.
+//!
+//! ```
+//! # async fn example(connections: datastore::Connections) -> Result<(), datastore::Error> {
+//! use std::time::Duration;
+//!
+//! use datastore::{Client, Expiry, KeyRange, Scan};
+//!
+//! let seed = 1; // Different for each client.
+//! let client = Client::new(connections, seed);
+//! let expiry = Expiry::In(Duration::from_secs(60));
+//! client.put_expiring("session/7".into(), "ada".into(), expiry).await?;
+//! let page = client.scan(Scan::new(KeyRange::prefix("session/"))).await?;
+//! assert_eq!(page.entries[0].0, "session/7");
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Guarantees
+//!
+//! All hold across failovers and shard moves.
+//!
+//! - **Ordered listing.** [`Client::scan`] returns keys in byte order, at a cost that depends on the
+//!   result.
+//! - **Expiry by the log.** All replicas delete an expired key at the same position, and never before
+//!   its deadline by the clocks of a majority.
+//! - **Complete watches.** A [`Watch`] returns each change once and in order, or says
+//!   that it has fallen behind.
+//! - **Consistent backups.** A [`Backup`] is the whole store at one moment, with each transaction
+//!   wholly or not at all.
+//!
+//! # Assumptions
+//!
+//! - Every group is started by [`server::open`].
+//! - For keys to expire, the clocks of a majority of their group agree.
+//!
+//! # Limits
+//!
+//! A listing is not a snapshot. A watch has no order between shards. A backup stops writes for a moment.
+//!
+//! # Where to start reading
+//!
+//! `store.rs` wraps the participant of `txn2pc`, and `store/scheduler.rs` its scheduler. Each feature
+//! has one file in `store/` and one in `client/`; [`watch`] and `backup.rs` have the protocols between
+//! the two. `docs/data-model.md` explains the design.
+
+mod backup;
+mod client;
+mod command;
+mod request;
+pub mod server;
+mod store;
+pub mod watch;
+
+pub use backup::{BackupDriver, BackupError, BackupFailed, BackupRequest, BackupSummary};
+pub use client::{
+    Backup, Client,
+    watch::{Watch, WatchError},
+};
+pub use command::{Command, LAYER, Query, QueryResult, Response};
+pub use request::{ShardCommand, ShardQuery};
+pub use shardkv::{Error, Expect};
+pub use store::{
+    Store,
+    backup::{
+        BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, MAX_PAUSE,
+        ShardCopy,
+    },
+    expiry::MAX_KEYS_PER_TICK,
+    scheduler::{IMAGE_IDLE_TIMEOUT, StoreScheduler},
+    watch::MAX_HISTORY_BYTES,
+};
+pub use table::{
+    Change, Entry, Expiry, KeyRange, MAX_KEY, MAX_PAGE_BYTES, MAX_PAGE_KEYS, MAX_VALUE, Page,
+    Projection, Scan, Timestamp, Version, Write,
+};
+pub use txn2pc::Connections;

@@ -1,0 +1,66 @@
+//! Tells the clerk of `shardkv` how to route and repeat the requests of listings and watches.
+
+use bytes::Bytes;
+use paxosrsm::Codec;
+use shardkv::{OpenRequests, Request, Route, ShardId, Verdict};
+
+use crate::{Command, Query, QueryResult, Response};
+
+/// An idempotent command for the presumed owner of these shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardCommand(pub Vec<ShardId>, pub Command);
+
+impl Request for ShardCommand {
+    type Reply = Response;
+
+    fn route(&self) -> Route {
+        Route::EachOf(self.0.clone())
+    }
+
+    fn is_command(&self) -> bool {
+        true
+    }
+
+    fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
+        Some(self.1.to_bytes())
+    }
+
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, Response)> {
+        Some(match Response::decode(bytes)? {
+            response @ Response::WrongGroup(hints) => (Verdict::WrongGroup(hints), response),
+            response => (Verdict::Done, response),
+        })
+    }
+}
+
+/// A query for the presumed owner of these shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardQuery(pub Vec<ShardId>, pub Query);
+
+impl Request for ShardQuery {
+    type Reply = QueryResult;
+
+    fn route(&self) -> Route {
+        Route::AllOf(self.0.clone())
+    }
+
+    fn is_command(&self) -> bool {
+        false
+    }
+
+    fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
+        Some(self.1.to_bytes())
+    }
+
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, QueryResult)> {
+        Some(match QueryResult::decode(bytes)? {
+            result @ QueryResult::WrongGroup(hints) => (Verdict::WrongGroup(hints), result),
+            result @ QueryResult::Blocked(_) => (Verdict::Retry, result),
+            result => (Verdict::Done, result),
+        })
+    }
+
+    fn may_wait(&self) -> bool {
+        matches!(self.1, Query::Scan(..))
+    }
+}

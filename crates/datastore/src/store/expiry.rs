@@ -1,0 +1,77 @@
+//! Expiry in a group: a due key is deleted like any other, unless a transaction has locked it.
+//!
+//! A key exists until a command deletes it, so all replicas agree, and reads compare no deadlines.
+//! The state machine knows no clock. The leader writes its time into each command that sets a
+//! deadline, and logs a *tick* with its time when a deadline is reached. The tick deletes the due keys.
+//! Deadlines move with their keys, and keys expire only in served shards.
+//!
+//! A prepared transaction has promised that what it read stays unchanged, so even a read lock
+//! delays an expiry. A busy key could be locked at every tick. A write or transaction therefore
+//! first deletes those of its own keys that are due.
+
+use bytes::Bytes;
+use shardkv::Shard;
+use table::{Timestamp, Write};
+use txn2pc::Votes;
+
+use crate::{Response, Store};
+
+/// The maximum number of keys that one tick deletes.
+pub const MAX_KEYS_PER_TICK: usize = 1000;
+
+impl Store {
+    /// Deletes up to [`MAX_KEYS_PER_TICK`] unlocked keys whose deadline is not after `now`.
+    pub(crate) fn tick(&mut self, now: Timestamp) -> Response {
+        self.now = Some(now);
+        let due = self.group().served_shards().flat_map(|(_, shard)| {
+            let due = shard.table().deadlines().take_while(move |(deadline, _)| *deadline <= now);
+            due.map(|(_, key)| key).filter(|key| !shard.attachment.locks.is_locked(key))
+        });
+        self.delete(due.take(MAX_KEYS_PER_TICK).cloned().collect());
+        Response::Ok
+    }
+
+    /// Deletes those of `keys` that are due and unlocked.
+    pub(crate) fn delete_due_keys<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) {
+        let Some(now) = self.now else { return };
+        let is_due = |key: &&Bytes| {
+            self.group().shard_for_key(key).is_some_and(|shard| {
+                shard
+                    .table()
+                    .get(key)
+                    .and_then(|entry| entry.deadline)
+                    .is_some_and(|deadline| deadline <= now)
+                    && !shard.attachment.locks.is_locked(key)
+            })
+        };
+        self.delete(keys.into_iter().filter(is_due).cloned().collect());
+    }
+
+    fn delete(&mut self, keys: Vec<Bytes>) {
+        let group = self.participant.group_mut();
+        for key in keys {
+            let deleted = group
+                .update_if_serving(group.map().shard_of(&key), |it| it.write(&key, &Write::Delete));
+            deleted.expect("only keys of served shards are due");
+        }
+    }
+
+    /// Returns the time at which a tick would next have an effect.
+    pub(crate) fn next_due(&self) -> Option<Timestamp> {
+        let now = self.now.filter(|_| !self.is_paused())?;
+        let earliest = |(_, shard): (_, &Shard<Votes>)| {
+            let mut deadlines = shard.table().deadlines();
+            deadlines
+                .find(|(due, key)| *due > now || !shard.attachment.locks.is_locked(key))
+                .map(|it| it.0)
+        };
+        self.group().served_shards().filter_map(earliest).min()
+    }
+}
+
+/// Returns whether a key has a deadline, or gets one from a prepared transaction.
+pub(super) fn has_deadlines(shard: &Shard<Votes>) -> bool {
+    let mut writes = shard.attachment.intents.values().flat_map(|intent| &intent.writes);
+    shard.table().deadlines().next().is_some()
+        || writes.any(|(_, it)| matches!(it, Write::Set(_, Some(_)) | Write::Deadline(Some(_))))
+}

@@ -1,0 +1,218 @@
+//! The client's side of a watch, without I/O: its position, and what it asks next.
+//!
+//! The position advances only as changes are handed out, and queries start from the position. A
+//! lost reply, a failover or a restart from a saved position therefore repeats or skips nothing.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    fmt,
+    str::FromStr,
+};
+
+use itertools::Itertools;
+use paxosrsm::state_machine::{encode, fingerprint};
+use protocol::ClusterId;
+use shardmaster::{MAX_SHARDS, ShardId};
+
+use super::{Changes, ChangesQuery};
+use crate::{Change, KeyRange, Version};
+
+/// The point from which a watch continues. It converts to and from text, to be saved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Position {
+    /// The store that has issued the versions.
+    pub cluster: ClusterId,
+    /// A hash of the watched range. The watcher of another range has not seen these changes.
+    pub range_hash: u64,
+    /// The lowest of the watched shards, which are consecutive.
+    pub first_shard: ShardId,
+    /// The last version seen in each shard.
+    pub versions: Vec<Version>,
+}
+
+/// The reason why a watch cannot continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WatchEnded {
+    /// The store has discarded a change that the watcher has not seen.
+    #[error(
+        "the watch has fallen too far behind, and changes are no longer kept: start a new watch, \
+         then list the keys"
+    )]
+    Compacted,
+    /// The position is of another store, or of another range.
+    #[error("the position is of another store or prefix: start a new watch, then list the keys")]
+    ForeignPosition,
+}
+
+/// The state of one watch.
+#[derive(Clone, Debug)]
+pub struct WatchProgress {
+    range: KeyRange,
+    position: Position,
+    /// The changes that have arrived and are not handed out yet.
+    pending: VecDeque<(ShardId, Change)>,
+    /// The versions that the position takes once `pending` is empty.
+    examined: Vec<(ShardId, Version)>,
+    /// Sets of shards that their presumed owner does not serve. Each is asked for on its own, so
+    /// that the search for its owner does not delay the other shards.
+    moved: BTreeSet<Vec<ShardId>>,
+    /// A query begins after this shard, so that a busy shard cannot fill every reply.
+    last_read: ShardId,
+    is_compacted: bool,
+    /// The shards that no reply has read to their end since [`begin_catch_up`](Self::begin_catch_up).
+    unconfirmed: BTreeSet<ShardId>,
+}
+
+impl WatchProgress {
+    /// Begins a watch at `current`, the present position of its shards, or resumes it from `saved`.
+    ///
+    /// # Errors
+    ///
+    /// If `saved` does not belong to the same store and range.
+    pub fn new(
+        range: KeyRange,
+        current: Position,
+        saved: Option<Position>,
+    ) -> Result<Self, WatchEnded> {
+        let scope = |it: &Position| (it.cluster, it.range_hash, it.first_shard, it.versions.len());
+        if saved.as_ref().is_some_and(|saved| scope(saved) != scope(&current)) {
+            return Err(WatchEnded::ForeignPosition);
+        }
+        let (pending, examined, moved, last_read, is_compacted, unconfirmed) = Default::default();
+        let position = saved.unwrap_or(current);
+        Ok(Self { range, position, pending, examined, moved, last_read, is_compacted, unconfirmed })
+    }
+
+    /// Hands out the next change, or `None` if a reply is needed first.
+    ///
+    /// # Errors
+    ///
+    /// [`WatchEnded::Compacted`], after all changes that have arrived.
+    pub fn next_change(&mut self) -> Result<Option<Change>, WatchEnded> {
+        if let Some((shard, change)) = self.pending.pop_front() {
+            self.position.set(shard, change.version);
+            return Ok(Some(change));
+        }
+        self.examined.drain(..).for_each(|(shard, version)| self.position.set(shard, version));
+        if self.is_compacted { Err(WatchEnded::Compacted) } else { Ok(None) }
+    }
+
+    /// Returns the sets of shards for which one query each should be open. The caller drops its
+    /// other queries. `by_owner` partitions shards by their presumed owner.
+    pub fn shard_sets(
+        &self,
+        by_owner: impl Fn(&[ShardId]) -> Vec<Vec<ShardId>>,
+    ) -> Vec<Vec<ShardId>> {
+        let moved = BTreeSet::from_iter(self.moved.iter().flatten());
+        let settled = self.position.shards().filter(|shard| !moved.contains(shard)).collect_vec();
+        let sets = by_owner(&settled).into_iter().filter(|set| !set.is_empty());
+        sets.chain(self.moved.iter().cloned()).collect()
+    }
+
+    /// Returns the query for one of the [`shard_sets`](Self::shard_sets).
+    ///
+    /// # Panics
+    ///
+    /// If a reply has arrived since [`next_change`](Self::next_change) last returned `None`.
+    #[must_use]
+    pub fn query(&self, shards: &[ShardId]) -> ChangesQuery {
+        assert!(self.pending.is_empty(), "a query would fetch the pending changes again");
+        let Position { first_shard, versions, .. } = &self.position;
+        let version = |shard: &ShardId| (*shard, versions[usize::from(shard.0 - first_shard.0)]);
+        let mut after = shards.iter().map(version).collect_vec();
+        after.rotate_left(shards.partition_point(|shard| *shard <= self.last_read));
+        ChangesQuery { range: self.range.clone(), after, can_wait: !self.moved.contains(shards) }
+    }
+
+    /// Handles the reply to the open query for `shards`. A failed query counts as an empty reply.
+    pub fn on_reply(&mut self, shards: &[ShardId], mut reply: Changes) {
+        self.moved.remove(shards);
+        reply.moved.retain(|shard| shards.contains(shard));
+        if !reply.moved.is_empty() {
+            self.moved.insert(reply.moved.into_iter().sorted().collect());
+        }
+        self.last_read = reply.examined.last().map_or(self.last_read, |(shard, _)| *shard);
+        if !reply.is_partial {
+            reply.examined.iter().for_each(|(shard, _)| _ = self.unconfirmed.remove(shard));
+        }
+        self.pending.extend(reply.changes);
+        self.examined.extend(reply.examined);
+        self.is_compacted |= reply.is_compacted;
+    }
+
+    /// Begins to wait for a complete reply for each shard. The caller drops its open queries, whose
+    /// replies may be of any age.
+    pub fn begin_catch_up(&mut self) {
+        self.unconfirmed = self.position.shards().collect();
+    }
+
+    /// Returns whether all changes from before [`begin_catch_up`](Self::begin_catch_up) have arrived.
+    #[must_use]
+    pub fn has_caught_up(&self) -> bool {
+        self.unconfirmed.is_empty()
+    }
+
+    /// Returns the position after the last change that was handed out.
+    #[must_use]
+    pub fn position(&self) -> &Position {
+        &self.position
+    }
+
+    /// Returns whether a change has arrived that is not handed out yet.
+    #[must_use]
+    pub fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+}
+
+impl Position {
+    /// Creates the position of a watch of `range` that has seen `versions`, from `first_shard` on.
+    #[must_use]
+    pub fn new(
+        cluster: ClusterId,
+        range: &KeyRange,
+        first_shard: ShardId,
+        versions: Vec<Version>,
+    ) -> Self {
+        let mut encoded = Vec::new();
+        encode(range, &mut encoded);
+        Self { cluster, range_hash: fingerprint(0, &encoded), first_shard, versions }
+    }
+
+    fn shards(&self) -> impl Iterator<Item = ShardId> {
+        let count = u16::try_from(self.versions.len()).unwrap_or(u16::MAX);
+        (self.first_shard.0..self.first_shard.0.saturating_add(count)).map(ShardId)
+    }
+
+    fn set(&mut self, shard: ShardId, version: Version) {
+        let index = usize::from(shard.0.wrapping_sub(self.first_shard.0));
+        self.versions.get_mut(index).into_iter().for_each(|seen| *seen = version);
+    }
+}
+
+/// Writes `CLUSTER:RANGE:SHARD:VERSION,...` with a final period, which shows that nothing is cut off.
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let versions = self.versions.iter().map(|version| version.0).format(",");
+        write!(f, "{}:{:x}:{}:{versions}.", self.cluster, self.range_hash, self.first_shard.0)
+    }
+}
+
+impl FromStr for Position {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = || {
+            let (cluster, range, first, versions) =
+                text.strip_suffix('.')?.split(':').collect_tuple()?;
+            let versions = versions.splitn(MAX_SHARDS.into(), ',');
+            Some(Self {
+                cluster: ClusterId(u64::from_str_radix(cluster, 16).ok()?),
+                range_hash: u64::from_str_radix(range, 16).ok()?,
+                first_shard: ShardId(first.parse().ok()?),
+                versions: versions.map(|it| it.parse().map(Version)).try_collect().ok()?,
+            })
+        };
+        parse().ok_or("this is not the position of a watch")
+    }
+}

@@ -1,0 +1,140 @@
+//! The leader's queries that wait for a change, so that watchers need not poll.
+//!
+//! After each batch, its changed keys are sorted once and searched for each waiting range. Safety
+//! does not depend on this: a query that is released is evaluated again, from a position before
+//! which it is known to have no change.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use protocol::{Responder, Time};
+use shardkv::ShardId;
+use table::{Table, Version};
+
+use super::ChangesQuery;
+
+/// How long a query is held. Shorter than the client's timeout for one attempt.
+pub const MAX_HOLD: Duration = Duration::from_millis(500);
+/// The maximum number of queries that the leader of one group holds.
+pub const MAX_HELD_QUERIES: usize = 4096;
+
+#[derive(Debug)]
+struct HeldQuery {
+    responder: Responder,
+    query: ChangesQuery,
+    until: Time,
+}
+
+/// The part of a leader's scheduler that holds [`ChangesQuery`]s.
+#[derive(Debug, Default)]
+pub struct Watchers {
+    now: Time,
+    /// Oldest first.
+    held: VecDeque<HeldQuery>,
+    /// For each shard of a held query, the version up to which no held query has a change.
+    searched: BTreeMap<ShardId, Version>,
+    released: VecDeque<(Responder, ChangesQuery)>,
+}
+
+impl Watchers {
+    /// Holds a query whose reply [is idle](super::Changes::is_idle). `table` returns the table of a
+    /// served shard.
+    ///
+    /// # Errors
+    ///
+    /// Returns the responder if [`MAX_HELD_QUERIES`] are held already.
+    pub fn hold<'a>(
+        &mut self,
+        responder: Responder,
+        query: ChangesQuery,
+        table: impl Fn(ShardId) -> Option<&'a Table>,
+    ) -> Result<(), Responder> {
+        if self.held.len() >= MAX_HELD_QUERIES {
+            return Err(responder);
+        }
+        for &(shard, after) in &query.after {
+            self.searched.entry(shard).or_insert_with(|| table(shard).map_or(after, Table::clock));
+        }
+        self.held.push_back(HeldQuery { responder, query, until: self.now.plus(MAX_HOLD) });
+        Ok(())
+    }
+
+    /// Releases the queries whose range has changed, or all if a shard has left or lost its history.
+    pub fn on_batch_applied<'a>(&mut self, table: impl Fn(ShardId) -> Option<&'a Table>) {
+        if self.held.is_empty() {
+            return self.searched.clear();
+        }
+        let (mut keys, mut clocks) = (Vec::new(), Vec::new());
+        for (&shard, &searched) in &self.searched {
+            match table(shard).and_then(|table| Some((table, table.changes_after(searched)?))) {
+                Some((table, _)) if table.clock() == searched => {}
+                Some((table, changes)) => {
+                    keys.extend(changes.map(|change| &change.key));
+                    clocks.push((shard, table.clock()));
+                }
+                None => {
+                    self.release_if(|_| true);
+                    return self.searched.clear();
+                }
+            }
+        }
+        if !keys.is_empty() {
+            keys.sort_unstable();
+            self.release_if(|ChangesQuery { range, .. }| {
+                let first = keys.get(keys.partition_point(|key| **key < range.start));
+                first.is_some_and(|key| range.contains(key))
+            });
+            self.searched.extend(clocks);
+        }
+    }
+
+    /// Advances the clock, and releases the queries that have waited for [`MAX_HOLD`].
+    pub fn advance(&mut self, now: Time) {
+        self.now = now;
+        while let Some(held) = self.held.pop_front_if(|held| held.until <= now) {
+            self.release(held);
+        }
+    }
+
+    /// Returns when [`advance`](Self::advance) must be called next.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Time> {
+        self.held.front().map(|held| held.until)
+    }
+
+    /// Returns whether [`next_released`](Self::next_released) would return a query.
+    #[must_use]
+    pub fn has_released(&self) -> bool {
+        !self.released.is_empty()
+    }
+
+    /// Removes the next query to [answer now](paxosrsm::Scheduled::AnswerNow).
+    pub fn next_released(&mut self) -> Option<(Responder, ChangesQuery)> {
+        self.released.pop_front()
+    }
+
+    /// Removes all queries, because the replica has stopped leading.
+    pub fn drain(&mut self) -> impl Iterator<Item = Responder> {
+        self.searched.clear();
+        let held = self.held.drain(..).map(|held| held.responder);
+        held.chain(self.released.drain(..).map(|(responder, _)| responder))
+    }
+
+    fn release_if(&mut self, should_release: impl Fn(&ChangesQuery) -> bool) {
+        for held in std::mem::take(&mut self.held) {
+            match should_release(&held.query) {
+                true => self.release(held),
+                false => self.held.push_back(held),
+            }
+        }
+    }
+
+    fn release(&mut self, HeldQuery { responder, mut query, .. }: HeldQuery) {
+        for (shard, after) in &mut query.after {
+            *after = self.searched[shard].max(*after);
+        }
+        self.released.push_back((responder, ChangesQuery { can_wait: false, ..query }));
+    }
+}

@@ -1,0 +1,29 @@
+//! Tests of listing, expiry, watches and backups.
+#![allow(unreachable_pub, reason = "a test program exports nothing")]
+
+// Helpers, without tests
+mod fixture;
+
+// Listing, expiry, watches and backups, without a network
+mod backup;
+mod expiry;
+mod history;
+mod scan;
+mod validation;
+mod watch;
+
+// A backup with messages in any order
+mod model_check;
+
+// Real servers
+mod end_to_end;
+
+// Simulated random faults
+mod random_runs;
+
+// Byte formats
+mod golden;
+
+/// The simulations spend a third of their time in the system's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

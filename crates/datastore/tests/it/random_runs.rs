@@ -1,0 +1,19 @@
+//! Runs whose sizes, workload and faults are drawn from the seed.
+
+use testkit::simulation::{random_runs::run_seeds, shard::random_run::run_data_model};
+
+/// The states that half of all runs must reach, as labels of code probes.
+const COMMON_PROBES: &[&str] =
+    &["keys listed", "backup taken", "key expired", "watched shard moved"];
+/// The rare states that `cargo xtask soak` must reach.
+const RARE_PROBES: &[&str] =
+    &["plain write met a lock", "plain get met a lock", "plain write met a pause"];
+
+#[test]
+fn listings_watches_backups_and_expiry_survive_faults() {
+    let runs = run_seeds(60, run_data_model, &[COMMON_PROBES, RARE_PROBES].concat());
+    for label in COMMON_PROBES.iter().filter(|_| !sim::is_replay()) {
+        let reached = runs.iter().filter(|(probes, _)| probes.count(label) > 0).count();
+        assert!(2 * reached >= runs.len(), "only {reached} runs: {label}");
+    }
+}

@@ -1,0 +1,112 @@
+//! The requests that a server accepts, and the roles that they need.
+
+use datastore::{
+    BackupCommand, BackupId, BackupQuery, Command, KeyRange, MAX_KEY, Query, Response, Scan, Store,
+    Timestamp, Version, watch::ChangesQuery,
+};
+use net::Role;
+use paxosrsm::{
+    Codec,
+    RequestError::{Malformed, TooLarge},
+    StateMachine,
+    client_service::RequestValidator,
+};
+use protocol::NodeId;
+use shardkv::{ConfigNum, ShardId};
+use shardmaster::MAX_SHARDS;
+use testkit::b;
+
+use crate::fixture::{Harness, decide, freeze, write};
+
+const PEER: Option<NodeId> = Some(NodeId(1));
+
+fn shards(count: u16) -> Vec<ShardId> {
+    (0..count).map(ShardId).collect()
+}
+
+/// Returns a scan and a query for changes, each of `count` shards.
+fn range_queries(count: u16, range: KeyRange) -> [Query; 2] {
+    let after = shards(count).into_iter().map(|shard| (shard, Version(0))).collect();
+    let scan = Query::Scan(shards(count), Scan::new(range.clone()));
+    [scan, Query::Changes(ChangesQuery { range, after, can_wait: true })]
+}
+
+#[test]
+fn command_of_each_layer_needs_its_role() {
+    for (command, role) in [
+        (write(1, kvpaxos::Command::Delete(b("k"))), Role::Client),
+        (freeze(ConfigNum(1)), Role::Node),
+        (decide(1, true), Role::Client),
+        (txn2pc::Command::Forget(Vec::new()).into(), Role::Node),
+        (Command::StartWatch(shards(MAX_SHARDS)), Role::Client),
+        (Command::SkipVersions(shards(1), Version(9)), Role::Admin),
+        (Command::Backup(BackupCommand::End(BackupId::default())), Role::Admin),
+    ] {
+        assert_eq!(Store::role_for_command(&command.to_bytes()), role, "{command:?}");
+        assert_eq!(Store::validate_command(PEER, &command.to_bytes()), Ok(()), "{command:?}");
+    }
+}
+
+#[test]
+fn only_the_queries_of_a_backup_need_an_administrator() {
+    let [scan, changes] = range_queries(MAX_SHARDS, KeyRange::default());
+    for (query, role) in [
+        (Query::Txn2pc(shardkv::Query::Get(b("k")).into()), Role::Client),
+        (txn2pc::Query::Read(vec![b("k")]).into(), Role::Client),
+        (scan, Role::Client),
+        (changes, Role::Client),
+        (Query::Backup(BackupQuery::Inventory), Role::Admin),
+    ] {
+        assert_eq!(Store::role_for_query(&query.to_bytes()), role, "{query:?}");
+        assert_eq!(Store::validate_query(None, &query.to_bytes()), Ok(()), "{query:?}");
+    }
+}
+
+#[test]
+fn not_even_a_node_may_send_the_commands_of_the_leader() {
+    for command in
+        [Command::Tick(Timestamp(1)), Command::Shrink(0), txn2pc::Command::Shrink(0).into()]
+    {
+        assert_eq!(Store::validate_command(PEER, &command.to_bytes()), Err(Malformed));
+    }
+}
+
+#[test]
+fn lower_layers_check_their_own_requests() {
+    let long_key = write(1, kvpaxos::Command::Delete(vec![0; MAX_KEY + 1].into()));
+    assert_eq!(Store::validate_command(None, &long_key.to_bytes()), Err(TooLarge));
+    assert_eq!(Store::validate_command(None, &freeze(ConfigNum(1)).to_bytes()), Err(Malformed));
+    let orphans = txn2pc::Query::OrphanedTxns(None).to_bytes();
+    assert_eq!(Store::validate_query(None, &orphans), Err(Malformed));
+}
+
+#[test]
+fn requests_beyond_the_limits_are_refused() {
+    for command in [
+        Command::StartWatch(shards(0)),
+        Command::StartWatch(shards(MAX_SHARDS + 1)),
+        Command::SkipVersions(shards(0), Version(9)),
+        Command::SkipVersions(shards(1), Version::SKIP_LIMIT),
+    ] {
+        assert_eq!(Store::validate_command(None, &command.to_bytes()), Err(TooLarge));
+        assert_eq!(Harness::new(1, &[1]).group(1).apply(command), Response::Refused);
+    }
+    for (count, prefix_bytes) in [(0, 1), (MAX_SHARDS + 1, 1), (1, 2 * MAX_KEY)] {
+        for query in range_queries(count, KeyRange::prefix(vec![0; prefix_bytes])) {
+            assert_eq!(Store::validate_query(None, &query.to_bytes()), Err(TooLarge));
+        }
+    }
+}
+
+#[test]
+fn truncated_requests_are_malformed() {
+    let command = Command::SkipVersions(shards(2), Version(300)).to_bytes();
+    for cut in 0..command.len() {
+        assert_eq!(Store::validate_command(PEER, &command.slice(..cut)), Err(Malformed));
+    }
+    for query in range_queries(2, KeyRange::prefix("k")).map(|query| query.to_bytes()) {
+        for cut in 0..query.len() {
+            assert_eq!(Store::validate_query(PEER, &query.slice(..cut)), Err(Malformed));
+        }
+    }
+}

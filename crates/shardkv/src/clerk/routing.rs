@@ -1,0 +1,314 @@
+//! Finds the replica for each attempt: the leader of the group that serves the request's shards.
+//!
+//! The cached shard map names the owner. While a shard migrates, its old owner still serves it, and
+//! the router remembers that as a *redirect*. A group that has newer members than the map answers
+//! with them, and the router corrects its copy.
+
+use std::{sync::Arc, time::Duration};
+
+use paxosrsm::{
+    Members,
+    clerk::{Backoff, LeaderHints, MAX_BACKOFF, MIN_BACKOFF},
+};
+use protocol::{NodeId, Rng};
+use shardmaster::{ConfigNum, Gid, GroupInfo, ShardId, ShardMap};
+
+use super::{Clerk, PendingRequest};
+use crate::{Map, Route, WrongGroup};
+
+/// How many times one request is redirected to the old owner of a migrating shard. After that, the
+/// request waits at the new owner, and tries the old one only once in this many attempts.
+const MAX_REDIRECTS: u32 = 8;
+
+/// How many times a request waits for a group that is behind the cached map. It then checks that the
+/// shardmaster still has that map.
+const MAX_WAITS: u32 = 16;
+
+/// What to do next for a request. See [`Step`](super::Step).
+pub(super) enum Next {
+    Send { delay: Duration, membership: u64 },
+    FetchMap(ConfigNum, Duration),
+    Split,
+}
+
+/// What one request has tried so far.
+#[derive(Clone, Debug)]
+pub(super) struct Search {
+    route: Route,
+    /// Whether a new map was requested because the shards seemed to be in several groups.
+    has_rechecked_map: bool,
+    backoff: Backoff,
+    /// Attempts that ended without a result or a usable leader hint.
+    failed_attempts: usize,
+    /// How many times the new owner did not have the shard yet.
+    redirects: u32,
+    /// How many times the group was behind the cached map.
+    waits: u32,
+    /// The group of the last attempt.
+    pub(super) gid: Gid,
+    /// The replica of the last attempt.
+    pub(super) to: NodeId,
+}
+
+impl Search {
+    pub(super) fn new(route: Route) -> Self {
+        let (has_rechecked_map, backoff, failed_attempts, redirects, waits, gid, to) =
+            Default::default();
+        Self { route, has_rechecked_map, backoff, failed_attempts, redirects, waits, gid, to }
+    }
+}
+
+/// What a client knows of the groups and their leaders.
+#[derive(Clone, Debug)]
+pub(super) struct Router {
+    map: Option<Arc<ShardMap>>,
+    /// The last answer of the shardmaster's leader, without the corrections in `map`.
+    latest_map: Option<Arc<ShardMap>>,
+    /// The presumed leader of each group.
+    leaders: Map<Gid, NodeId>,
+    /// Ignores leader hints that name a replica which was recently unreachable.
+    hint_filter: LeaderHints,
+    /// Overrides of the map: the old owners that still serve migrating shards.
+    redirects: Map<ShardId, Gid>,
+    rng: Rng,
+}
+
+impl Router {
+    pub(super) fn new(seed: u64) -> Self {
+        let (map, latest_map, leaders, hint_filter, redirects) = Default::default();
+        Self { map, latest_map, leaders, hint_filter, redirects, rng: Rng::new(seed) }
+    }
+
+    /// Chooses the group and the replica of the next attempt.
+    pub(super) fn attempt(&mut self, search: &mut Search, delay: Duration) -> Next {
+        let Some(map) = &self.map else { return Next::FetchMap(ConfigNum(0), delay) };
+        let gid = match &search.route {
+            Route::Key(key) => self.owner(map, map.shard_of(key)),
+            Route::Group(gid) => *gid,
+            Route::AllOf(shards) | Route::EachOf(shards) => {
+                let mut owners = shards.iter().map(|shard| self.owner(map, *shard));
+                let gid = owners.next().unwrap_or(Gid::NONE);
+                if owners.any(|other| other != gid) {
+                    return Next::Split;
+                }
+                gid
+            }
+        };
+        let group = map.group_info(gid).filter(|group| !group.members.is_empty());
+        let Some(&GroupInfo { ref members, membership, .. }) = group else {
+            // The shard is unassigned. A later configuration may assign it.
+            return Next::FetchMap(map.num, delay.max(MAX_BACKOFF));
+        };
+        let leader = self.leaders.get(&gid).filter(|leader| members.contains_key(leader)).copied();
+        let to = leader.unwrap_or_else(|| {
+            let index = self.rng.below(members.len() as u64) as usize;
+            let to = members.keys().nth(index).copied().unwrap_or_default();
+            self.leaders.insert(gid, to);
+            to
+        });
+        (search.gid, search.to) = (gid, to);
+        Next::Send { delay, membership }
+    }
+
+    /// Notes that a replica has answered, and whom it takes for the leader.
+    pub(super) fn on_reply(&mut self, search: &Search, leader: Option<NodeId>) {
+        self.hint_filter.on_reply(search.to);
+        let leader = self.hint_filter.filter(leader);
+        self.leaders.extend(leader.map(|leader| (search.gid, leader)));
+    }
+
+    pub(super) fn on_unreachable(&mut self, search: &mut Search) -> Next {
+        self.hint_filter.on_unreachable(search.to);
+        self.try_other_replica(search, None)
+    }
+
+    /// Notes a group's new members in the cached map, which needs no shardmaster.
+    pub(super) fn on_members(&mut self, search: &mut Search, members: &Members) -> Next {
+        let Some(map) = self.map.as_mut().map(Arc::make_mut) else { return self.retry(search) };
+        map.update_members(search.gid, members);
+        match map.group_info(search.gid) {
+            Some(group) if group.identity == members.identity => self.retry(search),
+            _ => self.try_other_replica(search, None),
+        }
+    }
+
+    /// Retries the request after a backoff.
+    pub(super) fn retry(&mut self, search: &mut Search) -> Next {
+        let delay = search.backoff.after_refusal(&mut self.rng);
+        self.attempt(search, delay)
+    }
+
+    fn shards_of(&self, search: &Search) -> Vec<ShardId> {
+        match &search.route {
+            Route::Key(key) => self.map.iter().map(|map| map.shard_of(key)).collect(),
+            Route::AllOf(shards) | Route::EachOf(shards) => shards.clone(),
+            Route::Group(_) => Vec::new(),
+        }
+    }
+
+    /// Returns the group to contact for `shard`, ignoring redirects to groups that are lost or no
+    /// longer in the map.
+    fn owner(&self, map: &ShardMap, shard: ShardId) -> Gid {
+        let redirect = self.redirects.get(&shard);
+        let redirect = redirect.filter(|gid| map.members(**gid).is_some() && !map.is_lost(**gid));
+        redirect.copied().unwrap_or_else(|| map.owner(shard))
+    }
+
+    /// Reroutes a request whose shard has left the group or has not arrived yet.
+    pub(super) fn on_wrong_group(&mut self, search: &mut Search, wrong_group: WrongGroup) -> Next {
+        let cached_config = self.map.as_ref().map_or(ConfigNum(0), |map| map.num);
+        let shards = self.shards_of(search);
+        let was_redirected =
+            shards.iter().any(|shard| self.redirects.get(shard) == Some(&search.gid));
+        if was_redirected {
+            // This old owner has frozen the shard, or never received it.
+            self.redirect_to_next_source(search);
+            // Some shards may have migrated and others not, so that no group serves them all.
+            if shards.len() > 1 && matches!(search.route, Route::AllOf(_)) {
+                // The parts are new requests, which would all start from the stale map again.
+                if wrong_group.config > cached_config
+                    && !std::mem::replace(&mut search.has_rechecked_map, true)
+                {
+                    return Next::FetchMap(cached_config, Duration::ZERO);
+                }
+                return Next::Split;
+            }
+            let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
+            if wrong_group.config > cached_config && search.redirects >= MAX_REDIRECTS {
+                return Next::FetchMap(cached_config, jitter);
+            }
+            return self.attempt(search, jitter);
+        }
+        if let Some(old_owner) = self.old_owner(&shards, wrong_group) {
+            search.redirects += 1;
+            if search.redirects <= MAX_REDIRECTS || search.redirects.is_multiple_of(MAX_REDIRECTS) {
+                self.redirects.extend(shards.into_iter().map(|shard| (shard, old_owner)));
+                return self.attempt(search, Duration::ZERO);
+            }
+        }
+        search.waits += u32::from(wrong_group.config < cached_config);
+        if wrong_group.config > cached_config
+            || (wrong_group.config < cached_config && search.waits.is_multiple_of(MAX_WAITS))
+            || (wrong_group.config == cached_config && wrong_group.previous_owner == Gid::NONE)
+        {
+            return Next::FetchMap(cached_config, search.backoff.after_refusal(&mut self.rng));
+        }
+        // The group is behind the cached map, or still waits for the shard.
+        self.retry(search)
+    }
+
+    /// Returns the group that may still serve a shard which has not reached its new owner.
+    fn old_owner(&self, shards: &[ShardId], wrong_group: WrongGroup) -> Option<Gid> {
+        let map = self.map.as_ref()?;
+        // A new owner that is stuck in an earlier configuration cannot name the old one.
+        let is_unknown = |shard: &&ShardId| {
+            map.assignment(**shard).is_some_and(|assignment| assignment.since > wrong_group.config)
+        };
+        match shards.iter().find(is_unknown) {
+            Some(shard) => map.sources(*shard).next(),
+            None => Some(wrong_group.previous_owner).filter(|gid| map.members(*gid).is_some()),
+        }
+    }
+
+    /// Tries the hinted leader or the next replica. Turns to an old owner after all replicas have
+    /// failed, and refreshes the map after they have failed twice.
+    pub(super) fn try_other_replica(
+        &mut self,
+        search: &mut Search,
+        leader: Option<NodeId>,
+    ) -> Next {
+        let Some(map) = &self.map else { return self.retry(search) };
+        let Some(members) = map.members(search.gid) else { return self.retry(search) };
+        let current = self.leaders.get(&search.gid).copied();
+        let hint = leader.filter(|leader| members.contains_key(leader) && *leader != search.to);
+        if let Some(leader) = hint {
+            self.leaders.insert(search.gid, leader);
+            let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
+            return self.attempt(search, jitter);
+        }
+        let next =
+            members.keys().find(|node| Some(**node) > current).or_else(|| members.keys().next());
+        // Requests that fail together move on by one replica, not by one each.
+        if let Some(node) = next.copied().filter(|_| current == Some(search.to)) {
+            self.leaders.insert(search.gid, node);
+        }
+        search.failed_attempts += 1;
+        let cached_config = map.num;
+        let is_redirected = self.redirects.values().any(|gid| *gid == search.gid);
+        // Give up sooner on an old owner: it may have been shut down for good.
+        let max_attempts = if is_redirected { members.len() } else { 2 * members.len() };
+        let should_refresh = search.failed_attempts.is_multiple_of(max_attempts);
+        // If each attempt runs into its timeout, the request has no time to try every replica
+        // twice. So turn to an old owner after the first round.
+        let should_redirect = should_refresh || search.failed_attempts == members.len();
+        let delay = search.backoff.after_failure(&mut self.rng);
+        if should_redirect {
+            self.redirect_to_next_source(search);
+        }
+        if should_refresh {
+            return Next::FetchMap(cached_config, delay);
+        }
+        self.attempt(search, delay)
+    }
+
+    /// Routes each shard to the next group that may serve it: from the owner back through the
+    /// earlier owners, and then to the owner again.
+    fn redirect_to_next_source(&mut self, search: &Search) {
+        let (Some(map), shards) = (&self.map, self.shards_of(search)) else { return };
+        for shard in shards {
+            let candidates = std::iter::once(map.owner(shard)).chain(map.sources(shard));
+            let next = candidates.skip_while(|gid| *gid != search.gid).nth(1);
+            self.redirects.swap_remove(&shard);
+            self.redirects.extend(next.map(|gid| (shard, gid)));
+        }
+    }
+}
+
+/// The cached shard map.
+impl Clerk {
+    /// Returns the cached shard map.
+    #[must_use]
+    pub fn map(&self) -> Option<&Arc<ShardMap>> {
+        self.router.map.as_ref()
+    }
+
+    /// Caches `map` if it is newer than the cached map.
+    pub fn update_map(&mut self, map: ShardMap) {
+        if self.router.map.as_ref().is_none_or(|cached| cached.num < map.num) {
+            self.router.map = Some(Arc::new(map));
+            self.router.redirects.clear();
+        }
+    }
+
+    /// Caches the answer of the shardmaster's leader whatever its number, because a recovered
+    /// shardmaster issues numbers again. Pass the answers in their order.
+    pub fn set_latest_map(&mut self, map: ShardMap) {
+        let has_same_number = self.router.map.as_ref().is_some_and(|cached| cached.num == map.num);
+        if !has_same_number || self.router.latest_map.as_deref() != Some(&map) {
+            self.router.latest_map = Some(Arc::new(map));
+            self.router.map.clone_from(&self.router.latest_map);
+            self.router.redirects.clear();
+        }
+    }
+
+    /// Partitions `shards` by the group believed to serve them.
+    #[must_use]
+    pub fn group_by_owner(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
+        let Some(map) = &self.router.map else { return vec![shards.to_vec()] };
+        let mut groups: Map<Gid, Vec<ShardId>> = Map::default();
+        for shard in shards {
+            groups.entry(self.router.owner(map, *shard)).or_default().push(*shard);
+        }
+        groups.into_values().collect()
+    }
+
+    /// Handles the end of a request's time. If it ended before all replicas of a silent group were
+    /// tried, later requests go to an old owner, which they would otherwise never reach.
+    pub fn on_deadline<R>(&mut self, pending: &PendingRequest<R>) {
+        let search = &pending.search;
+        let members = self.router.map.as_ref().and_then(|map| map.members(search.gid));
+        if members.is_some_and(|members| (1..members.len()).contains(&search.failed_attempts)) {
+            self.router.redirect_to_next_source(search);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Applies a client's write at most once, whichever groups its attempts reach.
+//!
+//! Only the group that serves the key's shard applies the write. In the same step it records the
+//! response in that shard, and the record moves with the shard. A retry therefore finds either a
+//! group that answers `WrongGroup`, or the record.
+
+use super::Group;
+use crate::{Attachment, Response, Shard, WriteRequest, session::keep_none};
+
+impl<A: Attachment> Shard<A> {
+    fn write_once(
+        &mut self,
+        key: &[u8],
+        WriteRequest { id, first_incomplete, op }: WriteRequest,
+        is_allowed: impl FnOnce(&A, &[u8]) -> bool,
+    ) -> Response {
+        let session = self.sessions.open(id.client);
+        if let Some(response) = session.record(id.seq) {
+            return Response::Done(response.clone());
+        }
+        if session.is_closed(id.seq) {
+            return Response::Closed;
+        }
+        if session.is_full(id.seq, first_incomplete) {
+            return Response::SessionFull;
+        }
+        if !is_allowed(&self.attachment, key) {
+            return Response::Refused;
+        }
+        let response = self.changes.track(&mut self.table, key, |table| op.apply_to(table));
+        session.close_below(first_incomplete, keep_none);
+        session.insert(id.seq, response.clone());
+        self.count_operation();
+        Response::Done(response)
+    }
+}
+
+impl<A: Attachment> Group<A> {
+    /// Applies a write, or repeats its response if it was applied before.
+    ///
+    /// A higher layer can refuse a new write with `is_allowed`, which gets the key. Nothing is then
+    /// recorded, so a retry can succeed.
+    pub fn write(
+        &mut self,
+        request: WriteRequest,
+        is_allowed: impl FnOnce(&A, &[u8]) -> bool,
+    ) -> Response {
+        let Some(key) = request.key().cloned() else { return Response::Refused };
+        let is_expired = self.is_expired(request.id.client);
+        self.update_if_serving(self.map.shard_of(&key), |shard| match is_expired {
+            true => Response::ClientExpired,
+            false => shard.write_once(&key, request, is_allowed),
+        })
+        .unwrap_or_else(Response::WrongGroup)
+    }
+
+    /// Returns the response to a write that was applied before, if its shard is served here.
+    #[must_use]
+    pub fn recorded_response(&self, request: &WriteRequest) -> Option<&kvpaxos::Response> {
+        self.shard_for_key(request.key()?)?.sessions.record(request.id)
+    }
+}

@@ -1,0 +1,91 @@
+//! How a higher layer builds on this one, which does not know it.
+//!
+//! - Its state machine wraps a [`Group`](crate::Group), and passes this layer's requests down.
+//! - Its state of each shard is an [`Attachment`], which moves with the shard.
+//! - Its requests implement [`Request`](crate::Request), so that the clerk routes and repeats them.
+//!
+//! The first byte of a request or reply is the number of its layer, and a request is answered in its
+//! own layer's encoding. This crate's client and migrator therefore work with every wrapper. To hold
+//! one of their requests back, a wrapper's leader answers [`Busy`](paxosrsm::RequestError::Busy).
+
+use std::fmt::Debug;
+
+use paxosrsm::state_machine;
+use serde::{Serialize, de::DeserializeOwned};
+use shardmaster::ExpiredClients;
+
+/// The number of this layer. A wrapper takes the next one.
+pub const LAYER: u8 = 0;
+
+/// State of a higher layer that belongs to a shard and moves with it. `()` has none.
+pub trait Attachment:
+    Clone + Debug + Default + Eq + Serialize + DeserializeOwned + Send + 'static
+{
+    /// A part of the state, which fits into one command.
+    type Item: Serialize + DeserializeOwned;
+
+    /// Returns the state of a frozen shard in a fixed order, without the first `skip` items.
+    fn items(&self, skip: usize) -> impl Iterator<Item = Self::Item>;
+
+    /// Returns whether an item from another group can be installed in a shard with these keys.
+    fn is_valid(item: &Self::Item, owns_key: &dyn Fn(&[u8]) -> bool) -> bool;
+
+    /// Adds a valid item to the copy at the new owner.
+    fn install(&mut self, item: Self::Item);
+
+    /// Discards what only these clients needed. The group refuses them from now on.
+    fn expire_clients(&mut self, expired: ExpiredClients);
+}
+
+impl Attachment for () {
+    type Item = ();
+
+    fn items(&self, _: usize) -> impl Iterator<Item = ()> {
+        std::iter::empty()
+    }
+
+    fn is_valid((): &(), _: &dyn Fn(&[u8]) -> bool) -> bool {
+        false
+    }
+
+    fn install(&mut self, (): ()) {}
+
+    fn expire_clients(&mut self, _: ExpiredClients) {}
+}
+
+/// Decodes `bytes` if they are a message of `layer`.
+#[must_use]
+pub fn decode<T: DeserializeOwned>(layer: u8, bytes: &[u8]) -> Option<T> {
+    state_machine::decode(bytes.strip_prefix(&[layer])?)
+}
+
+/// Implements [`Codec`](paxosrsm::Codec) for an enum of a layer's requests or replies.
+///
+/// A wrapper also names the variant that holds the lower layer's enum. That variant must be the last,
+/// and have `#[serde(skip)]`. It keeps the lower layer's encoding, and gets a `From`.
+#[macro_export]
+macro_rules! impl_layer_codec {
+    ($layer:expr, $type:ty $(, $variant:ident($lower:ty))?) => {
+        impl paxosrsm::Codec for $type {
+            fn encode(&self, buf: &mut Vec<u8>) {
+                $(if let Self::$variant(lower) = self {
+                    return lower.encode(buf);
+                })?
+                paxosrsm::state_machine::encode(&($layer, self), buf);
+            }
+
+            fn decode(bytes: &bytes::Bytes) -> Option<Self> {
+                $(if *bytes.first()? < $layer {
+                    return <$lower>::decode(bytes).map(Self::$variant);
+                })?
+                $crate::layer::decode($layer, bytes)
+            }
+        }
+
+        $(impl From<$lower> for $type {
+            fn from(lower: $lower) -> Self {
+                Self::$variant(lower)
+            }
+        })?
+    };
+}

@@ -1,0 +1,180 @@
+//! What the [`Clerk`](crate::Clerk) needs to know of a request, and this layer's three requests.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use paxosrsm::{Codec, SeqNum};
+use shardmaster::{Gid, ShardId};
+
+use crate::{Query, QueryResult, RequestId, Response, WriteRequest, WrongGroup};
+
+/// A command or query that a clerk can route and repeat. It may be delivered more than once.
+pub trait Request: Send {
+    /// The decoded reply.
+    type Reply: Send;
+
+    /// Returns where the request must go.
+    fn route(&self) -> Route;
+
+    /// Returns whether it goes through the log.
+    fn is_command(&self) -> bool;
+
+    /// Returns the bytes of the next attempt, or `None` if the request exceeds a limit.
+    fn next_attempt(&mut self, open: &OpenRequests) -> Option<Bytes>;
+
+    /// Decodes a reply and says what it means, or returns `None` if it is malformed.
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, Self::Reply)>;
+
+    /// Returns the request's id if the clerk is to assign it, and to close it at the end. It starts
+    /// as [`RequestId::NONE`].
+    fn assigned_id(&mut self) -> Option<&mut RequestId> {
+        None
+    }
+
+    /// Returns whether it counts toward [`MAX_WAITING_CALLS`](crate::MAX_WAITING_CALLS), because a
+    /// leader may hold it until another request arrives.
+    fn may_wait(&self) -> bool {
+        false
+    }
+
+    /// Called when a leader has answered [`Busy`](paxosrsm::RequestError::Busy).
+    fn on_busy(&mut self) {}
+}
+
+/// The destination of a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// The group that serves this key.
+    Key(Bytes),
+    /// The group that serves all these shards.
+    AllOf(Vec<ShardId>),
+    /// The presumed owner of these shards, which answers for each that it serves.
+    EachOf(Vec<ShardId>),
+    /// This group, whichever shards it serves.
+    Group(Gid),
+}
+
+/// What a reply means for the clerk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The reply goes to the caller.
+    Done,
+    /// This attempt was not applied, and a later one may be.
+    Retry,
+    /// As [`Response::WrongGroup`].
+    WrongGroup(WrongGroup),
+    /// As [`Response::ClientExpired`].
+    ClientExpired,
+    /// As [`Response::SessionFull`].
+    SessionFull,
+    /// As [`Response::Closed`].
+    Closed,
+    /// As [`Response::Refused`].
+    Refused,
+}
+
+/// A client's unfinished requests, including those under its earlier client ids.
+#[derive(Clone, Debug, Default)]
+pub struct OpenRequests(pub(crate) BTreeSet<RequestId>);
+
+impl OpenRequests {
+    /// Returns the lowest open sequence number under the client id of `id`, and at most its own.
+    #[must_use]
+    pub fn first_incomplete(&self, id: RequestId) -> SeqNum {
+        let mut open = self.0.range(RequestId { seq: SeqNum(0), ..id }..=id);
+        open.next().map_or(id.seq, |first| first.seq)
+    }
+}
+
+impl Request for WriteRequest {
+    type Reply = Response;
+
+    fn route(&self) -> Route {
+        Route::Key(self.op.key().cloned().unwrap_or_default())
+    }
+
+    fn is_command(&self) -> bool {
+        true
+    }
+
+    fn next_attempt(&mut self, open: &OpenRequests) -> Option<Bytes> {
+        self.first_incomplete = open.first_incomplete(self.id);
+        self.op.is_within_limits().then(|| self.to_bytes())
+    }
+
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, Response)> {
+        let response = Response::decode(bytes)?;
+        let verdict = match response {
+            Response::Done(_) => Verdict::Done,
+            Response::WrongGroup(hints) => Verdict::WrongGroup(hints),
+            Response::ClientExpired => Verdict::ClientExpired,
+            Response::SessionFull => Verdict::SessionFull,
+            Response::Closed => Verdict::Closed,
+            Response::Refused | Response::Ok | Response::ConfigNotReached => Verdict::Refused,
+        };
+        Some((verdict, response))
+    }
+
+    fn assigned_id(&mut self) -> Option<&mut RequestId> {
+        Some(&mut self.id)
+    }
+
+    fn may_wait(&self) -> bool {
+        true
+    }
+}
+
+/// A [`Query::Get`] of this key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Get(pub Bytes);
+
+impl Request for Get {
+    type Reply = QueryResult;
+
+    fn route(&self) -> Route {
+        Route::Key(self.0.clone())
+    }
+
+    fn is_command(&self) -> bool {
+        false
+    }
+
+    fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
+        Some(Query::Get(self.0.clone()).to_bytes())
+    }
+
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, QueryResult)> {
+        Some(match QueryResult::decode(bytes)? {
+            result @ QueryResult::WrongGroup(hints) => (Verdict::WrongGroup(hints), result),
+            result => (Verdict::Done, result),
+        })
+    }
+
+    fn may_wait(&self) -> bool {
+        true
+    }
+}
+
+/// A query about a group as a whole.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupQuery(pub Gid, pub Query);
+
+impl Request for GroupQuery {
+    type Reply = QueryResult;
+
+    fn route(&self) -> Route {
+        Route::Group(self.0)
+    }
+
+    fn is_command(&self) -> bool {
+        false
+    }
+
+    fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
+        Some(self.1.to_bytes())
+    }
+
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, QueryResult)> {
+        Some((Verdict::Done, QueryResult::decode(bytes)?))
+    }
+}

@@ -1,0 +1,297 @@
+//! An ordered map whose every change takes a version. It holds the keys of a store, or of one shard.
+//!
+//! ```
+//! use table::{Table, Version, Write};
+//!
+//! let mut table = Table::default();
+//! table.write(b"greeting", &Write::Set("hel".into(), None));
+//! table.write(b"greeting", &Write::Append("lo".into()));
+//! let entry = table.get(b"greeting").unwrap();
+//! assert_eq!((&entry.value[..], entry.version), (&b"hello"[..], Version(2)));
+//! ```
+//!
+//! Every change goes through [`Table::write`] and takes the next version, so a version never
+//! repeats, even if its key is deleted and created again. A clone shares its contents with the
+//! original, so a snapshot needs no pause. There is no I/O, clock or consensus here.
+//!
+//! `scan.rs` lists a range of keys. A table also stores a deadline for each key (`deadline.rs`) and,
+//! on request, its latest changes (`history.rs`). Only `datastore` acts on those two.
+
+#![deny(clippy::disallowed_methods)]
+
+mod deadline;
+mod history;
+mod scan;
+
+use std::{
+    mem::take,
+    ops::Bound::{Included, Unbounded},
+};
+
+use bytes::Bytes;
+use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Deserializer, Serialize};
+
+pub use deadline::{Expiry, Timestamp};
+pub use history::{Change, History};
+pub use scan::{KeyRange, MAX_PAGE_BYTES, MAX_PAGE_KEYS, Page, Projection, Scan};
+
+/// The maximum size of a key in bytes.
+pub const MAX_KEY: usize = 1 << 10;
+/// The maximum size of a value in bytes.
+pub const MAX_VALUE: usize = 1 << 20;
+/// Values of at least this size share the buffer of their log batch instead of being copied.
+/// Batches are limited to about 1 MiB, so such a value makes up most of its batch.
+const MIN_SHARED_VALUE_BYTES: usize = 512 << 10;
+
+/// The number of a change, counted over all keys of a [`Table`].
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Version(pub u64);
+
+impl Version {
+    /// The version below which a client can make a store skip. It rules out an overflow.
+    pub const SKIP_LIMIT: Self = Self(1 << 61);
+}
+
+/// What is stored under a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// The value.
+    pub value: Bytes,
+    /// The version of the key's last change.
+    pub version: Version,
+    /// The time at which the key expires, if it does.
+    pub deadline: Option<Timestamp>,
+}
+
+/// A change of one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Write {
+    /// Sets the value and the deadline.
+    Set(Bytes, Option<Timestamp>),
+    /// Appends to the value, and keeps the deadline.
+    Append(Bytes),
+    /// Sets or removes the deadline, and keeps the value.
+    Deadline(Option<Timestamp>),
+    /// Deletes the key.
+    Delete,
+}
+
+impl Write {
+    /// Returns the size of the value that the write carries, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Set(value, _) | Self::Append(value) => value.len(),
+            Self::Deadline(_) | Self::Delete => 0,
+        }
+    }
+}
+
+/// Keys in byte order, each with its value, version and deadline.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    #[serde(deserialize_with = "read_collection::<_, (Bytes, Entry), _>")]
+    entries: OrdMap<Bytes, Entry>,
+    /// The total size of the keys and values.
+    bytes: usize,
+    clock: Version,
+    last_deletion: Version,
+    /// The keys that expire, by deadline.
+    #[serde(deserialize_with = "read_collection::<_, (Timestamp, Bytes), _>")]
+    due: OrdSet<(Timestamp, Bytes)>,
+    /// `None` until the table is watched.
+    history: Option<History>,
+}
+
+impl Table {
+    /// Applies `write` under the next version. Returns `false`, and takes no version, if the write
+    /// needs a key that does not exist.
+    pub fn write(&mut self, key: &[u8], write: &Write) -> bool {
+        let version = Version(self.clock.0 + 1);
+        let entry = self.entries.get_mut(key);
+        let old_deadline = entry.as_ref().and_then(|entry| entry.deadline);
+        let old_size = entry.as_ref().map_or(0, |entry| key.len() + entry.value.len());
+        let (deadline, size) = match write {
+            Write::Set(value, deadline) => (*deadline, key.len() + value.len()),
+            Write::Append(tail) => (old_deadline, old_size + tail.len()),
+            Write::Deadline(deadline) => (*deadline, old_size),
+            Write::Delete => (None, 0),
+        };
+        match (entry, write) {
+            (Some(entry), Write::Set(value, _)) => {
+                let value = detach(value, take(&mut entry.value));
+                *entry = Entry { value, version, deadline };
+            }
+            (Some(entry), Write::Append(tail)) => {
+                *entry = Entry { value: append(take(&mut entry.value), tail), version, deadline };
+            }
+            (Some(entry), Write::Deadline(_)) => {
+                (entry.version, entry.deadline) = (version, deadline);
+            }
+            (Some(_), Write::Delete) => {
+                self.entries.remove(key);
+                self.last_deletion = version;
+            }
+            (None, Write::Set(value, _)) => {
+                let entry = Entry { value: detach(value, Bytes::new()), version, deadline };
+                self.entries.insert(Bytes::copy_from_slice(key), entry);
+            }
+            (None, Write::Append(value)) => {
+                return self.write(key, &Write::Set(value.clone(), None));
+            }
+            (None, Write::Deadline(_) | Write::Delete) => return false,
+        }
+        (self.clock, self.bytes) = (version, self.bytes + size - old_size);
+        self.move_deadline(key, old_deadline, deadline);
+        if let Some(history) = &mut self.history {
+            history.record(key, version, write);
+        }
+        true
+    }
+
+    /// Returns what is stored under `key`.
+    #[must_use]
+    pub fn get(&self, key: &[u8]) -> Option<&Entry> {
+        self.entries.get(key)
+    }
+
+    /// Returns the entries from the key `start` on, in order.
+    pub fn iter_from(&self, start: &[u8]) -> impl Iterator<Item = (&Bytes, &Entry)> {
+        self.entries.range::<_, [u8]>((Included(start), Unbounded))
+    }
+
+    /// Returns the number of keys.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns whether the table has no keys.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Returns the total size of the keys and values.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the version of the latest change.
+    #[must_use]
+    pub fn clock(&self) -> Version {
+        self.clock
+    }
+
+    /// Returns the version of the latest deletion.
+    #[must_use]
+    pub fn last_deletion(&self) -> Version {
+        self.last_deletion
+    }
+
+    /// Leaves the versions up to `clock` unused, because a lost or earlier store may have issued
+    /// them. Watches cannot resume across the gap.
+    pub fn skip_to(&mut self, clock: Version) {
+        if clock > self.clock {
+            (self.clock, self.last_deletion) = (clock, clock);
+            self.history = self.history.as_ref().map(|_| History::after(clock));
+        }
+    }
+
+    /// Returns the keys that expire, earliest deadline first.
+    pub fn deadlines(&self) -> impl Iterator<Item = &(Timestamp, Bytes)> {
+        self.due.iter()
+    }
+
+    fn move_deadline(&mut self, key: &[u8], old: Option<Timestamp>, new: Option<Timestamp>) {
+        if old != new {
+            let key = Bytes::copy_from_slice(key);
+            if let Some(old) = old {
+                self.due.remove(&(old, key.clone()));
+            }
+            self.due.extend(new.map(|new| (new, key)));
+        }
+    }
+}
+
+/// Copying a table to another group. None of these takes a version or records a change.
+impl Table {
+    /// Stores an entry of the original, or removes a key that the original has deleted.
+    pub fn install(&mut self, key: Bytes, entry: Option<Entry>) {
+        let deadline = entry.as_ref().and_then(|entry| entry.deadline);
+        let old = match entry {
+            Some(entry) => {
+                self.clock = self.clock.max(entry.version);
+                self.bytes += key.len() + entry.value.len();
+                self.entries.insert(key.clone(), entry)
+            }
+            None => self.entries.remove(&key),
+        };
+        self.bytes -= old.as_ref().map_or(0, |old| key.len() + old.value.len());
+        self.move_deadline(&key, old.and_then(|old| old.deadline), deadline);
+    }
+
+    /// Completes a copy with the original's [`clock`](Self::clock) and
+    /// [`last_deletion`](Self::last_deletion).
+    pub fn install_clocks(&mut self, clock: Version, last_deletion: Version) {
+        (self.clock, self.last_deletion) = (clock, last_deletion);
+    }
+
+    /// Removes at most `max_keys` keys from a copy that is no longer needed, and returns their size
+    /// in bytes.
+    pub fn free(&mut self, max_keys: usize) -> u64 {
+        self.history = None;
+        let before = self.bytes;
+        for key in Vec::from_iter(self.entries.keys().take(max_keys).cloned()) {
+            self.install(key, None);
+        }
+        (before - self.bytes) as u64
+    }
+}
+
+/// Deserializes a collection of `imbl` from its items. The collection's own implementation allocates
+/// whatever length the input claims, so a damaged snapshot could abort the process.
+///
+/// # Errors
+///
+/// If the input is not a list of such items.
+pub fn read_collection<'de, D: Deserializer<'de>, T: Deserialize<'de>, C: FromIterator<T>>(
+    input: D,
+) -> Result<C, D::Error> {
+    Vec::<T>::deserialize(input).map(C::from_iter)
+}
+
+/// Appends `tail`, in place unless a snapshot or a reader shares the value.
+#[must_use]
+pub fn append(value: Bytes, tail: &[u8]) -> Bytes {
+    match value.try_into_mut() {
+        Ok(mut buffer) => {
+            buffer.extend_from_slice(tail);
+            buffer.freeze()
+        }
+        Err(shared) => [&shared[..], tail].concat().into(),
+    }
+}
+
+/// Returns `value` in a form that can be stored. Reuses the buffer of the `old` value if it has
+/// the same size and is not shared.
+///
+/// `value` is a slice of a log batch and would keep the whole batch alive, so all but large values
+/// are copied.
+fn detach(value: &Bytes, old: Bytes) -> Bytes {
+    if value.len() >= MIN_SHARED_VALUE_BYTES {
+        return value.clone();
+    }
+    if !old.is_empty()
+        && old.len() == value.len()
+        && let Ok(mut owned) = old.try_into_mut()
+    {
+        owned.copy_from_slice(value);
+        return owned.freeze();
+    }
+    Bytes::copy_from_slice(value)
+}

@@ -1,0 +1,126 @@
+//! Listing a range of keys in byte order, one page at a time.
+//!
+//! The cursor is a key, so it holds at every replica and at every owner of a shard. Keys ascend and
+//! none comes twice. One page is read at one moment; several pages are not a snapshot.
+
+use bytes::Bytes;
+use itertools::Itertools;
+use serde::{Deserialize, Serialize};
+
+use crate::{Entry, MAX_KEY, Table};
+
+/// The maximum number of keys in a page from one group.
+pub const MAX_PAGE_KEYS: usize = 1024;
+/// The total size of keys and values at which a page from one group ends.
+pub const MAX_PAGE_BYTES: usize = 256 << 10;
+
+/// The keys from `start` up to, but not including, `end`. The default is all keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyRange {
+    /// The lowest key.
+    pub start: Bytes,
+    /// The lowest key above the range, or `None` if there is none.
+    pub end: Option<Bytes>,
+}
+
+impl KeyRange {
+    /// Returns the range of the keys that begin with `prefix`.
+    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
+        let start: Bytes = prefix.into();
+        let last = start.iter().rposition(|byte| *byte < u8::MAX);
+        let end = last.map(|last| [&start[..last], &[start[last] + 1]].concat().into());
+        Self { start, end }
+    }
+
+    /// Returns the range that holds only `key`.
+    pub fn single(key: impl Into<Bytes>) -> Self {
+        let start: Bytes = key.into();
+        Self { end: Some([&start[..], &[0]].concat().into()), start }
+    }
+
+    /// Returns whether `key` is in the range.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        *self.start <= *key && self.end.as_ref().is_none_or(|end| *key < **end)
+    }
+
+    /// Returns whether the bounds of `other` lie within those of this range.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        let is_below = |end: &Bytes| other.end.as_ref().is_some_and(|other| other <= end);
+        self.start <= other.start && self.end.as_ref().is_none_or(is_below)
+    }
+
+    /// Returns whether each bound is at most one byte longer than a key can be.
+    #[must_use]
+    pub fn is_within_limits(&self) -> bool {
+        self.end.iter().chain([&self.start]).all(|bound| bound.len() <= MAX_KEY + 1)
+    }
+}
+
+/// The fields that a scan returns for each key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Projection {
+    /// Versions and deadlines. The values are left empty.
+    Keys,
+    /// Versions, deadlines and values.
+    Values,
+}
+
+/// A request for the first keys of a range.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scan {
+    /// The keys to list. For the next page, set its start to [`Page::next`].
+    pub range: KeyRange,
+    /// The maximum number of keys, at least 1. A page may end earlier.
+    pub limit: usize,
+    /// The fields to return.
+    pub projection: Projection,
+}
+
+/// The first keys of a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// The keys in byte order. May be empty even if more pages follow.
+    pub entries: Vec<(Bytes, Entry)>,
+    /// The key at which the next page starts, or `None` if the range is complete.
+    pub next: Option<Bytes>,
+}
+
+impl Scan {
+    /// Creates a request for as many keys of `range` as fit a page, with their values.
+    #[must_use]
+    pub fn new(range: KeyRange) -> Self {
+        Self { range, limit: usize::MAX, projection: Projection::Values }
+    }
+
+    /// Reads one page from `tables`, which have no key in common.
+    pub fn read<'a>(&self, tables: impl IntoIterator<Item = &'a Table>) -> Page {
+        let from_start = tables.into_iter().map(|table| table.iter_from(&self.range.start));
+        let merged = from_start.kmerge_by(|(a, _), (b, _)| a < b);
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for (key, entry) in merged.take_while(|(key, _)| self.range.contains(key)) {
+            if entries.len() == self.limit.clamp(1, MAX_PAGE_KEYS) || bytes >= MAX_PAGE_BYTES {
+                return Page { entries, next: Some(key.clone()) };
+            }
+            let value = match self.projection {
+                Projection::Keys => Bytes::new(),
+                Projection::Values => entry.value.clone(),
+            };
+            bytes += key.len() + value.len();
+            entries.push((key.clone(), Entry { value, ..*entry }));
+        }
+        Page { entries, next: None }
+    }
+
+    /// Combines the pages that several groups have read for this request. A key is handed out only
+    /// if every group has been read that far.
+    #[must_use]
+    pub fn merge(&self, pages: Vec<Page>) -> Page {
+        let unread = pages.iter().filter_map(|page| page.next.clone()).min();
+        let merged = pages.into_iter().map(|page| page.entries).kmerge_by(|(a, _), (b, _)| a < b);
+        let mut read = merged.take_while(|(key, _)| unread.as_ref().is_none_or(|next| key < next));
+        let entries = read.by_ref().take(self.limit.max(1)).collect();
+        Page { entries, next: read.next().map(|(key, _)| key).or_else(|| unread.clone()) }
+    }
+}

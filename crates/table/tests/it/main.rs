@@ -1,0 +1,24 @@
+//! Tests of the table.
+
+// Versions, sizes and deadlines
+mod writes;
+
+// Listing
+mod scan;
+
+// The latest changes
+mod history;
+
+// Byte formats
+mod golden;
+
+use bytes::Bytes;
+use table::{Table, Write};
+
+fn b(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+fn put(table: &mut Table, key: &str) {
+    table.write(key.as_bytes(), &Write::Set(b("v"), None));
+}

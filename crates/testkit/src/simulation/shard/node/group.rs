@@ -1,0 +1,162 @@
+//! A group of any layer behind one interface, so that the simulation is compiled only once.
+
+use std::{any::Any, collections::BTreeSet, fmt::Debug};
+
+use bytes::Bytes;
+use paxosrsm::{Codec, LazySnapshot, state_machine::fingerprint};
+use protocol::Gid;
+use shardkv::{
+    Command, ConfigNum, MigratorCommand, OwnedShard, Phase, RequestId, RetiredShard, Shard, ShardId,
+};
+use shardmaster::ShardMap;
+use table::Table;
+
+use super::{Raw, apply, query};
+use crate::GroupMachine;
+
+/// The methods of a state machine and of its [`shardkv::Group`], without type parameters.
+pub trait AnyGroup: Debug + Send {
+    fn apply(&mut self, command: &Bytes) -> Raw;
+    fn query(&self, query: &Bytes) -> Raw;
+    fn take_freed_bytes(&mut self) -> u64;
+    fn snapshot(&self) -> LazySnapshot;
+
+    fn gid(&self) -> Gid;
+    fn map(&self) -> &ShardMap;
+    fn owned(&self) -> Box<dyn Iterator<Item = (ShardId, Owned<'_>)> + '_>;
+    fn retired(&self) -> Box<dyn Iterator<Item = (ShardId, ConfigNum, Retired<'_>)> + '_>;
+    /// Returns the keys of `shard`, if the group serves it.
+    fn served_table(&self, shard: ShardId) -> Option<&Table>;
+
+    fn machine(&self) -> &dyn Any;
+    fn transfers(&self) -> &Transfers;
+}
+
+/// An [`OwnedShard`] of any layer.
+pub struct Owned<'a> {
+    pub phase: &'a Phase,
+    pub table: &'a Table,
+    pub attachment: &'a dyn Any,
+}
+
+/// A [`RetiredShard`] of any layer.
+pub struct Retired<'a> {
+    pub to: Gid,
+    pub is_dropped: bool,
+    pub table: &'a Table,
+    pub attachment: &'a dyn Any,
+}
+
+/// The shards that have left or reached a replica since it was started or restored.
+#[derive(Debug, Default)]
+pub struct Transfers {
+    /// The shard, configuration and digest of each freeze.
+    pub frozen: Vec<(ShardId, ConfigNum, u64)>,
+    /// The shard, configuration and digest of each completed install.
+    pub installed: Vec<(ShardId, ConfigNum, u64)>,
+    /// The writes whose session records arrived with a shard.
+    migrated_requests: BTreeSet<RequestId>,
+    /// The number of retries of `migrated_requests` at this group.
+    pub retries_after_migration: u64,
+}
+
+/// A state machine whose transfers are recorded at the moment of each freeze and completed install.
+#[derive(Debug)]
+pub(super) struct Observed<M> {
+    machine: M,
+    transfers: Transfers,
+}
+
+impl<M: GroupMachine> Observed<M> {
+    pub(super) fn boxed(machine: M) -> Box<dyn AnyGroup> {
+        Box::new(Self { machine, transfers: Transfers::default() })
+    }
+
+    /// Records a transfer, if the latest command has started or stopped the service of `shard`.
+    fn record_transfer(&mut self, shard: ShardId, config: ConfigNum, was_serving: bool) {
+        let (group, transfers) = (self.machine.group(), &mut self.transfers);
+        let digest = |shard: &Shard<M::Attachment>| fingerprint(0, shard.debug_dump().as_bytes());
+        let retired = group.retired().find(|(id, num, _)| (*id, *num) == (shard, config));
+        match (was_serving, group.serving(shard), retired) {
+            (true, None, Some((.., retired))) => {
+                transfers.frozen.push((shard, config, digest(&retired.shard)));
+            }
+            (false, Some(served), _) => {
+                transfers.installed.push((shard, config, digest(served)));
+                let clients = served.sessions().iter();
+                transfers.migrated_requests.extend(clients.flat_map(|(client, session)| {
+                    session.records().iter().map(move |(seq, _)| RequestId { client, seq: *seq })
+                }));
+            }
+            _ => {}
+        }
+    }
+}
+
+impl<M: GroupMachine> AnyGroup for Observed<M> {
+    fn apply(&mut self, bytes: &Bytes) -> Raw {
+        let migration = match Command::decode(bytes) {
+            Some(Command::Write(write)) => {
+                let is_retry = self.transfers.migrated_requests.contains(&write.id);
+                self.transfers.retries_after_migration += u64::from(is_retry);
+                None
+            }
+            Some(
+                Command::Migrator(MigratorCommand::Freeze { shard, config })
+                | Command::Migrator(MigratorCommand::Install { shard, config, .. }),
+            ) => Some((shard, config, self.served_table(shard).is_some())),
+            _ => None,
+        };
+        let response = apply(&mut self.machine, bytes);
+        if let Some((shard, config, was_serving)) = migration {
+            self.record_transfer(shard, config, was_serving);
+        }
+        response
+    }
+
+    fn query(&self, bytes: &Bytes) -> Raw {
+        query(&self.machine, bytes)
+    }
+
+    fn take_freed_bytes(&mut self) -> u64 {
+        self.machine.take_freed_bytes()
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        self.machine.snapshot()
+    }
+
+    fn gid(&self) -> Gid {
+        self.machine.group().gid()
+    }
+
+    fn map(&self) -> &ShardMap {
+        self.machine.group().map()
+    }
+
+    fn owned(&self) -> Box<dyn Iterator<Item = (ShardId, Owned<'_>)> + '_> {
+        Box::new(self.machine.group().owned().map(|(id, OwnedShard { phase, shard })| {
+            (id, Owned { phase, table: shard.table(), attachment: &shard.attachment })
+        }))
+    }
+
+    fn retired(&self) -> Box<dyn Iterator<Item = (ShardId, ConfigNum, Retired<'_>)> + '_> {
+        Box::new(self.machine.group().retired().map(|(id, config, retired)| {
+            let RetiredShard { to, is_dropped, ref shard } = *retired;
+            let (table, attachment) = (shard.table(), &shard.attachment);
+            (id, config, Retired { to, is_dropped, table, attachment })
+        }))
+    }
+
+    fn served_table(&self, shard: ShardId) -> Option<&Table> {
+        self.machine.group().serving(shard).map(Shard::table)
+    }
+
+    fn machine(&self) -> &dyn Any {
+        &self.machine
+    }
+
+    fn transfers(&self) -> &Transfers {
+        &self.transfers
+    }
+}

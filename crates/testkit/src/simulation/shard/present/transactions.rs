@@ -1,0 +1,171 @@
+//! Describes transactions. `T4.1` is request 1 of the client with id 4.
+
+use std::any::Any;
+
+use bytes::Bytes;
+use paxosrsm::Codec;
+use sim::observation::{Effect, Label, Step, Tone};
+use txn2pc::{
+    Command, MiniTransaction, Op, OpResult, Outcome, Query, QueryResult, RequestOutcome, Response,
+    TxnStatus, Vote, Votes,
+};
+
+use super::{
+    LayerPresenter, Node, ShardedStore, describe, lacks_shard, other_reply, request, wrong_group,
+};
+use crate::simulation::present::{other, rules, text, value_text};
+
+pub(super) struct Txn2pc;
+
+impl LayerPresenter for Txn2pc {
+    fn command(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, command_label)
+    }
+
+    fn query(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, query_label)
+    }
+
+    fn response(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, response_label)
+    }
+
+    fn query_result(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, result_label)
+    }
+
+    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<String> {
+        let participant = step.core.machine()?.participant()?;
+        let group = participant.group();
+        let serves = |shard| group.serving(shard).is_some();
+        let has_changed = step.before.state != step.after.state;
+        Some(match Command::decode(bytes)? {
+            Command::Prepare { id, body, .. }
+                if has_changed && participant.prepared().contains(&id) =>
+            {
+                let keys = Vec::from_iter(body.keys().map(|key| text(key)));
+                format!("locks {} for T{id}", keys.join(", "))
+            }
+            Command::Exec { body, .. }
+                if !body.keys().all(|key| serves(group.map().shard_of(key))) =>
+            {
+                lacks_shard(label)
+            }
+            Command::Decide { decisions, .. }
+                if !decisions.iter().any(|decision| serves(decision.shard)) =>
+            {
+                lacks_shard(label)
+            }
+            _ => return None,
+        })
+    }
+
+    fn received(&self, step: &Step<'_, Node>, bytes: &Bytes) -> Option<Effect> {
+        let group = step.core.machine()?.participant().filter(|_| step.after.is_leader)?.group();
+        let (Command::Exec { id, body, .. } | Command::Prepare { id, body, .. }) =
+            Command::decode(bytes)?
+        else {
+            return None;
+        };
+        let holder = body.keys().find_map(|key| {
+            let mut intents = group.shard_for_key(key)?.attachment.intents.iter();
+            intents.find(|(other, it)| **other != id && it.writes.iter().any(|(k, _)| k == key))
+        });
+        let clause = format!("queues it behind the lock of T{}", holder?.0);
+        step.saved.is_empty().then(|| Effect::new(clause, rules::QUEUE))
+    }
+
+    fn attachment(&self, attachment: &dyn Any) -> Vec<String> {
+        let ids = attachment.downcast_ref::<Votes>().into_iter().flat_map(|it| it.intents.keys());
+        ids.map(|id| format!("locked by T{id}")).collect()
+    }
+
+    /// Describes the latest scripted transaction of `client`.
+    fn activity(&self, store: &ShardedStore, client: usize) -> Option<(String, bool)> {
+        let txns = &store.txns.scripted;
+        let (id, (_, body, handle)) = txns.begun.iter().rfind(|(_, begun)| begun.0 == client)?;
+        let result = match txns.outcomes.get(id) {
+            None => "",
+            Some(Outcome::Committed(_)) => ": committed",
+            Some(Outcome::Aborted(_)) => ": aborted",
+            Some(_) => ": outcome unknown",
+        };
+        Some((format!("T{} {}{result}", handle.id, body_text(body)), result.is_empty()))
+    }
+}
+
+fn command_label(command: &Command) -> Label {
+    match command {
+        Command::Exec { body, .. } => request(body_text(body), rules::OWNER),
+        Command::Prepare { id, .. } => request(format!("Prepare T{id}"), rules::TXN_VOTE),
+        Command::Decide { decisions, .. } if !decisions.is_empty() => {
+            let verb = if decisions[0].commit { "Commit" } else { "Abort" };
+            request(format!("{verb} T{}", decisions[0].id), rules::DECIDE)
+        }
+        Command::Fence { id, .. } => request(format!("Fence T{id}"), rules::FENCE),
+        _ => other(&format!("{command:?}")),
+    }
+}
+
+fn query_label(query: &Query) -> Label {
+    match query {
+        Query::Read(keys) if !keys.is_empty() => {
+            request(format!("get {}", text(&keys[0])), rules::OWNER)
+        }
+        Query::TxnStatus(id, _) => request(format!("Status of T{id}"), rules::RESOLVE),
+        _ => other(&format!("{query:?}")),
+    }
+}
+
+fn body_text(body: &MiniTransaction) -> String {
+    let ops = body.ops.iter().map(|(key, op)| match op {
+        Op::Put(value) if body.ops.len() > 1 => format!("{}={}", text(key), text(value)),
+        Op::Put(value) => format!("put {} {}", text(key), text(value)),
+        Op::Append(value) => format!("append {} {}", text(key), text(value)),
+        op => format!("{} {}", other(&format!("{op:?}")).text.to_lowercase(), text(key)),
+    });
+    Vec::from_iter(ops).join(" ")
+}
+
+fn status_label(status: TxnStatus) -> Label {
+    let tone =
+        if let TxnStatus::Prepared | TxnStatus::Committed = status { Tone::Yes } else { Tone::No };
+    match status {
+        TxnStatus::WrongGroup => wrong_group(),
+        TxnStatus::Absent => Label::new(tone, "no vote yet"),
+        _ => Label::new(tone, format!("{status:?}").to_lowercase()),
+    }
+}
+
+fn response_label(response: &Response) -> Label {
+    match response {
+        Response::Outcome(RequestOutcome::Committed(results)) => match results.first() {
+            Some(OpResult::Read(read)) => Label::new(Tone::Yes, value_text(read.value.as_ref())),
+            _ => Label::new(Tone::Yes, "ok"),
+        },
+        Response::Outcome(RequestOutcome::Aborted(_)) => Label::new(Tone::No, "aborted"),
+        Response::WrongGroup(_) => wrong_group(),
+        Response::Votes(votes) => {
+            match votes.iter().find(|(_, vote)| !matches!(vote, Vote::Yes(_) | Vote::Committed(_)))
+            {
+                None => Label::new(Tone::Yes, "vote yes"),
+                Some((_, Vote::WrongGroup)) => wrong_group(),
+                Some(_) => Label::new(Tone::No, "vote no"),
+            }
+        }
+        Response::TxnStatus(statuses) if !statuses.is_empty() => status_label(statuses[0]),
+        Response::Ok => Label::new(Tone::Yes, "ok"),
+        _ => other_reply(response),
+    }
+}
+
+fn result_label(result: &QueryResult) -> Label {
+    match result {
+        QueryResult::Read(reads) if !reads.is_empty() => {
+            Label::new(Tone::Yes, value_text(reads[0].value.as_ref()))
+        }
+        QueryResult::WrongGroup(_) => wrong_group(),
+        QueryResult::TxnStatus(status) => status_label(*status),
+        _ => other_reply(result),
+    }
+}

@@ -1,0 +1,256 @@
+//! Helpers for scripted scenarios with transactions.
+//!
+//! A snapshot read is a read-only transaction without locks or votes, so its `ack_at` (the point at
+//! which a commit is acknowledged) is `None`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use txn2pc::{AckAt, Compare, MiniTransaction, Op, Outcome, StartTimestamp, TxnHandle};
+
+use super::workload::reads_of;
+use crate::simulation::{
+    shard::{Callback, Io, ShardedStore},
+    sim_cluster::SimCluster,
+};
+
+/// How long a script waits for the outcome of a transaction.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The value of a key; `None` if it is absent.
+pub type Value = Option<String>;
+
+fn bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+/// A transaction that appends one unique token to several keys, so that its effect can be traced.
+#[derive(Clone, Debug)]
+pub struct TaggedTxn {
+    pub id: u64,
+    keys: BTreeSet<String>,
+    token: String,
+}
+
+impl TaggedTxn {
+    /// Returns `Some(true)` if each of the transaction's keys in `values` has the token once, and
+    /// `Some(false)` if none has it. `None` means that atomicity is violated.
+    fn is_applied(&self, values: &BTreeMap<&str, String>) -> Option<bool> {
+        let counts = values.iter().filter(|(key, _)| self.keys.contains(**key));
+        let counts: Vec<usize> =
+            counts.map(|(_, value)| value.matches(&self.token).count()).collect();
+        let is_everywhere = !counts.is_empty() && counts.iter().all(|count| *count == 1);
+        (is_everywhere || counts.iter().all(|count| *count == 0)).then_some(is_everywhere)
+    }
+}
+
+/// Builds an unconditional transaction.
+pub fn txn_of(ops: &[(&str, Op)]) -> MiniTransaction {
+    MiniTransaction {
+        compares: Vec::new(),
+        ops: ops.iter().map(|(key, op)| (bytes(key), op.clone())).collect(),
+    }
+}
+
+pub fn put_op(value: &str) -> Op {
+    Op::Put(bytes(value))
+}
+
+pub fn append_op(tail: &str) -> Op {
+    Op::Append(bytes(tail))
+}
+
+/// Returns the results of the gets of a committed transaction, or an empty list for other outcomes.
+pub fn committed_reads(outcome: &Outcome) -> Vec<Value> {
+    let Outcome::Committed(results) = outcome else { return Vec::new() };
+    let text = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
+    reads_of(results.clone()).map(|read| read.value.map(text)).collect()
+}
+
+/// The transactions that a script has submitted, by id.
+#[derive(Default)]
+pub struct ScriptedTxns {
+    last_id: u64,
+    /// The transactions that have not begun, as arguments of `ShardedStore::begin_txn`.
+    queued: BTreeMap<u64, (usize, StartTimestamp, MiniTransaction, Option<AckAt>)>,
+    /// The client, the body and the handle of each transaction that has begun.
+    pub begun: BTreeMap<u64, (usize, MiniTransaction, TxnHandle)>,
+    pub outcomes: BTreeMap<u64, Outcome>,
+}
+
+impl ShardedStore {
+    pub fn begin_scripted_txns(&mut self, io: &mut Io) {
+        for (id, (client, start_ts, txn, ack_at)) in self.txns.scripted.queued.clone() {
+            if !self.prepare_client(io, client) {
+                continue;
+            }
+            self.txns.scripted.queued.remove(&id);
+            let locking_read = (client, start_ts, txn.clone(), Some(AckAt::Votes));
+            let callback: Callback<Outcome> = Box::new(move |store, _, outcome| {
+                // Like the real client, retry a contended snapshot read as a transaction.
+                if ack_at.is_none() && matches!(outcome, Outcome::Aborted(_)) {
+                    store.txns.scripted.queued.insert(id, locking_read);
+                } else {
+                    store.txns.scripted.outcomes.insert(id, outcome);
+                }
+            });
+            let handle = self.begin_txn(io, client, (start_ts, txn.clone(), ack_at), callback);
+            self.txns.scripted.begun.extend(handle.map(|handle| (id, (client, txn, handle))));
+        }
+    }
+}
+
+impl SimCluster<ShardedStore> {
+    pub fn add_txn_clients(&mut self, count: usize) -> Vec<usize> {
+        (0..count).map(|_| self.world.system.add_client(None)).collect()
+    }
+
+    fn enqueue_txn(&mut self, client: usize, txn: MiniTransaction, ack_at: Option<AckAt>) -> u64 {
+        let (now, txns) = (self.world.now(), &mut self.world.system.txns.scripted);
+        let writes = txn.ops.iter().filter(|(_, op)| *op != Op::Get);
+        self.world.system.shared_keys.extend(writes.map(|(key, _)| key.clone()));
+        txns.last_id += 1;
+        txns.queued.insert(
+            txns.last_id,
+            (client, StartTimestamp(now.0 / 1000 + txns.last_id), txn, ack_at),
+        );
+        txns.last_id
+    }
+
+    pub fn has_begun(&self, id: u64) -> bool {
+        !self.world.system.txns.scripted.queued.contains_key(&id)
+    }
+
+    /// Submits a transaction without waiting for it, and returns its id.
+    pub fn submit_txn(&mut self, client: usize, txn: MiniTransaction) -> u64 {
+        self.enqueue_txn(client, txn, Some(AckAt::Votes))
+    }
+
+    /// Submits a snapshot read without waiting for it, and returns its id.
+    pub fn submit_snapshot_read(&mut self, client: usize, keys: &[&str]) -> u64 {
+        let gets: Vec<_> = keys.iter().map(|key| (*key, Op::Get)).collect();
+        self.enqueue_txn(client, txn_of(&gets), None)
+    }
+
+    pub fn has_outcome(&self, id: u64) -> bool {
+        self.world.system.txns.scripted.outcomes.contains_key(&id)
+    }
+
+    /// Returns the values that a transaction or snapshot read has read, if it succeeded and read
+    /// any.
+    pub fn values_read(&self, id: u64) -> Option<Vec<Value>> {
+        Some(committed_reads(&self.outcome(id)?)).filter(|values| !values.is_empty())
+    }
+
+    pub fn wait_for_outcomes(&mut self, ids: &[u64], timeout: Duration) -> Duration {
+        self.wait_until(timeout, "the transactions to finish", |cluster| {
+            ids.iter().all(|id| cluster.has_outcome(*id))
+        })
+    }
+
+    /// Returns the outcome of a transaction, once its client has learned it.
+    pub fn outcome(&self, id: u64) -> Option<Outcome> {
+        self.world.system.txns.scripted.outcomes.get(&id).cloned()
+    }
+
+    /// Executes a transaction. Retries it if a conflict or a timeout aborted it.
+    pub fn execute_txn(&mut self, client: usize, txn: &MiniTransaction) -> Outcome {
+        loop {
+            let id = self.submit_txn(client, txn.clone());
+            self.wait_for_outcomes(&[id], WAIT_TIMEOUT);
+            match self.outcome(id) {
+                Some(Outcome::Aborted(
+                    txn2pc::AbortReason::Conflict(_) | txn2pc::AbortReason::Preempted,
+                )) => {}
+                Some(outcome) => return outcome,
+                None => panic!("the transaction has no outcome"),
+            }
+        }
+    }
+
+    /// Executes a transaction, asserts that it commits, and returns the results of its gets.
+    pub fn commit(&mut self, client: usize, txn: &MiniTransaction) -> Vec<Value> {
+        let outcome = self.execute_txn(client, txn);
+        let is_committed = matches!(outcome, Outcome::Committed(_));
+        assert!(is_committed, "{txn:?} ended with {outcome:?}");
+        committed_reads(&outcome)
+    }
+
+    /// Reads `keys` atomically, and retries until the read succeeds.
+    pub fn snapshot_read(&mut self, client: usize, keys: &[&str]) -> Vec<Value> {
+        loop {
+            let id = self.submit_snapshot_read(client, keys);
+            self.wait_for_outcomes(&[id], WAIT_TIMEOUT);
+            if let Some(values) = self.values_read(id) {
+                return values;
+            }
+        }
+    }
+
+    /// Submits a transaction that appends a unique token to each of `keys`.
+    pub fn submit_tagged(&mut self, client: usize, keys: &[&str]) -> TaggedTxn {
+        let token = format!("[{}]", self.world.system.txns.scripted.last_id + 1);
+        let keys: BTreeSet<String> = keys.iter().map(|key| (*key).to_owned()).collect();
+        let ops: Vec<(&str, Op)> = keys.iter().map(|key| (&key[..], append_op(&token))).collect();
+        let id = self.submit_txn(client, txn_of(&ops));
+        TaggedTxn { id, keys, token }
+    }
+
+    /// Asserts that a snapshot read of `keys` saw each of `txns` completely or not at all.
+    pub fn assert_atomic(&self, keys: &[&str], values: &[Value], txns: &[TaggedTxn]) {
+        let pairs = keys.iter().zip(values);
+        let by_key: BTreeMap<&str, String> =
+            pairs.map(|(key, value)| (*key, value.clone().unwrap_or_default())).collect();
+        for txn in txns {
+            assert!(txn.is_applied(&by_key).is_some(), "{txn:?} is partially applied: {by_key:?}");
+        }
+    }
+
+    /// Asserts that each of `txns` was atomic and matches the outcome that its client learned, if
+    /// any. Returns the number of committed transactions.
+    pub fn verify_tagged(&mut self, client: usize, txns: &[TaggedTxn]) -> usize {
+        let keys: BTreeSet<&str> =
+            txns.iter().flat_map(|txn| txn.keys.iter().map(String::as_str)).collect();
+        let keys: Vec<&str> = keys.into_iter().collect();
+        let mut by_key = BTreeMap::new();
+        for batch in keys.chunks(20) {
+            let values =
+                self.snapshot_read(client, batch).into_iter().map(Option::unwrap_or_default);
+            by_key.extend(batch.iter().copied().zip(values));
+        }
+        let mut committed = 0;
+        for txn in txns {
+            let (applied, outcome) = (txn.is_applied(&by_key), self.outcome(txn.id));
+            let is_consistent = match &outcome {
+                Some(Outcome::Committed(_)) => applied == Some(true),
+                Some(Outcome::Aborted(_)) => applied == Some(false),
+                _ => applied.is_some(),
+            };
+            assert!(
+                is_consistent,
+                "{txn:?}: applied is {applied:?}, but the outcome was {outcome:?}"
+            );
+            committed += usize::from(applied == Some(true));
+        }
+        committed
+    }
+
+    /// Atomically swaps the values of two keys, either of which may be absent.
+    pub fn swap(&mut self, client: usize, first: &str, second: &str) {
+        let values = self.snapshot_read(client, &[first, second]);
+        let compare = |key: &str, value: &Value| {
+            let compare =
+                value.as_deref().map_or(Compare::Absent, |value| Compare::Value(bytes(value)));
+            (bytes(key), compare)
+        };
+        let op =
+            |key: &str, value: &Value| (bytes(key), value.as_deref().map_or(Op::Delete, put_op));
+        let compares = vec![compare(first, &values[0]), compare(second, &values[1])];
+        let txn =
+            MiniTransaction { compares, ops: vec![op(first, &values[1]), op(second, &values[0])] };
+        self.commit(client, &txn);
+    }
+}

@@ -1,0 +1,143 @@
+//! Sends single requests through the client of `shardkv`.
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use shardkv::{Error, OpenRequests, Request, Route, Verdict};
+use table::Timestamp;
+
+use crate::{
+    AbortReason, Client, Command, Compare, MiniTransaction, Op, OpResult, OutgoingRequest, Query,
+    QueryResult, RequestOutcome, RequestResult, Response, ShardReply, ShardRequest, TxnId,
+    TxnRequestId,
+};
+
+impl Client {
+    /// Sends `request` to the group that serves its shards, retrying until it is answered or the
+    /// [timeout](Self::with_timeout) expires.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`]. If the listed shards are in several groups, the call succeeds with
+    /// [`ShardReply::Split`].
+    pub async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
+        if let ShardRequest::Command(_, Command::Decide { decisions, can_wait: true }) = &request
+            && let Some(statuses) = self.decide_in_batch(decisions).await?
+        {
+            return Ok(ShardReply::Response(Response::TxnStatus(statuses)));
+        }
+        self.request_alone(request).await
+    }
+
+    /// Boxed, so that it is compiled only in this crate.
+    #[inline(never)]
+    pub(super) fn request_alone(
+        &self,
+        request: ShardRequest,
+    ) -> BoxFuture<'_, Result<ShardReply, Error>> {
+        Box::pin(async move {
+            let reply = self.store.request(Call { request, client: self }, self.store.deadline());
+            Ok(reply.await?.unwrap_or(ShardReply::Split))
+        })
+    }
+
+    /// Sends a request after its delay and returns its result.
+    pub(crate) async fn send(&self, outgoing: OutgoingRequest) -> (TxnRequestId, RequestResult) {
+        let OutgoingRequest { request_id, delay, request } = outgoing;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        let result = match self.request(request).await {
+            Ok(reply) => RequestResult::Reply(reply),
+            Err(Error::TooLarge) => RequestResult::TooLarge,
+            Err(Error::NoSpace(node)) => RequestResult::NoSpace(node),
+            Err(_) => RequestResult::Timeout,
+        };
+        (request_id, result)
+    }
+
+    /// Applies `ops` to one key if all `compares` hold. The inner result holds the operations' results,
+    /// or the reason for the abort.
+    ///
+    /// It [needs no coordinator](ShardRequest::one_key), and fails like a put: if the group cannot be
+    /// reached, it is known not to be applied.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn update(
+        &self,
+        key: Bytes,
+        compares: Vec<Compare>,
+        ops: Vec<Op>,
+    ) -> Result<Result<Vec<OpResult>, AbortReason>, Error> {
+        let compares = compares.into_iter().map(|compare| (key.clone(), compare)).collect();
+        let ops = ops.into_iter().map(|op| (key.clone(), op)).collect();
+        self.store.renew_id_if_due().await;
+        let request = ShardRequest::one_key(MiniTransaction { compares, ops }, self.txn_start());
+        let ShardReply::Response(Response::Outcome(outcome)) = self.request_alone(request).await?
+        else {
+            return Err(Error::OutcomeUnknown);
+        };
+        Ok(match outcome {
+            RequestOutcome::Committed(results) => Ok(results),
+            RequestOutcome::Aborted(reason) => Err(reason),
+        })
+    }
+
+    /// Returns the time of the group that serves `key`. Only that time decides the key's deadline.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NoTime`] if too few clocks of the group agree. See also [`Error`].
+    pub async fn time(&self, key: &[u8]) -> Result<Timestamp, Error> {
+        let shard = self.store.fixed_map().await?.shard_of(key);
+        match self.request(ShardRequest::Query(vec![shard], Query::Time(shard))).await? {
+            ShardReply::QueryResult(QueryResult::Time(time)) => time.ok_or(Error::NoTime),
+            _ => Err(Error::Malformed),
+        }
+    }
+}
+
+/// A request that corrects its client's clock, and does not queue behind those that wait for its locks.
+struct Call<'a> {
+    request: ShardRequest,
+    client: &'a Client,
+}
+
+impl Request for Call<'_> {
+    type Reply = ShardReply;
+
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, ShardReply)> {
+        let (verdict, reply) = self.request.on_reply(bytes)?;
+        if let ShardReply::Response(Response::ClockBehind(time))
+        | ShardReply::QueryResult(QueryResult::ClockBehind(time)) = reply
+        {
+            self.client.correct_clock(time);
+        }
+        Some((verdict, reply))
+    }
+
+    fn may_wait(&self) -> bool {
+        !self.client.has_locks && self.request.may_wait()
+    }
+
+    fn route(&self) -> Route {
+        self.request.route()
+    }
+
+    fn is_command(&self) -> bool {
+        self.request.is_command()
+    }
+
+    fn next_attempt(&mut self, open: &OpenRequests) -> Option<Bytes> {
+        self.request.next_attempt(open)
+    }
+
+    fn assigned_id(&mut self) -> Option<&mut TxnId> {
+        self.request.assigned_id()
+    }
+
+    fn on_busy(&mut self) {
+        self.request.on_busy();
+    }
+}

@@ -1,0 +1,68 @@
+//! Start timestamps, and the correction of a client's slow clock.
+//!
+//! The older transaction wins a conflict, so a client with a slow clock would win all of them. A
+//! leader therefore refuses a new transaction whose timestamp is too old, and replies with its own
+//! time. Only the client changes the timestamp: wound-wait is free of deadlocks only if a
+//! transaction has the same timestamp in every group.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use lockmgr::StartTimestamp;
+use tokio::time::Instant;
+
+use super::{Client, lock};
+use crate::TxnStart;
+
+/// How long a client uses a correction. The time is limited because the client's or the leader's
+/// clock may be adjusted.
+const CORRECTION_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Returns this machine's Unix time in microseconds.
+#[must_use]
+pub fn wall_clock() -> StartTimestamp {
+    StartTimestamp(UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64))
+}
+
+/// How far a client's clock is behind that of the last leader that refused it.
+///
+/// The offset is zero if the request was merely delayed. Even then the client's timestamps go
+/// unchecked while the correction lasts, so that a slow link or an overloaded leader does not make
+/// the client send every transaction twice.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Correction {
+    offset_micros: u64,
+    measured_at: Instant,
+}
+
+impl Correction {
+    fn new(leader: StartTimestamp, client: StartTimestamp) -> Self {
+        Self { offset_micros: leader.0.saturating_sub(client.0), measured_at: Instant::now() }
+    }
+
+    fn apply(self, start: TxnStart) -> TxnStart {
+        if !start.should_check || self.measured_at.elapsed() >= CORRECTION_LIFETIME {
+            return start;
+        }
+        StartTimestamp(start.timestamp.0.saturating_add(self.offset_micros)).into()
+    }
+}
+
+impl Client {
+    /// Returns the start timestamp for a new request. Leaders use it only to order conflicting
+    /// requests.
+    #[must_use]
+    pub fn txn_start(&self) -> TxnStart {
+        self.corrected(TxnStart { timestamp: (self.clock)(), should_check: true })
+    }
+
+    /// Corrects `start` if a leader has recently refused a timestamp of this client.
+    #[must_use]
+    pub fn corrected(&self, start: TxnStart) -> TxnStart {
+        lock(&self.shared.correction).map_or(start, |correction| correction.apply(start))
+    }
+
+    /// Notes the time of a leader that has refused a timestamp.
+    pub(super) fn correct_clock(&self, leader: StartTimestamp) {
+        *lock(&self.shared.correction) = Some(Correction::new(leader, (self.clock)()));
+    }
+}

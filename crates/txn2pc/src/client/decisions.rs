@@ -1,0 +1,69 @@
+//! Sends the decisions of concurrent transactions to a group in one command.
+//!
+//! Votes arrive together, because a group commits its log in batches. The decisions that follow
+//! from them can therefore share a request without waiting for each other.
+
+use std::sync::Mutex;
+
+use shardkv::{Error, Gid, Map};
+use tokio::sync::oneshot;
+
+use super::{Client, lock};
+use crate::{Command, Decision, MAX_DECISIONS, Response, ShardReply, ShardRequest, TxnStatus};
+
+/// The statuses of one caller's decisions, in order, or `None` if it must send them itself.
+type Statuses = Result<Option<Vec<TxnStatus>>, Error>;
+
+/// For each group, the decisions that are about to be sent.
+pub(super) type Batches = Mutex<Map<Gid, Batch>>;
+
+#[derive(Default)]
+pub(super) struct Batch {
+    decisions: Vec<Decision>,
+    /// The callers, each with its number of decisions.
+    callers: Vec<(usize, oneshot::Sender<Statuses>)>,
+}
+
+impl Client {
+    /// Adds `decisions` to the next batch for their group, and waits until it is applied.
+    pub(super) async fn decide_in_batch(&self, decisions: &[Decision]) -> Statuses {
+        let (Some(map), Some(first)) = (self.store.map(), decisions.first()) else {
+            return Ok(None);
+        };
+        let (gid, (sender, statuses)) = (map.owner(first.shard), oneshot::channel());
+        {
+            let mut batches = lock(&self.shared.batches);
+            let batch = batches.entry(gid).or_default();
+            if batch.decisions.len() + decisions.len() > MAX_DECISIONS {
+                return Ok(None);
+            }
+            if batch.callers.is_empty() {
+                tokio::spawn(self.clone().send_batch(gid));
+            }
+            batch.decisions.extend_from_slice(decisions);
+            batch.callers.push((decisions.len(), sender));
+        }
+        statuses.await.unwrap_or(Ok(None))
+    }
+
+    async fn send_batch(self, gid: Gid) {
+        // The other coordinators that have their votes run first.
+        tokio::task::yield_now().await;
+        let batch = lock(&self.shared.batches).swap_remove(&gid);
+        let Batch { decisions, callers } = batch.unwrap_or_default();
+        let shards = decisions.iter().map(|decision| decision.shard).collect();
+        let decide = Command::Decide { decisions, can_wait: true };
+        let request = ShardRequest::Command(shards, decide);
+        let mut statuses = self.request_alone(request).await.map(|reply| match reply {
+            ShardReply::Response(Response::TxnStatus(statuses)) => statuses.into_iter(),
+            _ => Vec::new().into_iter(),
+        });
+        for (count, caller) in callers {
+            let own = statuses.as_mut().map(|statuses| Vec::from_iter(statuses.take(count)));
+            // If a shard has moved, the caller's clerk must learn that from a reply of its own.
+            let is_served =
+                |own: &Vec<_>| own.len() == count && !own.contains(&TxnStatus::WrongGroup);
+            let _ = caller.send(own.map(|own| Some(own).filter(is_served)).map_err(|e| e.clone()));
+        }
+    }
+}

@@ -1,0 +1,478 @@
+//! Interactive transactions with optimistic concurrency control.
+//!
+//! Reads go to the store, and writes are buffered in the client. The commit is one minitransaction
+//! that applies the writes if all reads are still current. A conflict therefore costs only a retry.
+//!
+//! Locking reads (`locking.rs`) make retries rare. No guarantee rests on them.
+
+mod locking;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use net::deadline_after;
+use shardkv::{Gid, ShardId};
+use table::Timestamp;
+use tokio::time::Instant;
+
+use super::{Client, Error, MIN_BACKOFF, lock};
+use crate::{
+    AbortReason, Compare, Expiry, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, Query,
+    QueryResult, ReadResult, ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult,
+    StoredValue, Token, TxnId, TxnStart, plan,
+};
+
+/// The number of failed attempts after which [`Client::run`] locks every key that it reads.
+const OPTIMISTIC_ATTEMPTS: u32 = 2;
+
+/// A running transaction, which tracks its reads and buffers its writes.
+pub struct Txn {
+    inner: Arc<Inner>,
+}
+
+/// A transaction that the caller commits explicitly. Dropping it aborts it.
+pub struct OpenTxn(Txn);
+
+impl std::ops::Deref for OpenTxn {
+    type Target = Txn;
+
+    fn deref(&self) -> &Txn {
+        &self.0
+    }
+}
+
+struct Inner {
+    client: Client,
+    start: Mutex<TxnStart>,
+    /// Makes locking reads run one at a time until a leader has checked the start timestamp. The
+    /// check may change the timestamp, and all groups must see the same one.
+    clock_check: tokio::sync::Mutex<()>,
+    deadline: Option<Instant>,
+    /// Whether every read locks its key.
+    is_pessimistic: bool,
+    state: Mutex<TxnState>,
+}
+
+/// The reads, locks and buffered writes of a transaction.
+#[derive(Default)]
+struct TxnState {
+    id: Option<TxnId>,
+    locked_shards: BTreeSet<ShardId>,
+    locked_keys: BTreeSet<Bytes>,
+    read_set: BTreeMap<Bytes, ReadResult>,
+    /// Keys whose version the caller has seen. They are validated by version even if missing.
+    version_seen_keys: BTreeSet<Bytes>,
+    ops: Vec<(Bytes, Op)>,
+    /// The time of each group that was asked for it.
+    times: BTreeMap<Gid, Timestamp>,
+    /// Whether it has waited for a lock while it held others, which older transactions may have
+    /// taken meanwhile.
+    has_waited_with_locks: bool,
+    /// Whether an earlier read is known to be outdated.
+    is_stale: bool,
+    /// Whether the buffered writes are discarded at commit.
+    is_discarding_writes: bool,
+    /// Whether the transaction has been committed or aborted.
+    is_finished: bool,
+}
+
+/// The error for a transaction that has outdated reads or has already finished.
+const PREEMPTED: Error = Error::Aborted(AbortReason::Preempted);
+
+impl Client {
+    /// Begins an interactive transaction. The client's timeout starts at the commit.
+    #[must_use]
+    pub fn begin(&self) -> OpenTxn {
+        self.begin_with(self.txn_start(), None, false)
+    }
+
+    fn begin_with(
+        &self,
+        start: TxnStart,
+        deadline: Option<Instant>,
+        is_pessimistic: bool,
+    ) -> OpenTxn {
+        let (client, state) = (self.clone(), Mutex::default());
+        let (start, clock_check) = (Mutex::new(start), tokio::sync::Mutex::default());
+        OpenTxn(Txn {
+            inner: Arc::new(Inner { client, start, clock_check, deadline, is_pessimistic, state }),
+        })
+    }
+
+    /// Runs `body` in a transaction and commits it, running it again after a conflict.
+    ///
+    /// To prevent starvation, retries keep the original start timestamp, and later attempts lock
+    /// the keys that they read. Call [`Txn::discard_writes`] to finish without writing.
+    ///
+    /// # Errors
+    ///
+    /// Any error of `body` that was not caused by an outdated read, or the error of the commit.
+    pub async fn run<T, Fut>(&self, mut body: impl FnMut(Txn) -> Fut) -> Result<T, Error>
+    where
+        Fut: Future<Output = Result<T, Error>>,
+    {
+        let (mut start, deadline) = (self.txn_start(), deadline_after(self.timeout));
+        let (mut attempts, mut backoff) = (0, MIN_BACKOFF);
+        let mut kept_locks = TxnState::default();
+        loop {
+            let txn = self.begin_with(start, Some(deadline), attempts >= OPTIMISTIC_ATTEMPTS);
+            *txn.state() = std::mem::take(&mut kept_locks);
+            let body_result = body(Txn { inner: Arc::clone(&txn.inner) }).await;
+            start = txn.inner.start();
+            // A commit that must fail would keep the keys locked for a round of consensus.
+            if body_result.is_ok() && Instant::now() < deadline && txn.inner.relock().await? {
+                kept_locks = txn.inner.finish().into_locks();
+                attempts += 1;
+                continue;
+            }
+            let result = match body_result {
+                Ok(value) => txn.commit().await.map(|_| value),
+                Err(_) if txn.state().is_stale => {
+                    txn.abort();
+                    Err(PREEMPTED)
+                }
+                // `body` may have failed because its reads were inconsistent. If they were, retry.
+                Err(error @ Error::Aborted(_)) => match txn.validate_reads().await {
+                    Ok(()) => return Err(error),
+                    Err(Error::Aborted(_)) => Err(PREEMPTED),
+                    Err(store_error) => return Err(store_error),
+                },
+                Err(error) => return Err(error),
+            };
+            match result {
+                Err(Error::Aborted(
+                    AbortReason::Conflict(_)
+                    | AbortReason::Preempted
+                    | AbortReason::CompareFailed(..),
+                )) => {
+                    attempts += 1;
+                    start = self.corrected(start);
+                    self.back_off(&mut backoff, deadline).await?;
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+impl Txn {
+    /// Returns the value of `key`, including this transaction's buffered writes.
+    ///
+    /// # Errors
+    ///
+    /// If the key's group does not answer in time.
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
+        self.read(key.into(), self.inner.is_pessimistic).await
+    }
+
+    /// Returns the stored value and version of `key`, ignoring this transaction's buffered writes.
+    ///
+    /// # Errors
+    ///
+    /// If the key's group does not answer in time.
+    pub async fn get_stored(&self, key: impl Into<Bytes>) -> Result<ReadResult, Error> {
+        let key = key.into();
+        self.state().version_seen_keys.insert(key.clone());
+        let read = self.read_cached(&key, self.inner.is_pessimistic).await?;
+        if !read.lacks_version() {
+            return Ok(read);
+        }
+        self.read_again_if(|read_key, _| *read_key == key).await?;
+        self.read_cached(&key, false).await
+    }
+
+    /// Repeats the selected reads as plain reads, which are linearizable and have a version. Fails
+    /// if one of them has changed.
+    async fn read_again_if(
+        &self,
+        is_selected: impl Fn(&Bytes, &ReadResult) -> bool,
+    ) -> Result<(), Error> {
+        let selected = |(key, read): (&Bytes, &ReadResult)| {
+            is_selected(key, read).then(|| (key.clone(), read.clone()))
+        };
+        let reads = Vec::from_iter(self.state().read_set.iter().filter_map(selected));
+        for (key, read) in reads {
+            let fresh = self.fetch(&key).await?;
+            let mut state = self.state();
+            if !is_unchanged(&read, &fresh) {
+                state.is_stale = true;
+                return Err(PREEMPTED);
+            }
+            state.read_set.insert(key, fresh);
+        }
+        Ok(())
+    }
+
+    /// Reads `key` through the read set, so that repeated reads return the same value.
+    fn read_cached<'a>(
+        &'a self,
+        key: &'a Bytes,
+        for_update: bool,
+    ) -> BoxFuture<'a, Result<ReadResult, Error>> {
+        Box::pin(async move {
+            let cached = {
+                let state = self.state();
+                state
+                    .read_set
+                    .get(key)
+                    .filter(|_| !for_update || state.locked_keys.contains(key))
+                    .cloned()
+            };
+            if let Some(read) = cached {
+                return Ok(read);
+            }
+            let sent_at = Instant::now();
+            let fresh = if for_update {
+                self.fetch_for_update(key).await?
+            } else {
+                self.fetch(key).await?
+            };
+            let mut state = self.state();
+            let read = state.read_set.entry(key.clone()).or_insert_with(|| fresh.clone()).clone();
+            if for_update && !is_unchanged(&read, &fresh) {
+                // The earlier read is outdated, so the commit would fail.
+                state.is_stale = true;
+                return Err(PREEMPTED);
+            }
+            if for_update {
+                state.note_lock(key, sent_at.elapsed());
+            }
+            Ok(read)
+        })
+    }
+
+    async fn read(&self, key: Bytes, for_update: bool) -> Result<Option<Bytes>, Error> {
+        let own_ops: Vec<_> =
+            self.state().ops.iter().filter(|(written, _)| *written == key).cloned().collect();
+        let is_overwritten = matches!(own_ops.first(), Some((_, Op::Put(_) | Op::Delete)));
+        let read = match is_overwritten {
+            true => ReadResult::default(),
+            false => self.read_cached(&key, for_update).await?,
+        };
+        if own_ops.is_empty() {
+            return Ok(read.value);
+        }
+        // Whether any other deadline has passed does not depend on the time.
+        let is_absolute = own_ops.iter().any(|(_, op)| matches!(op, Op::Expire(Expiry::At(_))));
+        let now = if is_absolute { self.time(&key).await? } else { Timestamp(1) };
+        let mut ops = own_ops;
+        ops.push((key, Op::Get));
+        let body = MiniTransaction { compares: Vec::new(), ops };
+        let stored = StoredValue { value: read.value.as_ref(), ..StoredValue::default() };
+        let planned = plan(&body, now, |_| stored).map_err(Error::Aborted)?;
+        Ok(match planned.results.last() {
+            Some(OpResult::Read(read)) => read.value.clone(),
+            _ => None,
+        })
+    }
+
+    /// Returns the time of the group that serves `key`. It stands still during the transaction.
+    ///
+    /// # Errors
+    ///
+    /// If the group has no time, or does not answer in time.
+    pub async fn time(&self, key: &[u8]) -> Result<Timestamp, Error> {
+        let map = self.inner.client.map().await?;
+        let gid = map.owner(map.shard_of(key));
+        if let Some(time) = self.state().times.get(&gid) {
+            return Ok(*time);
+        }
+        let time = self.inner.client.time(key).await?;
+        Ok(*self.state().times.entry(gid).or_insert(time))
+    }
+
+    fn state(&self) -> MutexGuard<'_, TxnState> {
+        lock(&self.inner.state)
+    }
+
+    async fn fetch(&self, key: &Bytes) -> Result<ReadResult, Error> {
+        let shard = self.inner.client.map().await?.shard_of(key);
+        let request = ShardRequest::Query(vec![shard], Query::Read(vec![key.clone()]));
+        single_read(self.inner.request(request).await?)
+    }
+
+    fn buffer(&self, key: impl Into<Bytes>, op: Op) {
+        self.state().ops.push((key.into(), op));
+    }
+
+    /// Sets `key` to `value` at commit.
+    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        self.buffer(key, Op::Put(value.into()));
+    }
+
+    /// Appends `tail` to `key` at commit, without reading the key.
+    pub fn append(&self, key: impl Into<Bytes>, tail: impl Into<Bytes>) {
+        self.buffer(key, Op::Append(tail.into()));
+    }
+
+    /// Adds `delta` to the integer at `key` at commit, without reading the key. A sum outside
+    /// `min..=max` aborts the transaction.
+    pub fn add(&self, key: impl Into<Bytes>, delta: i64, (min, max): (i64, i64)) {
+        self.buffer(key, Op::Add { delta, min, max });
+    }
+
+    /// Sets or removes the deadline of `key` at commit, if the key exists. Call it after
+    /// [`put`](Self::put), which removes the deadline.
+    pub fn expire(&self, key: impl Into<Bytes>, expiry: Expiry) {
+        self.buffer(key, Op::Expire(expiry));
+    }
+
+    /// Stores a fencing token at `key` at commit. The transaction aborts if the key holds a larger
+    /// one.
+    pub fn put_fencing_token(&self, key: impl Into<Bytes>, token: Token) {
+        self.buffer(key, Op::Token(token));
+    }
+
+    /// Discards all writes. The reads are still validated, so the result of [`Client::run`]
+    /// reflects a consistent state.
+    pub fn discard_writes(&self) {
+        self.state().is_discarding_writes = true;
+    }
+
+    /// Deletes `key` at commit.
+    pub fn delete(&self, key: impl Into<Bytes>) {
+        self.buffer(key, Op::Delete);
+    }
+}
+
+impl OpenTxn {
+    /// Discards the writes and checks that the reads were consistent.
+    async fn validate_reads(self) -> Result<(), Error> {
+        // A single read needs no validation, unless it is a locking read: that may come from a
+        // deposed leader.
+        let is_single_locking_read = {
+            let state = self.state();
+            state.read_set.len() == 1 && !state.locked_keys.is_empty()
+        };
+        self.read_again_if(|_, read| is_single_locking_read || read.lacks_version()).await?;
+        let state = self.inner.finish();
+        self.inner.release_locks(state.id, state.locked_shards);
+        self.inner.validate(state.read_set).await
+    }
+
+    /// Applies the buffered writes atomically if all reads are still current. Returns the writes'
+    /// results, in order.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Aborted`] if a read is outdated. See also [`Error`].
+    pub fn commit(self) -> BoxFuture<'static, Result<Vec<OpResult>, Error>> {
+        Box::pin(async move {
+            let inner = &self.inner;
+            let (read_only_keys, is_large) = {
+                let mut state = self.state();
+                if state.is_discarding_writes {
+                    state.ops.clear();
+                }
+                let keys = || Vec::from_iter(state.read_set.keys().cloned());
+                (state.ops.is_empty().then(keys), state.bytes() > MAX_BYTES_PER_GROUP / 2)
+            };
+            // A read-only transaction normally only validates its reads. After repeated failures it
+            // commits like a writer, so that it waits for locks on its keys and does not starve.
+            if let Some(keys) = read_only_keys
+                && !(inner.is_pessimistic
+                    && keys.len() > 1
+                    && inner.client.fits_in_txn(keys.iter()).await?)
+            {
+                return self.validate_reads().await.map(|()| Vec::new());
+            }
+            // Comparing values instead of versions must not take the transaction over its limit.
+            self.read_again_if(|_, read| is_large && read.lacks_version()).await?;
+            let TxnState { id, locked_shards, read_set, version_seen_keys, ops, .. } =
+                inner.finish();
+            // A missing key's version changes with any deletion in its shard, so prefer `Absent`.
+            let to_compare = |(key, read): (Bytes, ReadResult)| match read.value {
+                None if !version_seen_keys.contains(&key) => (key, Compare::Absent),
+                Some(ref value) if read.lacks_version() => (key, Compare::Value(value.clone())),
+                _ => (key, Compare::Version(read.version)),
+            };
+            let body =
+                MiniTransaction { compares: read_set.into_iter().map(to_compare).collect(), ops };
+            let deadline = inner.deadline.unwrap_or_else(|| deadline_after(inner.client.timeout));
+            let mut client = inner.client.clone();
+            client.has_locks = !locked_shards.is_empty();
+            let result = client.attempt(body, inner.start(), deadline, id).await;
+            if result == Err(Error::TooLarge) {
+                // The decision normally releases the locks, but it may not have been sent.
+                inner.release_locks(id, locked_shards);
+            }
+            result
+        })
+    }
+
+    /// Discards the writes and releases all locks. Equivalent to dropping the transaction.
+    pub fn abort(self) {}
+}
+
+/// Returns whether two reads saw the same write. A missing key's version changes with any deletion
+/// in its shard, so it is ignored.
+fn is_unchanged(read: &ReadResult, fresh: &ReadResult) -> bool {
+    read.value == fresh.value
+        && (read.value.is_none() || read.lacks_version() || read.version == fresh.version)
+}
+
+impl TxnState {
+    /// Returns the total size of the keys and values that it has read and written.
+    fn bytes(&self) -> usize {
+        let reads = self
+            .read_set
+            .iter()
+            .map(|(key, read)| key.len() + read.value.as_ref().map_or(0, Bytes::len));
+        reads.chain(self.ops.iter().map(|(key, op)| key.len() + op.size())).sum()
+    }
+}
+
+/// Returns the value in the reply to a read of one key.
+fn single_read(reply: ShardReply) -> Result<ReadResult, Error> {
+    match reply {
+        ShardReply::QueryResult(QueryResult::Read(mut read)) if read.len() == 1 => {
+            Ok(read.remove(0))
+        }
+        _ => Err(Error::Store(shardkv::Error::Malformed)),
+    }
+}
+
+impl Inner {
+    fn start(&self) -> TxnStart {
+        *lock(&self.start)
+    }
+
+    async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
+        let has_locks = !lock(&self.state).locked_keys.is_empty();
+        Ok(Client { has_locks, ..self.client.clone() }.request(request).await?)
+    }
+
+    /// Checks that all reads were current at one point in time.
+    fn validate(&self, read_set: BTreeMap<Bytes, ReadResult>) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            if read_set.len() < 2 {
+                return Ok(());
+            }
+            let map = self.client.map().await?;
+            match self.client.read_snapshot(SnapshotRead::validate(read_set, &map)).await {
+                SnapshotReadResult::Values(_) => Ok(()),
+                SnapshotReadResult::Contended => Err(PREEMPTED),
+                _ => Err(Error::Store(shardkv::Error::Unreachable(String::new()))),
+            }
+        })
+    }
+
+    /// Takes the transaction's state. A [`Txn`] that outlives this call acquires no more locks.
+    fn finish(&self) -> TxnState {
+        std::mem::replace(
+            &mut *lock(&self.state),
+            TxnState { is_finished: true, ..TxnState::default() },
+        )
+    }
+}
+
+impl Drop for OpenTxn {
+    fn drop(&mut self) {
+        let state = self.inner.finish();
+        self.inner.release_locks(state.id, state.locked_shards);
+    }
+}

@@ -1,0 +1,146 @@
+//! Locking reads, with which transactions on a contended key wait in turn instead of retrying.
+//!
+//! The locks are in the leader's memory and can be lost, so the commit validates these reads too.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use tokio::time::Instant;
+
+use super::{Inner, PREEMPTED, Txn, TxnState, is_unchanged, single_read};
+use crate::{
+    Error, Query, QueryResult, ReadResult, ShardId, ShardReply, ShardRequest, TxnId,
+    client::{lock, spawn},
+};
+
+/// A locking read that takes longer than this has probably waited for its lock. On a network with
+/// a longer round trip, every transaction with two such reads checks its locks again.
+const LOCK_WAIT_THRESHOLD: Duration = Duration::from_millis(1);
+
+impl Txn {
+    /// Like [`get`](Self::get), but also locks the key, which avoids retries under contention. The
+    /// lock is best effort and expires if the transaction is idle. After a change of leader the
+    /// value can be outdated, so rely on it only once the transaction has committed.
+    ///
+    /// # Errors
+    ///
+    /// If the key's group does not answer in time, or the key has changed since this transaction
+    /// first read it.
+    pub async fn get_for_update(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
+        self.read(key.into(), true).await
+    }
+
+    /// Reads a key and locks it at its group's leader.
+    pub(super) async fn fetch_for_update(&self, key: &Bytes) -> Result<ReadResult, Error> {
+        let client = &self.inner.client;
+        let shard = client.map().await?.shard_of(key);
+        let existing = self.state().id;
+        let opened = match existing {
+            Some(id) => id,
+            None => client.store.open_request().await?,
+        };
+        let id = {
+            let mut state = self.state();
+            let id = if state.is_finished { None } else { Some(*state.id.get_or_insert(opened)) };
+            state.locked_shards.insert(shard);
+            id
+        };
+        if existing.is_none() && id != Some(opened) {
+            // A concurrent read set the id, or the transaction ended.
+            client.store.close_request(opened);
+        }
+        let (id, inner) = (id.ok_or(PREEMPTED)?, &self.inner);
+        let read = || {
+            let query = Query::ReadForUpdate(id, inner.start(), vec![key.clone()]);
+            inner.request(ShardRequest::Query(vec![shard], query))
+        };
+        let clock_check = inner.clock_check.lock().await;
+        let start = inner.start();
+        if start.should_check {
+            let reply = read().await?;
+            if !matches!(reply, ShardReply::QueryResult(QueryResult::ClockBehind(_))) {
+                lock(&inner.start).should_check = false;
+                return single_read(reply);
+            }
+            *lock(&inner.start) = client.corrected(start).timestamp.into();
+        }
+        drop(clock_check);
+        single_read(read().await?)
+    }
+}
+
+impl Inner {
+    /// Locks and reads the locked keys again, if older transactions may have taken them. Returns
+    /// whether any value has changed; the read set then holds the new ones.
+    pub(super) fn relock(&self) -> BoxFuture<'_, Result<bool, Error>> {
+        Box::pin(async move {
+            let (id, shards, keys) = {
+                let mut state = lock(&self.state);
+                let has_waited = std::mem::take(&mut state.has_waited_with_locks);
+                let Some(id) = state.id.filter(|_| has_waited) else { return Ok(false) };
+                (id, Vec::from_iter(state.locked_shards.clone()), state.locked_keys.clone())
+            };
+            let (map, sent_at) = (self.client.map().await?, Instant::now());
+            let relock_in_group = async |shards: Vec<ShardId>| {
+                let keys = keys.iter().filter(|key| shards.contains(&map.shard_of(key)));
+                let keys = Vec::from_iter(keys.cloned());
+                let query = Query::ReadForUpdate(id, self.start(), keys.clone());
+                match self.request(ShardRequest::Query(shards, query)).await {
+                    Ok(ShardReply::QueryResult(QueryResult::Read(reads))) => {
+                        Vec::from_iter(keys.into_iter().zip(reads))
+                    }
+                    // The commit validates these keys in any case.
+                    _ => Vec::new(),
+                }
+            };
+            let groups = self.client.store.group_by_owner(&shards);
+            let fresh = join_all(groups.into_iter().map(relock_in_group)).await;
+            let (mut state, mut has_changed) = (lock(&self.state), false);
+            state.has_waited_with_locks = sent_at.elapsed() > LOCK_WAIT_THRESHOLD;
+            for (key, fresh) in fresh.into_iter().flatten() {
+                if let Some(read) =
+                    state.read_set.get_mut(&key).filter(|it| !is_unchanged(it, &fresh))
+                {
+                    (*read, has_changed) = (fresh, true);
+                }
+            }
+            Ok(has_changed)
+        })
+    }
+
+    /// Spawns a task that releases the locks taken by [`Txn::get_for_update`] and then lets the
+    /// shards forget the transaction.
+    pub(super) fn release_locks(&self, id: Option<TxnId>, locked_shards: BTreeSet<ShardId>) {
+        let Some(id) = id else { return };
+        let (client, start) = (self.client.clone(), self.start());
+        if tokio::runtime::Handle::try_current().is_err() {
+            return client.store.close_request(id); // The locks expire with their lease.
+        }
+        spawn(Box::pin(async move {
+            for shard in locked_shards {
+                // An empty key list releases the locks. If that fails, they expire with their
+                // lease.
+                let request =
+                    ShardRequest::Query(vec![shard], Query::ReadForUpdate(id, start, Vec::new()));
+                let _ = client.request(request).await;
+            }
+            client.store.close_request(id);
+        }));
+    }
+}
+
+impl TxnState {
+    /// Records that `key` was locked by a read that took `elapsed`.
+    pub(super) fn note_lock(&mut self, key: &Bytes, elapsed: Duration) {
+        self.has_waited_with_locks |= !self.locked_keys.is_empty() && elapsed > LOCK_WAIT_THRESHOLD;
+        self.locked_keys.insert(key.clone());
+    }
+
+    /// Returns the state with which a new attempt keeps the locks and their values.
+    pub(super) fn into_locks(self) -> Self {
+        let Self { id, locked_shards, locked_keys, mut read_set, has_waited_with_locks, .. } = self;
+        read_set.retain(|key, _| locked_keys.contains(key));
+        Self { id, locked_shards, locked_keys, read_set, has_waited_with_locks, ..Self::default() }
+    }
+}

@@ -1,0 +1,324 @@
+//! The commands and queries of a participant, and their results.
+//!
+//! Each enum also holds that of `shardkv`, which the participant [passes down](shardkv::layer).
+
+use bytes::Bytes;
+use lockmgr::StartTimestamp;
+use paxosrsm::{Codec, SeqNum, impl_codec};
+use protocol::codec;
+use serde::{Deserialize, Serialize};
+use shardkv::{ShardId, WrongGroup, impl_layer_codec};
+use strum::EnumDiscriminants;
+use table::{Timestamp, Version};
+
+use crate::{
+    MAX_PARTICIPANTS, MiniTransaction, ReadResult, RequestOutcome, TxnId, TxnStatus, Vote,
+};
+
+/// The number of this [layer](shardkv::layer).
+pub const LAYER: u8 = shardkv::LAYER + 1;
+
+/// The maximum number of decisions in one [`Command::Decide`].
+pub const MAX_DECISIONS: usize = 256;
+
+/// A change to a group's state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
+#[strum_discriminants(name(CommandKind), vis(pub(crate)), derive(Deserialize))]
+pub enum Command {
+    /// Executes a transaction whose keys are all in this group.
+    Exec {
+        /// The leader's time, if the body sets a deadline; see [`MiniTransaction::time_placeholder`].
+        /// It comes first, so that the leader need not decode other commands.
+        leader_time: Option<Timestamp>,
+        /// The request id, the same in every retry.
+        id: TxnId,
+        /// The client's lowest unfinished sequence number. Earlier requests can be forgotten.
+        first_incomplete: SeqNum,
+        /// The compares and operations.
+        body: MiniTransaction,
+        /// The start timestamp, the same in every retry. Older requests get contended keys first.
+        start: TxnStart,
+    },
+    /// Phase 1: each shard that `body` touches votes on the transaction.
+    Prepare {
+        /// As in [`Command::Exec`].
+        leader_time: Option<Timestamp>,
+        /// The transaction.
+        id: TxnId,
+        /// The client's lowest unfinished sequence number. Earlier requests can be forgotten.
+        first_incomplete: SeqNum,
+        /// This group's part of the transaction.
+        body: MiniTransaction,
+        /// All shards of the transaction, sorted.
+        participants: Vec<ShardId>,
+        /// The start timestamp, for wound-wait.
+        start: TxnStart,
+    },
+    /// Phase 2: applies commit or abort decisions and releases the locks.
+    Decide {
+        /// At most [`MAX_DECISIONS`] decisions, of any transactions.
+        decisions: Vec<Decision>,
+        /// Whether the transactions' outcomes are reported already. The command may then be
+        /// delayed to share a batch with others.
+        can_wait: bool,
+    },
+    /// Records a no vote if the shard has not voted yet, so that a late `Prepare` cannot succeed.
+    Fence {
+        /// The transaction.
+        id: TxnId,
+        /// The shard to fence.
+        shard: ShardId,
+        /// All shards of the transaction, sorted.
+        participants: Vec<ShardId>,
+    },
+    /// Discards the records of expired clients' transactions. Sent after every participant has
+    /// applied the decision.
+    Forget(Vec<(TxnId, ShardId)>),
+    /// Shrinks the values that are kept for retried requests to this many bytes. Only the leader
+    /// proposes it.
+    Shrink(u64),
+    /// A write of one key, or a step of a migration.
+    #[serde(skip)]
+    Shardkv(shardkv::Command),
+}
+
+/// A transaction's commit or abort decision, addressed to one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    /// The transaction.
+    pub id: TxnId,
+    /// The shard that applies the decision.
+    pub shard: ShardId,
+    /// `true` to commit, `false` to abort.
+    pub commit: bool,
+    /// All shards of the transaction, sorted.
+    pub participants: Vec<ShardId>,
+}
+
+/// A transaction's start timestamp, as sent to a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TxnStart {
+    /// The transaction's priority in conflicts. The older one wins.
+    pub timestamp: StartTimestamp,
+    /// Whether the leader compares the timestamp with its clock. False in retries, which keep the
+    /// timestamp of the first attempt, for a corrected timestamp, and for large transactions.
+    pub should_check: bool,
+}
+
+/// Wraps a timestamp that no leader checks.
+impl From<StartTimestamp> for TxnStart {
+    fn from(timestamp: StartTimestamp) -> Self {
+        Self { timestamp, should_check: false }
+    }
+}
+
+/// A notification that a prepared transaction blocks other requests or seems abandoned.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StuckTxn {
+    /// The transaction.
+    pub id: TxnId,
+    /// All shards of the transaction, sorted.
+    pub participants: Vec<ShardId>,
+    /// Whether to abort it on shards that have not voted yet. Set if it seems abandoned or blocks
+    /// an older transaction.
+    pub should_fence: bool,
+}
+
+impl Command {
+    /// Returns the variant of this layer that `bytes` encode, without decoding its fields.
+    pub(crate) fn peek(bytes: &[u8]) -> Option<CommandKind> {
+        codec::decode_prefix(&mut bytes.strip_prefix(&[LAYER])?).ok()
+    }
+
+    /// Decodes `bytes` only if they are a transaction that waits for the leader's time.
+    #[must_use]
+    pub fn decode_if_needs_time(bytes: &Bytes) -> Option<Self> {
+        let rest = &mut bytes.strip_prefix(&[LAYER])?;
+        let has_time_field =
+            matches!(codec::decode_prefix(rest), Ok(CommandKind::Exec | CommandKind::Prepare));
+        let leader_time: Option<Timestamp> =
+            has_time_field.then(|| codec::decode_prefix(rest).ok())??;
+        leader_time.and_then(|_| Self::decode(bytes))
+    }
+
+    /// Sets the leader's time in a transaction.
+    #[must_use]
+    pub fn with_leader_time(mut self, time: Timestamp) -> Self {
+        if let Self::Exec { leader_time, .. } | Self::Prepare { leader_time, .. } = &mut self {
+            *leader_time = Some(time);
+        }
+        self
+    }
+
+    /// Returns whether the command's ids, participant list and sizes are valid.
+    #[must_use]
+    pub fn is_within_limits(&self) -> bool {
+        let is_valid_set = |shards: &[ShardId]| {
+            (1..=MAX_PARTICIPANTS).contains(&shards.len()) && shards.is_sorted_by(|a, b| a < b)
+        };
+        let is_valid_body = |body: &MiniTransaction, leader_time: &Option<_>| {
+            body.is_within_limits() && leader_time.is_some() == body.time_placeholder().is_some()
+        };
+        match self {
+            Self::Exec { leader_time, id, first_incomplete, body, .. } => {
+                id.is_valid() && *first_incomplete <= id.seq && is_valid_body(body, leader_time)
+            }
+            Self::Prepare { leader_time, id, first_incomplete, body, participants, .. } => {
+                id.is_valid()
+                    && *first_incomplete <= id.seq
+                    && is_valid_body(body, leader_time)
+                    && is_valid_set(participants)
+            }
+            Self::Decide { decisions, .. } => {
+                let is_valid = |decision: &Decision| {
+                    decision.id.is_valid() && is_valid_set(&decision.participants)
+                };
+                decisions.len() <= MAX_DECISIONS && decisions.iter().all(is_valid)
+            }
+            Self::Fence { id, participants, .. } => id.is_valid() && is_valid_set(participants),
+            // The first two create no record from a client's input, and `shardkv` checks its own.
+            Self::Forget(_) | Self::Shrink(_) | Self::Shardkv(_) => true,
+        }
+    }
+}
+
+/// The result of a [`Command`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Response {
+    /// The outcome of an `Exec`, from this attempt or an earlier one.
+    Outcome(RequestOutcome),
+    /// Not applied: this group does not serve a shard that the command needs.
+    WrongGroup(WrongGroup),
+    /// Not applied: this prepared transaction holds a conflicting lock.
+    Blocked(TxnId),
+    /// The client id has expired. This attempt was not applied, but an earlier one may have been.
+    ClientExpired,
+    /// The client has declared the request finished: its sequence number is below
+    /// `first_incomplete`. This attempt was not applied.
+    Closed,
+    /// The same id was prepared for two-phase commit and is not yet decided in all its shards.
+    Undecided,
+    /// Not applied: a shard already stores the maximum number of outcomes for this client.
+    SessionFull,
+    /// Each shard's vote on a `Prepare`.
+    Votes(Vec<(ShardId, Vote)>),
+    /// The transaction's status in each shard after a `Decide` or `Fence`.
+    TxnStatus(Vec<TxnStatus>),
+    /// The command was applied, or had nothing left to do.
+    Ok,
+    /// Not applied: the command is invalid.
+    Refused,
+    /// This attempt was not applied: the start timestamp of the new transaction is too old.
+    /// Carries the leader's time.
+    ClockBehind(StartTimestamp),
+    /// The response to a command of `shardkv`.
+    #[serde(skip)]
+    Shardkv(shardkv::Response),
+}
+
+/// A read-only request to a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
+#[strum_discriminants(name(QueryKind), vis(pub(crate)), derive(Deserialize))]
+pub enum Query {
+    /// Reads these keys atomically.
+    Read(Vec<Bytes>),
+    /// Returns a transaction's status in a shard.
+    TxnStatus(TxnId, ShardId),
+    /// Reads these keys and locks them at the leader. An empty list releases the transaction's
+    /// locks.
+    ///
+    /// The locks are not replicated, and the leader does not confirm its leadership first. The
+    /// values may therefore be outdated, and the transaction must validate them. A value that is
+    /// committed but not yet applied [has no version](ReadResult::lacks_version).
+    ReadForUpdate(TxnId, TxnStart, Vec<Bytes>),
+    /// Checks that each `(key, exists, version)` is still current.
+    Validate(Vec<(Bytes, bool, Version)>),
+    /// Returns a transaction's participants, if any shard of this group has a record of it.
+    Participants(TxnId),
+    /// Lists decided transactions of expired clients whose records are still stored, starting after
+    /// the given record. Only nodes may send this.
+    OrphanedTxns(Option<(ShardId, TxnId)>),
+    /// Lists the prepared transactions, for operators.
+    PreparedTxns,
+    /// Returns the start of the oldest prepared transaction at the replica that is asked, which needs
+    /// no leader.
+    OldestPrepared,
+    /// Returns the time of the group that serves this shard.
+    Time(ShardId),
+    /// A read of one key, or a query about shards.
+    #[serde(skip)]
+    Shardkv(shardkv::Query),
+}
+
+/// The result of a [`Query`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum QueryResult {
+    /// The values, in the order of the requested keys.
+    Read(Vec<ReadResult>),
+    /// This group does not serve a shard that the query needs.
+    WrongGroup(WrongGroup),
+    /// This prepared transaction holds a write lock on a requested key.
+    Blocked(TxnId),
+    /// The result exceeds the size limit. Request fewer keys.
+    TooLarge,
+    /// The transaction's status in the shard.
+    TxnStatus(TxnStatus),
+    /// Validation succeeded. A failed validation returns the current values as
+    /// [`Read`](Self::Read).
+    Unchanged,
+    /// The transaction's shards, sorted, or `None` if it is unknown here.
+    Participants(Option<Vec<ShardId>>),
+    /// The decisions to deliver again before the records can be discarded.
+    OrphanedTxns(Vec<Decision>),
+    /// The prepared transactions.
+    PreparedTxns(Vec<PreparedTxn>),
+    /// No key was locked. See [`Response::ClockBehind`].
+    ClockBehind(StartTimestamp),
+    /// The start of the oldest prepared transaction, by its client's clock.
+    OldestPrepared(Option<StartTimestamp>),
+    /// The group's time, if it has one. A higher layer fills it in.
+    Time(Option<Timestamp>),
+    /// The result of a query of `shardkv`.
+    #[serde(skip)]
+    Shardkv(shardkv::QueryResult),
+}
+
+/// A summary of a prepared transaction, for operators. The key and waiter lists may be truncated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreparedTxn {
+    /// The transaction.
+    pub id: TxnId,
+    /// The start timestamp.
+    pub start_ts: StartTimestamp,
+    /// All shards of the transaction.
+    pub participants: Vec<ShardId>,
+    /// The keys that it has write-locked in this group.
+    pub writes: Vec<Bytes>,
+    /// The keys that it has read-locked in this group.
+    pub reads: Vec<Bytes>,
+    /// The requests that wait for it at the leader. A read appears as [`TxnId::NONE`].
+    pub waiters: Vec<TxnId>,
+}
+
+impl Query {
+    /// Returns the variant of this layer that `bytes` encode, without decoding its fields.
+    pub(crate) fn peek(bytes: &[u8]) -> Option<QueryKind> {
+        codec::decode_prefix(&mut bytes.strip_prefix(&[LAYER])?).ok()
+    }
+
+    /// Returns whether the query reads several keys, which overlapping transactions could keep
+    /// locked indefinitely.
+    pub(crate) fn can_starve(&self) -> bool {
+        match self {
+            Self::Read(keys) => keys.len() > 1,
+            Self::Validate(expected) => expected.len() > 1,
+            _ => false,
+        }
+    }
+}
+
+impl_layer_codec!(LAYER, Command, Shardkv(shardkv::Command));
+impl_layer_codec!(LAYER, Response, Shardkv(shardkv::Response));
+impl_layer_codec!(LAYER, Query, Shardkv(shardkv::Query));
+impl_layer_codec!(LAYER, QueryResult, Shardkv(shardkv::QueryResult));
+impl_codec!(StuckTxn);

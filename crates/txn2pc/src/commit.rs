@@ -1,0 +1,25 @@
+//! Two-phase commit: a transaction is committed exactly when all its shards have logged a yes vote.
+//!
+//! In the order in which to read them:
+//!
+//! - `coordinator.rs`: the client asks for the votes, and sends the decision.
+//! - `votes.rs`: a shard votes once and never changes its vote.
+//! - `locks.rs`: a yes vote locks the transaction's keys until the decision.
+//! - `participant.rs`: a group applies these rules to the shards that it serves.
+//! - `recovery.rs`: if the coordinator fails, anybody can count the votes again.
+//!
+//! `execute.rs` is the shortcut for a transaction within one group. The other files store, move and
+//! report what these decide. None of them does I/O.
+
+#![deny(clippy::disallowed_methods)]
+
+pub(crate) mod coordinator;
+pub(crate) mod driver;
+mod execute;
+pub(crate) mod locks;
+pub(crate) mod migration;
+pub(crate) mod participant;
+mod queries;
+pub(crate) mod records;
+pub(crate) mod recovery;
+pub(crate) mod votes;

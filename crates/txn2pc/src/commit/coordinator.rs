@@ -1,0 +1,372 @@
+//! The coordinator of one transaction: collects the votes and distributes the decision. Does no
+//! I/O.
+//!
+//! A transaction commits if all its shards vote yes, and aborts if one votes no.
+//!
+//! The coordinator has no log. Each vote is stored in its group's log with the list of
+//! participants, so after a crash any [`Resolver`] reaches the same decision. To *fence* a shard is
+//! to make it log a no vote, unless it has already voted.
+//!
+//! ```text
+//!   one group:       Exec ────────────────▶ reply
+//!   several groups:  Prepare ─┬─ all yes ─▶ reply committed ─▶ Decide
+//!                             ├─ any no ──▶ reply aborted ───▶ Decide
+//!                             └─ timeout ─▶ resolve, fencing shards that have not voted
+//! ```
+
+use std::{collections::BTreeMap, time::Duration};
+
+use shardkv::{ShardId, ShardMap};
+
+use super::driver::{
+    GroupByOwner, OutgoingRequest, PendingRequests, RequestDriver, RequestResult, TxnRequestId,
+};
+use crate::{
+    AbortReason, AckAt, Command, GlobalTxnStatus, MiniTransaction, OpResult, Outcome,
+    RequestOutcome, Resolver, Response, ShardReply, ShardRequest, TxnId, TxnStart, Vote,
+};
+
+/// The context needed to handle the result of a pending request.
+#[derive(Clone, Debug)]
+enum Purpose {
+    Exec,
+    Prepare(Vec<ShardId>),
+    /// Carries the resolver's generation and the id that the resolver gave the request.
+    Resolve(u32, TxnRequestId),
+}
+
+/// Drives one attempt at a transaction to commit or abort.
+#[derive(Clone, Debug)]
+pub struct Coordinator {
+    id: TxnId,
+    start: TxnStart,
+    ack_at: AckAt,
+    body: MiniTransaction,
+    /// The shard of each compare, then of each operation.
+    key_shards: Vec<ShardId>,
+    participants: Vec<ShardId>,
+    /// The results from each shard that voted yes.
+    votes: BTreeMap<ShardId, Vec<OpResult>>,
+    pending: PendingRequests<Purpose>,
+    /// Counts the resolvers started, so that late replies to an earlier one are ignored.
+    resolver_generation: u32,
+    /// Distributes the decision, after determining it if a vote is missing.
+    resolver: Option<Resolver>,
+    outcome: Option<Outcome>,
+    /// The reason to report if the transaction is resolved as aborted.
+    abort_reason: AbortReason,
+    /// Whether a shard reported that the client id has expired, or that its session is full.
+    is_client_id_unusable: bool,
+    /// Whether a shard may have discarded its results.
+    is_forgotten: bool,
+}
+
+impl Coordinator {
+    /// Creates a coordinator for `body`. `id` must be unused, and must stay open until the
+    /// coordinator is [finished](RequestDriver::is_finished).
+    #[must_use]
+    pub fn new(
+        id: TxnId,
+        start: impl Into<TxnStart>,
+        body: MiniTransaction,
+        map: &ShardMap,
+        ack_at: AckAt,
+    ) -> Self {
+        let key_shards: Vec<ShardId> = body.keys().map(|key| map.shard_of(key)).collect();
+        let mut participants = key_shards.clone();
+        participants.sort();
+        participants.dedup();
+        Self {
+            id,
+            start: start.into(),
+            ack_at,
+            body,
+            key_shards,
+            participants,
+            votes: BTreeMap::new(),
+            pending: PendingRequests::default(),
+            resolver_generation: 0,
+            resolver: None,
+            outcome: None,
+            abort_reason: AbortReason::Preempted,
+            is_client_id_unusable: false,
+            is_forgotten: false,
+        }
+    }
+
+    /// Phase 1: asks `shards` for their votes, in one request for each group.
+    fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        let mut requests = Vec::new();
+        for group_shards in by_owner(shards) {
+            let body = self.body_for(&group_shards);
+            let command = Command::Prepare {
+                leader_time: body.time_placeholder(),
+                id: self.id,
+                // The clerk lowers this to the oldest open request of the client.
+                first_incomplete: self.id.seq,
+                body,
+                participants: self.participants.clone(),
+                start: self.start,
+            };
+            let purpose = Purpose::Prepare(group_shards.clone());
+            requests.push(self.pending.issue(
+                purpose,
+                Duration::ZERO,
+                ShardRequest::Command(group_shards, command),
+            ));
+        }
+        requests
+    }
+
+    /// Counts votes: commits once all shards have voted yes, and aborts at the first no. Any other
+    /// reply decides nothing, so the shard is asked again or the transaction is resolved.
+    fn on_prepare_result(
+        &mut self,
+        shards: Vec<ShardId>,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let votes = match result {
+            RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) => votes,
+            RequestResult::Reply(ShardReply::Split) => return self.prepare(&shards, by_owner),
+            // A refusal is not a no vote: another copy of the prepare may still be accepted.
+            _ => return self.resolve(by_owner),
+        };
+        // A shard missing from the reply has not voted and must be asked again.
+        let has_replied = |shard: &ShardId| votes.iter().any(|(voter, _)| voter == shard);
+        let mut moved: Vec<ShardId> =
+            shards.into_iter().filter(|shard| !has_replied(shard)).collect();
+        let mut is_vote_lost = false;
+        for (shard, vote) in votes {
+            match vote {
+                Vote::Yes(results) | Vote::Committed(results) => {
+                    self.votes.insert(shard, results);
+                }
+                Vote::No(reason) => return self.decide(Outcome::Aborted(reason), by_owner),
+                Vote::WrongGroup => moved.push(shard),
+                Vote::ClientExpired => {
+                    is_vote_lost = true;
+                    self.is_client_id_unusable = true;
+                }
+                Vote::Closed => is_vote_lost = true,
+            }
+        }
+        if is_vote_lost {
+            self.is_forgotten = true;
+            return self.resolve(by_owner);
+        }
+        if !moved.is_empty() {
+            return self.prepare(&moved, by_owner);
+        }
+        let has_all_votes = self.votes.len() == self.participants.len();
+        if has_all_votes {
+            return self.decide(Outcome::Committed(self.results()), by_owner);
+        }
+        Vec::new()
+    }
+
+    /// Records the outcome and starts phase 2.
+    fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        let commit = matches!(outcome, Outcome::Committed(_));
+        self.outcome = Some(outcome);
+        // An abort is already logged as a no vote.
+        let log_first = commit && self.ack_at == AckAt::DecisionLogged;
+        self.start_resolver(
+            Resolver::decided(self.id, self.participants.clone(), commit, log_first),
+            by_owner,
+        )
+    }
+
+    /// Determines the decision from the participants' statuses, fencing those that have not voted.
+    fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        // From now on a prepare is sent only to fetch the results of a commit, so no leader should
+        // refuse its timestamp.
+        self.start.should_check = false;
+        let should_fence = true;
+        let resolver = Resolver::new(self.id, self.participants.clone(), should_fence);
+        self.start_resolver(resolver, by_owner)
+    }
+
+    /// Stops waiting for votes and resolves the transaction, which aborts unless every shard has
+    /// voted yes.
+    pub fn on_deadline(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        if self.is_voting() { self.resolve(by_owner) } else { Vec::new() }
+    }
+
+    /// Returns the transaction's id.
+    #[must_use]
+    pub fn id(&self) -> TxnId {
+        self.id
+    }
+
+    /// Returns all shards of the transaction, sorted.
+    #[must_use]
+    pub fn participants(&self) -> &[ShardId] {
+        &self.participants
+    }
+
+    /// Returns the outcome once it may be reported to the client.
+    #[must_use]
+    pub fn outcome(&self) -> Option<&Outcome> {
+        self.outcome
+            .as_ref()
+            .filter(|_| !self.resolver.as_ref().is_some_and(Resolver::is_logging_decision))
+    }
+
+    fn is_voting(&self) -> bool {
+        self.resolver.is_none() && self.outcome.is_none()
+    }
+
+    /// Returns the compares and operations that belong to `shards`.
+    fn body_for(&self, shards: &[ShardId]) -> MiniTransaction {
+        let (compare_shards, op_shards) = self.key_shards.split_at(self.body.compares.len());
+        let is_included = |shard: &ShardId| shards.binary_search(shard).is_ok();
+        let compares =
+            self.body.compares.iter().zip(compare_shards).filter(|(_, shard)| is_included(shard));
+        let ops = self.body.ops.iter().zip(op_shards).filter(|(_, shard)| is_included(shard));
+        MiniTransaction {
+            compares: compares.map(|(compare, _)| compare.clone()).collect(),
+            ops: ops.map(|(op, _)| op.clone()).collect(),
+        }
+    }
+
+    fn on_exec_result(
+        &mut self,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        self.outcome = Some(match result {
+            RequestResult::Reply(ShardReply::Response(Response::Outcome(outcome))) => match outcome
+            {
+                RequestOutcome::Committed(results) => Outcome::Committed(results),
+                RequestOutcome::Aborted(reason) => Outcome::Aborted(reason),
+            },
+            RequestResult::Reply(ShardReply::Response(Response::ClientExpired)) => {
+                Outcome::ClientExpired
+            }
+            // A migration split the shards. If the `Exec` was applied first, the votes will report
+            // that.
+            RequestResult::Reply(ShardReply::Split) => {
+                return self.prepare(&self.participants.clone(), by_owner);
+            }
+            _ => return self.resolve(by_owner),
+        });
+        Vec::new()
+    }
+
+    /// Merges the per-shard results into operation order.
+    fn results(&self) -> Vec<OpResult> {
+        let mut by_shard: BTreeMap<_, _> =
+            self.votes.iter().map(|(shard, results)| (*shard, results.iter())).collect();
+        let key_shards = &self.key_shards[self.body.compares.len()..];
+        let next = |shard| by_shard.get_mut(shard).and_then(Iterator::next).cloned();
+        key_shards.iter().filter_map(next).collect()
+    }
+
+    fn start_resolver(
+        &mut self,
+        resolver: Resolver,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        self.resolver_generation += 1;
+        let requests = self.resolver.insert(resolver).start(by_owner);
+        self.pending
+            .nest(requests, |request_id| Purpose::Resolve(self.resolver_generation, request_id))
+    }
+
+    fn on_resolver_result(
+        &mut self,
+        request_id: TxnRequestId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let Some(resolver) = &mut self.resolver else { return Vec::new() };
+        let requests = resolver.on_result(request_id, result, by_owner);
+        let (status, is_finished) = (resolver.status(), resolver.is_finished());
+        if self.outcome.is_none() {
+            self.outcome = match status {
+                Some(GlobalTxnStatus::Committed) if self.votes.len() == self.participants.len() => {
+                    Some(Outcome::Committed(self.results()))
+                }
+                Some(GlobalTxnStatus::Committed) if is_finished && self.is_forgotten => {
+                    Some(Outcome::Forgotten)
+                }
+                Some(GlobalTxnStatus::Aborted) if self.is_client_id_unusable => {
+                    Some(Outcome::ClientExpired)
+                }
+                Some(GlobalTxnStatus::Aborted) => Some(Outcome::Aborted(self.abort_reason.clone())),
+                Some(GlobalTxnStatus::Forgotten) => Some(Outcome::Forgotten),
+                _ => None,
+            };
+        }
+        if !is_finished {
+            return self.pending.nest(requests, |request_id| {
+                Purpose::Resolve(self.resolver_generation, request_id)
+            });
+        }
+        self.resolver = None;
+        match status {
+            _ if self.outcome.is_some() => Vec::new(),
+            // Committed, but some results were lost. A repeated prepare returns the recorded ones.
+            Some(GlobalTxnStatus::Committed) => {
+                let mut missing = self.participants.clone();
+                missing.retain(|shard| !self.votes.contains_key(shard));
+                self.prepare(&missing, by_owner)
+            }
+            // A participant still does not answer.
+            _ => self.resolve(by_owner),
+        }
+    }
+}
+
+impl RequestDriver for Coordinator {
+    /// Sends the prepares, or a single `Exec` if one group serves all shards.
+    fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        if by_owner(&self.participants).len() > 1 {
+            return self.prepare(&self.participants.clone(), by_owner);
+        }
+        let (id, first_incomplete, body) = (self.id, self.id.seq, self.body.clone());
+        let exec = Command::Exec {
+            leader_time: body.time_placeholder(),
+            id,
+            first_incomplete,
+            body,
+            start: self.start,
+        };
+        let request = ShardRequest::Command(self.participants.clone(), exec);
+        vec![self.pending.issue(Purpose::Exec, Duration::ZERO, request)]
+    }
+
+    fn on_result(
+        &mut self,
+        request_id: TxnRequestId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        match result {
+            RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
+            RequestResult::NoSpace(node) => self.abort_reason = AbortReason::NoSpace(node),
+            RequestResult::Reply(ShardReply::Response(Response::SessionFull)) => {
+                self.is_client_id_unusable = true;
+            }
+            _ => {}
+        }
+        match self.pending.take(request_id) {
+            Some(Purpose::Resolve(generation, request_id))
+                if generation == self.resolver_generation =>
+            {
+                self.on_resolver_result(request_id, result, by_owner)
+            }
+            Some(Purpose::Exec) if self.is_voting() => self.on_exec_result(result, by_owner),
+            Some(Purpose::Prepare(shards)) if self.is_voting() => {
+                self.on_prepare_result(shards, result, by_owner)
+            }
+            // A late reply cannot change the decision.
+            _ => Vec::new(),
+        }
+    }
+
+    fn is_finished(&self) -> bool {
+        self.resolver.is_none() && self.outcome().is_some()
+    }
+}

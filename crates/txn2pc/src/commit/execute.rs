@@ -1,0 +1,163 @@
+//! Executes a transaction whose keys are all in one group: in one command, and at most once.
+
+use bytes::Bytes;
+use paxosrsm::Codec;
+use shardkv::{Map, SeqNum, ShardId};
+use table::Timestamp;
+
+use crate::{
+    Command, MAX_PARTICIPANTS, MiniTransaction, OpResult, Participant, Plan, RequestOutcome,
+    Response, TxnId, TxnRecord, command::CommandKind, plan,
+};
+
+impl Participant {
+    /// Executes `body` atomically and records the outcome in every shard that it touches.
+    pub(crate) fn exec(
+        &mut self,
+        id: TxnId,
+        first_incomplete: SeqNum,
+        body: &MiniTransaction,
+        now: Timestamp,
+    ) -> Response {
+        let shards = self.group.map().shards_of_keys(body.keys());
+        if shards.len() > MAX_PARTICIPANTS {
+            return Response::Refused;
+        }
+        if let Some(wrong_group) = self.group.wrong_group(&shards) {
+            return Response::WrongGroup(wrong_group);
+        }
+        if self.group.is_expired(id.client) {
+            return Response::ClientExpired;
+        }
+        if let Some(response) = self.recorded_response(id, body, &shards) {
+            return response;
+        }
+        if shards
+            .iter()
+            .any(|shard| self.shard(*shard).attachment.records.is_full(id, first_incomplete))
+        {
+            return Response::SessionFull;
+        }
+        if let Some(blocker) = self.conflict(id, body, &shards) {
+            return Response::Blocked(blocker);
+        }
+        let planned = plan(body, now, |key| self.stored(key));
+        let outcome = match planned {
+            Ok(plan) => RequestOutcome::Committed(self.apply_plan(body, plan)),
+            Err(reason) => RequestOutcome::Aborted(reason),
+        };
+        for shard in &shards {
+            let outcome = self.outcome_for_shard(&outcome, body, *shard, shards.len() == 1);
+            self.update_served(*shard, |shard| {
+                shard.count_operation();
+                shard.attachment.records.close_below(id.client, first_incomplete);
+                shard.attachment.records.set(id, TxnRecord::finished(outcome, Vec::new()));
+            });
+        }
+        Response::Outcome(outcome)
+    }
+
+    /// Returns the outcome of a large `Exec` that was already applied, so that a retry does not
+    /// fill the log again. Small commands are not looked up: logging their rare retries costs less
+    /// than decoding every request twice.
+    pub(crate) fn recorded_outcome(&self, command: &Bytes) -> Option<Response> {
+        if command.len() <= net::limits::LARGE_FRAME
+            || Command::peek(command) != Some(CommandKind::Exec)
+        {
+            return None;
+        }
+        let Command::Exec { id, body, .. } = Command::decode(command)? else { return None };
+        let shards = self.group.map().shards_of_keys(body.keys());
+        if self.group.wrong_group(&shards).is_some() || self.group.is_expired(id.client) {
+            return None;
+        }
+        let response = self.recorded_response(id, &body, &shards)?;
+        matches!(response, Response::Outcome(_)).then_some(response)
+    }
+
+    /// Returns the part of an outcome that `shard` records: the results of its own operations.
+    fn outcome_for_shard(
+        &self,
+        outcome: &RequestOutcome,
+        body: &MiniTransaction,
+        shard: ShardId,
+        is_only_shard: bool,
+    ) -> RequestOutcome {
+        match outcome {
+            RequestOutcome::Committed(results) if !is_only_shard => {
+                let local = body.ops.iter().zip(results);
+                let local = local.filter(|((key, _), _)| self.group.map().shard_of(key) == shard);
+                RequestOutcome::Committed(local.map(|(_, result)| result.clone()).collect())
+            }
+            outcome => outcome.clone(),
+        }
+    }
+
+    /// Returns whether any served shard that `body` touches has a record of request `id`.
+    #[must_use]
+    pub fn has_record(&self, id: TxnId, body: &MiniTransaction) -> bool {
+        let is_recorded = |key: &Bytes| {
+            self.group
+                .shard_for_key(key)
+                .is_some_and(|shard| shard.attachment.records.record(id).is_some())
+        };
+        body.keys().any(is_recorded)
+    }
+
+    /// Returns the recorded response if the request is a duplicate. Records migrate with their
+    /// shards, so this also finds requests that a previous owner executed.
+    fn recorded_response(
+        &self,
+        id: TxnId,
+        body: &MiniTransaction,
+        shards: &[ShardId],
+    ) -> Option<Response> {
+        let mut results_by_shard = Map::default();
+        let mut aborted = None;
+        let mut is_closed = false;
+        for shard in shards {
+            let records = &self.shard(*shard).attachment.records;
+            match records.record(id) {
+                Some(TxnRecord::Prepared) => return Some(Response::Undecided),
+                Some(TxnRecord::Finished {
+                    outcome: RequestOutcome::Committed(results), ..
+                }) => {
+                    results_by_shard.insert(*shard, results.iter());
+                }
+                Some(TxnRecord::Finished { outcome, .. }) => aborted = Some(outcome.clone()),
+                None => is_closed |= records.is_closed(id),
+            }
+        }
+        if let Some(outcome) = aborted {
+            return Some(Response::Outcome(outcome));
+        }
+        if results_by_shard.is_empty() {
+            return is_closed.then_some(Response::Closed);
+        }
+        // Merge the per-shard results back into operation order.
+        let results = body.ops.iter().map(|(key, _)| {
+            results_by_shard
+                .get_mut(&self.group.map().shard_of(key))
+                .and_then(Iterator::next)
+                .cloned()
+        });
+        let merged: Option<Vec<OpResult>> = results.collect();
+        Some(merged.map_or(Response::Undecided, |results| {
+            Response::Outcome(RequestOutcome::Committed(results))
+        }))
+    }
+
+    /// Applies the planned writes, and returns the results with the keys' new versions filled in.
+    fn apply_plan(&mut self, body: &MiniTransaction, plan: Plan) -> Vec<OpResult> {
+        let Plan { writes, mut results } = plan;
+        for (key, write) in &writes {
+            self.update_served(self.group.map().shard_of(key), |shard| shard.write(key, write));
+        }
+        for (result, (key, _)) in results.iter_mut().zip(&body.ops) {
+            if let OpResult::Written(version) = result {
+                *version = self.stored(key).version;
+            }
+        }
+        results
+    }
+}

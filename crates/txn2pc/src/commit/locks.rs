@@ -1,0 +1,104 @@
+//! The locks of prepared transactions: a yes vote takes them, and only the decision releases them.
+//!
+//! A write lock excludes every other access to its key, and a read lock excludes writes. The locks
+//! are replicated state of their shard, so they survive a change of leader and a migration. Nothing
+//! waits here: a conflicting request is refused. Waiting is left to `waiting.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use lockmgr::StartTimestamp;
+use serde::{Deserialize, Serialize};
+use shardkv::ShardId;
+use table::{KeyRange, Write};
+
+use crate::{OpResult, TxnId};
+
+/// One shard's part of a prepared transaction. Its keys stay locked until the decision.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Intent {
+    /// All shards of the transaction, sorted.
+    pub participants: Vec<ShardId>,
+    /// The start timestamp, for wound-wait.
+    pub start_ts: StartTimestamp,
+    /// The writes to apply on commit. Their keys are locked exclusively.
+    pub writes: Vec<(Bytes, Write)>,
+    /// The keys that are only read or compared. They have shared locks.
+    pub reads: Vec<Bytes>,
+    /// The operations' results, computed at prepare time.
+    pub results: Vec<OpResult>,
+}
+
+/// The lock that prepared transactions hold on a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum KeyLock {
+    /// A write lock, which blocks other reads and writes.
+    Exclusive(TxnId),
+    /// Read locks, which block other writes.
+    Shared(BTreeSet<TxnId>),
+}
+
+/// The locked keys of one shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyLocks(BTreeMap<Bytes, KeyLock>);
+
+impl KeyLocks {
+    /// Returns a transaction other than `id` whose lock conflicts with this access to `key`.
+    pub(crate) fn conflicting_txn(&self, key: &[u8], is_write: bool, id: TxnId) -> Option<TxnId> {
+        match self.0.get(key)? {
+            KeyLock::Exclusive(holder) => Some(*holder).filter(|holder| *holder != id),
+            KeyLock::Shared(holders) => {
+                holders.iter().copied().find(|holder| is_write && *holder != id)
+            }
+        }
+    }
+
+    /// Returns whether any transaction has locked `key`.
+    #[must_use]
+    pub fn is_locked(&self, key: &[u8]) -> bool {
+        self.0.contains_key(key)
+    }
+
+    /// Returns the lowest key in `range` that has a write lock, and its holder.
+    #[must_use]
+    pub fn first_write_lock(&self, range: &KeyRange) -> Option<(&Bytes, TxnId)> {
+        let mut locks =
+            self.0.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key));
+        locks.find_map(|(key, lock)| match lock {
+            KeyLock::Exclusive(holder) => Some((key, *holder)),
+            KeyLock::Shared(_) => None,
+        })
+    }
+
+    /// Locks the keys of `intent`. The caller has checked that no other transaction conflicts.
+    pub(crate) fn acquire(&mut self, id: TxnId, intent: &Intent) {
+        for (key, _) in &intent.writes {
+            self.0.insert(key.clone(), KeyLock::Exclusive(id));
+        }
+        for key in &intent.reads {
+            match self.0.get_mut(key) {
+                Some(KeyLock::Shared(holders)) => drop(holders.insert(id)),
+                // The transaction's own write lock covers the read.
+                Some(KeyLock::Exclusive(_)) => {}
+                None => drop(self.0.insert(key.clone(), KeyLock::Shared([id].into()))),
+            }
+        }
+    }
+
+    /// Releases the locks that transaction `id` holds on the keys of `intent`.
+    pub(crate) fn release(&mut self, id: TxnId, intent: &Intent) {
+        for key in intent.writes.iter().map(|(key, _)| key).chain(&intent.reads) {
+            let is_unlocked = match self.0.get_mut(key) {
+                Some(KeyLock::Exclusive(holder)) => *holder == id,
+                Some(KeyLock::Shared(holders)) => {
+                    holders.remove(&id);
+                    holders.is_empty()
+                }
+                None => false,
+            };
+            if is_unlocked {
+                self.0.remove(key);
+            }
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Moves a shard's votes with it. The new owner takes the locks again from the intents.
+
+use serde::{Deserialize, Serialize};
+use shardkv::{Attachment, SessionItem};
+use shardmaster::ExpiredClients;
+
+use crate::{Intent, TxnId, TxnRecord, Votes};
+
+/// A part of the [`Votes`] of a migrating shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VotesItem {
+    /// A prepared transaction.
+    Intent(TxnId, Intent),
+    /// A part of a client's session.
+    Session(SessionItem<TxnRecord>),
+}
+
+impl Attachment for Votes {
+    type Item = VotesItem;
+
+    fn items(&self, skip: usize) -> impl Iterator<Item = VotesItem> {
+        let intents = self.intents.iter().skip(skip);
+        let sessions = self.records.sessions().items(skip.saturating_sub(self.intents.len()));
+        intents
+            .map(|(id, intent)| VotesItem::Intent(*id, intent.clone()))
+            .chain(sessions.map(VotesItem::Session))
+    }
+
+    fn is_valid(item: &VotesItem, owns_key: &dyn Fn(&[u8]) -> bool) -> bool {
+        let VotesItem::Intent(_, Intent { participants, writes, reads, .. }) = item else {
+            return true;
+        };
+        !participants.is_empty()
+            && writes.iter().map(|(key, _)| key).chain(reads).all(|key| owns_key(key))
+    }
+
+    fn install(&mut self, item: VotesItem) {
+        match item {
+            VotesItem::Intent(id, intent) => {
+                self.locks.acquire(id, &intent);
+                self.intents.insert(id, intent);
+            }
+            VotesItem::Session(item) => self.records.install(item),
+        }
+    }
+
+    fn expire_clients(&mut self, expired: ExpiredClients) {
+        self.records.expire(expired);
+    }
+}

@@ -1,0 +1,248 @@
+//! Applies the commands of two-phase commit to the shards that a group serves.
+//!
+//! Shards vote, not groups. A command may name several shards, and each answers for itself by the
+//! rules in `votes.rs`. A shard that has migrated answers `WrongGroup`, which is not a vote.
+
+use bytes::Bytes;
+use lockmgr::StartTimestamp;
+use protocol::codec;
+use serde::{Deserialize, Serialize};
+use shardkv::{Group, SeqNum, Shard, ShardId};
+use table::Timestamp;
+
+use crate::{
+    AbortReason, Decision, Intent, MAX_BYTES_PER_GROUP, MiniTransaction, Plan, Response,
+    StoredValue, TxnId, TxnStatus, Vote, Votes, plan,
+};
+
+/// The maximum encoded size of an [`Intent`], one shard's part of a prepared transaction. It must
+/// fit into a single `Install` command when the shard migrates.
+const MAX_INTENT_BYTES: u64 = MAX_BYTES_PER_GROUP as u64 + (4 << 10);
+
+/// The state machine of a group that takes part in transactions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Participant {
+    pub(crate) group: Group<Votes>,
+    /// Bytes freed by [`shrink`](Self::shrink) since the last call of `take_freed_bytes`.
+    #[serde(skip)]
+    pub(crate) freed_bytes: u64,
+}
+
+impl Participant {
+    /// Phase 1: each shard of `body` votes, or repeats its vote. The vote is yes if no key is locked
+    /// by another transaction, and all compares and operations succeed.
+    ///
+    /// The votes are durable before they are sent: they follow deterministically from the log, and
+    /// the `Prepare` entry is committed before it is applied.
+    pub(crate) fn prepare(
+        &mut self,
+        id: TxnId,
+        first_incomplete: SeqNum,
+        body: &MiniTransaction,
+        participants: &[ShardId],
+        start_ts: StartTimestamp,
+        now: Timestamp,
+    ) -> Response {
+        let shards = self.group.map().shards_of_keys(body.keys());
+        if let Some(refusal) = self.refuse_prepare(id, first_incomplete, &shards, participants) {
+            return refusal;
+        }
+        let is_expired = self.group.is_expired(id.client);
+        let mut votes = Vec::with_capacity(shards.len());
+        let mut yet_to_vote = Vec::new();
+        for shard in shards {
+            let vote = match self.group.serving(shard) {
+                Some(state) => state.attachment.existing_vote(id, is_expired),
+                None => Some(Vote::WrongGroup),
+            };
+            match vote {
+                Some(vote) => votes.push((shard, vote)),
+                None => yet_to_vote.push(shard),
+            }
+        }
+        let any_voted_no = votes.iter().any(|(_, vote)| matches!(vote, Vote::No(_)));
+        let planned = if any_voted_no {
+            Err(AbortReason::Preempted)
+        } else {
+            self.plan_part(id, body, &yet_to_vote, now)
+        };
+        let mut intents = planned.and_then(|(body, plan)| {
+            self.build_intents(&yet_to_vote, &body, &plan, participants, start_ts)
+                .map(Vec::into_iter)
+        });
+        for shard in yet_to_vote {
+            let vote = self.update_served(shard, |state| {
+                state.count_operation();
+                let voter = &mut state.attachment;
+                voter.records.close_below(id.client, first_incomplete);
+                match &mut intents {
+                    Ok(intents) => voter.vote_yes(id, intents.next().expect("one for each shard")),
+                    Err(reason) => voter.vote_no(id, reason.clone(), participants),
+                }
+            });
+            votes.insert(votes.partition_point(|(voter, _)| *voter < shard), (shard, vote));
+        }
+        Response::Votes(votes)
+    }
+
+    /// Phase 2: each shard applies or discards the prepared writes, and releases the locks.
+    pub(crate) fn decide(&mut self, decisions: Vec<Decision>) -> Response {
+        let shards = Vec::from_iter(decisions.iter().map(|decision| decision.shard));
+        if let Some(hints) = self.group.wrong_group_for_all(&shards) {
+            return Response::WrongGroup(hints);
+        }
+        let decide = |Decision { id, shard, commit, participants }| {
+            let is_expired = self.group.is_expired(id.client);
+            let status = self.group.update_if_serving(shard, |shard| {
+                let (status, writes) =
+                    shard.attachment.decide(id, commit, &participants, is_expired);
+                writes.iter().for_each(|(key, write)| shard.write(key, write));
+                status
+            });
+            status.unwrap_or(TxnStatus::WrongGroup)
+        };
+        Response::TxnStatus(decisions.into_iter().map(decide).collect())
+    }
+
+    /// Makes the shard vote no, unless it has voted.
+    pub(crate) fn fence(
+        &mut self,
+        id: TxnId,
+        shard: ShardId,
+        participants: &[ShardId],
+    ) -> Response {
+        let is_expired = self.group.is_expired(id.client);
+        match self
+            .group
+            .update_if_serving(shard, |it| it.attachment.fence(id, participants, is_expired))
+        {
+            Ok(status) => Response::TxnStatus(vec![status]),
+            Err(hints) => Response::WrongGroup(hints),
+        }
+    }
+
+    /// Discards the served shards' records of decided transactions whose clients have expired.
+    pub(crate) fn forget(&mut self, txns: Vec<(TxnId, ShardId)>) -> Response {
+        for (id, shard) in txns {
+            let is_expired = self.group.is_expired(id.client);
+            _ = self
+                .group
+                .update_if_serving(shard, |shard| shard.attachment.forget(id, is_expired));
+        }
+        Response::Ok
+    }
+
+    /// Returns the response to a prepare on which no shard may vote. It is not a no vote.
+    fn refuse_prepare(
+        &self,
+        id: TxnId,
+        first_incomplete: SeqNum,
+        shards: &[ShardId],
+        participants: &[ShardId],
+    ) -> Option<Response> {
+        // Checked first, because a group without a configuration does not know which shards exist.
+        if let Some(hints) = self.group.wrong_group_for_all(shards) {
+            return Some(Response::WrongGroup(hints));
+        }
+        // A nonexistent participant could never vote, so the transaction could not be resolved.
+        let all_exist =
+            participants.iter().all(|shard| self.group.map().assignment(*shard).is_some());
+        if !all_exist || !shards.iter().all(|shard| participants.binary_search(shard).is_ok()) {
+            return Some(Response::Refused);
+        }
+        let is_expired = self.group.is_expired(id.client);
+        // Repeating an existing vote needs no new record.
+        let is_full = |shard: &ShardId| {
+            self.group.serving(*shard).is_some_and(|shard| {
+                shard.attachment.existing_vote(id, is_expired).is_none()
+                    && shard.attachment.records.is_full(id, first_incomplete)
+            })
+        };
+        shards.iter().any(is_full).then_some(Response::SessionFull)
+    }
+
+    /// Extracts and evaluates the part of `body` that belongs to `shards`.
+    fn plan_part(
+        &self,
+        id: TxnId,
+        body: &MiniTransaction,
+        shards: &[ShardId],
+        now: Timestamp,
+    ) -> Result<(MiniTransaction, Plan), AbortReason> {
+        let is_local = |key: &Bytes| shards.binary_search(&self.group.map().shard_of(key)).is_ok();
+        let compares = body.compares.iter().filter(|(key, _)| is_local(key)).cloned().collect();
+        let ops = body.ops.iter().filter(|(key, _)| is_local(key)).cloned().collect();
+        let body = MiniTransaction { compares, ops };
+        if let Some(blocker) = self.conflict(id, &body, shards) {
+            return Err(AbortReason::Conflict(blocker));
+        }
+        let plan = plan(&body, now, |key| self.stored(key))?;
+        Ok((body, plan))
+    }
+
+    /// Splits a plan into one intent per shard.
+    fn build_intents(
+        &self,
+        shards: &[ShardId],
+        body: &MiniTransaction,
+        plan: &Plan,
+        participants: &[ShardId],
+        start_ts: StartTimestamp,
+    ) -> Result<Vec<Intent>, AbortReason> {
+        let intent = |shard: &ShardId| {
+            let is_local = |key: &Bytes| self.group.map().shard_of(key) == *shard;
+            let writes: Vec<_> =
+                plan.writes.iter().filter(|(key, _)| is_local(key)).cloned().collect();
+            let reads = body.keys().filter(|key| is_local(key)).cloned();
+            let reads = reads.filter(|key| writes.iter().all(|(written, _)| written != key));
+            let results = body.ops.iter().zip(&plan.results).filter(|((key, _), _)| is_local(key));
+            Intent {
+                participants: participants.to_vec(),
+                start_ts,
+                reads: reads.collect(),
+                results: results.map(|(_, result)| result.clone()).collect(),
+                writes,
+            }
+        };
+        let intents: Vec<Intent> = shards.iter().map(intent).collect();
+        let is_within_limit = intents.iter().all(|intent| codec::size(intent) <= MAX_INTENT_BYTES);
+        if is_within_limit { Ok(intents) } else { Err(AbortReason::TooLarge) }
+    }
+
+    /// Returns a prepared transaction whose locks conflict with `body`. `shards` are the shards of
+    /// `body`.
+    pub(super) fn conflict(
+        &self,
+        id: TxnId,
+        body: &MiniTransaction,
+        shards: &[ShardId],
+    ) -> Option<TxnId> {
+        if shards.iter().all(|shard| self.shard(*shard).attachment.intents.is_empty()) {
+            return None;
+        }
+        body.accesses().find_map(|(key, is_write)| {
+            self.group.shard_for_key(key)?.attachment.locks.conflicting_txn(key, is_write, id)
+        })
+    }
+
+    pub(super) fn stored(&self, key: &Bytes) -> StoredValue<'_> {
+        self.group
+            .shard_for_key(key)
+            .map(|shard| StoredValue::of(shard.table(), key))
+            .unwrap_or_default()
+    }
+
+    /// Returns a shard that the caller has found to be served.
+    pub(super) fn shard(&self, shard: ShardId) -> &Shard<Votes> {
+        self.group.serving(shard).expect("the shard is served")
+    }
+
+    /// Changes a shard that the caller has found to be served.
+    pub(crate) fn update_served<T>(
+        &mut self,
+        shard: ShardId,
+        update: impl FnOnce(&mut Shard<Votes>) -> T,
+    ) -> T {
+        self.group.update_if_serving(shard, update).expect("the shard is served")
+    }
+}

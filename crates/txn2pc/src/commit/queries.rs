@@ -1,0 +1,176 @@
+//! Reads of keys, which respect the locks, and reports about transactions to resolvers and operators.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use lockmgr::StartTimestamp;
+use shardkv::{ClientId, ShardId};
+use table::Version;
+
+use crate::{
+    Decision, Intent, MAX_OPERATIONS, Participant, PreparedTxn, QueryResult, ReadResult,
+    StoredValue, TxnId, TxnRecord,
+};
+
+/// The maximum total size of the values in one read result. A single value always fits.
+const MAX_RESULT_BYTES: usize = 2 << 20;
+/// The maximum number of entries in a list for recovery or for operators.
+const MAX_LISTED: usize = 32;
+
+impl Participant {
+    /// Reads `keys`, ignoring the locks held by transaction `id`.
+    pub(crate) fn read(&self, keys: &[Bytes], id: TxnId) -> QueryResult {
+        if keys.len() > MAX_OPERATIONS {
+            return QueryResult::TooLarge;
+        }
+        let shards = self.group.map().shards_of_keys(keys.iter());
+        if let Some(wrong_group) = self.group.wrong_group(&shards) {
+            return QueryResult::WrongGroup(wrong_group);
+        }
+        let (mut found, mut bytes_left) = (Vec::with_capacity(keys.len()), MAX_RESULT_BYTES);
+        for key in keys {
+            let shard = self.shard(self.group.map().shard_of(key));
+            shard.count_operation();
+            // Shared locks do not block reads.
+            if let Some(blocker) = shard.attachment.locks.conflicting_txn(key, false, id) {
+                return QueryResult::Blocked(blocker);
+            }
+            let StoredValue { value, version, deadline } = StoredValue::of(shard.table(), key);
+            let size = value.map_or(0, Bytes::len);
+            let Some(remaining) = bytes_left.checked_sub(size) else {
+                return QueryResult::TooLarge;
+            };
+            bytes_left = remaining;
+            found.push(ReadResult { value: value.cloned(), version, deadline });
+        }
+        QueryResult::Read(found)
+    }
+
+    /// Checks that the keys are unchanged and not write-locked. Returns the current values if any
+    /// has changed.
+    pub(crate) fn validate(&self, expected: &[(Bytes, bool, Version)]) -> QueryResult {
+        if let Some(wrong_group) = self
+            .group
+            .wrong_group(&self.group.map().shards_of_keys(expected.iter().map(|(key, ..)| key)))
+        {
+            return QueryResult::WrongGroup(wrong_group);
+        }
+        let mut is_unchanged = true;
+        for (key, existed, version) in expected {
+            let shard = self.shard(self.group.map().shard_of(key));
+            if let Some(blocker) = shard.attachment.locks.conflicting_txn(key, false, TxnId::NONE) {
+                return QueryResult::Blocked(blocker);
+            }
+            let StoredValue { value, version: current, .. } = StoredValue::of(shard.table(), key);
+            is_unchanged &= (value.is_some(), current) == (*existed, *version);
+        }
+        if is_unchanged {
+            return QueryResult::Unchanged;
+        }
+        let keys: Vec<Bytes> = expected.iter().map(|(key, ..)| key.clone()).collect();
+        self.read(&keys, TxnId::NONE)
+    }
+
+    pub(crate) fn txn_status(&self, id: TxnId, shard: ShardId) -> QueryResult {
+        match self.group.wrong_group(&[shard]) {
+            Some(wrong_group) => QueryResult::WrongGroup(wrong_group),
+            None => {
+                let is_expired = self.group.is_expired(id.client);
+                QueryResult::TxnStatus(self.shard(shard).attachment.status(id, is_expired))
+            }
+        }
+    }
+
+    pub(crate) fn participants(&self, id: TxnId) -> Option<Vec<ShardId>> {
+        self.group.served_shards().find_map(|(shard_id, shard)| {
+            match shard.attachment.records.record(id)? {
+                TxnRecord::Prepared => {
+                    Some(shard.attachment.intents.get(&id)?.participants.clone())
+                }
+                TxnRecord::Finished { participants, .. } if participants.is_empty() => {
+                    Some(vec![shard_id])
+                }
+                TxnRecord::Finished { participants, .. } => Some(participants.clone()),
+            }
+        })
+    }
+
+    /// Returns the decisions still stored for expired clients. They can be discarded once every
+    /// participant has applied them.
+    pub(crate) fn orphaned_txns(&self, after: Option<(ShardId, TxnId)>) -> Vec<Decision> {
+        let is_expired = |client: &ClientId| self.group.is_expired(*client);
+        let shards = self
+            .group
+            .served_shards()
+            .skip_while(|(id, _)| after.is_some_and(|(first, _)| *id < first));
+        let orphaned = shards.flat_map(|(shard_id, shard)| {
+            let clients = shard
+                .attachment
+                .records
+                .sessions()
+                .iter()
+                .take_while(move |(client, _)| is_expired(client));
+            clients.flat_map(move |(client, session)| {
+                session.records().iter().filter_map(move |(seq, record)| match record {
+                    TxnRecord::Finished { outcome, participants, .. }
+                        if !participants.is_empty() =>
+                    {
+                        let id = TxnId { client, seq: *seq };
+                        let (commit, participants) = (outcome.is_committed(), participants.clone());
+                        Some(Decision { id, shard: shard_id, commit, participants })
+                    }
+                    _ => None,
+                })
+            })
+        });
+        orphaned
+            .filter(|decision| Some((decision.shard, decision.id)) > after)
+            .take(MAX_LISTED)
+            .collect()
+    }
+
+    pub(crate) fn prepared_txns(&self) -> Vec<PreparedTxn> {
+        let ids = self.prepared().into_iter().take(MAX_OPERATIONS);
+        let pending = ids.filter_map(|id| {
+            let intents: Vec<&Intent> = self.intents(id).collect();
+            let first = intents.first()?;
+            let writes =
+                intents.iter().flat_map(|intent| intent.writes.iter().map(|(key, _)| key.clone()));
+            let reads = intents.iter().flat_map(|intent| intent.reads.iter().cloned());
+            Some(PreparedTxn {
+                id,
+                start_ts: first.start_ts,
+                participants: first.participants.clone(),
+                writes: writes.take(MAX_LISTED).collect(),
+                reads: reads.take(MAX_LISTED).collect(),
+                // The queues are not replicated. The `TxnScheduler` fills this in.
+                waiters: Vec::new(),
+            })
+        });
+        pending.collect()
+    }
+
+    pub(crate) fn oldest_prepared(&self) -> Option<StartTimestamp> {
+        let intents = self.group.served_shards().flat_map(|(_, it)| it.attachment.intents.values());
+        intents.map(|intent| intent.start_ts).min()
+    }
+
+    /// Returns the transaction's intents (pending writes and locks) in the served shards.
+    pub fn intents(&self, id: TxnId) -> impl Iterator<Item = &Intent> {
+        self.group.served_shards().filter_map(move |(_, shard)| shard.attachment.intents.get(&id))
+    }
+
+    /// Returns whether this group serves `shard` and the transaction is prepared in that shard.
+    pub(crate) fn is_prepared_in(&self, id: TxnId, shard: ShardId) -> bool {
+        self.group.serving(shard).is_some_and(|shard| shard.attachment.intents.contains_key(&id))
+    }
+
+    /// Returns all transactions that are prepared in a served shard.
+    #[must_use]
+    pub fn prepared(&self) -> BTreeSet<TxnId> {
+        self.group
+            .served_shards()
+            .flat_map(|(_, shard)| shard.attachment.intents.keys().copied())
+            .collect()
+    }
+}

@@ -1,0 +1,490 @@
+//! Resolves transactions whose coordinator has failed. Does no I/O.
+//!
+//! The [`RecoveryManager`] at a group's leader starts a [`Resolver`] for each transaction that the
+//! scheduler reports as stuck. It also cleans up the records of expired clients. Votes never
+//! change, so any number of resolvers can safely run alongside the coordinator.
+//!
+//! A resolver queries every participant and applies the first rule that matches:
+//!
+//! | statuses | result |
+//! |---|---|
+//! | any `Committed` | commit |
+//! | any `Aborted` | abort |
+//! | any `Absent` | *fence* those shards (make them vote no) if allowed, otherwise undecided |
+//! | any reply missing | undecided |
+//! | all `Prepared` | commit |
+//! | none `Prepared` | forgotten |
+//! | some `Prepared`, the rest `ClientExpired` or `Closed` | recheck, then abort |
+//!
+//! In the last case, a shard without a record either never voted or has already forgotten the
+//! decision. Records are discarded only after every participant has applied the decision. So if a
+//! shard is still `Prepared` when it is queried again, nothing was forgotten: the others never
+//! voted, and never will.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use protocol::Time;
+use shardkv::{Gid, ShardId};
+
+use super::driver::{
+    GroupByOwner, OutgoingRequest, PendingRequests, RequestDriver, RequestResult, TxnRequestId,
+};
+use crate::{
+    Command, Decision, GlobalTxnStatus, Query, QueryResult, Response, ShardReply, ShardRequest,
+    StuckTxn, TxnId, TxnStatus,
+};
+
+/// The delay before a request that had no effect is sent again.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The maximum number of concurrent resolvers. A transaction that is skipped is reported again
+/// later.
+const MAX_RESOLVERS: usize = 256;
+/// How often the leader looks for *orphans*: decided transactions whose records are still stored
+/// because their client has expired.
+const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The context needed to handle the result of a resolver's request.
+#[derive(Clone, Debug)]
+enum Purpose {
+    /// A status query or a fence. Both return the status of the shard.
+    Status(ShardId),
+    Decide(Vec<ShardId>),
+    Forget,
+}
+
+/// Determines one transaction's decision from its participants and delivers it to all of them.
+#[derive(Clone, Debug)]
+pub struct Resolver {
+    id: TxnId,
+    participants: Vec<ShardId>,
+    /// Whether shards that have not voted are fenced, which aborts the transaction.
+    should_fence: bool,
+    statuses: BTreeMap<ShardId, TxnStatus>,
+    /// How many times fences have been sent.
+    fence_rounds: u32,
+    /// Whether the prepared shards were queried a second time. See the module documentation.
+    has_rechecked: bool,
+    /// Whether to discard the records after the decision is delivered.
+    should_forget: bool,
+    status: Option<GlobalTxnStatus>,
+    /// While set, only the first participant is sent the decision.
+    is_logging_decision: bool,
+    /// Whether the decision was known from the start. If not, a request may be waiting for it.
+    was_decided: bool,
+    pending: PendingRequests<Purpose>,
+}
+
+impl Resolver {
+    /// Creates a resolver for transaction `id`. Without `should_fence`, a transaction with missing
+    /// votes stays undecided.
+    #[must_use]
+    pub fn new(id: TxnId, participants: Vec<ShardId>, should_fence: bool) -> Self {
+        Self {
+            id,
+            participants,
+            should_fence,
+            statuses: BTreeMap::new(),
+            fence_rounds: 0,
+            has_rechecked: false,
+            should_forget: false,
+            status: None,
+            is_logging_decision: false,
+            was_decided: false,
+            pending: PendingRequests::default(),
+        }
+    }
+
+    /// Creates a resolver that delivers the decision of an expired client's transaction, then tells
+    /// the participants to forget it.
+    #[must_use]
+    pub fn for_expired_client(decision: Decision) -> Self {
+        Self {
+            should_forget: true,
+            ..Self::decided(decision.id, decision.participants, decision.commit, false)
+        }
+    }
+
+    /// Creates a resolver that only distributes a known decision. With `log_first`, the first
+    /// participant logs it before the others receive it.
+    pub(crate) fn decided(id: TxnId, shards: Vec<ShardId>, commit: bool, log_first: bool) -> Self {
+        let status =
+            Some(if commit { GlobalTxnStatus::Committed } else { GlobalTxnStatus::Aborted });
+        Self {
+            status,
+            is_logging_decision: log_first,
+            was_decided: true,
+            ..Self::new(id, shards, false)
+        }
+    }
+
+    pub(crate) fn is_logging_decision(&self) -> bool {
+        self.is_logging_decision
+    }
+
+    /// Returns the transaction's status once it has been determined.
+    #[must_use]
+    pub fn status(&self) -> Option<GlobalTxnStatus> {
+        self.status
+    }
+
+    /// Returns whether every participant has reported its status.
+    pub(crate) fn has_all_statuses(&self) -> bool {
+        self.statuses.len() == self.participants.len()
+    }
+
+    /// Returns whether a participant has reported a yes vote that awaits the decision.
+    pub(crate) fn is_prepared_anywhere(&self) -> bool {
+        self.statuses.values().any(|status| *status == TxnStatus::Prepared)
+    }
+
+    fn query_statuses(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
+        let query = |shard: &ShardId| {
+            let request = ShardRequest::Query(vec![*shard], Query::TxnStatus(self.id, *shard));
+            self.pending.issue(Purpose::Status(*shard), Duration::ZERO, request)
+        };
+        shards.iter().map(query).collect()
+    }
+
+    /// Asks `shards` to record a no vote unless they have voted meanwhile.
+    fn fence(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
+        // A fence fails while the client's session is full, so wait before repeating it.
+        let delay = if self.fence_rounds == 0 { Duration::ZERO } else { RETRY_DELAY };
+        self.fence_rounds += 1;
+        let send = |shard: &ShardId| {
+            self.statuses.remove(shard);
+            let (id, participants) = (self.id, self.participants.clone());
+            let command = Command::Fence { id, shard: *shard, participants };
+            let request = ShardRequest::Command(vec![*shard], command);
+            self.pending.issue(Purpose::Status(*shard), delay, request)
+        };
+        shards.iter().map(send).collect()
+    }
+
+    fn on_status(
+        &mut self,
+        shard: ShardId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let status = match result {
+            RequestResult::Reply(ShardReply::QueryResult(QueryResult::TxnStatus(status))) => {
+                Some(status)
+            }
+            RequestResult::Reply(ShardReply::Response(Response::TxnStatus(statuses))) => {
+                statuses.first().copied()
+            }
+            _ => None,
+        };
+        if let Some(status) = status.filter(|status| *status != TxnStatus::WrongGroup) {
+            self.statuses.insert(shard, status);
+        }
+        if self.status.is_some() {
+            return Vec::new();
+        }
+        self.evaluate(by_owner)
+    }
+
+    fn shards_where(&self, predicate: impl Fn(TxnStatus) -> bool) -> Vec<ShardId> {
+        let matching = self.statuses.iter().filter(|(_, status)| predicate(**status));
+        matching.map(|(shard, _)| *shard).collect()
+    }
+
+    /// Applies the rules in the module documentation to the statuses received so far.
+    fn evaluate(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        let any_is = |wanted: TxnStatus| self.statuses.values().any(|status| *status == wanted);
+        if any_is(TxnStatus::Committed) {
+            return self.conclude(GlobalTxnStatus::Committed, by_owner);
+        }
+        if any_is(TxnStatus::Aborted) {
+            return self.conclude(GlobalTxnStatus::Aborted, by_owner);
+        }
+        if self.pending.any(|purpose| matches!(purpose, Purpose::Status(_))) {
+            return Vec::new();
+        }
+        let absent = self.shards_where(|status| status == TxnStatus::Absent);
+        if !absent.is_empty() && self.should_fence {
+            return self.fence(&absent);
+        }
+        if !absent.is_empty() || !self.has_all_statuses() {
+            return self.conclude(GlobalTxnStatus::Undecided, by_owner);
+        }
+        let prepared = self.shards_where(|status| status == TxnStatus::Prepared);
+        if prepared.len() == self.participants.len() {
+            return self.conclude(GlobalTxnStatus::Committed, by_owner);
+        }
+        if prepared.is_empty() {
+            return self.conclude(GlobalTxnStatus::Forgotten, by_owner);
+        }
+        if !self.has_rechecked {
+            self.has_rechecked = true;
+            self.statuses.retain(|shard, _| !prepared.contains(shard));
+            return self.query_statuses(&prepared);
+        }
+        self.conclude(GlobalTxnStatus::Aborted, by_owner)
+    }
+
+    /// Records the status, and starts delivering it if it is a commit or an abort.
+    fn conclude(
+        &mut self,
+        status: GlobalTxnStatus,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        self.status = Some(status);
+        if matches!(status, GlobalTxnStatus::Undecided | GlobalTxnStatus::Forgotten) {
+            return Vec::new();
+        }
+        let mut shards = self.participants.clone();
+        if self.is_logging_decision {
+            shards.truncate(1);
+        }
+        self.send_decision(&shards, Duration::ZERO, by_owner)
+    }
+
+    /// Sends the decision to `shards`, in one request for each group.
+    fn send_decision(
+        &mut self,
+        shards: &[ShardId],
+        delay: Duration,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let (id, commit) = (self.id, self.status == Some(GlobalTxnStatus::Committed));
+        let can_wait = self.was_decided && !self.is_logging_decision;
+        let send = |group_shards: Vec<ShardId>| {
+            let decision =
+                |&shard| Decision { id, shard, commit, participants: self.participants.clone() };
+            let command = Command::Decide {
+                decisions: group_shards.iter().map(decision).collect(),
+                can_wait,
+            };
+            self.pending.issue(
+                Purpose::Decide(group_shards.clone()),
+                delay,
+                ShardRequest::Command(group_shards, command),
+            )
+        };
+        by_owner(shards).into_iter().map(send).collect()
+    }
+
+    /// Sends the decision again to each of `shards` that has not confirmed it.
+    fn on_decision_result(
+        &mut self,
+        mut shards: Vec<ShardId>,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        use TxnStatus::{Aborted, Absent, ClientExpired, Closed, Committed};
+        let delay = if matches!(result, RequestResult::Reply(ShardReply::Split)) {
+            Duration::ZERO
+        } else {
+            RETRY_DELAY
+        };
+        if let RequestResult::Reply(ShardReply::Response(Response::TxnStatus(statuses))) = result {
+            // The reply has one status per shard, in order. Keep the unconfirmed shards.
+            let mut statuses = statuses.into_iter();
+            shards.retain(|_| match statuses.next() {
+                Some(Committed | Aborted | ClientExpired | Closed) => false,
+                // The shard has voted yes and lost that vote with its group's disks.
+                Some(Absent) => self.status != Some(GlobalTxnStatus::Committed),
+                _ => true,
+            });
+        }
+        if !shards.is_empty() {
+            return self.send_decision(&shards, delay, by_owner);
+        }
+        if std::mem::take(&mut self.is_logging_decision) {
+            let others = self.participants[1..].to_vec();
+            return self.send_decision(&others, Duration::ZERO, by_owner);
+        }
+        if !self.should_forget || !self.is_finished() {
+            return Vec::new();
+        }
+        // A group that has not learned of the expiry keeps its record until a later orphan scan.
+        let forget = |group_shards: Vec<ShardId>| {
+            let txns = group_shards.iter().map(|shard| (self.id, *shard)).collect();
+            self.pending.issue(
+                Purpose::Forget,
+                Duration::ZERO,
+                ShardRequest::Command(group_shards, Command::Forget(txns)),
+            )
+        };
+        by_owner(&self.participants).into_iter().map(forget).collect()
+    }
+}
+
+impl RequestDriver for Resolver {
+    fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        match self.status {
+            Some(status) => self.conclude(status, by_owner),
+            None => self.query_statuses(&self.participants.clone()),
+        }
+    }
+
+    fn on_result(
+        &mut self,
+        request_id: TxnRequestId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        match self.pending.take(request_id) {
+            Some(Purpose::Status(shard)) => self.on_status(shard, result, by_owner),
+            Some(Purpose::Decide(shards)) => self.on_decision_result(shards, result, by_owner),
+            Some(Purpose::Forget) | None => Vec::new(),
+        }
+    }
+
+    fn is_finished(&self) -> bool {
+        self.status.is_some() && !self.pending.any(|purpose| !matches!(purpose, Purpose::Status(_)))
+    }
+}
+
+/// The context needed to handle the result of a recovery manager's request.
+#[derive(Debug)]
+enum ManagerPurpose {
+    /// Carries the transaction, the resolver's generation, and the resolver's own id for the
+    /// request.
+    Resolve(TxnId, u64, TxnRequestId),
+    OrphanScan,
+}
+
+/// Runs resolvers for the stuck and orphaned transactions of one replica.
+#[derive(Debug)]
+pub struct RecoveryManager {
+    gid: Gid,
+    /// Each resolver has a generation, so that late replies to an earlier one are ignored.
+    resolvers: BTreeMap<TxnId, (u64, Resolver)>,
+    last_generation: u64,
+    pending: PendingRequests<ManagerPurpose>,
+    next_scan: Time,
+    /// Whether the last scan found orphans, so that the next one should follow without delay.
+    has_more_orphans: bool,
+    /// The last record listed. The next scan starts after it, because orphans with an unreachable
+    /// participant stay stored and could otherwise fill every page.
+    last_orphan: Option<(ShardId, TxnId)>,
+    /// The number of resolvers that ran to completion.
+    pub resolved: u64,
+}
+
+impl RecoveryManager {
+    /// Creates the recovery manager for a replica of `gid`.
+    #[must_use]
+    pub fn new(gid: Gid) -> Self {
+        Self {
+            gid,
+            resolvers: BTreeMap::new(),
+            last_generation: 0,
+            pending: PendingRequests::default(),
+            next_scan: Time::ZERO,
+            has_more_orphans: false,
+            last_orphan: None,
+            resolved: 0,
+        }
+    }
+
+    /// Returns when [`tick`](Self::tick) must be called next.
+    #[must_use]
+    pub fn deadline(&self) -> Time {
+        self.next_scan
+    }
+
+    /// Starts a resolver for a stuck transaction, unless one is running or the limit is reached.
+    pub fn on_stuck(
+        &mut self,
+        stuck: StuckTxn,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let StuckTxn { id, participants, should_fence } = stuck;
+        if self.resolvers.contains_key(&id) || self.resolvers.len() >= MAX_RESOLVERS {
+            return Vec::new();
+        }
+        self.start_resolver(id, Resolver::new(id, participants, should_fence), by_owner)
+    }
+
+    /// Starts an orphan scan if one is due and the local replica is the leader.
+    pub fn tick(&mut self, now: Time, is_leader: bool) -> Vec<OutgoingRequest> {
+        if now < self.next_scan {
+            return Vec::new();
+        }
+        self.next_scan = now.plus(ORPHAN_SCAN_INTERVAL);
+        if !is_leader || self.pending.any(|purpose| matches!(purpose, ManagerPurpose::OrphanScan)) {
+            return Vec::new();
+        }
+        let request = ShardRequest::GroupQuery(self.gid, Query::OrphanedTxns(self.last_orphan));
+        vec![self.pending.issue(ManagerPurpose::OrphanScan, Duration::ZERO, request)]
+    }
+
+    fn start_resolver(
+        &mut self,
+        id: TxnId,
+        mut resolver: Resolver,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let requests = resolver.start(by_owner);
+        self.last_generation += 1;
+        self.resolvers.insert(id, (self.last_generation, resolver));
+        self.pending.nest(requests, |request_id| {
+            ManagerPurpose::Resolve(id, self.last_generation, request_id)
+        })
+    }
+
+    fn on_resolver_result(
+        &mut self,
+        id: TxnId,
+        generation: u64,
+        request_id: TxnRequestId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let entry = self.resolvers.get_mut(&id).filter(|(current, _)| *current == generation);
+        let Some((_, resolver)) = entry else { return Vec::new() };
+        // An unreachable group must not tie up a resolver. When that group is back, its own
+        // recovery manager determines the decision.
+        let timed_out = matches!(result, RequestResult::Timeout);
+        let requests = resolver.on_result(request_id, result, by_owner);
+        let (is_finished, has_status) = (resolver.is_finished(), resolver.status().is_some());
+        if is_finished || (timed_out && has_status) {
+            self.resolvers.remove(&id);
+            self.resolved += u64::from(is_finished);
+            if self.resolvers.is_empty() && std::mem::take(&mut self.has_more_orphans) {
+                self.next_scan = Time::ZERO;
+            }
+            return Vec::new();
+        }
+        self.pending
+            .nest(requests, |request_id| ManagerPurpose::Resolve(id, generation, request_id))
+    }
+
+    /// Handles the result of a request, and returns the next requests to send.
+    pub fn on_result(
+        &mut self,
+        request_id: TxnRequestId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        match (self.pending.take(request_id), result) {
+            (Some(ManagerPurpose::Resolve(id, generation, request_id)), result) => {
+                self.on_resolver_result(id, generation, request_id, result, by_owner)
+            }
+            (
+                Some(ManagerPurpose::OrphanScan),
+                RequestResult::Reply(ShardReply::QueryResult(QueryResult::OrphanedTxns(orphans))),
+            ) => {
+                let mut requests = Vec::new();
+                self.has_more_orphans |= !orphans.is_empty();
+                self.last_orphan = orphans.last().map(|decision| (decision.shard, decision.id));
+                for decision in orphans {
+                    if self.resolvers.len() < MAX_RESOLVERS
+                        && !self.resolvers.contains_key(&decision.id)
+                    {
+                        requests.extend(self.start_resolver(
+                            decision.id,
+                            Resolver::for_expired_client(decision),
+                            by_owner,
+                        ));
+                    }
+                }
+                requests
+            }
+            _ => Vec::new(),
+        }
+    }
+}

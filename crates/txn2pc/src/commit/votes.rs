@@ -1,0 +1,183 @@
+//! The participant's side of two-phase commit: each shard votes once and never changes its vote.
+//!
+//! ```text
+//!           vote yes             commit
+//!  Absent ───────────▶ Prepared ────────▶ Committed ─┐
+//!    │                    │ abort                    ├─▶ Closed or ClientExpired
+//!    │ vote no, fence     ▼                          │   (record discarded,
+//!    └───────────────▶ Aborted ──────────────────────┘    late prepares refused)
+//! ```
+//!
+//! A transaction is committed exactly when all its shards have voted yes (Gray and Lamport,
+//! *Consensus on Transaction Commit*, 2004). A no vote is therefore recorded before it is returned.
+//! `Absent` does not count as a no vote, because the prepare may still arrive. To abort, recovery
+//! must *fence* the shard: make it record a no vote.
+//!
+//! The [`Votes`] are attached to their shard, so a prepared transaction migrates with it and is decided
+//! at the new owner.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use shardkv::ShardId;
+use table::Write;
+
+use crate::{
+    AbortReason, Intent, KeyLocks, OpResult, RequestOutcome, TxnId, TxnRecord, TxnRecords,
+};
+
+/// A shard's reply to a prepare.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Vote {
+    /// The transaction is prepared. Carries the results of this shard's operations.
+    Yes(Vec<OpResult>),
+    /// The transaction is aborted, and the shard has recorded that.
+    No(AbortReason),
+    /// The transaction has already committed. Carries the results of this shard's operations.
+    Committed(Vec<OpResult>),
+    /// Not a vote: the client id has expired. The shard will not prepare the transaction, but may
+    /// have committed and forgotten it.
+    ClientExpired,
+    /// Not a vote: the client closed the transaction after every participant applied the decision.
+    Closed,
+    /// Not a vote: this group does not serve the shard.
+    WrongGroup,
+}
+
+/// A transaction's status in one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum TxnStatus {
+    /// The shard has no record, and may still vote yes.
+    Absent,
+    /// The shard voted yes and waits for the decision.
+    Prepared,
+    /// The shard has applied the writes.
+    Committed,
+    /// The shard voted no, was fenced, or applied an abort.
+    Aborted,
+    /// The shard has no record and refuses a prepare, because the client id has expired.
+    ClientExpired,
+    /// The shard has no record and refuses a prepare, because the client has closed the
+    /// transaction.
+    Closed,
+    /// This group does not serve the shard.
+    WrongGroup,
+}
+
+/// What one shard knows of transactions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Votes {
+    /// Each vote, and then the outcome.
+    pub records: TxnRecords,
+    /// The transactions that are prepared.
+    pub intents: BTreeMap<TxnId, Intent>,
+    /// The locks of the `intents`.
+    pub locks: KeyLocks,
+}
+
+/// The voting rules. The caller must check that the shard is served. `is_expired` is whether the
+/// transaction's client id has expired.
+impl Votes {
+    /// Returns the status of transaction `id`.
+    #[must_use]
+    pub fn status(&self, id: TxnId, is_expired: bool) -> TxnStatus {
+        match self.records.record(id) {
+            Some(TxnRecord::Prepared) => TxnStatus::Prepared,
+            Some(TxnRecord::Finished { outcome, .. }) if outcome.is_committed() => {
+                TxnStatus::Committed
+            }
+            Some(TxnRecord::Finished { .. }) => TxnStatus::Aborted,
+            None if is_expired => TxnStatus::ClientExpired,
+            None if self.records.is_closed(id) => TxnStatus::Closed,
+            None => TxnStatus::Absent,
+        }
+    }
+
+    /// Returns the reply to a repeated or outdated prepare, or `None` if the shard has yet to vote.
+    #[must_use]
+    pub fn existing_vote(&self, id: TxnId, is_expired: bool) -> Option<Vote> {
+        Some(match self.records.record(id) {
+            Some(TxnRecord::Prepared) => Vote::Yes(
+                self.intents.get(&id).map_or_else(Vec::new, |intent| intent.results.clone()),
+            ),
+            Some(TxnRecord::Finished { outcome: RequestOutcome::Committed(results), .. }) => {
+                Vote::Committed(results.clone())
+            }
+            Some(TxnRecord::Finished { outcome: RequestOutcome::Aborted(reason), .. }) => {
+                Vote::No(reason.clone())
+            }
+            None if is_expired => Vote::ClientExpired,
+            None if self.records.is_closed(id) => Vote::Closed,
+            None => return None,
+        })
+    }
+
+    /// Records a yes vote and locks the intent's keys.
+    pub fn vote_yes(&mut self, id: TxnId, intent: Intent) -> Vote {
+        let results = intent.results.clone();
+        self.locks.acquire(id, &intent);
+        self.intents.insert(id, intent);
+        self.records.set(id, TxnRecord::Prepared);
+        Vote::Yes(results)
+    }
+
+    /// Records a no vote, so that a retry cannot get a yes.
+    pub fn vote_no(&mut self, id: TxnId, reason: AbortReason, participants: &[ShardId]) -> Vote {
+        self.finish(id, RequestOutcome::Aborted(reason.clone()), participants);
+        Vote::No(reason)
+    }
+
+    /// Records a commit or abort decision and releases the locks. Returns the resulting status, and the
+    /// writes that the shard must now apply.
+    pub fn decide(
+        &mut self,
+        id: TxnId,
+        commit: bool,
+        participants: &[ShardId],
+        is_expired: bool,
+    ) -> (TxnStatus, Vec<(Bytes, Write)>) {
+        let intent = match self.intents.get(&id) {
+            // The sender counted the votes of a different set of shards, so ignore its decision.
+            Some(intent) if intent.participants != participants => {
+                return (TxnStatus::Prepared, Vec::new());
+            }
+            Some(_) => self.intents.remove(&id).expect("it was just found"),
+            // Ignore a duplicate, and a commit that this shard never voted for.
+            None if commit => return (self.status(id, is_expired), Vec::new()),
+            // Record the abort, so that a late prepare gets a no.
+            None => return (self.fence(id, participants, is_expired), Vec::new()),
+        };
+        self.locks.release(id, &intent);
+        if commit {
+            self.finish(id, RequestOutcome::Committed(intent.results), participants);
+            (TxnStatus::Committed, intent.writes)
+        } else {
+            self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
+            (TxnStatus::Aborted, Vec::new())
+        }
+    }
+
+    /// Records a no vote if the transaction is `Absent`, and returns the resulting status.
+    pub fn fence(&mut self, id: TxnId, participants: &[ShardId], is_expired: bool) -> TxnStatus {
+        let status = self.status(id, is_expired);
+        if status != TxnStatus::Absent || !self.records.can_record_abort(id.client) {
+            return status;
+        }
+        self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
+        TxnStatus::Aborted
+    }
+
+    /// Discards a decided transaction's record if its client has expired, which rules out a late
+    /// prepare. Returns whether no record remains.
+    pub fn forget(&mut self, id: TxnId, is_expired: bool) -> bool {
+        if is_expired && matches!(self.records.record(id), Some(TxnRecord::Finished { .. })) {
+            self.records.remove(id);
+        }
+        self.records.record(id).is_none()
+    }
+
+    fn finish(&mut self, id: TxnId, outcome: RequestOutcome, participants: &[ShardId]) {
+        self.records.set(id, TxnRecord::finished(outcome, participants.to_vec()));
+    }
+}

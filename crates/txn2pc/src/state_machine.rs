@@ -1,0 +1,196 @@
+//! Wraps a group of `shardkv`: a [`Participant`] handles the requests of transactions, and passes the
+//! others down.
+//!
+//! A plain write or get must respect the locks of prepared transactions, of which `shardkv` knows
+//! nothing. So those two are checked on their way down.
+
+#![deny(clippy::disallowed_methods)]
+
+use bytes::Bytes;
+use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
+use shardkv::{Gid, Group, Shard, WriteRequest};
+
+use crate::{
+    Command, LAYER, Participant, Query, QueryResult, Response, TxnId, TxnScheduler, Votes,
+    command::QueryKind,
+};
+
+/// The format version, stored in the first byte of a snapshot. No lower layer has the same.
+const SNAPSHOT_VERSION: u8 = 0x10;
+
+impl Participant {
+    /// Applies a plain write, unless a prepared transaction has read or written its key.
+    fn write(&mut self, request: WriteRequest) -> Response {
+        let mut blocker = None;
+        let response = self.group.write(request, |votes, key| {
+            blocker = votes.locks.conflicting_txn(key, true, TxnId::NONE);
+            blocker.is_none()
+        });
+        blocker.map_or(response.into(), Response::Blocked)
+    }
+
+    /// Reads a key, unless a prepared transaction writes it: that one may be acknowledged already.
+    fn get(&self, key: Bytes) -> QueryResult {
+        let locks = self.group.shard_for_key(&key).map(|shard| &shard.attachment.locks);
+        match locks.and_then(|locks| locks.conflicting_txn(&key, false, TxnId::NONE)) {
+            Some(blocker) => QueryResult::Blocked(blocker),
+            None => self.group.query(shardkv::Query::Get(key)).into(),
+        }
+    }
+}
+
+impl StateMachine for Participant {
+    type Command = Command;
+    type Response = Response;
+    type Query = Query;
+    type QueryResult = QueryResult;
+    type Scheduler = TxnScheduler;
+
+    fn apply(&mut self, command: Command) -> Response {
+        match command {
+            _ if !command.is_within_limits() => Response::Refused,
+            Command::Exec { leader_time, id, first_incomplete, body, .. } => {
+                self.exec(id, first_incomplete, &body, leader_time.unwrap_or_default())
+            }
+            Command::Prepare { leader_time, id, first_incomplete, body, participants, start } => {
+                let now = leader_time.unwrap_or_default();
+                self.prepare(id, first_incomplete, &body, &participants, start.timestamp, now)
+            }
+            Command::Decide { decisions, .. } => self.decide(decisions),
+            Command::Fence { id, shard, participants } => self.fence(id, shard, &participants),
+            Command::Forget(txns) => self.forget(txns),
+            Command::Shrink(max_bytes) => {
+                self.shrink(read_bytes, max_bytes, |shard, cap| {
+                    shard.attachment.records.trim_reads(cap)
+                });
+                Response::Ok
+            }
+            Command::Shardkv(shardkv::Command::Write(request)) => self.write(request),
+            Command::Shardkv(command @ shardkv::Command::Migrator(_)) => {
+                self.group.apply(command).into()
+            }
+        }
+    }
+
+    fn query(&self, query: Query) -> QueryResult {
+        match query {
+            Query::Read(keys) => self.read(&keys, TxnId::NONE),
+            Query::ReadForUpdate(id, _, keys) => self.read(&keys, id),
+            Query::Validate(expected) => self.validate(&expected),
+            Query::TxnStatus(id, shard) => self.txn_status(id, shard),
+            Query::Participants(id) => QueryResult::Participants(self.participants(id)),
+            Query::OrphanedTxns(after) => QueryResult::OrphanedTxns(self.orphaned_txns(after)),
+            Query::PreparedTxns => QueryResult::PreparedTxns(self.prepared_txns()),
+            Query::Time(shard) => self
+                .group
+                .wrong_group(&[shard])
+                .map_or(QueryResult::Time(None), QueryResult::WrongGroup),
+            Query::OldestPrepared => QueryResult::OldestPrepared(self.oldest_prepared()),
+            Query::Shardkv(shardkv::Query::Get(key)) => self.get(key),
+            Query::Shardkv(query) => self.group.query(query).into(),
+        }
+    }
+
+    fn cached_response(&self, command: &Bytes) -> Option<Response> {
+        self.recorded_outcome(command).or_else(|| Some(self.group.cached_response(command)?.into()))
+    }
+
+    fn allows_stale_read(query: &Bytes) -> bool {
+        Query::peek(query) == Some(QueryKind::OldestPrepared)
+            || Group::<Votes>::allows_stale_read(query)
+    }
+
+    fn needs_space(&self, command: &Command) -> bool {
+        match command {
+            // A retry only asks for the recorded result.
+            Command::Exec { id, body, .. } | Command::Prepare { id, body, .. } => {
+                // For a shard that is served elsewhere, the client must get `WrongGroup`.
+                body.ops
+                    .iter()
+                    .any(|(key, op)| op.needs_space() && self.group.shard_for_key(key).is_some())
+                    && !self.has_record(*id, body)
+            }
+            // A full group must still release locks and free space.
+            Command::Decide { .. }
+            | Command::Fence { .. }
+            | Command::Forget(_)
+            | Command::Shrink(_) => false,
+            Command::Shardkv(command) => self.group.needs_space(command),
+        }
+    }
+
+    fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
+        self.cap(read_bytes, max_bytes).map(|_| Command::Shrink(max_bytes))
+    }
+
+    fn take_freed_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.freed_bytes) + self.group.take_freed_bytes()
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())
+    }
+
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        read_serde(SNAPSHOT_VERSION, input)
+    }
+}
+
+fn read_bytes(shard: &Shard<Votes>) -> usize {
+    shard.attachment.records.read_bytes()
+}
+
+impl Participant {
+    /// Creates a participant with no shards, at the initial configuration.
+    #[must_use]
+    pub fn new(gid: Gid) -> Self {
+        Self::below(LAYER, gid)
+    }
+
+    /// Creates a participant to be wrapped. See [`Group::below`].
+    #[must_use]
+    pub fn below(top_layer: u8, gid: Gid) -> Self {
+        Self { group: Group::below(top_layer, gid), freed_bytes: 0 }
+    }
+
+    /// Returns the wrapped group.
+    #[must_use]
+    pub fn group(&self) -> &Group<Votes> {
+        &self.group
+    }
+
+    /// Returns the wrapped group. The caller must not change a [locked](Votes::locks) key.
+    pub fn group_mut(&mut self) -> &mut Group<Votes> {
+        &mut self.group
+    }
+
+    /// Shrinks one kind of data to `max_bytes`, at the cost of the shards that have the most. `trim`
+    /// cuts a shard's data to a size, and returns the bytes freed.
+    pub fn shrink(
+        &mut self,
+        size: fn(&Shard<Votes>) -> usize,
+        max_bytes: u64,
+        trim: fn(&mut Shard<Votes>, usize) -> usize,
+    ) {
+        let Some(cap) = self.cap(size, max_bytes) else { return };
+        for shard in Vec::from_iter(self.group.served_shards().map(|(shard, _)| shard)) {
+            self.freed_bytes += self.update_served(shard, |shard| trim(shard, cap)) as u64;
+        }
+    }
+
+    /// Returns the `size` to which each served shard must be cut, if all together exceed `max_bytes`.
+    fn cap(&self, size: fn(&Shard<Votes>) -> usize, max_bytes: u64) -> Option<usize> {
+        let mut sizes =
+            Vec::from_iter(self.group.served_shards().map(|(_, shard)| size(shard) as u64));
+        sizes.sort_unstable();
+        let mut rest = max_bytes;
+        for (index, bytes) in sizes.iter().enumerate() {
+            let share = rest / (sizes.len() - index) as u64;
+            if *bytes > share {
+                return Some(share as usize);
+            }
+            rest -= bytes;
+        }
+        None
+    }
+}

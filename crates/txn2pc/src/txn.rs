@@ -1,0 +1,475 @@
+//! Transactions: ids, operations, results, and their evaluation into a [`Plan`].
+//!
+//! A transaction is evaluated completely before anything is written, which makes it all-or-nothing.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kvpaxos::MAX_COMMAND;
+use lockmgr::Token;
+use serde::{Deserialize, Serialize};
+use table::{Entry, Expiry, MAX_KEY, MAX_VALUE, Table, Timestamp, Version, Write, append};
+
+/// The maximum number of compares and operations in one transaction.
+pub const MAX_OPERATIONS: usize = 1024;
+/// The maximum number of shards in one transaction.
+pub const MAX_PARTICIPANTS: usize = 256;
+/// The maximum size of one group's part of a transaction.
+pub const MAX_BYTES_PER_GROUP: usize = MAX_COMMAND;
+/// The maximum bytes that a transaction reads in one group. The results are stored in the client's
+/// session, and must fit into one `Install` command when the shard migrates.
+const MAX_READ_BYTES: usize = MAX_VALUE + (4 << 10);
+/// The bytes counted for the encoding of each compare, operation or read result.
+const ENTRY_OVERHEAD: usize = 16;
+
+/// Identifies one attempt at a transaction.
+///
+/// A resent request keeps its id. A new attempt after an abort takes a new one.
+pub type TxnId = shardkv::RequestId;
+
+/// An operation on one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Op {
+    /// Reads the value.
+    Get,
+    /// Sets the value, and removes the deadline.
+    Put(Bytes),
+    /// Appends to the value. A missing key counts as empty.
+    Append(Bytes),
+    /// Deletes the key.
+    Delete,
+    /// Adds to a decimal integer. A missing key counts as 0, and a sum outside the bounds aborts
+    /// the transaction.
+    Add {
+        /// The amount to add.
+        delta: i64,
+        /// The smallest allowed sum.
+        min: i64,
+        /// The largest allowed sum.
+        max: i64,
+    },
+    /// Stores a fencing token. Aborts the transaction if the key already holds a larger one.
+    Token(Token),
+    /// Sets or removes the deadline of the key, if it exists. Put it after the write of the value.
+    Expire(Expiry),
+}
+
+impl Op {
+    /// Returns whether the operation never writes.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        match self {
+            Self::Get => true,
+            Self::Put(_) | Self::Append(_) | Self::Delete => false,
+            Self::Add { .. } | Self::Token(_) | Self::Expire(_) => false,
+        }
+    }
+
+    /// Returns whether the operation can make the store larger.
+    pub(crate) fn needs_space(&self) -> bool {
+        match self {
+            Self::Put(_) | Self::Append(_) | Self::Add { .. } | Self::Token(_) => true,
+            Self::Get | Self::Delete | Self::Expire(_) => false,
+        }
+    }
+
+    /// Returns the size of the value that the operation carries, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Put(value) | Self::Append(value) => value.len(),
+            Self::Get | Self::Delete | Self::Add { .. } | Self::Token(_) | Self::Expire(_) => 0,
+        }
+    }
+}
+
+/// A precondition on one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Compare {
+    /// The key has this version. A missing key has the version of its shard's last deletion.
+    Version(Version),
+    /// The key has this value.
+    Value(Bytes),
+    /// The key exists.
+    Exists,
+    /// The key does not exist.
+    Absent,
+}
+
+/// Operations that are applied atomically and in order if all compares hold.
+///
+/// See Aguilera et al., *Sinfonia*, 2007.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MiniTransaction {
+    /// The preconditions, by key.
+    pub compares: Vec<(Bytes, Compare)>,
+    /// The operations, by key.
+    pub ops: Vec<(Bytes, Op)>,
+}
+
+impl MiniTransaction {
+    /// Creates a transaction with one operation and no compares.
+    #[must_use]
+    pub fn single(key: Bytes, op: Op) -> Self {
+        Self { compares: Vec::new(), ops: vec![(key, op)] }
+    }
+
+    /// Returns the keys of the compares, then those of the operations, including duplicates.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let compares = self.compares.iter().map(|(key, _)| key);
+        compares.chain(self.ops.iter().map(|(key, _)| key))
+    }
+
+    /// Like [`keys`](Self::keys), but pairs each key with whether it is written.
+    pub(crate) fn accesses(&self) -> impl Iterator<Item = (&Bytes, bool)> {
+        let compares = self.compares.iter().map(|(key, _)| (key, false));
+        compares.chain(self.ops.iter().map(|(key, op)| (key, !op.is_read_only())))
+    }
+
+    /// Returns what a client sends as the leader's time: a placeholder if the transaction
+    /// sets a deadline, and otherwise `None`.
+    #[must_use]
+    pub fn time_placeholder(&self) -> Option<Timestamp> {
+        let sets_deadline = |op: &Op| matches!(op, Op::Expire(expiry) if *expiry != Expiry::Never);
+        self.ops.iter().any(|(_, op)| sets_deadline(op)).then(Timestamp::default)
+    }
+
+    /// Returns whether the transaction is non-empty and within all size limits.
+    #[must_use]
+    pub fn is_within_limits(&self) -> bool {
+        let count = self.compares.len() + self.ops.len();
+        let compare_size = |(key, compare): &(Bytes, Compare)| match compare {
+            Compare::Value(value) => key.len() + value.len(),
+            _ => key.len(),
+        };
+        let size: usize = self.compares.iter().map(compare_size).sum::<usize>()
+            + self.ops.iter().map(|(key, op)| key.len() + op.size()).sum::<usize>()
+            + ENTRY_OVERHEAD * count;
+        (1..=MAX_OPERATIONS).contains(&count)
+            && size <= MAX_BYTES_PER_GROUP
+            && self.keys().all(|key| key.len() <= MAX_KEY)
+            && self.ops.iter().all(|(_, op)| op.size() <= MAX_VALUE)
+    }
+}
+
+/// A key's value, version and deadline.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadResult {
+    /// The value, or `None` if the key does not exist.
+    pub value: Option<Bytes>,
+    /// The version of the key's last write, or of the shard's last deletion if the key is missing.
+    /// A write that is not applied yet has version 0.
+    pub version: Version,
+    /// The time at which the key expires.
+    pub deadline: Option<Timestamp>,
+}
+
+impl ReadResult {
+    /// Returns whether the value is from a write that is not applied yet.
+    #[must_use]
+    pub fn lacks_version(&self) -> bool {
+        self.value.is_some() && self.version == Version(0)
+    }
+}
+
+/// The result of one [`Op`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OpResult {
+    /// The value that a `Get` read.
+    Read(ReadResult),
+    /// The key's new version. It is 0 in two-phase commit, where results are computed before the
+    /// write.
+    Written(Version),
+    /// Whether the deleted key existed.
+    Deleted(bool),
+    /// The value after an `Add`.
+    Sum(i64),
+    /// The result of a `Get` in a resent request, if the shard no longer keeps the value that was
+    /// read. The transaction has committed.
+    Discarded,
+    /// Whether the key of an `Expire` existed.
+    DeadlineSet(bool),
+}
+
+impl OpResult {
+    /// Returns the result of a `Get`, or `None` for any other operation.
+    #[must_use]
+    pub fn into_read(self) -> Option<ReadResult> {
+        match self {
+            Self::Read(read) => Some(read),
+            _ => None,
+        }
+    }
+}
+
+/// The reason why a transaction was aborted. None of its operations was or will be applied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum AbortReason {
+    /// A compare on this key failed. Carries the key's version, if it exists.
+    #[error("a condition on `{}` does not hold", .0.escape_ascii())]
+    CompareFailed(Bytes, Option<Version>),
+    /// A value would exceed its size limit, or the transaction reads or writes too much.
+    #[error("a value would exceed {MAX_VALUE} bytes, or the total {MAX_BYTES_PER_GROUP} bytes")]
+    TooLarge,
+    /// An `Add` or `Token` found a value that is not a decimal integer.
+    #[error("`{}` is not an integer", .0.escape_ascii())]
+    NotANumber(Bytes),
+    /// The sum of an `Add` would be outside its bounds.
+    #[error("`{}` would be out of range", .0.escape_ascii())]
+    OutOfBounds(Bytes),
+    /// Another prepared transaction holds a conflicting lock.
+    #[error("conflict with transaction {0}")]
+    Conflict(TxnId),
+    /// The transaction timed out, lost to a concurrent transaction, or was aborted in another
+    /// shard. A new attempt may succeed.
+    #[error("the transaction was preempted by a timeout or a concurrent transaction")]
+    Preempted,
+    /// The key holds a larger fencing token, so the client has lost its lock.
+    #[error("the lock was lost: `{}` holds a newer fencing token", .0.escape_ascii())]
+    StaleToken(Bytes),
+    /// A group refused its part because the given node is out of space.
+    #[error("{0} is out of space")]
+    NoSpace(protocol::NodeId),
+    /// The transaction sets a deadline, and too few clocks of its group agree.
+    #[error("the group has no time, because too few of its clocks agree; set the clocks right")]
+    NoTime,
+}
+
+/// The writes and results that a transaction produces if it commits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// One write per key, in the order in which the keys were first written.
+    pub writes: Vec<(Bytes, Write)>,
+    /// One result per operation. Written versions are still 0.
+    pub results: Vec<OpResult>,
+}
+
+/// What a shard has stored under a key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoredValue<'a> {
+    /// The value, or `None` if the key does not exist.
+    pub value: Option<&'a Bytes>,
+    /// The version, as in a [`ReadResult`].
+    pub version: Version,
+    /// The time at which the key expires.
+    pub deadline: Option<Timestamp>,
+}
+
+impl<'a> StoredValue<'a> {
+    /// Returns what is stored under `key`, ignoring locks.
+    ///
+    /// A missing key has the version of the shard's last deletion. That lets validation notice a
+    /// key that was created and deleted between two reads.
+    #[must_use]
+    pub fn of(table: &'a Table, key: &[u8]) -> Self {
+        match table.get(key) {
+            Some(Entry { value, version, deadline }) => {
+                Self { value: Some(value), version: *version, deadline: *deadline }
+            }
+            None => Self { version: table.last_deletion(), ..Self::default() },
+        }
+    }
+}
+
+/// Evaluates `body` against the values that `lookup` returns, without writing anything. Deadlines
+/// count from `now`, which is 0 if the group has no time.
+///
+/// # Errors
+///
+/// If a compare or an operation fails.
+pub fn plan<'a>(
+    body: &MiniTransaction,
+    now: Timestamp,
+    lookup: impl Fn(&Bytes) -> StoredValue<'a>,
+) -> Result<Plan, AbortReason> {
+    for (key, compare) in &body.compares {
+        let StoredValue { value, version, .. } = lookup(key);
+        let holds = match compare {
+            Compare::Version(expected) => *expected == version,
+            Compare::Value(expected) => value == Some(expected),
+            Compare::Exists => value.is_some(),
+            Compare::Absent => value.is_none(),
+        };
+        if !holds {
+            return Err(AbortReason::CompareFailed(key.clone(), value.map(|_| version)));
+        }
+    }
+    let mut builder = PlanBuilder { now, ..PlanBuilder::default() };
+    for (key, op) in &body.ops {
+        // A put does not depend on the stored value, so it needs no lookup.
+        let stored = if matches!(op, Op::Put(_)) { StoredValue::default() } else { lookup(key) };
+        let result = builder.evaluate(key, op, stored)?;
+        builder.plan.results.push(result);
+    }
+    Ok(builder.plan)
+}
+
+/// Builds a [`Plan`] one operation at a time.
+#[derive(Default)]
+struct PlanBuilder {
+    plan: Plan,
+    now: Timestamp,
+    /// The index of each key in `plan.writes`.
+    write_index: BTreeMap<Bytes, usize>,
+    bytes_read: usize,
+}
+
+impl PlanBuilder {
+    fn pending_write(&self, key: &Bytes) -> Option<&Write> {
+        self.write_index.get(key).map(|index| &self.plan.writes[*index].1)
+    }
+
+    /// Takes the key's pending write, leaving a placeholder that the caller must overwrite.
+    fn take_write(&mut self, key: &Bytes) -> Option<Write> {
+        let index = *self.write_index.get(key)?;
+        Some(std::mem::replace(&mut self.plan.writes[index].1, Write::Delete))
+    }
+
+    fn write(&mut self, key: &Bytes, write: Write) {
+        match self.write_index.get(key) {
+            Some(index) => self.plan.writes[*index].1 = write,
+            None => {
+                self.write_index.insert(key.clone(), self.plan.writes.len());
+                self.plan.writes.push((key.clone(), write));
+            }
+        }
+    }
+
+    /// Returns the key's value including this transaction's earlier writes.
+    fn value(&self, key: &Bytes, stored: Option<&Bytes>) -> Option<Bytes> {
+        match self.pending_write(key) {
+            None | Some(Write::Deadline(_)) => stored.cloned(),
+            Some(Write::Set(value, _)) => Some(value.clone()),
+            Some(Write::Append(tail)) => Some(append(stored.cloned().unwrap_or_default(), tail)),
+            Some(Write::Delete) => None,
+        }
+    }
+
+    /// Returns the key's deadline including this transaction's earlier writes.
+    fn deadline(&self, key: &Bytes, stored: StoredValue<'_>) -> Option<Timestamp> {
+        match self.pending_write(key) {
+            None | Some(Write::Append(_)) => stored.deadline,
+            Some(Write::Set(_, deadline) | Write::Deadline(deadline)) => *deadline,
+            Some(Write::Delete) => None,
+        }
+    }
+
+    /// Sets the key's value, and keeps its deadline.
+    fn replace_value(&mut self, key: &Bytes, value: String, stored: StoredValue<'_>) {
+        self.write(key, Write::Set(value.into(), self.deadline(key, stored)));
+    }
+
+    /// Counts a stored value that the plan will hold, and fails if there are too many.
+    fn count_read(&mut self, value: Option<&Bytes>) -> Result<(), AbortReason> {
+        self.bytes_read += value.map_or(0, Bytes::len) + ENTRY_OVERHEAD;
+        if self.bytes_read > MAX_READ_BYTES { Err(AbortReason::TooLarge) } else { Ok(()) }
+    }
+
+    fn evaluate(
+        &mut self,
+        key: &Bytes,
+        op: &Op,
+        stored: StoredValue<'_>,
+    ) -> Result<OpResult, AbortReason> {
+        Ok(match op {
+            Op::Get => {
+                let value = self.value(key, stored.value);
+                self.count_read(value.as_ref())?;
+                let is_own_write = self.pending_write(key).is_some();
+                let version = if is_own_write { Version(0) } else { stored.version };
+                OpResult::Read(ReadResult { value, version, deadline: self.deadline(key, stored) })
+            }
+            Op::Put(value) => {
+                self.write(key, Write::Set(value.clone(), None));
+                OpResult::Written(Version(0))
+            }
+            Op::Append(tail) => {
+                self.append(key, tail, stored.value)?;
+                OpResult::Written(Version(0))
+            }
+            Op::Delete => {
+                let existed = self.value(key, stored.value).is_some();
+                if stored.value.is_some() || self.pending_write(key).is_some() {
+                    self.write(key, Write::Delete);
+                }
+                OpResult::Deleted(existed)
+            }
+            Op::Add { delta, min, max } => {
+                let sum = parse_number(self.value(key, stored.value).as_ref())
+                    .ok_or_else(|| AbortReason::NotANumber(key.clone()))?
+                    .checked_add(*delta)
+                    .filter(|sum| (min..=max).contains(&sum))
+                    .ok_or_else(|| AbortReason::OutOfBounds(key.clone()))?;
+                self.replace_value(key, sum.to_string(), stored);
+                OpResult::Sum(sum)
+            }
+            Op::Token(Token(token)) => {
+                let highest = parse_number(self.value(key, stored.value).as_ref())
+                    .ok_or_else(|| AbortReason::NotANumber(key.clone()))?;
+                if u64::try_from(highest).is_ok_and(|highest| highest > *token) {
+                    return Err(AbortReason::StaleToken(key.clone()));
+                }
+                self.replace_value(key, token.to_string(), stored);
+                OpResult::Written(Version(0))
+            }
+            Op::Expire(expiry) => OpResult::DeadlineSet(self.expire(key, *expiry, stored.value)?),
+        })
+    }
+
+    fn append(
+        &mut self,
+        key: &Bytes,
+        tail: &Bytes,
+        stored: Option<&Bytes>,
+    ) -> Result<(), AbortReason> {
+        let write = match self.take_write(key) {
+            None if stored.is_some() => Write::Append(tail.clone()),
+            None | Some(Write::Delete) => Write::Set(tail.clone(), None),
+            Some(Write::Set(value, deadline)) => Write::Set(append(value, tail), deadline),
+            Some(Write::Append(before)) => Write::Append(append(before, tail)),
+            Some(Write::Deadline(deadline)) => {
+                self.count_read(stored)?;
+                Write::Set(append(stored.cloned().unwrap_or_default(), tail), deadline)
+            }
+        };
+        let kept = stored.filter(|_| matches!(write, Write::Append(_))).map_or(0, Bytes::len);
+        if kept + write.size() > MAX_VALUE {
+            return Err(AbortReason::TooLarge);
+        }
+        self.write(key, write);
+        Ok(())
+    }
+
+    /// Sets the key's deadline, and returns whether the key exists.
+    fn expire(
+        &mut self,
+        key: &Bytes,
+        expiry: Expiry,
+        stored: Option<&Bytes>,
+    ) -> Result<bool, AbortReason> {
+        let Some(value) = self.value(key, stored) else { return Ok(false) };
+        if expiry != Expiry::Never && self.now == Timestamp(0) {
+            return Err(AbortReason::NoTime);
+        }
+        let deadline = expiry.deadline(self.now);
+        let write = match self.pending_write(key) {
+            _ if deadline.is_some_and(|deadline| deadline <= self.now) => Write::Delete,
+            None | Some(Write::Deadline(_)) => Write::Deadline(deadline),
+            Some(Write::Set(..) | Write::Delete) => Write::Set(value, deadline),
+            Some(Write::Append(_)) => {
+                self.count_read(stored)?;
+                Write::Set(value, deadline)
+            }
+        };
+        self.write(key, write);
+        Ok(true)
+    }
+}
+
+/// Parses a signed decimal integer. A missing value counts as 0. `007` and `+7` are text: a sum
+/// would not keep their form.
+fn parse_number(value: Option<&Bytes>) -> Option<i64> {
+    let Some(value) = value else { return Some(0) };
+    let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
+    (number.to_string() == *value).then_some(number)
+}

@@ -1,0 +1,454 @@
+//! The state machine of a single group: deduplication, atomicity, limits and votes.
+//!
+//! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use paxosrsm::StateMachine;
+use shardkv::{ConfigNum, Gid, MAX_RECORDS, WrongGroup};
+use shardmaster::Scheme;
+use table::{MAX_KEY, MAX_VALUE};
+use testkit::b;
+use txn2pc::{
+    AbortReason, Command, Compare, Decision, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op,
+    OpResult, Participant, Query, QueryResult, ReadResult, RequestOutcome, Response, ShardId,
+    TxnId, TxnStatus, Version, Vote,
+};
+
+use crate::fixture::{
+    Harness, append, body, committed, exec, exec_command, expire_below, id, prepare_command, value,
+    write_command, write_done, written,
+};
+
+fn group_with_all_shards(shards: u16) -> Participant {
+    Harness::new(shards, &[1]).groups.remove(&Gid(1)).expect("group 1")
+}
+
+/// Returns a group that serves shards 0 and 2, but not 1 and 3.
+fn group_with_even_shards() -> Participant {
+    Harness::new(4, &[1, 2]).groups.remove(&Gid(1)).expect("group 1")
+}
+
+fn prepare(
+    group: &mut Participant,
+    id: TxnId,
+    ops: &[(&str, Op)],
+    participants: &[u16],
+) -> Response {
+    group.apply(prepare_command(id, body(ops), participants))
+}
+
+fn is_committed(response: Response) -> bool {
+    matches!(response, Response::Outcome(RequestOutcome::Committed(_)))
+}
+
+fn votes(by_shard: &[(u16, Vote)]) -> Response {
+    Response::Votes(by_shard.iter().map(|(shard, vote)| (ShardId(*shard), vote.clone())).collect())
+}
+
+fn decide(group: &mut Participant, id: TxnId, shard: u16, commit: bool) -> TxnStatus {
+    let participants = match group.query(Query::Participants(id)) {
+        QueryResult::Participants(Some(participants)) => participants,
+        _ => vec![ShardId(0), ShardId(2)],
+    };
+    let decision = Decision { id, shard: ShardId(shard), commit, participants };
+    match group.apply(Command::Decide { decisions: vec![decision], can_wait: false }) {
+        Response::TxnStatus(status) if status.len() == 1 => status[0],
+        Response::WrongGroup(_) => TxnStatus::WrongGroup,
+        other => panic!("expected one status: {other:?}"),
+    }
+}
+
+fn txn_status(group: &Participant, id: TxnId, shard: u16) -> TxnStatus {
+    match group.query(Query::TxnStatus(id, ShardId(shard))) {
+        QueryResult::TxnStatus(status) => status,
+        QueryResult::WrongGroup(_) => TxnStatus::WrongGroup,
+        other => panic!("expected a status: {other:?}"),
+    }
+}
+
+#[test]
+fn retry_of_a_large_request_is_answered_without_the_log() {
+    let large = "v".repeat(MAX_VALUE);
+    for (command, response) in [
+        (exec_command(id(1, 1), 1, append("1k", &large)), written(1)),
+        (write_command(id(1, 1), "1k", &large), write_done(1)),
+    ] {
+        let mut group = group_with_all_shards(4);
+        let bytes = paxosrsm::Codec::to_bytes(&command);
+        assert_eq!(group.cached_response(&bytes), None);
+        assert_eq!(group.apply(command), response);
+        assert_eq!(group.cached_response(&bytes), Some(response));
+        for other in [group_with_even_shards(), Participant::new(Gid(2))] {
+            assert_eq!(other.cached_response(&bytes), None);
+        }
+    }
+}
+
+#[test]
+fn duplicate_request_returns_stored_response() {
+    let mut group = group_with_all_shards(4);
+    assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));
+    assert_eq!(exec(&mut group, id(1, 2), append("1k", "b")), written(2));
+    assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));
+    assert_eq!(value(&group, "1k"), Some(b("ab")));
+    // Sequence numbers are per client.
+    assert_eq!(exec(&mut group, id(2, 1), append("1k", "c")), written(3));
+}
+
+#[test]
+fn request_below_first_incomplete_is_refused() {
+    let mut group = group_with_all_shards(4);
+    let mut send = |seq, first_incomplete| {
+        group.apply(exec_command(id(1, seq), first_incomplete, append("1k", "x")))
+    };
+    assert!(is_committed(send(1, 1)) && is_committed(send(5, 2)));
+    assert_eq!(send(1, 1), Response::Closed, "the record was discarded");
+    // Concurrent requests may arrive out of order.
+    assert!(is_committed(send(3, 2)) && is_committed(send(6, 6)));
+    assert_eq!(send(4, 2), Response::Closed, "closed before it arrived");
+    assert_eq!(value(&group, "1k"), Some(b("xxxx")));
+}
+
+#[test]
+fn expired_client_is_refused_and_forgotten() {
+    let mut group = group_with_all_shards(4);
+    assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));
+    assert_eq!(exec(&mut group, id(5, 1), append("1k", "b")), written(2));
+    // The second command is outdated and must not revive any client.
+    for below in [5, 1] {
+        assert_eq!(group.apply(expire_below(below)), shardkv::Response::Ok.into());
+        for client in [1, 4] {
+            assert_eq!(exec(&mut group, id(client, 1), append("1k", "a")), Response::ClientExpired);
+        }
+    }
+    assert_eq!(exec(&mut group, id(5, 1), append("1k", "b")), written(2));
+    assert_eq!(
+        group
+            .group()
+            .shard_for_key(b"1k")
+            .expect("served")
+            .attachment
+            .records
+            .sessions()
+            .iter()
+            .count(),
+        1
+    );
+}
+
+/// The client retries under the same id, so the id must stay unused in case the shard moves here.
+#[test]
+fn request_to_wrong_group_changes_nothing() {
+    let wrong_group = |config| {
+        let wrong_group = WrongGroup { config: ConfigNum(config), previous_owner: Gid::NONE };
+        Response::WrongGroup(wrong_group)
+    };
+    let mut group = group_with_even_shards();
+    let before = group.clone();
+    for keys in [["1k", "3k"], ["0k", "1k"], ["3k", "2k"]] {
+        let ops = keys.map(|key| (key, Op::Put(b("x"))));
+        assert_eq!(exec(&mut group, id(1, 1), body(&ops)), wrong_group(1), "{keys:?}");
+        assert_eq!(group, before, "{keys:?}");
+        let keys = keys.map(b).to_vec();
+        assert!(matches!(group.query(Query::Read(keys)), QueryResult::WrongGroup(_)));
+    }
+    assert_eq!(
+        exec(&mut group, id(1, 1), append("0k", "a")),
+        committed(&[OpResult::Written(Version(1))])
+    );
+    let mut unconfigured = Participant::new(Gid(1));
+    assert_eq!(exec(&mut unconfigured, id(1, 1), append("0k", "a")), wrong_group(0));
+}
+
+/// A client can learn of a join before the new group does. That group does not know yet which
+/// shards exist.
+#[test]
+fn group_without_configuration_redirects_prepare() {
+    let response = prepare(&mut Participant::new(Gid(2)), id(1, 1), &[("1k", Op::Delete)], &[1, 2]);
+    let wrong_group = WrongGroup { config: ConfigNum(0), previous_owner: Gid::NONE };
+    assert_eq!(response, Response::WrongGroup(wrong_group));
+}
+
+#[test]
+fn abort_is_remembered_after_its_cause_disappears() {
+    let mut group = group_with_all_shards(4);
+    let delete_if_exists = MiniTransaction {
+        compares: vec![(b("1k"), Compare::Exists)],
+        ops: vec![(b("1k"), Op::Delete)],
+    };
+    let failed =
+        Response::Outcome(RequestOutcome::Aborted(AbortReason::CompareFailed(b("1k"), None)));
+    assert_eq!(exec(&mut group, id(1, 1), delete_if_exists.clone()), failed);
+    exec(&mut group, id(2, 1), append("1k", "a"));
+    assert_eq!(exec(&mut group, id(1, 1), delete_if_exists.clone()), failed);
+    assert_eq!(value(&group, "1k"), Some(b("a")));
+    assert_eq!(exec(&mut group, id(1, 2), delete_if_exists), committed(&[OpResult::Deleted(true)]));
+}
+
+#[test]
+fn multi_shard_request_is_atomic_and_deduplicated() {
+    let mut group = group_with_all_shards(4);
+    let add = |delta| Op::Add { delta, min: 0, max: 9 };
+    let mixed = body(&[
+        ("0a", Op::Put(b("x"))),
+        ("1n", add(5)),
+        ("0a", Op::Get),
+        ("2a", Op::Delete),
+        ("1n", add(2)),
+        ("3a", Op::Append(b("y"))),
+    ]);
+    let response = committed(&[
+        OpResult::Written(Version(1)),
+        OpResult::Sum(5),
+        OpResult::Read(ReadResult { value: Some(b("x")), version: Version(0), deadline: None }),
+        OpResult::Deleted(false),
+        OpResult::Sum(7),
+        OpResult::Written(Version(1)),
+    ]);
+    assert_eq!(exec(&mut group, id(1, 1), mixed.clone()), response);
+    // Each shard remembers its own part.
+    assert_eq!(exec(&mut group, id(1, 1), mixed), response);
+    assert_eq!(value(&group, "1n"), Some(b("7")));
+    let overflow = body(&[("0a", Op::Put(b("z"))), ("1n", add(5))]);
+    let failed = Response::Outcome(RequestOutcome::Aborted(AbortReason::OutOfBounds(b("1n"))));
+    assert_eq!(exec(&mut group, id(1, 2), overflow.clone()), failed);
+    assert_eq!(value(&group, "0a"), Some(b("x")), "no write was applied");
+    assert_eq!(
+        exec(&mut group, id(1, 3), body(&[("1n", add(-7))])),
+        committed(&[OpResult::Sum(0)])
+    );
+    assert_eq!(exec(&mut group, id(1, 2), overflow), failed);
+}
+
+#[test]
+fn full_session_refuses_new_requests() {
+    let mut group = group_with_all_shards(4);
+    let limit = MAX_RECORDS as u64;
+    for seq in 1..=limit {
+        assert!(is_committed(exec(&mut group, id(1, seq), append("1k", "x"))));
+    }
+    assert_eq!(exec(&mut group, id(1, limit + 1), append("1k", "x")), Response::SessionFull);
+    assert!(is_committed(exec(&mut group, id(1, 1), append("1k", "x"))), "a duplicate is answered");
+    assert!(is_committed(exec(&mut group, id(2, 1), append("1k", "x"))), "the limit is per client");
+    assert!(is_committed(group.apply(exec_command(id(1, limit + 1), 2, append("1k", "x")))));
+    assert_eq!(value(&group, "1k").map(|value| value.len()), Some(MAX_RECORDS + 2));
+}
+
+#[test]
+fn invalid_command_is_refused_and_changes_nothing() {
+    let mut group = group_with_all_shards(4);
+    let before = group.clone();
+    let get = || MiniTransaction::single(b("1k"), Op::Get);
+    let long = |size| Bytes::from(vec![b'1'; size]);
+    let compares = vec![(b("1k"), Compare::Absent); MAX_OPERATIONS];
+    let prepare_with = |participants: &[u16]| prepare_command(id(1, 1), get(), participants);
+    let invalid = [
+        // Client id 0, sequence number 0, and `first_incomplete` above the sequence number.
+        exec_command(id(0, 1), 1, get()),
+        exec_command(id(1, 0), 0, get()),
+        exec_command(id(1, 1), 2, get()),
+        exec_command(id(1, 1), 1, MiniTransaction::default()),
+        exec_command(id(1, 1), 1, MiniTransaction { compares, ..get() }),
+        exec_command(id(1, 1), 1, MiniTransaction::single(long(MAX_KEY + 1), Op::Get)),
+        exec_command(id(1, 1), 1, MiniTransaction::single(b("1k"), Op::Put(long(MAX_VALUE + 1)))),
+        // Participant lists that are empty, unsorted or have a duplicate.
+        prepare_with(&[]),
+        prepare_with(&[1, 0]),
+        prepare_with(&[1, 1]),
+        // Shard 4 does not exist, and the last list omits the key's own shard.
+        prepare_with(&[1, 4]),
+        prepare_with(&[0, 2]),
+    ];
+    for (index, command) in invalid.into_iter().enumerate() {
+        assert_eq!(group.apply(command), Response::Refused, "case {index}");
+        assert_eq!(group, before, "case {index}");
+    }
+    assert!(matches!(group.apply(prepare_with(&[0, 1])), Response::Votes(_)));
+    let mut harness = Harness::with_scheme(Scheme::HashTag, 512, &[1]);
+    let mut group = harness.groups.remove(&Gid(1)).expect("group 1");
+    let keys = (0..1000).map(|number| b(&number.to_string()));
+    let by_shard = BTreeMap::from_iter(keys.map(|key| (group.group().map().shard_of(&key), key)));
+    let wide = |shards: usize| {
+        let keys = by_shard.values().take(shards).cloned();
+        MiniTransaction { compares: Vec::new(), ops: keys.map(|key| (key, Op::Delete)).collect() }
+    };
+    assert_eq!(exec(&mut group, id(1, 1), wide(MAX_PARTICIPANTS + 1)), Response::Refused);
+    let response = exec(&mut group, id(1, 1), wide(MAX_PARTICIPANTS));
+    assert_eq!(response, committed(&vec![OpResult::Deleted(false); MAX_PARTICIPANTS]));
+}
+
+#[test]
+fn each_served_shard_votes_once() {
+    let mut group = group_with_even_shards();
+    let ops = [("0a", Op::Put(b("x"))), ("1a", Op::Put(b("y"))), ("2a", Op::Get)];
+    let absent = ReadResult { value: None, version: Version(0), deadline: None };
+    let expected = votes(&[
+        (0, Vote::Yes(vec![OpResult::Written(Version(0))])),
+        (1, Vote::WrongGroup),
+        (2, Vote::Yes(vec![OpResult::Read(absent)])),
+    ]);
+    for _ in 0..2 {
+        assert_eq!(prepare(&mut group, id(1, 1), &ops, &[0, 1, 2]), expected);
+    }
+    let statuses = [0, 1, 2, 9].map(|shard| txn_status(&group, id(1, 1), shard));
+    let (prepared, wrong_group) = (TxnStatus::Prepared, TxnStatus::WrongGroup);
+    assert_eq!(statuses, [prepared, wrong_group, prepared, wrong_group]);
+    assert_eq!(decide(&mut group, id(1, 1), 1, true), wrong_group);
+    assert_eq!(decide(&mut group, id(1, 1), 0, true), TxnStatus::Committed);
+    assert_eq!(txn_status(&group, id(1, 1), 2), prepared, "decisions are per shard");
+    assert_eq!(value(&group, "0a"), Some(b("x")));
+}
+
+#[test]
+fn prepared_transaction_holds_locks_until_decided() {
+    let mut group = group_with_all_shards(4);
+    exec(&mut group, id(2, 1), body(&[("0r", Op::Put(b("r"))), ("0w", Op::Put(b("old")))]));
+    let holder = id(1, 1);
+    prepare(&mut group, holder, &[("0r", Op::Get), ("0w", Op::Put(b("new")))], &[0]);
+    // A write lock blocks reads and writes.
+    for op in [Op::Get, Op::Put(b("x"))] {
+        assert_eq!(
+            exec(&mut group, id(2, 2), MiniTransaction::single(b("0w"), op)),
+            Response::Blocked(holder)
+        );
+    }
+    let read = group.query(Query::Read(vec![b("0r"), b("0w")]));
+    assert_eq!(read, QueryResult::Blocked(holder));
+    // A read lock blocks only writes.
+    assert_eq!(value(&group, "0r"), Some(b("r")));
+    let found = ReadResult { value: Some(b("r")), version: Version(1), deadline: None };
+    let get = exec(&mut group, id(2, 3), MiniTransaction::single(b("0r"), Op::Get));
+    assert_eq!(get, committed(&[OpResult::Read(found)]));
+    assert_eq!(exec(&mut group, id(2, 4), append("0r", "!")), Response::Blocked(holder));
+    assert_eq!(
+        exec(&mut group, holder, append("0r", "!")),
+        Response::Undecided,
+        "the id is already prepared"
+    );
+    assert_eq!(decide(&mut group, holder, 0, true), TxnStatus::Committed);
+    assert_eq!(value(&group, "0w"), Some(b("new")));
+    // The blocked request was not recorded, so its retry is executed.
+    assert_eq!(
+        exec(&mut group, id(2, 4), append("0r", "!")),
+        committed(&[OpResult::Written(Version(4))])
+    );
+}
+
+#[test]
+fn plain_write_is_blocked_by_any_lock_unless_it_is_a_duplicate() {
+    for op in [Op::Get, Op::Put(b("x"))] {
+        let (mut group, holder) = (group_with_all_shards(4), id(1, 1));
+        let write = |seq| write_command(id(2, seq), "0k", "a");
+        assert_eq!(group.apply(write(1)), write_done(1));
+        prepare(&mut group, holder, &[("0k", op)], &[0]);
+        assert_eq!(group.apply(write(2)), Response::Blocked(holder));
+        assert_eq!(group.apply(write(1)), write_done(1));
+        decide(&mut group, holder, 0, false);
+        assert_eq!(value(&group, "0k"), Some(b("a")));
+        assert_eq!(group.apply(write(2)), write_done(2));
+    }
+}
+
+#[test]
+fn shard_keeps_voting_no_after_conflict_ends() {
+    let mut group = group_with_all_shards(4);
+    let put = [("0w", Op::Put(b("x")))];
+    let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);
+    let no = votes(&[(0, Vote::No(AbortReason::Conflict(id(1, 1))))]);
+    assert_eq!(prepare(&mut group, id(1, 1), &put, &[0]), yes);
+    assert_eq!(prepare(&mut group, id(2, 1), &put, &[0]), no);
+    assert_eq!(decide(&mut group, id(1, 1), 0, false), TxnStatus::Aborted);
+    assert_eq!(value(&group, "0w"), None);
+    assert_eq!(prepare(&mut group, id(2, 1), &put, &[0]), no);
+    assert_eq!(decide(&mut group, id(2, 1), 0, true), TxnStatus::Aborted, "the shard voted no");
+    assert_eq!(prepare(&mut group, id(2, 2), &put, &[0]), yes);
+}
+
+#[test]
+fn fence_blocks_prepare_and_is_kept_until_expiry() {
+    let (mut group, txn) = (group_with_all_shards(4), id(1, 1));
+    assert_eq!(decide(&mut group, txn, 0, true), TxnStatus::Absent, "the shard has not voted");
+    let participants = vec![ShardId(0), ShardId(2)];
+    let fence = Command::Fence { id: txn, shard: ShardId(0), participants };
+    assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
+    assert_eq!(txn_status(&group, txn, 2), TxnStatus::Absent);
+    let ops = [("0a", Op::Put(b("x"))), ("2a", Op::Put(b("y")))];
+    let preempted = || Vote::No(AbortReason::Preempted);
+    let no = votes(&[(0, preempted()), (2, preempted())]);
+    assert_eq!(
+        prepare(&mut group, txn, &ops, &[0, 2]),
+        no,
+        "the fence in shard 0 makes shard 2 vote no too"
+    );
+    let forget = || Command::Forget(vec![(txn, ShardId(0)), (txn, ShardId(2))]);
+    assert_eq!(group.apply(forget()), Response::Ok);
+    assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "the client may still ask");
+    group.apply(expire_below(2));
+    assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "a resolver may still ask");
+    group.apply(forget());
+    assert_eq!([0, 2].map(|shard| txn_status(&group, txn, shard)), [TxnStatus::ClientExpired; 2]);
+    let all_expired = votes(&[(0, Vote::ClientExpired), (2, Vote::ClientExpired)]);
+    assert_eq!(prepare(&mut group, txn, &ops, &[0, 2]), all_expired);
+}
+
+#[test]
+fn decision_with_wrong_participants_is_ignored() {
+    let mut group = group_with_all_shards(4);
+    let put = [("0w", Op::Put(b("x")))];
+    prepare(&mut group, id(1, 1), &put, &[0, 2]);
+    let incomplete =
+        Decision { id: id(1, 1), shard: ShardId(0), commit: true, participants: vec![ShardId(0)] };
+    let response = group.apply(Command::Decide { decisions: vec![incomplete], can_wait: false });
+    assert_eq!(
+        response,
+        Response::TxnStatus(vec![TxnStatus::Prepared]),
+        "shard 2 has not voted yet"
+    );
+    assert_eq!(txn_status(&group, id(1, 1), 0), TxnStatus::Prepared);
+}
+
+#[test]
+fn full_session_still_accepts_fence_and_oldest_request() {
+    let mut group = group_with_all_shards(4);
+    let full = 2 + MAX_RECORDS as u64;
+    let later = |seq| exec_command(id(1, seq), 1, MiniTransaction::single(b("0k"), Op::Get));
+    for seq in 3..=full {
+        assert!(matches!(group.apply(later(seq)), Response::Outcome(_)));
+    }
+    assert_eq!(group.apply(later(full + 1)), Response::SessionFull);
+    let participants = vec![ShardId(0), ShardId(2)];
+    let fence = Command::Fence { id: id(1, 2), shard: ShardId(0), participants };
+    assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
+    let put = [("0w", Op::Put(b("x")))];
+    let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);
+    assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "the oldest request is accepted");
+    assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "its retry is accepted");
+}
+
+#[test]
+fn retries_and_deletes_need_no_space() {
+    let mut group = group_with_even_shards();
+    let write = exec_command(id(1, 1), 1, append("0k", "value"));
+    assert!(group.needs_space(&write));
+    group.apply(write.clone());
+    assert!(!group.needs_space(&write));
+    let delete = prepare_command(id(1, 2), body(&[("0k", Op::Delete)]), &[0, 1]);
+    assert!(!group.needs_space(&delete));
+    group.apply(delete);
+    decide(&mut group, id(1, 2), 0, true);
+    assert_eq!(group.take_freed_bytes(), 7);
+}
+
+/// A client that got `NoSpace` instead of `WrongGroup` would never look for the right group.
+#[test]
+fn full_group_redirects_writes_to_shards_that_it_does_not_serve() {
+    let mut harness = Harness::new(1, &[1, 2]);
+    harness.assign(0, 2);
+    harness.migrate();
+    let body = append("0a", "x");
+    for write in [exec_command(id(7, 1), 1, body.clone()), prepare_command(id(7, 2), body, &[0])] {
+        assert_eq!([1, 2].map(|gid| harness.group(gid).needs_space(&write)), [false, true]);
+    }
+}

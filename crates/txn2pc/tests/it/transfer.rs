@@ -1,0 +1,256 @@
+//! Votes, locks and outcomes move with their shard.
+//!
+//! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
+
+use bytes::Bytes;
+use paxosrsm::{StateMachine, state_machine::encode};
+use protocol::Rng;
+use shardkv::{
+    ConfigNum, Gid, IncomingShard, MigratorCommand, SeqNum, TransferChunk, TransferCursor,
+    TransferItem,
+};
+use table::Write;
+use testkit::{b, direct::pending_migrations};
+use txn2pc::{
+    Command, Decision, Intent, MiniTransaction, Op, Participant, Query, QueryResult, Response,
+    ShardId, StartTimestamp, TxnId, VotesItem,
+};
+
+use crate::fixture::{
+    Harness, append, exec, exec_command, expire_below, id, migrator, prepare_command, value,
+    written,
+};
+
+/// Three clients that write at random, wherever the shard is served.
+struct Writers {
+    rng: Rng,
+    /// Each client's last sequence number.
+    seqs: [u64; 3],
+    prepared: Vec<TxnId>,
+    large: Bytes,
+}
+
+impl Writers {
+    fn new(seed: u64) -> Self {
+        let large = Bytes::from(vec![b'x'; 80_000]);
+        Self { rng: Rng::new(seed), seqs: [0; 3], prepared: Vec::new(), large }
+    }
+
+    /// Returns a random operation. The large values make keys and sessions span several chunks.
+    fn op(&mut self) -> Op {
+        match self.rng.below(8) {
+            0 => Op::Get,
+            1 | 2 => Op::Delete,
+            3 => Op::Append(b("+")),
+            4 => Op::Put(b("small")),
+            _ => {
+                let size = self.rng.range(60_000, 80_000) as usize;
+                Op::Put(self.large.slice(..size))
+            }
+        }
+    }
+
+    fn write(&mut self, harness: &mut Harness) {
+        let key = b(&format!("0{}", self.rng.below(12)));
+        let serving =
+            harness.groups.values_mut().find(|group| group.group().shard_for_key(&key).is_some());
+        let Some(group) = serving else { return };
+        let client = self.rng.below(3) as usize;
+        self.seqs[client] += 1;
+        let seq = self.seqs[client];
+        let id = id(client as u64 + 1, seq);
+        let first_incomplete = SeqNum(seq - self.rng.below(seq.min(4)));
+        let body = MiniTransaction::single(key, self.op());
+        let participants = vec![ShardId(0)];
+        if self.rng.chance(200) {
+            let (participants, start) = (participants.clone(), StartTimestamp(seq).into());
+            group.apply(Command::Prepare {
+                leader_time: None,
+                id,
+                first_incomplete,
+                body,
+                participants,
+                start,
+            });
+            self.prepared.push(id);
+        } else {
+            group.apply(exec_command(id, first_incomplete.0, body));
+        }
+        if self.rng.chance(250)
+            && let Some(id) = self.prepared.pop()
+        {
+            let (shard, commit) = (ShardId(0), self.rng.chance(500));
+            let decisions = vec![Decision { id, shard, commit, participants }];
+            group.apply(Command::Decide { decisions, can_wait: false });
+        }
+    }
+}
+
+/// Sends group 2 the latest chunk or a random earlier one. A chunk with the wrong cursor must
+/// change nothing.
+fn install_random_chunk(
+    harness: &mut Harness,
+    fetched: &[(IncomingShard, TransferChunk)],
+    rng: &mut Rng,
+) {
+    let random = fetched.get(rng.below(fetched.len() as u64) as usize);
+    let chosen = if rng.chance(300) { random } else { fetched.last() };
+    let Some((incoming, chunk)) = chosen else { return };
+    let before = harness.group(2).clone();
+    let is_at_cursor = pending_migrations(&before)
+        .incoming
+        .iter()
+        .any(|current| current.cursor == incoming.cursor);
+    let response = harness.install(Gid(2), incoming, chunk);
+    if is_at_cursor {
+        assert_eq!(response, shardkv::Response::Ok);
+    } else {
+        assert!(*harness.group(2) == before, "a late chunk was installed");
+    }
+}
+
+/// Migrates a shard from group 1 to group 2 under random writes.
+///
+/// As with competing migrators, chunks are duplicated, delayed or lost, and the freeze comes at any
+/// time. With `snapshots`, both groups are regularly restored from a snapshot.
+fn random_migration(seed: u64, snapshots: bool) -> Harness {
+    let mut harness = Harness::new(1, &[1, 2]);
+    let mut writers = Writers::new(seed);
+    (0..40).for_each(|_| writers.write(&mut harness));
+    harness.begin_migration(0);
+    let mut rng = Rng::new(seed).fork(1);
+    let mut fetched: Vec<(IncomingShard, TransferChunk)> = Vec::new();
+    for round in 0..5_000 {
+        match rng.below(8) {
+            0..=2 => writers.write(&mut harness),
+            3 | 4 => fetched.extend(harness.fetch(Gid(2))),
+            5 | 6 => install_random_chunk(&mut harness, &fetched, &mut rng),
+            _ if rng.chance(400) => {
+                let freeze =
+                    migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
+                assert_eq!(harness.group(1).apply(freeze), shardkv::Response::Ok.into());
+            }
+            _ => {}
+        }
+        if snapshots && round % 5 == 0 {
+            for group in harness.groups.values_mut() {
+                let snapshot = Bytes::from(group.snapshot().into_bytes());
+                *group = Participant::restore(&snapshot).expect("a valid snapshot");
+            }
+        }
+        if harness.group(2).group().shard_for_key(b"0").is_some() {
+            break;
+        }
+    }
+    assert!(harness.group(2).group().shard_for_key(b"0").is_some(), "the migration did not finish");
+    let (old, new) = harness.old_and_new_copy(Gid(2), &fetched[0].0);
+    assert!(old.debug_dump() == new.debug_dump(), "the copies differ");
+    let before = harness.group(2).clone();
+    for (incoming, chunk) in &fetched {
+        assert_eq!(harness.install(Gid(2), incoming, chunk), shardkv::Response::Refused);
+    }
+    assert!(*harness.group(2) == before, "a chunk was installed after the last");
+    harness
+}
+
+#[test]
+fn shard_arrives_intact_despite_writes_and_reordering() {
+    sim::seeds(25, |seed| drop(random_migration(seed, false)));
+}
+
+#[test]
+fn restoring_snapshot_during_migration_changes_nothing() {
+    let snapshots = |harness: &Harness| -> Vec<Vec<u8>> {
+        harness.groups.values().map(|group| group.snapshot().into_bytes()).collect()
+    };
+    sim::seeds(3, |seed| {
+        assert!(
+            snapshots(&random_migration(seed, true)) == snapshots(&random_migration(seed, false))
+        );
+    });
+}
+
+#[test]
+fn returning_shard_keeps_writes_and_sessions() {
+    let mut harness = Harness::new(1, &[1, 2]);
+    assert_eq!(exec(harness.group(1), id(1, 1), append("0k", "a")), written(1));
+    harness.assign(0, 2);
+    harness.finish_migrations();
+    assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "a")), written(1), "a duplicate");
+    assert_eq!(exec(harness.group(2), id(1, 2), append("0k", "b")), written(2));
+    harness.assign(0, 1);
+    harness.finish_migrations();
+    assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "b")), written(2), "a duplicate");
+    assert_eq!(value(harness.group(1), "0k"), Some(b("ab")));
+}
+
+#[test]
+fn client_expiry_migrates_with_shard() {
+    let mut harness = Harness::new(1, &[1, 2]);
+    exec(harness.group(1), id(1, 1), append("0k", "x"));
+    harness.group(1).apply(expire_below(2));
+    harness.assign(0, 2);
+    harness.finish_migrations();
+    // The record is discarded, so only the expiry prevents a second append.
+    assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "x")), Response::ClientExpired);
+    assert_eq!(value(harness.group(2), "0k"), Some(b("x")));
+}
+
+#[test]
+fn prepared_transaction_survives_client_expiry_and_migration() {
+    let mut harness = Harness::new(2, &[1, 2]);
+    harness.master.apply(shardmaster::Command::Register { nonce: 0 });
+    harness.group(1).apply(prepare_command(id(1, 1), append("0k", "x"), &[0, 1]));
+    for _ in 0..=shardmaster::LIFETIME_TICKS {
+        harness.master.apply(shardmaster::Command::Tick);
+    }
+    harness.assign(0, 2);
+    harness.migrate();
+    let group = harness.group(2);
+    assert_eq!(exec(group, id(1, 2), append("0j", "y")), Response::ClientExpired);
+    let participants = vec![ShardId(0), ShardId(1)];
+    let decision = Decision { id: id(1, 1), shard: ShardId(0), commit: true, participants };
+    group.apply(Command::Decide { decisions: vec![decision.clone()], can_wait: false });
+    assert_eq!(value(group, "0k"), Some(b("x")));
+    // The other participant may still ask for the outcome.
+    group.apply(expire_below(3));
+    assert_eq!(group.query(Query::OrphanedTxns(None)), QueryResult::OrphanedTxns(vec![decision]));
+}
+
+#[test]
+fn only_a_valid_intent_is_installed_and_takes_its_locks() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    harness.begin_migration(0);
+    let (incoming, first) = harness.fetch(Gid(2)).expect("a chunk");
+    let chunk = |items| TransferChunk { items, next: TransferCursor::End, ..first.clone() };
+    let intent = |participants: &[u16], written: &str, read: &str| {
+        let participants = participants.iter().copied().map(ShardId).collect();
+        let (writes, reads) = (vec![(b(written), Write::Delete)], vec![b(read)]);
+        let intent = Intent {
+            participants,
+            start_ts: StartTimestamp(1),
+            writes,
+            reads,
+            results: Vec::new(),
+        };
+        let mut bytes = Vec::new();
+        encode(&VotesItem::Intent(id(1, 2), intent), &mut bytes);
+        TransferItem::Attachment(bytes.into())
+    };
+    let (valid, before) = (intent(&[0], "0w", "0r"), harness.group(2).clone());
+    for invalid in [
+        intent(&[], "0b", "0c"),
+        intent(&[0], "1b", "0c"),
+        intent(&[0], "0b", "1c"),
+        TransferItem::Attachment(b("nonsense")),
+    ] {
+        // The valid item before it must not be installed either.
+        let chunk = chunk(vec![valid.clone(), invalid]);
+        assert_eq!(harness.install(Gid(2), &incoming, &chunk), shardkv::Response::Refused);
+        assert_eq!(*harness.group(2), before);
+    }
+    assert_eq!(harness.install(Gid(2), &incoming, &chunk(vec![valid])), shardkv::Response::Ok);
+    for key in ["0w", "0r"] {
+        assert_eq!(exec(harness.group(2), id(2, 1), append(key, "x")), Response::Blocked(id(1, 2)));
+    }
+}

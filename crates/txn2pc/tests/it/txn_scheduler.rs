@@ -1,0 +1,435 @@
+//! Reads and commands that wait at the leader for a prepared transaction.
+
+use std::time::Duration;
+
+use paxosrsm::{
+    Codec, Config, Replica, RequestError, Restored, SingleNode,
+    message::{Output, Reply, Request},
+};
+use protocol::{DurableCore, Lsn, NodeId};
+use sim::Driver;
+use table::MAX_VALUE;
+use testkit::b;
+use txn2pc::{
+    Command, Decision, Op, Participant, QUEUE_TIMEOUT, Query, QueryResult, ReadResult, Response,
+    ShardId, StartTimestamp, StuckTxn, Version,
+};
+
+use crate::fixture::{
+    Harness, append, body, exec_command, id, prepare_command, value, write_command, write_done,
+};
+
+struct Leader(Driver<Replica<SingleNode, Participant>>);
+
+impl Leader {
+    /// Creates a leader at which transaction 1 has prepared a write of `0a`.
+    fn new() -> Self {
+        let (me, restored) = (NodeId(1), Restored::initial(Harness::new(1, &[1]).group(1).clone()));
+        let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
+        let replica = Replica::new(Config::new(me), consensus, restored);
+        let mut leader = Self(Driver::new(DurableCore::new(me, replica, Lsn(0))));
+        leader.prepare(1, "0a");
+        leader
+    }
+
+    fn send(&mut self, command: &Command) {
+        self.0.call(None, Request::command(command.to_bytes()));
+    }
+
+    fn prepare(&mut self, txn: u64, key: &str) {
+        self.send(&prepare_command(id(1, txn), append(key, "x"), &[0]));
+    }
+
+    fn decide(&mut self, txn: u64, commit: bool, can_wait: bool) {
+        let shard = ShardId(0);
+        let decisions = vec![Decision { id: id(1, txn), shard, commit, participants: vec![shard] }];
+        self.send(&Command::Decide { decisions, can_wait });
+    }
+
+    fn commit(&mut self, txn: u64) {
+        self.decide(txn, true, false);
+    }
+
+    fn is_prepared(&self, txn: u64) -> bool {
+        self.0.core().machine().unwrap().prepared().contains(&id(1, txn))
+    }
+
+    /// Starts a read and returns the id to pass to `take_result`.
+    fn read(&mut self, keys: &[&str]) -> u64 {
+        let read = Query::Read(keys.iter().copied().map(b).collect());
+        self.0.submit(None, Request::query(read.to_bytes()))
+    }
+
+    /// Starts a plain get and returns the id to pass to `take_result`.
+    fn get(&mut self, key: &str) -> u64 {
+        self.0.submit(None, Request::query(shardkv::Query::Get(b(key)).to_bytes()))
+    }
+
+    /// Sends a plain write, which appends `y`, and returns the id to pass to `take_response`.
+    fn write(&mut self, seq: u64, key: &str) -> u64 {
+        let write =
+            self.0.submit(None, Request::command(write_command(id(2, seq), key, "y").to_bytes()));
+        self.0.sync();
+        write
+    }
+
+    /// Starts a locking read by the transaction with this number and start timestamp.
+    fn lock(&mut self, txn: u64, key: &str) -> u64 {
+        let read = Query::ReadForUpdate(id(1, txn), StartTimestamp(txn).into(), vec![b(key)]);
+        self.0.submit(None, Request::query(read.to_bytes()))
+    }
+
+    /// Lets time pass, and returns how often a stuck transaction was reported meanwhile.
+    fn count_reports(&mut self, duration: Duration) -> usize {
+        self.0.outputs.clear();
+        self.0.run_until(self.0.now.plus(duration));
+        self.0.outputs.iter().filter(|output| matches!(output, Output::Notification(_))).count()
+    }
+
+    /// Lets time pass, and returns whether the leader asked to fence a transaction meanwhile.
+    fn fences_within(&mut self, duration: Duration) -> bool {
+        self.count_reports(duration);
+        self.0.outputs.iter().any(|output| {
+            matches!(output, Output::Notification(bytes)
+                if StuckTxn::decode(bytes).is_some_and(|stuck| stuck.should_fence))
+        })
+    }
+
+    fn take_response(&mut self, write: u64) -> Option<Response> {
+        let Reply::Done(done) = self.0.take_reply(write)? else { panic!("the write was refused") };
+        Response::decode(&done.bytes)
+    }
+
+    fn take_result(&mut self, read: u64) -> Option<QueryResult> {
+        let Reply::Done(done) = self.0.take_reply(read)? else { panic!("the read was refused") };
+        QueryResult::decode(&done.bytes)
+    }
+}
+
+#[test]
+fn blocked_reads_run_between_decision_and_next_prepare() {
+    let mut leader = Leader::new();
+    leader.prepare(2, "0a");
+    let reads = [(); 50].map(|()| leader.read(&["0a"]));
+    leader.commit(1);
+    assert_eq!(leader.0.core().machine().unwrap().prepared(), [id(1, 2)].into());
+    let found = ReadResult { value: Some(b("x")), version: Version(1), deadline: None };
+    for read in reads {
+        assert_eq!(leader.take_result(read), Some(QueryResult::Read(vec![found.clone()])));
+    }
+}
+
+#[test]
+fn read_returns_blocked_after_four_decisions_or_timeout() {
+    let mut leader = Leader::new();
+    let read = leader.read(&["0a", "0b"]);
+    for (txn, next_key) in (1..).zip(["0b", "0a", "0b", "0a"]) {
+        assert_eq!(leader.take_result(read), None);
+        leader.prepare(txn + 1, next_key);
+        leader.commit(txn);
+    }
+    assert_eq!(leader.take_result(read), Some(QueryResult::Blocked(id(1, 5))));
+    let read = leader.read(&["0a"]);
+    leader.0.run_until(leader.0.now.plus(QUEUE_TIMEOUT));
+    assert_eq!(leader.take_result(read), Some(QueryResult::Blocked(id(1, 5))));
+}
+
+#[test]
+fn retried_write_goes_before_younger_writes() {
+    let mut leader = Leader::new();
+    // The sequence number is also the start timestamp: 2 is older than 3.
+    let old = exec_command(id(3, 2), 1, append("0a", " old"));
+    leader.send(&old);
+    leader.0.run_until(leader.0.now.plus(2 * QUEUE_TIMEOUT));
+    leader.send(&exec_command(id(2, 3), 1, append("0a", " young")));
+    leader.send(&old);
+    leader.commit(1);
+    assert_eq!(value(leader.0.core().machine().unwrap(), "0a"), Some(b("x old young")));
+}
+
+#[test]
+fn blocked_reads_beyond_byte_limit_are_still_answered() {
+    let mut leader = Leader::new();
+    leader.send(&exec_command(id(2, 1), 1, append("0b", &"v".repeat(MAX_VALUE))));
+    let reads = [(); 6].map(|()| leader.read(&["0a", "0b"]));
+    leader.commit(1);
+    for read in reads {
+        let Some(QueryResult::Read(found)) = leader.take_result(read) else { panic!("no values") };
+        assert_eq!(found[0].value, Some(b("x")));
+        assert_eq!(found[1].value.as_ref().map(|value| value.len()), Some(MAX_VALUE));
+    }
+}
+
+#[test]
+fn slow_clock_does_not_win_conflict() {
+    const NOW: u64 = 60_000_000;
+    let mut leader = Leader::new();
+    leader.0.call(None, Request::WallClock(Duration::from_micros(NOW)));
+    let mut send = |timestamp, should_check, tail| {
+        let mut command = exec_command(id(2, timestamp), 1, append("0a", tail));
+        let Command::Exec { start, .. } = &mut command else { unreachable!() };
+        start.should_check = should_check;
+        match leader.0.call(None, Request::command(command.to_bytes()))? {
+            Reply::Done(done) => Response::decode(&done.bytes),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(send(NOW - 1000, true, " punctual"), None);
+    assert_eq!(send(NOW / 2, true, " slow"), Some(Response::ClockBehind(StartTimestamp(NOW))));
+    assert_eq!(send(NOW / 3, false, " retry"), None);
+    leader.commit(1);
+    assert_eq!(value(leader.0.core().machine().unwrap(), "0a"), Some(b("x retry punctual")));
+}
+
+#[test]
+fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
+    let mut leader = Leader::new();
+    for is_read in [true, false] {
+        let reports = leader.count_reports(Duration::from_secs(600));
+        assert!((5..25).contains(&reports), "{reports} reports in ten minutes");
+        if is_read {
+            leader.read(&["0a"]);
+        } else {
+            leader.prepare(2, "0a");
+        }
+        assert!(leader.count_reports(QUEUE_TIMEOUT) > 0, "a waiting request caused no report");
+    }
+}
+
+/// Without the extra time, a transaction whose prepare is slow to reach another group would be
+/// fenced in every attempt.
+#[test]
+fn retried_transaction_gets_more_time_even_if_requests_wait() {
+    for (has_waiter, sync_millis) in [(false, 0), (true, 0), (false, 200)] {
+        let mut leader = Leader::new();
+        leader.commit(1);
+        leader.0.run_until(leader.0.now.plus(Duration::from_secs(1)));
+        // This start timestamp is a second old, like that of a retry.
+        let prepare = prepare_command(id(1, 2), append("0a", "x"), &[0]);
+        leader.0.submit(None, Request::command(prepare.to_bytes()));
+        // On a slow disk, the scheduler takes the prepare for lost, and finds it again later.
+        leader.0.now = leader.0.now.plus(Duration::from_millis(sync_millis));
+        leader.0.durable_core.wake(leader.0.now);
+        leader.0.sync();
+        let mut waited = Duration::ZERO;
+        while !leader.fences_within(QUEUE_TIMEOUT / 2) {
+            waited += QUEUE_TIMEOUT / 2;
+            assert!(waited.as_secs() < 4, "the transaction is never fenced");
+            if has_waiter {
+                leader.read(&["0a"]);
+            }
+        }
+        let expected_millis = if has_waiter { 750..1500 } else { 1750..4000 };
+        assert!(expected_millis.contains(&waited.as_millis()), "fenced after {waited:?}");
+    }
+}
+
+/// Without this rule, two such transactions could deadlock until one of them seems abandoned.
+#[test]
+fn lower_id_wins_between_equal_timestamps() {
+    for (waiter, should_win) in [(2, true), (4, false)] {
+        let mut leader = Leader::new();
+        for client in [3, waiter] {
+            leader.send(&prepare_command(id(client, 1), append("0b", "x"), &[0]));
+        }
+        assert_eq!(leader.fences_within(Duration::from_millis(100)), should_win);
+    }
+}
+
+/// Returns a leader that tracks prepared transaction 2 without its lock on `0a`. An older reader
+/// held that lock when the leader found the transaction.
+fn leader_without_lock_of_prepared_transaction() -> Leader {
+    let mut leader = Leader::new();
+    leader.commit(1);
+    let prepare = prepare_command(id(1, 2), append("0a", "x"), &[0]);
+    leader.0.submit(None, Request::command(prepare.to_bytes()));
+    // The disk is slow, so the scheduler takes the prepare for lost and releases its lock.
+    leader.0.now = leader.0.now.plus(Duration::from_millis(200));
+    leader.0.durable_core.wake(leader.0.now);
+    let lock = |keys| {
+        Request::query(Query::ReadForUpdate(id(2, 1), StartTimestamp(1).into(), keys).to_bytes())
+    };
+    leader.0.call(None, lock(vec![b("0a")]));
+    leader.0.run_until(leader.0.now.plus(Duration::from_secs(1)));
+    leader.0.call(None, lock(Vec::new()));
+    leader
+}
+
+#[test]
+fn prepared_transaction_gets_its_locks_at_next_sweep_or_conflict() {
+    for is_conflict in [false, true] {
+        let mut leader = leader_without_lock_of_prepared_transaction();
+        if is_conflict {
+            leader.prepare(3, "0a");
+        } else {
+            leader.0.run_until(leader.0.now.plus(Duration::from_secs(60)));
+        }
+        leader.prepare(4, "0a");
+        assert!(leader.fences_within(Duration::from_millis(400)), "the waiter was not noticed");
+        leader.commit(2);
+        let prepared = leader.0.core().machine().unwrap().prepared();
+        assert_eq!(prepared, [id(1, 4)].into(), "the prepare was refused instead of queued");
+    }
+}
+
+fn found(value: &str, version: u64) -> Option<QueryResult> {
+    Some(QueryResult::Read(vec![ReadResult {
+        value: Some(b(value)),
+        version: Version(version),
+        deadline: None,
+    }]))
+}
+
+/// A read that overtook the write would return an outdated value, and its commit would fail.
+#[test]
+fn locking_read_waits_for_proposed_write_of_its_key() {
+    let writes = [exec_command(id(2, 9), 1, append("0b", "y")), write_command(id(2, 9), "0b", "y")];
+    // A write goes through the lock table only while some key is locked.
+    for (write, has_lock) in writes.iter().flat_map(|write| [(write, false), (write, true)]) {
+        let mut leader = Leader::new();
+        leader.commit(1);
+        if has_lock {
+            leader.prepare(4, "0c");
+        }
+        leader.0.submit(None, Request::command(write.to_bytes()));
+        let [same_key, other_key] = [(2, "0b"), (3, "0a")].map(|(txn, key)| leader.lock(txn, key));
+        assert_eq!(leader.take_result(other_key), found("x", 1));
+        assert_eq!(leader.take_result(same_key), None);
+        leader.0.sync();
+        assert_eq!(leader.take_result(same_key), found("y", 2));
+    }
+}
+
+#[test]
+fn only_committed_value_is_passed_on_with_its_lock() {
+    for (commit, expected) in [(true, found("new", 0)), (false, found("x", 1))] {
+        let mut leader = Leader::new();
+        leader.commit(1);
+        leader.send(&prepare_command(id(1, 2), body(&[("0a", Op::Put(b("new")))]), &[0]));
+        let read = leader.lock(3, "0a");
+        assert_eq!(leader.take_result(read), None);
+        leader.decide(2, commit, true);
+        assert_eq!(leader.take_result(read), expected);
+    }
+}
+
+#[test]
+fn decision_is_delayed_until_next_command_or_read_of_its_key_or_one_millisecond() {
+    let triggers: [fn(&mut Leader); 4] = [
+        |leader| leader.prepare(2, "0a"),
+        |leader| leader.send(&exec_command(id(2, 1), 1, append("0b", "y"))),
+        |leader| _ = leader.read(&["0a"]),
+        |leader| _ = leader.count_reports(Duration::from_micros(1001)),
+    ];
+    for (index, trigger) in triggers.into_iter().enumerate() {
+        let mut leader = Leader::new();
+        leader.decide(1, true, true);
+        leader.read(&["0b"]);
+        leader.0.sync();
+        assert!(leader.is_prepared(1));
+        trigger(&mut leader);
+        leader.0.sync();
+        assert_eq!((leader.is_prepared(1), leader.is_prepared(2)), (false, index == 0), "{index}");
+    }
+}
+
+/// A command that overtook the decision would find its key locked.
+#[test]
+fn command_follows_the_delayed_decision_that_released_its_key() {
+    // The delay is over, but the leader has not been woken yet.
+    let mut leader = Leader::new();
+    leader.decide(1, true, true);
+    leader.0.now = leader.0.now.plus(Duration::from_millis(2));
+    leader.prepare(2, "0a");
+    assert!(leader.is_prepared(2));
+
+    // The holder of a passed-on value commits, and the next reader waits for that.
+    let mut leader = Leader::new();
+    leader.commit(1);
+    leader.send(&prepare_command(id(1, 2), body(&[("0a", Op::Put(b("new")))]), &[0]));
+    let [_, next] = [3, 4].map(|txn| leader.lock(txn, "0a"));
+    leader.decide(2, true, true);
+    leader.send(&exec_command(id(1, 3), 1, append("0a", "er")));
+    assert_eq!(leader.take_result(next), found("newer", 3));
+    assert_eq!(leader.0.core().applied().0, 5, "a command was proposed twice");
+}
+
+#[test]
+fn abandoned_locking_read_does_not_take_its_lock_again() {
+    let mut leader = Leader::new();
+    leader.commit(1);
+    let write = exec_command(id(2, 9), 1, append("0b", "y"));
+    leader.0.submit(None, Request::command(write.to_bytes()));
+    leader.lock(2, "0b");
+    let release = Query::ReadForUpdate(id(1, 2), StartTimestamp(2).into(), Vec::new());
+    leader.0.call(None, Request::query(release.to_bytes()));
+    let next = leader.lock(3, "0b");
+    assert_eq!(leader.take_result(next), found("y", 2));
+}
+
+#[test]
+fn plain_write_waits_for_any_lock_unless_it_is_a_duplicate() {
+    for (op, version) in [(Op::Get, 2), (Op::Put(b("new")), 3)] {
+        let mut leader = Leader::new();
+        leader.write(1, "0b");
+        leader.send(&prepare_command(id(1, 2), body(&[("0b", op)]), &[0]));
+        let applied = leader.0.core().applied();
+        let new = leader.write(2, "0b");
+        assert_eq!(leader.0.core().applied(), applied, "a waiting write takes no log entry");
+        let duplicate = leader.write(1, "0b");
+        assert_eq!(leader.take_response(duplicate), Some(write_done(1)));
+        assert_eq!(leader.take_response(new), None);
+        leader.commit(2);
+        assert_eq!(leader.take_response(new), Some(write_done(version)));
+    }
+}
+
+#[test]
+fn plain_get_waits_for_a_write_lock_but_not_for_a_read_lock() {
+    let mut leader = Leader::new();
+    leader.send(&prepare_command(id(1, 2), body(&[("0b", Op::Get)]), &[0]));
+    let [write_locked, read_locked] = ["0a", "0b"].map(|key| leader.get(key));
+    let result = |value| Some(shardkv::QueryResult::Value(value).into());
+    assert_eq!(leader.take_result(read_locked), result(None));
+    assert_eq!(leader.take_result(write_locked), None);
+    leader.commit(1);
+    assert_eq!(leader.take_result(write_locked), result(Some((b("x"), Version(1)))));
+}
+
+/// A client of `shardkv` cannot decode `Blocked`. The second leader proposes the write, and learns of
+/// the lock from the state machine.
+#[test]
+fn plain_request_that_waits_too_long_gets_busy() {
+    for mut leader in [Leader::new(), leader_without_lock_of_prepared_transaction()] {
+        let requests = [leader.write(2, "0a"), leader.get("0a")];
+        leader.0.run_until(leader.0.now.plus(2 * QUEUE_TIMEOUT));
+        for request in requests {
+            assert_eq!(leader.0.take_reply(request), Some(Reply::Error(RequestError::Busy)));
+        }
+    }
+}
+
+/// Transactions keep their age in a retry. A write that lost its age would never get to the front of
+/// a queue that is longer than the timeout.
+#[test]
+fn retried_plain_write_goes_before_younger_transactions() {
+    let mut leader = Leader::new();
+    leader.write(1, "0a");
+    leader.0.run_until(leader.0.now.plus(2 * QUEUE_TIMEOUT));
+    // The sequence number is also the start timestamp, which lies between the two attempts.
+    leader.prepare(QUEUE_TIMEOUT.as_micros() as u64, "0a");
+    let retry = leader.write(1, "0a");
+    leader.commit(1);
+    assert_eq!(leader.take_response(retry), Some(write_done(2)));
+}
+
+#[test]
+fn plain_write_takes_its_turn_while_the_group_has_no_time() {
+    let mut leader = Leader::new();
+    let started_in_2001 = 1_000_000_000_000_000;
+    leader.prepare(started_in_2001, "0a");
+    let write = leader.write(1, "0a");
+    leader.commit(1);
+    leader.commit(started_in_2001);
+    assert_eq!(leader.take_response(write), Some(write_done(3)));
+}
