@@ -480,8 +480,8 @@ impl Admin {
                 Err(problem) => {
                     let error = nodes.iter().find_map(|(_, status)| status.as_ref().err());
                     let error = error.map_or(String::new(), |error| format!(" ({error})"));
-                    let hint =
-                        "start its nodes with `synod serve`, and this shardmaster as --master";
+                    let hint = "start all its nodes with the same layer of `synod serve`, and this \
+                                shardmaster as --master";
                     let message = format!("it has {problem}{error}; {hint}");
                     return Err(CliError::new(Exit::Environment, message));
                 }
