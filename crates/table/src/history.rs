@@ -1,7 +1,6 @@
-//! The latest changes of a table, without gaps, from which watches are served.
+//! The latest changes of a table, without gaps.
 //!
-//! The history is replicated state. A version therefore means the same at every replica and, since
-//! the history moves with its shard, at every owner.
+//! The history is replicated state. A version therefore means the same in every copy of the table.
 
 use std::{
     collections::BTreeMap,
@@ -39,7 +38,7 @@ impl Change {
         Version(self.version.0.saturating_sub(1))
     }
 
-    /// Applies the change to a copy of the watched keys, which were listed after the watch began.
+    /// Applies the change to a copy of the keys, which may already include it.
     /// A change that the listing has seen already is ignored.
     pub fn apply_to(self, mirror: &mut BTreeMap<Bytes, Entry>) {
         let Self { key, version, write } = self;
@@ -77,7 +76,7 @@ impl History {
         Self { start, changes: OrdMap::new(), bytes: 0 }
     }
 
-    /// Returns the earliest version from which a watch can continue.
+    /// Returns the earliest version after which all changes are kept.
     #[must_use]
     pub fn start(&self) -> Version {
         self.start
@@ -133,7 +132,7 @@ impl Table {
         self.clock
     }
 
-    /// Returns the history, if the table has ever been watched.
+    /// Returns the history, if it has been started.
     #[must_use]
     pub fn history(&self) -> Option<&History> {
         self.history.as_ref()

@@ -1,4 +1,4 @@
-//! An ordered map whose every change takes a version. It holds the keys of a store, or of one shard.
+//! An ordered map whose every change takes a version.
 //!
 //! ```
 //! use table::{Table, Version, Write};
@@ -15,7 +15,8 @@
 //! original, so a snapshot needs no pause. There is no I/O, clock or consensus here.
 //!
 //! `scan.rs` lists a range of keys. A table also stores a deadline for each key (`deadline.rs`) and,
-//! on request, its latest changes (`history.rs`). Only `datastore` acts on those two.
+//! on request, its latest changes (`history.rs`). The caller deletes the keys that are due, and trims
+//! the history.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -102,7 +103,7 @@ pub struct Table {
     /// The keys that expire, by deadline.
     #[serde(deserialize_with = "read_collection::<_, (Timestamp, Bytes), _>")]
     due: OrdSet<(Timestamp, Bytes)>,
-    /// `None` until the table is watched.
+    /// `None` until [`start_history`](Self::start_history).
     history: Option<History>,
 }
 
@@ -194,7 +195,7 @@ impl Table {
     }
 
     /// Leaves the versions up to `clock` unused, because a lost or earlier store may have issued
-    /// them. Watches cannot resume across the gap.
+    /// them. The history starts anew.
     pub fn skip_to(&mut self, clock: Version) {
         if clock > self.clock {
             (self.clock, self.last_deletion) = (clock, clock);

@@ -1,6 +1,6 @@
 //! Listing a range of keys in byte order, one page at a time.
 //!
-//! The cursor is a key, so it holds at every replica and at every owner of a shard. Keys ascend and
+//! The cursor is a key, so it holds in every copy of the table, and in a merge of several. Keys ascend and
 //! none comes twice. One page is read at one moment; several pages are not a snapshot.
 
 use bytes::Bytes;

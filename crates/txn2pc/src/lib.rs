@@ -38,7 +38,7 @@
 //!
 //! Each key has one version, so there are no historical reads. There are no range operations.
 //! Interactive transactions are optimistic and can fail validation at commit. Setting a deadline
-//! aborts with [`AbortReason::NoTime`] unless the groups run `datastore`.
+//! aborts with [`AbortReason::NoTime`] unless a higher layer gives commands the time.
 //!
 //! # Where to start reading
 //!
