@@ -2,7 +2,9 @@
 
 #[cfg(feature = "datastore")]
 mod backup;
+pub mod clerk;
 mod migration;
+mod random_migration;
 #[cfg(feature = "txn2pc")]
 mod routing;
 #[cfg(feature = "txn2pc")]
@@ -27,6 +29,7 @@ use crate::GroupMachine;
 #[cfg(feature = "datastore")]
 pub use backup::deliver_backup;
 pub use migration::pending_migrations;
+pub use random_migration::random_migration;
 #[cfg(feature = "txn2pc")]
 pub use routing::{deliver, shards_of};
 

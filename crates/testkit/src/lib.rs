@@ -67,3 +67,22 @@ pub use stores::check_stores;
 pub fn b(text: &str) -> bytes::Bytes {
     text.to_owned().into()
 }
+
+/// Adds samples of all `variants` of a message to `golden`, and asserts that their encodings are
+/// canonical.
+///
+/// # Panics
+///
+/// Also if a variant has no sample, or a sample changes in a round trip.
+#[cfg(feature = "paxosrsm")]
+pub fn add_messages<T: paxosrsm::Codec + std::fmt::Debug + PartialEq>(
+    golden: &mut sim::Golden,
+    samples: &[T],
+    variants: (fn(&T) -> &'static str, &[&str]),
+) {
+    for sample in samples {
+        paxosrsm::conformance::assert_canonical_encoding::<T>(&sample.to_bytes());
+    }
+    let decode = |bytes: &[u8]| T::decode(&bytes.to_vec().into()).expect("a valid encoding");
+    golden.add_all(samples, variants, |sample| sample.to_bytes().into(), decode);
+}

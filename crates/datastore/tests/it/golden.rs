@@ -4,17 +4,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use datastore::{
     BackupCommand, BackupId, BackupQuery, BackupReply, Change, Command, Entry, Expiry, ImageQuery,
     Inventory, KeyRange, Page, Projection, Query, QueryResult, Response, Scan, ShardCopy,
     Timestamp, Version, Write,
     watch::{Changes, ChangesQuery},
 };
-use paxosrsm::{Codec, StateMachine, conformance};
+use paxosrsm::{StateMachine, conformance};
 use shardkv::{ConfigNum, Gid, MigratorCommand, ShardId, TransferCursor, WrongGroup};
 use sim::Golden;
-use testkit::b;
+use testkit::{add_messages, b};
 use txn2pc::Op;
 
 use crate::fixture::{
@@ -128,15 +127,6 @@ fn query_results() -> Vec<QueryResult> {
     results
 }
 
-fn encode<T: Codec>(message: &T) -> Vec<u8> {
-    conformance::assert_canonical_encoding::<T>(&message.to_bytes());
-    message.to_bytes().into()
-}
-
-fn decode<T: Codec>(bytes: &[u8]) -> T {
-    T::decode(&Bytes::copy_from_slice(bytes)).expect("the bytes decode")
-}
-
 fn check_commands(golden: &mut Golden) {
     golden.section("commands");
     let variants = sim::variants!(Command:
@@ -149,7 +139,7 @@ fn check_commands(golden: &mut Golden) {
         "end backup" => Command::Backup(BackupCommand::End(_)),
         "command of a lower layer" => Command::Txn2pc(_),
     );
-    golden.add_all(&commands(), variants, encode, decode);
+    add_messages(golden, &commands(), variants);
     golden.section("responses");
     let variants = sim::variants!(Response:
         "wrong group" => Response::WrongGroup(_),
@@ -160,7 +150,7 @@ fn check_commands(golden: &mut Golden) {
         "paused" => Response::Paused,
         "response of a lower layer" => Response::Txn2pc(_),
     );
-    golden.add_all(&responses(), variants, encode, decode);
+    add_messages(golden, &responses(), variants);
 }
 
 fn check_queries(golden: &mut Golden) {
@@ -174,7 +164,7 @@ fn check_queries(golden: &mut Golden) {
         "query image keys" => Query::Backup(BackupQuery::Image(.., ImageQuery::Keys(..))),
         "query of a lower layer" => Query::Txn2pc(_),
     );
-    golden.add_all(&queries(), variants, encode, decode);
+    add_messages(golden, &queries(), variants);
     golden.section("query results");
     let variants = sim::variants!(QueryResult:
         "result page" => QueryResult::Page(..),
@@ -189,7 +179,7 @@ fn check_queries(golden: &mut Golden) {
         "result backup keys" => QueryResult::Backup(BackupReply::Keys(_)),
         "result of a lower layer" => QueryResult::Txn2pc(_),
     );
-    golden.add_all(&query_results(), variants, encode, decode);
+    add_messages(golden, &query_results(), variants);
 }
 
 /// Returns two groups during the migration of a shard that has a deadline, a history and a lock.

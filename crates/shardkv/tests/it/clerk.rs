@@ -1,7 +1,7 @@
 //! The clerk's handling of stale maps, migrations, leader changes and timeouts. A key's first digit
 //! is its shard.
 
-use std::{fmt::Debug, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvpaxos::MAX_VALUE;
@@ -11,31 +11,15 @@ use shardmaster::{GroupIdentity, Members, ShardId};
 
 use shardkv::{
     Attempt, Clerk, ConfigNum, Get, Gid, OpenRequests, Query, QueryResult, RefusalReason, Request,
-    RequestId, Response, Route, ShardMap, Step, Verdict, WriteRequest, WrongGroup,
+    RequestId, Response, Route, Step, Verdict, WriteRequest, WrongGroup,
 };
-use testkit::direct::{IDENTITY, members};
+use testkit::direct::{
+    IDENTITY,
+    clerk::{clerk, expect_send, first_map, replied, second_map},
+    members,
+};
 
 use crate::fixture::{Harness, Op, b, id, written};
-
-/// Returns configuration 1: group 1 owns shards 0 and 2, and group 2 owns shards 1 and 3.
-fn first_map() -> ShardMap {
-    Harness::new(4, &[1, 2]).master.latest().clone()
-}
-
-/// Returns configuration 2, which reassigns shard 0 to group 2.
-fn second_map() -> ShardMap {
-    let mut harness = Harness::new(4, &[1, 2]);
-    harness.assign(0, 2);
-    harness.master.latest().clone()
-}
-
-/// Creates a clerk with `map` and client id 7.
-fn clerk(map: ShardMap) -> Clerk {
-    let mut clerk = Clerk::new(1);
-    clerk.update_map(map);
-    clerk.set_client_id(ClientId::lowest(7));
-    clerk
-}
 
 fn put(key: &str) -> WriteRequest {
     WriteRequest::new(Op::Put(b(key), b("v")))
@@ -67,20 +51,9 @@ impl Request for TwoShards {
     }
 }
 
-fn expect_send(step: Step<impl Debug>) -> Attempt {
-    match step {
-        Step::Send(attempt) => attempt,
-        other => panic!("nothing was sent: {other:?}"),
-    }
-}
-
 fn id_and_first_incomplete(attempt: &Attempt) -> (RequestId, u64) {
     let request = WriteRequest::decode(&attempt.bytes).expect("a write");
     (request.id, request.first_incomplete.0)
-}
-
-fn replied(response: &Response) -> AttemptResult {
-    AttemptResult::Done(response.to_bytes(), None)
 }
 
 /// Returns the `WrongGroup` reply of a group at configuration `config`. A `previous_owner` of 0

@@ -3,7 +3,7 @@
 //! Many samples use the number 300, because its encoding takes more than one byte.
 
 use bytes::Bytes;
-use paxosrsm::{ClientId, Codec, SeqNum, StateMachine, conformance};
+use paxosrsm::{ClientId, SeqNum, StateMachine, conformance};
 use sim::Golden;
 use table::{Change, Entry, Table, Timestamp, Write};
 
@@ -12,7 +12,7 @@ use shardkv::{
     PendingMigrations, Query, QueryResult, Response, ShardId, TransferChunk, TransferCursor,
     TransferItem, Version, WrongGroup,
 };
-use testkit::direct::members;
+use testkit::{add_messages, direct::members};
 
 use crate::fixture::{
     Harness, Op, append, b, expired, id, pending_migrations, put, write, write_command, written,
@@ -145,16 +145,6 @@ fn query_results() -> Vec<QueryResult> {
     ]
 }
 
-/// Encodes a value, and checks that the encoding is canonical.
-fn encode<T: Codec>(value: &T) -> Vec<u8> {
-    conformance::assert_canonical_encoding::<T>(&value.to_bytes());
-    value.to_bytes().into()
-}
-
-fn decode<T: Codec>(bytes: &[u8]) -> T {
-    T::decode(&bytes.to_vec().into()).expect("a valid encoding")
-}
-
 fn check_commands(golden: &mut Golden) {
     golden.section("commands");
     let variants = sim::variants!(Command:
@@ -169,7 +159,7 @@ fn check_commands(golden: &mut Golden) {
         "drop" => Command::Migrator(MigratorCommand::Drop { .. }),
         "free dropped" => Command::Migrator(MigratorCommand::FreeDropped { .. }),
     );
-    golden.add_all(&commands(), variants, encode, decode);
+    add_messages(golden, &commands(), variants);
     golden.section("responses");
     let variants = sim::variants!(Response:
         "done" => Response::Done(_),
@@ -181,7 +171,7 @@ fn check_commands(golden: &mut Golden) {
         "config not reached" => Response::ConfigNotReached,
         "refused" => Response::Refused,
     );
-    golden.add_all(&responses(), variants, encode, decode);
+    add_messages(golden, &responses(), variants);
 }
 
 fn check_queries(golden: &mut Golden) {
@@ -195,7 +185,7 @@ fn check_queries(golden: &mut Golden) {
         "query local stats" => Query::LocalStats,
         "query top layer" => Query::TopLayer,
     );
-    golden.add_all(&all_queries(), variants, encode, decode);
+    add_messages(golden, &all_queries(), variants);
     golden.section("query results");
     let variants = sim::variants!(QueryResult:
         "result value" => QueryResult::Value(_),
@@ -210,7 +200,7 @@ fn check_queries(golden: &mut Golden) {
         "result stats" => QueryResult::Stats(_),
         "result top layer" => QueryResult::TopLayer(_),
     );
-    golden.add_all(&query_results(), variants, encode, decode);
+    add_messages(golden, &query_results(), variants);
 }
 
 /// Returns two groups with one completed migration and one in progress, whose shard has a

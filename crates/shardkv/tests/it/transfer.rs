@@ -9,9 +9,9 @@ use protocol::Rng;
 use shardmaster::Change;
 
 use shardkv::{
-    Command, ConfigNum, Expect, Gid, Group, IncomingShard, MAX_CHUNK_BYTES, MAX_RECORDS,
-    MigratorCommand, Query, QueryResult, Response, ShardId, TransferChunk, TransferCursor,
-    TransferItem, Version, WrongGroup,
+    Command, ConfigNum, Expect, Gid, Group, MAX_CHUNK_BYTES, MAX_RECORDS, MigratorCommand, Query,
+    QueryResult, Response, ShardId, TransferChunk, TransferCursor, TransferItem, Version,
+    WrongGroup,
 };
 use table::{Entry, Write};
 use testkit::direct::joining;
@@ -62,73 +62,9 @@ impl Writers {
     }
 }
 
-/// Sends group 2 the latest chunk or a random earlier one. A chunk with the wrong cursor must
-/// change nothing.
-fn install_random_chunk(
-    harness: &mut Harness,
-    fetched: &[(IncomingShard, TransferChunk)],
-    rng: &mut Rng,
-) {
-    let random = fetched.get(rng.below(fetched.len() as u64) as usize);
-    let chosen = if rng.chance(300) { random } else { fetched.last() };
-    let Some((incoming, chunk)) = chosen else { return };
-    let before = harness.group(2).clone();
-    let is_at_cursor = pending_migrations(&before)
-        .incoming
-        .iter()
-        .any(|current| current.cursor == incoming.cursor);
-    let response = harness.install(Gid(2), incoming, chunk);
-    if is_at_cursor {
-        assert_eq!(response, Response::Ok);
-    } else {
-        assert!(*harness.group(2) == before, "a late chunk was installed");
-    }
-}
-
-/// Migrates a shard from group 1 to group 2 under random writes.
-///
-/// As with competing migrators, chunks are duplicated, delayed or lost, and the freeze comes at any
-/// time. With `snapshots`, both groups are regularly restored from a snapshot.
-fn random_migration(seed: u64, snapshots: bool) -> Harness {
-    let mut harness = Harness::new(1, &[1, 2]);
+fn random_migration(seed: u64, snapshots: bool) -> Vec<Vec<u8>> {
     let mut writers = Writers::new(seed);
-    (0..40).for_each(|_| writers.write(&mut harness));
-    harness.begin_migration(0);
-    let mut rng = Rng::new(seed).fork(1);
-    let mut fetched: Vec<(IncomingShard, TransferChunk)> = Vec::new();
-    for round in 0..5_000 {
-        match rng.below(8) {
-            0..=2 => writers.write(&mut harness),
-            3 | 4 => fetched.extend(harness.fetch(Gid(2))),
-            5 | 6 => install_random_chunk(&mut harness, &fetched, &mut rng),
-            _ if rng.chance(400) => {
-                let freeze = Command::Migrator(MigratorCommand::Freeze {
-                    shard: ShardId(0),
-                    config: ConfigNum(2),
-                });
-                assert_eq!(harness.group(1).apply(freeze), Response::Ok);
-            }
-            _ => {}
-        }
-        if snapshots && round % 5 == 0 {
-            for group in harness.groups.values_mut() {
-                let snapshot = Bytes::from(group.snapshot().into_bytes());
-                *group = Group::restore(&snapshot).expect("a valid snapshot");
-            }
-        }
-        if harness.group(2).shard_for_key(b"0").is_some() {
-            break;
-        }
-    }
-    assert!(harness.group(2).shard_for_key(b"0").is_some(), "the migration did not finish");
-    let (old, new) = harness.old_and_new_copy(Gid(2), &fetched[0].0);
-    assert!(old.debug_dump() == new.debug_dump(), "the copies differ");
-    let before = harness.group(2).clone();
-    for (incoming, chunk) in &fetched {
-        assert_eq!(harness.install(Gid(2), incoming, chunk), Response::Refused);
-    }
-    assert!(*harness.group(2) == before, "a chunk was installed after the last");
-    harness
+    testkit::direct::random_migration(seed, snapshots, |harness| writers.write(harness))
 }
 
 #[test]
@@ -164,14 +100,7 @@ fn copy_is_exact_despite_chunks_read_at_different_versions() {
 
 #[test]
 fn restoring_snapshot_during_migration_changes_nothing() {
-    let snapshots = |harness: &Harness| -> Vec<Vec<u8>> {
-        harness.groups.values().map(|group| group.snapshot().into_bytes()).collect()
-    };
-    sim::seeds(3, |seed| {
-        assert!(
-            snapshots(&random_migration(seed, true)) == snapshots(&random_migration(seed, false))
-        );
-    });
+    sim::seeds(3, |seed| assert!(random_migration(seed, true) == random_migration(seed, false)));
 }
 
 #[test]

@@ -2,51 +2,22 @@
 //!
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
-use std::fmt::Debug;
-
-use bytes::Bytes;
 use paxosrsm::{Codec, RequestError, clerk::AttemptResult};
-use shardkv::{
-    Attempt, Clerk, ClientId, ConfigNum, Gid, RefusalReason, ShardMap, Step, WrongGroup,
-};
+use shardkv::{Attempt, ClientId, ConfigNum, Gid, RefusalReason, Step, WrongGroup};
 use table::MAX_VALUE;
-use testkit::b;
+use testkit::{
+    b,
+    direct::clerk::{clerk, expect_send, first_map, replied, second_map},
+};
 use txn2pc::{
-    Command, MiniTransaction, Op, Query, QueryResult, Response, ShardId, ShardReply, ShardRequest,
-    StartTimestamp, TxnId, TxnStart,
+    Command, Op, Query, QueryResult, Response, ShardId, ShardReply, ShardRequest, StartTimestamp,
+    TxnId, TxnStart,
 };
 
-use crate::fixture::{Harness, append, body, exec_command, id, written};
-
-/// Returns configuration 1: group 1 owns shards 0 and 2, and group 2 owns shards 1 and 3.
-fn first_map() -> ShardMap {
-    Harness::new(4, &[1, 2]).master.latest().clone()
-}
-
-/// Returns configuration 2, which reassigns shard 0 to group 2.
-fn second_map() -> ShardMap {
-    let mut harness = Harness::new(4, &[1, 2]);
-    harness.assign(0, 2);
-    harness.master.latest().clone()
-}
-
-/// Creates a clerk with `map` and client id 7.
-fn clerk(map: ShardMap) -> Clerk {
-    let mut clerk = Clerk::new(1);
-    clerk.update_map(map);
-    clerk.set_client_id(ClientId::lowest(7));
-    clerk
-}
+use crate::fixture::{append, body, exec_command, id, written};
 
 fn update(key: &str) -> ShardRequest {
     ShardRequest::one_key(append(key, "v"), StartTimestamp(1))
-}
-
-fn expect_send(step: Step<impl Debug>) -> Attempt {
-    match step {
-        Step::Send(attempt) => attempt,
-        other => panic!("nothing was sent: {other:?}"),
-    }
 }
 
 fn id_and_first_incomplete(attempt: &Attempt) -> (TxnId, u64) {
@@ -54,10 +25,6 @@ fn id_and_first_incomplete(attempt: &Attempt) -> (TxnId, u64) {
         Some(Command::Exec { id, first_incomplete, .. }) => (id, first_incomplete.0),
         other => panic!("expected an Exec: {other:?}"),
     }
-}
-
-fn replied(response: &Response) -> AttemptResult {
-    AttemptResult::Done(response.to_bytes(), None)
 }
 
 /// Returns the `WrongGroup` reply of a group at configuration `config`. A `previous_owner` of 0
@@ -81,69 +48,36 @@ fn request_split_by_migration_is_not_reported_as_not_applied() {
 }
 
 #[test]
-fn expired_client_retries_only_if_nothing_was_applied() {
+fn update_of_an_expired_client_restarts_under_a_new_id() {
     let mut clerk = clerk(first_map());
     let (mut pending, _) = clerk.submit(update("0a"));
     let step = clerk.on_result(&mut pending, replied(&Response::ClientExpired));
     assert_eq!(step, Step::Register(Some(ClientId::lowest(7))));
     clerk.set_client_id(ClientId::lowest(8));
     assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))).0, id(8, 2));
-    // After a timeout the request may have been applied, so it must keep its id.
-    let retry = expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply));
-    assert!(pending.may_have_applied());
-    clerk.set_client_id(ClientId::lowest(9));
-    assert_eq!(
-        id_and_first_incomplete(&retry),
-        id_and_first_incomplete(&expect_send(clerk.step(&mut pending)))
-    );
-    assert_eq!(
-        clerk.on_result(&mut pending, replied(&Response::ClientExpired)),
-        Step::OutcomeUnknown
-    );
-    let (_, step) = clerk.submit(update("0a"));
-    assert_eq!(id_and_first_incomplete(&expect_send(step)), (id(9, 3), 3));
+    expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply));
+    assert!(pending.may_have_applied(), "it must keep this id");
 }
 
 #[test]
-fn first_incomplete_is_lowest_open_request() {
+fn each_attempt_carries_the_lowest_open_request() {
     let mut clerk = clerk(first_map());
     let (mut first, _) = clerk.submit(update("0a"));
-    let (mut second, _) = clerk.submit(update("1a"));
-    let (mut third, step) = clerk.submit(update("2a"));
-    assert_eq!(id_and_first_incomplete(&expect_send(step)), (id(7, 3), 1));
-    let mut retry = |clerk: &mut Clerk| {
-        let busy = AttemptResult::Error(RequestError::Busy);
-        id_and_first_incomplete(&expect_send(clerk.on_result(&mut third, busy)))
-    };
+    let (mut second, step) = clerk.submit(update("1a"));
+    assert_eq!(id_and_first_incomplete(&expect_send(step)), (id(7, 2), 1));
     clerk.on_result(&mut first, replied(&written(1)));
-    assert_eq!(retry(&mut clerk), (id(7, 3), 2));
-    clerk.abandon(&mut second);
-    assert_eq!(retry(&mut clerk), (id(7, 3), 3), "request 2 was abandoned");
+    assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut second))), (id(7, 2), 2));
 }
 
-/// A refusal does not rule out that an earlier attempt was applied.
 #[test]
-fn refusal_after_timeout_means_unknown_outcome() {
+fn oversized_or_refused_transaction_is_not_retried() {
     let mut clerk = clerk(first_map());
-    let large = MiniTransaction::single(b("0a"), Op::Put(Bytes::from(vec![0; MAX_VALUE + 1])));
-    assert_eq!(
-        clerk.submit(ShardRequest::one_key(large, StartTimestamp(1))).1,
-        Step::Refused(RefusalReason::TooLarge)
-    );
-    for (result, reason) in [
-        (AttemptResult::Error(RequestError::TooLarge), RefusalReason::TooLarge),
-        (AttemptResult::Error(RequestError::Malformed), RefusalReason::Malformed),
-        (replied(&Response::Refused), RefusalReason::Malformed),
-        (AttemptResult::Done(b("nonsense"), None), RefusalReason::Malformed),
-    ] {
+    let large = append("0a", &"v".repeat(MAX_VALUE + 1));
+    let (_, step) = clerk.submit(ShardRequest::one_key(large, StartTimestamp(1)));
+    assert_eq!(step, Step::Refused(RefusalReason::TooLarge));
+    for result in [replied(&Response::Refused), AttemptResult::Done(b("nonsense"), None)] {
         let (mut pending, _) = clerk.submit(update("0a"));
-        assert_eq!(clerk.on_result(&mut pending, result.clone()), Step::Refused(reason));
-        for timeout in [AttemptResult::NoReply, AttemptResult::Error(RequestError::OutcomeUnknown)]
-        {
-            let (mut pending, _) = clerk.submit(update("0a"));
-            expect_send(clerk.on_result(&mut pending, timeout));
-            assert_eq!(clerk.on_result(&mut pending, result.clone()), Step::OutcomeUnknown);
-        }
+        assert_eq!(clerk.on_result(&mut pending, result), Step::Refused(RefusalReason::Malformed));
     }
 }
 

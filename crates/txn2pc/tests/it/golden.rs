@@ -2,14 +2,14 @@
 //!
 //! Many samples use the number 300, because its encoding takes more than one byte.
 
-use std::{fmt::Debug, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
-use paxosrsm::{Codec, StateMachine, conformance};
+use paxosrsm::{StateMachine, conformance};
 use shardkv::{ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, TransferCursor, WrongGroup};
 use sim::Golden;
 use table::{Timestamp, Write};
-use testkit::{b, direct::pending_migrations};
+use testkit::{add_messages, b, direct::pending_migrations};
 use txn2pc::{
     AbortReason, Command, Compare, Decision, Expiry, Intent, MiniTransaction, Op, OpResult,
     Participant, PreparedTxn, Query, QueryResult, ReadResult, RequestOutcome, Response, ShardId,
@@ -204,16 +204,6 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::OldestPrepared(Some(start_ts)),
         shardkv::QueryResult::Value(None).into(),
     ]
-}
-
-fn add_messages<T: Codec + Debug + PartialEq>(
-    golden: &mut Golden,
-    values: &[T],
-    variants: (fn(&T) -> &'static str, &[&str]),
-) {
-    let decode =
-        |bytes: &[u8]| T::decode(&Bytes::copy_from_slice(bytes)).expect("the bytes decode");
-    golden.add_all(values, variants, |value| value.to_bytes().into(), decode);
 }
 
 fn check_commands(golden: &mut Golden) {

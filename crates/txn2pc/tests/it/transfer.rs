@@ -5,20 +5,16 @@
 use bytes::Bytes;
 use paxosrsm::{StateMachine, state_machine::encode};
 use protocol::Rng;
-use shardkv::{
-    ConfigNum, Gid, IncomingShard, MigratorCommand, SeqNum, TransferChunk, TransferCursor,
-    TransferItem,
-};
+use shardkv::{Gid, SeqNum, TransferChunk, TransferCursor, TransferItem};
 use table::Write;
-use testkit::{b, direct::pending_migrations};
+use testkit::b;
 use txn2pc::{
-    Command, Decision, Intent, MiniTransaction, Op, Participant, Query, QueryResult, Response,
-    ShardId, StartTimestamp, TxnId, VotesItem,
+    Command, Decision, Intent, MiniTransaction, Op, Query, QueryResult, Response, ShardId,
+    StartTimestamp, TxnId, VotesItem,
 };
 
 use crate::fixture::{
-    Harness, append, exec, exec_command, expire_below, id, migrator, prepare_command, value,
-    written,
+    Harness, append, exec, exec_command, expire_below, id, prepare_command, value, written,
 };
 
 /// Three clients that write at random, wherever the shard is served.
@@ -86,71 +82,9 @@ impl Writers {
     }
 }
 
-/// Sends group 2 the latest chunk or a random earlier one. A chunk with the wrong cursor must
-/// change nothing.
-fn install_random_chunk(
-    harness: &mut Harness,
-    fetched: &[(IncomingShard, TransferChunk)],
-    rng: &mut Rng,
-) {
-    let random = fetched.get(rng.below(fetched.len() as u64) as usize);
-    let chosen = if rng.chance(300) { random } else { fetched.last() };
-    let Some((incoming, chunk)) = chosen else { return };
-    let before = harness.group(2).clone();
-    let is_at_cursor = pending_migrations(&before)
-        .incoming
-        .iter()
-        .any(|current| current.cursor == incoming.cursor);
-    let response = harness.install(Gid(2), incoming, chunk);
-    if is_at_cursor {
-        assert_eq!(response, shardkv::Response::Ok);
-    } else {
-        assert!(*harness.group(2) == before, "a late chunk was installed");
-    }
-}
-
-/// Migrates a shard from group 1 to group 2 under random writes.
-///
-/// As with competing migrators, chunks are duplicated, delayed or lost, and the freeze comes at any
-/// time. With `snapshots`, both groups are regularly restored from a snapshot.
-fn random_migration(seed: u64, snapshots: bool) -> Harness {
-    let mut harness = Harness::new(1, &[1, 2]);
+fn random_migration(seed: u64, snapshots: bool) -> Vec<Vec<u8>> {
     let mut writers = Writers::new(seed);
-    (0..40).for_each(|_| writers.write(&mut harness));
-    harness.begin_migration(0);
-    let mut rng = Rng::new(seed).fork(1);
-    let mut fetched: Vec<(IncomingShard, TransferChunk)> = Vec::new();
-    for round in 0..5_000 {
-        match rng.below(8) {
-            0..=2 => writers.write(&mut harness),
-            3 | 4 => fetched.extend(harness.fetch(Gid(2))),
-            5 | 6 => install_random_chunk(&mut harness, &fetched, &mut rng),
-            _ if rng.chance(400) => {
-                let freeze =
-                    migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
-                assert_eq!(harness.group(1).apply(freeze), shardkv::Response::Ok.into());
-            }
-            _ => {}
-        }
-        if snapshots && round % 5 == 0 {
-            for group in harness.groups.values_mut() {
-                let snapshot = Bytes::from(group.snapshot().into_bytes());
-                *group = Participant::restore(&snapshot).expect("a valid snapshot");
-            }
-        }
-        if harness.group(2).group().shard_for_key(b"0").is_some() {
-            break;
-        }
-    }
-    assert!(harness.group(2).group().shard_for_key(b"0").is_some(), "the migration did not finish");
-    let (old, new) = harness.old_and_new_copy(Gid(2), &fetched[0].0);
-    assert!(old.debug_dump() == new.debug_dump(), "the copies differ");
-    let before = harness.group(2).clone();
-    for (incoming, chunk) in &fetched {
-        assert_eq!(harness.install(Gid(2), incoming, chunk), shardkv::Response::Refused);
-    }
-    assert!(*harness.group(2) == before, "a chunk was installed after the last");
-    harness
+    testkit::direct::random_migration(seed, snapshots, |harness| writers.write(harness))
 }
 
 #[test]
@@ -160,14 +94,7 @@ fn shard_arrives_intact_despite_writes_and_reordering() {
 
 #[test]
 fn restoring_snapshot_during_migration_changes_nothing() {
-    let snapshots = |harness: &Harness| -> Vec<Vec<u8>> {
-        harness.groups.values().map(|group| group.snapshot().into_bytes()).collect()
-    };
-    sim::seeds(3, |seed| {
-        assert!(
-            snapshots(&random_migration(seed, true)) == snapshots(&random_migration(seed, false))
-        );
-    });
+    sim::seeds(3, |seed| assert!(random_migration(seed, true) == random_migration(seed, false)));
 }
 
 #[test]
