@@ -30,12 +30,14 @@ impl TxnScheduler {
         responder: Responder,
         bytes: Bytes,
     ) -> Option<(Responder, Bytes)> {
-        let start = match self.write_starts.swap_remove(&write.id) {
-            Some((start, _)) => start,
+        let now = match self.epoch.is_zero() {
             // The group has no time. With that of 1970, writes would win against every transaction.
-            None if self.epoch.is_zero() => StartTimestamp(self.last_start.0.saturating_add(1)),
-            None => StartTimestamp(self.wall_time().as_micros() as u64),
+            true => StartTimestamp(self.last_start.0.saturating_add(1)),
+            false => StartTimestamp(self.wall_time().as_micros() as u64),
         };
+        // The first start may have come from a clock that is ahead.
+        let start =
+            self.write_starts.swap_remove(&write.id).map_or(now, |(first, _)| now.min(first));
         let (kind, specs) = (RequestKind::Write, write_lock(write));
         let admitted = self.admit_or_queue(write.id, start.into(), kind, specs, responder, bytes);
         if admitted.is_none() && self.write_starts.len() < MAX_KEPT_STARTS {

@@ -433,3 +433,17 @@ fn plain_write_takes_its_turn_while_the_group_has_no_time() {
     leader.commit(started_in_2001);
     assert_eq!(leader.take_response(write), Some(write_done(3)));
 }
+
+#[test]
+fn retried_plain_write_drops_a_start_from_a_fast_clock() {
+    let mut leader = Leader::new();
+    leader.prepare(1_000_000_000_000_000, "0b");
+    leader.write(1, "0a");
+    leader.0.run_until(leader.0.now.plus(2 * QUEUE_TIMEOUT));
+    leader.prepare(2, "0a");
+    let retry = leader.write(1, "0a");
+    leader.prepare(9, "0a");
+    leader.commit(1);
+    leader.commit(2);
+    assert_eq!(leader.take_response(retry), Some(write_done(3)));
+}
