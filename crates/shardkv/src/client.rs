@@ -44,6 +44,8 @@ pub struct Connections {
     master: shardmaster::Connections,
     /// Enforces [`MAX_WAITING_CALLS`] for each node.
     waiting_calls: Arc<Mutex<crate::Map<NodeId, Arc<Semaphore>>>>,
+    /// The map that a client has fetched last.
+    last_map: Arc<Mutex<Arc<ShardMap>>>,
 }
 
 impl Connections {
@@ -69,7 +71,7 @@ impl Connections {
         groups: paxosrsm::Connections<Group>,
         master: shardmaster::Connections,
     ) -> Self {
-        Self { groups, master, waiting_calls: Arc::default() }
+        Self { groups, master, waiting_calls: Arc::default(), last_map: Arc::default() }
     }
 
     /// Returns the connections to the shardmaster.
@@ -117,6 +119,15 @@ impl Connections {
     #[must_use]
     pub fn group(&self, gid: Gid, map: &ShardMap) -> paxosrsm::Connections<Group> {
         self.groups.to_group(gid, &map.members(gid).map(addrs).unwrap_or_default())
+    }
+
+    /// Returns one copy for equal maps, so that many clients do not each read their own.
+    fn share(&self, map: ShardMap) -> Arc<ShardMap> {
+        let mut last = lock(&self.last_map);
+        if **last != map {
+            *last = Arc::new(map);
+        }
+        Arc::clone(&last)
     }
 }
 

@@ -75,5 +75,4 @@ pub use transfer::{MAX_CHUNK_BYTES, TransferChunk, TransferCursor, TransferItem}
 
 /// A hash map whose order depends only on its insertions and removals. It generates much less
 /// machine code than a `BTreeMap`.
-pub type Map<K, V> =
-    indexmap::IndexMap<K, V, std::hash::BuildHasherDefault<std::hash::DefaultHasher>>;
+pub type Map<K, V> = indexmap::IndexMap<K, V, foldhash::fast::FixedState>;

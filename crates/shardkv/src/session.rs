@@ -8,15 +8,16 @@
 //! client's lowest unfinished sequence number, `first_incomplete`, which *closes* those below it. And
 //! the shardmaster lets client ids *expire*.
 
-use std::{fmt, sync::Arc};
+mod client_map;
 
-use indexmap::map::Entry;
+use std::fmt;
+
 use paxosrsm::{ClientId, SeqNum};
 use serde::{Deserialize, Serialize};
 use shardmaster::ExpiredClients;
 use smallvec::SmallVec;
 
-use crate::Map;
+use client_map::ClientMap;
 
 /// The maximum number of records per client in one shard. At the limit, new requests are refused
 /// until the client finishes its oldest request.
@@ -125,9 +126,7 @@ pub(crate) fn keep_none<Id, R>(_: Id, _: &R) -> bool {
 /// The sessions of all clients of one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardSessions<R> {
-    /// Sorted, but found by hash: most sessions are not in the processor's cache, and a tree would
-    /// miss it at every level. A snapshot shares them until the shard's next request.
-    clients: Arc<Map<ClientId, Session<R>>>,
+    clients: ClientMap<Session<R>>,
 }
 
 /// A part of a migrating session: its client, its `first_incomplete`, and one record if it has any.
@@ -135,7 +134,7 @@ pub type SessionItem<R> = (ClientId, SeqNum, Option<(SeqNum, R)>);
 
 impl<R> Default for ShardSessions<R> {
     fn default() -> Self {
-        Self { clients: Arc::default() }
+        Self { clients: ClientMap::new() }
     }
 }
 
@@ -143,22 +142,13 @@ impl<R: Clone> ShardSessions<R> {
     /// Returns the session of `client`, if it has used this shard.
     #[must_use]
     pub fn get(&self, client: ClientId) -> Option<&Session<R>> {
-        self.clients.get(&client)
+        self.clients.get(client)
     }
 
     /// Returns the session of `client`, which may be a new one.
     pub fn open(&mut self, client: ClientId) -> &mut Session<R> {
-        match Arc::make_mut(&mut self.clients).entry(client) {
-            Entry::Occupied(session) => session.into_mut(),
-            Entry::Vacant(place) => {
-                place
-                    .insert_sorted(Session {
-                        first_incomplete: SeqNum(0),
-                        records: SmallVec::new(),
-                    })
-                    .1
-            }
-        }
+        let new = || Session { first_incomplete: SeqNum(0), records: SmallVec::new() };
+        self.clients.get_or_insert_with(client, new)
     }
 
     /// Returns the record of a request.
@@ -169,7 +159,15 @@ impl<R: Clone> ShardSessions<R> {
 
     /// Returns the sessions in the order of their clients.
     pub fn iter(&self) -> impl Iterator<Item = (ClientId, &Session<R>)> {
-        self.clients.iter().map(|(client, session)| (*client, session))
+        self.select(|_| true)
+    }
+
+    /// Returns the sessions of the selected clients, in order.
+    pub fn select(
+        &self,
+        is_selected: impl Fn(ClientId) -> bool,
+    ) -> impl Iterator<Item = (ClientId, &Session<R>)> {
+        self.clients.sorted(is_selected).into_iter()
     }
 
     /// Discards the sessions of expired clients, except the records that `should_keep` selects.
@@ -178,13 +176,14 @@ impl<R: Clone> ShardSessions<R> {
         expired: ExpiredClients,
         mut should_keep: impl FnMut(RequestId, &R) -> bool,
     ) {
-        Arc::make_mut(&mut self.clients).retain(|&client, Session { records, .. }| {
-            if !expired.contains(client) {
-                return true;
-            }
+        let sessions = self.select(|client| expired.contains(client));
+        for client in Vec::from_iter(sessions.map(|(client, _)| client)) {
+            let records = &mut self.open(client).records;
             records.retain(|(seq, record)| should_keep(RequestId { client, seq: *seq }, record));
-            !records.is_empty()
-        });
+            if records.is_empty() {
+                self.clients.remove(client);
+            }
+        }
     }
 
     /// Returns the sessions as items for the shard's new owner, without the first `skip`.

@@ -185,7 +185,8 @@ impl Client {
                         let known = caller.master.newest_known_map().await;
                         known.map(|map| shared.clerk().update_map(map)).ok_or(error)
                     }
-                    latest => latest.map(|map| shared.clerk().set_latest_map(map)),
+                    latest => latest
+                        .map(|map| shared.clerk().set_latest_map(shared.connections.share(map))),
                 }
             } else {
                 caller.master.register().await.map(|id| {

@@ -191,3 +191,15 @@ fn snapshot_shares_the_sessions_of_unchanged_shards() {
     assert_eq!(address(&snapshot, b"0idle"), address(&group, b"0idle"));
     assert_ne!(address(&snapshot, b"1active"), address(&group, b"1active"));
 }
+
+#[test]
+fn sessions_encode_alike_in_whichever_order_their_clients_came() {
+    let encoded = |clients: Vec<u64>| {
+        let (mut sessions, mut bytes) = (shardkv::ShardSessions::<()>::default(), Vec::new());
+        clients.into_iter().for_each(|client| _ = sessions.open(id(client, 1).client));
+        sessions.expire(expired(400), |_, ()| false);
+        paxosrsm::state_machine::encode(&sessions, &mut bytes);
+        (bytes, Vec::from_iter(sessions.items(0)))
+    };
+    assert_eq!(encoded((1..500).collect()), encoded((400..500).rev().collect()));
+}

@@ -154,8 +154,8 @@ impl Participant {
         // Repeating an existing vote needs no new record.
         let is_full = |shard: &ShardId| {
             self.group.serving(*shard).is_some_and(|shard| {
-                shard.attachment.existing_vote(id, is_expired).is_none()
-                    && shard.attachment.records.is_full(id, first_incomplete)
+                shard.attachment.records.is_full(id, first_incomplete)
+                    && shard.attachment.existing_vote(id, is_expired).is_none()
             })
         };
         shards.iter().any(is_full).then_some(Response::SessionFull)

@@ -98,18 +98,13 @@ impl Participant {
     /// Returns the decisions still stored for expired clients. They can be discarded once every
     /// participant has applied them.
     pub(crate) fn orphaned_txns(&self, after: Option<(ShardId, TxnId)>) -> Vec<Decision> {
-        let is_expired = |client: &ClientId| self.group.is_expired(*client);
+        let is_expired = |client: ClientId| self.group.is_expired(client);
         let shards = self
             .group
             .served_shards()
             .skip_while(|(id, _)| after.is_some_and(|(first, _)| *id < first));
         let orphaned = shards.flat_map(|(shard_id, shard)| {
-            let clients = shard
-                .attachment
-                .records
-                .sessions()
-                .iter()
-                .take_while(move |(client, _)| is_expired(client));
+            let clients = shard.attachment.records.sessions().select(is_expired);
             clients.flat_map(move |(client, session)| {
                 session.records().iter().filter_map(move |(seq, record)| match record {
                     TxnRecord::Finished { outcome, participants, .. }

@@ -1,0 +1,60 @@
+//! A hash map from client ids whose order is never visible, so that replicas stay equal.
+//!
+//! A group has a session for each client and shard, so that of a request is rarely in the processor's
+//! cache. A tree would miss the cache at every level. This map stores its values in its buckets.
+
+use std::{fmt, sync::Arc};
+
+use foldhash::fast::FixedState;
+use paxosrsm::ClientId;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// A clone, as for a snapshot, shares the entries until either side changes one.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct ClientMap<V>(Arc<hashbrown::HashMap<ClientId, V, FixedState>>);
+
+impl<V> ClientMap<V> {
+    pub(super) fn new() -> Self {
+        Self(Arc::default())
+    }
+
+    pub(super) fn get(&self, client: ClientId) -> Option<&V> {
+        self.0.get(&client)
+    }
+
+    /// Returns the entries of the selected clients, in order.
+    pub(super) fn sorted(&self, is_selected: impl Fn(ClientId) -> bool) -> Vec<(ClientId, &V)> {
+        let entries = self.0.iter().map(|(client, value)| (*client, value));
+        let mut entries = Vec::from_iter(entries.filter(|(client, _)| is_selected(*client)));
+        entries.sort_unstable_by_key(|(client, _)| *client);
+        entries
+    }
+}
+
+impl<V: Clone> ClientMap<V> {
+    pub(super) fn get_or_insert_with(&mut self, client: ClientId, new: fn() -> V) -> &mut V {
+        Arc::make_mut(&mut self.0).entry(client).or_insert_with(new)
+    }
+
+    pub(super) fn remove(&mut self, client: ClientId) {
+        Arc::make_mut(&mut self.0).remove(&client);
+    }
+}
+
+impl<V: fmt::Debug> fmt::Debug for ClientMap<V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.sorted(|_| true).fmt(f)
+    }
+}
+
+impl<V: Serialize> Serialize for ClientMap<V> {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        self.sorted(|_| true).serialize(output)
+    }
+}
+
+impl<'de, V: Deserialize<'de>> Deserialize<'de> for ClientMap<V> {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Ok(Self(Arc::new(table::read_collection::<_, (ClientId, V), _>(input)?)))
+    }
+}
