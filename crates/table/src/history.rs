@@ -38,8 +38,7 @@ impl Change {
         Version(self.version.0.saturating_sub(1))
     }
 
-    /// Applies the change to a copy of the keys, which may already include it.
-    /// A change that the listing has seen already is ignored.
+    /// Applies the change to a copy of the keys, unless the copy already includes it.
     pub fn apply_to(self, mirror: &mut BTreeMap<Bytes, Entry>) {
         let Self { key, version, write } = self;
         match (mirror.get_mut(&key), write) {

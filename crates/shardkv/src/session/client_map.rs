@@ -1,7 +1,7 @@
 //! A hash map from client ids whose order is never visible, so that replicas stay equal.
 //!
-//! A group has a session for each client and shard, so that of a request is rarely in the processor's
-//! cache. A tree would miss the cache at every level. This map stores its values in its buckets.
+//! A group has a session for each client and shard, too many for the processor's cache. A tree would
+//! miss the cache at every level. This map stores its values in its buckets.
 
 use std::{fmt, sync::Arc};
 
