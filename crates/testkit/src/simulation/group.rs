@@ -219,6 +219,9 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
             Action::Send { to, request: Request::Chunk(chunk), .. } => {
                 self.checker.on_chunk_request((node, *to), *chunk, probes)
             }
+            Action::Reply { reply: Reply::Chunk(chunk), .. } => {
+                self.checker.on_chunk_served(node, chunk.total)
+            }
             Action::Reply { request_id, .. } if request_id / WRITE_REQUEST_ID_BASE == 1 => {
                 let upto = request_id - WRITE_REQUEST_ID_BASE;
                 self.checker.on_write_ended(node, (upto > 0).then_some(Slot(upto)))
@@ -273,7 +276,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
             if core.consensus().leader() != id || applied != end {
                 return Err(format!("{node} has {applied} of {end} entries, or follows no leader"));
             }
-            self.checker.check_truncated(*node, 0, &self.params)?;
+            self.checker.check_quiescent(*node, &self.params)?;
             assert!(
                 leader.applied() != core.applied() || state(core)? == state(leader)?,
                 "deterministic apply: the state of {node} differs from the leader's"

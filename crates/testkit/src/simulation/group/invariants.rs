@@ -30,9 +30,27 @@ struct ObservedReplica {
     /// Snapshot jobs that the replica has started, and whose results it does not have.
     pending_writes: u32,
     /// The indexes of the latest snapshots that the replica knows to be durable, newest first.
-    saved: [Slot; 3],
+    saved: [Slot; 2],
+    /// Like `saved`, but only snapshots between which the log has grown by `served_bytes`.
+    spaced: [Slot; 3],
+    /// Bytes applied since the newest of `spaced`.
+    grown_bytes: u64,
+    /// The size of the largest snapshot that the replica has served.
+    served_bytes: u64,
     /// Bytes applied since the latest snapshot.
     unsaved_bytes: u64,
+}
+
+impl ObservedReplica {
+    /// Checks that the log is truncated for the snapshots at the indexes `saved`, newest first.
+    fn check_truncated(&self, node: NodeId, saved: &[Slot], params: &GroupParams) -> CheckResult {
+        // A group of one keeps its log back to the previous snapshot.
+        let (floor, saved) = (self.floor, saved[usize::from(params.replicas == 1)]);
+        if floor.0 + params.trailing_slots >= saved.0 {
+            return Ok(());
+        }
+        Err(format!("bounded log: {node} keeps entries {floor}..{saved}, which a snapshot covers"))
+    }
 }
 
 /// An entry, as the first replica has applied it.
@@ -73,8 +91,10 @@ impl ReplicaChecker {
         let observed = self.replicas.entry(node).or_default();
         assert_eq!(index, observed.applied, "apply order: {node} applied out of order");
         observed.applied = index.next();
+        let bytes: u64 = commands.iter().map(|command| command.len() as u64).sum();
+        observed.grown_bytes += bytes;
         if observed.pending_writes == 0 {
-            observed.unsaved_bytes += commands.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
+            observed.unsaved_bytes += bytes;
         }
         let Some(first) = self.log.get(index.0 as usize) else {
             assert!(index.0 == self.log.len() as u64, "apply order: {node} skipped to {index}");
@@ -100,16 +120,26 @@ impl ReplicaChecker {
     pub(super) fn on_write_ended(&mut self, node: NodeId, upto: Option<Slot>) {
         let observed = self.replicas.entry(node).or_default();
         observed.pending_writes -= 1;
-        if let Some(upto) = upto {
-            observed.saved = [upto, observed.saved[0], observed.saved[1]];
+        let Some(upto) = upto else { return };
+        observed.saved = [upto, observed.saved[0]];
+        if observed.grown_bytes >= observed.served_bytes {
+            observed.spaced = [upto, observed.spaced[0], observed.spaced[1]];
+            observed.grown_bytes = 0;
         }
+    }
+
+    /// Records that a replica has sent a chunk of a snapshot of `total_bytes`.
+    pub(super) fn on_chunk_served(&mut self, node: NodeId, total_bytes: u64) {
+        let observed = self.replicas.entry(node).or_default();
+        observed.served_bytes = observed.served_bytes.max(total_bytes);
     }
 
     /// Records that a replica has installed a snapshot from a peer.
     pub(super) fn on_installed(&mut self, node: NodeId, upto: Slot) {
         let observed = self.replicas.entry(node).or_default();
         // The core may postpone its truncations until it has caught up with this state.
-        (observed.applied, observed.saved) = (upto, Default::default());
+        (observed.saved, observed.spaced) = Default::default();
+        observed.applied = upto;
     }
 
     /// Detects a resumed transfer: a repeated request for any chunk but the first.
@@ -152,25 +182,15 @@ impl ReplicaChecker {
         if unsaved / 2 > params.snapshot_bytes.max(snapshots.max_bytes) {
             return Err(format!("bounded log: {node} applied {unsaved} bytes without a snapshot"));
         }
-        // A downloading peer may hold the log back until the next snapshot. It would get longer only
-        // if the log grew by less than the state between two snapshots.
-        self.check_truncated(node, 1, params)
+        // A downloading peer may hold the log back until the next snapshot, and beyond it until the
+        // log has grown by the size of the download.
+        observed.check_truncated(node, &observed.spaced[1..], params)
     }
 
-    /// Checks that the log of `node` is truncated for all but its latest `lag` snapshots.
-    pub(super) fn check_truncated(
-        &self,
-        node: NodeId,
-        lag: usize,
-        params: &GroupParams,
-    ) -> CheckResult {
-        let ObservedReplica { floor, saved, .. } = self.replicas[&node];
-        // A group of one keeps its log back to the previous snapshot.
-        let saved = saved[lag + usize::from(params.replicas == 1)];
-        if floor.0 + params.trailing_slots >= saved.0 {
-            return Ok(());
-        }
-        Err(format!("bounded log: {node} keeps entries {floor}..{saved}, which a snapshot covers"))
+    /// Checks that the log of `node` is truncated for its latest snapshot.
+    pub(super) fn check_quiescent(&self, node: NodeId, params: &GroupParams) -> CheckResult {
+        let observed = &self.replicas[&node];
+        observed.check_truncated(node, &observed.saved, params)
     }
 
     /// Returns the previous leader if `node` has just won a higher term.
