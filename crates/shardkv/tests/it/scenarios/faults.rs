@@ -7,11 +7,15 @@
 use std::time::Duration;
 
 use histcheck::{Completion, Invocation, Operation};
+use net::limits::LARGE_FRAME;
 use protocol::{NodeId, Rng, codec};
 use testkit::simulation::{
     scenarios::{NO_LOSS, scenario_on},
-    shard::script::{KEYS, ShardedCluster, compacting_groups, keys, unjoined_groups},
-    sim_cluster::{append, get, put, scenario},
+    shard::{
+        Params,
+        script::{KEYS, ShardedCluster, compacting_groups, keys, unjoined_groups},
+    },
+    sim_cluster::{append, get, put, reliable_plan, scenario},
 };
 
 #[test]
@@ -41,6 +45,25 @@ fn replicas_that_missed_configurations_catch_up() {
             }
         }
         cluster.assert_values(&clients, &keys, |key| format!("{key}{suffix}"));
+    });
+}
+
+#[test]
+fn retry_of_an_applied_large_write_is_not_logged() {
+    const WRITES: usize = 30;
+    scenario(3, |seed| {
+        let mut params = Params::new(1, 3, 10);
+        (params.workload.loss, params.workload.timeout) = (300, Duration::from_millis(200));
+        // The replicas lose no messages among themselves, so they apply a write before its retry.
+        let mut cluster = ShardedCluster::new(params, reliable_plan(seed));
+        cluster.join(&[1]);
+        cluster.wait_until_installed();
+        let client = cluster.add_clients(1)[0];
+        for _ in 0..WRITES {
+            cluster.execute(client, put("k", vec![0; LARGE_FRAME]));
+        }
+        let large = cluster.applied_commands(1).filter(|command| command.len() > LARGE_FRAME);
+        assert_eq!(large.count(), WRITES);
     });
 }
 

@@ -91,11 +91,17 @@ fn apply<M: StateMachine>(machine: &mut M, bytes: &Bytes) -> Raw {
     Raw(machine.apply(command).to_bytes())
 }
 
+fn cached_response<M: StateMachine>(machine: &M, bytes: &Bytes) -> Option<Raw> {
+    Some(Raw(machine.cached_response(bytes)?.to_bytes()))
+}
+
 fn query<M: StateMachine>(machine: &M, bytes: &Bytes) -> Raw {
     let decoded = M::Query::decode(bytes).expect("a query of this machine");
     Raw(machine.query(decoded).to_bytes())
 }
 
+// The methods for space and stale reads keep their defaults: this simulation has no full disk, and
+// sends no such query.
 impl StateMachine for Machine {
     type Command = Raw;
     type Response = Raw;
@@ -110,6 +116,13 @@ impl StateMachine for Machine {
         match self {
             Self::Master(master) => apply(&mut **master, &bytes),
             Self::Group(_, group) => group.apply(&bytes),
+        }
+    }
+
+    fn cached_response(&self, bytes: &Bytes) -> Option<Raw> {
+        match self {
+            Self::Master(master) => cached_response(&**master, bytes),
+            Self::Group(_, group) => group.cached_response(bytes),
         }
     }
 

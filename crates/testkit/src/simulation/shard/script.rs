@@ -270,6 +270,11 @@ impl ShardedCluster {
         }
     }
 
+    /// Returns every command that a group has applied, in the order of its log.
+    pub fn applied_commands(&self, gid: u32) -> impl Iterator<Item = &Bytes> {
+        self.world.system.groups[&Gid(gid)].checker.log.iter().flat_map(|entry| &entry.commands)
+    }
+
     pub fn leader(&self, gid: u32) -> Option<NodeId> {
         self.world.system.groups[&Gid(gid)].leader(&self.world.view())
     }

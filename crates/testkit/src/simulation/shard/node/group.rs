@@ -11,12 +11,13 @@ use shardkv::{
 use shardmaster::ShardMap;
 use table::Table;
 
-use super::{Raw, apply, query};
+use super::{Raw, apply, cached_response, query};
 use crate::GroupMachine;
 
 /// The methods of a state machine and of its [`shardkv::Group`], without type parameters.
 pub trait AnyGroup: Debug + Send {
     fn apply(&mut self, command: &Bytes) -> Raw;
+    fn cached_response(&self, command: &Bytes) -> Option<Raw>;
     fn query(&self, query: &Bytes) -> Raw;
     fn take_freed_bytes(&mut self) -> u64;
     fn snapshot(&self) -> LazySnapshot;
@@ -112,6 +113,10 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
             self.record_transfer(shard, config, was_serving);
         }
         response
+    }
+
+    fn cached_response(&self, bytes: &Bytes) -> Option<Raw> {
+        cached_response(&self.machine, bytes)
     }
 
     fn query(&self, bytes: &Bytes) -> Raw {
