@@ -201,3 +201,48 @@ impl ReplicaChecker {
         self.latest_leader.replace((status.term, node)).map(|(_, previous)| previous)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+    const ENTRY_BYTES: u64 = 100;
+
+    fn params() -> GroupParams {
+        GroupParams { trailing_slots: 0, ..GroupParams::new(3) }
+    }
+
+    /// Applies the entry at `index`, saves a snapshot, truncates nothing, and checks the replica.
+    fn save_without_truncating(checker: &mut ReplicaChecker, index: Slot) -> CheckResult {
+        checker.on_applied(NODE, index, vec![vec![0; ENTRY_BYTES as usize].into()], 0);
+        checker.on_write_started(NODE);
+        checker.on_write_ended(NODE, Some(index.next()));
+        let (snapshots, mut probes) = (SimSnapshots::default(), CodeProbes::default());
+        checker.check((NODE, index.next(), Slot(0)), &params(), &snapshots, &mut probes)
+    }
+
+    #[test]
+    fn download_excuses_untruncated_log_until_it_has_grown_by_that_size() {
+        // The size of the download, and the index of the entry at which the check must fail.
+        for (bytes, reported) in [(0, 1), (5 * ENTRY_BYTES, 5), (5 * ENTRY_BYTES + 1, 6)] {
+            let mut checker = ReplicaChecker::default();
+            save_without_truncating(&mut checker, Slot(0)).unwrap();
+            checker.on_chunk_served(NODE, bytes);
+            for index in 1..reported {
+                save_without_truncating(&mut checker, Slot(index)).unwrap();
+            }
+            let error = save_without_truncating(&mut checker, Slot(reported)).unwrap_err();
+            assert!(error.starts_with("bounded log: n1 keeps entries"), "{error}");
+        }
+    }
+
+    #[test]
+    fn download_does_not_excuse_untruncated_log_of_idle_group() {
+        let mut checker = ReplicaChecker::default();
+        checker.on_chunk_served(NODE, 5 * ENTRY_BYTES);
+        save_without_truncating(&mut checker, Slot(0)).unwrap();
+        let error = checker.check_quiescent(NODE, &params()).unwrap_err();
+        assert!(error.starts_with("bounded log: n1 keeps entries"), "{error}");
+    }
+}
