@@ -37,7 +37,10 @@ impl<V: Clone> ClientMap<V> {
     }
 
     pub(super) fn remove(&mut self, client: ClientId) {
-        Arc::make_mut(&mut self.0).remove(&client);
+        let map = Arc::make_mut(&mut self.0);
+        map.remove(&client);
+        // The spare half keeps clients that come and go from resizing the map each time.
+        map.shrink_to(2 * map.len());
     }
 }
 
@@ -56,5 +59,27 @@ impl<V: Serialize> Serialize for ClientMap<V> {
 impl<'de, V: Deserialize<'de>> Deserialize<'de> for ClientMap<V> {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         Ok(Self(Arc::new(table::read_collection::<_, (ClientId, V), _>(input)?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn map_of(clients: u64) -> ClientMap<u64> {
+        let mut map = ClientMap::new();
+        for number in 0..clients {
+            *map.get_or_insert_with(ClientId::lowest(number), || 0) = number;
+        }
+        map
+    }
+
+    #[test]
+    fn removed_clients_free_their_memory() {
+        let mut map = map_of(10_000);
+        (10..10_000).for_each(|number| map.remove(ClientId::lowest(number)));
+        assert_eq!(map, map_of(10));
+        let bytes = map.0.allocation_size();
+        assert!(bytes <= map_of(20).0.allocation_size(), "10 clients take {bytes} bytes");
     }
 }
