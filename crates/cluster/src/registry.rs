@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use paxosrsm::{
     Codec, LazySnapshot, RequestError, SnapshotReader, StateMachine,
-    client_service::RequestValidator, impl_codec, read_serde,
+    client_service::RequestValidator, read_serde,
 };
 use protocol::{ClusterId, DiskId, Gid, NodeId};
 use serde::{Deserialize, Serialize};
@@ -180,7 +180,7 @@ pub enum Refusal {
 impl StateMachine for Registry {
     type Command = Command;
     type Response = Response;
-    type Query = Bytes;
+    type Query = ();
     type QueryResult = Self;
     type Scheduler = ();
 
@@ -194,7 +194,7 @@ impl StateMachine for Registry {
         Response(next.change(change).map(|()| *self = next))
     }
 
-    fn query(&self, _: Bytes) -> Self {
+    fn query(&self, (): ()) -> Self {
         self.clone()
     }
 
@@ -462,5 +462,3 @@ impl RequestValidator for Registry {
         Ok(())
     }
 }
-
-impl_codec!(Registry, Command, Response);

@@ -18,6 +18,7 @@ pub const LAYER: u8 = txn2pc::LAYER + 1;
 
 /// A change to a group's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Command {
     /// Deletes keys whose deadline is not after this time. Only the leader proposes it.
     Tick(Timestamp),
@@ -37,6 +38,7 @@ pub enum Command {
 
 /// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Response {
     /// The command was applied.
     Ok,
@@ -57,6 +59,7 @@ pub enum Response {
 
 /// A read-only request to a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Query {
     /// Reads one page from those of these shards that the group serves.
     Scan(Vec<ShardId>, Scan),
@@ -71,6 +74,7 @@ pub enum Query {
 
 /// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum QueryResult {
     /// One page of a scan, and the shards that it lacks because this group does not serve them.
     Page(Page, Vec<ShardId>),

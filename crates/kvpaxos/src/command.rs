@@ -214,35 +214,6 @@ fn put_fields(buf: &mut Vec<u8>, tag: u8, fields: &[&Bytes]) {
     }
 }
 
-impl Codec for Response {
-    fn encode(&self, buf: &mut Vec<u8>) {
-        let (tag, number) = match self {
-            Self::Written(version) => (0, version.0),
-            Self::Existed(existed) => (1, u64::from(*existed)),
-            Self::CompareFailed(Some(version)) => (2, version.0),
-            Self::CompareFailed(None) => (3, 0),
-            Self::TooLarge => (4, 0),
-        };
-        buf.push(tag);
-        buf.extend_from_slice(&number.to_le_bytes());
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        let (tag, number) = (reader.u8()?, reader.u64()?);
-        let response = match (tag, number) {
-            (0, version) => Self::Written(Version(version)),
-            (1, 0) => Self::Existed(false),
-            (1, 1) => Self::Existed(true),
-            (2, version) => Self::CompareFailed(Some(Version(version))),
-            (3, 0) => Self::CompareFailed(None),
-            (4, 0) => Self::TooLarge,
-            _ => return None,
-        };
-        reader.finish(response)
-    }
-}
-
 /// Reads a count between 1 and [`MAX_KEYS_PER_CALL`], followed by that many items.
 fn read_list<T>(
     reader: &mut Reader<'_>,

@@ -15,7 +15,7 @@ use crate::command::{
 };
 
 /// The format of a snapshot of the store.
-const FORMAT_VERSION: u8 = 3;
+const FORMAT_VERSION: u8 = 4;
 
 impl Command {
     /// Applies the command to `table`.

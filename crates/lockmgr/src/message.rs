@@ -58,5 +58,3 @@ pub enum LockServiceReply {
     /// lists are truncated.
     Victims(Vec<(Owner, Refusal)>),
 }
-
-paxosrsm::impl_codec!(LogEntry, Query, LockServiceReply);

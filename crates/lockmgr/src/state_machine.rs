@@ -50,8 +50,6 @@ pub struct Response {
     pub applied: Vec<Applied>,
 }
 
-paxosrsm::impl_codec!(Response);
-
 impl Default for LockStateMachine {
     fn default() -> Self {
         Self { state: TableState::with_tokens(Policy::default()), epoch: 0, applied: 0 }

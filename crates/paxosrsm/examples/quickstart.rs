@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Config, Replica, Restored, SeqNum, Sessions, SingleNode, Slot, StateMachine,
+    ClientId, Config, Raw, Replica, Restored, SeqNum, Sessions, SingleNode, Slot, StateMachine,
     conformance::CommandRecorder,
     message::{Output, Request},
     sessions::{Command, Response},
@@ -21,14 +21,17 @@ pub(crate) fn main() {
         return;
     };
     for _ in 0..2 {
-        let command = Bytes::from_static(b"deposit 10");
+        let command = Raw(Bytes::from_static(b"deposit 10"));
         let seq = SeqNum(1);
         let response: Response<u64> = sessions.apply(Command::Execute { client, seq, command });
         println!("{client:?} sends request 1: {response:?}");
     }
     println!("applied commands: {:?}", sessions.machine().0);
-    let unregistered =
-        Command::Execute { client: ClientId::lowest(99), seq: SeqNum(1), command: Bytes::new() };
+    let unregistered = Command::Execute {
+        client: ClientId::lowest(99),
+        seq: SeqNum(1),
+        command: Raw(Bytes::new()),
+    };
     println!("request of an unregistered client: {:?}\n", sessions.apply(unregistered));
 
     // A single replica. It replies to a command only after the command is durable.

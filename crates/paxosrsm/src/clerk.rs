@@ -16,7 +16,7 @@ use crate::{
     consensus::RequestError,
     message::{ClientRequest, Reply},
     sessions::{ClientId, Command, Response},
-    state_machine::Codec,
+    state_machine::{Codec, Raw},
 };
 
 /// The first pause between two attempts.
@@ -260,7 +260,7 @@ impl Clerk {
 
     fn attempt(&self, delay: Duration) -> Attempt {
         let bytes = match self.is_registering() {
-            true => Command::<Bytes>::Register { nonce: self.nonce }.to_bytes(),
+            true => Command::<Raw>::Register { nonce: self.nonce }.to_bytes(),
             false => self.bytes.clone(),
         };
         let (is_command, membership) = (self.kind != RequestKind::Query, Some(self.membership));
@@ -270,7 +270,7 @@ impl Clerk {
 
     /// Updates the client id and sequence number in the encoded command.
     fn rewrite_header(&mut self) {
-        if let Some(Command::Execute { command, .. }) = Command::<Bytes>::decode(&self.bytes) {
+        if let Some(Command::Execute { command, .. }) = Command::<Raw>::decode(&self.bytes) {
             let (client, seq) = (self.client.unwrap_or_default(), self.seq);
             self.bytes = Command::Execute { client, seq, command }.to_bytes();
         }
@@ -346,11 +346,11 @@ impl Clerk {
 
     fn on_done(&mut self, bytes: Bytes) -> NextStep {
         let response = match self.kind {
-            RequestKind::Query | RequestKind::WithoutSession => Some(Response::Done(bytes)),
+            RequestKind::Query | RequestKind::WithoutSession => Some(Response::Done(Raw(bytes))),
             RequestKind::Session | RequestKind::Idempotent => Response::decode(&bytes),
         };
         match response {
-            Some(Response::Done(response)) => self.finish(NextStep::Done(response)),
+            Some(Response::Done(Raw(response))) => self.finish(NextStep::Done(response)),
             Some(Response::Registered(client)) if self.is_registering() => {
                 self.client = Some(client);
                 self.rewrite_header();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};
+use crate::state_machine::{Codec, LazySnapshot, Raw, SnapshotReader, StateMachine, read_serde};
 
 /// Tests that a [`StateMachine`] is deterministic and that its snapshots and encodings round-trip.
 ///
@@ -161,18 +161,18 @@ pub fn assert_canonical_encoding<T: Codec>(encoded: &Bytes) {
 pub struct CommandRecorder(pub Vec<Bytes>);
 
 impl StateMachine for CommandRecorder {
-    type Command = Bytes;
+    type Command = Raw;
     type Response = u64;
-    type Query = Bytes;
+    type Query = Raw;
     type QueryResult = u64;
     type Scheduler = ();
 
-    fn apply(&mut self, command: Bytes) -> u64 {
+    fn apply(&mut self, Raw(command): Raw) -> u64 {
         self.0.push(command);
         self.0.len() as u64
     }
 
-    fn query(&self, _: Bytes) -> u64 {
+    fn query(&self, _: Raw) -> u64 {
         self.0.len() as u64
     }
 

@@ -98,6 +98,6 @@ pub use sessions::{ClientId, Sessions};
 pub use single_node::{SingleNode, SingleNodeEngine};
 pub use snapshot::Restored;
 pub use state_machine::scheduler::{Scheduled, Scheduler};
-pub use state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};
+pub use state_machine::{Codec, LazySnapshot, Raw, SnapshotReader, StateMachine, read_serde};
 pub use survivor::{Survivor, SurvivorError};
 pub use wal::{self, storage};

@@ -15,7 +15,7 @@ use protocol::SeqNum;
 use serde::{Deserialize, Serialize};
 
 use crate::state_machine::{
-    Codec, LazySnapshot, Reader, SnapshotReader, StateMachine, put_bytes, read_serde,
+    Codec, LazySnapshot, Raw, Reader, SnapshotReader, StateMachine, put_bytes, read_serde,
 };
 
 /// The default capacity of the session table.
@@ -48,7 +48,7 @@ impl ClientId {
         Self { number, nonce: 0 }
     }
 
-    fn encode(self, buf: &mut Vec<u8>) {
+    fn write(self, buf: &mut Vec<u8>) {
         buf.extend_from_slice(&self.number.to_le_bytes());
         buf.extend_from_slice(&self.nonce.to_le_bytes());
     }
@@ -207,7 +207,7 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
     }
 
     fn cached_response(&self, command: &Bytes) -> Option<Self::Response> {
-        let Command::Execute { client, seq, .. } = Command::<Bytes>::decode(command)? else {
+        let Command::Execute { client, seq, .. } = Command::<Raw>::decode(command)? else {
             return None;
         };
         // `peek` keeps the eviction order unchanged, because other replicas do not see this lookup.
@@ -251,7 +251,7 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
         table.extend_from_slice(&(self.sessions.len() as u64).to_le_bytes());
         let mut response = Vec::new();
         for (client, session) in self.sessions.iter() {
-            client.encode(&mut table);
+            client.write(&mut table);
             table.extend_from_slice(&session.seq.0.to_le_bytes());
             response.clear();
             if let Some(cached) = &session.response {
@@ -304,7 +304,7 @@ impl<C: Codec> Codec for Command<C> {
             }
             Self::Execute { client, seq, command } => {
                 buf.push(EXECUTE);
-                client.encode(buf);
+                client.write(buf);
                 buf.extend_from_slice(&seq.0.to_le_bytes());
                 command.encode(buf);
             }
@@ -338,7 +338,7 @@ impl<R: Codec> Codec for Response<R> {
         match self {
             Self::Registered(client) => {
                 buf.push(0);
-                client.encode(buf);
+                client.write(buf);
             }
             Self::Done(response) => {
                 buf.push(1);

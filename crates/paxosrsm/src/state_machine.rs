@@ -12,9 +12,14 @@ use wal::snapshots::WritePayload;
 
 use scheduler::Scheduler;
 
-/// A value with a binary encoding.
+/// A value with a binary encoding. Every serde type has one: that of bincode.
 ///
-/// Decoding must not panic on any input. It should keep slices of the input instead of copies.
+/// For another encoding, implement this trait instead of deriving `Serialize` and `Deserialize`.
+/// Decoding must not panic on any input. It can keep slices of the input instead of copies.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be sent or logged",
+    note = "derive serde's `Serialize` and `Deserialize` for it, or implement `Codec`"
+)]
 pub trait Codec: Sized {
     /// Appends the encoding to `buf`.
     fn encode(&self, buf: &mut Vec<u8>);
@@ -31,14 +36,28 @@ pub trait Codec: Sized {
     }
 }
 
-/// Passes already encoded bytes through unchanged.
-impl Codec for Bytes {
+#[diagnostic::do_not_recommend]
+impl<T: Serialize + DeserializeOwned> Codec for T {
     fn encode(&self, buf: &mut Vec<u8>) {
-        buf.extend_from_slice(self);
+        encode(self, buf);
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
-        Some(bytes.clone())
+        decode(bytes)
+    }
+}
+
+/// Bytes that are their own encoding, such as a command that is encoded already.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Raw(pub Bytes);
+
+impl Codec for Raw {
+    fn encode(&self, buf: &mut Vec<u8>) {
+        buf.extend_from_slice(&self.0);
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        Some(Self(bytes.clone()))
     }
 }
 
@@ -48,7 +67,7 @@ impl Codec for Bytes {
 ///
 /// If `value` contains a sequence or map of unknown length.
 pub fn encode<T: Serialize>(value: &T, buf: &mut Vec<u8>) {
-    codec::encode_into(value, u64::MAX, buf).expect("all sequences have a known length");
+    codec::encode_into(value, u64::MAX, buf).expect("the type has no `#[serde(flatten)]`");
 }
 
 /// Reverses [`encode`]. Returns `None` unless `bytes` is exactly one valid encoding.
@@ -57,25 +76,6 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     // The limit keeps a forged length from causing a large allocation.
     codec::decode(bytes, bytes.len() as u64).ok()
 }
-
-/// Implements [`Codec`] for serde types. A hand-written implementation is faster, because it can
-/// avoid copies.
-#[macro_export]
-macro_rules! impl_codec {
-    ($($type:ty),* $(,)?) => {
-        $(impl $crate::Codec for $type {
-            fn encode(&self, buf: &mut Vec<u8>) {
-                $crate::state_machine::encode(self, buf);
-            }
-
-            fn decode(bytes: &bytes::Bytes) -> Option<Self> {
-                $crate::state_machine::decode(bytes)
-            }
-        })*
-    };
-}
-
-impl_codec!(u64);
 
 /// A deterministic state machine: the same commands produce the same state and responses.
 ///

@@ -110,6 +110,7 @@ pub enum MigratorCommand {
 
 /// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Response {
     /// The result of a write, from this attempt or an earlier one.
     Done(kvpaxos::Response),
@@ -141,6 +142,7 @@ pub struct WrongGroup {
 
 /// A read-only request to a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Query {
     /// Reads one key.
     Get(Bytes),
@@ -167,6 +169,7 @@ pub enum Query {
 
 /// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum QueryResult {
     /// The key's value and version, if it exists.
     Value(Option<VersionedValue>),

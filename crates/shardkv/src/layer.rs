@@ -10,7 +10,8 @@
 
 use std::fmt::Debug;
 
-use paxosrsm::state_machine;
+use bytes::Bytes;
+use paxosrsm::Codec;
 use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::ExpiredClients;
 
@@ -55,11 +56,14 @@ impl Attachment for () {
 
 /// Decodes `bytes` if they are a message of `layer`.
 #[must_use]
-pub fn decode<T: DeserializeOwned>(layer: u8, bytes: &[u8]) -> Option<T> {
-    state_machine::decode(bytes.strip_prefix(&[layer])?)
+pub fn decode<T: Codec>(layer: u8, bytes: &Bytes) -> Option<T> {
+    bytes.starts_with(&[layer]).then(|| T::decode(bytes))?
 }
 
-/// Implements [`Codec`](paxosrsm::Codec) for an enum of a layer's requests or replies.
+/// Implements [`Codec`] for an enum of a layer's requests or replies.
+///
+/// The enum needs `#[serde(remote = "Self")]`. Serde then derives functions instead of its traits,
+/// which would give the enum the default encoding.
 ///
 /// A wrapper also names the variant that holds the lower layer's enum. That variant must be the last,
 /// and have `#[serde(skip)]`. It keeps the lower layer's encoding, and gets a `From`.
@@ -68,17 +72,23 @@ macro_rules! impl_layer_codec {
     ($layer:expr, $type:ty $(, $variant:ident($lower:ty))?) => {
         impl paxosrsm::Codec for $type {
             fn encode(&self, buf: &mut Vec<u8>) {
+                type Message = $type;
+                #[derive(serde::Serialize)]
+                struct Own<'a>(#[serde(with = "Message")] &'a Message);
                 $(if let Self::$variant(lower) = self {
                     return lower.encode(buf);
                 })?
-                paxosrsm::state_machine::encode(&($layer, self), buf);
+                paxosrsm::state_machine::encode(&($layer, Own(self)), buf);
             }
 
             fn decode(bytes: &bytes::Bytes) -> Option<Self> {
+                type Message = $type;
+                #[derive(serde::Deserialize)]
+                struct Own(#[serde(with = "Message")] Message);
                 $(if *bytes.first()? < $layer {
                     return <$lower>::decode(bytes).map(Self::$variant);
                 })?
-                $crate::layer::decode($layer, bytes)
+                paxosrsm::state_machine::decode(bytes.strip_prefix(&[$layer])?).map(|Own(it)| it)
             }
         }
 

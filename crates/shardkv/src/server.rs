@@ -288,7 +288,7 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
                 self.query_master(&shardmaster::Query::Map(None), seed).await
             }
             MigratorRequest::Report(report) => {
-                let report = shardmaster::Command::Report(report).to_bytes();
+                let report = shardmaster::Command::Report(report);
                 let mut client = RetryingClient::new(self.master.clone(), seed);
                 client.submit_idempotent(report, REQUEST_TIMEOUT).await.ok()
             }

@@ -39,7 +39,7 @@ impl Client {
 
     /// Applies a change at most once, and returns the number of the new configuration.
     pub async fn change(&mut self, change: Change) -> Result<ConfigNum, Error> {
-        let command = Command::Change(change).to_bytes();
+        let command = Command::Change(change);
         let response =
             self.inner.submit(command, self.timeout).await.map_err(ClientError::widen)?;
         match Response::decode(&response) {
@@ -133,7 +133,7 @@ impl Client {
     /// Returns a new, unique id for a client of the sharded store.
     pub async fn register(&mut self) -> Result<ClientId, Error> {
         let command = Command::Register { nonce: net::random_nonce() };
-        let response = self.inner.submit_idempotent(command.to_bytes(), self.timeout).await;
+        let response = self.inner.submit_idempotent(command, self.timeout).await;
         match Response::decode(&response.map_err(ClientError::widen)?) {
             Some(Response::Registered(client)) => Ok(client),
             _ => Err(Error::Malformed),
@@ -142,7 +142,7 @@ impl Client {
 
     /// Turns automatic load-based rebalancing on or off.
     pub async fn set_auto_rebalance(&mut self, is_enabled: bool) -> Result<(), Error> {
-        let command = Command::SetAutoRebalance(is_enabled).to_bytes();
+        let command = Command::SetAutoRebalance(is_enabled);
         self.inner.submit(command, self.timeout).await.map(drop).map_err(ClientError::widen)
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use paxosrsm::{ClientId, impl_codec};
+use paxosrsm::ClientId;
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -284,5 +284,3 @@ impl Overview {
         self.map.draining_groups(&self.installed)
     }
 }
-
-impl_codec!(Command, Response, Query, QueryResult);

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use lockmgr::StartTimestamp;
-use paxosrsm::{Codec, SeqNum, impl_codec};
+use paxosrsm::{Codec, SeqNum};
 use protocol::codec;
 use serde::{Deserialize, Serialize};
 use shardkv::{ShardId, WrongGroup, impl_layer_codec};
@@ -24,6 +24,7 @@ pub const MAX_DECISIONS: usize = 256;
 /// A change to a group's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
 #[strum_discriminants(name(CommandKind), vis(pub(crate)), derive(Deserialize))]
+#[serde(remote = "Self")]
 pub enum Command {
     /// Executes a transaction whose keys are all in this group.
     Exec {
@@ -184,6 +185,7 @@ impl Command {
 
 /// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Response {
     /// The outcome of an `Exec`, from this attempt or an earlier one.
     Outcome(RequestOutcome),
@@ -219,6 +221,7 @@ pub enum Response {
 /// A read-only request to a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
 #[strum_discriminants(name(QueryKind), vis(pub(crate)), derive(Deserialize))]
+#[serde(remote = "Self")]
 pub enum Query {
     /// Reads these keys atomically.
     Read(Vec<Bytes>),
@@ -252,6 +255,7 @@ pub enum Query {
 
 /// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum QueryResult {
     /// The values, in the order of the requested keys.
     Read(Vec<ReadResult>),
@@ -321,4 +325,3 @@ impl_layer_codec!(LAYER, Command, Shardkv(shardkv::Command));
 impl_layer_codec!(LAYER, Response, Shardkv(shardkv::Response));
 impl_layer_codec!(LAYER, Query, Shardkv(shardkv::Query));
 impl_layer_codec!(LAYER, QueryResult, Shardkv(shardkv::QueryResult));
-impl_codec!(StuckTxn);

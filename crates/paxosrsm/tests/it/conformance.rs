@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, SeqNum, Sessions,
+    ClientId, Raw, SeqNum, Sessions,
     conformance::{self, CommandRecorder},
     sessions::Command,
 };
@@ -10,8 +10,8 @@ use paxosrsm::{
 #[test]
 fn command_recorder_passes_state_machine_suite() {
     let words = ["", "a", "b", "a", "a longer one"];
-    let commands = words.map(Bytes::from);
-    conformance::state_machine(CommandRecorder::default, &commands, &[Bytes::new()]);
+    let commands = words.map(Bytes::from).map(Raw);
+    conformance::state_machine(CommandRecorder::default, &commands, &[Raw::default()]);
 }
 
 #[test]
@@ -19,7 +19,7 @@ fn sessions_pass_state_machine_suite() {
     let execute = |client, seq, command: &'static str| Command::Execute {
         client: ClientId::lowest(client),
         seq: SeqNum(seq),
-        command: Bytes::from_static(command.as_bytes()),
+        command: Raw(Bytes::from_static(command.as_bytes())),
     };
     let commands = [
         execute(1, 1, "too early"),
@@ -34,5 +34,5 @@ fn sessions_pass_state_machine_suite() {
         execute(3, 8, "stale"),
     ];
     let initial = || Sessions::with_limit(CommandRecorder::default(), 2);
-    conformance::state_machine(initial, &commands, &[Bytes::new()]);
+    conformance::state_machine(initial, &commands, &[Raw::default()]);
 }

@@ -39,7 +39,7 @@ static GLOBAL_COUNTER: AtomicU64 = AtomicU64::new(0);
 impl<const FLAW: u8> StateMachine for WordList<FLAW> {
     type Command = Bytes;
     type Response = u64;
-    type Query = Bytes;
+    type Query = ();
     type QueryResult = Bytes;
     type Scheduler = ();
 
@@ -54,7 +54,7 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
         }
     }
 
-    fn query(&self, _: Bytes) -> Bytes {
+    fn query(&self, (): ()) -> Bytes {
         self.query_count.set(self.query_count.get() + 1);
         self.last.clone()
     }
@@ -100,7 +100,7 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
 fn run_suite<const FLAW: u8>() {
     let words = ["", "a", "b", "a", "a longer one", "c", "d", "e", "f", "g", "h", "i", "j", "k"];
     let commands = words.map(Bytes::from);
-    conformance::state_machine(WordList::<FLAW>::default, &commands, &[Bytes::new()]);
+    conformance::state_machine(WordList::<FLAW>::default, &commands, &[()]);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use protocol::{NodeId, Rng, SeqNum};
 use sim::Golden;
 
 use paxosrsm::{
+    Raw,
     conformance::CommandRecorder,
     consensus::{RequestError, Role, Slot, Status},
     message::{
@@ -36,14 +37,14 @@ fn stored_formats_match_golden_bytes() {
     let mut golden = golden_file("formats");
     let (client, seq) = (ClientId::lowest(0x0102), SeqNum(3));
     golden.section("session commands, which wrap a command of the state machine");
-    let variants = sim::variants!(Command<Bytes>:
+    let variants = sim::variants!(Command<Raw>:
         "register" => Command::Register { .. },
         "execute" => Command::Execute { .. },
         "idempotent" => Command::Idempotent(_),
     );
-    let execute = Command::Execute { client, seq, command: Bytes::from("hi") };
+    let execute = Command::Execute { client, seq, command: Raw(Bytes::from("hi")) };
     let commands =
-        [Command::Register { nonce: 0 }, execute, Command::Idempotent(Bytes::from("hi"))];
+        [Command::Register { nonce: 0 }, execute, Command::Idempotent(Raw(Bytes::from("hi")))];
     golden.add_all(&commands, variants, encode, decode);
     golden.section("session responses");
     let variants = sim::variants!(Response<u64>:
@@ -77,7 +78,7 @@ fn stored_formats_match_golden_bytes() {
     sessions.apply(Command::Register { nonce: 0 });
     sessions.apply(Command::Register { nonce: 0 });
     let (client, seq) = (ClientId::lowest(1), SeqNum(1));
-    sessions.apply(Command::Execute { client, seq, command: Bytes::from("hi") });
+    sessions.apply(Command::Execute { client, seq, command: Raw(Bytes::from("hi")) });
     let snapshot = sessions.snapshot().into_bytes();
     let restored = Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot.clone()))
         .expect("a valid snapshot");
@@ -252,10 +253,10 @@ fn decoding_random_bytes_never_panics() {
             *tag %= 6; // Most other tags are rejected immediately.
         }
         let random_bytes = Bytes::from(random_bytes);
-        if let Some(command) = Command::<Bytes>::decode(&random_bytes) {
+        if let Some(command) = Command::<Raw>::decode(&random_bytes) {
             assert_eq!(command.to_bytes(), random_bytes);
         }
-        if let Some(response) = Response::<Bytes>::decode(&random_bytes) {
+        if let Some(response) = Response::<Raw>::decode(&random_bytes) {
             assert_eq!(response.to_bytes(), random_bytes);
         }
         // A checksum protects snapshots, but `restore` must still tolerate any input.

@@ -5,7 +5,7 @@ use paxos::{Slot, core::Paxos};
 use protocol::{DurableCore, Lsn, NodeId, Time};
 
 use paxosrsm::{
-    Config, Replica, Restored,
+    Codec, Config, Replica, Restored,
     message::{Reply, Request},
     state_machine::StateMachine,
 };
@@ -24,7 +24,8 @@ fn large_query_results_are_spread_over_steps() {
         .expect("valid options");
     // Every query returns the last word.
     let mut words = WordList::<NO_FLAW>::default();
-    words.apply(Bytes::from(vec![b'.'; MIB]));
+    let word = Bytes::from(vec![b'.'; MIB]);
+    words.apply(word.clone());
     let replica = Replica::new(Config::new(ME), paxos, Restored::initial(words));
     let mut node = sim::Driver::new(DurableCore::new(ME, replica, Lsn(0)));
     node.run_until(Time::ZERO.plus(std::time::Duration::from_secs(5)));
@@ -36,7 +37,7 @@ fn large_query_results_are_spread_over_steps() {
         node.run_until(node.now.max(node.durable_core.deadline().expect("a leader has a timer")));
         assert!(node.replies.len() <= 4, "{} MiB were answered in one step", node.replies.len());
         for (request_id, reply) in node.replies.drain(..) {
-            assert!(matches!(reply, Reply::Done(done) if done.bytes.len() == MIB));
+            assert!(matches!(reply, Reply::Done(done) if done.bytes == word.to_bytes()));
             answered.push(request_id);
         }
     }

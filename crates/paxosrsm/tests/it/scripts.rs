@@ -5,7 +5,7 @@ use std::error::Error;
 use bytes::Bytes;
 use goldenscript::{Context, Runner};
 use paxosrsm::{
-    ClientId, Codec, Config, Replica, Restored, SeqNum, Sessions, SingleNode,
+    ClientId, Codec, Config, Raw, Replica, Restored, SeqNum, Sessions, SingleNode,
     conformance::CommandRecorder,
     message::{Output, Reply, Request},
     sessions::{Command, Response},
@@ -36,7 +36,7 @@ impl Harness {
         Self { node, snapshot: Bytes::new() }
     }
 
-    fn submit(&mut self, command: &Command<Bytes>) {
+    fn submit(&mut self, command: &Command<Raw>) {
         self.node.submit(None, Request::command(command.to_bytes()));
     }
 
@@ -81,7 +81,7 @@ impl Runner for Harness {
             "execute" => self.submit(&Command::Execute {
                 client: ClientId::lowest(next_arg()?.parse()?),
                 seq: SeqNum(next_arg()?.parse()?),
-                command: next_arg()?.into(),
+                command: Raw(next_arg()?.into()),
             }),
             "sync" => self.node.sync(),
             "snapshot" => {

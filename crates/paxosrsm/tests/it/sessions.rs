@@ -4,6 +4,7 @@ use bytes::Bytes;
 use protocol::SeqNum;
 
 use paxosrsm::{
+    Raw,
     conformance::CommandRecorder,
     sessions::{ClientId, Command, Response, Sessions},
     state_machine::{Codec, StateMachine},
@@ -23,7 +24,7 @@ fn execute(
     command: &str,
 ) -> Response<u64> {
     let seq = SeqNum(seq);
-    sessions.apply(Command::Execute { client, seq, command: Bytes::from(command.to_owned()) })
+    sessions.apply(Command::Execute { client, seq, command: Raw(Bytes::from(command.to_owned())) })
 }
 
 fn snapshot_and_restore(sessions: &Sessions<CommandRecorder>) -> Sessions<CommandRecorder> {
@@ -120,7 +121,7 @@ fn eviction_is_identical_on_all_replicas() {
                 Command::Execute {
                     client,
                     seq: SeqNum(step / 50 + rng.below(3)),
-                    command: Bytes::from("x"),
+                    command: Raw(Bytes::from("x")),
                 }
             };
             // Only one replica looks up cached responses, some for commands that are never logged.

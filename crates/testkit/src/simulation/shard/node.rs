@@ -6,7 +6,7 @@ mod group;
 mod scheduler;
 
 use bytes::Bytes;
-use paxosrsm::{Codec, LazySnapshot, Sessions, SnapshotReader, StateMachine, sessions};
+use paxosrsm::{Codec, LazySnapshot, Raw, Sessions, SnapshotReader, StateMachine, sessions};
 use protocol::{Gid, NodeId};
 use shardmaster::ShardMaster;
 
@@ -38,20 +38,6 @@ const FACTORIES: &[Factory] = &[
 
 /// The first byte of the shardmaster's snapshot. That of a group is the number of its layer.
 const MASTER_TAG: u8 = u8::MAX;
-
-/// An encoded command, query or result, passed through unchanged.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Raw(pub Bytes);
-
-impl Codec for Raw {
-    fn encode(&self, into: &mut Vec<u8>) {
-        into.extend_from_slice(&self.0);
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        Some(Self(bytes.clone()))
-    }
-}
 
 #[derive(Debug)]
 pub enum Machine {
