@@ -5,26 +5,25 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use bytes::Bytes;
 use futures_util::{
     FutureExt,
     future::{join, join_all, select_ok},
 };
 use net::{Addr, CallError, Identity, Network, PeerTransport, Peers, limits::CONNECT_TIMEOUT};
 use paxosrsm::{
-    Codec, RetryingClient,
+    Client, Codec, Service, Sessions,
     consensus::Role,
     message::{NodeStatus, ReplicaStatus},
 };
 use protocol::{Gid, NodeId, Time};
-use shardmaster::{Query, QueryResult};
+use shardmaster::{Query, QueryResult, ShardMaster};
 use tokio::time::Instant;
 
 use crate::{
     health::{Activity, GroupStatus},
     message::{self, CALL_TIMEOUT, Failure, Reply, Request},
     overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
-    registry::{Command, FIRST_SET, GroupId, Refusal, Registry, Response},
+    registry::{Command, FIRST_SET, GroupId, Refusal, Registry},
 };
 
 /// One connection to each service of each node, opened on first use. Each call takes the addresses
@@ -33,7 +32,7 @@ pub(crate) struct Connections {
     network: Arc<dyn Network>,
     nodes: Peers<Request, Reply>,
     groups: paxosrsm::Connections<shardkv::Group>,
-    registry: paxosrsm::Connections<Registry>,
+    registry: paxosrsm::Connections<Sessions<Registry>>,
     shardmaster: shardmaster::Connections,
     locks: paxosrsm::Connections<lockmgr::LockStateMachine>,
     /// The version of the registry that each node has last reported.
@@ -45,6 +44,12 @@ pub(crate) struct Connections {
 pub(crate) fn addrs_of(registry: &Registry, gid: Gid) -> BTreeMap<NodeId, Addr> {
     let addr = |node| Some((node, registry.nodes.get(&node)?.address.as_str().into()));
     registry.nodes_of(gid).filter_map(addr).collect()
+}
+
+fn client<S: Service>(connections: paxosrsm::Connections<Sessions<S>>) -> Client<S> {
+    let mut client = Client::with_connections(connections, net::random_nonce());
+    client.timeout = CALL_TIMEOUT;
+    client
 }
 
 impl Connections {
@@ -122,17 +127,20 @@ impl Connections {
     }
 
     /// Returns a client of the registry that asks only `node` or, with `None`, the whole first set.
-    fn registry_client(&self, known: &Registry, node: Option<NodeId>) -> Option<RetryingClient> {
+    fn registry_client(&self, known: &Registry, node: Option<NodeId>) -> Client<Registry> {
         let mut addrs = addrs_of(known, FIRST_SET);
         addrs.retain(|other, _| node.is_none_or(|node| node == *other));
-        let connections = self.registry.to_group(Gid::NONE, &addrs);
-        (!addrs.is_empty()).then(|| RetryingClient::new(connections, net::random_nonce()))
+        client(self.registry.to_group(Gid::NONE, &addrs))
+    }
+
+    /// Returns a client of the shardmaster.
+    pub(crate) fn shardmaster(&self, known: &Registry) -> Client<ShardMaster> {
+        client(self.shardmaster.to_group(Gid::NONE, &addrs_of(known, FIRST_SET)))
     }
 
     /// Reads the registry linearizably, through `node` if the caller knows the leader.
     pub(crate) async fn read(&self, known: &Registry, node: Option<NodeId>) -> Option<Registry> {
-        let mut client = self.registry_client(known, node)?;
-        Registry::decode(&client.query(Bytes::new(), CALL_TIMEOUT).await.ok()?)
+        self.registry_client(known, node).query(()).await.ok()
     }
 
     /// Like [`read`](Self::read), but asks all nodes at once, so that a silent one costs no time.
@@ -149,9 +157,7 @@ impl Connections {
         node: Option<NodeId>,
         command: &Command,
     ) -> Option<Result<(), Refusal>> {
-        let mut client = self.registry_client(known, node)?;
-        let response = client.submit_without_session(command.to_bytes(), CALL_TIMEOUT).await;
-        Some(Response::decode(&response.ok()?)?.0)
+        Some(self.registry_client(known, node).submit(command.clone()).await.ok()?.0)
     }
 
     /// Asks every node and replica once, at the addresses of `book`. If the caller is a node, this also

@@ -10,7 +10,7 @@ use net::{
     Addr, Identity, Network,
     handshake::{INFO_SERVICE, fetch_info},
 };
-use paxosrsm::{client_service::RequestValidator, message::NodeStatus};
+use paxosrsm::{Sessions, client_service::RequestValidator, message::NodeStatus};
 use protocol::{Gid, NodeId};
 
 use crate::{
@@ -89,7 +89,7 @@ impl Probe {
             Hosted::Groups(groups) => {
                 groups.iter().for_each(|it| node.add_group(network, addr, *it))
             }
-            Hosted::Kvpaxos => node.add::<kvpaxos::Store>(network, addr, "kv", Gid::NONE),
+            Hosted::Kvpaxos => node.add::<Sessions<kvpaxos::Store>>(network, addr, "kv", Gid::NONE),
         }
         join_all(node.replicas.iter_mut().map(|replica| replica.ask(info.node))).await;
         Ok(node)
@@ -130,8 +130,10 @@ impl Probe {
         let (name, gid) = (&group.label(), group.gid());
         match group {
             GroupId::Shards(_) => self.add::<shardkv::Group>(network, addr, name, gid),
-            GroupId::Registry => self.add::<Registry>(network, addr, name, gid),
-            GroupId::Shardmaster => self.add::<shardmaster::ShardMaster>(network, addr, name, gid),
+            GroupId::Registry => self.add::<Sessions<Registry>>(network, addr, name, gid),
+            GroupId::Shardmaster => {
+                self.add::<Sessions<shardmaster::ShardMaster>>(network, addr, name, gid)
+            }
             GroupId::Locks => self.add::<lockmgr::LockStateMachine>(network, addr, name, gid),
         }
     }

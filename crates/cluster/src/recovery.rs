@@ -65,7 +65,7 @@ pub struct StoppedNode {
 
 /// The replicas that only the first set has.
 struct Services {
-    registry: Survivor<Registry>,
+    registry: Survivor<Sessions<Registry>>,
     shardmaster: Survivor<Sessions<ShardMaster>>,
     locks: Survivor<LockStateMachine>,
 }
@@ -130,7 +130,7 @@ impl StoppedNode {
         self.files.check_others_are_down(network).await?;
         let mut view = self.survey(network, self.files.file.registry.clone(), addrs).await?;
         // The copies of the nodes are committed, so they win over a log with the same version.
-        let logged = self.services.as_mut().map(|it| it.registry.machine_mut().clone());
+        let logged = self.services.as_mut().map(|it| it.registry.machine_mut().machine().clone());
         if let Some(logged) = logged.filter(|it| it.version > view.registry.version) {
             view = self.survey(network, logged, addrs).await?;
         }
@@ -281,7 +281,7 @@ impl Services {
         let others = Vec::from_iter(registry.nodes_of(FIRST_SET).filter(|node| *node != file.id));
         registry.displaced.extend(others);
         registry.skip_ids();
-        self.registry.machine_mut().clone_from(&registry);
+        self.registry.machine_mut().machine_mut().clone_from(&registry);
         file.registry = registry;
         Ok(remarks)
     }
@@ -300,7 +300,7 @@ impl Files {
     fn read_services(&mut self) -> Result<Services, RecoveryError> {
         let shardmaster = ShardMaster::new(<_>::default(), shardmaster::DEFAULT_SHARDS);
         Ok(Services {
-            registry: self.read(GroupId::Registry, Registry::default())?,
+            registry: self.read(GroupId::Registry, Sessions::new(Registry::default()))?,
             shardmaster: self.read(GroupId::Shardmaster, Sessions::new(shardmaster))?,
             locks: self.read(GroupId::Locks, LockStateMachine::default())?,
         })

@@ -17,11 +17,7 @@ use std::{
     fmt,
 };
 
-use bytes::Bytes;
-use paxosrsm::{
-    Codec, LazySnapshot, RequestError, SnapshotReader, StateMachine,
-    client_service::RequestValidator, read_serde,
-};
+use paxosrsm::{RequestError, Service};
 use protocol::{ClusterId, DiskId, Gid, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +31,6 @@ pub const MAX_NAME_BYTES: usize = paxos::MAX_ADDRESS_BYTES;
 const SKIPPED_IDS: u16 = 1_000;
 /// The number of versions that [`Registry::skip_ids`] skips.
 const SKIPPED_VERSIONS: u64 = 1_000_000;
-/// The first byte of a snapshot.
-const FORMAT_VERSION: u8 = 1;
 
 /// The nodes and replica sets of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,12 +171,13 @@ pub enum Refusal {
     Invalid,
 }
 
-impl StateMachine for Registry {
+impl Service for Registry {
     type Command = Command;
     type Response = Response;
     type Query = ();
     type QueryResult = Self;
-    type Scheduler = ();
+
+    const NAME: &'static str = "registry";
 
     fn apply(&mut self, Command(version, change): Command) -> Response {
         // Other nodes can reach the founder before it has logged the first change.
@@ -198,12 +193,13 @@ impl StateMachine for Registry {
         self.clone()
     }
 
-    fn snapshot(&self) -> LazySnapshot {
-        LazySnapshot::from_serde(FORMAT_VERSION, self.clone())
+    /// Only nodes change the registry, because they check what it cannot.
+    fn validate_command(sender: Option<NodeId>, _: &Command) -> Result<(), RequestError> {
+        sender.map(drop).ok_or(RequestError::Malformed)
     }
 
-    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
-        read_serde(FORMAT_VERSION, input)
+    fn is_idempotent(_: &Command) -> bool {
+        true
     }
 }
 
@@ -447,18 +443,5 @@ impl fmt::Display for GroupId {
             Self::Shardmaster => f.write_str("shardmaster"),
             Self::Locks => f.write_str("locks"),
         }
-    }
-}
-
-/// Anyone may read the registry. Only nodes change it, because they check what it cannot.
-impl RequestValidator for Registry {
-    const SERVICE: &'static str = "registry";
-
-    fn validate_command(node: Option<NodeId>, command: &Bytes) -> Result<(), RequestError> {
-        node.and(Command::decode(command)).map(drop).ok_or(RequestError::Malformed)
-    }
-
-    fn validate_query(_: Option<NodeId>, _: &Bytes) -> Result<(), RequestError> {
-        Ok(())
     }
 }

@@ -17,7 +17,7 @@ use net::{
     handshake::read_hello,
     limits::{HANDSHAKE_TIMEOUT, MAX_HANDSHAKES, MIN_ACCEPT_BACKOFF},
 };
-use paxosrsm::client_service::RequestValidator;
+use paxosrsm::{Service, client_service::RequestValidator};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -36,8 +36,8 @@ pub(crate) struct Router {
 pub(crate) fn services(group: GroupId) -> (&'static str, &'static str) {
     match group {
         GroupId::Shards(_) => (shardkv::Group::SERVICE, "shards-replica"),
-        GroupId::Registry => (Registry::SERVICE, "registry-replica"),
-        GroupId::Shardmaster => (shardmaster::ShardMaster::SERVICE, "master-replica"),
+        GroupId::Registry => (Registry::NAME, "registry-replica"),
+        GroupId::Shardmaster => (shardmaster::ShardMaster::NAME, "master-replica"),
         GroupId::Locks => (lockmgr::LockStateMachine::SERVICE, "lock-replica"),
     }
 }

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use net::{ConnectionLimits, Role};
 use paxosrsm::{
-    ConsensusEngine, RequestError, client_service::RequestValidator, server::OpenError,
-    storage::NodeStorage,
+    Builder, ConsensusEngine, RequestError, client_service::RequestValidator, server::OpenError,
 };
 use protocol::NodeId;
 use shardkv::{
@@ -21,10 +20,10 @@ use crate::{Command, LAYER, Query, Store};
 ///
 /// As for [`shardkv::server::open`].
 pub async fn open<E: ConsensusEngine>(
+    builder: Builder<E>,
     options: NodeOptions,
-    groups: Vec<(E, NodeStorage)>,
 ) -> Result<Node, OpenError> {
-    txn2pc::server::open_wrapped(options, groups, Store::new).await
+    txn2pc::server::open_wrapped(builder, options, Store::new).await
 }
 
 /// Clients may list and watch, and administrators may back up and restore. The rest comes from the

@@ -7,9 +7,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use kvpaxos::{Client, Connections, Expect, server};
+use kvpaxos::{Client, Connections, Expect, Store};
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{Config, NetworkConfig, paxos, storage::NodeStorage};
+use paxosrsm::{NodeAddrs, Server};
 use protocol::NodeId;
 
 const CLIENT_SEED: u64 = 1;
@@ -21,11 +21,9 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let addrs: BTreeMap<NodeId, Addr> =
         ids.clone().map(|id| (id, Addr::from(format!("server {id}")))).collect();
     let mut servers = BTreeMap::new();
-    for me in ids.clone() {
-        let engine = paxos::Config::new(me, ids.clone());
-        let network_config = NetworkConfig::new(&network, me, addrs.clone());
-        let storage = NodeStorage::in_memory(network_config.seed);
-        servers.insert(me, server::open(engine, Config::new(me), storage, network_config).await?);
+    for me in ids {
+        let builder = Server::builder(me, NodeAddrs(addrs.clone())).network(network.clone());
+        servers.insert(me, builder.in_memory().start(Store::default()).await?);
     }
     let connections = Connections::new(network, addrs, CLIENT_SEED);
     let mut client = Client::new(connections.clone(), CLIENT_SEED);

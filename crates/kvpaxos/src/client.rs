@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use paxosrsm::{Codec, RetryingClient};
+use net::ClientError;
+use paxosrsm::Sessions;
 
 use crate::{
     Page, Scan, Version,
@@ -12,15 +13,15 @@ use crate::{
 };
 
 /// Connections to the servers of a store, which any number of clients can share.
-pub type Connections = paxosrsm::Connections<Store>;
+pub type Connections = paxosrsm::Connections<Sessions<Store>>;
 
 /// The error of an operation, which tells whether the operation may have been applied.
-pub type Error = net::ClientError;
+pub type Error = ClientError;
 
 /// A client with one request in flight. It finds the leader and retries without applying a write
 /// twice.
 pub struct Client {
-    inner: RetryingClient,
+    inner: paxosrsm::Client<Store>,
     /// The time limit of an operation, including all retries. Default: 5 seconds.
     pub timeout: Duration,
 }
@@ -29,8 +30,8 @@ impl Client {
     /// Creates a client. `seed` randomizes its retries, and should differ between clients.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        let inner = RetryingClient::new(connections, seed);
-        Self { inner, timeout: Duration::from_secs(5) }
+        let inner = paxosrsm::Client::with_connections(connections, seed);
+        Self { timeout: inner.timeout, inner }
     }
 
     /// Sets `key` to `value` and returns the new version.
@@ -64,7 +65,7 @@ impl Client {
 
     /// Returns the value and version of `key`. The read is linearizable.
     pub async fn get(&mut self, key: Bytes) -> Result<Option<VersionedValue>, Error> {
-        match self.query(&Query::Get(key)).await? {
+        match self.query(Query::Get(key)).await? {
             QueryResult::One(value) => Ok(value),
             _ => Err(Error::Malformed),
         }
@@ -98,7 +99,7 @@ impl Client {
             return Ok(Vec::new());
         }
         let count = keys.len();
-        match self.query(&Query::GetMany(keys)).await? {
+        match self.query(Query::GetMany(keys)).await? {
             QueryResult::Many(values) if values.len() == count => Ok(values),
             _ => Err(Error::Malformed),
         }
@@ -108,29 +109,23 @@ impl Client {
     ///
     /// To list the whole range, repeat the call from [`Page::next`] until that is `None`.
     pub async fn scan(&mut self, scan: Scan) -> Result<Page, Error> {
-        match self.query(&Query::Scan(scan)).await? {
+        match self.query(Query::Scan(scan)).await? {
             QueryResult::Page(page) => Ok(page),
             _ => Err(Error::Malformed),
         }
     }
 
-    async fn query(&mut self, query: &Query) -> Result<QueryResult, Error> {
-        if !query.is_within_limits() {
-            return Err(Error::TooLarge);
-        }
-        let result = self.inner.query(query.to_bytes(), self.timeout).await?;
-        match QueryResult::decode(&result) {
-            Some(QueryResult::TooLarge) => Err(Error::ReplyTooLarge),
-            decoded => decoded.ok_or(Error::Malformed),
+    async fn query(&mut self, query: Query) -> Result<QueryResult, Error> {
+        self.inner.timeout = self.timeout;
+        match self.inner.query(query).await.map_err(ClientError::widen)? {
+            QueryResult::TooLarge => Err(Error::ReplyTooLarge),
+            result => Ok(result),
         }
     }
 
     async fn submit(&mut self, command: Command) -> Result<Response, Error> {
-        if !command.is_within_limits() {
-            return Err(Error::TooLarge);
-        }
-        let response = self.inner.submit(command, self.timeout).await?;
-        Response::decode(&response).ok_or(Error::OutcomeUnknown)
+        self.inner.timeout = self.timeout;
+        self.inner.submit(command).await.map_err(ClientError::widen)
     }
 }
 

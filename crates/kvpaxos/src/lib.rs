@@ -1,7 +1,7 @@
 //! A linearizable key/value store, replicated by one Paxos group.
 //!
-//! Keys and values are byte strings. Start each replica with [`server::open`], then use a
-//! [`Client`]; `examples/quickstart.rs` does both in one process.
+//! Keys and values are byte strings. Start each replica as a [`paxosrsm::Server`] of a [`Store`], then
+//! use a [`Client`]; `examples/quickstart.rs` does both in one process.
 //!
 //! ```
 //! use kvpaxos::{Client, Connections, Error};
@@ -39,12 +39,11 @@
 //!
 //! # Where to start reading
 //!
-//! `state_machine.rs` for the operations and `command.rs` for their encodings, then [`server`] and
+//! `state_machine.rs` for the operations and `command.rs` for their encodings, then
 //! [`Client`]. The map itself is the crate `table`. `docs/kvpaxos.md` explains the design.
 
 mod client;
 mod command;
-pub mod server;
 mod state_machine;
 
 pub use client::{Client, Connections, Error};

@@ -6,7 +6,8 @@
 #![deny(clippy::disallowed_methods)]
 
 use bytes::Bytes;
-use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
+use paxosrsm::{LazySnapshot, RequestError, Service, SnapshotReader, read_serde};
+use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 use table::{Entry, MAX_VALUE, Table, Write};
 
@@ -69,12 +70,13 @@ pub struct Store {
     freed_bytes: u64,
 }
 
-impl StateMachine for Store {
+impl Service for Store {
     type Command = Command;
     type Response = Response;
     type Query = Query;
     type QueryResult = QueryResult;
-    type Scheduler = ();
+
+    const NAME: &'static str = "kv";
 
     fn apply(&mut self, command: Command) -> Response {
         let before = self.table.bytes();
@@ -100,6 +102,14 @@ impl StateMachine for Store {
             Query::GetMany(keys) => self.get_many(&keys),
             Query::Scan(scan) => QueryResult::Page(scan.read([&self.table])),
         }
+    }
+
+    fn validate_command(_: Option<NodeId>, command: &Command) -> Result<(), RequestError> {
+        command.is_within_limits().then_some(()).ok_or(RequestError::TooLarge)
+    }
+
+    fn validate_query(query: &Query) -> Result<(), RequestError> {
+        query.is_within_limits().then_some(()).ok_or(RequestError::TooLarge)
     }
 
     fn snapshot(&self) -> LazySnapshot {

@@ -4,11 +4,10 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use net::ConnectionLimits;
 use paxosrsm::{
-    Codec, Config, ConsensusEngine, NetworkConfig, RequestError,
-    client_service::{self, RequestValidator},
+    Builder, Codec, ConsensusEngine, RequestError,
+    client_service::RequestValidator,
     message::{Reply, Request},
-    server::{OpenError, ReplicaHandle, ReplicaNode, RunningReplica, open_all},
-    storage::NodeStorage,
+    server::{self, OpenError, ReplicaHandle, ReplicaNode, RunningReplica},
 };
 use protocol::NodeId;
 
@@ -52,17 +51,10 @@ impl RequestValidator for LockStateMachine {
 ///
 /// If the replica cannot be recovered, or its address is not available.
 pub async fn open<E: ConsensusEngine>(
-    engine: E,
-    config: Config,
-    storage: NodeStorage,
-    network_config: NetworkConfig,
+    builder: Builder<E>,
     policy: Policy,
 ) -> Result<ReplicaNode<E>, OpenError> {
-    let log = storage.wal.clone();
-    let groups = vec![(engine, storage, LockStateMachine::default())];
-    let mount =
-        |server, handles: &_| client_service::mount::<E, LockStateMachine>(server, handles, log);
-    let (node, mut replicas) = open_all(groups, config, network_config, mount).await?;
+    let (node, mut replicas) = server::open(builder, |_| LockStateMachine::default()).await?;
     let RunningReplica { handle, mut notifications, .. } = replicas.remove(0);
     let mut node = node.with_handle(handle.clone());
     node.tasks.spawn(async move {

@@ -29,10 +29,21 @@ impl FromStr for HostPort {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeAddrs(pub BTreeMap<NodeId, Addr>);
 
-impl FromStr for NodeAddrs {
-    type Err = String;
+/// The reason why a text is no list of [`NodeAddrs`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ParseAddrsError(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for NodeAddrs {
+    type Err = ParseAddrsError;
+
+    fn from_str(text: &str) -> Result<Self, ParseAddrsError> {
+        Self::parse(text).map_err(ParseAddrsError)
+    }
+}
+
+impl NodeAddrs {
+    fn parse(text: &str) -> Result<Self, String> {
         let mut addresses = BTreeMap::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             let (id, addr) = part.split_once('=').ok_or_else(|| {

@@ -216,17 +216,18 @@ impl Clerk {
     }
 
     /// Starts a command that is applied at most once, registering a session first if necessary.
-    pub fn submit(&mut self, command: impl Codec) -> Attempt {
+    pub fn submit(&mut self, command: &impl Codec) -> Attempt {
         self.seq.0 += 1;
         // Without a session the id is a placeholder, which `rewrite_header` replaces.
         let (client, seq) = (self.client.unwrap_or_default(), self.seq);
-        self.start(RequestKind::Session, Command::Execute { client, seq, command }.to_bytes())
+        let header = Command::Execute { client, seq, command: () };
+        self.start(RequestKind::Session, encode(&header, command))
     }
 
     /// Starts a command that bypasses deduplication. Every attempt may be applied, so the command
     /// must be safe to repeat.
-    pub fn submit_idempotent(&mut self, command: impl Codec) -> Attempt {
-        self.start(RequestKind::Idempotent, Command::Idempotent(command).to_bytes())
+    pub fn submit_idempotent(&mut self, command: &impl Codec) -> Attempt {
+        self.start(RequestKind::Idempotent, encode(&Command::Idempotent(()), command))
     }
 
     /// Starts a command for a state machine that is not wrapped in [`Sessions`](crate::Sessions).
@@ -387,4 +388,12 @@ impl Clerk {
         let delay = self.backoff.after_failure(&mut self.rng);
         NextStep::Retry(self.attempt(delay))
     }
+}
+
+/// Encodes `command` in place of the `()` of `header`, which comes last and has no bytes.
+fn encode(header: &Command<()>, command: &impl Codec) -> Bytes {
+    let mut bytes = Vec::with_capacity(64);
+    header.encode(&mut bytes);
+    command.encode(&mut bytes);
+    bytes.into()
 }

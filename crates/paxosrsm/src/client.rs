@@ -1,4 +1,4 @@
-//! The async client of a replicated state machine: shared connections and the retry loop.
+//! The connections to a group and the retry loop, below the typed [`Client`](crate::Client).
 
 mod admin;
 mod directory;
@@ -20,7 +20,6 @@ use crate::{
     consensus::{RequestError, Slot},
     message::{ClientRequest, Never, NodeStatus, Reply, Request},
     snapshot::Digest,
-    state_machine::Codec,
 };
 use directory::Directory;
 pub use directory::Lookup;
@@ -28,7 +27,7 @@ pub use directory::Lookup;
 /// The time after which a client tries another server. [`net::attempt_timeout`] extends it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// A client that sends one request at a time, and retries it until it succeeds or times out.
+/// A client of a [`StateMachine`](crate::StateMachine), which sends one request at a time and retries it.
 ///
 /// Results are in the state machine's encoding. A [`ClientError`] tells whether the request may
 /// have been applied.
@@ -54,58 +53,45 @@ impl RetryingClient {
         &self.connections
     }
 
-    /// Submits a command, which is applied at most once despite retries.
-    pub async fn submit(
-        &mut self,
-        command: impl Codec,
-        timeout: Duration,
-    ) -> Result<Bytes, ClientError> {
-        let first = self.clerk.submit(command);
-        self.run(first, timeout).await
-    }
-
-    /// Submits a command that is safe to repeat, bypassing deduplication.
-    pub async fn submit_idempotent(
-        &mut self,
-        command: impl Codec,
-        timeout: Duration,
-    ) -> Result<Bytes, ClientError> {
-        let first = self.clerk.submit_idempotent(command);
-        self.run(first, timeout).await
-    }
-
-    /// Submits a command to a state machine that is not wrapped in [`Sessions`](crate::Sessions).
+    /// Submits an encoded command. Each retry may be logged, so the state machine must detect them.
     pub async fn submit_without_session(
         &mut self,
         command: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, ClientError> {
         let first = self.clerk.submit_without_session(command);
-        self.run(first, timeout).await
+        self.connections.retry(&mut self.clerk, first, Retries::new(timeout)).await
     }
 
     /// Runs a linearizable query.
     pub async fn query(&mut self, query: Bytes, timeout: Duration) -> Result<Bytes, ClientError> {
         let first = self.clerk.query(query);
-        self.run(first, timeout).await
+        self.connections.retry(&mut self.clerk, first, Retries::new(timeout)).await
     }
+}
 
-    async fn run(&mut self, mut attempt: Attempt, timeout: Duration) -> Result<Bytes, ClientError> {
-        let mut retries = Retries::new(timeout);
+impl Connections<()> {
+    /// Carries out the attempts of a clerk's request, until it ends or its time is up.
+    pub(crate) async fn retry(
+        &self,
+        clerk: &mut Clerk,
+        mut attempt: Attempt,
+        mut retries: Retries,
+    ) -> Result<Bytes, ClientError> {
         let mut is_retry = false;
         while retries.back_off(attempt.delay).await {
-            if is_retry && self.connections.is_misconfigured() {
+            if is_retry && self.is_misconfigured() {
                 break;
             }
             is_retry = true;
-            match &self.connections.directory {
+            match &self.directory {
                 Some(directory) => {
-                    attempt = self.clerk.set_members(&directory.newest.borrow()).unwrap_or(attempt)
+                    attempt = clerk.set_members(&directory.newest.borrow()).unwrap_or(attempt)
                 }
                 None => attempt.request.membership = None,
             }
-            let result = self.connections.attempt(attempt.to, attempt.request, &mut retries).await;
-            match self.clerk.on_result(result) {
+            let result = self.attempt(attempt.to, attempt.request, &mut retries).await;
+            match clerk.on_result(result) {
                 NextStep::Retry(next) => attempt = next,
                 NextStep::Done(bytes) => return Ok(bytes),
                 NextStep::OutcomeUnknown => return Err(ClientError::OutcomeUnknown),
@@ -116,8 +102,8 @@ impl RetryingClient {
                 NextStep::Error(_) => return Err(retries.refusal()),
             }
         }
-        let error = retries.give_up(self.clerk.may_have_applied());
-        self.clerk.abandon();
+        let error = retries.give_up(clerk.may_have_applied());
+        clerk.abandon();
         Err(error)
     }
 }
@@ -235,6 +221,20 @@ impl<V> Connections<V> {
     #[must_use]
     pub fn cluster(&self) -> Option<protocol::ClusterId> {
         self.peers.identity().cluster()
+    }
+
+    /// Returns the node id that these connections present, if any.
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.peers.identity().node()
+    }
+
+    /// Returns the ids of the newest members that these connections know.
+    #[must_use]
+    pub fn known_members(&self) -> Vec<NodeId> {
+        match &self.directory {
+            Some(directory) => directory.newest.borrow().addrs.keys().copied().collect(),
+            None => self.servers.clone(),
+        }
     }
 
     /// Returns the ids of the servers that were given at the start, in ascending order.

@@ -1,8 +1,33 @@
-//! The conformance suite for implementations of [`StateMachine`].
+//! The conformance suite for implementations of [`Service`](crate::Service) and [`StateMachine`].
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
-use crate::state_machine::{Codec, LazySnapshot, Raw, SnapshotReader, StateMachine, read_serde};
+use crate::sessions::{Command, Sessions};
+use crate::state_machine::{
+    Codec, LazySnapshot, Raw, SnapshotReader, StateMachine, read_all, read_serde,
+};
+
+/// Runs the tests of [`state_machine`] on a service. They compare snapshots byte by byte, so the state
+/// must not contain a `HashMap`.
+///
+/// # Panics
+///
+/// If a check fails.
+pub fn service<S: crate::Service>(
+    initial: impl Fn() -> S,
+    commands: impl IntoIterator<Item = S::Command>,
+    queries: &[S::Query],
+) {
+    let commands = Vec::from_iter(commands.into_iter().map(Command::Idempotent));
+    state_machine(|| Sessions::new(initial()), &commands, queries);
+}
+
+/// Reads the snapshot of a service from memory. Rejects trailing bytes.
+#[must_use]
+pub fn restore<S: crate::Service>(snapshot: &Bytes) -> Option<S> {
+    read_all(snapshot, S::read_snapshot)
+}
 
 /// Tests that a [`StateMachine`] is deterministic and that its snapshots and encodings round-trip.
 ///
@@ -154,11 +179,26 @@ pub fn assert_canonical_encoding<T: Codec>(encoded: &Bytes) {
     }
 }
 
-/// A state machine for tests that records its commands, which exposes any loss or reordering.
+/// A service and state machine for tests that records its commands, which exposes any loss or reordering.
 ///
 /// Every response and query result is the number of commands applied so far.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct CommandRecorder(pub Vec<Bytes>);
+
+impl crate::Service for CommandRecorder {
+    type Command = Raw;
+    type Response = u64;
+    type Query = Raw;
+    type QueryResult = u64;
+
+    fn apply(&mut self, command: Raw) -> u64 {
+        StateMachine::apply(self, command)
+    }
+
+    fn query(&self, query: Raw) -> u64 {
+        StateMachine::query(self, query)
+    }
+}
 
 impl StateMachine for CommandRecorder {
     type Command = Raw;

@@ -23,7 +23,7 @@ pub use tracing::Level;
 ///
 /// # Contract
 ///
-/// `testkit::check_consensus` tests these rules.
+/// Synod's repository has a suite for these rules, `check_consensus`.
 ///
 /// - **Agreement.** All members output the same commands at an index, also after crashes.
 /// - **Order.** A core outputs entries without gaps, each once, from the index at which it was

@@ -9,11 +9,11 @@ use protocol::{Histogram, Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Members,
     consensus::{Level, Membership, MembershipChange, RequestError, Slot, Status, Stop},
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
 
+pub use crate::members::Members;
 pub use paxos::snapshot::MAX_CHUNK_BYTES;
 
 /// A request to a replica. `Q` is the request type of its consensus core.

@@ -13,7 +13,7 @@ use protocol::{NodeId, Responder, Time};
 use crate::{
     ConsensusEngine, RecoveredRecords,
     consensus::{Consensus, Level, Membership, MembershipChange, Output, Role, Slot, Status, Stop},
-    server::{self, MountServices, NodeSetup, StartFuture},
+    server::{self, NodeSetup, StartFuture},
 };
 
 impl Consensus for Paxos {
@@ -141,6 +141,23 @@ fn describe_role(ballot: Ballot, reason: RoleChangeReason) -> Output {
     Output::Notice(Level::INFO, text)
 }
 
+/// Refuses the options that only a `paxos::Node` reads, and a mode that has no log.
+fn check_options(config: &paxos::Config) -> Result<(), String> {
+    let default = paxos::Config::join(config.me);
+    let (option, next_step) = if config.compact_after != default.compact_after {
+        ("compact_after", "use `Builder::snapshot_bytes`")
+    } else if config.request_timeout != default.request_timeout {
+        ("request_timeout", "use `Client::timeout`")
+    } else if config.seed != default.seed {
+        ("seed", "use `NodeStorage::seed`")
+    } else if config.mode != default.mode {
+        ("mode", "keep `Mode::Append`")
+    } else {
+        return Ok(());
+    };
+    Err(format!("`paxos::Config::{option}` does not apply to a replicated service: {next_step}"))
+}
+
 impl ConsensusEngine for paxos::Config {
     type Consensus = Paxos;
 
@@ -150,6 +167,7 @@ impl ConsensusEngine for paxos::Config {
         applied: Slot,
         records: RecoveredRecords<Self>,
     ) -> Result<Paxos, String> {
+        check_options(self)?;
         Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
     }
 
@@ -180,10 +198,7 @@ impl ConsensusEngine for paxos::Config {
     /// Has the same body as the default. The override saves build time: the server is compiled
     /// here, and not again in each dependent crate.
     #[inline(never)]
-    fn start(
-        setup: NodeSetup<Self>,
-        mount_services: MountServices<'_, Self>,
-    ) -> StartFuture<'_, Self> {
-        Box::pin(server::start(setup, mount_services))
+    fn start(setup: NodeSetup<Self>) -> StartFuture<Self> {
+        Box::pin(server::start(setup))
     }
 }

@@ -1,7 +1,11 @@
 //! Starts a node: recovers its replicas, serves their peers, and runs their drivers.
+//!
+//! [`open`] is the call below [`Builder::start`], for a state machine that is no [`Service`](crate::Service).
 
+mod builder;
+mod clients;
 mod clock;
-pub(crate) mod engine;
+mod engine;
 mod handover;
 mod members;
 
@@ -11,27 +15,31 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use net::{
     Addr, CallError, ConnectionClass, ConnectionLimits, DriverConfig, Identity, IdentityError,
-    Inbox, Parent, PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode, Server,
-    drive, handshake::INFO_SERVICE, inbox, limits,
+    Inbox, Network, Parent, PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode,
+    Server, drive, handshake::INFO_SERVICE, inbox, limits,
 };
 use protocol::{Core, Gid, NodeId, record};
 use tokio::sync::{mpsc, watch};
 pub use wal::OpenError;
 use wal::{
-    ClusterFile, NodeStorage, SnapshotStore, StreamId,
+    ClusterFile, NodeStorage, SnapshotStore, StreamId, Wal,
     storage::{SnapshotExecutor, discard_if_removed},
 };
 
 use crate::{
     Restored,
+    client_service::RequestValidator,
     consensus::{Consensus, Level, RequestError, Stop},
     core::{Application, Config, ReplicaCore, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
+    notice::log_notice,
     snapshot_worker::SnapshotWorker,
     state_machine::StateMachine,
 };
+pub use builder::Builder;
+use builder::Options;
 pub use clock::{WallClock, run_clock};
-use engine::{ConsensusEngine, NetworkConfig};
+pub use engine::{ConsensusEngine, RecoveredRecords};
 pub use members::MembershipWatch;
 use members::{AddressBook, StartingReplica, Startup};
 
@@ -124,83 +132,62 @@ pub struct RunningReplica<E: ConsensusEngine> {
     pub membership: MembershipWatch,
     /// The node's identity, for connections to other services.
     pub identity: Identity,
+    /// The node's network, for the same connections.
+    pub network: Arc<dyn Network>,
+    /// A random seed that differs between replicas and between starts.
+    pub seed: u64,
 }
 
-/// Recovers and starts a node with one replica.
+/// Recovers and starts the replicas of a state machine that schedules its requests or detects retries
+/// itself. Call them with a [`RetryingClient`](crate::client::RetryingClient).
 ///
-/// `initial` is the state before the first command. `mount_services` adds the services for clients.
-///
-/// The node stops if its group removes it, and [`RunningNode::wait`] then returns `Ok`.
-///
-/// # Errors
-///
-/// If the replica cannot be recovered, the listen address is not available, or the node
-/// [was removed](OpenError::Removed).
-pub async fn open<E: ConsensusEngine, M: StateMachine + Send + 'static>(
-    engine: E,
-    config: Config,
-    storage: NodeStorage,
-    network_config: NetworkConfig,
-    initial: M,
-    mount_services: impl FnOnce(Server, &ReplicaHandles<E>) -> Server + Send,
-) -> Result<ReplicaNode<E>, OpenError> {
-    let groups = vec![(engine, storage, initial)];
-    let (node, mut replicas) = open_all(groups, config, network_config, mount_services).await?;
-    Ok(node.with_handle(replicas.remove(0).handle))
-}
-
-/// Like [`open`], for replicas of several groups, which share the listener and the connections.
+/// The node gets a replica for each [storage](Builder::storage). They share the listener and the
+/// connections. `initial` returns a group's state before its first command.
 ///
 /// A replica stops if its group removes it, and is left out at later starts. The node stops with its
-/// last replica.
+/// last replica, and [`RunningNode::wait`] then returns `Ok`.
 ///
 /// # Errors
 ///
-/// If a replica cannot be recovered, or the listen address is not available. No replica is started
-/// in that case.
-pub async fn open_all<E: ConsensusEngine, M: StateMachine + Send + 'static>(
-    groups: Vec<(E, NodeStorage, M)>,
-    config: Config,
-    network_config: NetworkConfig,
-    mount_services: impl FnOnce(Server, &ReplicaHandles<E>) -> Server + Send,
+/// As for [`Builder::start`]. No replica is started in that case.
+pub async fn open<E: ConsensusEngine, M: StateMachine + RequestValidator>(
+    builder: Builder<E>,
+    initial: impl Fn(Gid) -> M,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let mut setup = NodeSetup { groups: Vec::new(), config, network_config };
-    if groups.is_empty() {
-        return Err(OpenError::Config("no group to host".to_owned()));
-    }
-    for (engine, storage, initial) in groups {
+    let (options, groups) = builder.finish().await?;
+    let mut setup = NodeSetup { groups: Vec::new(), options, mount: clients::mount::<E, M> };
+    for (engine, storage) in groups {
         if storage.cluster.is_removed(storage.group) {
             continue;
         }
         let storage = storage.check_log()?;
-        let restored = restore(&storage.snapshots, StreamId(storage.group.0), initial)?;
+        let restored =
+            restore(&storage.snapshots, StreamId(storage.group.0), initial(storage.group))?;
         let restored = restored.map(|machine| TypedApplication::boxed(machine) as BoxedApplication);
         setup.groups.push((engine, storage, restored));
     }
-    E::start(setup, Box::new(mount_services)).await
+    E::start(setup).await
 }
 
 type BoxedApplication = Box<dyn Application + Send>;
-pub(crate) type MountServices<'a, E> =
-    Box<dyn FnOnce(Server, &ReplicaHandles<E>) -> Server + Send + 'a>;
-pub(crate) type StartFuture<'a, E> =
-    BoxFuture<'a, Result<(RunningNode, Vec<RunningReplica<E>>), OpenError>>;
+pub(crate) type StartFuture<E> =
+    BoxFuture<'static, Result<(RunningNode, Vec<RunningReplica<E>>), OpenError>>;
 
 /// The input of [`ConsensusEngine::start`]: a node's options and restored state machines.
-pub struct NodeSetup<E> {
+pub struct NodeSetup<E: ConsensusEngine> {
     groups: Vec<(E, NodeStorage, Restored<BoxedApplication>)>,
-    config: Config,
-    network_config: NetworkConfig,
+    options: Options,
+    /// Adds the service for clients.
+    mount: fn(Server, &ReplicaHandles<E>, Option<Arc<Wal>>) -> Server,
 }
 
-/// Runs the part of [`open_all`] that does not depend on the type of the state machine.
+/// Runs the part of [`open`] that does not depend on the type of the state machine.
 pub(crate) async fn start<E: ConsensusEngine>(
-    NodeSetup { groups, config, network_config }: NodeSetup<E>,
-    mount_services: MountServices<'_, E>,
+    NodeSetup { groups, options, mount }: NodeSetup<E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let NetworkConfig { network, mut parent, me, mut addrs, listen, peer_service, seed } =
-        network_config;
+    let Options { config, members, network, listen, peer_service, mut parent } = options;
     let (engine, first, _) = groups.first().ok_or(OpenError::Removed)?;
+    let (me, mut addrs, seed, log) = (config.me, members.0, first.seed, first.wal.clone());
     let file = Arc::clone(&first.cluster);
     if parent.is_none() && file.id().is_none() && engine.is_joining() {
         let others = addrs.clone().into_iter().filter(|(node, _)| *node != me);
@@ -210,7 +197,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         (None, None) => Identity::founder(me),
         (cluster, _) => Identity::server(cluster, me),
     };
-    let own = addrs.entry(me).or_insert_with(Addr::any);
+    let own = addrs.get_mut(&me).expect("the builder has checked the members");
     let listen = listen.unwrap_or_else(|| own.clone());
     let listener = network.listen(&listen).await.map_err(OpenError::listen(&listen))?;
     if own.as_str().ends_with(":0") {
@@ -228,7 +215,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let members = groups.iter().map(|(_, storage, _)| (storage.group, addrs.clone())).collect();
     let book = Arc::new(AddressBook::new(identity.clone(), connections.pools(), members));
     let (running, mut all_stopped) = mpsc::channel(1);
-    let host = Host::<E> { me, config, addrs, connections, book: Arc::clone(&book), running };
+    let host = Host::<E> { me, config, network, addrs, connections, book, running };
 
     let (mut replicas, mut tasks, mut monitored) = (Vec::new(), Vec::new(), Vec::new());
     let mut starting = Vec::new();
@@ -247,8 +234,9 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
     let server = Server::new(identity).mount_per_class(peer_service, serve_peers::<E>(&handles));
-    let mut node = mount_services(server, &handles).start(listener);
+    let mut node = mount(server, &handles, log).start(listener);
     node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
+    let Host { network, book, .. } = host;
     let startup = Startup { network, book, file, parent, replicas: starting };
     node.tasks.spawn_fallible(Box::pin(startup.run()));
     node.tasks.spawn_main(Box::pin(async move { all_stopped.recv().await.map_or(Ok(()), Ok) }));
@@ -267,6 +255,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
 struct Host<E: ConsensusEngine> {
     me: NodeId,
     config: Config,
+    network: Arc<dyn Network>,
     addrs: BTreeMap<NodeId, Addr>,
     connections: PeerConnections<E>,
     book: Arc<AddressBook>,
@@ -337,8 +326,9 @@ impl<E: ConsensusEngine> Host<E> {
             let discard = move || discard_if_removed(group, &cluster, &wal, &store);
             if has_threads { tokio::task::spawn_blocking(discard).await? } else { discard() }
         });
-        let identity = self.book.identity.clone();
-        let replica = RunningReplica { group, handle, notifications, membership, identity };
+        let (identity, network) = (self.book.identity.clone(), Arc::clone(&self.network));
+        let replica =
+            RunningReplica { group, handle, notifications, membership, identity, network, seed };
         Ok(RecoveredReplica { replica, is_member, driver, worker })
     }
 }
@@ -376,14 +366,6 @@ fn restore<M: StateMachine>(
         snapshots.retain(stream, &|index| index > surplus.index).map_err(OpenError::Snapshots)?;
     }
     Ok(restored)
-}
-
-fn log_notice(Gid(group): Gid, level: Level, text: &str) {
-    match level {
-        Level::ERROR => tracing::error!(group, "{text}"),
-        Level::WARN => tracing::warn!(group, "{text}"),
-        _ => tracing::info!(group, "{text}"),
-    }
 }
 
 fn serve_peers<E: ConsensusEngine>(handles: &ReplicaHandles<E>) -> RpcService {

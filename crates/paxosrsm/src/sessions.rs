@@ -7,15 +7,17 @@
 //! then receives [`Response::Expired`], so its retries are never applied. The table is part of the
 //! snapshot, because all replicas must make the same decisions.
 
-use std::fmt;
+use std::{any::type_name, fmt, io};
 
 use bytes::Bytes;
 use hashlink::LruCache;
-use protocol::SeqNum;
+use protocol::{SeqNum, codec};
 use serde::{Deserialize, Serialize};
 
+use crate::service::Service;
 use crate::state_machine::{
-    Codec, LazySnapshot, Raw, Reader, SnapshotReader, StateMachine, put_bytes, read_serde,
+    Codec, CodecError, LazySnapshot, Raw, Reader, SnapshotReader, StateMachine, put_bytes,
+    read_serde,
 };
 
 /// The default capacity of the session table.
@@ -67,7 +69,7 @@ impl fmt::Display for ClientId {
     }
 }
 
-/// A command of [`Sessions`]. `C` is the command type of the wrapped state machine.
+/// A command of [`Sessions`]. `C` is the command type of the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command<C> {
     /// Opens a session and returns its client id.
@@ -88,7 +90,7 @@ pub enum Command<C> {
     Idempotent(C),
 }
 
-/// A response of [`Sessions`]. `R` is the response type of the wrapped state machine.
+/// A response of [`Sessions`]. `R` is the response type of the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response<R> {
     /// A session was opened with this client id.
@@ -114,16 +116,16 @@ impl<R> Session<R> {
     }
 }
 
-/// A state machine that wraps `M` and deduplicates its commands.
+/// The state machine of the service `M`, which deduplicates its commands.
 #[derive(Debug)]
-pub struct Sessions<M: StateMachine> {
+pub struct Sessions<M: Service> {
     machine: M,
     /// Ordered by last use. The order depends only on the log, not on hash values.
     sessions: LruCache<ClientId, Session<M::Response>>,
     next_client_id: u64,
 }
 
-impl<M: StateMachine> Sessions<M> {
+impl<M: Service> Sessions<M> {
     /// Applies `command` only if `seq` is above the session's last number. A duplicate receives the
     /// cached response, and an evicted client is refused.
     fn execute(
@@ -167,13 +169,13 @@ impl<M: StateMachine> Sessions<M> {
         Self { machine, sessions: LruCache::new(limit.max(1)), next_client_id: 1 }
     }
 
-    /// Returns the wrapped state machine.
+    /// Returns the service.
     #[must_use]
     pub fn machine(&self) -> &M {
         &self.machine
     }
 
-    /// Returns the wrapped state machine, to change it before any replica runs it.
+    /// Returns the service, to change it before any replica runs it.
     pub fn machine_mut(&mut self) -> &mut M {
         &mut self.machine
     }
@@ -191,7 +193,7 @@ impl<M: StateMachine> Sessions<M> {
     }
 }
 
-impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
+impl<M: Service> StateMachine for Sessions<M> {
     type Command = Command<M::Command>;
     type Response = Response<M::Response>;
     type Query = M::Query;
@@ -216,7 +218,7 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
     }
 
     fn allows_stale_read(query: &Bytes) -> bool {
-        M::allows_stale_read(query)
+        M::Query::decode(query).is_some_and(|query| M::allows_stale_read(&query))
     }
 
     fn needs_space(&self, command: &Self::Command) -> bool {
@@ -237,12 +239,8 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
         self.machine.take_freed_bytes()
     }
 
-    fn shrink_command(&self, max_bytes: u64) -> Option<Self::Command> {
-        self.machine.shrink_command(max_bytes).map(Command::Idempotent)
-    }
-
     /// Writes the next client id, the table's capacity, the number of sessions, each session in
-    /// eviction order, and finally the wrapped state machine.
+    /// eviction order, and finally the service.
     fn snapshot(&self) -> LazySnapshot {
         let mut table = Vec::new();
         for number in [self.next_client_id, self.sessions.capacity() as u64] {
@@ -259,36 +257,47 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
             }
             put_bytes(&mut table, &response);
         }
-        LazySnapshot::from_serde(FORMAT_VERSION, Bytes::from(table)).chain(self.machine.snapshot())
+        let table = Bytes::from(table);
+        let write = move |output: &mut dyn io::Write| {
+            // The log must not be truncated for a snapshot whose responses cannot be read.
+            let unreadable = || io::Error::other(CodecError(type_name::<M::Response>()));
+            read_table::<M::Response>(&table).ok_or_else(unreadable)?;
+            codec::write(&(FORMAT_VERSION, table), output)
+        };
+        LazySnapshot::new(write).chain(self.machine.snapshot())
     }
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
-        let table = read_serde(FORMAT_VERSION, input)?;
-        let mut reader = Reader::new(&table);
-        let next_client_id = reader.u64()?;
-        let limit = usize::try_from(reader.u64()?).ok()?;
-        let count = reader.u64()?;
-        if count > limit as u64 || next_client_id > MAX_CLIENT_ID {
-            return None;
-        }
-        let mut sessions = LruCache::new(limit);
-        for _ in 0..count {
-            let client = ClientId::read(&mut reader)?;
-            let seq = SeqNum(reader.u64()?);
-            let cached = reader.bytes()?;
-            // A response may encode to zero bytes, so `seq` tells whether there is one.
-            let response = match seq {
-                SeqNum(0) => None,
-                _ => Some(M::Response::decode(&cached)?),
-            };
-            let is_issued = (1..next_client_id).contains(&client.number);
-            if !is_issued || sessions.insert(client, Session { seq, response }).is_some() {
-                return None; // The id was never issued, or occurs twice.
-            }
-        }
-        let machine = M::read_snapshot(input)?;
-        reader.finish(Self { machine, sessions, next_client_id })
+        let (sessions, next_client_id) = read_table(&read_serde(FORMAT_VERSION, input)?)?;
+        Some(Self { machine: M::read_snapshot(input)?, sessions, next_client_id })
     }
+}
+
+/// Decodes the sessions of a snapshot, and the next client id.
+fn read_table<R: Codec>(table: &Bytes) -> Option<(LruCache<ClientId, Session<R>>, u64)> {
+    let mut reader = Reader::new(table);
+    let next_client_id = reader.u64()?;
+    let limit = usize::try_from(reader.u64()?).ok()?;
+    let count = reader.u64()?;
+    if count > limit as u64 || next_client_id > MAX_CLIENT_ID {
+        return None;
+    }
+    let mut sessions = LruCache::new(limit);
+    for _ in 0..count {
+        let client = ClientId::read(&mut reader)?;
+        let seq = SeqNum(reader.u64()?);
+        let cached = reader.bytes()?;
+        // A response may encode to zero bytes, so `seq` tells whether there is one.
+        let response = match seq {
+            SeqNum(0) => None,
+            _ => Some(R::decode(&cached)?),
+        };
+        let is_issued = (1..next_client_id).contains(&client.number);
+        if !is_issued || sessions.insert(client, Session { seq, response }).is_some() {
+            return None; // The id was never issued, or occurs twice.
+        }
+    }
+    reader.finish((sessions, next_client_id))
 }
 
 const REGISTER: u8 = 0;

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join};
 use net::Inbox;
 use paxos::Membership;
-use protocol::NodeId;
+use protocol::{Gid, NodeId};
 use tokio::sync::{mpsc, watch};
 use wal::{SnapshotId, SnapshotStore, StreamId, storage::SnapshotExecutor};
 
 use crate::{
-    consensus::Slot,
+    consensus::{Level, Slot},
     message::{MAX_CHUNK_BYTES, Request},
+    notice::log_notice,
     snapshot::{ChunkRequest, Decoder, Digest, Job, JobResult, RestoredState},
 };
 
@@ -93,7 +94,8 @@ impl SnapshotWorker {
         let id = |upto: Slot| SnapshotId { stream: self.stream, index: upto.0 };
         let log = |action: &'static str, upto: Slot| {
             move |error: &io::Error| {
-                tracing::error!(group, upto = upto.0, %error, "failed to {action} a snapshot");
+                let text = format!("failed to {action} a snapshot at index {}: {error}", upto.0);
+                log_notice(Gid(group), Level::ERROR, &text);
             }
         };
         let finish = |event: &str, upto: Slot, keep: Slot, bytes: u64| {

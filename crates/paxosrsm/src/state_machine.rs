@@ -1,16 +1,17 @@
-//! The [`StateMachine`] trait, and the encoding of its commands and snapshots.
+//! The [`StateMachine`] trait, which a replica runs, and the encoding of commands and snapshots.
 
-pub(crate) mod scheduler;
+mod scheduler;
 
 use std::{fmt, io};
 
 use bytes::Bytes;
 use protocol::codec;
+pub use protocol::codec::read;
 use serde::{Serialize, de::DeserializeOwned};
 pub use wal::snapshots::SnapshotReader;
 use wal::snapshots::WritePayload;
 
-use scheduler::Scheduler;
+pub use scheduler::{Scheduled, Scheduler};
 
 /// A value with a binary encoding. Every serde type has one: that of bincode.
 ///
@@ -47,6 +48,14 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
     }
 }
 
+/// The name of a type that was encoded, and could not be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cannot decode `{0}`: give it the same definition in all programs, and avoid what bincode cannot \
+     read (serde's `untagged`, `tag`, `flatten` and `skip_serializing_if`, and `serde_json::Value`)"
+)]
+pub struct CodecError(pub &'static str);
+
 /// Bytes that are their own encoding, such as a command that is encoded already.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Raw(pub Bytes);
@@ -80,6 +89,9 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 /// A deterministic state machine: the same commands produce the same state and responses.
 ///
 /// It must not depend on a clock, randomness or hash order, and must report failures as responses.
+///
+/// [`Sessions`](crate::sessions::Sessions) makes one of a [`Service`](crate::Service). Implement this
+/// trait only to schedule requests or to detect retries in another way.
 pub trait StateMachine: Sized + Send + 'static {
     /// A request that may change the state. Commands go through the log.
     type Command: Codec;
@@ -145,10 +157,18 @@ pub trait StateMachine: Sized + Send + 'static {
 
     /// Like [`read_snapshot`](Self::read_snapshot), but from memory. Rejects trailing bytes.
     fn restore(snapshot: &Bytes) -> Option<Self> {
-        let bytes: &mut dyn io::Read = &mut &snapshot[..];
-        let mut input = io::Read::take(bytes, snapshot.len() as u64);
-        Self::read_snapshot(&mut input).filter(|_| input.limit() == 0)
+        read_all(snapshot, Self::read_snapshot)
     }
+}
+
+/// Reads a snapshot from memory with `read`. Rejects trailing bytes.
+pub(crate) fn read_all<T>(
+    snapshot: &[u8],
+    read: fn(&mut SnapshotReader<'_>) -> Option<T>,
+) -> Option<T> {
+    let bytes: &mut dyn io::Read = &mut &snapshot[..];
+    let mut input = io::Read::take(bytes, snapshot.len() as u64);
+    read(&mut input).filter(|_| input.limit() == 0)
 }
 
 /// A point-in-time view of a state whose serialization is deferred to the snapshot worker.
@@ -198,7 +218,7 @@ impl LazySnapshot {
 
 /// Reverses [`LazySnapshot::from_serde`]. Returns `None` for another format or invalid input.
 pub fn read_serde<T: DeserializeOwned>(format: u8, input: &mut SnapshotReader<'_>) -> Option<T> {
-    (codec::read::<u8>(input)? == format).then(|| codec::read(input))?
+    (read::<u8>(input)? == format).then(|| read(input))?
 }
 
 struct HashWriter(u64);

@@ -1,6 +1,6 @@
 //! Identifiers, log positions and time, as distinct types shared by all crates.
 
-use std::{fmt, time::Duration};
+use std::{fmt, num::ParseIntError, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +11,15 @@ use serde::{Deserialize, Serialize};
 pub struct NodeId(pub u16);
 
 crate::display_newtype!(NodeId, "n{}");
+
+/// Parses a number, such as `1`.
+impl FromStr for NodeId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        text.parse().map(Self)
+    }
+}
 
 /// The id of a replica group. A node may host several groups, which share its log and connections.
 #[derive(

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{Config, NetworkConfig, paxos, storage::NodeStorage};
+use paxosrsm::{NodeAddrs, Server, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, server::NodeOptions};
 use shardmaster::{Scheme, ShardMaster};
@@ -23,35 +23,18 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
-    let network_config = |node: u16| NetworkConfig::new(&network, NodeId(node), address(node));
-    let single_node = |node: u16| paxos::Config::new(NodeId(node), vec![NodeId(node)]);
+    let builder =
+        |node| Server::builder(NodeId(node), NodeAddrs(address(node))).network(network.clone());
     // Node 1 runs the shardmaster, and nodes 10 and 20 run groups 1 and 2.
-    let config = Config::new(NodeId(1));
     let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
-    let master = shardmaster::server::open(
-        single_node(1),
-        config,
-        NodeStorage::in_memory(SEED),
-        network_config(1),
-        initial,
-    )
-    .await?;
+    let master = shardmaster::server::open(builder(1).in_memory(), initial).await?;
     let connections = Connections::new(Arc::clone(&network), address(1), SEED);
     let mut nodes = BTreeMap::new();
     for gid in [1_u16, 2] {
         let storage =
             NodeStorage { group: Gid(u32::from(gid)), ..NodeStorage::in_memory(u64::from(gid)) };
-        let (network_config, master) = (network_config(10 * gid), address(1));
-        let options = NodeOptions {
-            network_config,
-            master,
-            snapshot_bytes: 1 << 20,
-            clock: Arc::new(std::time::SystemTime::now),
-        };
-        nodes.insert(
-            gid,
-            shardkv::server::open(options, vec![(single_node(10 * gid), storage)]).await?,
-        );
+        let (builder, options) = (builder(10 * gid).storage(storage), NodeOptions::new(address(1)));
+        nodes.insert(gid, shardkv::server::open(builder, options).await?);
     }
     let mut admin = shardmaster::Client::new(connections.master().clone(), SEED);
     admin.join(Gid(1), connections.identify(Gid(1), address(10), TIMEOUT).await?).await?;

@@ -7,24 +7,20 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use net::{Addr, Role, RunningNode};
 use paxosrsm::{
-    Codec, Config, ConsensusEngine, Members, NetworkConfig, RequestError, RetryingClient,
-    StateMachine,
-    client_service::{self, RequestValidator},
+    Builder, Codec, ConsensusEngine, Members, RequestError, RetryingClient, Service, StateMachine,
+    client_service::RequestValidator,
     message::{Reply, Request},
-    server::{
-        OpenError, ReplicaHandle, ReplicaHandles, RunningReplica, WallClock, into_result, open_all,
-        run_clock,
-    },
-    storage::NodeStorage,
+    server::{OpenError, ReplicaHandle, RunningReplica, WallClock, into_result, run_clock},
 };
 use protocol::{Gid, NodeId, Rng, Time};
+use shardmaster::ShardMaster;
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep_until},
@@ -39,17 +35,21 @@ use crate::{
 /// The timeout of one migrator request with its retries: enough for large chunks on a slow link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The options of a node, shared by all groups that it hosts.
+/// What a node needs beside the options of its [`Builder`].
 pub struct NodeOptions {
-    /// The network, and the addresses of this node and its peers.
-    pub network_config: NetworkConfig,
     /// The shardmaster's replicas. At its first start, the node waits until one of them answers,
     /// and adopts its cluster id.
     pub master: BTreeMap<NodeId, Addr>,
-    /// The bytes of applied commands after which a group takes a snapshot.
-    pub snapshot_bytes: u64,
     /// The node's wall clock. Only higher layers use the [time](paxosrsm::GroupClock) of a group.
     pub clock: WallClock,
+}
+
+impl NodeOptions {
+    /// Returns the options of a node with the system's clock.
+    #[must_use]
+    pub fn new(master: BTreeMap<NodeId, Addr>) -> Self {
+        Self { master, clock: Arc::new(SystemTime::now) }
+    }
 }
 
 /// A running node.
@@ -58,16 +58,16 @@ pub struct NodeOptions {
 /// change: at the next start, [`NodeOptions::master`] must list at least one that still exists.
 pub type Node = RunningNode<watch::Receiver<Members>>;
 
-/// Starts this node's replica of each group. The replicas share one log and one address.
+/// Starts this node's replica of each group for which `builder` has a [storage](Builder::storage).
 ///
 /// # Errors
 ///
 /// If a replica cannot be recovered or the address cannot be bound.
 pub async fn open<E: ConsensusEngine>(
+    builder: Builder<E>,
     options: NodeOptions,
-    groups: Vec<(E, NodeStorage)>,
 ) -> Result<Node, OpenError> {
-    Ok(open_wrapped(options, groups, Group::new).await?.0)
+    Ok(open_wrapped(builder, options, Group::new).await?.0)
 }
 
 /// Like [`open`], for a state machine that [wraps](crate::layer) a [`Group`]. Also returns what that
@@ -77,28 +77,15 @@ pub async fn open<E: ConsensusEngine>(
 ///
 /// As for [`open`].
 pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine + RequestValidator>(
+    builder: Builder<E>,
     options: NodeOptions,
-    groups: Vec<(E, NodeStorage)>,
     new_state: fn(Gid) -> M,
 ) -> Result<(Node, Vec<ReplicaContext>), OpenError> {
-    let NodeOptions { mut network_config, master, snapshot_bytes, clock } = options;
-    let log = groups.first().and_then(|(_, storage)| storage.wal.clone());
-    let (me, seed) = (network_config.me, network_config.seed);
-    let with_state = |(engine, storage): (E, NodeStorage)| {
-        let initial = new_state(storage.group);
-        (engine, storage, initial)
-    };
-    let groups = groups.into_iter().map(with_state).collect();
-    let network = Arc::clone(&network_config.network);
-    let service = shardmaster::ShardMaster::SERVICE;
-    network_config.parent = Some(net::Parent { service, addrs: master.clone() });
-    let config = Config { me, snapshot_bytes };
-    let (mut node, replicas) =
-        open_all(groups, config, network_config, |server, handles: &ReplicaHandles<E>| {
-            client_service::mount::<E, M>(server, handles, log)
-        })
-        .await?;
-    let identity = replicas[0].identity.clone();
+    let NodeOptions { master, clock } = options;
+    let builder = builder.parent(net::Parent { service: ShardMaster::NAME, addrs: master.clone() });
+    let (mut node, replicas) = paxosrsm::server::open(builder, new_state).await?;
+    let first = &replicas[0];
+    let (network, identity, seed) = (first.network.clone(), first.identity.clone(), first.seed);
     let master = shardmaster::Connections::with_identity(
         Arc::clone(&network),
         identity.clone(),
@@ -110,12 +97,10 @@ pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine + RequestValidator
     let other_groups =
         paxosrsm::Connections::<Group>::with_identity(network, identity, BTreeMap::new(), seed);
     let mut contexts = Vec::new();
-    for RunningReplica { group: gid, handle, notifications, .. } in replicas {
-        let seed = seed ^ u64::from(gid.0);
+    for RunningReplica { group: gid, handle, notifications, seed, .. } in replicas {
         let is_leader = Arc::new(AtomicBool::new(false));
         node.tasks.spawn(run_clock::<E>(handle.clone(), Arc::clone(&clock)));
         let transport = MigratorTransport {
-            me,
             gid,
             handle,
             other_groups: other_groups.clone(),
@@ -195,7 +180,6 @@ impl ReplicaContext {
 
 /// Sends a migrator's requests to the local replica, other groups and the shardmaster.
 struct MigratorTransport<E: ConsensusEngine> {
-    me: NodeId,
     gid: Gid,
     handle: ReplicaHandle<E>,
     other_groups: paxosrsm::Connections<Group>,
@@ -241,7 +225,9 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
     /// Returns whether the local replica is the leader, or `None` if it has stopped.
     async fn is_leader(&self) -> Option<bool> {
         match self.handle.request(None, Request::Status).await.ok()? {
-            Reply::Status(status) => Some(status.replica.consensus.leader == Some(self.me)),
+            Reply::Status(status) => {
+                Some(status.replica.consensus.leader == Some(status.replica.me))
+            }
             _ => None,
         }
     }
@@ -279,18 +265,17 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
             }
             MigratorRequest::NextConfig(gid, current, identity, membership) => {
                 let query = shardmaster::Query::NextConfig { gid, current, identity, membership };
-                self.query_master(&query, seed).await
+                self.query_master(query, seed).await
             }
             MigratorRequest::Installed(groups) => {
-                self.query_master(&shardmaster::Query::Installed(groups), seed).await
+                self.query_master(shardmaster::Query::Installed(groups), seed).await
             }
             MigratorRequest::LatestConfig => {
-                self.query_master(&shardmaster::Query::Map(None), seed).await
+                self.query_master(shardmaster::Query::Map(None), seed).await
             }
             MigratorRequest::Report(report) => {
                 let report = shardmaster::Command::Report(report);
-                let mut client = RetryingClient::new(self.master.clone(), seed);
-                client.submit_idempotent(report, REQUEST_TIMEOUT).await.ok()
+                self.master(seed).submit(report).await.ok().map(|response| response.to_bytes())
             }
         };
         (id, result)
@@ -304,8 +289,13 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
         into_result(call.await.ok()?.ok()?).ok().map(|done| done.bytes)
     }
 
-    async fn query_master(&self, query: &shardmaster::Query, seed: u64) -> Option<Bytes> {
-        let mut client = RetryingClient::new(self.master.clone(), seed);
-        client.query(query.to_bytes(), REQUEST_TIMEOUT).await.ok()
+    async fn query_master(&self, query: shardmaster::Query, seed: u64) -> Option<Bytes> {
+        Some(self.master(seed).query(query).await.ok()?.to_bytes())
+    }
+
+    fn master(&self, seed: u64) -> paxosrsm::Client<ShardMaster> {
+        let mut client = paxosrsm::Client::with_connections(self.master.clone(), seed);
+        client.timeout = REQUEST_TIMEOUT;
+        client
     }
 }

@@ -4,10 +4,10 @@
 //! cargo run -p shardmaster --example quickstart
 //! ```
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{Config, NetworkConfig, paxos, storage::NodeStorage};
+use paxosrsm::{NodeAddrs, Server};
 use protocol::{Gid, NodeId};
 use shardmaster::{
     Client, Connections, GroupIdentity, GroupMembers, JoiningGroup, Scheme, ShardId, ShardMap,
@@ -25,20 +25,10 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let addrs: BTreeMap<NodeId, Addr> =
         ids.clone().map(|id| (id, Addr::from(format!("master {id}")))).collect();
     let mut servers = BTreeMap::new();
-    for me in ids.clone() {
-        let engine = paxos::Config {
-            heartbeat_interval: Duration::from_millis(20),
-            election_timeout: Duration::from_millis(100),
-            probe_timeout: Duration::from_millis(30),
-            ..paxos::Config::new(me, ids.clone())
-        };
-        let network_config = NetworkConfig::new(&network, me, addrs.clone());
-        let storage = NodeStorage::in_memory(network_config.seed);
+    for me in ids {
+        let builder = Server::builder(me, NodeAddrs(addrs.clone())).network(network.clone());
         let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
-        let server =
-            shardmaster::server::open(engine, Config::new(me), storage, network_config, initial)
-                .await?;
-        servers.insert(me, server);
+        servers.insert(me, shardmaster::server::open(builder.in_memory(), initial).await?);
     }
     let connections = Connections::new(network, addrs, CLIENT_SEED);
     let mut client = Client::new(connections, CLIENT_SEED);

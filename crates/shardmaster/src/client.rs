@@ -4,16 +4,16 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join_all;
 use net::ClientError;
-use paxosrsm::{ClientId, Codec, RetryingClient};
+use paxosrsm::{ClientId, Codec, Sessions};
 use protocol::NodeId;
 
 use crate::{
     Change, Command, ConfigNum, Gid, JoiningGroup, Overview, Query, QueryResult, Refusal, Response,
-    ShardId, ShardMap,
+    ShardId, ShardMap, ShardMaster,
 };
 
 /// Connections to the replicas of a shardmaster, which any number of clients can share.
-pub type Connections = paxosrsm::Connections<crate::ShardMaster>;
+pub type Connections = paxosrsm::Connections<Sessions<ShardMaster>>;
 
 /// The polling interval of [`Client::wait_until_installed`].
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -23,8 +23,7 @@ pub type Error = ClientError<Refusal>;
 
 /// A shardmaster client with one request in flight.
 pub struct Client {
-    inner: RetryingClient,
-    connections: Connections,
+    inner: paxosrsm::Client<ShardMaster>,
     /// The time limit of an operation, including all retries. Default: 5 seconds.
     pub timeout: Duration,
 }
@@ -33,18 +32,15 @@ impl Client {
     /// Creates a client. `seed` randomizes its retries, and should differ between clients.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        let inner = RetryingClient::new(connections.clone(), seed);
-        Self { inner, connections, timeout: Duration::from_secs(5) }
+        let inner = paxosrsm::Client::with_connections(connections, seed);
+        Self { timeout: inner.timeout, inner }
     }
 
     /// Applies a change at most once, and returns the number of the new configuration.
     pub async fn change(&mut self, change: Change) -> Result<ConfigNum, Error> {
-        let command = Command::Change(change);
-        let response =
-            self.inner.submit(command, self.timeout).await.map_err(ClientError::widen)?;
-        match Response::decode(&response) {
-            Some(Response::Changed(num)) => Ok(num),
-            Some(Response::Refused(refusal)) => Err(refusal.into()),
+        match self.submit(Command::Change(change)).await? {
+            Response::Changed(num) => Ok(num),
+            Response::Refused(refusal) => Err(refusal.into()),
             _ => Err(Error::OutcomeUnknown),
         }
     }
@@ -99,7 +95,7 @@ impl Client {
     ///
     /// [`Refusal::ConfigDiscarded`] if the configuration is no longer retained.
     pub async fn map(&mut self, num: Option<ConfigNum>) -> Result<ShardMap, Error> {
-        match self.query(&Query::Map(num)).await? {
+        match self.query(Query::Map(num)).await? {
             QueryResult::Map(map) => Ok(map),
             QueryResult::ConfigDiscarded(oldest) => Err(Refusal::ConfigDiscarded(oldest).into()),
             _ => Err(Error::Malformed),
@@ -109,10 +105,9 @@ impl Client {
     /// Asks each replica once, and returns the newest configuration among the replies, ignoring any
     /// without groups. This needs no majority, but the configuration may be outdated.
     pub async fn newest_known_map(&mut self) -> Option<ShardMap> {
-        let connections = &self.connections;
+        let connections = self.inner.connections();
         let ask = |server: &NodeId| connections.query_once(*server, Query::LocalMap.to_bytes());
-        let members = connections.watch_members()?.borrow().clone();
-        let results = join_all(members.addrs.keys().map(ask)).await;
+        let results = join_all(connections.known_members().iter().map(ask)).await;
         let maps = results.iter().flatten().filter_map(|bytes| match QueryResult::decode(bytes)? {
             // A map from before the first join may have the wrong number of shards, so a client
             // would compute wrong shard ids from it.
@@ -124,7 +119,7 @@ impl Client {
 
     /// Returns the latest configuration with the progress and load of each group.
     pub async fn overview(&mut self) -> Result<Overview, Error> {
-        match self.query(&Query::Overview).await? {
+        match self.query(Query::Overview).await? {
             QueryResult::Overview(overview) => Ok(overview),
             _ => Err(Error::Malformed),
         }
@@ -132,22 +127,24 @@ impl Client {
 
     /// Returns a new, unique id for a client of the sharded store.
     pub async fn register(&mut self) -> Result<ClientId, Error> {
-        let command = Command::Register { nonce: net::random_nonce() };
-        let response = self.inner.submit_idempotent(command, self.timeout).await;
-        match Response::decode(&response.map_err(ClientError::widen)?) {
-            Some(Response::Registered(client)) => Ok(client),
+        match self.submit(Command::Register { nonce: net::random_nonce() }).await? {
+            Response::Registered(client) => Ok(client),
             _ => Err(Error::Malformed),
         }
     }
 
     /// Turns automatic load-based rebalancing on or off.
     pub async fn set_auto_rebalance(&mut self, is_enabled: bool) -> Result<(), Error> {
-        let command = Command::SetAutoRebalance(is_enabled);
-        self.inner.submit(command, self.timeout).await.map(drop).map_err(ClientError::widen)
+        self.submit(Command::SetAutoRebalance(is_enabled)).await.map(drop)
     }
 
-    async fn query(&mut self, query: &Query) -> Result<QueryResult, Error> {
-        let result = self.inner.query(query.to_bytes(), self.timeout).await;
-        QueryResult::decode(&result.map_err(ClientError::widen)?).ok_or(Error::Malformed)
+    async fn submit(&mut self, command: Command) -> Result<Response, Error> {
+        self.inner.timeout = self.timeout;
+        self.inner.submit(command).await.map_err(ClientError::widen)
+    }
+
+    async fn query(&mut self, query: Query) -> Result<QueryResult, Error> {
+        self.inner.timeout = self.timeout;
+        self.inner.query(query).await.map_err(ClientError::widen)
     }
 }

@@ -11,8 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, StateMachine, decode, read_serde};
+use paxosrsm::{LazySnapshot, RequestError, Service, SnapshotReader, net::Role, read_serde};
 use protocol::{NodeId, codec};
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +30,9 @@ pub const MIN_RETAINED_CONFIGS: usize = 100;
 
 /// The maximum encoded size of a configuration, which must fit in a log entry of each group.
 const MAX_CONFIG_BYTES: u64 = 512 << 10;
+
+/// The maximum encoded size of a command, enough for a join of many groups.
+const MAX_COMMAND_BYTES: u64 = 256 << 10;
 
 /// The first byte of a snapshot.
 const FORMAT_VERSION: u8 = 5;
@@ -52,12 +54,13 @@ pub struct ShardMaster {
     lost_config: Option<(Gid, ConfigNum)>,
 }
 
-impl StateMachine for ShardMaster {
+impl Service for ShardMaster {
     type Command = Command;
     type Response = Response;
     type Query = Query;
     type QueryResult = QueryResult;
-    type Scheduler = ();
+
+    const NAME: &'static str = "master";
 
     fn apply(&mut self, command: Command) -> Response {
         let response = match command {
@@ -112,8 +115,30 @@ impl StateMachine for ShardMaster {
         }
     }
 
-    fn allows_stale_read(query: &Bytes) -> bool {
-        decode(query) == Some(Query::LocalMap)
+    fn allows_stale_read(query: &Query) -> bool {
+        *query == Query::LocalMap
+    }
+
+    fn validate_command(sender: Option<NodeId>, command: &Command) -> Result<(), RequestError> {
+        match command {
+            _ if codec::size(command) > MAX_COMMAND_BYTES => Err(RequestError::TooLarge),
+            // Only the leader advances the clock.
+            Command::Tick => Err(RequestError::Malformed),
+            // A false report could make an old owner delete the only copy of a shard.
+            Command::Report(_) if sender.is_none() => Err(RequestError::Malformed),
+            _ => Ok(()),
+        }
+    }
+
+    /// A client may only get an id.
+    fn role_for(command: &Command) -> Role {
+        if matches!(command, Command::Register { .. }) { Role::Client } else { Role::Admin }
+    }
+
+    /// A repeated `Register` merely wastes an id, a late report cannot undo a newer one's progress,
+    /// and a repeated `ChangeIf` is outdated.
+    fn is_idempotent(command: &Command) -> bool {
+        matches!(command, Command::Register { .. } | Command::Report(_) | Command::ChangeIf(..))
     }
 
     fn snapshot(&self) -> LazySnapshot {

@@ -8,7 +8,7 @@ use net::{
     Addr, HostPort, Identity, NodeAddrs,
     handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
 };
-use paxosrsm::client_service::RequestValidator;
+use paxosrsm::{Service, client_service::RequestValidator};
 use protocol::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -36,7 +36,7 @@ impl FromStr for Endpoints {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.contains('=') {
-            return text.parse().map(Self::Nodes);
+            return text.parse().map(Self::Nodes).map_err(|error| error.to_string());
         }
         let addrs = text.split(',').map(|part| part.parse().map(|HostPort(addr)| addr));
         addrs.collect::<Result<_, _>>().map(Self::Seeds)
@@ -66,8 +66,8 @@ impl NodeKind {
     /// Each kind, with the service that reveals it and its name in messages. The first match counts.
     const ALL: &[(Self, &str, &str)] = &[
         (Self::Node, cluster::SERVICE, "a node of `synod start`"),
-        (Self::Kv, kvpaxos::Store::SERVICE, "a store with one group"),
-        (Self::Shardmaster, shardmaster::ShardMaster::SERVICE, "a shardmaster"),
+        (Self::Kv, kvpaxos::Store::NAME, "a store with one group"),
+        (Self::Shardmaster, shardmaster::ShardMaster::NAME, "a shardmaster"),
         (Self::ShardNode, shardkv::Group::SERVICE, "a shard node"),
         (Self::Locks, lockmgr::LockStateMachine::SERVICE, "a lock service"),
         (Self::ViewService, viewservice::server::SERVICE, "a view service"),

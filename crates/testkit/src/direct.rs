@@ -13,7 +13,7 @@ pub mod txn_model;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use paxosrsm::StateMachine;
+use paxosrsm::Service;
 use protocol::NodeId;
 use shardkv::{
     Gid, Response,

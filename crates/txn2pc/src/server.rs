@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use net::{ConnectionLimits, Role};
 use paxosrsm::{
-    Codec, ConsensusEngine, RequestError, StateMachine, client_service::RequestValidator,
-    server::OpenError, storage::NodeStorage,
+    Builder, Codec, ConsensusEngine, RequestError, StateMachine, client_service::RequestValidator,
+    server::OpenError,
 };
 use protocol::{NodeId, Time};
 use shardkv::{
@@ -30,10 +30,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 ///
 /// As for [`shardkv::server::open`].
 pub async fn open<E: ConsensusEngine>(
+    builder: Builder<E>,
     options: NodeOptions,
-    groups: Vec<(E, NodeStorage)>,
 ) -> Result<Node, OpenError> {
-    open_wrapped(options, groups, Participant::new).await
+    open_wrapped(builder, options, Participant::new).await
 }
 
 /// Like [`open`], for a state machine that wraps a [`Participant`] and passes on the notifications of
@@ -43,11 +43,11 @@ pub async fn open<E: ConsensusEngine>(
 ///
 /// As for [`open`].
 pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine + RequestValidator>(
+    builder: Builder<E>,
     options: NodeOptions,
-    groups: Vec<(E, NodeStorage)>,
     new_state: fn(Gid) -> M,
 ) -> Result<Node, OpenError> {
-    let (mut node, replicas) = shardkv::server::open_wrapped(options, groups, new_state).await?;
+    let (mut node, replicas) = shardkv::server::open_wrapped(builder, options, new_state).await?;
     for context in replicas {
         node.tasks.spawn(recovery_task(context));
     }

@@ -18,7 +18,7 @@ pub enum OpenError {
     /// The directory has only some of the files that `init` creates.
     #[error(
         "{dir} is partially initialized ({reason}): if this node never ran, empty the directory \
-         and pass --bootstrap; otherwise restore the missing file, or replace the node"
+         and create it again; otherwise restore the missing file, or replace the node"
     )]
     PartiallyInitialized {
         /// Data directory.

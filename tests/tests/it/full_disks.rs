@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvpaxos::{Client, Connections};
+use kvpaxos::{Client, Connections, Store};
 use net::{Addr, ClientError, MemoryNetwork, Network, RunningNode};
-use paxosrsm::{Config, NetworkConfig, server::ReplicaNode};
+use paxosrsm::{Builder, NodeAddrs, Server, server::ReplicaNode};
 use protocol::{Gid, NodeId};
 use shardkv::server::NodeOptions;
 use shardmaster::ShardMaster;
@@ -24,8 +24,12 @@ fn addrs(ids: &[u16]) -> BTreeMap<NodeId, Addr> {
     ids.iter().map(|id| (NodeId(*id), Addr::from(format!("n{id}")))).collect()
 }
 
-fn engine(me: NodeId) -> paxos::Config {
-    paxos::Config { trailing_bytes: 16 << 10, ..paxos::Config::new(me, NODES.map(NodeId)) }
+fn builder(network: &Arc<dyn Network>, me: NodeId, members: &[u16]) -> Builder {
+    let builder = Server::builder(me, NodeAddrs(addrs(members))).network(Arc::clone(network));
+    builder.consensus(|me, founders| paxos::Config {
+        trailing_bytes: 16 << 10,
+        ..paxos::Config::new(me, founders.to_vec())
+    })
 }
 
 fn open(disk: &SimDisk, me: NodeId, gid: Gid, quota_bytes: u64) -> NodeStorage {
@@ -40,10 +44,8 @@ async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<paxos::C
     let mut nodes = Vec::new();
     for (me, disk) in NODES.map(NodeId).into_iter().zip(disks) {
         let storage = open(disk, me, Gid::NONE, quota_bytes);
-        let network = NetworkConfig::new(&network, me, addrs(&NODES));
-        nodes.push(
-            kvpaxos::server::open(engine(me), Config::new(me), storage, network).await.unwrap(),
-        );
+        let server = builder(&network, me, &NODES).storage(storage).start(Store::default());
+        nodes.push(server.await.unwrap().into_node());
     }
     (nodes, Client::new(Connections::new(network, addrs(&NODES), 1), 1))
 }
@@ -56,23 +58,16 @@ async fn start_datastore(
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let (gid, me) = (Gid(1), NodeId(9));
     let master = addrs(&[me.0]);
+    let storage = open(&new_disk(me.0, UNLIMITED_BYTES), me, Gid::NONE, UNLIMITED_BYTES);
     let master_node = shardmaster::server::open(
-        paxos::Config::new(me, [me]),
-        Config::new(me),
-        open(&new_disk(me.0, UNLIMITED_BYTES), me, Gid::NONE, UNLIMITED_BYTES),
-        NetworkConfig::new(&network, me, master.clone()),
+        builder(&network, me, &[me.0]).storage(storage),
         ShardMaster::new(<_>::default(), 1),
     );
     let mut nodes = vec![master_node.await.unwrap()];
     for (me, disk) in NODES.map(NodeId).into_iter().zip(disks) {
-        let options = NodeOptions {
-            network_config: NetworkConfig::new(&network, me, addrs(&NODES)),
-            master: master.clone(),
-            snapshot_bytes: Config::new(me).snapshot_bytes,
-            clock: Arc::new(std::time::SystemTime::now),
-        };
-        let groups = vec![(engine(me), open(disk, me, gid, quota_bytes))];
-        nodes.push(datastore::server::open(options, groups).await.unwrap().with_handle(()));
+        let builder = builder(&network, me, &NODES).storage(open(disk, me, gid, quota_bytes));
+        let options = NodeOptions::new(master.clone());
+        nodes.push(datastore::server::open(builder, options).await.unwrap().with_handle(()));
     }
     let store = shardkv::Connections::new(network, master, 1);
     let group = store.identify(gid, addrs(&NODES), Duration::from_secs(60)).await.unwrap();

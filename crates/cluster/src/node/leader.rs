@@ -4,13 +4,12 @@
 use std::{convert::Infallible, time::Duration};
 
 use futures_util::future::join_all;
-use paxosrsm::{Codec, RetryingClient, consensus::Role};
+use paxosrsm::consensus::Role;
 use tokio::time::sleep;
 
 use super::host::Host;
 use crate::{
     Config,
-    message::CALL_TIMEOUT,
     overview::{Contact, Contacts, MAX_SILENCE, Overview},
     planner::{Severity, Step, findings, plan},
     registry::{Change, Command, FIRST_SET, GroupId, Registry},
@@ -93,11 +92,9 @@ async fn execute(host: &Host, book: &Registry, step: &Step) -> Option<()> {
                 .ok()?;
         }
         Step::Shardmaster(latest, change) => {
-            let shardmaster = connections.group(book, GroupId::Shardmaster);
             let command = shardmaster::Command::ChangeIf(latest, change);
-            let mut client = RetryingClient::new(shardmaster, net::random_nonce());
-            let response = client.submit_idempotent(command, CALL_TIMEOUT).await.ok()?;
-            matches!(Codec::decode(&response)?, shardmaster::Response::Changed(_)).then_some(())?;
+            let response = connections.shardmaster(book).submit(command).await.ok()?;
+            matches!(response, shardmaster::Response::Changed(_)).then_some(())?;
         }
     }
     match step {

@@ -11,9 +11,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
-use net::{Addr, IdentityError, Network, RunningNode};
-use paxosrsm::{Members, NetworkConfig, client_service, server::OpenError, storage::NodeStorage};
+use net::{Addr, IdentityError, NodeAddrs, RunningNode};
+use paxosrsm::{Members, Server, server::OpenError, storage::NodeStorage};
 use protocol::NodeId;
+use shardkv::server::NodeOptions;
 use shardmaster::{DEFAULT_SHARDS, ShardMaster};
 use tokio::{
     sync::watch,
@@ -196,60 +197,38 @@ async fn next_end(running: &mut BTreeMap<GroupId, Replica>) -> Option<(GroupId, 
 }
 
 /// Starts the server of a replica's layer, behind the node's router.
-async fn open(host: &Host, group: GroupId, storage: NodeStorage) -> Result<Replica, OpenError> {
+async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<Replica, OpenError> {
     let (me, book, options) = (host.id, host.address_book(), &host.config);
     let is_founder = book.sets.get(&group.set()).is_some_and(|set| set.founder == me);
     let mut engine =
         if is_founder { paxos::Config::new(me, [me]) } else { paxos::Config::join(me) };
     engine.leader_lease = options.leader_lease;
     let (name, peer_service) = services(group);
-    let network: Arc<dyn Network> = host.router.clone();
     let mut addrs = addrs_of(&book, group.set());
     addrs.insert(me, Addr::from(host.address.as_str()));
-    let network_config = NetworkConfig {
-        listen: Some(name.into()),
-        peer_service,
-        seed: storage.seed,
-        ..NetworkConfig::new(&network, me, addrs)
-    };
-    let config = paxosrsm::Config { me, snapshot_bytes: options.snapshot_bytes };
+    if let GroupId::Shards(_) = group {
+        storage.quota_bytes = options.quota_bytes;
+    }
+    let builder = Server::builder(me, NodeAddrs(addrs))
+        .consensus(move |_, _| engine.clone())
+        .storage(storage)
+        .snapshot_bytes(options.snapshot_bytes)
+        .network(host.router.clone())
+        .listen(name)
+        .peer_service(peer_service);
     let server = match group {
         GroupId::Shards(_) => {
-            let groups =
-                vec![(engine, NodeStorage { quota_bytes: options.quota_bytes, ..storage })];
-            let (master, snapshot_bytes) = (addrs_of(&book, FIRST_SET), config.snapshot_bytes);
-            let clock = Arc::clone(&options.clock);
-            let options =
-                shardkv::server::NodeOptions { network_config, master, snapshot_bytes, clock };
-            let server = datastore::server::open(options, groups).await?;
+            let (master, clock) = (addrs_of(&book, FIRST_SET), Arc::clone(&options.clock));
+            let server = datastore::server::open(builder, NodeOptions { master, clock }).await?;
             let members = server.handle.clone();
             return Ok(Replica { server: server.with_handle(Some(members)), book });
         }
-        GroupId::Registry => {
-            let log = storage.wal.clone();
-            let mount = |server, handles: &_| {
-                client_service::mount::<paxos::Config, Registry>(server, handles, log)
-            };
-            paxosrsm::server::open(
-                engine,
-                config,
-                storage,
-                network_config,
-                Registry::default(),
-                mount,
-            )
-            .await?
-            .with_handle(())
-        }
+        GroupId::Registry => builder.start(Registry::default()).await?.into_node().with_handle(()),
         GroupId::Shardmaster => {
             let initial = ShardMaster::new(<_>::default(), DEFAULT_SHARDS);
-            shardmaster::server::open(engine, config, storage, network_config, initial).await?
+            shardmaster::server::open(builder, initial).await?
         }
-        GroupId::Locks => {
-            lockmgr::server::open(engine, config, storage, network_config, <_>::default())
-                .await?
-                .with_handle(())
-        }
+        GroupId::Locks => lockmgr::server::open(builder, <_>::default()).await?.with_handle(()),
     };
     Ok(Replica { server: server.with_handle(None), book })
 }

@@ -8,7 +8,7 @@ use std::{
 use datastore::Store;
 use futures_util::future::join_all;
 use net::Addr;
-use paxosrsm::{Codec, RetryingClient, StateMachine, Survivor};
+use paxosrsm::{Codec, RetryingClient, Service, StateMachine, Survivor};
 use protocol::NodeId;
 use shardkv::{
     Command, ConfigNum, Connections, Gid, Group, MigratorCommand, Phase, Query, QueryResult,

@@ -14,7 +14,7 @@ use cluster::{
     registry::{Change, Command, GroupId, NodeEntry, Registry},
 };
 use paxos::{Member, Membership, MembershipChange, PeerHealth};
-use paxosrsm::StateMachine;
+use paxosrsm::Service;
 use protocol::{ClusterId, DiskId, NodeId, Time};
 
 pub const DOWN_AFTER: Duration = Duration::from_secs(30);

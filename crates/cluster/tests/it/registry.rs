@@ -1,7 +1,7 @@
 //! The changes that the registry accepts and refuses.
 
 use cluster::registry::{Change, Command, FIRST_SET, MAX_NODES, Refusal, Registry};
-use paxosrsm::{Codec, StateMachine, client_service::RequestValidator};
+use paxosrsm::{Service, conformance};
 use protocol::{ClusterId, DiskId, Gid, NodeId};
 
 use crate::model::{Model, entry};
@@ -16,8 +16,8 @@ fn assert_refused(model: &mut Model, change: Change, refusal: Refusal) {
 #[test]
 fn registry_survives_a_snapshot_and_only_nodes_change_it() {
     let registry = Model::settled(3, "abcabca").registry;
-    assert_eq!(Registry::restore(&registry.snapshot().into_bytes().into()), Some(registry));
-    let command = Command(1, Change::Register(entry(2, "b:1", "x"))).to_bytes();
+    assert_eq!(conformance::restore(&registry.snapshot().into_bytes().into()), Some(registry));
+    let command = Command(1, Change::Register(entry(2, "b:1", "x")));
     assert!(Registry::validate_command(Some(NodeId(1)), &command).is_ok());
     assert!(Registry::validate_command(None, &command).is_err(), "a client has changed it");
 }

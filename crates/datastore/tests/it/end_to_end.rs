@@ -15,11 +15,8 @@ use datastore::{
 use futures_util::future::try_join_all;
 use net::{MemoryNetwork, Network};
 use paxosrsm::{
-    Codec, Config, Connections, NetworkConfig, RetryingClient, StateMachine,
-    client_service::{RequestValidator, mount},
-    message::Request,
-    paxos,
-    storage::NodeStorage,
+    Codec, Connections, NodeAddrs, RetryingClient, Server, StateMachine,
+    client_service::RequestValidator, message::Request,
 };
 use protocol::{Gid, NodeId};
 use shardkv::ShardId;
@@ -253,12 +250,10 @@ async fn full_leader_keeps_the_history_until_the_others_could_report_their_space
     let addrs = BTreeMap::from(ids.map(|id| (id, id.to_string().into())));
     let mut servers = BTreeMap::new();
     for me in ids {
-        let (engine, config) = (paxos::Config::new(me, ids), Config::new(me));
-        let peers = NetworkConfig::new(&network, me, addrs.clone());
-        let storage = NodeStorage::in_memory(peers.seed);
-        let mount = |server, handles: &_| mount::<paxos::Config, Store>(server, handles, None);
-        let server = paxosrsm::server::open(engine, config, storage, peers, store.clone(), mount);
-        servers.insert(me, server.await.expect("a server"));
+        let builder = Server::builder(me, NodeAddrs(addrs.clone())).network(network.clone());
+        let opened = paxosrsm::server::open(builder.in_memory(), |_| store.clone()).await;
+        let (node, replicas) = opened.expect("a server");
+        servers.insert(me, node.with_handle(replicas[0].handle.clone()));
     }
     let group = Connections::<Store>::new(network, addrs, 1);
     let mut client = RetryingClient::new(group.clone(), 1);

@@ -31,5 +31,5 @@ fn queries() -> Vec<Query> {
 
 #[test]
 fn store_passes_state_machine_suite() {
-    conformance::state_machine(Store::default, &commands(), &queries());
+    conformance::service(Store::default, commands(), &queries());
 }

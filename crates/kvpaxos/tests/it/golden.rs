@@ -5,7 +5,7 @@ use kvpaxos::{
     Command, Entry, Expect, KeyRange, Page, Projection, Query, QueryResult, Response, Scan, Store,
     Version,
 };
-use paxosrsm::{Codec, StateMachine, conformance::assert_canonical_encoding};
+use paxosrsm::{Codec, Service, conformance::assert_canonical_encoding};
 use protocol::Rng;
 use table::Timestamp;
 
@@ -71,11 +71,14 @@ fn decoding_random_bytes_never_panics() {
         assert_round_trips::<Query>(&random_bytes);
         assert_round_trips::<QueryResult>(&random_bytes);
         // A checksum protects snapshots, but `restore` must still tolerate any input.
-        drop(Store::restore(&random_bytes));
+        drop(paxosrsm::conformance::restore::<Store>(&random_bytes));
     });
     let format = Store::default().snapshot().into_bytes()[0];
     let forged = paxosrsm::LazySnapshot::from_serde(format, u64::MAX).into_bytes();
-    assert!(Store::restore(&forged.into()).is_none(), "a forged count is rejected");
+    assert!(
+        paxosrsm::conformance::restore::<Store>(&forged.into()).is_none(),
+        "a forged count is rejected"
+    );
 }
 
 /// Checks that any input that decodes re-encodes to the same bytes.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvpaxos::{Command, Store};
-use paxosrsm::{ClientId, SeqNum, Sessions, StateMachine, sessions};
+use paxosrsm::{ClientId, SeqNum, Service, Sessions, StateMachine, sessions};
 use testkit::wait_until;
 
 use crate::{b, harness::on_disk};

@@ -7,7 +7,7 @@ use kvpaxos::{
     Command, Expect, KeyRange, MAX_RESULT_BYTES, MAX_VALUE, Page, Query, QueryResult, Response,
     Scan, Store, Version,
 };
-use paxosrsm::StateMachine;
+use paxosrsm::Service;
 use protocol::Rng;
 
 use crate::b;
@@ -125,13 +125,16 @@ fn scan_returns_every_key_once_in_byte_order() {
                 apply_random_command(&mut store, &mut model, &mut rng, key_count);
             }
             if rng.chance(300) {
-                store = Store::restore(&Bytes::from(store.snapshot().into_bytes()))
-                    .expect("a valid snapshot");
+                store = paxosrsm::conformance::restore::<Store>(&Bytes::from(
+                    store.snapshot().into_bytes(),
+                ))
+                .expect("a valid snapshot");
             }
         }
         let expected: BTreeMap<_, _> = model.iter().collect();
         let snapshot = Bytes::from(store.snapshot().into_bytes());
-        let restored = Store::restore(&snapshot).expect("a valid snapshot");
+        let restored =
+            paxosrsm::conformance::restore::<Store>(&snapshot).expect("a valid snapshot");
         assert!(
             expected
                 .iter()

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use goldenscript::{Context, Runner};
 use kvpaxos::{Command, Expect, Query, Store, Version};
-use paxosrsm::StateMachine;
+use paxosrsm::Service;
 
 use crate::b;
 

@@ -5,7 +5,7 @@ use kvpaxos::{
     Command, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE, Query, QueryResult,
     Response, Store, Version,
 };
-use paxosrsm::{Codec, StateMachine};
+use paxosrsm::{Codec, Service};
 
 use crate::b;
 
@@ -50,7 +50,8 @@ fn overwrite_leaves_earlier_reads_and_snapshots_intact() {
     store.apply(Command::Append(b("k"), b("three")));
     put(&mut store, "k", "four4444");
     assert_eq!(read, "one");
-    let old = Store::restore(&Bytes::from(snapshot.into_bytes())).expect("a valid snapshot");
+    let old = paxosrsm::conformance::restore::<Store>(&Bytes::from(snapshot.into_bytes()))
+        .expect("a valid snapshot");
     assert_eq!(old.get(b"k"), Some((b("one"), Version(1))));
 }
 

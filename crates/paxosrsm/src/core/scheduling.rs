@@ -8,7 +8,7 @@ use super::{Application, ReplicaCore};
 use crate::{
     consensus::{Consensus, RequestError},
     message::{ClientReply, Output},
-    state_machine::scheduler::Scheduled,
+    state_machine::Scheduled,
 };
 
 /// The shortest delay that moves scheduled requests into a later step.

@@ -37,7 +37,7 @@ fn client_and_seq(attempt: &Attempt) -> Option<(u64, u64)> {
 /// Returns a clerk with client id 7, and the attempt of its first command.
 fn registered_clerk() -> (Clerk, Attempt) {
     let mut clerk = clerk();
-    let first = clerk.submit(Raw(Bytes::from_static(b"a")));
+    let first = clerk.submit(&Raw(Bytes::from_static(b"a")));
     assert_eq!(client_and_seq(&first), None, "a new client registers first");
     let attempt = expect_retry(clerk.on_result(reply(&Response::Registered(ClientId::lowest(7)))));
     assert_eq!(client_and_seq(&attempt), Some((7, 1)));
@@ -128,7 +128,7 @@ fn expiry_after_unanswered_attempt_is_unknown() {
     let (mut clerk, _) = registered_clerk();
     expect_retry(clerk.on_result(AttemptResult::NoReply));
     assert_eq!(clerk.on_result(reply(&Response::Expired)), NextStep::OutcomeUnknown);
-    let next = clerk.submit(Raw(Bytes::from_static(b"b")));
+    let next = clerk.submit(&Raw(Bytes::from_static(b"b")));
     assert_eq!(client_and_seq(&next), None, "the next command opens a new session");
 }
 
@@ -147,7 +147,7 @@ fn error_after_unanswered_attempt_is_unknown() {
 #[test]
 fn unanswered_registration_leaves_command_unapplied() {
     let mut clerk = clerk();
-    clerk.submit(Raw(Bytes::from_static(b"a")));
+    clerk.submit(&Raw(Bytes::from_static(b"a")));
     let next = expect_retry(clerk.on_result(AttemptResult::NoReply));
     assert_eq!(client_and_seq(&next), None);
     assert!(!clerk.may_have_applied());
@@ -159,7 +159,7 @@ fn abandoned_seq_is_not_reused() {
     expect_retry(clerk.on_result(AttemptResult::NoReply));
     clerk.abandon();
     assert!(!clerk.may_have_applied());
-    let next = clerk.submit(Raw(Bytes::from_static(b"b")));
+    let next = clerk.submit(&Raw(Bytes::from_static(b"b")));
     assert_eq!(client_and_seq(&next), Some((7, 2)));
     // A query does not consume a sequence number.
     clerk.abandon();
@@ -168,7 +168,7 @@ fn abandoned_seq_is_not_reused() {
         clerk.on_result(AttemptResult::Done(Bytes::new(), None)),
         NextStep::Done(Bytes::new())
     );
-    assert_eq!(client_and_seq(&clerk.submit(Raw(Bytes::new()))), Some((7, 3)));
+    assert_eq!(client_and_seq(&clerk.submit(&Raw(Bytes::new()))), Some((7, 3)));
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn retried_query_never_counts_as_applied() {
 #[test]
 fn idempotent_command_is_retried_without_session() {
     let mut clerk = clerk();
-    let first = clerk.submit_idempotent(Raw(Bytes::from("a"))).request;
+    let first = clerk.submit_idempotent(&Raw(Bytes::from("a"))).request;
     assert_eq!(
         (&first.bytes, first.is_command),
         (&Command::Idempotent(Raw(Bytes::from("a"))).to_bytes(), true)

@@ -1,6 +1,6 @@
 //! The requests that a node accepts from the network, and the separation of its connection classes.
 
-use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{
@@ -12,8 +12,7 @@ use paxos::{
     core::{Fetch, Heartbeat, PeerRequest, ProbeReply, Watermark},
 };
 use paxosrsm::{
-    Config, NetworkConfig, RequestError, Restored, ServiceReply, Slot,
-    client_service::{self, RequestValidator},
+    NodeAddrs, RequestError, Restored, Service, ServiceReply, Sessions, Slot,
     conformance::CommandRecorder,
     message::{Reply, Request},
     server::{self, GroupRequest, ReplicaNode},
@@ -27,20 +26,6 @@ const CLUSTER: u64 = 7;
 const ME: NodeId = NodeId(1);
 const LEADER: NodeId = NodeId(2);
 
-struct AcceptAll;
-
-impl RequestValidator for AcceptAll {
-    const SERVICE: &'static str = "test";
-
-    fn validate_command(_: Option<NodeId>, _: &Bytes) -> Result<(), RequestError> {
-        Ok(())
-    }
-
-    fn validate_query(_: Option<NodeId>, _: &Bytes) -> Result<(), RequestError> {
-        Ok(())
-    }
-}
-
 /// Starts one replica of three, after their founding.
 async fn open(
     network: Arc<dyn Network>,
@@ -48,9 +33,7 @@ async fn open(
     mut storage: NodeStorage,
 ) -> ReplicaNode<paxos::Config> {
     let engine = paxos::Config::new(ME, vec![ME, LEADER, NodeId(3)]);
-    let addrs = BTreeMap::from([(LEADER, leader)]);
-    let network_config = NetworkConfig::new(&network, ME, addrs);
-    let config = Config::new(ME);
+    let members = NodeAddrs([(ME, Addr::any()), (LEADER, leader)].into());
     for (_, record) in paxos::testing::founded(&engine) {
         let mut bytes = Vec::new();
         protocol::record::encode(&record, &mut bytes);
@@ -58,15 +41,9 @@ async fn open(
         storage.recovered.1.push(bytes);
     }
     storage.cluster.save_id(protocol::ClusterId(CLUSTER)).expect("the id is saved");
-    let opened = server::open(
-        engine,
-        config,
-        storage,
-        network_config,
-        CommandRecorder::default(),
-        |server, handles| client_service::mount::<paxos::Config, AcceptAll>(server, handles, None),
-    );
-    opened.await.expect("the node starts")
+    let builder = paxosrsm::Server::builder(ME, members).consensus(move |_, _| engine.clone());
+    let server = builder.network(network).storage(storage).start(CommandRecorder::default());
+    server.await.expect("the node starts").into_node()
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,7 +55,7 @@ async fn client_service_refuses_consensus_requests() {
     let call_timeout = |_: &GroupRequest<paxos::Config>| Duration::from_secs(30);
     let config = PeersConfig {
         identity,
-        service: AcceptAll::SERVICE.into(),
+        service: CommandRecorder::NAME.into(),
         addrs,
         limits: ConnectionLimits::CLIENT,
         call_timeout,
@@ -154,7 +131,7 @@ async fn start_frees_space_of_third_snapshot() {
     let store = Arc::clone(&storage.snapshots);
     let id = |index| SnapshotId { stream: StreamId(0), index };
     for index in 1..=3 {
-        let payload = Restored::initial(CommandRecorder::default()).to_payload();
+        let payload = Restored::initial(Sessions::new(CommandRecorder::default())).to_payload();
         store.save(&id(index), payload.into_payload()).unwrap();
     }
     let _node = open(Arc::new(MemoryNetwork::new()), Addr::any(), storage).await;

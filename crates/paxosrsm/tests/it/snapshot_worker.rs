@@ -9,12 +9,10 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use net::{Addr, MemoryNetwork};
 use paxosrsm::{
-    Config, NetworkConfig, SingleNodeEngine,
+    NodeAddrs, Raw, Server, SingleNodeEngine,
     conformance::CommandRecorder,
-    message::{ReplicaStatus, Reply, Request},
     storage::{NodeStorage, SnapshotExecutor},
 };
 use protocol::NodeId;
@@ -35,36 +33,17 @@ async fn snapshot_is_reported_only_when_durable() {
     };
     let me = NodeId(1);
     let storage = NodeStorage { snapshot_executor: executor, ..NodeStorage::in_memory(1) };
-    let network_config = NetworkConfig {
-        network: Arc::new(MemoryNetwork::new()),
-        parent: None,
-        listen: None,
-        me,
-        addrs: BTreeMap::from([(me, Addr::any())]),
-        peer_service: paxosrsm::server::SERVICE,
-        seed: 1,
-    };
-    let config = Config { me, snapshot_bytes: 100 };
-    let node = paxosrsm::server::open(
-        SingleNodeEngine(me),
-        config,
-        storage,
-        network_config,
-        CommandRecorder::default(),
-        |server, _| server,
-    )
-    .await
-    .expect("the node starts");
+    let builder = Server::builder(me, NodeAddrs(BTreeMap::from([(me, Addr::any())])))
+        .consensus(|me, _| SingleNodeEngine(me))
+        .network(Arc::new(MemoryNetwork::new()))
+        .storage(storage)
+        .snapshot_bytes(100);
+    let node = builder.start(CommandRecorder::default()).await.expect("the node starts");
+    let client = node.client();
     let start = Instant::now();
-    let status = async || -> ReplicaStatus {
-        match node.handle.request(None, Request::Status).await {
-            Ok(Reply::Status(status)) => status.replica,
-            other => panic!("{other:?}"),
-        }
-    };
+    let status = async || client.status().await.remove(&me).unwrap().expect("a status");
     while syncs.load(Relaxed) == 0 {
-        let command = Bytes::from_static(b"an arbitrary record");
-        node.handle.request(None, Request::command(command)).await.expect("the replica is running");
+        client.submit(Raw("an arbitrary record".into())).await.expect("the replica is running");
     }
     assert_eq!(status().await.snapshot.0, 0, "the snapshot is not durable yet");
     while status().await.snapshot.0 == 0 {

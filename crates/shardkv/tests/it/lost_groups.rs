@@ -1,6 +1,6 @@
 //! Groups that are declared lost, and old copies of groups. A key's first digit is its shard.
 
-use paxosrsm::StateMachine;
+use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardkv::{
     Command, Gid, MigratorCommand, ShardId,

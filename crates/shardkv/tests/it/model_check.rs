@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use paxosrsm::{
-    Codec, StateMachine,
+    Codec, Service, StateMachine,
     state_machine::{encode, fingerprint},
 };
 use protocol::Rng;

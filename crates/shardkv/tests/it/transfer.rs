@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
-use paxosrsm::StateMachine;
+use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardmaster::Change;
 

@@ -1,6 +1,6 @@
 //! Expiry of client ids.
 
-use paxosrsm::{ClientId, StateMachine};
+use paxosrsm::{ClientId, Service};
 use shardmaster::{
     Command, ConfigNum, ExpiredClients, Gid, GroupReport, LIFETIME_TICKS, MAX_CLIENTS, Query,
     QueryResult, Response, Scheme, ShardMaster,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use paxosrsm::{Codec, StateMachine, client_service::RequestValidator, sessions};
+use paxosrsm::{Codec, Service, client_service::RequestValidator, sessions};
 use protocol::{Gid, NodeId};
 
 use crate::fixture::{
@@ -368,7 +368,7 @@ fn repeated_join_updates_only_addresses() {
 /// Returns whether a server accepts the command without a session.
 fn is_accepted(sender: Option<NodeId>, command: Command) -> bool {
     let bytes = sessions::Command::Idempotent(command).to_bytes();
-    ShardMaster::validate_command(sender, &bytes).is_ok()
+    sessions::Sessions::<ShardMaster>::validate_command(sender, &bytes).is_ok()
 }
 
 /// Without a session, a delayed `on` could undo a later `off`.

@@ -1,6 +1,6 @@
 //! Helpers that build commands and apply them to a shardmaster.
 
-use paxosrsm::StateMachine;
+use paxosrsm::Service;
 use protocol::{Gid, NodeId};
 use shardmaster::{
     Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup, Members,

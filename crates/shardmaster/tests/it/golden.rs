@@ -1,7 +1,7 @@
 //! Golden bytes of all encodings. Logs, snapshots and clients depend on them.
 
 use bytes::Bytes;
-use paxosrsm::{ClientId, StateMachine, conformance};
+use paxosrsm::{ClientId, Service, conformance};
 use protocol::{Gid, NodeId};
 use sim::Golden;
 
@@ -182,9 +182,9 @@ fn encodings_match_golden_bytes() {
     golden.section("snapshot of a shardmaster, without the session table");
     let master = master();
     let snapshot = master.snapshot().into_bytes();
-    assert_eq!(ShardMaster::restore(&Bytes::from(snapshot.clone())), Some(master));
+    assert_eq!(conformance::restore::<ShardMaster>(&Bytes::from(snapshot.clone())), Some(master));
     for corrupted in [&snapshot[1..], &snapshot[..snapshot.len() - 1], &[]] {
-        assert_eq!(ShardMaster::restore(&Bytes::copy_from_slice(corrupted)), None);
+        assert_eq!(conformance::restore::<ShardMaster>(&Bytes::copy_from_slice(corrupted)), None);
     }
     golden.add("snapshot", &snapshot);
     golden.finish();
@@ -195,7 +195,7 @@ fn shardmaster_passes_state_machine_suite() {
     let mut all = vec![Command::Change(join(&[3])), Command::Change(leave(&[1]))];
     all.extend(commands());
     all.extend(vec![Command::Tick; shardmaster::LIFETIME_TICKS as usize]);
-    conformance::state_machine(master, &all, &queries());
+    conformance::service(master, all, &queries());
 }
 
 fn add_queries(golden: &mut Golden) {

@@ -1,6 +1,6 @@
 //! Reports of a group's new members.
 
-use paxosrsm::StateMachine;
+use paxosrsm::Service;
 use shardmaster::{
     Change, Command, ConfigNum, Gid, GroupIdentity, GroupReport, MAX_CONFIGS, Members, Query,
     QueryResult, Refusal, Scheme, ShardId, ShardMaster,

@@ -3,7 +3,7 @@
 //! An imbalance must last 3 ticks before shards move, and a shard may move back after 30 ticks.
 //! `report` takes a group id, its installed configuration number, and pairs of shard id and load.
 
-use paxosrsm::StateMachine;
+use paxosrsm::Service;
 use protocol::Gid;
 
 use crate::fixture::{apply, assert_applied, join, report};

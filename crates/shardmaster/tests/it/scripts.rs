@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use goldenscript::{Context, Runner};
-use paxosrsm::StateMachine;
+use paxosrsm::Service;
 use shardmaster::{Change, Query, QueryResult, Response, Scheme, ShardMaster};
 
 use crate::fixture::{apply, join, leave, report};

@@ -4,15 +4,14 @@
 //! opens the log, and claims the directory only once the server listens.
 
 use std::{
-    collections::BTreeSet, convert::Infallible, io, net::SocketAddr, path::PathBuf, sync::Arc,
-    time::Duration,
+    collections::BTreeSet, convert::Infallible, io, net::SocketAddr, path::PathBuf, time::Duration,
 };
 
 use ::gateway::{Monitor, monitor::LocalNode};
 use clap::{Args, Subcommand, builder::FalseyValueParser};
 use cluster::{probe::Hosted, registry::GroupId};
 use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
-use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
+use paxosrsm::{Builder, Server, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
@@ -363,92 +362,69 @@ impl ReplicaFlags {
         Ok(paxos_config)
     }
 
-    fn network_config(&self, seed: u64) -> NetworkConfig {
-        let (me, addrs) = (NodeId(self.id), self.peers.0.clone());
-        let listen = self.listen.clone().map(|listen| listen.0);
-        NetworkConfig { listen, seed, ..NetworkConfig::new(&security::network(), me, addrs) }
-    }
-
-    /// Opens the storage of each of `groups`.
-    async fn open_groups(
-        &self,
-        service: Service,
-        groups: BTreeSet<Gid>,
-    ) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
-        let id = NodeId(self.id);
-        let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
-        self.node.open(Role { id, service, groups, quota_bytes: self.quota }, listen).await
-    }
-
-    /// Opens the directory of a node with one group, and returns the arguments of its server.
+    /// Opens the storage of each of `groups`, and returns the options of the node's server.
     async fn open(
         &self,
         service: Service,
-    ) -> Result<(StartingNode<'_>, paxos::Config, Config, NodeStorage, NetworkConfig), CliError>
-    {
-        let paxos_config = self.paxos_config(service)?;
-        let (node, mut storages) = self.open_groups(service, [Gid::NONE].into()).await?;
-        let storage = storages.remove(0);
-        let config = Config { me: NodeId(self.id), snapshot_bytes: self.snapshot_size };
-        let network = self.network_config(storage.seed);
-        Ok((node, paxos_config, config, storage, network))
+        groups: BTreeSet<Gid>,
+    ) -> Result<(StartingNode<'_>, Builder), CliError> {
+        let (id, paxos_config) = (NodeId(self.id), self.paxos_config(service)?);
+        let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
+        let role = Role { id, service, groups, quota_bytes: self.quota };
+        let (node, storages) = self.node.open(role, listen).await?;
+        let builder = Server::builder(id, self.peers.clone())
+            .consensus(move |_, _| paxos_config.clone())
+            .snapshot_bytes(self.snapshot_size)
+            .network(security::network())
+            .listen(listen.clone());
+        Ok((node, storages.into_iter().fold(builder, Builder::storage)))
     }
 }
 
 async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (node, paxos_config, config, storage, network) = flags.open(Service::Kvpaxos).await?;
-    let server = kvpaxos::server::open(paxos_config, config, storage, network).await?;
-    node.run(server.with_handle(()), format).await
+    let (node, builder) = flags.open(Service::Kvpaxos, [Gid::NONE].into()).await?;
+    let server = builder.start(kvpaxos::Store::default()).await?;
+    node.run(server.into_node().with_handle(()), format).await
 }
 
 async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (node, paxos_config, config, storage, network) = flags.open(Service::Shardmaster).await?;
+    let (node, builder) = flags.open(Service::Shardmaster, [Gid::NONE].into()).await?;
     let initial_state =
         shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
-    let server =
-        shardmaster::server::open(paxos_config, config, storage, network, initial_state).await?;
-    node.run(server, format).await
+    node.run(shardmaster::server::open(builder, initial_state).await?, format).await
 }
 
 async fn run_shard(layer: Service, flags: &ShardFlags, format: Format) -> Result<(), CliError> {
     let ShardFlags { replica, groups, master } = flags;
-    let id = NodeId(replica.id);
-    let paxos_config = replica.paxos_config(layer)?;
-    if replica.listen.is_none() {
+    if let (None, Some(own)) = (&replica.listen, replica.peers.0.get(&NodeId(replica.id))) {
         security::check_reachable(
-            &replica.peers.0[&id],
+            own,
             &Vec::from_iter(master.0.values()),
             "add --listen 0.0.0.0:PORT",
         )?;
     }
     let groups = groups.iter().copied().map(Gid).collect();
-    let (node, storages) = replica.open_groups(layer, groups).await?;
-    let seed = storages.first().map_or(0, |storage| storage.seed);
+    let (node, builder) = replica.open(layer, groups).await?;
     // A replica must not join those of another layer, whose commands it could not apply.
     let peer_service = match layer {
         Service::Shardkv => "shardkv-replica",
         Service::Txn2pc => "txn2pc-replica",
         _ => "datastore-replica",
     };
-    let options = shardkv::server::NodeOptions {
-        network_config: NetworkConfig { peer_service, ..replica.network_config(seed) },
-        master: master.0.clone(),
-        snapshot_bytes: replica.snapshot_size,
-        clock: Arc::new(std::time::SystemTime::now),
-    };
-    let groups = storages.into_iter().map(|storage| (paxos_config.clone(), storage)).collect();
+    let builder = builder.peer_service(peer_service);
+    let options = shardkv::server::NodeOptions::new(master.0.clone());
     let server = match layer {
-        Service::Shardkv => shardkv::server::open(options, groups).await?,
-        Service::Txn2pc => txn2pc::server::open(options, groups).await?,
-        _ => datastore::server::open(options, groups).await?,
+        Service::Shardkv => shardkv::server::open(builder, options).await?,
+        Service::Txn2pc => txn2pc::server::open(builder, options).await?,
+        _ => datastore::server::open(builder, options).await?,
     };
     node.run(server.with_handle(()), format).await
 }
 
 async fn run_locks(flags: &LocksFlags, format: Format) -> Result<(), CliError> {
     let LocksFlags { replica, policy } = flags;
-    let (node, paxos_config, config, storage, network) = replica.open(Service::Lockmgr).await?;
-    let server = lockmgr::server::open(paxos_config, config, storage, network, *policy).await?;
+    let (node, builder) = replica.open(Service::Lockmgr, [Gid::NONE].into()).await?;
+    let server = lockmgr::server::open(builder, *policy).await?;
     node.run(server.with_handle(()), format).await
 }
 

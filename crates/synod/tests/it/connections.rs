@@ -9,7 +9,7 @@ use std::{
 };
 
 use net::{Connection, Network, TcpNetwork, handshake::client_handshake};
-use paxosrsm::client_service::RequestValidator;
+use paxosrsm::Service;
 use protocol::NodeId;
 use rustix::process::Signal;
 use testbed::Topology;
@@ -41,7 +41,7 @@ fn start_node(store: &TestCluster, node: NodeId) -> BackgroundProcess {
 
 /// Opens more connections than the node has file descriptors. A third of them skip the handshake.
 async fn idle_clients(store: &TestCluster, node: NodeId) -> Vec<Connection> {
-    let hello = net::Identity::client().hello(kvpaxos::Store::SERVICE);
+    let hello = net::Identity::client().hello(kvpaxos::Store::NAME);
     let mut clients = Vec::new();
     for number in 0..3 * OPEN_FILES {
         let mut stream = TcpNetwork.connect(store.addr(node)).await.unwrap();

@@ -1,6 +1,6 @@
 //! Steps through the migration of shards.
 
-use paxosrsm::StateMachine;
+use paxosrsm::Service;
 use shardkv::{
     Command, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult, Response,
     Shard, ShardId, TransferChunk, TransferCursor,

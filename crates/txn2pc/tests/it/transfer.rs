@@ -3,7 +3,7 @@
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
-use paxosrsm::{StateMachine, state_machine::encode};
+use paxosrsm::{Service, StateMachine, state_machine::encode};
 use protocol::Rng;
 use shardkv::{Gid, SeqNum, TransferChunk, TransferCursor, TransferItem};
 use table::Write;

@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use paxosrsm::{Config, ConsensusEngine, NetworkConfig};
+use net::NodeAddrs;
+use paxosrsm::{Builder, ConsensusEngine};
 use protocol::NodeId;
 
 use super::{Launch, Opened, Parts, SHARDS, Server, Service, erase};
@@ -37,46 +38,31 @@ pub(super) fn opener<E: ConsensusEngine>(new_engine: fn(NodeId, &[NodeId]) -> E)
 
 async fn open<E: ConsensusEngine>(
     new_engine: fn(NodeId, &[NodeId]) -> E,
-    Launch { service, mut storages, network, me, addrs, directory }: Launch,
+    Launch { service, storages, network, me, addrs, directory }: Launch,
     snapshot_bytes: u64,
 ) -> Opened<Server> {
-    let members = Vec::from_iter(addrs.keys().copied());
-    let (engine, config) = (|| new_engine(me, &members), Config { me, snapshot_bytes });
-    let network_config =
-        NetworkConfig { seed: storages[0].seed, ..NetworkConfig::new(&network, me, addrs) };
-    let mut storage = || storages.remove(0);
+    let builder = paxosrsm::Server::builder(me, NodeAddrs(addrs));
+    let builder = builder.consensus(new_engine).network(network).snapshot_bytes(snapshot_bytes);
+    let builder = storages.into_iter().fold(builder, Builder::storage);
     Ok(match service {
         #[cfg(feature = "kvpaxos")]
-        Service::Kv => {
-            erase(kvpaxos::server::open(engine(), config, storage(), network_config).await?)
-        }
+        Service::Kv => erase(builder.start(kvpaxos::Store::default()).await?.into_node()),
         #[cfg(feature = "lockmgr")]
-        Service::Locks(policy) => {
-            erase(lockmgr::server::open(engine(), config, storage(), network_config, policy).await?)
-        }
+        Service::Locks(policy) => erase(lockmgr::server::open(builder, policy).await?),
         #[cfg(feature = "shardkv")]
         Service::Master => {
             let state = shardmaster::ShardMaster::new(shardmaster::Scheme::HashTag, SHARDS);
-            let node =
-                shardmaster::server::open(engine(), config, storage(), network_config, state);
-            erase(node.await?)
+            erase(shardmaster::server::open(builder, state).await?)
         }
         #[cfg(feature = "shardkv")]
         Service::Shards(_, layer) => {
-            let groups = storages.into_iter().map(|storage| (engine(), storage)).collect();
-            let master = directory;
-            let options = shardkv::server::NodeOptions {
-                network_config,
-                master,
-                snapshot_bytes,
-                clock: Arc::new(std::time::SystemTime::now),
-            };
+            let options = shardkv::server::NodeOptions::new(directory);
             match layer {
-                crate::Layer::Shardkv => erase(shardkv::server::open(options, groups).await?),
+                crate::Layer::Shardkv => erase(shardkv::server::open(builder, options).await?),
                 #[cfg(feature = "txn2pc")]
-                crate::Layer::Txn2pc => erase(txn2pc::server::open(options, groups).await?),
+                crate::Layer::Txn2pc => erase(txn2pc::server::open(builder, options).await?),
                 #[cfg(feature = "datastore")]
-                crate::Layer::Datastore => erase(datastore::server::open(options, groups).await?),
+                crate::Layer::Datastore => erase(datastore::server::open(builder, options).await?),
             }
         }
         _ => unreachable!("this service has no consensus"),

@@ -21,7 +21,7 @@ impl<C: Consensus> Clerk<Node<C>> for paxosrsm::Clerk {
     fn begin(&mut self, action: Invocation) -> Step<Node<C>> {
         send(match action {
             Invocation::Get { key } => self.query(Query::Get(key.into()).to_bytes()),
-            write => self.submit(to_command(write).to_bytes()),
+            write => self.submit(&to_command(write)),
         })
     }
 

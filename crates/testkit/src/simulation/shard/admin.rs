@@ -55,7 +55,7 @@ impl ShardedStore {
             let Admin { clerk, queue, .. } = &mut self.admins[index];
             let Some(mut clerk) = clerk.take_if(|_| !queue.is_empty()) else { continue };
             let first = match queue.pop_front().expect("a queued request") {
-                AdminRequest::Command(command) => clerk.submit(command),
+                AdminRequest::Command(command) => clerk.submit(&command),
                 AdminRequest::Query(query) => clerk.query(query.to_bytes()),
             };
             let callback: Callback<_> = Box::new(move |store, _, (clerk, last_reply)| {

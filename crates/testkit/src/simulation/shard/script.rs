@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use histcheck::{Completion, Invocation, Operation};
-use paxosrsm::{Codec, StateMachine};
+use paxosrsm::{Codec, Service};
 use protocol::{Gid, NodeId};
 use shardmaster::{
     Change, Command, ConfigNum, Overview, Query, QueryResult, Response, Scheme, ShardId, ShardMap,

@@ -1,0 +1,177 @@
+//! The options of a node.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use net::{Addr, Network, NodeAddrs, Parent, TcpNetwork};
+use protocol::NodeId;
+use wal::{DiskIdentity, NodeStorage, OpenError, RealDisk};
+
+use crate::core::Config;
+
+/// A function that creates the consensus engine of a node, given the founders of its group.
+type NewEngine<E> = Box<dyn Fn(NodeId, &[NodeId]) -> E + Send>;
+
+/// The options of a node, from [`Server::builder`](crate::Server::builder). Only its
+/// [`data`](Self::data) has no default.
+#[must_use = "a builder does nothing until it is started"]
+pub struct Builder<E = paxos::Config> {
+    new_engine: NewEngine<E>,
+    is_joining: bool,
+    dir: Option<PathBuf>,
+    storages: Vec<NodeStorage>,
+    options: Options,
+}
+
+/// The options that all replicas of a node share.
+pub(super) struct Options {
+    pub(super) config: Config,
+    pub(super) members: NodeAddrs,
+    pub(super) network: Arc<dyn Network>,
+    pub(super) listen: Option<Addr>,
+    pub(super) peer_service: &'static str,
+    pub(super) parent: Option<Parent>,
+}
+
+impl Builder {
+    pub(crate) fn new(me: NodeId, members: NodeAddrs) -> Self {
+        let options = Options {
+            config: Config::new(me),
+            members,
+            network: Arc::new(TcpNetwork),
+            listen: None,
+            peer_service: super::SERVICE,
+            parent: None,
+        };
+        let new_engine: NewEngine<_> = Box::new(|me, all| paxos::Config::new(me, all.to_vec()));
+        Self { new_engine, is_joining: false, dir: None, storages: Vec::new(), options }
+    }
+}
+
+impl<E> Builder<E> {
+    /// Keeps the log and the snapshots in `dir`, which is created if necessary. Each node needs its own.
+    ///
+    /// A group refuses a member that returns with an empty directory, because it has forgotten its votes.
+    pub fn data(self, dir: impl Into<PathBuf>) -> Self {
+        Self { dir: Some(dir.into()), ..self }
+    }
+
+    /// Keeps the log and the snapshots in memory, for tests. The node cannot restart.
+    pub fn in_memory(self) -> Self {
+        let seed = self.me().0.into();
+        self.storage(NodeStorage::in_memory(seed))
+    }
+
+    /// Sets whether a new node waits for a running group to [add it](crate::Client::replace), instead
+    /// of founding one. Has no effect once the node is a member. Default: false.
+    pub fn join(self, is_joining: bool) -> Self {
+        Self { is_joining, ..self }
+    }
+
+    /// Listens on `addr`, such as `0.0.0.0:7001`. Default: the node's own address among the members.
+    pub fn listen(mut self, addr: impl Into<Addr>) -> Self {
+        self.options.listen = Some(addr.into());
+        self
+    }
+
+    /// Sets the bytes of commands after which the replica takes a snapshot and truncates its log. The
+    /// interval grows with a larger state. Default: 64 MiB.
+    pub fn snapshot_bytes(mut self, bytes: u64) -> Self {
+        self.options.config.snapshot_bytes = bytes;
+        self
+    }
+
+    /// Replaces plain TCP, for example by TLS or, in tests, by a [`MemoryNetwork`](net::MemoryNetwork).
+    pub fn network(mut self, network: Arc<dyn Network>) -> Self {
+        self.options.network = network;
+        self
+    }
+
+    /// Uses an open storage instead of [`data`](Self::data), for example one with
+    /// [another log](NodeStorage::open_custom). [`open`](super::open) takes one for each group.
+    pub fn storage(mut self, storage: NodeStorage) -> Self {
+        self.storages.push(storage);
+        self
+    }
+
+    /// Changes the options of Multi-Paxos, or replaces it by another [engine](super::ConsensusEngine).
+    ///
+    /// `new_engine` gets the node's id and the founders, of which a joining node has none.
+    ///
+    /// ```
+    /// use paxosrsm::{NodeId, Server, paxos};
+    ///
+    /// let builder = Server::builder(NodeId(1), "1=127.0.0.1:7001".parse().unwrap());
+    /// let builder = builder.consensus(|me, founders| paxos::Config {
+    ///     election_timeout: std::time::Duration::from_secs(2),
+    ///     ..paxos::Config::new(me, founders.to_vec())
+    /// });
+    /// ```
+    pub fn consensus<F>(
+        self,
+        new_engine: impl Fn(NodeId, &[NodeId]) -> F + Send + 'static,
+    ) -> Builder<F> {
+        let Self { is_joining, dir, storages, options, .. } = self;
+        Builder { new_engine: Box::new(new_engine), is_joining, dir, storages, options }
+    }
+
+    /// Names the RPC service between the replicas. Servers that share a port need different names.
+    pub fn peer_service(mut self, name: &'static str) -> Self {
+        self.options.peer_service = name;
+        self
+    }
+
+    /// Lets the node adopt the cluster id of another service. By default a group is a cluster of its own.
+    pub fn parent(mut self, parent: Parent) -> Self {
+        self.options.parent = Some(parent);
+        self
+    }
+
+    pub(crate) fn me(&self) -> NodeId {
+        self.options.config.me
+    }
+
+    pub(crate) fn members(&self) -> &NodeAddrs {
+        &self.options.members
+    }
+
+    /// Checks the options, and returns them with the engine and the open storage of each group.
+    pub(super) async fn finish(mut self) -> Result<(Options, Vec<(E, NodeStorage)>), OpenError> {
+        self.check().map_err(OpenError::Config)?;
+        let me = self.me();
+        if let Some(dir) = self.dir.take() {
+            let opened = tokio::task::spawn_blocking(move || open_dir(&dir, me)).await;
+            self.storages.push(opened.expect("opening a directory does not panic")?);
+        }
+        let founders =
+            Vec::from_iter(self.members().0.keys().copied().filter(|_| !self.is_joining));
+        let with_engine = |storage| ((self.new_engine)(me, &founders), storage);
+        Ok((self.options, self.storages.into_iter().map(with_engine).collect()))
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let (NodeId(me), members) = (self.me(), &self.members().0);
+        if !members.contains_key(&self.me()) {
+            return Err(format!("the members lack this node: add {me}=HOST:PORT"));
+        }
+        if self.is_joining && members.len() == 1 {
+            return Err("there is no group to join: list its members too".to_owned());
+        }
+        let groups = BTreeSet::from_iter(self.storages.iter().map(|storage| storage.group));
+        if self.dir.is_some() != groups.is_empty() || groups.len() < self.storages.len() {
+            return Err("call exactly one of `data`, `in_memory` and `storage`".to_owned());
+        }
+        Ok(())
+    }
+}
+
+fn open_dir(dir: &Path, me: NodeId) -> Result<NodeStorage, OpenError> {
+    let (disk, config) = (RealDisk::create(dir)?, wal::Config::default());
+    if let Err(OpenError::Empty { .. }) = DiskIdentity::peek(&disk) {
+        wal::init(&disk, wal::random_disk_id(), me, &config)?;
+    }
+    NodeStorage::open_on(Arc::new(disk), me, config)
+}

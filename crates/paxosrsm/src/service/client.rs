@@ -1,0 +1,190 @@
+//! The typed client of a service, which gives each concurrent request a session of its own.
+
+use std::{
+    any::type_name,
+    collections::BTreeMap,
+    marker::PhantomData,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use net::{CallError, ClientError, Network, NodeAddrs, Retries, TcpNetwork, limits};
+use protocol::{Gid, NodeId};
+use tokio::{sync::Semaphore, time::timeout_at};
+
+use super::Service;
+use crate::{
+    clerk::{Attempt, Clerk},
+    client::Connections,
+    consensus::{Level, RequestError},
+    message::ReplicaStatus,
+    notice::log_notice,
+    sessions::Sessions,
+    state_machine::{Codec, CodecError},
+};
+
+/// The default of [`Client::timeout`].
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of requests that a client has in flight, which is that of its connections.
+const MAX_REQUESTS: usize = limits::MAX_CLIENT_IN_FLIGHT;
+
+/// The error of a request. Only after [`OutcomeUnknown`](ClientError::OutcomeUnknown) may a command
+/// have been applied, or still be applied.
+pub type Error = ClientError<CodecError>;
+
+/// A client of the service `S`. It finds the leader, follows the members, and retries each request.
+///
+/// Create one, and clone it or share it between tasks. Up to 64 requests run at once, in any order;
+/// further ones wait.
+pub struct Client<S> {
+    shared: Arc<Shared>,
+    service: PhantomData<fn() -> S>,
+    /// The time limit of a request, with all its retries. Default: 5 seconds. With [`Duration::MAX`],
+    /// a request outlasts any outage.
+    pub timeout: Duration,
+}
+
+struct Shared {
+    connections: Connections<()>,
+    permits: Semaphore,
+    /// The clerks that have no request, and the seed of the next new one.
+    idle: Mutex<(Vec<Clerk>, u64)>,
+}
+
+impl<S: Service> Client<S> {
+    /// Creates a client of the group with these members, over TCP. It connects on first use.
+    ///
+    /// List all members. The list may be out of date, as long as one of them is up.
+    #[must_use]
+    pub fn new(members: NodeAddrs) -> Self {
+        Self::with_network(Arc::new(TcpNetwork), members)
+    }
+
+    /// Like [`new`](Self::new), over another network, such as one with TLS.
+    #[must_use]
+    pub fn with_network(network: Arc<dyn Network>, members: NodeAddrs) -> Self {
+        let seed = net::random_nonce();
+        Self::with_connections(Connections::new(network, members.0, seed), seed)
+    }
+
+    /// Like [`new`](Self::new), over existing connections. `seed` randomizes the retries.
+    #[must_use]
+    pub fn with_connections(connections: Connections<Sessions<S>>, seed: u64) -> Self {
+        let (permits, idle) = (Semaphore::new(MAX_REQUESTS), Mutex::new((Vec::new(), seed)));
+        let shared = Arc::new(Shared { connections: connections.untyped(), permits, idle });
+        Self { shared, service: PhantomData, timeout: TIMEOUT }
+    }
+
+    /// Applies a command once, however often it is sent, and returns its response.
+    ///
+    /// The command is then on the disks of a majority. If the future is dropped, the outcome is unknown.
+    ///
+    /// # Errors
+    ///
+    /// [`OutcomeUnknown`](ClientError::OutcomeUnknown) if the command was sent, and no readable response
+    /// came in time. Another call could apply it a second time. After any other error it is not applied.
+    pub async fn submit(&self, command: S::Command) -> Result<S::Response, Error> {
+        S::validate_command(self.connections().node(), &command).map_err(refusal)?;
+        let start = |clerk: &mut Clerk| match S::is_idempotent(&command) {
+            true => clerk.submit_idempotent(&command),
+            false => clerk.submit(&command),
+        };
+        let response = self.run(start).await.map_err(|error| explain(error, &command))?;
+        S::Response::decode(&response).ok_or_else(|| {
+            let cause = CodecError(type_name::<S::Response>());
+            let text = format!("a command was applied, but its response is lost: {cause}");
+            log_notice(Gid::NONE, Level::ERROR, &text);
+            Error::OutcomeUnknown
+        })
+    }
+
+    /// Runs a query, which sees every command that was acknowledged before this call.
+    ///
+    /// # Errors
+    ///
+    /// [`Unreachable`](ClientError::Unreachable), with the cause at each server, if no result came in time.
+    pub async fn query(&self, query: S::Query) -> Result<S::QueryResult, Error> {
+        S::validate_query(&query).map_err(refusal)?;
+        let result = self.run(|clerk| clerk.query(query.to_bytes())).await;
+        let result = result.map_err(|error| explain(error, &query))?;
+        Ok(Codec::decode(&result).ok_or(CodecError(type_name::<S::QueryResult>()))?)
+    }
+
+    /// Asks each member that the client knows for its status, without retries. A status names the leader
+    /// and the present members.
+    pub async fn status(&self) -> BTreeMap<NodeId, Result<ReplicaStatus, CallError>> {
+        let connections = self.connections();
+        let ask = async |node| (node, connections.status(node).await.map(|status| status.replica));
+        join_all(connections.known_members().into_iter().map(ask)).await.into_iter().collect()
+    }
+
+    /// Returns the connections, for calls to single servers.
+    #[must_use]
+    pub fn connections(&self) -> &Connections<()> {
+        &self.shared.connections
+    }
+
+    async fn run(&self, start: impl FnOnce(&mut Clerk) -> Attempt) -> Result<Bytes, ClientError> {
+        let (shared, retries) = (&*self.shared, Retries::new(self.timeout));
+        if shared.connections.servers().is_empty() {
+            return Err(ClientError::Unreachable(": the list of members is empty".to_owned()));
+        }
+        let Ok(_permit) = timeout_at(retries.deadline(), shared.permits.acquire()).await else {
+            let cause = format!(": this client has {MAX_REQUESTS} unanswered requests");
+            return Err(ClientError::Unreachable(cause));
+        };
+        let mut guard = ClerkGuard { shared, clerk: None };
+        let clerk = guard.clerk.insert(shared.take_clerk());
+        let first = start(clerk);
+        shared.connections.retry(clerk, first, retries).await
+    }
+}
+
+impl<S> Clone for Client<S> {
+    fn clone(&self) -> Self {
+        Self { shared: Arc::clone(&self.shared), ..*self }
+    }
+}
+
+impl Shared {
+    fn idle(&self) -> MutexGuard<'_, (Vec<Clerk>, u64)> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the clerk that was used last, so that requests which follow each other share a session.
+    fn take_clerk(&self) -> Clerk {
+        let (clerks, next_seed) = &mut *self.idle();
+        clerks.pop().unwrap_or_else(|| {
+            let seed = std::mem::replace(next_seed, next_seed.wrapping_add(1));
+            Clerk::new(self.connections.servers().to_vec(), seed, net::random_nonce())
+        })
+    }
+}
+
+/// Puts a clerk back when its request ends, also if the caller has dropped the request.
+struct ClerkGuard<'a> {
+    shared: &'a Shared,
+    clerk: Option<Clerk>,
+}
+
+impl Drop for ClerkGuard<'_> {
+    fn drop(&mut self) {
+        self.shared.idle().0.extend(self.clerk.take());
+    }
+}
+
+fn refusal(error: RequestError) -> Error {
+    if error == RequestError::TooLarge { Error::TooLarge } else { Error::Malformed }
+}
+
+/// Blames the type of a malformed request, if this program cannot decode the request either.
+fn explain<T: Codec>(error: ClientError, request: &T) -> Error {
+    match error {
+        ClientError::Malformed if T::decode(&request.to_bytes()).is_none() => {
+            CodecError(type_name::<T>()).into()
+        }
+        error => error.widen(),
+    }
+}

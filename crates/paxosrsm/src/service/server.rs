@@ -1,0 +1,165 @@
+//! A running replica of a service.
+
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+};
+
+use bytes::Bytes;
+use net::{Addr, IdentityError, Network, NodeAddrs, Role};
+use protocol::NodeId;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::{Client, Service};
+use crate::{
+    ConsensusEngine,
+    client_service::RequestValidator,
+    consensus::RequestError,
+    server::{Builder, OpenError, ReplicaNode, open},
+    sessions::{Command, Sessions},
+    state_machine::Codec,
+};
+
+/// A running replica of the service `S`. Its tasks run on the tokio runtime that has started it.
+///
+/// Dropping it stops the replica as a crash would.
+#[must_use = "dropping a server stops it"]
+pub struct Server<S, E: ConsensusEngine = paxos::Config> {
+    node: ReplicaNode<E>,
+    network: Arc<dyn Network>,
+    members: NodeAddrs,
+    client: OnceLock<Client<S>>,
+}
+
+impl Server<()> {
+    /// Returns the default options of the node `me`. `members` has the address of each node of the
+    /// group, including this one.
+    ///
+    /// The nodes that found a group must list the same members. After that, the group knows its members
+    /// itself, and the list may be out of date.
+    pub fn builder(me: NodeId, members: NodeAddrs) -> Builder {
+        Builder::new(me, members)
+    }
+}
+
+impl<E: ConsensusEngine> Builder<E> {
+    /// Recovers the replica, and starts it. `initial` is the state before the first command, which must
+    /// be the same on all nodes and at every start.
+    ///
+    /// The call does not wait for other nodes. A new group serves once all its members have been up
+    /// together. From then on a majority is enough.
+    ///
+    /// # Errors
+    ///
+    /// If an option is invalid, the address is not available, or the directory is damaged, in use, or
+    /// that of another or a removed node. What the group has against the node, [`Server::wait`] returns.
+    pub async fn start<S: Service>(self, initial: S) -> Result<Server<S, E>, OpenError> {
+        let (me, mut members) = (self.me(), self.members().clone());
+        let (node, mut replicas) = open(self, move |_| Sessions::new(initial.clone())).await?;
+        if members.0[&me].as_str().ends_with(":0") {
+            members.0.insert(me, node.addr.clone());
+        }
+        let replica = replicas.remove(0);
+        let (node, network) = (node.with_handle(replica.handle), replica.network);
+        Ok(Server { node, network, members, client: OnceLock::new() })
+    }
+}
+
+impl<S: Service, E: ConsensusEngine> Server<S, E> {
+    /// Returns a client of the group. All calls return clones of one client.
+    #[must_use]
+    pub fn client(&self) -> Client<S> {
+        let connect = || Client::with_network(Arc::clone(&self.network), self.members.clone());
+        self.client.get_or_init(connect).clone()
+    }
+
+    /// Returns the address on which the server listens.
+    #[must_use]
+    pub fn addr(&self) -> &Addr {
+        &self.node.addr
+    }
+
+    /// Like [`wait`](Self::wait), but [shuts down](Self::shutdown) at Ctrl-C or SIGTERM. These signals
+    /// then no longer end the process by themselves.
+    pub async fn run(mut self) -> io::Result<()> {
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        tokio::select! {
+            result = self.wait() => return result,
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        self.shutdown().await
+    }
+
+    /// Waits until the replica stops by itself. Returns `Ok` if its group has removed it. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails, if the group refuses the directory as empty or as an older copy, or if this
+    /// program cannot decode a committed command or a peer's snapshot.
+    pub async fn wait(&mut self) -> io::Result<()> {
+        self.node.wait().await.map_err(add_next_step)
+    }
+
+    /// Hands the leadership to another member, and stops. The directory and the address are then free.
+    ///
+    /// # Errors
+    ///
+    /// As [`wait`](Self::wait), unless that has returned the error.
+    pub async fn shutdown(self) -> io::Result<()> {
+        self.node.shutdown().await.map_err(add_next_step)
+    }
+
+    /// Returns the tasks and the replica's inbox, to run further tasks with the replica.
+    #[must_use]
+    pub fn into_node(self) -> ReplicaNode<E> {
+        self.node
+    }
+}
+
+fn add_next_step(error: io::Error) -> io::Error {
+    let step = match error.get_ref().and_then(|error| error.downcast_ref()) {
+        None => return error,
+        Some(IdentityError::Foreign(_)) => "correct the addresses or the directory",
+        Some(IdentityError::ReplacedWhileFounding(_)) => {
+            "use the original directory or, if the group has never served, empty those of all nodes"
+        }
+        Some(_) => {
+            "use the original directory or, if it is lost, let a node with a new id and an empty \
+             directory `join`, and call `Client::replace`"
+        }
+    };
+    io::Error::other(format!("{error}: {step}"))
+}
+
+/// Admits the requests that decode and that the service accepts. A command needs a session, unless it
+/// is idempotent.
+impl<S: Service> RequestValidator for Sessions<S> {
+    const SERVICE: &'static str = S::NAME;
+
+    fn validate_command(sender: Option<NodeId>, command: &Bytes) -> Result<(), RequestError> {
+        match Command::decode(command).ok_or(RequestError::Malformed)? {
+            Command::Register { .. } => Ok(()),
+            Command::Idempotent(command) if !S::is_idempotent(&command) => {
+                Err(RequestError::Malformed)
+            }
+            Command::Execute { command, .. } | Command::Idempotent(command) => {
+                S::validate_command(sender, &command)
+            }
+        }
+    }
+
+    fn validate_query(_: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
+        S::validate_query(&Codec::decode(query).ok_or(RequestError::Malformed)?)
+    }
+
+    fn role_for_command(command: &Bytes) -> Role {
+        match Command::decode(command) {
+            Some(Command::Execute { command, .. } | Command::Idempotent(command)) => {
+                S::role_for(&command)
+            }
+            Some(Command::Register { .. }) | None => Role::Client,
+        }
+    }
+}
