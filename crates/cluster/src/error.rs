@@ -2,7 +2,7 @@
 
 use std::io;
 
-use paxosrsm::SurvivorError;
+use paxosrsm::{SurvivorError, consensus::UndecodableCommand};
 use protocol::NodeId;
 use wal::OpenError;
 
@@ -56,6 +56,9 @@ pub enum NodeError {
         "{0}: correct --data or, if the other nodes have the data, delete the directory and start again"
     )]
     Damaged(String),
+    /// Another version has committed a command in this group.
+    #[error("the replica of {0} has stopped, because {1}")]
+    Undecodable(String, UndecodableCommand),
     /// The disk has failed under this part of the node.
     #[error(
         "the disk has failed under {0} ({1}): make space or repair it, and start the node again"

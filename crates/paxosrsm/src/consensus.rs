@@ -171,7 +171,17 @@ pub enum Stop {
     VotesLost,
     /// Its log is new, and its group does not accept it.
     Refused(founding::Refusal),
+    /// It cannot decode a command of the committed entry with this index.
+    Undecodable(Slot),
 }
+
+/// The error of a node that cannot decode a command of the entry with this index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this program cannot decode the committed command at index {}: nothing is lost; run a version \
+     that knows the command", .0.0
+)]
+pub struct UndecodableCommand(pub Slot);
 
 /// A summary of a consensus core, as `synod status` shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -24,12 +24,11 @@ use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time
 
 use crate::{
     Members,
-    consensus::{self, Consensus, Level, MAX_COMMAND_BYTES, RequestError, Slot},
+    consensus::{self, Consensus, Level, MAX_COMMAND_BYTES, RequestError, Slot, Stop},
     message::{ClientReply, ClientRequest, NodeStatus, Output, Reply, Request},
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
 };
-use application::Completion;
 use download::Downloader;
 use forwarding::Forwarded;
 use reads::ReadQueue;
@@ -92,6 +91,8 @@ pub struct ReplicaCore<C, S: ?Sized> {
     space: space::SpaceState,
     clock: GroupClock,
     is_disk_stalled: bool,
+    /// Whether the state lacks a committed command. The replica then ignores all inputs.
+    has_missed_command: bool,
     /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
     /// The latest leader, and how many there have been. Only the status uses them.
@@ -144,6 +145,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx: &mut Effects<Self>,
     ) {
         let is_command = request.is_command;
+        // Once committed, such a command would stop every replica.
+        if is_command && !self.application.can_decode(&request.bytes) {
+            return fx.reply_immediately(responder, RequestError::Malformed);
+        }
         if is_command && let Err(error) = self.check_space(&request.bytes) {
             return fx.reply_immediately(responder, error);
         }
@@ -183,7 +188,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             output: |_| unreachable!("a consensus core must use `output_immediately`"),
         };
         for output in fx.nest(map, |fx| call(&mut self.consensus, fx)) {
-            if let Ok(output) = output.try_into() {
+            if !self.has_missed_command
+                && let Ok(output) = output.try_into()
+            {
                 self.on_output(now, output, fx);
             }
         }
@@ -211,7 +218,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 fx.output_immediately(Output::Notice(Level::INFO, format!("has {membership}")));
                 fx.output_immediately(Output::Membership { membership, addresses })
             }
-            consensus::Output::Stopped(reason) => fx.output_immediately(Output::Stopped(reason)),
+            consensus::Output::Stopped(reason) => self.stop(reason, fx),
             consensus::Output::Notice(level, text) => {
                 fx.output_immediately(Output::Notice(level, text))
             }
@@ -237,8 +244,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             bytes += command.len() + COMMAND_OVERHEAD_BYTES;
             self.applied_hash = fingerprint(self.applied_hash, command);
             let (responder, hash) = (responders.next(), &mut self.applied_hash);
-            if let Some(completion) = self.application.apply(responder, command, hash) {
-                Self::send_result(completion, fx);
+            match self.application.apply(responder, command, hash) {
+                Ok(Some((to, response))) => fx.reply_immediately(to, ClientReply::local(response)),
+                Ok(None) => {}
+                // A newer program applies the command, so skipping it would let the replicas diverge.
+                Err(_) => return self.stop(Stop::Undecodable(index), fx),
             }
         }
         self.application.on_batch_applied();
@@ -249,6 +259,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
         self.cancel_obsolete_download(fx);
         self.maybe_snapshot(bytes as u64, fx);
+    }
+
+    fn stop(&mut self, reason: Stop, fx: &mut Effects<Self>) {
+        self.has_missed_command = matches!(reason, Stop::Undecodable(_));
+        fx.output_immediately(Output::Stopped(reason));
     }
 }
 
@@ -290,6 +305,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             space: space::SpaceState::default(),
             clock: GroupClock::default(),
             is_disk_stalled: false,
+            has_missed_command: false,
             was_leader: false,
             leaders_seen: (None, 0),
             scheduled_due: None,
@@ -312,13 +328,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     #[must_use]
     pub fn applied_hash(&self) -> u64 {
         self.applied_hash
-    }
-
-    fn send_result((responder, result): Completion, fx: &mut Effects<Self>) {
-        match result {
-            Some(bytes) => fx.reply_immediately(responder, ClientReply::local(bytes)),
-            None => fx.reply_immediately(responder, RequestError::Malformed),
-        }
     }
 
     fn on_request(
@@ -425,6 +434,9 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
     type Output = Output;
 
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        if self.has_missed_command {
+            return;
+        }
         self.read_queue.result_bytes = 0;
         self.application.tick(now);
         match input {
@@ -468,6 +480,6 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
             self.scheduled_due,
             self.snapshots.deadline(),
         ];
-        deadlines.into_iter().flatten().min()
+        deadlines.into_iter().flatten().min().filter(|_| !self.has_missed_command)
     }
 }

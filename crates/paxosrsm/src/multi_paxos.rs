@@ -96,10 +96,10 @@ impl TryFrom<core::Output> for Output {
 
     fn try_from(output: core::Output) -> Result<Self, core::Ignored> {
         Ok(match output {
-            core::Output::Decided { slot, value, responders } => {
-                let commands = value.commands().unwrap_or_default();
-                Self::Committed { index: slot, commands, responders }
-            }
+            core::Output::Decided { slot, value, responders } => match value.commands() {
+                Some(commands) => Self::Committed { index: slot, commands, responders },
+                None => Self::Stopped(Stop::Undecodable(slot)),
+            },
             core::Output::ReadReady { responder, query } => Self::ReadReady { responder, query },
             core::Output::Failed { responder, error } => Self::Failed { responder, error },
             core::Output::NeedSnapshot { from, upto } => Self::NeedSnapshot { from, upto },

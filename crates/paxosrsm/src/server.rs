@@ -29,7 +29,7 @@ use wal::{
 use crate::{
     Restored,
     client_service::RequestValidator,
-    consensus::{Consensus, Level, RequestError, Stop},
+    consensus::{Consensus, Level, RequestError, Stop, UndecodableCommand},
     core::{Application, Config, ReplicaCore, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
     notice::log_notice,
@@ -342,6 +342,7 @@ fn on_stop(stop: Stop, group: Gid, book: &AddressBook, file: &ClusterFile) -> io
             file.note_removed(group)
         }
         Stop::VotesLost => Err(io::Error::other(IdentityError::OlderCopy)),
+        Stop::Undecodable(index) => Err(io::Error::other(UndecodableCommand(index))),
         Stop::Refused(refusal) => Err(io::Error::other(book.explain(refusal))),
     }
 }

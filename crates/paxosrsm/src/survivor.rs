@@ -13,7 +13,9 @@ use paxos::{
 use protocol::{Lsn, NodeId, record};
 use wal::{NodeStorage, OpenError, SnapshotId, StreamId};
 
-use crate::{Codec, Restored, Slot, StateMachine, state_machine::fingerprint};
+use crate::{
+    Codec, Restored, Slot, StateMachine, consensus::UndecodableCommand, state_machine::fingerprint,
+};
 
 /// A stopped replica that can become the only member of its group.
 ///
@@ -40,6 +42,9 @@ pub enum SurvivorError {
     /// The newest snapshot is intact, but of another version or state machine.
     #[error("another version wrote the snapshot")]
     ForeignSnapshot,
+    /// Another version has logged a command.
+    #[error(transparent)]
+    Undecodable(#[from] UndecodableCommand),
     /// The log begins after the newest intact snapshot, so that going on would lose the whole state.
     #[error(
         "the snapshot that the log needs is missing or unreadable: repair it, or use another directory"
@@ -100,8 +105,9 @@ impl<M: StateMachine> Survivor<M> {
         }
         let vote = |slot| acceptor.vote(slot).map(|vote| &vote.value);
         while let Some(value) = learner.value(state.applied).or(vote(state.applied)) {
-            for command in value.commands().unwrap_or_default().iter().filter_map(Codec::decode) {
-                state.machine.apply(command);
+            let undecodable = UndecodableCommand(state.applied);
+            for command in &value.commands().ok_or(undecodable)? {
+                state.machine.apply(Codec::decode(command).ok_or(undecodable)?);
             }
             state.applied.0 += 1;
         }

@@ -234,6 +234,9 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
 }
 
 fn failure(group: GroupId, error: io::Error) -> NodeError {
+    if let Some(cause) = error.get_ref().and_then(|error| error.downcast_ref()) {
+        return NodeError::Undecodable(group.to_string(), *cause);
+    }
     match error.get_ref().and_then(|error| error.downcast_ref::<IdentityError>()) {
         Some(cause) => NodeError::Damaged(format!("{cause} ({group})")),
         None => NodeError::Disk(format!("the replica of {group}"), error),

@@ -3,7 +3,7 @@
 //! Servers use it as a trait object, so the replica and its driver are compiled once for all state
 //! machines.
 
-use std::time::Duration;
+use std::{any::type_name, time::Duration};
 
 use bytes::Bytes;
 use protocol::{Responder, Time};
@@ -12,12 +12,12 @@ use crate::{
     ClientRequest, Codec, LazySnapshot, Scheduled, Scheduler, StateMachine,
     snapshot::Restored,
     snapshot::{AnyMachine, Decoder},
-    state_machine::fingerprint,
+    state_machine::{CodecError, fingerprint},
 };
 
 const NO_MACHINE: &str = "the state machine is not used while a snapshot is decoded";
 
-/// A responder and its encoded result, which is `None` if the request could not be decoded.
+/// A responder and its encoded result, which is `None` if the query could not be decoded.
 pub(super) type Completion = (Responder, Option<Bytes>);
 
 /// A type-erased [`StateMachine`] and its [`Scheduler`]. See those traits for the methods that are
@@ -25,6 +25,7 @@ pub(super) type Completion = (Responder, Option<Bytes>);
 pub trait Application {
     fn cached_response(&self, command: &Bytes) -> Option<Bytes>;
     fn allows_stale_read(&self, query: &Bytes) -> bool;
+    fn can_decode(&self, command: &Bytes) -> bool;
     fn needs_space(&self, command: &Bytes) -> bool;
     /// Returns the request if it can enter consensus now, or `None` if the scheduler queued it.
     fn admit(&mut self, responder: Responder, request: ClientRequest)
@@ -36,7 +37,7 @@ pub trait Application {
         responder: Option<Responder>,
         command: &Bytes,
         hash: &mut u64,
-    ) -> Option<Completion>;
+    ) -> Result<Option<(Responder, Bytes)>, CodecError>;
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
     fn snapshot(&self) -> LazySnapshot;
     fn take_freed_bytes(&mut self) -> u64;
@@ -86,6 +87,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         M::allows_stale_read(query)
     }
 
+    fn can_decode(&self, command: &Bytes) -> bool {
+        M::Command::decode(command).is_some()
+    }
+
     fn needs_space(&self, command: &Bytes) -> bool {
         let machine = self.machine.as_ref().expect(NO_MACHINE);
         M::Command::decode(command).is_some_and(|command| machine.needs_space(&command))
@@ -108,16 +113,16 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         responder: Option<Responder>,
         command: &Bytes,
         hash: &mut u64,
-    ) -> Option<Completion> {
-        let Some(decoded) = M::Command::decode(command) else { return Some((responder?, None)) };
+    ) -> Result<Option<(Responder, Bytes)>, CodecError> {
+        let decoded = M::Command::decode(command).ok_or(CodecError(type_name::<M::Command>()))?;
         let machine = self.machine.as_mut().expect(NO_MACHINE);
         let response = machine.apply(decoded);
         self.response.clear();
         response.encode(&mut self.response);
         *hash = fingerprint(*hash, &self.response);
-        let (responder, response) =
-            self.scheduler.on_applied(machine, responder?, command, response)?;
-        Some((responder, Some(response.to_bytes())))
+        let done =
+            responder.and_then(|to| self.scheduler.on_applied(machine, to, command, response));
+        Ok(done.map(|(responder, response)| (responder, response.to_bytes())))
     }
 
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion> {

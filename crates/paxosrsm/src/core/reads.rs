@@ -6,7 +6,10 @@ use bytes::Bytes;
 use protocol::{Effects, Responder, Time};
 
 use super::{Application, ReplicaCore};
-use crate::consensus::{Consensus, RequestError};
+use crate::{
+    consensus::{Consensus, RequestError},
+    message::ClientReply,
+};
 
 /// A step stops evaluating queries once their results total this many bytes.
 const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
@@ -78,9 +81,13 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if self.downloader.is_decoding() {
             return fx.reply_immediately(responder, RequestError::NotLeader(None));
         }
-        if let Some((responder, result)) = self.application.query(responder, query) {
-            self.read_queue.result_bytes += result.as_ref().map_or(0, Bytes::len);
-            Self::send_result((responder, result), fx);
+        match self.application.query(responder, query) {
+            Some((responder, Some(result))) => {
+                self.read_queue.result_bytes += result.len();
+                fx.reply_immediately(responder, ClientReply::local(result));
+            }
+            Some((responder, None)) => fx.reply_immediately(responder, RequestError::Malformed),
+            None => {}
         }
     }
 }

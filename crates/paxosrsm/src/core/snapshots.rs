@@ -147,6 +147,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if self.snapshots.writing.is_some()
             || self.snapshots.paused_until.is_some()
             || self.downloader.is_restoring()
+            || self.has_missed_command
         {
             return;
         }

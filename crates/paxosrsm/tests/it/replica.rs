@@ -7,8 +7,10 @@ use paxosrsm::{
     ClientId, Codec, Config, Consensus, Replica, RequestError, Restored, SeqNum, Sessions,
     SingleNode, Slot, StateMachine,
     conformance::CommandRecorder,
+    consensus::Stop,
     message::{Never, Output, Reply, Request, SnapshotReply},
     sessions::Command,
+    single_node::SingleNodeRecord,
     snapshot::{ChunkRequest, Job, JobResult, to_file},
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
@@ -59,8 +61,29 @@ fn duplicate_request_is_answered_without_log_record() {
     assert!(matches!(first, Some(Reply::Done(_))));
     assert_eq!(node.call(None, Request::command(command)), first);
     assert_eq!(node.records.len(), 2);
-    let undecodable = node.call(None, Request::command(Bytes::from("?")));
-    assert_eq!(undecodable, Some(Reply::Error(RequestError::Malformed)));
+}
+
+#[test]
+fn undecodable_command_is_not_logged() {
+    let mut node = start(Sessions::new(CommandRecorder::default()), NO_SNAPSHOTS);
+    let reply = node.call(None, Request::command(Bytes::from("?")));
+    assert_eq!((reply, node.records.len()), (Some(Reply::Error(RequestError::Malformed)), 0));
+}
+
+#[test]
+fn undecodable_committed_command_stops_replica() {
+    let valid = Command::Idempotent(7_u64).to_bytes();
+    let log = (0..).zip([valid.clone(), "?".into(), valid]);
+    let log = log.map(|(at, command)| (Lsn(at + 1), SingleNodeRecord::Command(Slot(at), command)));
+    let consensus = SingleNode::recover(ME, Slot(0), log).unwrap();
+    let initial = Restored::initial(Sessions::new(CommandRecorder::default()));
+    let replica = Replica::new(Config::new(ME), consensus, initial);
+    let mut node = Driver::new(DurableCore::new(ME, replica, Lsn(3)));
+    node.run_until(Time::ZERO);
+    assert_eq!(node.call(None, Request::query(Bytes::new())), None);
+    assert_eq!(node.call(None, Request::Snapshot { covering: Slot(1) }), None);
+    assert!(matches!(node.outputs.last(), Some(Output::Stopped(Stop::Undecodable(Slot(1))))));
+    assert_eq!(node.core().machine().unwrap().machine().0.len(), 1, "a later entry was applied");
 }
 
 pub(super) fn sample_snapshot() -> Bytes {

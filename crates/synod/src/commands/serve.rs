@@ -11,7 +11,7 @@ use ::gateway::{Monitor, monitor::LocalNode};
 use clap::{Args, Subcommand, builder::FalseyValueParser};
 use cluster::{probe::Hosted, registry::GroupId};
 use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
-use paxosrsm::{Builder, Server, storage::NodeStorage};
+use paxosrsm::{Builder, Server, consensus::UndecodableCommand, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
@@ -325,6 +325,9 @@ impl NodeFlags {
             let message =
                 format!("a newer server with --id {id} has replaced this one: use unique ids");
             return CliError::new(Exit::Environment, message);
+        }
+        if error.get_ref().is_some_and(|error| error.is::<UndecodableCommand>()) {
+            return CliError::new(Exit::Environment, error);
         }
         let data = self.data.clone().unwrap_or_default();
         if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref()) {
