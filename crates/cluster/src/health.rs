@@ -385,10 +385,12 @@ impl GroupStatus {
     /// Returns a problem that needs an operator even if all nodes are up.
     fn alarm(&self) -> Option<String> {
         for first in self.replicas() {
-            if let Some(second) = self.replicas().find(|second| first.differs_from(second)) {
-                let (first, second) = (first.me.0, second.me.0);
+            let difference =
+                |second: &ReplicaStatus| Some((second.me.0, first.difference(second)?.0));
+            if let Some((second, index)) = self.replicas().find_map(difference) {
+                let first = first.me.0;
                 return Some(format!(
-                    "nodes {first} and {second} have different states at the same index"
+                    "nodes {first} and {second} have different states at index {index}"
                 ));
             }
         }

@@ -8,6 +8,7 @@
 
 mod application;
 mod clock;
+mod divergence;
 mod download;
 mod forwarding;
 mod membership;
@@ -17,7 +18,7 @@ mod snapshots;
 mod space;
 mod status;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
@@ -29,6 +30,7 @@ use crate::{
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
 };
+use divergence::Comparison;
 use download::Downloader;
 use forwarding::Forwarded;
 use reads::ReadQueue;
@@ -37,10 +39,6 @@ use snapshots::SnapshotState;
 pub(crate) use application::{Application, TypedApplication};
 pub use clock::{GroupClock, MAX_CLOCK_OFFSET};
 
-/// A replica records its applied hash every this many slots. That gives `synod status` common
-/// indexes to compare, although replicas under load are rarely at the same index.
-const HASH_INTERVAL_SLOTS: u64 = 256;
-const MAX_RECENT_HASHES: usize = 32;
 /// The bytes that a command counts toward the next snapshot besides its length, because even an empty
 /// command makes the log grow.
 const COMMAND_OVERHEAD_BYTES: usize = 8;
@@ -83,7 +81,7 @@ pub struct ReplicaCore<C, S: ?Sized> {
     applied_commands: u64,
     snapshots: SnapshotState,
     downloader: Downloader,
-    recent_hashes: VecDeque<(Slot, u64)>,
+    comparison: Comparison,
     /// Requests forwarded to the leader that have no reply yet.
     forwarded: BTreeMap<CallId, Forwarded>,
     forwarded_bytes: usize,
@@ -253,10 +251,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
         self.application.on_batch_applied();
         fx.output_immediately(Output::Applied { index, commands, applied_hash: self.applied_hash });
-        if self.applied.0.is_multiple_of(HASH_INTERVAL_SLOTS) {
-            self.recent_hashes.push_front((self.applied, self.applied_hash));
-            self.recent_hashes.truncate(MAX_RECENT_HASHES);
-        }
+        self.record_hashes();
         self.cancel_obsolete_download(fx);
         self.maybe_snapshot(bytes as u64, fx);
     }
@@ -298,7 +293,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             applied_commands: 0,
             snapshots: SnapshotState::new(applied, size),
             downloader: Downloader::default(),
-            recent_hashes: VecDeque::new(),
+            comparison: Comparison::new(applied_hash),
             forwarded: BTreeMap::new(),
             forwarded_bytes: 0,
             read_queue: ReadQueue::default(),
@@ -356,6 +351,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             Request::PeerClock(reading) => {
                 // A client cannot report one.
                 responder.peer().into_iter().for_each(|it| self.on_clock(now, (it, reading.0), fx));
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
+            }
+            Request::SendHashes => {
+                self.send_hashes(fx);
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
+            }
+            Request::PeerHashes(hashes) => {
+                responder.peer().into_iter().for_each(|it| self.on_peer_hashes(it, &hashes, fx));
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
             Request::Client(request) => self.on_client_request(now, responder, request, fx),

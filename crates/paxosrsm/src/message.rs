@@ -54,6 +54,11 @@ pub enum Request<Q> {
     PeerClock(PeerClock),
     /// Asks the leader to hand its leadership to this voter. The reply does not say whether it will.
     TransferLeadership(NodeId),
+    /// Tells a member the hashes of the sender's latest entries.
+    PeerHashes(PeerHashes),
+    /// Local: it is time to send [`PeerHashes`].
+    #[serde(skip)]
+    SendHashes,
     /// Local: the node is about to stop, so the replica should hand over its leadership.
     #[serde(skip)]
     Resign,
@@ -112,6 +117,27 @@ impl Immediate for PeerHeadroom {
 pub struct PeerClock(pub Duration);
 impl Immediate for PeerClock {
     const SAFE_BECAUSE: &'static str = "it depends on no record";
+}
+
+/// The hashes of a replica's latest entries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerHashes {
+    /// The next index that the replica applies.
+    pub applied: Slot,
+    /// The hashes of the entries before that index, the latest first.
+    pub recent: Vec<EntryHashes>,
+}
+impl Immediate for PeerHashes {
+    const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
+}
+
+/// The hashes of a replica after it has applied an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryHashes {
+    /// The hash chain over all commands and their responses.
+    pub responses: u64,
+    /// The [checksum](crate::StateMachine::checksum) of the state, if one was taken.
+    pub state: Option<u64>,
 }
 
 /// A reply of a replica. `R` is the reply type of its consensus core.
@@ -181,8 +207,9 @@ pub struct ReplicaStatus {
     pub applied: Slot,
     /// The hash chain over all applied entries and their responses.
     pub applied_hash: u64,
-    /// Earlier values of `applied` and `applied_hash`, at indexes that all replicas record.
-    pub recent_hashes: Vec<(Slot, u64)>,
+    /// The members whose responses or states differ from this replica's, with the first index at which
+    /// that was seen. Empty, if the state machine is deterministic.
+    pub differences: BTreeMap<NodeId, Slot>,
     /// The index of the latest durable snapshot, which includes all lower entries.
     pub snapshot: Slot,
     /// The number of entries applied since the process started.
@@ -212,14 +239,12 @@ pub struct ClockStatus {
 }
 
 impl ReplicaStatus {
-    /// Returns whether two replicas of a group had different hashes at the same index.
+    /// Returns an index at which this replica differs from another one of its group, if one is known.
     #[must_use]
-    pub fn differs_from(&self, other: &Self) -> bool {
-        self.hashes().any(|(index, hash)| other.hashes().any(|(i, h)| i == index && h != hash))
-    }
-
-    fn hashes(&self) -> impl Iterator<Item = (Slot, u64)> {
-        self.recent_hashes.iter().copied().chain([(self.applied, self.applied_hash)])
+    pub fn difference(&self, other: &Self) -> Option<Slot> {
+        let differs_now = self.applied == other.applied && self.applied_hash != other.applied_hash;
+        let latest = differs_now.then_some(Slot(self.applied.0.saturating_sub(1)));
+        self.differences.get(&other.me).copied().or(latest)
     }
 }
 
@@ -304,6 +329,7 @@ impl_from!(
     Request::Chunk(ChunkRequest),
     Request::PeerHeadroom(PeerHeadroom),
     Request::PeerClock(PeerClock),
+    Request::PeerHashes(PeerHashes),
     Reply::Done(ClientReply),
     Reply::Error(RequestError),
     Reply::Chunk(SnapshotFileChunk),

@@ -46,6 +46,9 @@ use members::{AddressBook, StartingReplica, Startup};
 /// The capacity of a replica's notification channel.
 const MAX_PENDING_NOTIFICATIONS: usize = 256;
 
+/// How often a replica sends its hashes to the other members.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The default name of the RPC service between replicas.
 pub const SERVICE: &str = "replica";
 
@@ -235,6 +238,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
     let server = Server::new(identity).mount_per_class(peer_service, serve_peers::<E>(&handles));
     let mut node = mount(server, &handles, log).start(listener);
+    handles.values().for_each(|handle| node.tasks.spawn(compare_hashes::<E>(handle.clone())));
     node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
     let Host { network, book, .. } = host;
     let startup = Startup { network, book, file, parent, replicas: starting };
@@ -330,6 +334,16 @@ impl<E: ConsensusEngine> Host<E> {
         let replica =
             RunningReplica { group, handle, notifications, membership, identity, network, seed };
         Ok(RecoveredReplica { replica, is_member, driver, worker })
+    }
+}
+
+/// Lets a replica send its hashes at intervals, until it stops.
+async fn compare_hashes<E: ConsensusEngine>(handle: ReplicaHandle<E>) {
+    loop {
+        tokio::time::sleep(COMPARE_INTERVAL).await;
+        if handle.request(None, Request::SendHashes).await.is_err() {
+            return;
+        }
     }
 }
 

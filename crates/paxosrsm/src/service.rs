@@ -118,7 +118,8 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
 
     /// Reads what [`snapshot`](Self::snapshot) wrote. Returns `None` if the input is invalid.
     ///
-    /// To change the type of the state, write a new format, and convert the old one here:
+    /// To change the type of the state, write a new format, and convert the old one here. Until all nodes
+    /// have the new program, they report different states, and an old node stops if it needs a new snapshot.
     ///
     /// ```
     /// use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, read};

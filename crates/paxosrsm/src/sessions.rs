@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::service::Service;
 use crate::state_machine::{
-    Codec, CodecError, LazySnapshot, Raw, Reader, SnapshotReader, StateMachine, put_bytes,
-    read_serde,
+    Codec, CodecError, LazySnapshot, Raw, Reader, SnapshotReader, StateMachine, checksum,
+    put_bytes, read_serde,
 };
 
 /// The default capacity of the session table.
@@ -233,6 +233,10 @@ impl<M: Service> StateMachine for Sessions<M> {
 
     fn query(&self, query: Self::Query) -> Self::QueryResult {
         self.machine.query(query)
+    }
+
+    fn checksum(&self) -> Option<u64> {
+        checksum(&self.machine)
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

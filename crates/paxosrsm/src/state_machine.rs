@@ -135,6 +135,12 @@ pub trait StateMachine: Sized + Send + 'static {
     /// those of `imbl`, whose clones share their contents.
     fn snapshot(&self) -> LazySnapshot;
 
+    /// Returns a hash of the state, if that takes about a millisecond at most. Replicas compare it, to find
+    /// a difference that no response has shown yet.
+    fn checksum(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns an estimate of the bytes that commands have freed since the last call.
     ///
     /// Freed bytes count toward the threshold that triggers a snapshot, so a large deletion
@@ -227,6 +233,33 @@ impl io::Write for HashWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 = fingerprint(self.0, bytes);
         Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns the sum of the hashes of all fields of `state`, unless it exceeds [`MAX_CHECKSUM_BYTES`]. A sum
+/// does not depend on the order of a `HashMap`.
+pub(crate) fn checksum(state: &impl Serialize) -> Option<u64> {
+    let mut writer = SumWriter { sum: 0, room: MAX_CHECKSUM_BYTES };
+    codec::write(state, &mut writer).ok().map(|()| writer.sum)
+}
+
+/// The size of the largest state that has a checksum.
+const MAX_CHECKSUM_BYTES: usize = 256 << 10;
+
+struct SumWriter {
+    sum: u64,
+    room: usize,
+}
+
+impl io::Write for SumWriter {
+    fn write(&mut self, field: &[u8]) -> io::Result<usize> {
+        self.room = self.room.checked_sub(field.len()).ok_or(io::ErrorKind::FileTooLarge)?;
+        self.sum = self.sum.wrapping_add(fingerprint(0, field));
+        Ok(field.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

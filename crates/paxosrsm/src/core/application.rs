@@ -40,6 +40,7 @@ pub trait Application {
     ) -> Result<Option<(Responder, Bytes)>, CodecError>;
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
     fn snapshot(&self) -> LazySnapshot;
+    fn checksum(&self) -> Option<u64>;
     fn take_freed_bytes(&mut self) -> u64;
     fn shrink_command(&self, max_bytes: u64) -> Option<Bytes>;
     fn decoder(&self) -> Decoder;
@@ -136,6 +137,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
 
     fn snapshot(&self) -> LazySnapshot {
         self.machine.as_ref().expect(NO_MACHINE).snapshot()
+    }
+
+    fn checksum(&self) -> Option<u64> {
+        self.machine.as_ref()?.checksum()
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use paxos::snapshot::Receiver;
 use protocol::{CallId, Effects, NodeId, Time};
 
-use super::{Application, ReplicaCore};
+use super::{Application, Comparison, ReplicaCore};
 use crate::{
     consensus::{Consensus, Slot},
     message::{Output, Request, SnapshotFileChunk},
@@ -182,7 +182,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.snapshots.on_durable(upto, restored.size);
         self.application.set_machine(restored.machine);
         (self.applied, self.applied_hash) = (upto, restored.applied_hash);
-        self.recent_hashes.clear();
+        self.comparison = Comparison::new(restored.applied_hash);
         self.space.on_snapshot_installed();
         fx.output_immediately(Output::SnapshotInstalled(upto));
         // A leader's scheduler must be running before `install` releases entries and reads.

@@ -10,7 +10,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             consensus: self.consensus.status(),
             applied: self.applied,
             applied_hash: self.applied_hash,
-            recent_hashes: self.recent_hashes.iter().copied().collect(),
+            differences: self.comparison.differences(),
             snapshot: self.snapshots.durable(),
             entries: self.applied_entries,
             commands: self.applied_commands,

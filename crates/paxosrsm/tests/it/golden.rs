@@ -12,7 +12,8 @@ use paxosrsm::{
     conformance::CommandRecorder,
     consensus::{RequestError, Role, Slot, Status},
     message::{
-        ClientReply, NodeStatus, ReplicaStatus, Reply, Request, SnapshotFileChunk, SnapshotReply,
+        ClientReply, EntryHashes, NodeStatus, PeerHashes, ReplicaStatus, Reply, Request,
+        SnapshotFileChunk, SnapshotReply,
     },
     sessions::{ClientId, Command, Response, Sessions},
     single_node::SingleNodeRecord,
@@ -111,7 +112,7 @@ fn status() -> NodeStatus {
         consensus,
         applied: Slot(9),
         applied_hash: 300,
-        recent_hashes: vec![(Slot(8), 7)],
+        differences: [(NodeId(2), Slot(8))].into(),
         snapshot: Slot(2),
         entries: 3,
         commands: 7,
@@ -165,6 +166,10 @@ fn replica_messages_match_golden_bytes() {
         Request::ChangeMembership { expected: 2, change: MembershipChange::Promote(NodeId(4)) },
         Request::PeerClock(paxosrsm::message::PeerClock(Duration::new(300, 5))),
         Request::TransferLeadership(NodeId(2)),
+        Request::PeerHashes(PeerHashes {
+            applied: upto,
+            recent: vec![EntryHashes { responses: 7, state: Some(8) }],
+        }),
     ];
     let (name_of, names) = sim::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
@@ -179,7 +184,9 @@ fn replica_messages_match_golden_bytes() {
         "change membership" => Request::ChangeMembership { .. },
         "peer clock" => Request::PeerClock(_),
         "transfer leadership" => Request::TransferLeadership(_),
+        "peer hashes" => Request::PeerHashes(_),
         "local" => Request::Resign
+            | Request::SendHashes
             | Request::JobDone(_)
             | Request::Headroom(_)
             | Request::WallClock(_),

@@ -186,11 +186,10 @@ fn status_reveals_replicas_that_respond_differently() {
         let Some(Reply::Status(status)) = call(&mut node, Request::Status) else { panic!() };
         status.replica
     };
-    for (first, second) in [(1, 1), (300, 600)] {
-        let status = status_after(first, &[]);
-        assert!(!status.differs_from(&status_after(second, &[])));
-        assert!(status.differs_from(&status_after(second, &[Bytes::new()])));
-    }
+    let status = status_after(3, &[]);
+    assert_eq!(status.difference(&status_after(3, &[])), None);
+    assert_eq!(status.difference(&status_after(4, &[])), None);
+    assert_eq!(status.difference(&status_after(3, &[Bytes::new()])), Some(Slot(2)));
 }
 
 #[test]

@@ -93,7 +93,7 @@ impl Operator {
     fn wait_until_caught_up(&self, node: NodeId, peer: NodeId) {
         let target = self.status(peer).replica.applied;
         wait_until("the node has caught up", || self.status(node).replica.applied >= target);
-        assert!(!self.status(node).replica.differs_from(&self.status(peer).replica));
+        assert_eq!(self.status(node).replica.difference(&self.status(peer).replica), None);
     }
 }
 

@@ -1,0 +1,125 @@
+//! Detects a state machine that is not deterministic: replicas must have equal hashes at equal indexes.
+//!
+//! Each replica sends its recent hashes to the other members. It only reports a difference, because it
+//! cannot tell which side is right.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use protocol::{Effects, NodeId};
+
+use super::{Application, ReplicaCore};
+use crate::{
+    consensus::{Consensus, Level, Slot},
+    message::{EntryHashes, Output, PeerHashes},
+};
+
+/// The number of entries whose hashes a replica keeps, which is some seconds' worth under load.
+const MAX_ENTRIES: usize = 16_384;
+/// The number of entries between two checksums of the state, which cost too much for each entry.
+const CHECKSUM_INTERVAL_SLOTS: u64 = 1024;
+
+/// What two replicas compare.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Responses,
+    States,
+}
+
+impl Subject {
+    /// Returns `None` if one side has no such hash.
+    fn is_equal(self, own: &EntryHashes, other: &EntryHashes) -> Option<bool> {
+        match self {
+            Self::Responses => Some(own.responses == other.responses),
+            Self::States => Some(own.state? == other.state?),
+        }
+    }
+}
+
+/// The hashes of a replica's latest entries, and the differences that it has found.
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    /// One element for each index, the latest first.
+    recent: VecDeque<EntryHashes>,
+    /// The value of `applied` at the last two reports, the older first.
+    reported: [Slot; 2],
+    differences: BTreeMap<(NodeId, Subject), Slot>,
+}
+
+impl Comparison {
+    /// Starts over at a snapshot with this hash chain.
+    pub(super) fn new(applied_hash: u64) -> Self {
+        let recent = [EntryHashes { responses: applied_hash, state: None }].into();
+        Self { recent, ..Self::default() }
+    }
+
+    /// Returns the lowest index at which each peer is known to differ.
+    pub(super) fn differences(&self) -> BTreeMap<NodeId, Slot> {
+        let mut lowest = BTreeMap::new();
+        for (&(peer, _), &index) in &self.differences {
+            lowest.entry(peer).and_modify(|known| *known = index.min(*known)).or_insert(index);
+        }
+        lowest
+    }
+}
+
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+    /// Compares a member's hashes with this replica's, and reports a new difference.
+    pub(super) fn on_peer_hashes(
+        &mut self,
+        peer: NodeId,
+        hashes: &PeerHashes,
+        fx: &mut Effects<Self>,
+    ) {
+        if self.consensus.membership().is_none_or(|members| members.member(peer).is_none()) {
+            return;
+        }
+        let Comparison { recent, differences, .. } = &mut self.comparison;
+        for (subject, name) in [(Subject::Responses, "responses"), (Subject::States, "states")] {
+            let compare = |(index, other): (u64, &EntryHashes)| {
+                let own = recent.get(self.applied.0.checked_sub(index + 1)?.try_into().ok()?)?;
+                Some((subject.is_equal(own, other)?, index))
+            };
+            // The minimum is the first difference, if there is one.
+            match (0..hashes.applied.0).rev().zip(&hashes.recent).filter_map(compare).min() {
+                Some((true, _)) => _ = differences.remove(&(peer, subject)),
+                Some((false, index)) if !differences.contains_key(&(peer, subject)) => {
+                    differences.insert((peer, subject), Slot(index));
+                    let text = format!(
+                        "{} and {peer} have different {name}, first seen at index {index}: check that \
+                         `apply` is deterministic, and that they have the same program and initial state",
+                        self.config.me
+                    );
+                    fx.output_immediately(Output::Notice(Level::ERROR, text));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Notes the hashes of the entry that was just applied.
+    pub(super) fn record_hashes(&mut self) {
+        let is_due = self.applied.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS);
+        let state = is_due.then(|| self.application.checksum()).flatten();
+        self.comparison.recent.truncate(MAX_ENTRIES - 1);
+        self.comparison.recent.push_front(EntryHashes { responses: self.applied_hash, state });
+    }
+
+    /// Sends the recent hashes to the other members. Each hash is sent twice, because a peer may not
+    /// have applied its entry the first time.
+    pub(super) fn send_hashes(&mut self, fx: &mut Effects<Self>) {
+        let Some(membership) = self.consensus.membership() else { return };
+        let Comparison { recent, reported, differences } = &mut self.comparison;
+        differences.retain(|(peer, _), _| membership.member(*peer).is_some());
+        let ([before_last, last], applied) = (*reported, self.applied);
+        *reported = [last, applied];
+        if applied != last {
+            // The replicas of a quiet group are at the same index.
+            recent[0].state = self.application.checksum();
+        }
+        let count = (applied.0 - before_last.0).clamp(1, MAX_ENTRIES as u64) as usize;
+        for (peer, _) in membership.members().filter(|(peer, _)| *peer != self.config.me) {
+            let recent = recent.iter().take(count).copied().collect();
+            fx.send_immediately(peer, PeerHashes { applied, recent });
+        }
+    }
+}
