@@ -120,7 +120,7 @@ impl Immediate for PeerClock {
 }
 
 /// The hashes of a replica's latest entries.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHashes {
     /// The next index that the replica applies.
     pub applied: Slot,

@@ -18,13 +18,16 @@ mod conformance;
 mod flawed_state_machines;
 
 // Real servers
+mod mistakes;
 mod server;
+mod service;
 
 // Recorded traces and byte formats
 mod golden;
 mod scripts;
 
-// The example
+// The examples
+mod queue;
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 

@@ -73,21 +73,22 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let listener = network.listen(&Addr::any()).await.expect("an address");
     let (request_tx, mut request_rx) = mpsc::unbounded_channel();
     let ballot = Ballot { round: 1, node: LEADER };
-    let answers_only_probes = RpcService::from_fn(
+    let answers_no_client = RpcService::from_fn(
         ConnectionLimits::PEER,
         move |_, (_, request): GroupRequest<paxos::Config>| {
-            let is_probe = matches!(
+            let is_answered = matches!(
                 request,
-                Request::Consensus(paxos::core::Request::Peer(_, PeerRequest::Probe(_)))
+                Request::PeerHashes(_)
+                    | Request::Consensus(paxos::core::Request::Peer(_, PeerRequest::Probe(_)))
             );
             let _ = request_tx.send(request);
             let healthy = ProbeReply { healthy_leader: Some(ballot), ..ProbeReply::default() };
             let reply = paxos::core::Reply::from(healthy);
-            async move { if is_probe { Ok(Reply::Consensus(reply)) } else { pending().await } }
+            async move { if is_answered { Ok(Reply::Consensus(reply)) } else { pending().await } }
         },
     );
     let leader = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), LEADER))
-        .mount_per_class(server::SERVICE, answers_only_probes)
+        .mount_per_class(server::SERVICE, answers_no_client)
         .start(listener);
     let node = open(network, leader.addr.clone(), NodeStorage::in_memory(1)).await;
     let send_heartbeat = async |end| {

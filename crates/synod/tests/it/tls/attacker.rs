@@ -14,7 +14,7 @@ use paxos::MembershipChange;
 use paxosrsm::{
     Codec,
     consensus::Slot,
-    message::{Never, PeerClock, PeerHeadroom, Reply, Request},
+    message::{Never, PeerClock, PeerHashes, PeerHeadroom, Reply, Request},
     sessions,
 };
 use protocol::{Gid, NodeId};
@@ -88,6 +88,7 @@ fn privileged_requests() -> Vec<(&'static str, Request<Never>, Role)> {
             (service, Request::Snapshot { covering: Slot(1) }, Role::Admin),
             (service, Request::SnapshotDamaged(Slot(1)), Role::Node),
             (service, Request::PeerHeadroom(PeerHeadroom(0)), Role::Node),
+            (service, Request::PeerHashes(PeerHashes::default()), Role::Node),
             (service, Request::PeerClock(PeerClock(Duration::ZERO)), Role::Node),
         ]);
     }
