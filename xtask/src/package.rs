@@ -1,4 +1,5 @@
-//! `cargo xtask package`: builds and checks the registry packages of `paxos`. It publishes nothing.
+//! `cargo xtask package`: builds and checks the registry packages of `paxos` and `paxosrsm`. It
+//! publishes nothing.
 //!
 //! The names of these crates are taken on crates.io, so a copy gives each package a prefix. The
 //! libraries keep their names.
@@ -12,8 +13,8 @@ use crate::{
     process::{cargo, run_inherited, stdout},
 };
 
-/// `paxos` and the crates that it needs.
-const PACKAGED: [&str; 4] = ["protocol", "wal", "net", "paxos"];
+/// `paxosrsm` and the crates that it needs.
+const PACKAGED: [&str; 5] = ["protocol", "wal", "net", "paxos", "paxosrsm"];
 
 /// What a package takes from its crate's folder. The tests stay, since they need other crates.
 const CONTENTS: [&str; 4] = ["Cargo.toml", "README.md", "src/", "examples/"];
@@ -22,9 +23,10 @@ const CONTENTS: [&str; 4] = ["Cargo.toml", "README.md", "src/", "examples/"];
 const EXCLUDED: [&str; 2] = ["tokio", "tarpc"];
 
 /// The checks that cargo runs in the copy, which has the same files as the packages.
-const CHECKS: [&str; 5] = [
+const CHECKS: [&str; 6] = [
     "check --quiet --package synod-paxos --examples --no-default-features",
     "check --quiet --package synod-paxos --examples",
+    "check --quiet --package synod-paxosrsm --examples",
     "check --quiet --workspace --examples --all-features",
     "doc --quiet --workspace --no-deps --all-features",
     "package --workspace --allow-dirty",
