@@ -183,7 +183,7 @@ pub enum Stop {
 )]
 pub struct UndecodableCommand(pub Slot);
 
-/// A summary of a consensus core, as `synod status` shows it.
+/// A summary of a consensus core, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// What this member does at present.
