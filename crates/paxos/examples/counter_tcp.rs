@@ -18,7 +18,7 @@ use std::{
     net::{SocketAddr, TcpListener, TcpStream},
     path::Path,
     process::ExitCode,
-    sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel},
+    sync::mpsc::{Sender, SyncSender, channel, sync_channel},
     thread,
     time::{Duration, Instant},
 };
@@ -40,6 +40,7 @@ type Client = Sender<Result<u64, RequestError>>;
 
 enum Input {
     Peer(Message),
+    Unreachable(NodeId),
     Add(u64, Client),
     Get(Client),
 }
@@ -55,14 +56,17 @@ fn serve(addrs: &[SocketAddr], id: NodeId, dir: &Path) -> Result<(), Error> {
     let (mut applied, mut total) = restore(&snapshots)?;
     let mut node = Node::open(config, storage, applied)?;
 
-    let inbox = listen(addrs[&id])?;
+    let (sender, inbox) = sync_channel(QUEUE_CAPACITY);
+    listen(addrs[&id], sender.clone())?;
     let others = addrs.into_iter().filter(|(peer, _)| *peer != id);
-    let peers: BTreeMap<_, _> = others.map(|(peer, addr)| (peer, start_sender(addr))).collect();
+    let peers: BTreeMap<_, _> =
+        others.map(|(peer, addr)| (peer, start_sender(addr, sender.clone()))).collect();
     loop {
         let first = inbox.recv_timeout(node.timeout());
         for input in first.into_iter().chain(inbox.try_iter().take(QUEUE_CAPACITY)) {
             match input {
                 Input::Peer(message) => node.receive(message),
+                Input::Unreachable(peer) => node.report_unreachable(peer),
                 Input::Add(n, client) => node.propose(n.to_le_bytes(), client),
                 Input::Get(client) => node.read(client),
             }
@@ -109,18 +113,17 @@ fn restore(snapshots: &SnapshotFile) -> io::Result<(u64, u64)> {
     Ok((index, u64::from_le_bytes(total)))
 }
 
-/// Starts a thread for each incoming connection, and returns the inbox that they fill.
-fn listen(addr: SocketAddr) -> Result<Receiver<Input>, Error> {
+/// Starts a thread for each incoming connection, which passes its input to `sender`.
+fn listen(addr: SocketAddr, sender: SyncSender<Input>) -> Result<(), Error> {
     let listener =
         TcpListener::bind(addr).map_err(|error| format!("cannot listen on {addr}: {error}"))?;
-    let (sender, inbox) = sync_channel(QUEUE_CAPACITY);
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let sender = sender.clone();
             thread::spawn(move || serve_connection(&stream, &sender));
         }
     });
-    Ok(inbox)
+    Ok(())
 }
 
 fn serve_connection(mut stream: &TcpStream, inbox: &SyncSender<Input>) -> Result<(), Error> {
@@ -143,16 +146,18 @@ fn serve_connection(mut stream: &TcpStream, inbox: &SyncSender<Input>) -> Result
 }
 
 /// Starts a thread that sends messages to `addr`, and returns its queue.
-fn start_sender(addr: SocketAddr) -> SyncSender<Message> {
+fn start_sender(addr: SocketAddr, inbox: SyncSender<Input>) -> SyncSender<Message> {
     let (sender, queue) = sync_channel::<Message>(QUEUE_CAPACITY);
     thread::spawn(move || {
         for first in &queue {
+            let peer = first.to();
             if let Ok(mut stream) = connect(addr, "peer") {
                 let mut messages = std::iter::once(first).chain(&queue);
                 _ = messages.try_for_each(|message| message.write_to(&mut stream));
             }
             // The connection has failed. Drop what has queued up, and connect for the next message.
             queue.try_iter().for_each(drop);
+            _ = inbox.try_send(Input::Unreachable(peer));
         }
     });
     sender

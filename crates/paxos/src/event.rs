@@ -18,8 +18,8 @@ use crate::{Membership, Message, RequestError, SnapshotChunk, Status};
 /// node fails or is dropped first.
 #[derive(Debug)]
 pub enum Event<C> {
-    /// Send this message to node [`Message::to`]. Do not wait for that node, and do not report a
-    /// failure: the node notices a missing reply and sends again.
+    /// Send this message to node [`Message::to`]. Do not wait for that node: a lost message is sent
+    /// again. If the connection fails, call [`report_unreachable`](crate::Node::report_unreachable).
     Send(Message),
     /// Apply this command to the state. Every node gets the same commands in the same order.
     Committed {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
-    Config, Error, Event, Fate, Message, Mode, Node, RequestError, Slot, Storage,
+    Config, Error, Event, Fate, Message, Mode, Node, NodeId, RequestError, Slot, Storage,
     config::MAX_VALUE, core::LocalRequest,
 };
 
@@ -109,6 +109,11 @@ impl<S: Storage> Instances<S> {
     /// See [`Node::receive`].
     pub fn receive(&mut self, message: Message) {
         self.node.receive(message);
+    }
+
+    /// See [`Node::report_unreachable`].
+    pub fn report_unreachable(&mut self, peer: NodeId) {
+        self.node.report_unreachable(peer);
     }
 
     /// Like [`Node::poll`], but returns only the messages to send.

@@ -108,9 +108,12 @@
 //! Carry each [`Message`] to the node [`Message::to`], and pass it to [`Node::receive`] there.
 //! [`Message::write_to`] and [`Message::read_from`] frame it for a byte stream.
 //!
-//! **Must I report a failed send?** No. A message may arrive late, out of order, twice or never;
-//! the node has its own timeouts. Never let the loop wait for a peer: if a connection is down or
-//! its queue is full, drop the message.
+//! A message may arrive late, out of order, twice or never; the node has its own timeouts. Never let
+//! the loop wait for a peer: if a connection is down or its queue is full, drop the message.
+//!
+//! **Must I report a failed send?** No, but it shortens the pause after a leader's process dies.
+//! Call [`Node::report_unreachable`] for each message whose connection broke or was refused, as
+//! [`server`] does. By default the followers then campaign within 225 ms, not after 500 to 750 ms.
 //!
 //! # Restarts and snapshots
 //!

@@ -95,6 +95,15 @@ impl<S: Storage, C> Node<S, C> {
         self.raw.receive(message);
     }
 
+    /// Reports that a message for `peer` was lost, because the connection broke or was refused.
+    ///
+    /// Call it at once, and for each such message. The node stops waiting for that peer's replies, so
+    /// a leader whose process has died is replaced without an election timeout. Reports are optional,
+    /// and a wrong one is safe: it makes the node repeat its unanswered messages.
+    pub fn report_unreachable(&mut self, peer: NodeId) {
+        self.raw.report_unreachable(peer);
+    }
+
     /// Asks the group to commit `command`. `client` comes back in [`Event::Committed`] or
     /// [`Event::Failed`].
     ///

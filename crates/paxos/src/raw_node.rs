@@ -168,6 +168,12 @@ impl<C> RawNode<C> {
         self.inbox.push_back(message);
     }
 
+    /// See [`Node::report_unreachable`](crate::Node::report_unreachable).
+    pub fn report_unreachable(&mut self, peer: NodeId) {
+        self.start_turn();
+        self.calls.unreachable.insert(peer);
+    }
+
     /// See [`Node::propose`](crate::Node::propose).
     pub fn propose(&mut self, command: impl Into<Vec<u8>>, client: C) {
         // The log may keep this buffer, so free its spare capacity.

@@ -53,8 +53,8 @@ use tokio::sync::{
     watch,
 };
 
-use self::transport::Outbox;
-use crate::{Config, Error, Event, MembershipChange, Message, Node, NodeId, NodeStatus, Storage};
+use self::transport::{Incoming, Outbox};
+use crate::{Config, Error, Event, MembershipChange, Node, NodeId, NodeStatus, Storage};
 
 /// The maximum number of requests whose event the program has not read yet.
 pub const MAX_PENDING_REQUESTS: usize = 16_384;
@@ -106,8 +106,8 @@ pub async fn start<C: Send + 'static>(
     let listen = listen.unwrap_or(&addresses[&me]).to_owned();
     let (inbox, inputs) = channel();
     let peer_inbox = inbox.clone();
-    let deliver = move |message, permit| _ = peer_inbox.send(Input::Peer(message, permit));
-    let (network, outbox) = transport::start(me, &listen.into(), Box::new(deliver)).await?;
+    let deliver = move |incoming, permit| _ = peer_inbox.send(Input::Network(incoming, permit));
+    let (network, outbox) = transport::start(me, &listen.into(), Arc::new(deliver)).await?;
 
     let opened = tokio::task::spawn_blocking(move || Node::open(config, storage, applied)).await;
     let node = match opened.unwrap_or_else(|error| resume_unwind(error.into_panic())) {
@@ -337,7 +337,7 @@ type Pending<C> = (C, OwnedSemaphorePermit);
 /// An input of the node's thread. Budgets limit messages and requests; the other inputs are few and
 /// must not be lost.
 enum Input<C> {
-    Peer(Message, OwnedSemaphorePermit),
+    Network(Incoming, OwnedSemaphorePermit),
     Request(Request, Pending<C>),
     Compact(u64),
     SendSnapshot(NodeId, u64, Box<dyn Read + Send>),
@@ -375,7 +375,10 @@ impl<S: Storage, C> Driver<S, C> {
             let first = self.inputs.recv_timeout(self.node.timeout());
             for input in first.into_iter().chain(self.inputs.try_iter().take(MAX_REQUEST_BATCH)) {
                 match input {
-                    Input::Peer(message, _permit) => self.node.receive(message),
+                    Input::Network(incoming, _permit) => match incoming {
+                        Incoming::Message(message) => self.node.receive(message),
+                        Incoming::Unreachable(peer) => self.node.report_unreachable(peer),
+                    },
                     Input::Request(Request::Propose(command), client) => {
                         self.node.propose(command, client)
                     }

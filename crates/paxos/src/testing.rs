@@ -17,6 +17,7 @@
 //! commands and reads under these faults:
 //!
 //! - Messages are lost, duplicated, reordered and delayed by seconds. The network is partitioned.
+//! - Crashed nodes are reported as unreachable, and sometimes running ones too.
 //! - Nodes pause, and crash between any two calls or during a write. They restart from their last
 //!   saved state, or catch up from a peer's snapshot.
 //! - Disks stall, clocks drift, the leadership moves, and a node starts with empty storage.
@@ -84,6 +85,10 @@ pub struct Coverage {
     pub reads: u64,
     /// The messages that the nodes sent.
     pub messages: u64,
+    /// The reports that a crashed node is unreachable.
+    pub unreachable_reports: u64,
+    /// The reports that a node is unreachable although the message had arrived.
+    pub false_unreachable_reports: u64,
     /// The crashes of nodes.
     pub crashes: u64,
     /// The crashes that left records of an unfinished write on the disk.

@@ -1,7 +1,8 @@
 //! The core's calls, over a transport that only carries single messages.
 //!
 //! The core gets exactly one result for each call: the first reply, or a failure after the call's
-//! timeout. It numbers its calls from 1 after each start, so messages also name the incarnation.
+//! timeout or a report that the peer is unreachable. It numbers its calls from 1 after each start,
+//! so messages also name the incarnation.
 //!
 //! The timeout of an `Accept` is too long to repair a loss: if the majority depends on that vote,
 //! the leader is replaced first. An undecided `Accept` is therefore resent within its call. Unlike
@@ -30,6 +31,8 @@ pub(super) struct Calls {
     deadlines: BTreeSet<(Time, CallId)>,
     /// The caller and its id for the call, by the request id that the core knows.
     incoming: BTreeMap<u64, (NodeId, UniqueId)>,
+    /// The peers that were reported as unreachable since the last `poll`.
+    pub(super) unreachable: BTreeSet<NodeId>,
 }
 
 /// One of this node's calls.
@@ -82,6 +85,12 @@ impl<C> RawNode<C> {
     }
 
     pub(super) fn tick_calls(&mut self, now: Time, turn_start: Time) {
+        while let Some(peer) = self.calls.unreachable.pop_first() {
+            for (call, failed) in self.calls.outgoing.extract_if(.., |_, call| call.to == peer) {
+                self.calls.deadlines.remove(&(failed.deadline, call));
+                self.paxos.on_call_failed(now, peer, call);
+            }
+        }
         while self.calls.deadline().is_some_and(|deadline| deadline <= turn_start)
             && let Some((_, call)) = self.calls.deadlines.pop_first()
             && let Some(Outgoing { to, fails_at, accept, .. }) = self.calls.outgoing.remove(&call)

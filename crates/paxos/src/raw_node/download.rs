@@ -1,4 +1,4 @@
-//! Connects a snapshot's [`Receiver`] to the program, and to a transport that reports no failures.
+//! Connects a snapshot's [`Receiver`] to the program, and to a transport that may lose messages.
 
 use std::time::Duration;
 

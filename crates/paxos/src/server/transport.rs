@@ -28,6 +28,16 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a message waits for its connection. It exceeds the longest reconnect backoff.
 const CONNECT_WAIT: Duration = Duration::from_millis(1500);
 
+/// What the transport passes to the node.
+pub(super) enum Incoming {
+    Message(Message),
+    /// A message for this peer found no connection, or lost it.
+    Unreachable(NodeId),
+}
+
+/// Queues an input for the node. The permit limits that queue.
+type Deliver = Arc<dyn Fn(Incoming, OwnedSemaphorePermit) + Send + Sync>;
+
 /// The queue of outgoing messages.
 pub(super) struct Outbox {
     queue: UnboundedSender<(Message, OwnedSemaphorePermit)>,
@@ -55,22 +65,22 @@ impl Outbox {
     }
 }
 
-/// Listens as node `me`, and passes each incoming message to `deliver`.
+/// Listens as node `me`, and passes all that is [`Incoming`] to `deliver`.
 pub(super) async fn start(
     me: NodeId,
     listen: &Addr,
-    deliver: Box<dyn Fn(Message, OwnedSemaphorePermit) + Send + Sync>,
+    deliver: Deliver,
 ) -> Result<(RunningNode, Outbox), StartError> {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
     let listener = network.listen(listen).await;
     let listener = listener.map_err(|error| StartError::Listen(listen.to_string(), error))?;
     let (identity, limits) = (Identity::fixed(CLUSTER, me), ConnectionLimits::PEER);
-    let budget = Budget::new();
+    let (budget, on_message) = (Budget::new(), Arc::clone(&deliver));
     let service = RpcService::from_fn(limits, move |peer, message: Message| {
         if peer == Some(message.from())
             && let Some(permit) = budget.reserve(size(&message))
         {
-            deliver(message, permit);
+            on_message(Incoming::Message(message), permit);
         }
         std::future::ready(Ok(()))
     });
@@ -89,7 +99,12 @@ pub(super) async fn start(
         budgets: BTreeMap::new(),
     };
     running.tasks.spawn(outgoing.for_each_concurrent(None, move |(message, permit)| {
-        send(peers.clone(), message).map(|_| drop(permit))
+        let (to, deliver) = (message.to(), Arc::clone(&deliver));
+        send(peers.clone(), message).map(move |result| {
+            if let Err(CallError::NotConnected(_) | CallError::ConnectionLost) = result {
+                deliver(Incoming::Unreachable(to), permit);
+            }
+        })
     }));
     Ok((running, outbox))
 }
@@ -97,11 +112,13 @@ pub(super) async fn start(
 /// Sends one message. After a peer's restart, the first call fails and only reopens the connection.
 /// Messages that are not urgent are retried here, because the node would repeat them only after
 /// half a second or more.
-async fn send(peers: PerClassTransport<Message, ()>, message: Message) {
+async fn send(peers: PerClassTransport<Message, ()>, message: Message) -> Result<(), CallError> {
     let retries = Retries::new(CONNECT_WAIT);
-    while let Err(CallError::NotConnected(_)) = peers.call(message.to(), message.clone()).await {
-        if message.is_urgent() || !retries.back_off(MIN_BACKOFF).await {
-            break;
+    loop {
+        let result = peers.call(message.to(), message.clone()).await;
+        let can_retry = matches!(result, Err(CallError::NotConnected(_))) && !message.is_urgent();
+        if !can_retry || !retries.back_off(MIN_BACKOFF).await {
+            return result;
         }
     }
 }

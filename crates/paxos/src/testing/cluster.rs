@@ -11,7 +11,7 @@ use super::{
     replica::{Input, Replica},
     world::{FaultRates, Schedule, Step, World, pick},
 };
-use crate::{Config, core::invariants::InvariantChecker};
+use crate::{Config, Message, core::invariants::InvariantChecker};
 
 /// The time during which faults occur.
 const FAULT_PHASE: Duration = Duration::from_secs(5);
@@ -49,6 +49,8 @@ pub(super) fn run(
             loss: pick(&mut rng, &[0, 0, 10, 100]),
             duplication: pick(&mut rng, &[0, 30, 300]),
             long_delay: pick(&mut rng, &[0, 10, 100]),
+            true_report: pick(&mut rng, &[0, 1000, 1000]),
+            false_report: pick(&mut rng, &[0, 5, 50]),
             disk_stall: pick(&mut rng, &[0, 5]),
             crash: pick(&mut rng, &[0, 1, 3]),
             crash_at_change: if has_operator { pick(&mut rng, &[0, 70, 150]) } else { 0 },
@@ -129,9 +131,7 @@ impl Cluster<'_> {
         );
         let has_faults = now.since(Time::ZERO) < self.fault_phase;
         match self.world.steps.pop_due(now) {
-            Some(Step::Deliver(message)) => {
-                self.replicas[index(message.to())].push(now, Input::Message(message));
-            }
+            Some(Step::Deliver(message)) => self.deliver(message),
             Some(Step::SendRequests) => self.send_requests(),
             Some(Step::Operate) => self.operate(has_faults),
             Some(Step::RestoreDisk(node)) => {
@@ -151,6 +151,20 @@ impl Cluster<'_> {
                 replica.wake(&mut self.world);
             }
         }
+    }
+
+    /// Passes `message` to its recipient, and may tell its sender that the connection broke.
+    fn deliver(&mut self, message: Message) {
+        let (world, from, to) = (&mut self.world, message.from(), message.to());
+        let (rate, count) = match self.replicas[index(to)].is_running() {
+            true => (world.rates.false_report, &mut world.report.false_unreachable_reports),
+            false => (world.rates.true_report, &mut world.report.unreachable_reports),
+        };
+        if world.rng.chance(rate) {
+            *count += 1;
+            self.replicas[index(from)].push(world.now, Input::Unreachable(to));
+        }
+        self.replicas[index(to)].push(world.now, Input::Message(message));
     }
 
     /// Lets the operator go on with a task. New ones begin only during the faults.

@@ -32,6 +32,7 @@ const MAX_EMPTY_DISK: Duration = Duration::from_secs(3);
 /// Something for the program to do.
 pub(super) enum Input {
     Message(Message),
+    Unreachable(NodeId),
     Propose(Vec<u8>),
     /// A read that must see the command at this index.
     Read {
@@ -127,6 +128,10 @@ impl Replica {
     /// Returns whether the node's latest event named itself as the leader.
     pub(super) fn is_leader(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.leader == Some(process.id))
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.process.is_some()
     }
 
     pub(super) fn has_own_disk(&self) -> bool {
@@ -373,6 +378,7 @@ impl Process {
     fn on_input(&mut self, now: Time, input: Input, disk: &mut Disk, world: &mut World) {
         match input {
             Input::Message(message) => self.node.receive(message),
+            Input::Unreachable(peer) => self.node.report_unreachable(peer),
             Input::Propose(command) => {
                 let (proposal, bytes) = world.history.propose(command);
                 let client = self.add_client(now, Request::Propose(proposal));

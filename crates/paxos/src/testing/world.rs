@@ -47,6 +47,10 @@ pub(super) struct FaultRates {
     pub(super) loss: u64,
     pub(super) duplication: u64,
     pub(super) long_delay: u64,
+    /// The rate at which a message for a crashed node is reported to its sender.
+    pub(super) true_report: u64,
+    /// The rate at which a message that has arrived is reported as lost.
+    pub(super) false_report: u64,
     pub(super) disk_stall: u64,
     pub(super) crash: u64,
     /// The rate of crashes right after a node has learned of a membership.

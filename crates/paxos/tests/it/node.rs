@@ -7,6 +7,7 @@ mod messages;
 mod requests;
 mod snapshots;
 mod turns;
+mod unreachable;
 
 use std::{mem, time::Duration};
 

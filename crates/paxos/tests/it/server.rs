@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::examples::{TEST_TIMEOUT, free_addrs};
 
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Runs `test` alone. A child that another test starts would briefly hold its ports.
 fn run(test: impl Future<Output = ()>) {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -47,7 +49,7 @@ async fn start(
     let config = Config {
         trailing_slots: 0,
         // A busy machine must not change the leader or fail a request.
-        election_timeout: Duration::from_secs(5),
+        election_timeout: ELECTION_TIMEOUT,
         stall_timeout: TEST_TIMEOUT,
         request_timeout: TEST_TIMEOUT,
         ..Config::new(id, ids)
@@ -178,6 +180,17 @@ fn stopping_leader_hands_over_and_a_removed_member_stops() {
             assert!(membership.is_retired(node));
         }
         assert!(matches!(other.recv().await, Err(Error::Removed)));
+    });
+}
+
+#[test]
+fn timing_dead_leader_is_replaced_before_the_election_timeout() {
+    run(async {
+        let [leader, second, _third] = start_group(&free_addrs(), &memory).await;
+        let (dead, died_at) = (leader.id, Instant::now());
+        drop(leader);
+        wait_until(&|| second.handle.leader().is_some_and(|it| it != dead)).await;
+        assert!(died_at.elapsed() < ELECTION_TIMEOUT / 2, "{:?}", died_at.elapsed());
     });
 }
 

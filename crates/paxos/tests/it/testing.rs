@@ -51,6 +51,8 @@ fn node_keeps_its_guarantees_under_random_faults() {
     assert_common("100 commands", |report| report.commands >= 100);
     assert_common("100 reads", |report| report.reads >= 100);
     assert_common("a repeated command", |report| report.repeated_commands > 0);
+    assert_common("an unreachable node", |report| report.unreachable_reports > 0);
+    assert_common("a false report of one", |report| report.false_unreachable_reports > 0);
     assert_common("a torn write", |report| report.torn_writes > 0);
     assert_common("a restart within a batch", |report| report.restarts_within_batch > 0);
     assert_common("a snapshot", |report| report.snapshots > 0);
