@@ -84,6 +84,7 @@ fn serve(addrs: &[SocketAddr], id: NodeId, dir: &Path) -> Result<(), Error> {
                 Event::Failed { client, error } => _ = client.send(Err(error)),
                 Event::LeaderChanged { leader } if leader == Some(id) => eprintln!("{id} leads"),
                 Event::LeaderChanged { .. } | Event::MembershipChanged { .. } => {}
+                Event::StateMissing => eprintln!("{id} needs a peer with an intact snapshot"),
                 Event::CompactionDue => {
                     snapshots.write(applied, |file| file.write_all(&total.to_le_bytes()))?;
                     node.compact(applied);

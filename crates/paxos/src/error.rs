@@ -22,13 +22,11 @@ pub enum Error {
          original configuration"
     )]
     WrongStorage,
-    /// `applied` lies before the start of the log, so the commands in between are gone.
-    ///
-    /// Keep the storage, and open the node with a newer state. If its own is lost, save a copy of a
-    /// peer's current state and pass that state's index. The node does not fetch one by itself.
+    /// `applied` lies before the start of the log, and the group has no other member that could
+    /// supply the commands in between. Keep the storage, and open the node with a newer state.
     #[error(
-        "the program's state ends before the log begins: restore the state for which `compact` or \
-         `snapshot_installed` was last called, or copy a peer's current state"
+        "the program's state is damaged or ends before the log begins, and the node has no peers: \
+         restore the state for which `compact` or `snapshot_installed` was last called"
     )]
     StateTooOld,
     /// This node id has been used with records that the storage no longer holds. The node may have

@@ -77,6 +77,12 @@ pub enum Event<C> {
     /// A part of a peer's snapshot arrived. After the last part, save the snapshot durably, replace
     /// the state with it, and call [`snapshot_installed`](crate::Node::snapshot_installed).
     SnapshotChunk(SnapshotChunk),
+    /// The program's state ends before the log begins, and no peer is sending a newer one.
+    ///
+    /// The node votes and keeps asking, but returns no commands and answers no reads. Start a member
+    /// whose state is intact, or open this node with a newer state. The event comes about every five
+    /// seconds, together with an error in [`tracing`].
+    StateMissing,
 }
 
 /// The state of a [`Node`](crate::Node) or [`RawNode`](crate::RawNode), for monitoring.

@@ -121,9 +121,13 @@
 //! after a restart the node returns its commands again. A program may crash between any two calls.
 //!
 //! **What is `applied`?** This argument of [`Node::open`] is the `index` of the last command in the
-//! state that you start with, or 0 for an empty state. Save it atomically with that state.
-//! `compact(index)` lets the node discard the commands up to `index`, so from then on `applied`
-//! must be at least `index`. If that state is lost, see [`Error::StateTooOld`].
+//! state that you start with, or 0 for the initial state. Save it atomically with that state.
+//! `compact(index)` lets the node discard the commands up to `index`.
+//!
+//! **What if my saved state is damaged?** Keep the log, and open the node with the group's initial
+//! state and `applied` 0. With [`SnapshotFile`], the code below does that. The node keeps its
+//! promises and votes, and fetches a peer's snapshot before it answers a request. If no peer
+//! sends one, it reports [`Event::StateMissing`]; a group of one gets [`Error::StateTooOld`].
 //!
 //! **Why did `compact` discard nothing?** It keeps [`Config::trailing_slots`] batches, 1,024 by
 //! default, for peers that lag a little. Set that option to 0 to see a snapshot in a small test.

@@ -74,6 +74,9 @@ impl<S: Storage, C> Node<S, C> {
     /// `applied` is the index of the last command in the program's durable state, or 0 if it starts
     /// with its initial state. All later commands are reported again, without clients.
     ///
+    /// If the log begins after `applied`, for example because a snapshot was damaged, the node votes
+    /// as usual and fetches a peer's snapshot or commands. See also [`Event::StateMissing`].
+    ///
     /// The first start of a group needs all members, because each notes the storage of the others.
     /// From then on a majority is enough. A node with [`Config::join`] waits until it is
     /// [added](Self::change_membership).
@@ -172,9 +175,9 @@ impl<S: Storage, C> Node<S, C> {
     /// **Committed commands may be lost**, so pick the survivor that has committed most, stop all other
     /// members, and call this once. They get [`Error::Removed`] if they ever reach the new group.
     ///
-    /// Returns `false` and does nothing if the node is no member, is installing a snapshot, or was
-    /// opened with a state whose last command its log lacks. Then pick another survivor or an older
-    /// state. Otherwise the change is durable once the node reports itself as the leader.
+    /// Returns `false` and does nothing if the node is no member, is installing a snapshot, or has a
+    /// state that ends before or after its log. Then pick another survivor or another state.
+    /// Otherwise the change is durable once the node reports itself as the leader.
     #[must_use]
     pub fn force_membership(&mut self) -> bool {
         self.raw.force_membership()
@@ -238,7 +241,7 @@ impl<S: Storage, C> Node<S, C> {
     /// peer downloads a snapshot, compaction [waits](crate::snapshot::Retention).
     ///
     /// A program that compacts must handle [`Event::SnapshotRequested`] and
-    /// [`Event::SnapshotChunk`], and must not open the node with a lower `applied` again.
+    /// [`Event::SnapshotChunk`]. If it opens the node with a lower `applied` again, it needs a peer.
     ///
     /// # Panics
     ///

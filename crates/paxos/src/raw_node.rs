@@ -127,9 +127,6 @@ impl<C> RawNode<C> {
             Err(ConfigError::WrongLog) => return Err(Error::WrongStorage),
             result => result?,
         };
-        if core.config.mode == Mode::Append && slot < core.learner().floor() {
-            return Err(Error::StateTooOld);
-        }
         // Only a member gets commands, and the only voter votes for each of them.
         let could_have_applied = (core.membership().is_some() || could_be_new_member)
             && (!core.is_only_voter()
@@ -482,6 +479,7 @@ impl<C> RawNode<C> {
             .pop_front()
             .or_else(|| self.next_delivery())
             .or_else(|| self.next_chunk())
+            .or_else(|| self.next_state_missing(turn_start))
             .or_else(|| self.requests.next_expired(turn_start))
     }
 }

@@ -308,6 +308,7 @@ fn release_permit<C>(event: Event<Pending<C>>) -> Event<C> {
         Event::MembershipChanged { membership, client } => {
             Event::MembershipChanged { membership, client: client.map(|(client, _)| client) }
         }
+        Event::StateMissing => Event::StateMissing,
         Event::CompactionDue => Event::CompactionDue,
         Event::SnapshotRequested { by } => Event::SnapshotRequested { by },
         Event::SnapshotChunk(chunk) => Event::SnapshotChunk(chunk),

@@ -9,7 +9,7 @@ use std::{
 
 use wal::{Disk, RealDisk, SnapshotId, SnapshotStore, StreamId, snapshots::PayloadWriter};
 
-use crate::SnapshotChunk;
+use crate::{SnapshotChunk, error::invalid_data};
 
 const STREAM: StreamId = StreamId(0);
 
@@ -18,6 +18,9 @@ const STREAM: StreamId = StreamId(0);
 ///
 /// A crash leaves either the previous snapshot or the whole new one. An older snapshot never
 /// replaces a newer one. The directory is locked, and only its owner can read it.
+///
+/// A snapshot with index 0 is the group's initial state, and is never removed. If a later one is
+/// damaged, the node may return all commands again, which must be applied to that state.
 ///
 /// ```
 /// use std::io::Read;
@@ -35,6 +38,8 @@ const STREAM: StreamId = StreamId(0);
 pub struct SnapshotFile {
     disk: Arc<RealDisk>,
     store: SnapshotStore,
+    /// The newest snapshot that was verified.
+    latest: Option<SnapshotId>,
     /// The snapshot that a peer is sending, and the bytes received of it.
     incoming: Option<(SnapshotId, u64, PayloadWriter)>,
 }
@@ -42,19 +47,17 @@ pub struct SnapshotFile {
 impl SnapshotFile {
     /// Opens or creates the directory `dir`, and verifies its snapshot, if there is one.
     ///
+    /// A damaged snapshot is ignored with a warning in [`tracing`], and stays until the next one is
+    /// saved. The program thus starts from its initial state, and its node fetches what is missing.
+    ///
     /// # Errors
     ///
-    /// If the directory is in use, the disk fails or the snapshot is corrupt.
+    /// If the directory is in use, the disk fails, or the snapshot with index 0 is needed and damaged.
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let disk = Arc::new(RealDisk::create(dir.as_ref()).map_err(io::Error::other)?);
-        let snapshots = Self { store: SnapshotStore::new(disk.clone()), disk, incoming: None };
-        let verify = || {
-            snapshots.store.discard_unfinished()?;
-            // The previous run may have crashed between a rename and its sync.
-            snapshots.disk.sync_dir()?;
-            snapshots.latest()?.map_or(Ok(()), |id| snapshots.store.read(&id, |_, _| ()))
-        };
-        verify().map_err(|error| snapshots.failed("open", &error))?;
+        let store = SnapshotStore::new(disk.clone());
+        let mut snapshots = Self { disk, store, latest: None, incoming: None };
+        snapshots.latest = snapshots.recover().map_err(|error| snapshots.failed("open", &error))?;
         Ok(snapshots)
     }
 
@@ -79,14 +82,14 @@ impl SnapshotFile {
     }
 
     /// Returns the snapshot's index and a buffered reader of its data, or `None` if there is no
-    /// snapshot. A later snapshot does not affect the reader.
+    /// intact snapshot. A later snapshot does not affect the reader.
     ///
     /// # Errors
     ///
     /// If the disk fails. If the data is corrupt, the reader fails before it returns the last byte.
     pub fn read(&self) -> io::Result<Option<(u64, impl Read + Send + use<>)>> {
         let open = |id: SnapshotId| Ok((id.index, self.store.open(&id)?));
-        self.latest().and_then(|id| id.map(open).transpose()).map_err(|e| self.failed("read", &e))
+        self.latest.map(open).transpose().map_err(|e| self.failed("read", &e))
     }
 
     /// Saves a chunk of a peer's snapshot, and returns whether the snapshot is now complete and
@@ -121,9 +124,9 @@ impl SnapshotFile {
         Ok(())
     }
 
-    fn finish(&self, id: SnapshotId, writer: PayloadWriter) -> io::Result<()> {
+    fn finish(&mut self, id: SnapshotId, writer: PayloadWriter) -> io::Result<()> {
         // The log may already be compacted up to the current snapshot.
-        if let Some(SnapshotId { index, .. }) = self.latest()?.filter(|latest| *latest > id) {
+        if let Some(SnapshotId { index, .. }) = self.latest.filter(|latest| *latest > id) {
             let reason = format!(
                 "index {} is older than the saved index {index}: a new group needs a new directory",
                 id.index
@@ -132,13 +135,29 @@ impl SnapshotFile {
         }
         writer.end()?;
         self.store.finish(&id)?;
-        // `retain` would shrink the older files, which a peer may still be downloading.
-        let older = self.store.list(STREAM)?.into_iter().filter(|other| *other < id);
-        older.map(|other| other.file_name()).try_for_each(|name| self.disk.remove(&name))
+        self.latest = Some(id);
+        // `retain` would shrink the other files, which a peer may still be downloading.
+        let others = self.store.list(STREAM)?.into_iter().filter(|it| *it != id && it.index > 0);
+        others.map(|other| other.file_name()).try_for_each(|name| self.disk.remove(&name))
     }
 
-    fn latest(&self) -> io::Result<Option<SnapshotId>> {
-        Ok(self.store.list(STREAM)?.first().copied())
+    /// Removes unfinished files, and returns the newest intact snapshot.
+    fn recover(&self) -> io::Result<Option<SnapshotId>> {
+        self.store.discard_unfinished()?;
+        // The previous run may have crashed between a rename and its sync.
+        self.disk.sync_dir()?;
+        for id in self.store.list(STREAM)? {
+            match self.store.read(&id, |_, _| ()) {
+                Ok(()) => return Ok(Some(id)),
+                Err(error) if error.kind() != ErrorKind::InvalidData => return Err(error),
+                Err(error) if id.index == 0 => {
+                    let name = id.file_name();
+                    return Err(invalid_data(format!("{error}: copy {name} from another member")));
+                }
+                Err(error) => tracing::warn!("{}; it is ignored", self.failed("verify", &error)),
+            }
+        }
+        Ok(None)
     }
 
     fn failed(&self, action: &str, error: &io::Error) -> io::Error {

@@ -19,7 +19,7 @@
 //! - Messages are lost, duplicated, reordered and delayed by seconds. The network is partitioned.
 //! - Crashed nodes are reported as unreachable, and sometimes running ones too.
 //! - Nodes pause, and crash between any two calls or during a write. They restart from their last
-//!   saved state, or catch up from a peer's snapshot.
+//!   saved state, or catch up from a peer's snapshot. In [`simulate`], a saved state may be lost.
 //! - Disks stall, clocks drift, the leadership moves, and a node starts with empty storage.
 //! - **A client repeats a command whose outcome is unknown**, so `apply` may get it twice.
 //!
@@ -95,6 +95,8 @@ pub struct Coverage {
     pub torn_writes: u64,
     /// The restarts from a state that was saved in the middle of a batch.
     pub restarts_within_batch: u64,
+    /// The restarts with a state that ended before the log began.
+    pub restarts_without_state: u64,
     /// The snapshots that nodes installed from a peer.
     pub snapshots: u64,
     /// The nodes that were refused because they started with empty storage.

@@ -6,7 +6,7 @@ use protocol::{NodeId, Time};
 
 use super::{RawNode, slot_of};
 use crate::{
-    Event, SnapshotChunk,
+    Event, Mode, Slot, SnapshotChunk,
     core::LocalRequest,
     message::{Body, Tag, Transfer},
     snapshot::{Chunk, Receiver},
@@ -17,6 +17,8 @@ use crate::{
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most doublings. A chunk takes 8 s at 0.26 Mbit/s.
 const MAX_DOUBLINGS: u32 = 3;
+/// The time without progress after which a node reports [`Event::StateMissing`].
+const STATE_MISSING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of this node's download.
 #[derive(Default)]
@@ -26,6 +28,8 @@ pub(super) struct Download {
     pub(super) installing: Option<u64>,
     last_request_at: Time,
     doublings: u32,
+    /// While the state ends before the log, its end and the time of the last progress or report.
+    missing_since: Option<(Slot, Time)>,
 }
 
 impl Download {
@@ -48,7 +52,7 @@ impl<C> RawNode<C> {
     }
 
     pub(super) fn on_transfer(&mut self, now: Time, from: NodeId, message: Transfer) {
-        let Download { receiver, installing, last_request_at, doublings } = &mut self.download;
+        let Download { receiver, installing, last_request_at, doublings, .. } = &mut self.download;
         match message {
             Transfer::Wanted { beyond } => self.on_snapshot_wanted(now, from, beyond),
             Transfer::Request(id, request) => self.on_chunk_request(now, from, id, request),
@@ -78,6 +82,28 @@ impl<C> RawNode<C> {
             let id = self.next_id();
             self.send(to, Body::Snapshot(Transfer::Request(id, request)));
         }
+    }
+
+    /// Returns `StateMissing` if it is due. This needs no deadline, because fetches wake the node.
+    pub(super) fn next_state_missing(&mut self, now: Time) -> Option<Event<C>> {
+        let delivered = self.core().delivered();
+        if delivered >= self.core().learner().floor() || self.config().mode == Mode::Explicit {
+            return None;
+        }
+        let Download { receiver, installing, missing_since, .. } = &mut self.download;
+        missing_since.take_if(|(end, _)| *end != delivered);
+        let (_, since) = missing_since.get_or_insert((delivered, now));
+        let is_receiving = !receiver.needs_offer() || installing.is_some();
+        if is_receiving || now.since(*since) < STATE_MISSING_INTERVAL {
+            return None;
+        }
+        *since = now;
+        tracing::error!(
+            node = %self.config().me,
+            "the state ends before the log begins, and no peer is sending a newer one: start a \
+             member whose state is intact, or restore this node's snapshot"
+        );
+        Some(Event::StateMissing)
     }
 
     /// Hands the next chunk to the program.

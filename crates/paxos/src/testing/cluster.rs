@@ -27,6 +27,7 @@ struct Cluster<'a> {
     /// The replicas of the nodes 1, 2, and so on.
     replicas: Vec<Replica>,
     operator: Operator,
+    has_operator: bool,
     fault_phase: Duration,
     command: fn(&mut Rng) -> Vec<u8>,
     /// Once the faults have ended, the last index and the number of answered reads at that time.
@@ -75,8 +76,15 @@ pub(super) fn run(
     }
     let fault_phase = if has_operator { MAX_FAULT_PHASE } else { FAULT_PHASE };
     let operator = Operator::default();
-    let mut cluster =
-        Cluster { world, replicas, operator, fault_phase, command, progress_at_healing: None };
+    let mut cluster = Cluster {
+        world,
+        replicas,
+        operator,
+        has_operator,
+        fault_phase,
+        command,
+        progress_at_healing: None,
+    };
     while !cluster.is_quiescent() {
         cluster.step();
     }
@@ -242,8 +250,13 @@ impl Cluster<'_> {
             && self.replicas[target].config().members.len() != 1
             && world.checker.memberships().newest().is_some_and(|it| it.member(node).is_some())
             && self.replicas.iter().all(Replica::has_own_disk);
+        // A state that is at least as new must remain, and an operator might remove its node.
+        let saved = self.replicas[target].saved_index();
+        let can_damage_state = !self.has_operator
+            && self.replicas.iter().any(|it| it.id() != node && it.saved_index() >= saved);
         match world.rng.below(18) {
             0 => self.replicas.iter_mut().for_each(|replica| replica.crash(world)),
+            1 | 2 if can_damage_state => self.replicas[target].restart_without_state(world),
             1..=3 => self.replicas[target].crash(world),
             4 if can_empty_disk => self.replicas[target].restart_on_empty_disk(world),
             5 | 6 => self.replicas[target].pause_until(world.within(1500)),

@@ -204,6 +204,15 @@ impl Replica {
         world.steps.insert(world.now.plus(MAX_EMPTY_DISK), Step::RestoreDisk(self.id()));
     }
 
+    pub(super) fn saved_index(&self) -> u64 {
+        self.disk.saved_index
+    }
+
+    pub(super) fn restart_without_state(&mut self, world: &mut World) {
+        self.crash(world);
+        self.disk.saved_index = 0;
+    }
+
     pub(super) fn restore_disk(&mut self, world: &mut World) {
         if let Some(disk) = self.removed_disk.take() {
             self.crash(world);
@@ -297,6 +306,8 @@ impl Process {
         world.report.restarts_within_batch += u64::from(world.history.is_within_batch(applied));
         let own = node.core().membership().map_or(0, |membership| membership.number);
         world.report.restarts_ahead_of_membership += u64::from(own < world.membership_at(applied));
+        let is_state_missing = node.core().delivered() < node.core().learner().floor();
+        world.report.restarts_without_state += u64::from(is_state_missing);
         world.checker.on_start(id);
         disk.is_lazy = world.rng.chance(200);
         Self {
@@ -467,6 +478,7 @@ impl Process {
                 world.elections += u64::from(leader == Some(id));
                 self.leader = leader;
             }
+            Event::StateMissing => {}
             Event::CompactionDue => self.now_or_later(Input::Compact, world),
             Event::SnapshotRequested { by } => {
                 let index = pick(&mut world.rng, &[disk.saved_index, applied]);

@@ -242,6 +242,21 @@ fn counter_tcp_survives_sigkill() {
     counter.check_total();
     assert!(counter.acknowledged.count_ones() > 50, "most additions succeeded");
 
+    // One of the two returns with a flipped bit in its snapshot. The majority needs its vote.
+    counter.running.remove(&old_leader);
+    for file in fs::read_dir(counter.data_dir(old_leader).join("snapshot")).unwrap() {
+        let path = file.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(first_of_total) = bytes.get_mut(32) {
+            *first_of_total ^= 1;
+            fs::write(path, bytes).unwrap();
+        }
+    }
+    counter.start(old_leader);
+    counter.wait_for(|| counter.stderr(old_leader).find("installed a snapshot"));
+    counter.add(1);
+    counter.check_total();
+
     // The third returns with an empty directory.
     fs::remove_dir_all(counter.data_dir(third)).unwrap();
     counter.start(third);

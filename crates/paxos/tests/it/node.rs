@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod identity;
+mod lost_state;
 mod membership;
 mod messages;
 mod requests;

@@ -199,10 +199,32 @@ fn corrupt_snapshot_is_never_read_to_its_end() {
     drop(snapshots);
     for bytes in damaged(&intact) {
         replace(&bytes);
-        let error = SnapshotFile::open(&path).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::InvalidData);
-        assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
+        assert!(SnapshotFile::open(&path).unwrap().read().unwrap().is_none());
     }
+    // A peer's snapshot may be older than the damaged one.
+    let mut snapshots = SnapshotFile::open(&path).unwrap();
+    assert_eq!(only_file(&path), file);
+    write(&mut snapshots, 4, "four");
+    assert_eq!(restored(snapshots, &path), Some((4, "four".into())));
+    only_file(&path);
+}
+
+#[test]
+fn saved_initial_state_is_never_replaced_by_an_empty_one() {
+    let (_dir, path) = temporary_path();
+    let mut snapshots = SnapshotFile::open(&path).unwrap();
+    write(&mut snapshots, 0, "initial");
+    write(&mut snapshots, 5, "five");
+    let damage = |index| {
+        let name = wal::SnapshotId { stream: wal::StreamId(0), index }.file_name();
+        fs::write(path.join(name), "damaged").unwrap();
+    };
+    damage(5);
+    assert_eq!(restored(snapshots, &path), Some((0, "initial".into())));
+    damage(0);
+    let error = SnapshotFile::open(&path).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidData);
+    assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
 }
 
 #[test]

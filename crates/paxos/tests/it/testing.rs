@@ -55,6 +55,7 @@ fn node_keeps_its_guarantees_under_random_faults() {
     assert_common("a false report of one", |report| report.false_unreachable_reports > 0);
     assert_common("a torn write", |report| report.torn_writes > 0);
     assert_common("a restart within a batch", |report| report.restarts_within_batch > 0);
+    assert_common("a restart without state", |report| report.restarts_without_state > 0);
     assert_common("a snapshot", |report| report.snapshots > 0);
     assert_common("a refused node", |report| report.refused_nodes > 0);
 }

@@ -95,7 +95,7 @@ fn new_node_reports_a_peer_with_other_members() {
 }
 
 #[test]
-fn compacted_storage_opens_only_with_its_configuration_state_and_records() {
+fn compacted_storage_opens_only_with_its_configuration_and_records() {
     let (mut group, [leader, follower, _]) = Group::elect(|config| config.trailing_slots = 0);
     let old = group.commit(leader, &["a"]);
     let applied = group.commit(leader, &["b"]);
@@ -108,7 +108,7 @@ fn compacted_storage_opens_only_with_its_configuration_state_and_records() {
     let with_leftover = [&[first_record], &records[..]].concat();
     assert!(open_error(config(leader), &with_leftover, applied).is_none());
 
-    assert!(matches!(open_error(config(leader), &records, old), Some(Error::StateTooOld)));
+    assert!(open_error(config(leader), &records, old).is_none(), "the peers have the state");
     for wrong in [config(follower), Config { mode: Mode::Explicit, ..config(leader) }] {
         assert!(matches!(open_error(wrong, &records, applied), Some(Error::WrongStorage)));
     }

@@ -1,0 +1,68 @@
+//! Nodes that keep their compacted log, but restart with the initial state.
+
+use paxos::{Config, Error, Event, MemoryStorage, Node};
+
+use super::{Group, id};
+
+/// Returns a group whose members have all compacted their logs up to the returned index.
+fn compacted() -> (Group, [usize; 3], u64) {
+    let (mut group, members) = Group::elect(|config| config.trailing_slots = 0);
+    let index = group.commit(members[0], &["a", "b", "c"]);
+    (0..3).for_each(|member| group.node(member).compact(index));
+    group.run(10);
+    (group, members, index)
+}
+
+fn count(group: &Group, member: usize, is_wanted: fn(&Event<u32>) -> bool) -> usize {
+    group.members[member].events.iter().filter(|event| is_wanted(event)).count()
+}
+
+#[test]
+fn node_without_state_votes_and_delivers_only_after_a_snapshot() {
+    let (mut group, [leader, other, damaged], index) = compacted();
+    group.restart(damaged, 0);
+    group.run(300);
+    group.isolate(other);
+    group.commit(leader, &["d"]);
+    assert!(group.members[damaged].commands().is_empty());
+    assert!(!group.node(damaged).force_membership());
+
+    group.node(leader).send_snapshot(id(damaged), index, &b"abc"[..]);
+    group.run(10);
+    group.node(damaged).snapshot_installed(index);
+    group.run(10_000);
+    assert_eq!(group.members[damaged].commands(), ["d"]);
+    assert_eq!(count(&group, damaged, |it| matches!(it, Event::StateMissing)), 0);
+}
+
+#[test]
+fn group_without_any_state_says_so_and_serves_nothing_until_one_is_restored() {
+    let (mut group, _, index) = compacted();
+    (0..3).for_each(|member| group.restart(member, 0));
+    for member in (0..3).cycle().take(120) {
+        group.node(member).read(1);
+        group.node(member).propose("d", 2);
+        group.run(100);
+    }
+    for member in 0..3 {
+        assert_eq!(count(&group, member, |it| matches!(it, Event::StateMissing)), 2);
+        assert_eq!(count(&group, member, |it| matches!(it, Event::ReadReady { .. })), 0);
+        assert!(group.members[member].commands().is_empty());
+    }
+    group.restart(0, index);
+    group.run(3000);
+    assert_eq!(count(&group, 0, |it| matches!(it, Event::SnapshotRequested { .. })), 2);
+}
+
+#[test]
+fn only_member_does_not_open_without_its_state() {
+    let config = Config { trailing_slots: 0, ..Config::new(id(0), [id(0)]) };
+    let mut node = Node::open(config.clone(), MemoryStorage::default(), 0).unwrap();
+    for command in ["a", "b", "c"] {
+        node.propose(command, ());
+        while node.poll().unwrap().is_some() {}
+        node.compact(node.status().applied);
+    }
+    let reopened = Node::<_, ()>::open(config, node.into_storage(), 0);
+    assert!(matches!(reopened, Err(Error::StateTooOld)), "{reopened:?}");
+}
