@@ -8,15 +8,16 @@ use std::{collections::BTreeMap, error::Error, net::TcpListener, time::Duration}
 
 use paxos::{
     Config, Event, MemoryStorage, NodeId, RequestError,
-    replace::{Replacement, Step},
     server::{self, Handle},
 };
 use tokio::{sync::oneshot, task::JoinHandle, time::sleep};
 
 /// The time between two looks at a node's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The time that the replacement may take.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Gets the new total, or the number of the new membership.
+/// Gets the new total.
 type Client = oneshot::Sender<Result<u64, RequestError>>;
 
 /// The running nodes, each with the task that applies its commands.
@@ -34,10 +35,6 @@ impl Group {
                     Event::Committed { command, client, .. } => {
                         total += u64::from(command[0]);
                         client.map(|client| client.send(Ok(total)));
-                    }
-                    Event::MembershipChanged { membership, client: Some(client) } => {
-                        println!("{id} has completed {membership}");
-                        _ = client.send(Ok(membership.number));
                     }
                     Event::Failed { client, error } => _ = client.send(Err(error)),
                     _ => {} // Once logs are compacted, a new node needs a snapshot: see `async`.
@@ -74,36 +71,6 @@ impl Group {
             }
         }
     }
-
-    /// Makes the running node `new` a voter in the place of `old`.
-    async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), Box<dyn Error>> {
-        // The group admits one disk under each id, so it needs the new node's own report.
-        let member = loop {
-            match self.0[&new].0.status().consensus.member {
-                Some(member) => break member,
-                None => sleep(POLL_INTERVAL).await,
-            }
-        };
-        let replacement = Replacement { old, new, member };
-        loop {
-            let (_, leader) = self.leader().await;
-            let status = leader.status().consensus;
-            let membership = status.membership.expect("a leader has a membership");
-            match replacement.next_step(&membership, &status.peers)? {
-                Step::Done => return Ok(()),
-                Step::Wait { .. } => {}
-                Step::Change(change) => {
-                    let (client, reply) = oneshot::channel();
-                    leader.change_membership(membership.number, change, client)?;
-                    // Planning again is safe after any error: the number lets a change act only once.
-                    if let Err(error) = reply.await? {
-                        println!("trying again: {error}");
-                    }
-                }
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -125,10 +92,12 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     group.kill(dead);
     // The new node needs only its own address. It learns the others when the group adds it.
     group.start(Config::join(new).with_addresses([(new, addrs[&new])])).await?;
-    group.replace(dead, new).await?;
+    let survivor = founders.into_iter().find(|id| *id != dead).expect("two founders are left");
+    group.0[&survivor].0.replace(dead, new, &addrs[&new].to_string(), TIMEOUT).await?;
+    println!("{new} has replaced {dead}");
 
     // The group survives another loss, which takes the vote of the new node.
-    group.kill(founders.into_iter().find(|id| *id != dead).expect("two founders are left"));
+    group.kill(survivor);
     println!("added 7: the total is {}", group.add(7).await?);
     Ok(())
 }

@@ -214,7 +214,7 @@
 //! | add it | [`AddLearner`](MembershipChange::AddLearner), with the [`Status::member`] of that node |
 //! | let it vote | [`Promote`](MembershipChange::Promote), which is refused until it has caught up |
 //! | remove a member | [`Remove`](MembershipChange::Remove); if it runs, it ends with [`Error::Removed`] |
-//! | replace a member | the three changes above, in the order that [`replace::Replacement`] plans |
+//! | replace a member | [`server::Handle::replace`]; with a `Node`, the three changes above as [`replace::Replacement`] plans them |
 //! | change an address | [`Move`](MembershipChange::Move); your transport looks up [`Node::address`] |
 //! | shut a leader down | [`Node::resign`], then poll until another node leads |
 //!

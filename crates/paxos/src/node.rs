@@ -289,7 +289,7 @@ impl<S: Storage, C> Node<S, C> {
         self.storage
     }
 
-    fn now(&self) -> Time {
+    pub(crate) fn now(&self) -> Time {
         Time::ZERO.plus(self.suspended.total() + self.opened_at.elapsed())
     }
 }

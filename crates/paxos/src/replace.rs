@@ -10,8 +10,11 @@
 //! also need NEW. If NEW has OLD's address, OLD is removed before NEW is added.
 //!
 //! Each step follows from the leader's status alone, so an interrupted replacement can be repeated.
+//! [`Handle::replace`](crate::server::Handle::replace) takes all steps in one call.
 
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use crate::{ChangeError, Member, Membership, MembershipChange, NodeId, PeerHealth};
 
@@ -21,7 +24,7 @@ const MAX_SILENCE: Duration = Duration::from_millis(500);
 const MAX_LAG_SLOTS: u64 = 64;
 
 /// The plan to make the node `new` a voter, and to remove the node `old`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replacement {
     /// The member that leaves.
     pub old: NodeId,

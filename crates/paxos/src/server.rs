@@ -29,8 +29,10 @@
 //!   leading. New requests get [`Refused::Busy`] instead. On a follower, unread commands stay in
 //!   memory, like the whole log up to the next [`compact`](Handle::compact).
 //! - The connections run on the caller's runtime, so its threads must not block for long.
-//! - The network must be trusted: peers are not authenticated, and nothing is encrypted.
+//! - The network must be trusted: peers are not authenticated, and nothing is encrypted. Whoever
+//!   can connect can also replace a member.
 
+mod replacement;
 mod transport;
 
 use std::{
@@ -43,17 +45,22 @@ use std::{
         mpsc::{Receiver, Sender, channel},
     },
     thread::{self, JoinHandle},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use net::{RunningNode, limits::MAX_REQUEST_BATCH};
+use protocol::ClusterId;
 use tokio::sync::{
     OwnedSemaphorePermit, Semaphore,
     mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
-    watch,
+    oneshot, watch,
 };
 
-use self::transport::{Incoming, Outbox};
+pub use self::replacement::ReplaceError;
+use self::{
+    replacement::Group,
+    transport::{Incoming, Outbox},
+};
 use crate::{Config, Error, Event, MembershipChange, Node, NodeId, NodeStatus, Storage};
 
 /// The maximum number of requests whose event the program has not read yet.
@@ -68,6 +75,10 @@ const MAX_UNREAD_EVENTS: usize = 4096;
 
 /// The longest time that a stopping leader waits for its successor, in election timeouts.
 const HANDOVER_TIMEOUTS: u32 = 2;
+
+/// The cluster id in the handshake. All groups use the same: the node itself checks the group
+/// identity in each message.
+const CLUSTER: ClusterId = ClusterId(0);
 
 /// The reason why a server did not start.
 #[derive(Debug, thiserror::Error)]
@@ -145,7 +156,8 @@ impl<C> fmt::Debug for Refused<C> {
     }
 }
 
-/// Calls a running node from any thread or task. No method waits, and clones are cheap.
+/// Calls a running node from any thread or task. Only [`replace`](Self::replace) waits,
+/// and clones are cheap.
 pub struct Handle<C> {
     inbox: Sender<Input<C>>,
     budget: Budget,
@@ -189,6 +201,31 @@ impl<C> Handle<C> {
         client: C,
     ) -> Result<(), Refused<C>> {
         self.request(Request::Change(expected, change), client)
+    }
+
+    /// Makes the node `new` at `address` a voter, removes the member `old`, and waits for both.
+    ///
+    /// Start `new` with [`Config::join`], an empty storage and an id that was never used. `old` may be
+    /// dead, the leader, or this node. Any member takes the call, which finds the leader and follows
+    /// [these steps](crate::replace). The nodes' [`Events`] must be handled meanwhile, since `new` may
+    /// need a snapshot. After an error or a cancellation, the same call continues the replacement.
+    ///
+    /// # Errors
+    ///
+    /// If this node is no running member, the leader refuses, or `timeout` has passed. `new` may then
+    /// remain a learner; [`change_membership`](Self::change_membership) can remove it.
+    pub async fn replace(
+        &self,
+        old: NodeId,
+        new: NodeId,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<(), ReplaceError> {
+        let (sender, group) = oneshot::channel();
+        _ = self.inbox.send(Input::Group(sender));
+        let group = tokio::time::timeout(timeout, group).await;
+        let Ok(Ok(Some(group))) = group else { return Err(ReplaceError::NotAMember) };
+        group.replace(old, new, address, timeout).await
     }
 
     /// Calls [`Node::compact`].
@@ -344,6 +381,7 @@ enum Input<C> {
     SendSnapshot(NodeId, u64, Box<dyn Read + Send>),
     SnapshotInstalled(u64),
     TransferLeadership(NodeId),
+    Group(oneshot::Sender<Option<Group>>),
     /// The channel of events is no longer full.
     Wake,
     /// Stop once another node leads.
@@ -379,6 +417,14 @@ impl<S: Storage, C> Driver<S, C> {
                     Input::Network(incoming, _permit) => match incoming {
                         Incoming::Message(message) => self.node.receive(message),
                         Incoming::Unreachable(peer) => self.node.report_unreachable(peer),
+                        Incoming::Replacement(request, reply) => {
+                            let now = self.node.now();
+                            _ = reply.send(replacement::on_request(
+                                &mut self.node.raw,
+                                now,
+                                request,
+                            ));
+                        }
                     },
                     Input::Request(Request::Propose(command), client) => {
                         self.node.propose(command, client)
@@ -402,6 +448,7 @@ impl<S: Storage, C> Driver<S, C> {
                     }
                     Input::SnapshotInstalled(index) => self.node.snapshot_installed(index),
                     Input::TransferLeadership(to) => self.node.transfer_leadership(to),
+                    Input::Group(reply) => _ = reply.send(Group::of(&self.node.raw)),
                     Input::Wake => {}
                     Input::Stop => return Ok(()),
                 }

@@ -99,18 +99,23 @@ impl Paxos {
         }
     }
 
+    /// Returns whether this leader has finished its recovery and all changes, and is not handing over.
+    pub(crate) fn can_start_change(&self) -> bool {
+        let is_busy = self.change.is_some() || self.replication.transfer.is_some();
+        !is_busy && self.has_recovered() && self.is_change_complete()
+    }
+
     /// Returns the next membership, unless this leader must refuse the change.
-    fn check_change(
+    pub(crate) fn check_change(
         &self,
         now: Time,
         expected: u64,
         change: &MembershipChange,
     ) -> Result<Membership, ChangeError> {
         let current = self.membership.number;
-        let is_busy = self.change.is_some() || self.replication.transfer.is_some();
         if self.config.mode != Mode::Append {
             return Err(ChangeError::Unsupported);
-        } else if is_busy || !self.has_recovered() || !self.is_change_complete() {
+        } else if !self.can_start_change() {
             return Err(ChangeError::Pending);
         } else if expected != current {
             return Err(ChangeError::Outdated { current });

@@ -10,17 +10,17 @@ use net::{
     PeersConfig, PerClassTransport, Retries, RpcService, RunningNode, Server, TcpNetwork,
     limits::MIN_BACKOFF,
 };
-use protocol::{ClusterId, codec};
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use protocol::codec;
+use tokio::sync::{
+    mpsc::{UnboundedSender, unbounded_channel},
+    oneshot,
+};
 
-use super::{Budget, OwnedSemaphorePermit, StartError};
-use crate::{Message, NodeId};
+use super::{Budget, CLUSTER, OwnedSemaphorePermit, StartError, replacement};
+use crate::{Message, NodeId, RequestError};
 
 /// The service name in the handshake.
 const SERVICE: &str = "paxos";
-/// The cluster id in the handshake. All groups use the same: the node itself checks the group
-/// identity in each message.
-const CLUSTER: ClusterId = ClusterId(0);
 /// The time allowed for delivering an urgent message.
 const URGENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time allowed for delivering any other message, before the time for its size is added.
@@ -33,6 +33,7 @@ pub(super) enum Incoming {
     Message(Message),
     /// A message for this peer found no connection, or lost it.
     Unreachable(NodeId),
+    Replacement(replacement::Request, oneshot::Sender<replacement::Reply>),
 }
 
 /// Queues an input for the node. The permit limits that queue.
@@ -84,8 +85,10 @@ pub(super) async fn start(
         }
         std::future::ready(Ok(()))
     });
-    let mut running =
-        Server::new(identity.clone()).mount_per_class(SERVICE, service).start(listener);
+    let mut running = Server::new(identity.clone())
+        .mount_per_class(SERVICE, service)
+        .mount(replacement::SERVICE, replacement_service(Arc::clone(&deliver)))
+        .start(listener);
 
     let (service, addrs, seed) = (SERVICE.to_owned(), BTreeMap::new(), me.0.into());
     let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
@@ -107,6 +110,17 @@ pub(super) async fn start(
         })
     }));
     Ok((running, outbox))
+}
+
+fn replacement_service(deliver: Deliver) -> RpcService {
+    let budget = Budget::new();
+    RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request: replacement::Request| {
+        let (sender, reply) = oneshot::channel();
+        if let Some(permit) = budget.reserve(codec::size(&request) as usize) {
+            deliver(Incoming::Replacement(request, sender), permit);
+        }
+        reply.map(|reply| Ok(reply.unwrap_or(replacement::Reply::NotDone(RequestError::Busy))))
+    })
 }
 
 /// Sends one message. After a peer's restart, the first call fails and only reopens the connection.

@@ -13,7 +13,7 @@ use std::{
 use paxos::{
     ChangeError, Config, Error, Event, FileStorage, MembershipChange, MemoryStorage, NodeId,
     RequestError, Storage, StoredRecord,
-    server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, StartError},
+    server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, ReplaceError, StartError},
 };
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -191,6 +191,63 @@ fn timing_dead_leader_is_replaced_before_the_election_timeout() {
         drop(leader);
         wait_until(&|| second.handle.leader().is_some_and(|it| it != dead)).await;
         assert!(died_at.elapsed() < ELECTION_TIMEOUT / 2, "{:?}", died_at.elapsed());
+    });
+}
+
+/// Starts a node that is no founder of the group.
+async fn start_other(config: Config, address: &str) -> Server {
+    let (id, config) = (config.me, Config { election_timeout: ELECTION_TIMEOUT, ..config });
+    let config = config.with_addresses([(id, address)]);
+    let (handle, events) = server::start(config, None, memory(id), 0).await.unwrap();
+    Server { id, handle, events }
+}
+
+#[test]
+fn one_call_replaces_the_own_leading_node_or_a_dead_one_at_its_address() {
+    run(async {
+        let (addrs, address) = (free_addrs(), free_addrs()[0].to_string());
+        let [mut leader, second, mut third] = start_group(&addrs, &memory).await;
+        let fourth = start_other(Config::join(NodeId(4)), &address).await;
+        // The second call repeats a replacement that is complete.
+        for handle in [&leader.handle, &second.handle] {
+            handle.replace(leader.id, fourth.id, &address, TEST_TIMEOUT).await.unwrap();
+        }
+        assert!(matches!(leader.recv().await, Err(Error::Removed)));
+
+        third.stop().await;
+        let address = addrs[usize::from(third.id.0) - 1].to_string();
+        let fifth = start_other(Config::join(NodeId(5)), &address).await;
+        let handle = fourth.handle.clone();
+        let call = async move { handle.replace(third.id, fifth.id, &address, TEST_TIMEOUT).await };
+        tokio::spawn(call).await.unwrap().unwrap();
+        let voters = || fifth.handle.status().consensus.membership.unwrap().voters.clone();
+        wait_until(&|| voters().into_keys().eq([second.id, fourth.id, fifth.id])).await;
+    });
+}
+
+#[test]
+fn failed_replacement_names_its_cause() {
+    run(async {
+        let [leader, second, _third] = start_group(&free_addrs(), &memory).await;
+        let [joining, foreign, closed] = free_addrs().map(|addr| addr.to_string());
+        let (new, unknown) = (NodeId(4), NodeId(9));
+        let joiner = start_other(Config::join(new), &joining).await;
+        let result = joiner.handle.replace(leader.id, new, &joining, TEST_TIMEOUT).await;
+        assert_eq!(result, Err(ReplaceError::NotAMember));
+        let result = second.handle.replace(unknown, new, &joining, TEST_TIMEOUT).await;
+        assert_eq!(result, Err(ReplaceError::Refused(ChangeError::NoSuchMember(unknown))));
+
+        let founder = start_other(Config::new(new, [new]), &foreign).await;
+        wait_until(&|| founder.handle.leader().is_some()).await;
+        for (address, cause) in [(&foreign, "another group"), (&closed, closed.as_str())] {
+            let replace =
+                || second.handle.replace(leader.id, new, address, Duration::from_millis(100));
+            // On a busy machine, the time may end before the first reply.
+            let named =
+                async { while !replace().await.unwrap_err().to_string().contains(cause) {} };
+            timeout(TEST_TIMEOUT, named).await.expect(cause);
+        }
+        assert_eq!(leader.handle.status().consensus.membership.unwrap().number, 0);
     });
 }
 
