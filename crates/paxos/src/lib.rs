@@ -70,7 +70,7 @@
 //! | a replicated log over your own transport | [`Node`], on a thread of its own | `counter`, `counter_tcp`, `retries` |
 //! | the same in tokio, with TCP included | [`server::start`] (feature `net`) | `async`, `replace` |
 //! | writing the log on another thread, or supplying the clock | [`RawNode`] | |
-//! | separate agreements that you number, as in the 6.824 lab | [`Instances`] | `instances` |
+//! | separate agreements that you number, as in the 6.824 lab | [`Instances`] | `instances`, `instances_tarpc` |
 //! | testing your state machine under faults | [`testing::simulate`] (feature `testing`) | |
 //! | testing your [`Storage`] under power cuts | [`conformance`] (feature `testing`) | |
 //!

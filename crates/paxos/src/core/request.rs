@@ -101,7 +101,7 @@ fn describe_leader(leader: Option<NodeId>) -> String {
 }
 
 /// The state of an instance on one node, in `Explicit` mode.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fate {
     /// This value was chosen.
     Decided(Bytes),

@@ -1,4 +1,4 @@
-//! Runs the examples. The nodes of `counter_tcp` are real processes.
+//! Runs the examples. The nodes of `counter_tcp` and `instances_tarpc` are real processes.
 
 #[cfg(feature = "net")]
 #[path = "../../examples/async.rs"]
@@ -9,6 +9,8 @@ mod counter;
 mod counter_tcp;
 #[path = "../../examples/instances.rs"]
 mod instances;
+#[path = "../../examples/instances_tarpc.rs"]
+mod instances_tarpc;
 #[cfg(feature = "net")]
 #[path = "../../examples/replace.rs"]
 mod replace;
@@ -139,6 +141,15 @@ fn counter_tcp_repeats_an_unanswered_read_but_no_addition() {
 /// A child that gets SIGKILL when it is dropped.
 struct Process(Child);
 
+impl Process {
+    /// Runs `test` as its example.
+    fn start(test: &str, arguments: &str, stderr: Stdio) -> Self {
+        let mut command = Command::new(env::current_exe().unwrap());
+        command.args([test, "--exact", "--nocapture"]).env(ARGUMENTS, arguments);
+        Self(command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap())
+    }
+}
+
 impl Drop for Process {
     fn drop(&mut self) {
         _ = self.0.kill();
@@ -164,11 +175,10 @@ impl Counter {
 
     fn start(&mut self, id: usize) {
         let (addrs, dir) = (self.addrs.map(|addr| addr.to_string()).join(","), self.data_dir(id));
-        let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["examples::counter_tcp_survives_sigkill", "--exact", "--nocapture"]);
-        command.env(ARGUMENTS, format!("{addrs}\nserve\n{id}\n{}", dir.display()));
-        command.stdout(Stdio::null()).stderr(File::create(dir.with_extension("err")).unwrap());
-        self.running.insert(id, Process(command.spawn().unwrap()));
+        let arguments = format!("{addrs}\nserve\n{id}\n{}", dir.display());
+        let stderr = File::create(dir.with_extension("err")).unwrap();
+        let test = "examples::counter_tcp_survives_sigkill";
+        self.running.insert(id, Process::start(test, &arguments, stderr.into()));
     }
 
     fn stderr(&self, id: usize) -> String {
@@ -262,4 +272,48 @@ fn counter_tcp_survives_sigkill() {
     counter.start(third);
     counter.wait_for(|| counter.stderr(third).find("StorageLost"));
     counter.check_total();
+}
+
+#[test]
+fn instances_tarpc_keeps_its_decisions_across_sigkill() {
+    if let Ok(arguments) = env::var(ARGUMENTS) {
+        return drop(instances_tarpc::run(&Vec::from_iter(arguments.lines())).unwrap());
+    }
+    let (addrs, dir) = (free_addrs().map(|it| it.to_string()).join(","), TempDir::new().unwrap());
+    let start = |id: u16| {
+        let test = "examples::instances_tarpc_keeps_its_decisions_across_sigkill";
+        let arguments = format!("{addrs}\n{id}\nserve\n{}/{id}", dir.path().display());
+        Process::start(test, &arguments, Stdio::inherit())
+    };
+    let repeat_until = |id: u16, command: &str, prefix: &str| {
+        let (line, started) = (format!("{addrs} {id} {command}"), Instant::now());
+        loop {
+            match instances_tarpc::run(&Vec::from_iter(line.split(' '))) {
+                Ok(output) if output.starts_with(prefix) => return output,
+                other => assert!(started.elapsed() < TEST_TIMEOUT, "{line}: {other:?}"),
+            }
+            thread::sleep(Duration::from_millis(10));
+        }
+    };
+    let ids = [1, 2, 3];
+    let all = ids.map(start);
+    _ = ids.map(|id| repeat_until(id, &format!("start 0 from-{id}"), "ok"));
+    let [decided, second, third] = ids.map(|id| repeat_until(id, "status 0", "Decided"));
+    assert_eq!([&second, &third], [&decided; 2]);
+
+    drop(all);
+    let _majority = [2, 3].map(start);
+    repeat_until(2, "start 0 late", "ok");
+    assert_eq!(repeat_until(2, "status 0", "Decided"), decided);
+    repeat_until(3, "start 7 red", "ok");
+    repeat_until(3, "status 7", "Decided");
+
+    let _first = start(1);
+    assert!(repeat_until(1, "status 7", "Decided").contains("red"));
+    assert_eq!(["min", "max"].map(|command| repeat_until(1, command, "")), ["0", "7"]);
+    _ = ids.map(|id| repeat_until(id, "done 0", "ok"));
+    for id in ids {
+        repeat_until(id, "status 0", "Forgotten");
+        assert_eq!(repeat_until(id, "min", ""), "1");
+    }
 }
