@@ -141,6 +141,8 @@ impl Election {
         self.observe_ballot(ballot);
         self.campaigns += 1;
         (self.following, self.pre_vote) = (None, None);
+        // If the probe of the old leader failed later, it would give a new leader an election timeout.
+        self.pending_probe = None;
         self.on_new_ballot();
         self.restart_campaign_timer(now, config);
     }

@@ -35,3 +35,21 @@ fn reports_of_one_follower_do_not_depose_the_leader() {
     group.commit(leader, &["a"]);
     assert_eq!(group.node(leader).status().consensus.ballot, ballot);
 }
+
+#[test]
+fn leader_whose_last_probe_as_a_follower_failed_can_step_down() {
+    let (mut group, [old, new, _]) = Group::elect(|_| {});
+    group.hold =
+        Box::new(move |it| it.from() == id(new) && format!("{it:?}").contains("Probe(Probe"));
+    assert!((0..100).any(|_| {
+        group.run(1);
+        !group.held.is_empty()
+    }));
+    group.node(old).transfer_leadership(id(new));
+    group.run(20);
+    assert_eq!(group.leader_of(new), new);
+    group.node(new).report_unreachable(id(old));
+    group.isolate(new);
+    group.run(2000);
+    assert_eq!(group.node(new).leader(), None);
+}
