@@ -1,5 +1,10 @@
 //! Multi-Paxos as a library: a group of nodes agrees on a log of commands.
 //!
+//! | to replicate | use |
+//! |---|---|
+//! | **a log**: you apply its commands, save your state and serve your clients | `paxos`, this crate |
+//! | **a service**: your own state, with clients whose retries count once | `paxosrsm` (package `synod-paxosrsm`), which builds on it |
+//!
 //! A [`Node`] takes commands and its peers' messages, and returns [`Event`]s: messages to send, and
 //! committed commands to apply. Your program supplies the loop, the transport and the state. Here
 //! three threads replicate a counter:
