@@ -1,7 +1,9 @@
-//! The parts that the programs in this package share: flags, and a directory for servers.
+//! The parts that the programs in this package share: flags, servers and their directory.
 //!
 //! Each program makes one measurement and prints it as a JSON object. `cargo xtask bench` passes
 //! all flags, repeats the measurement and builds the table.
+
+pub mod servers;
 
 use std::{str::FromStr, time::Duration};
 

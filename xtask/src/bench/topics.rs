@@ -26,6 +26,7 @@ pub(super) const SIMULATION: &str = "simulation";
 
 const PEERS: Option<(&str, &str)> = Some(("peers", "stack"));
 const FAULTS: Option<(&str, &str)> = Some(("faults", "stack"));
+const EMBED: Option<(&str, &str)> = Some(("embed", "embed"));
 const RATE: &[&str] = &["per_second"];
 const RATE_AND_LATENCY: &[&str] = &["per_second", "p50_ms", "p99_ms"];
 const WITH_CPU: &[&str] = &["per_second", "p50_ms", "p99_ms", "server_cpu_us_per_op"];
@@ -180,6 +181,30 @@ pub(super) const TOPICS: &[Topic] = &[
         grids: &["--keys 10000,500000 --duration 5s --rounds 3"],
         columns: WAITS,
         ratios: &[],
+    },
+    Topic {
+        name: "ezraft",
+        program: EMBED,
+        sides: &[
+            ("ezraft", "--side ezraft"),
+            ("ezraft-memory", "--side ezraft-memory"),
+            ("paxosrsm", "--side paxosrsm"),
+        ],
+        grids: &[
+            "--workload write --clients 1,64 --size 64B --warmup 0.5s --duration 5s --rounds 3",
+            "--workload read --clients 1 --size 64B \
+             --warmup 0.5s --duration 5s --rounds 3 --without ezraft-memory",
+        ],
+        columns: RATE_AND_LATENCY,
+        ratios: RATE,
+    },
+    Topic {
+        name: "paxos-failover",
+        program: EMBED,
+        sides: &[("paxos", "--side paxos"), ("paxosrsm", "--side paxosrsm")],
+        grids: &["--workload failover --duration 10s --rounds 3"],
+        columns: &["events", "min_ms", "p50_ms", "max_ms"],
+        ratios: &["p50_ms"],
     },
     Topic {
         name: "core",

@@ -4,16 +4,16 @@ use std::{path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use peers::{duration, flag};
+use peers::{
+    duration, flag,
+    servers::{self, NODES, Servers},
+};
 use protocol::Rng;
 use serde_json::Value;
 use testbed::{check_failed, cluster::wait_for};
 use tokio::task::JoinSet;
 
-use crate::{
-    grpc::{self, Connection},
-    servers::{self, NODES, Servers},
-};
+use crate::grpc::{self, Connection};
 
 /// The number of clients that share a connection, as in `synod bench`.
 const CLIENTS_PER_CONNECTION: usize = 64;

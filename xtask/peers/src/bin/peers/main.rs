@@ -5,12 +5,11 @@
 mod etcd;
 mod grpc;
 mod postgres;
-mod servers;
 
 use std::{path::Path, process::Command};
 
 use anyhow::{Result, bail};
-use peers::flag;
+use peers::{flag, servers};
 use serde_json::Value;
 use testbed::{REPLICAS, Topology, cluster};
 

@@ -9,11 +9,12 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use peers::{duration, flag};
+use peers::{
+    duration, flag,
+    servers::{self, NODES, Servers, stdout},
+};
 use serde_json::Value;
 use testbed::{Latencies, cluster::wait_for};
-
-use crate::servers::{self, NODES, Servers, stdout};
 
 /// The id of the user and group `nobody`. PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65534;

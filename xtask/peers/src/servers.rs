@@ -1,4 +1,4 @@
-//! The processes of another system.
+//! The processes of a system other than the `synod` binary.
 
 use std::{
     fs::File,
@@ -11,17 +11,24 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The number of servers of each system.
-pub(crate) const NODES: usize = 3;
+pub const NODES: usize = 3;
 
 /// Child processes that end on drop.
 #[derive(Default)]
-pub(crate) struct Servers(Vec<Child>);
+pub struct Servers(Vec<Child>);
 
 impl Servers {
     /// Starts a server, with its output in the file `log`.
-    pub(crate) fn start(&mut self, command: &mut Command, log: &Path) -> Result<()> {
+    pub fn start(&mut self, command: &mut Command, log: &Path) -> Result<()> {
         let log = File::create(log)?;
         self.0.push(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?);
+        Ok(())
+    }
+
+    /// Ends the `index`th of the remaining servers with SIGKILL, and waits until it is gone.
+    pub fn kill(&mut self, index: usize) -> Result<()> {
+        self.0[index].kill()?;
+        self.0.remove(index).wait()?;
         Ok(())
     }
 }
@@ -38,14 +45,14 @@ impl Drop for Servers {
 }
 
 /// Returns loopback ports that were just free.
-pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>> {
+pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     let listeners: Vec<TcpListener> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
 /// Runs a program to its end and returns its standard output. Fails if the program fails.
-pub(crate) fn stdout(command: &mut Command) -> Result<String> {
+pub fn stdout(command: &mut Command) -> Result<String> {
     let program = command.get_program().to_owned();
     let output = command.output().with_context(|| format!("cannot run {}", program.display()))?;
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -54,6 +61,6 @@ pub(crate) fn stdout(command: &mut Command) -> Result<String> {
 }
 
 /// Returns the third word of `--version`, as in `etcd Version: 3.4.23`.
-pub(crate) fn version(mut program: Command) -> Option<String> {
+pub fn version(mut program: Command) -> Option<String> {
     Some(stdout(program.arg("--version")).ok()?.split_whitespace().nth(2)?.to_owned())
 }
