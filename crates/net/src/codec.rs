@@ -31,6 +31,9 @@ use crate::{
     rpc::context_until,
 };
 
+/// The start of the error that a server sends in place of an oversized reply.
+pub(crate) const REPLY_TOO_LARGE: &str = "the reply does not fit a frame";
+
 /// The size of the length prefix in bytes.
 pub(crate) const PREFIX_LEN: usize = 4;
 
@@ -226,7 +229,7 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
         let header = |message| Response { request_id: response.request_id, message };
         let written = response.message.and_then(|reply| {
             self.framer.write_frame(&header(Ok(())), reply.0.body()?, dst).map_err(|error| {
-                let detail = format!("the reply does not fit a frame: {error}");
+                let detail = format!("{REPLY_TOO_LARGE}: {error}");
                 ServerError::new(io::ErrorKind::InvalidData, detail)
             })
         });

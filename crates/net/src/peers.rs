@@ -42,7 +42,7 @@ use tokio_util::{codec::Framed, task::AbortOnDropHandle};
 use crate::{
     Addr, CallError, ConnectError, Connection, ConnectionLimits, Denied, Identity, Network,
     PeerTransport, Retries, RpcService, Server,
-    codec::{ClientCodec, Decode, Incoming, Outgoing},
+    codec::{ClientCodec, Decode, Incoming, Outgoing, REPLY_TOO_LARGE},
     context_until,
     handshake::HandshakeError,
     limits::{
@@ -200,6 +200,8 @@ impl ConnectionPool {
     fn record_attempt(&self, to: NodeId, error: Option<&CallError>, retries: &mut Retries) {
         let Some(error) = error else { return drop(retries.causes.remove(&to)) };
         retries.timeouts += u32::from(matches!(error, CallError::TimedOut));
+        retries.is_reply_too_large |=
+            matches!(error, CallError::Remote(text) if text.starts_with(REPLY_TOO_LARGE));
         if let CallError::Denied(denied) = error {
             retries.denied = Some(*denied);
         }

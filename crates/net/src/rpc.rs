@@ -196,6 +196,8 @@ pub struct Retries {
     pub(crate) causes: BTreeMap<NodeId, String>,
     /// Set once a server has refused an attempt for the caller's role.
     pub(crate) denied: Option<Denied>,
+    /// Whether a server has executed an attempt, and its reply did not fit a frame.
+    pub is_reply_too_large: bool,
 }
 
 impl Retries {
@@ -208,7 +210,13 @@ impl Retries {
     /// Starts an operation that ends at `deadline`.
     #[must_use]
     pub fn until(deadline: Instant) -> Self {
-        Self { deadline, timeouts: 0, causes: BTreeMap::new(), denied: None }
+        Self {
+            deadline,
+            timeouts: 0,
+            causes: BTreeMap::new(),
+            denied: None,
+            is_reply_too_large: false,
+        }
     }
 
     /// Returns the end of the operation.

@@ -17,8 +17,9 @@ use crate::{
     Members,
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     client_service::RequestValidator,
-    consensus::{RequestError, Slot},
+    consensus::{Level, RequestError, Slot},
     message::{ClientRequest, Never, NodeStatus, Reply, Request},
+    notice::log_notice,
     snapshot::Digest,
 };
 use directory::Directory;
@@ -92,6 +93,15 @@ impl Connections<()> {
             }
             let result = self.attempt(attempt.to, attempt.request, &mut retries).await;
             match clerk.on_result(result) {
+                NextStep::Retry(_) if retries.is_reply_too_large => {
+                    if !clerk.may_have_applied() {
+                        return Err(ClientError::ReplyTooLarge);
+                    }
+                    let text =
+                        "a command was applied, but its response exceeds the size of a reply";
+                    log_notice(self.group, Level::ERROR, text);
+                    break;
+                }
                 NextStep::Retry(next) => attempt = next,
                 NextStep::Done(bytes) => return Ok(bytes),
                 NextStep::OutcomeUnknown => return Err(ClientError::OutcomeUnknown),

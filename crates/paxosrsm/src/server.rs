@@ -318,11 +318,15 @@ impl<E: ConsensusEngine> Host<E> {
         let (book, file, running) = (self.book.clone(), cluster.clone(), self.running.clone());
         let driver = Box::pin(async move {
             let _running = running;
-            tokio::select! {
+            let result = tokio::select! {
                 biased;
                 Some(stop) = stop_rx.recv() => on_stop(stop, group, &book, &file),
                 result = driver => result,
-            }
+            };
+            // The program may not be waiting for the node.
+            result.inspect_err(|error| {
+                log_notice(group, Level::ERROR, &format!("has stopped: {error}"))
+            })
         });
         let worker = Box::pin(async move {
             worker.await?;
@@ -369,7 +373,11 @@ fn restore<M: StateMachine>(
 ) -> Result<Restored<M>, OpenError> {
     let newest = snapshots.newest(stream, Restored::read).map_err(OpenError::Snapshots)?;
     for corruption in &newest.skipped {
-        tracing::error!(%corruption, "skipping a corrupt snapshot");
+        log_notice(
+            Gid(stream.0),
+            Level::ERROR,
+            &format!("skipping a corrupt snapshot: {corruption}"),
+        );
     }
     let Some((id, restored)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
     let reason = "the newest snapshot belongs to another version of this program or another type \

@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     consensus::RequestError,
-    state_machine::{Codec, CodecError, LazySnapshot, SnapshotReader, read_serde},
+    state_machine::{Codec, CodecError, LazySnapshot, SnapshotReader, read_all, read_serde},
 };
 pub use client::{Client, Error};
 pub use replace::ReplaceError;
@@ -45,7 +45,8 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// the process of every replica.
     fn apply(&mut self, command: Self::Command) -> Self::Response;
 
-    /// Evaluates a query at the leader. A panic aborts that process.
+    /// Evaluates a query at the leader. A panic aborts that process and, as the client retries, that of the
+    /// next leader.
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 
     /// Checks a command before it is sent, and again before it is logged.
@@ -102,17 +103,18 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
     ///
     /// The default clones the state, and writes it with [format](LazySnapshot::from_serde) 1. It first
     /// decodes the bytes once, so that the log is never truncated for a snapshot that cannot be read.
-    /// That takes up to four times the memory of the state.
+    /// That takes up to three times the memory of the state.
     ///
     /// The replica waits for the clone. Keep a large state in collections whose clones share their
     /// contents, such as those of `imbl`, and return `LazySnapshot::from_serde(1, self.clone())`.
+    /// Nothing decodes such a snapshot before it is needed, so test it with `conformance::service`.
     fn snapshot(&self) -> LazySnapshot {
         let state = self.clone();
         LazySnapshot::new(move |output| {
-            let bytes = codec::encode(&state, u64::MAX).ok();
-            let bytes = bytes.filter(|bytes| codec::decode::<Self>(bytes, u64::MAX).is_ok());
-            let bytes = bytes.ok_or_else(|| io::Error::other(CodecError(type_name::<Self>())))?;
-            output.write_all(&[FORMAT_VERSION]).and_then(|()| output.write_all(&bytes))
+            let bytes = codec::encode(&(FORMAT_VERSION, state), u64::MAX).ok();
+            let bytes = bytes.filter(|bytes| read_all(bytes, Self::read_snapshot).is_some());
+            output
+                .write_all(&bytes.ok_or_else(|| io::Error::other(CodecError(type_name::<Self>())))?)
         })
     }
 

@@ -74,9 +74,11 @@ impl Codec for Raw {
 ///
 /// # Panics
 ///
-/// If `value` contains a sequence or map of unknown length.
+/// If `value` cannot be serialized, as with `#[serde(flatten)]`.
 pub fn encode<T: Serialize>(value: &T, buf: &mut Vec<u8>) {
-    codec::encode_into(value, u64::MAX, buf).expect("the type has no `#[serde(flatten)]`");
+    if let Err(codec::Malformed { type_name, reason }) = codec::encode_into(value, u64::MAX, buf) {
+        panic!("cannot encode `{type_name}` ({reason}): use a type that bincode supports");
+    }
 }
 
 /// Reverses [`encode`]. Returns `None` unless `bytes` is exactly one valid encoding.
@@ -217,7 +219,8 @@ impl LazySnapshot {
     #[must_use]
     pub fn into_hash(self) -> u64 {
         let mut hash = HashWriter(0);
-        (self.0)(&mut hash).expect("hashing succeeds");
+        // The error of a state that cannot be written is reported when a snapshot is due.
+        _ = (self.0)(&mut hash);
         hash.0
     }
 }
@@ -241,7 +244,7 @@ impl io::Write for HashWriter {
 }
 
 /// Returns the sum of the hashes of all fields of `state`, unless it exceeds [`MAX_CHECKSUM_BYTES`]. A sum
-/// does not depend on the order of a `HashMap`.
+/// does not depend on the order of a `HashMap`, and so misses values that have only changed places.
 pub(crate) fn checksum(state: &impl Serialize) -> Option<u64> {
     let mut writer = SumWriter { sum: 0, room: MAX_CHECKSUM_BYTES };
     codec::write(state, &mut writer).ok().map(|()| writer.sum)

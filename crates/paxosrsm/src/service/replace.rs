@@ -26,7 +26,7 @@ pub enum ReplaceError {
     /// The client's certificate lacks the role of an administrator.
     #[error("cannot replace the node: {0}")]
     Denied(net::Denied),
-    /// There was no progress for [`Client::timeout`], for this reason.
+    /// A step has failed for [`Client::timeout`], for this reason.
     #[error("the replacement is not complete, and can be repeated: {0}")]
     Stalled(String),
 }
@@ -36,11 +36,12 @@ impl<S: Service> Client<S> {
     ///
     /// First start `new` at `addr`, with an id that the group has never used, an empty directory and
     /// [`join`](crate::Builder::join). If `old` is down, `new` may take its address. A majority must be
-    /// up, and keeps serving. The call waits for as long as `new` copies the state.
+    /// up, and keeps serving. While `new` answers the leader, the call waits for it to catch up, without
+    /// a time limit; the log of `new` shows its progress.
     ///
     /// # Errors
     ///
-    /// If the group refuses, or nothing happens for [`timeout`](Self::timeout). The same call continues
+    /// If the group refuses, or a step fails for [`timeout`](Self::timeout). The same call continues
     /// a replacement that has failed or was interrupted.
     pub async fn replace(
         &self,

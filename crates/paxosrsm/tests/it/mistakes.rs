@@ -1,8 +1,9 @@
 //! What the user of a [`Service`] can get wrong, and what they are told.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use net::MemoryNetwork;
 use paxosrsm::{
     Builder, Codec, Error, LazySnapshot, NodeId, SeqNum, Server, Service, Sessions, Slot, Survivor,
     SurvivorError,
@@ -125,11 +126,30 @@ async fn type_that_bincode_cannot_read_is_named() {
     assert_eq!(servers[&1].client().submit(()).await, Err(Error::OutcomeUnknown));
 }
 
+#[tokio::test(start_paused = true)]
+async fn oversized_reply_is_not_asked_for_again() {
+    let initial = Last(None::<()>, "x".repeat(net::limits::MAX_CLIENT_FRAME));
+    let builder = Server::builder(NodeId(1), members([1])).network(Arc::new(MemoryNetwork::new()));
+    let server = builder.in_memory().start(initial).await.unwrap();
+    assert_eq!(server.client().query(()).await, Err(Error::ReplyTooLarge));
+    let submitted = timeout(SETTLE_TIME, server.client().submit(())).await;
+    assert_eq!(submitted, Ok(Err(Error::OutcomeUnknown)));
+}
+
+/// A type that bincode reads from memory, but not from a file.
+#[derive(Clone, Serialize, Deserialize)]
+struct Borrowing(#[serde(deserialize_with = "via_str")] String);
+
+fn via_str<'a, D: serde::Deserializer<'a>>(input: D) -> Result<String, D::Error> {
+    <&str>::deserialize(input).map(str::to_owned)
+}
+
 #[test]
 fn snapshot_that_could_not_be_read_is_not_written() {
     use paxosrsm::StateMachine;
     let write = |snapshot: LazySnapshot| snapshot.into_payload()(&mut Vec::new());
     assert_names(write(Last(Some(Untagged::Only), ()).snapshot()), "mistakes::Last<");
+    assert_names(write(Last(Some(Borrowing("a".into())), ()).snapshot()), "mistakes::Last<");
     let mut sessions = Sessions::new(Last::<(), Untagged>::default());
     sessions.apply(Command::Register { nonce: 0 });
     sessions.apply(Command::Execute { client: ClientId::lowest(1), seq: SeqNum(1), command: () });
