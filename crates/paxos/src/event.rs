@@ -65,7 +65,8 @@ pub enum Event<C> {
     /// the storage and in memory.
     ///
     /// The log that `open` loads counts as growth. The event can come right after a restart or an
-    /// installed snapshot, when the state is already saved. Saving it again is harmless.
+    /// installed snapshot, when the state is already saved. Saving it again is harmless. It also comes
+    /// when a lost state was rebuilt from a peer's log, because this node's own log lacks those commands.
     CompactionDue,
     /// A peer needs commands that this node has compacted. Call
     /// [`send_snapshot`](crate::Node::send_snapshot). The peer waits for up to ten minutes, then

@@ -186,14 +186,16 @@
 //!
 //! **How do I found a new group from a saved state?** Indexes start again in a new group, so the
 //! old index means nothing there. Give every member an empty storage and the same state, saved in a
-//! new directory with index 0. Never open a new group with the old one or its index.
+//! new directory with index 0. Never open a new group with the old one or its index. In such a group,
+//! a member that finds no snapshot at all must not start: its initial state is not the empty one.
 //!
 //! ```
 //! # use paxos::SnapshotFile;
 //! # let dir = tempfile::tempdir()?;
 //! # let (old_path, new_path) = (dir.path().join("old"), dir.path().join("new"));
 //! # SnapshotFile::open(&old_path)?.write(700, |file| file.write_all(b"state"))?;
-//! let (_old_index, mut state) = SnapshotFile::open(old_path)?.read()?.expect("a saved state");
+//! let (index, mut state) = SnapshotFile::open(old_path)?.read()?.expect("an intact snapshot");
+//! assert!(index > 0, "only the initial state is intact: take another member's snapshot");
 //! SnapshotFile::open(&new_path)?.write(0, |file| std::io::copy(&mut state, file).map(drop))?;
 //! # assert_eq!(SnapshotFile::open(new_path)?.read()?.map(|(index, _)| index), Some(0));
 //! # Ok::<(), std::io::Error>(())

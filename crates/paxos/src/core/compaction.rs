@@ -70,6 +70,12 @@ impl Paxos {
         }
     }
 
+    /// Returns whether the log begins after the application's latest snapshot, as it does when a newer
+    /// one was damaged.
+    pub(crate) fn lacks_snapshot(&self) -> bool {
+        self.compaction.snapshot.unwrap_or_default() < self.learner.floor()
+    }
+
     /// Returns the first slot to keep when compacting up to `upto`.
     fn first_trailing_slot(&self, upto: Slot) -> Slot {
         let lowest =

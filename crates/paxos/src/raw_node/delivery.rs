@@ -107,10 +107,15 @@ impl<C> RawNode<C> {
         }
     }
 
-    /// Returns `CompactionDue` if the log has grown enough and holds new commands.
+    /// Returns `CompactionDue` if the log has grown enough and holds new commands, or if the state was
+    /// rebuilt from a peer's log and exists only in memory.
     fn next_compaction(&mut self) -> Option<Event<C>> {
-        let applied = self.delivery.applied;
-        if self.log.growth < self.config().compact_after || applied == self.delivery.last_due {
+        let Delivery { applied, last_due, .. } = self.delivery;
+        let floor = self.core().learner().floor();
+        let has_grown = self.log.growth >= self.config().compact_after && applied != last_due;
+        let is_rebuilt =
+            self.core().lacks_snapshot() && slot_of(last_due) < floor && floor <= slot_of(applied);
+        if !has_grown && !is_rebuilt {
             return None;
         }
         self.log.growth = 0;

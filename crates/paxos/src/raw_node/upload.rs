@@ -81,6 +81,9 @@ impl Source {
 impl<C> RawNode<C> {
     /// Asks the program for a snapshot, or offers the one that it has supplied.
     pub(super) fn on_snapshot_wanted(&mut self, now: Time, by: NodeId, beyond: Slot) {
+        if self.core().lacks_snapshot() {
+            return self.send(by, Body::Snapshot(Transfer::Offer(None)));
+        }
         let expires_at = now.plus(IDLE_TIMEOUT);
         let upload = self.uploads.entry(by).or_insert_with(|| {
             self.events.push_back(Event::SnapshotRequested { by });

@@ -55,6 +55,34 @@ fn group_without_any_state_says_so_and_serves_nothing_until_one_is_restored() {
 }
 
 #[test]
+fn state_that_is_rebuilt_from_a_peers_log_is_due_to_be_saved() {
+    let (mut group, [leader, _, damaged]) = Group::elect(|config| config.trailing_slots = 0);
+    let index = group.commit(leader, &["a", "b", "c"]);
+    group.node(damaged).compact(index);
+    group.run(10);
+    group.restart(damaged, 0);
+    group.run(1000);
+    group.commit(leader, &["d"]);
+    assert_eq!(group.members[damaged].commands(), ["a", "b", "c", "d"]);
+    assert_eq!(count(&group, damaged, |it| matches!(it, Event::CompactionDue)), 1);
+}
+
+#[test]
+fn node_without_state_does_not_ask_its_program_for_a_snapshot() {
+    let (mut group, [leader, _, damaged], _) = compacted();
+    let is_request = |event: &Event<u32>| matches!(event, Event::SnapshotRequested { .. });
+    group.restart(damaged, 0);
+    group.delivered.clear();
+    group.run(300);
+    assert_eq!(count(&group, leader, is_request), 1);
+    group.restart(leader, 0);
+    let late = std::mem::take(&mut group.delivered);
+    group.deliver(late);
+    group.run(10);
+    assert_eq!(count(&group, leader, is_request), 0);
+}
+
+#[test]
 fn only_member_does_not_open_without_its_state() {
     let config = Config { trailing_slots: 0, ..Config::new(id(0), [id(0)]) };
     let mut node = Node::open(config.clone(), MemoryStorage::default(), 0).unwrap();
