@@ -282,6 +282,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         restored: Restored<Box<S>>,
     ) -> Self {
         let Restored { machine: application, applied, applied_hash, size } = restored;
+        let snapshots = SnapshotState::new(applied, size, consensus.status().floor);
         Self {
             config,
             members: None,
@@ -291,7 +292,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             applied_hash,
             applied_entries: 0,
             applied_commands: 0,
-            snapshots: SnapshotState::new(applied, size),
+            snapshots,
             downloader: Downloader::default(),
             comparison: Comparison::new(applied_hash),
             forwarded: BTreeMap::new(),

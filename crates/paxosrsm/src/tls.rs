@@ -23,6 +23,16 @@ use net::{
 /// done
 /// ```
 ///
+/// Some errors name `--certs` and the commands of Synod's own program. They stand for `dir` and these lines.
+///
+/// ```no_run
+/// use paxosrsm::{NodeId, Server, net::Role};
+///
+/// let builder = Server::builder(NodeId(1), "1=10.0.0.1:7001".parse()?);
+/// let builder = builder.network(paxosrsm::tls("certs", Role::Node)?);
+/// # anyhow::Ok(())
+/// ```
+///
 /// # Errors
 ///
 /// If a file is missing, or the certificate has expired or does not fit the role, key or authority.

@@ -96,10 +96,13 @@ impl Directory {
         Vec::from_iter(BTreeSet::from_iter(newest.addrs.keys().chain(self.given().keys()).copied()))
     }
 
-    /// Adopts `members` if they are newer.
+    /// Adopts `members` if they are newer, or if they are the founders and only some were given.
     pub(super) fn learn(&self, members: &Members) {
         self.newest.send_if_modified(|known| {
-            if !members.is_newer_than(known.number) {
+            let has_more_founders = known.number == 0
+                && known.addrs.len() < members.addrs.len()
+                && known.addrs.keys().all(|node| members.addrs.contains_key(node));
+            if !members.is_newer_than(known.number) && !has_more_founders {
                 return false;
             }
             let given = self.given();

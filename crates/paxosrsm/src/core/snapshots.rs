@@ -36,6 +36,8 @@ pub(super) struct SnapshotState {
     /// The index of the one older snapshot that is kept, and its value after the next snapshot.
     previous: Slot,
     next_previous: Slot,
+    /// The start of the recovered log. It lies after `durable` if the snapshot for it was damaged.
+    recovered_floor: Slot,
     /// Whether the latest snapshot turned out to be corrupt or unreadable.
     is_damaged: bool,
     /// The size of the latest durable snapshot, minus the bytes that commands have freed since; see
@@ -64,8 +66,8 @@ pub(super) struct SnapshotState {
 }
 
 impl SnapshotState {
-    pub(super) fn new(durable: Slot, size: u64) -> Self {
-        Self { durable, previous: durable, size, ..Self::default() }
+    pub(super) fn new(durable: Slot, size: u64, recovered_floor: Slot) -> Self {
+        Self { durable, previous: durable, size, recovered_floor, ..Self::default() }
     }
 
     pub(super) fn durable(&self) -> Slot {
@@ -111,7 +113,15 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             // A pause must not let the log grow by more than the usual interval.
             self.snapshots.paused_until = None;
             self.start_snapshot(fx);
+        } else if self.has_unsaved_entries() {
+            self.start_snapshot(fx);
         }
+    }
+
+    /// Returns whether the state was rebuilt from a peer's log, with entries that this disk lacks.
+    fn has_unsaved_entries(&self) -> bool {
+        let floor = self.snapshots.recovered_floor;
+        self.snapshots.durable < floor && floor <= self.applied
     }
 
     fn snapshot_threshold(&self) -> u64 {
@@ -194,8 +204,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.snapshots.writing = None;
         let freed = self.snapshots.freed_bytes;
         self.snapshots.on_durable(upto, size.saturating_sub(freed));
-        if freed > 0 {
-            // Check again now: a group that has dropped all its data may get no further command.
+        if freed > 0 || self.has_unsaved_entries() {
+            // Check again now: the group may get no further command.
             self.maybe_snapshot(0, fx);
         }
         self.snapshots.retention.on_snapshot(self.snapshots.log_bytes);

@@ -56,7 +56,8 @@ struct Shared {
 impl<S: Service> Client<S> {
     /// Creates a client of the group with these members, over TCP. It connects on first use.
     ///
-    /// List all members. The list may be out of date, as long as one of them is up.
+    /// The list may be incomplete or out of date, as long as one of its members is up: the client asks
+    /// for the others every second.
     #[must_use]
     pub fn new(members: NodeAddrs) -> Self {
         Self::with_network(Arc::new(TcpNetwork), members)

@@ -21,7 +21,7 @@ const STEP_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplaceError {
     /// The replacement does not fit the group's members.
-    #[error("cannot replace the node: {0}")]
+    #[error(transparent)]
     Refused(#[from] ChangeError),
     /// The client's certificate lacks the role of an administrator.
     #[error("cannot replace the node: {0}")]

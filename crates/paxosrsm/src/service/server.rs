@@ -121,7 +121,9 @@ impl<S: Service, E: ConsensusEngine> Server<S, E> {
 fn add_next_step(error: io::Error) -> io::Error {
     let step = match error.get_ref().and_then(|error| error.downcast_ref()) {
         None => return error,
-        Some(IdentityError::Foreign(_)) => "correct the addresses or the directory",
+        Some(IdentityError::Foreign(_)) => {
+            "correct the addresses or the directory or, if the node is new, let it `join`"
+        }
         Some(IdentityError::ReplacedWhileFounding(_)) => {
             "use the original directory or, if the group has never served, empty those of all nodes"
         }

@@ -123,6 +123,17 @@ async fn dropped_request_leaves_its_session_to_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn client_that_was_given_one_founder_outlives_it() {
+    let mut group = Group::new();
+    let mut servers = group.start_all::<Tally>().await;
+    let client = Client::<Tally>::with_network(group.network.clone(), members([1]));
+    client.submit(0).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    servers.remove(&1).unwrap().shutdown().await.unwrap();
+    assert_eq!(client.submit(0).await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn shutdown_leaves_a_new_leader() {
     let mut group = Group::new();
     let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());

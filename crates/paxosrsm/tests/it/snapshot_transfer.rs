@@ -32,10 +32,15 @@ struct Follower(Driver<Replica<Paxos, CommandRecorder>>);
 
 impl Follower {
     fn new() -> Self {
+        Self::without_snapshot(Vec::new())
+    }
+
+    fn without_snapshot(records: Vec<paxos::core::NodeRecord>) -> Self {
         let mut config = paxos::Config::new(ME, vec![ME, LEADER, OTHER]);
         config.trailing_slots = 0;
-        let paxos =
-            Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config)).unwrap();
+        let founded = paxos::testing::founded(&config).into_iter().map(|(_, record)| record);
+        let log = (1..).map(Lsn).zip(founded.chain(records));
+        let paxos = Paxos::recover(config.clone(), 1, Slot(0), log).unwrap();
         let state = Restored::initial(CommandRecorder::default());
         let replica = Replica::new(Config::new(ME), paxos, state);
         let mut follower = Self(Driver::new(DurableCore::new(ME, replica, Lsn(0))));
@@ -212,6 +217,15 @@ fn download_that_keeps_failing_is_retried_with_growing_pauses() {
     }
     let last_pause = attempts[7].since(attempts[6]);
     assert!((16..18).contains(&last_pause.as_secs()), "{attempts:?}");
+}
+
+#[test]
+fn state_that_is_rebuilt_from_a_peers_log_is_saved_at_once() {
+    let mut node = Follower::new();
+    assert_eq!(node.snapshot_at(UPTO.0), UPTO.0);
+    let mut node = Follower::without_snapshot(node.0.records);
+    node.answer_fetch(Slot(0), UPTO);
+    assert!(matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, .. })));
 }
 
 #[test]

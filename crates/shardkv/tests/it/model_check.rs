@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use paxosrsm::{
-    Codec, Service, StateMachine,
+    Codec, Service,
     state_machine::{encode, fingerprint},
 };
 use protocol::Rng;

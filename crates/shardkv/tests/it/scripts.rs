@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, error::Error};
 
 use goldenscript::{Command as Line, Runner};
-use paxosrsm::{Service, StateMachine};
+use paxosrsm::Service;
 use protocol::Time;
 use shardkv::{
     Command, Gid, MigratorCommand, Query, QueryResult, Response,
