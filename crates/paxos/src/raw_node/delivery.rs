@@ -107,8 +107,8 @@ impl<C> RawNode<C> {
         }
     }
 
-    /// Returns `CompactionDue` if the log has grown enough and holds new commands, or if the state was
-    /// rebuilt from a peer's log and exists only in memory.
+    /// Returns `CompactionDue` if the log has grown enough and holds new commands. A state that was
+    /// rebuilt from a peer's log is due at once, because it exists only in memory.
     fn next_compaction(&mut self) -> Option<Event<C>> {
         let Delivery { applied, last_due, .. } = self.delivery;
         let floor = self.core().learner().floor();

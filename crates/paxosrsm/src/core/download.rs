@@ -1,10 +1,12 @@
 //! Downloading and installing a peer's snapshot.
 //!
 //! Each `NeedSnapshot` is an offer to the [`Receiver`], whose chunks go straight to a file. The tag
-//! is the index, because snapshots with the same index are identical; if a `HashMap` makes them differ, a
-//! mixed file fails its checksum. Once the file is verified and
-//! durable, the old state is freed, and only then is the new one decoded. In between, the replica
-//! votes and forwards requests, but does not apply commands, answer queries or lead.
+//! is the index, because snapshots with the same index are identical; if a `HashMap` makes them
+//! differ, a mixed file fails its checksum.
+//!
+//! Once the file is verified and durable, the old state is freed, and only then is the new one
+//! decoded. In between, the replica votes and forwards requests, but does not apply commands,
+//! answer queries or lead.
 
 use std::collections::BTreeMap;
 
