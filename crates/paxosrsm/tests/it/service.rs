@@ -1,5 +1,7 @@
 //! A [`Service`] on three servers in virtual time, called through its typed [`Client`].
 
+#![allow(clippy::disallowed_types, reason = "the state of a user may have a HashMap")]
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,

@@ -38,7 +38,7 @@ impl Follower {
     fn without_snapshot(records: Vec<paxos::core::NodeRecord>) -> Self {
         let mut config = paxos::Config::new(ME, vec![ME, LEADER, OTHER]);
         config.trailing_slots = 0;
-        let founded = paxos::testing::founded(&config).into_iter().map(|(_, record)| record);
+        let founded = paxos::testing::founded(&config).map(|(_, record)| record);
         let log = (1..).map(Lsn).zip(founded.chain(records));
         let paxos = Paxos::recover(config.clone(), 1, Slot(0), log).unwrap();
         let state = Restored::initial(CommandRecorder::default());
