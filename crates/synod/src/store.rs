@@ -256,7 +256,7 @@ pub struct Client {
 
 enum Kind {
     Kv(kvpaxos::Client),
-    Pb(pbservice::Client),
+    Pb(Box<pbservice::Client>),
     Shard(datastore::Client),
 }
 
@@ -273,7 +273,7 @@ impl Client {
             Connections::Pb(connections) => {
                 let mut client = pbservice::Client::new(connections, seed);
                 client.timeout = timeout;
-                Kind::Pb(client)
+                Kind::Pb(Box::new(client))
             }
             Connections::Shard(connections) => {
                 Kind::Shard(datastore::Client::new(connections, seed).with_timeout(timeout))

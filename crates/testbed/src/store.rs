@@ -41,7 +41,7 @@ impl Connections {
 /// A client with one request in flight at a time.
 pub(crate) enum Client {
     Kv(kvpaxos::Client),
-    Pb(pbservice::Client),
+    Pb(Box<pbservice::Client>),
     Shard(shardkv::Client),
 }
 
@@ -81,7 +81,7 @@ impl Client {
     pub(crate) fn new(connections: &Connections, seed: u64, timeout: Duration) -> Self {
         let mut client = match connections.clone() {
             Connections::Kv(group) => Self::Kv(kvpaxos::Client::new(group, seed)),
-            Connections::Pb(store) => Self::Pb(pbservice::Client::new(store, seed)),
+            Connections::Pb(store) => Self::Pb(Box::new(pbservice::Client::new(store, seed))),
             Connections::Shard(store) => {
                 Self::Shard(shardkv::Client::new(store.shardkv().clone(), seed))
             }
