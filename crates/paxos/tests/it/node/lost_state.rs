@@ -77,6 +77,7 @@ fn node_without_state_does_not_ask_its_program_for_a_snapshot() {
     assert_eq!(count(&group, leader, is_request), 1);
     group.restart(leader, 0);
     let late = std::mem::take(&mut group.delivered);
+    group.run(1);
     group.deliver(late);
     group.run(10);
     assert_eq!(count(&group, leader, is_request), 0);
