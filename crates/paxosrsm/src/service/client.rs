@@ -12,7 +12,10 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use net::{CallError, ClientError, Network, NodeAddrs, Retries, TcpNetwork, limits};
 use protocol::{Gid, NodeId};
-use tokio::{sync::Semaphore, time::timeout_at};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, timeout_at},
+};
 
 use super::Service;
 use crate::{
@@ -46,11 +49,14 @@ pub struct Client<S> {
     pub timeout: Duration,
 }
 
+/// The clerks that have no request, and the seed of the next new one. Each request moves a clerk out
+/// and back, so they are boxed.
+type Idle = (Vec<Box<Clerk>>, u64);
+
 struct Shared {
     connections: Connections<()>,
     permits: Semaphore,
-    /// The clerks that have no request, and the seed of the next new one.
-    idle: Mutex<(Vec<Clerk>, u64)>,
+    idle: Mutex<Idle>,
 }
 
 impl<S: Service> Client<S> {
@@ -132,9 +138,10 @@ impl<S: Service> Client<S> {
         if shared.connections.servers().is_empty() {
             return Err(ClientError::Unreachable(": the list of members is empty".to_owned()));
         }
-        let Ok(_permit) = timeout_at(retries.deadline(), shared.permits.acquire()).await else {
-            let cause = format!(": this client has {MAX_REQUESTS} unanswered requests");
-            return Err(ClientError::Unreachable(cause));
+        // Most requests need no timer.
+        let _permit = match shared.permits.try_acquire() {
+            Ok(permit) => permit,
+            Err(_) => Box::pin(shared.wait_for_permit(retries.deadline())).await?,
         };
         let mut guard = ClerkGuard { shared, clerk: None };
         let clerk = guard.clerk.insert(shared.take_clerk());
@@ -150,16 +157,22 @@ impl<S> Clone for Client<S> {
 }
 
 impl Shared {
-    fn idle(&self) -> MutexGuard<'_, (Vec<Clerk>, u64)> {
+    fn idle(&self) -> MutexGuard<'_, Idle> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    async fn wait_for_permit(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
+        let permit = timeout_at(deadline, self.permits.acquire()).await.ok().and_then(Result::ok);
+        let cause = || format!(": this client has {MAX_REQUESTS} unanswered requests");
+        permit.ok_or_else(|| ClientError::Unreachable(cause()))
+    }
+
     /// Takes the clerk that was used last, so that requests which follow each other share a session.
-    fn take_clerk(&self) -> Clerk {
+    fn take_clerk(&self) -> Box<Clerk> {
         let (clerks, next_seed) = &mut *self.idle();
         clerks.pop().unwrap_or_else(|| {
             let seed = std::mem::replace(next_seed, next_seed.wrapping_add(1));
-            Clerk::new(self.connections.servers().to_vec(), seed, net::random_nonce())
+            Clerk::new(self.connections.servers().to_vec(), seed, net::random_nonce()).into()
         })
     }
 }
@@ -167,7 +180,7 @@ impl Shared {
 /// Puts a clerk back when its request ends, also if the caller has dropped the request.
 struct ClerkGuard<'a> {
     shared: &'a Shared,
-    clerk: Option<Clerk>,
+    clerk: Option<Box<Clerk>>,
 }
 
 impl Drop for ClerkGuard<'_> {
