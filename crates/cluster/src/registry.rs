@@ -198,6 +198,7 @@ impl Service for Registry {
         sender.map(drop).ok_or(RequestError::Malformed)
     }
 
+    /// A repeated command names an old version, and is refused.
     fn is_idempotent(_: &Command) -> bool {
         true
     }

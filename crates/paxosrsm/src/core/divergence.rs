@@ -79,7 +79,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 let own = recent.get(self.applied.0.checked_sub(index + 1)?.try_into().ok()?)?;
                 Some((subject.is_equal(own, other)?, index))
             };
-            // The minimum is the first difference, if there is one.
+            // `false` sorts first, so the minimum is the earliest difference, if there is one.
             match (0..hashes.applied.0).rev().zip(&hashes.recent).filter_map(compare).min() {
                 Some((true, _)) => _ = differences.remove(&(peer, subject)),
                 Some((false, index)) if !differences.contains_key(&(peer, subject)) => {
