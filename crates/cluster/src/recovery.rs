@@ -130,7 +130,7 @@ impl StoppedNode {
         self.files.check_others_are_down(network).await?;
         let mut view = self.survey(network, self.files.file.registry.clone(), addrs).await?;
         // The copies of the nodes are committed, so they win over a log with the same version.
-        let logged = self.services.as_mut().map(|it| it.registry.machine_mut().machine().clone());
+        let logged = self.services.as_mut().map(|it| it.registry.machine_mut().service().clone());
         if let Some(logged) = logged.filter(|it| it.version > view.registry.version) {
             view = self.survey(network, logged, addrs).await?;
         }
@@ -262,7 +262,7 @@ impl Services {
             maps.extend(shards::adopted_maps(store.group_at(gid, addrs_of(&registry, gid))).await);
         }
         maps.sort_by_key(|map| map.num);
-        let shardmaster = self.shardmaster.machine_mut().machine_mut();
+        let shardmaster = self.shardmaster.machine_mut().service_mut();
         maps.into_iter().for_each(|map| history::restore(shardmaster, map));
         remarks.push(shards::prepare_master(shardmaster, &store).await);
 
@@ -281,7 +281,7 @@ impl Services {
         let others = Vec::from_iter(registry.nodes_of(FIRST_SET).filter(|node| *node != file.id));
         registry.displaced.extend(others);
         registry.skip_ids();
-        self.registry.machine_mut().machine_mut().clone_from(&registry);
+        self.registry.machine_mut().service_mut().clone_from(&registry);
         file.registry = registry;
         Ok(remarks)
     }

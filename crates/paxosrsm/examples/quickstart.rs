@@ -26,7 +26,7 @@ pub(crate) fn main() {
         let response: Response<u64> = sessions.apply(Command::Execute { client, seq, command });
         println!("{client:?} sends request 1: {response:?}");
     }
-    println!("applied commands: {:?}", sessions.machine().0);
+    println!("applied commands: {:?}", sessions.service().0);
     let unregistered = Command::Execute {
         client: ClientId::lowest(99),
         seq: SeqNum(1),

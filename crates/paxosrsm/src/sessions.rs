@@ -116,24 +116,24 @@ impl<R> Session<R> {
     }
 }
 
-/// The state machine of the service `M`, which deduplicates its commands.
+/// The state machine of the service `S`, which deduplicates its commands.
 #[derive(Debug)]
-pub struct Sessions<M: Service> {
-    machine: M,
+pub struct Sessions<S: Service> {
+    service: S,
     /// Ordered by last use. The order depends only on the log, not on hash values.
-    sessions: LruCache<ClientId, Session<M::Response>>,
+    sessions: LruCache<ClientId, Session<S::Response>>,
     next_client_id: u64,
 }
 
-impl<M: Service> Sessions<M> {
+impl<S: Service> Sessions<S> {
     /// Applies `command` only if `seq` is above the session's last number. A duplicate receives the
     /// cached response, and an evicted client is refused.
     fn execute(
         &mut self,
         client: ClientId,
         seq: SeqNum,
-        command: M::Command,
-    ) -> Response<M::Response> {
+        command: S::Command,
+    ) -> Response<S::Response> {
         let Some(session) = self.sessions.get_mut(&client) else { return Response::Expired };
         if session.is_duplicate(seq) {
             return session.response.clone().map_or(Response::Stale, Response::Done);
@@ -142,7 +142,7 @@ impl<M: Service> Sessions<M> {
             return Response::Stale;
         }
         session.seq = seq;
-        let response = self.machine.apply(command);
+        let response = self.service.apply(command);
         session.response = Some(response.clone());
         Response::Done(response)
     }
@@ -155,29 +155,29 @@ impl<M: Service> Sessions<M> {
         client
     }
 
-    /// Wraps `machine` with a table of [`MAX_SESSIONS`] sessions.
+    /// Wraps `service` with a table of [`MAX_SESSIONS`] sessions.
     #[must_use]
-    pub fn new(machine: M) -> Self {
-        Self::with_limit(machine, MAX_SESSIONS)
+    pub fn new(service: S) -> Self {
+        Self::with_limit(service, MAX_SESSIONS)
     }
 
-    /// Wraps `machine` with a table of `limit` sessions, but at least one.
+    /// Wraps `service` with a table of `limit` sessions, but at least one.
     ///
     /// Each session caches a full response, so large responses call for a small limit.
     #[must_use]
-    pub fn with_limit(machine: M, limit: usize) -> Self {
-        Self { machine, sessions: LruCache::new(limit.max(1)), next_client_id: 1 }
+    pub fn with_limit(service: S, limit: usize) -> Self {
+        Self { service, sessions: LruCache::new(limit.max(1)), next_client_id: 1 }
     }
 
     /// Returns the service.
     #[must_use]
-    pub fn machine(&self) -> &M {
-        &self.machine
+    pub fn service(&self) -> &S {
+        &self.service
     }
 
     /// Returns the service, to change it before any replica runs it.
-    pub fn machine_mut(&mut self) -> &mut M {
-        &mut self.machine
+    pub fn service_mut(&mut self) -> &mut S {
+        &mut self.service
     }
 
     /// Returns the number of sessions.
@@ -193,18 +193,18 @@ impl<M: Service> Sessions<M> {
     }
 }
 
-impl<M: Service> StateMachine for Sessions<M> {
-    type Command = Command<M::Command>;
-    type Response = Response<M::Response>;
-    type Query = M::Query;
-    type QueryResult = M::QueryResult;
+impl<S: Service> StateMachine for Sessions<S> {
+    type Command = Command<S::Command>;
+    type Response = Response<S::Response>;
+    type Query = S::Query;
+    type QueryResult = S::QueryResult;
     type Scheduler = ();
 
     fn apply(&mut self, command: Self::Command) -> Self::Response {
         match command {
             Command::Register { nonce } => Response::Registered(self.register(nonce)),
             Command::Execute { client, seq, command } => self.execute(client, seq, command),
-            Command::Idempotent(command) => Response::Done(self.machine.apply(command)),
+            Command::Idempotent(command) => Response::Done(self.service.apply(command)),
         }
     }
 
@@ -218,7 +218,7 @@ impl<M: Service> StateMachine for Sessions<M> {
     }
 
     fn allows_stale_read(query: &Bytes) -> bool {
-        M::Query::decode(query).is_some_and(|query| M::allows_stale_read(&query))
+        S::Query::decode(query).is_some_and(|query| S::allows_stale_read(&query))
     }
 
     fn needs_space(&self, command: &Self::Command) -> bool {
@@ -226,21 +226,21 @@ impl<M: Service> StateMachine for Sessions<M> {
             // A client needs a session in order to delete.
             Command::Register { .. } => false,
             Command::Execute { command, .. } | Command::Idempotent(command) => {
-                self.machine.needs_space(command)
+                self.service.needs_space(command)
             }
         }
     }
 
     fn query(&self, query: Self::Query) -> Self::QueryResult {
-        self.machine.query(query)
+        self.service.query(query)
     }
 
     fn checksum(&self) -> Option<u64> {
-        checksum(&self.machine)
+        checksum(&self.service)
     }
 
     fn take_freed_bytes(&mut self) -> u64 {
-        self.machine.take_freed_bytes()
+        self.service.take_freed_bytes()
     }
 
     /// Writes the next client id, the table's capacity, the number of sessions, each session in
@@ -264,16 +264,16 @@ impl<M: Service> StateMachine for Sessions<M> {
         let table = Bytes::from(table);
         let write = move |output: &mut dyn io::Write| {
             // The log must not be truncated for a snapshot whose responses cannot be read.
-            let unreadable = || io::Error::other(CodecError(type_name::<M::Response>()));
-            read_table::<M::Response>(&table).ok_or_else(unreadable)?;
+            let unreadable = || io::Error::other(CodecError(type_name::<S::Response>()));
+            read_table::<S::Response>(&table).ok_or_else(unreadable)?;
             codec::write(&(FORMAT_VERSION, table), output)
         };
-        LazySnapshot::new(write).chain(self.machine.snapshot())
+        LazySnapshot::new(write).chain(self.service.snapshot())
     }
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
         let (sessions, next_client_id) = read_table(&read_serde(FORMAT_VERSION, input)?)?;
-        Some(Self { machine: M::read_snapshot(input)?, sessions, next_client_id })
+        Some(Self { service: S::read_snapshot(input)?, sessions, next_client_id })
     }
 }
 

@@ -30,7 +30,7 @@ fn idle_session_costs_little_memory() {
         }
         let in_memory = resident_bytes().saturating_sub(before) / CLIENTS;
         let in_snapshot = sessions.snapshot().into_bytes().len() as u64 / CLIENTS;
-        assert_eq!((sessions.len() as u64, sessions.machine().table().len()), (CLIENTS, 1));
+        assert_eq!((sessions.len() as u64, sessions.service().table().len()), (CLIENTS, 1));
         // A snapshot has 37 bytes per session: id (16), seq (8), length (4) and response (9).
         assert!(
             in_memory <= 200 && in_snapshot <= 37,

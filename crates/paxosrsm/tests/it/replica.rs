@@ -83,7 +83,7 @@ fn undecodable_committed_command_stops_replica() {
     assert_eq!(node.call(None, Request::query(Bytes::new())), None);
     assert_eq!(node.call(None, Request::Snapshot { covering: Slot(1) }), None);
     assert!(matches!(node.outputs.last(), Some(Output::Stopped(Stop::Undecodable(Slot(1))))));
-    assert_eq!(node.core().machine().unwrap().machine().0.len(), 1, "a later entry was applied");
+    assert_eq!(node.core().machine().unwrap().service().0.len(), 1, "a later entry was applied");
 }
 
 pub(super) fn sample_snapshot() -> Bytes {

@@ -93,7 +93,7 @@ impl Runner for Harness {
                 self.node.call(None, Request::JobDone(JobResult::Saved(applied, size)));
             }
             "restore" => *self = Self::start(restored?),
-            "state" => return Ok(format!("{:?}", self.node.core().machine().unwrap().machine())),
+            "state" => return Ok(format!("{:?}", self.node.core().machine().unwrap().service())),
             name => return Err(format!("invalid command {name}").into()),
         }
         Ok(self.take_events())

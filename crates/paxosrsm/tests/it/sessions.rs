@@ -39,7 +39,7 @@ fn duplicate_request_returns_cached_response() {
     assert_eq!(execute(&mut sessions, first, 1, "a"), Response::Done(1));
     assert_eq!(execute(&mut sessions, second, 1, "b"), Response::Done(2));
     assert_eq!(execute(&mut sessions, first, 1, "a"), Response::Done(1));
-    assert_eq!(sessions.machine().0, ["a", "b"]);
+    assert_eq!(sessions.service().0, ["a", "b"]);
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn older_seq_is_stale_and_not_applied() {
     // Sequence numbers start at 1, so 0 is stale even in a new session.
     let other = register(&mut sessions);
     assert_eq!(execute(&mut sessions, other, 0, "b"), Response::Stale);
-    assert_eq!(sessions.machine().0, ["a"]);
+    assert_eq!(sessions.service().0, ["a"]);
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn command_of_unknown_client_is_not_applied() {
     for id in [0, 1, u64::MAX] {
         assert_eq!(execute(&mut sessions, ClientId::lowest(id), 1, "a"), Response::Expired);
     }
-    assert!(sessions.machine().0.is_empty());
+    assert!(sessions.service().0.is_empty());
     assert!(sessions.is_empty());
 }
 
@@ -149,7 +149,7 @@ fn snapshot_includes_sessions_and_responses() {
     assert_eq!(execute(&mut restored, client, 9, "a"), Response::Done(1));
     assert_eq!(execute(&mut restored, client, 8, "a"), Response::Stale);
     assert_eq!(execute(&mut restored, idle, 1, "b"), Response::Done(2));
-    assert_eq!(restored.machine().0, ["a", "b"]);
+    assert_eq!(restored.service().0, ["a", "b"]);
 }
 
 #[test]

@@ -132,7 +132,7 @@ impl<E: ConsensusEngine> SimStore for KvStore<E> {
     fn verify(world: &World<Self>) -> CodeProbes {
         let (probes, machine) = replay(&world.system);
         let operations = world.system.workload().history.operations();
-        assert_appended_once(&operations, &|key| Some(machine.machine().get(key)?.0.clone()));
+        assert_appended_once(&operations, &|key| Some(machine.service().get(key)?.0.clone()));
         assert_linearizable(&operations);
         probes
     }

@@ -40,7 +40,7 @@ impl Service for KvStore {
     }
 
     fn state(machine: &Sessions<Store>) -> Vec<String> {
-        let pairs = machine.machine().table().iter_from(&[]);
+        let pairs = machine.service().table().iter_from(&[]);
         let pairs = pairs.map(|(key, entry)| (key.clone(), entry.value.clone()));
         entries(pairs.filter(|(_, value)| !value.is_empty()))
     }

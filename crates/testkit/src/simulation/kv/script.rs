@@ -78,7 +78,7 @@ impl<E: ConsensusEngine> KvCluster<E> {
     pub fn local_value(&self, node: u16, key: &str) -> Option<Vec<u8>> {
         let view = self.world.view();
         let core = view.core(NodeId(node))?;
-        core.machine()?.machine().get(key.as_bytes()).map(|(value, _)| value.to_vec())
+        core.machine()?.service().get(key.as_bytes()).map(|(value, _)| value.to_vec())
     }
 
     /// Returns how many slots `node` has applied, or `None` if it is down.

@@ -53,7 +53,7 @@ impl Machine {
 
     pub fn master(&self) -> Option<&ShardMaster> {
         match self {
-            Self::Master(master) => Some(master.machine()),
+            Self::Master(master) => Some(master.service()),
             Self::Group(..) => None,
         }
     }
