@@ -45,5 +45,6 @@ mod status_of_cluster;
 mod tasks;
 mod tls;
 mod transactions;
+mod unknown_commands;
 mod wal_and_snapshot;
 mod watches;
