@@ -129,7 +129,7 @@ impl Report {
             Outcome::Passed if package == self.layer => ("Passed", String::new()),
             Outcome::Passed | Outcome::NotRun => return String::new(),
             Outcome::Differs { differences } => {
-                ("Differs", differences.iter().map(|it| format!("{it}\n")).collect())
+                ("Passed, but differs", differences.iter().map(|it| format!("{it}\n")).collect())
             }
             Outcome::Failed(failure) if self.has_failed() => ("FAILED", failure.replay.clone()),
             Outcome::Failed(failure) => ("FAILED", format!("\n{failure}\n")),

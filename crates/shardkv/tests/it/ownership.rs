@@ -87,8 +87,8 @@ fn group_neither_skips_a_configuration_nor_goes_back() {
 fn only_an_incoming_shard_holds_back_the_next_configuration() {
     let mut harness = moving_from_1_to_2();
     harness.assign(1, 3);
-    assert_eq!(offer_latest(&mut harness, 2), (Response::Refused, 2));
-    assert_eq!(offer_latest(&mut harness, 1), (Response::Ok, 3));
+    assert_eq!(offer_latest(&mut harness, 2), (Response::Refused, 2), "its shard is incoming");
+    assert_eq!(offer_latest(&mut harness, 1), (Response::Ok, 3), "its shard is only outgoing");
 }
 
 #[test]

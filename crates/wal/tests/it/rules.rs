@@ -192,6 +192,14 @@ fn idle_log_syncs_pending_truncations() {
 }
 
 #[test]
+fn segment_is_kept_if_only_its_last_record_is_needed() {
+    let (_, wal, mut log) = log_with_batches(&["a", "b"]);
+    log.truncate_prefix(Lsn(2));
+    wal.rotate();
+    assert_eq!(wal.stats().segments, 2, "the segment ends with record 2, the first that is needed");
+}
+
+#[test]
 fn segment_is_kept_while_any_stream_needs_a_record_in_it() {
     let (_, wal, mut log) = log_with_batches(&["a"]);
     write(&mut wal.stream(StreamId(1)), "b");

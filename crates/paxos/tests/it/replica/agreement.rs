@@ -173,8 +173,9 @@ fn promise_counts_once_its_parts_cover_all_uncommitted_slots() {
 fn p2c_leader_proposes_the_highest_reported_vote_or_else_its_own_value() {
     let [low, high] = [proposal(1, LOW, "low"), proposal(1, HIGH, "high")]
         .map(|vote| Promise { votes: vec![vote], ..promise(OWN, 0) });
-    for mut leader in [leader([&low, &high]), leader([&high, &low])] {
-        assert_eq!(leader.propose(Slot(1), value("own")), proposal(1, OWN, "high"));
+    for (order, mut leader) in [("last", leader([&low, &high])), ("first", leader([&high, &low]))] {
+        let proposed = leader.propose(Slot(1), value("own"));
+        assert_eq!(proposed, proposal(1, OWN, "high"), "the higher vote was reported {order}");
         assert_eq!(leader.propose(Slot(0), value("own")), proposal(0, OWN, "own"));
         assert_eq!(leader.adopted_slots().next(), None, "a proposed slot is no longer adopted");
     }
