@@ -39,6 +39,22 @@ fn get_reflects_put_append_and_delete() {
 }
 
 #[test]
+fn only_an_append_keeps_the_deadline_of_a_key() {
+    let deadline = Some(table::Timestamp(10));
+    for (command, expected) in [
+        (Command::Append(b("k"), b("b")), deadline),
+        (Command::Put(b("k"), b("b")), None),
+        (Command::PutMany(vec![(b("k"), b("b"))]), None),
+        (Command::Cas(b("k"), Expect::Value(b("a")), b("b")), None),
+    ] {
+        let mut table = table::Table::default();
+        table.write(&b("k"), &table::Write::Set(b("a"), deadline));
+        command.clone().apply_to(&mut table);
+        assert_eq!(table.get(b"k").and_then(|entry| entry.deadline), expected, "after {command:?}");
+    }
+}
+
+#[test]
 fn overwrite_leaves_earlier_reads_and_snapshots_intact() {
     let mut store = Store::default();
     put(&mut store, "k", "one");
