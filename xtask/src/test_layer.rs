@@ -40,6 +40,9 @@ const CHOICES: &str = "Choices: ";
 /// The default timeout of one test.
 const TIMEOUT: &str = "2m";
 
+/// The timeout of a test above the layer, in timeouts of its own. Some of those take over a minute.
+const TIMEOUTS_ABOVE: u32 = 5;
+
 /// The arguments of `cargo xtask test`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -54,7 +57,7 @@ pub(crate) struct Options {
     /// Print the verdict as JSON, and the progress to standard error.
     #[arg(long)]
     json: bool,
-    /// Kill a test after this long, and skip the rest of its stage.
+    /// Kill a test after this long (above the layer, five times as long), and skip the rest of its stage.
     #[arg(long, default_value = TIMEOUT, value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -165,7 +168,8 @@ fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Resu
             && let Some(test) = tests.get(index)
         {
             let is_skipped = || test.is_skipped.load(SeqCst) || is_interrupted();
-            let must_stop = |elapsed| elapsed >= options.timeout || is_skipped();
+            let timeouts = if test.program.package == options.layer { 1 } else { TIMEOUTS_ABOVE };
+            let must_stop = |elapsed| elapsed / timeouts >= options.timeout || is_skipped();
             let mut command = TestRun::new(test.program, &test.name).command();
             let output = (!is_skipped()).then(|| run_until(&mut command, must_stop));
             if senders[index].send(output.filter(|_| !is_skipped()).transpose()).is_err() {
