@@ -238,6 +238,7 @@ pub(super) fn check_quiescent(
 
 fn check_migrations_done(group: &dyn AnyGroup, newest: &ShardMap) -> CheckResult {
     let (gid, map) = (group.gid(), group.map());
+    // A group that has left needs no further configurations once it has handed over its shards.
     if map.num != newest.num && newest.groups.contains_key(&gid) {
         return Err(format!("{gid} is at {}, the newest is {}", map.num, newest.num));
     }
@@ -252,10 +253,6 @@ fn check_migrations_done(group: &dyn AnyGroup, newest: &ShardMap) -> CheckResult
     if serving != assigned {
         return Err(format!("{gid} serves {serving} shards, and the map gives it {assigned}"));
     }
-    sim::assert_choice(
-        map.num == newest.num || newest.members(gid).is_none(),
-        "a group that has drained adopts configurations as long as they list it",
-    );
     Ok(())
 }
 
