@@ -40,8 +40,8 @@ const CHOICES: &str = "Choices: ";
 /// The default timeout of one test.
 const TIMEOUT: &str = "2m";
 
-/// The timeout of a test above the layer, in timeouts of its own. Some of those take over a minute.
-const TIMEOUTS_ABOVE: u32 = 5;
+/// Multiplies the timeout for the tests of the layers above, some of which take over a minute.
+const TIMEOUT_FACTOR: u32 = 5;
 
 /// The arguments of `cargo xtask test`.
 #[derive(Debug, clap::Args)]
@@ -168,8 +168,8 @@ fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Resu
             && let Some(test) = tests.get(index)
         {
             let is_skipped = || test.is_skipped.load(SeqCst) || is_interrupted();
-            let timeouts = if test.program.package == options.layer { 1 } else { TIMEOUTS_ABOVE };
-            let must_stop = |elapsed| elapsed / timeouts >= options.timeout || is_skipped();
+            let factor = if test.program.package == options.layer { 1 } else { TIMEOUT_FACTOR };
+            let must_stop = |elapsed| elapsed / factor >= options.timeout || is_skipped();
             let mut command = TestRun::new(test.program, &test.name).command();
             let output = (!is_skipped()).then(|| run_until(&mut command, must_stop));
             if senders[index].send(output.filter(|_| !is_skipped()).transpose()).is_err() {
