@@ -94,6 +94,9 @@ impl<'a> TestRun<'a> {
             failure.has_passed_again = true;
         } else if traced.status.is_some() {
             failure = Failure { lab: failure.lab, ..self.describe(&traced) };
+        } else {
+            // The run is too long to record.
+            failure = Failure { replay: failure.replay + " --trace", lab: None, ..failure };
         }
         Ok(failure)
     }

@@ -8,7 +8,7 @@ use super::*;
 
 /// `sh` runs the file that has the name of the test.
 const TESTS: [(&str, &str); 7] = [
-("fails_once", "test $SYNOD_TRACE && echo ' 1 passed;'"),
+    ("fails_once", "test $SYNOD_TRACE && echo ' 1 passed;'"),
     ("passes", "echo ' 1 passed;'"),
     ("differs", "test $SYNOD_OTHER_CHOICES && echo 'differs: a tie' >&2 && echo ' 1 passed;'"),
     ("exits_early", "exit 0"),
