@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// The maximum length of a lock name, in bytes.
 pub const MAX_NAME_LEN: usize = 1 << 10;
 
-/// The maximum number of locks in one request.
+/// The maximum number of locks in one request to the service. A [`Table`](crate::Table) takes more.
 pub const MAX_LOCKS_PER_REQUEST: usize = 1_024;
 
 /// The name of a lock: opaque bytes. A lock without holders or waiters uses no memory.
@@ -304,12 +304,17 @@ pub enum Command {
 }
 
 impl Command {
-    /// Checks the limits that do not depend on the table's state.
+    /// Checks the service's limits that do not depend on the table's state.
     ///
     /// # Errors
     ///
     /// The limit that the command exceeds.
     pub fn validate(&self) -> Result<(), InvalidCommand> {
+        self.validate_with(MAX_LOCKS_PER_REQUEST)
+    }
+
+    /// Like [`validate`](Self::validate), for requests of up to `max_locks` locks.
+    pub(crate) fn validate_with(&self, max_locks: usize) -> Result<(), InvalidCommand> {
         let require = |is_valid: bool, error| is_valid.then_some(()).ok_or(error);
         match self {
             Self::Open { options, .. } | Self::Register { options, .. } => {
@@ -320,10 +325,7 @@ impl Command {
                 )
             }
             Self::Acquire(Acquire { specs, wait_policy, .. }) => {
-                require(
-                    (1..=MAX_LOCKS_PER_REQUEST).contains(&specs.len()),
-                    InvalidCommand::LockList,
-                )?;
+                require((1..=max_locks).contains(&specs.len()), InvalidCommand::LockList)?;
                 require(specs.iter().all(|spec| spec.name.is_valid()), InvalidCommand::Name)?;
                 let mut names: Vec<_> = specs.iter().map(|spec| &spec.name).collect();
                 names.sort_unstable();

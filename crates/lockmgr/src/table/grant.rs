@@ -5,7 +5,7 @@
 //! conflicting requests ahead of it in the queue. The holders give mutual exclusion, and the queue
 //! prevents starvation. Wound-wait and wait-die, at the end of the file, only restrict who may wait.
 
-use std::{mem, ops::Bound};
+use std::{collections::BTreeSet, mem, ops::Bound};
 
 use super::{
     lock::{Lock, QueuePosition},
@@ -137,9 +137,10 @@ impl TableState {
     /// One pass suffices, because a grant unblocks nothing: the new holder conflicts with the same
     /// requests as it did in the queue. It may take any order, and can end at a blocked `X` request.
     pub(super) fn grant_unblocked(&mut self, events: &mut Vec<LockEvent>) {
+        let mut examined = BTreeSet::new();
         while let Some(name) = self.freed.pop_first() {
             let mut after = Bound::Unbounded;
-            while let Some(position) = self.next_unblocked(&name, after) {
+            while let Some(position) = self.next_unblocked(&name, after, &mut examined) {
                 after = Bound::Excluded(position);
                 let owner = position.owner;
                 let claims = mem::take(&mut self.owner_mut(owner).claims);
@@ -155,13 +156,20 @@ impl TableState {
     }
 
     /// Returns the next request in the queue of `name` that has no blocker on any of its locks.
-    fn next_unblocked(&self, name: &Name, after: Bound<QueuePosition>) -> Option<QueuePosition> {
+    /// Each owner is `examined` once, and not for each of its locks, which would take quadratic time.
+    fn next_unblocked(
+        &self,
+        name: &Name,
+        after: Bound<QueuePosition>,
+        examined: &mut BTreeSet<Owner>,
+    ) -> Option<QueuePosition> {
         let lock = self.locks.by_name.get(name)?;
         if lock.holders.values().next() == Some(&LockMode::X) {
             return None;
         }
         for (position, mode) in lock.queue.range((after, Bound::Unbounded)) {
-            if self.blockers(&self.owners[&position.owner].claims).next().is_none() {
+            let claims = &self.owners[&position.owner].claims;
+            if examined.insert(position.owner) && self.blockers(claims).next().is_none() {
                 return Some(*position);
             }
             if *mode == LockMode::X {

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::lock::{LockIndex, QueuePosition};
 use crate::{
-    CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, MAX_OWNERS, Name, Owner,
-    OwnerOptions, Policy, Refusal, Release, Reply, StartTimestamp, TableLimit, Token,
+    CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, MAX_ENTRIES, MAX_OWNERS,
+    Name, Owner, OwnerOptions, Policy, Refusal, Release, Reply, StartTimestamp, TableLimit, Token,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,7 +163,7 @@ impl TableState {
         command: &Command,
         events: &mut Vec<LockEvent>,
     ) -> Result<Reply, Refusal> {
-        command.validate().map_err(Refusal::Invalid)?;
+        command.validate_with(MAX_ENTRIES).map_err(Refusal::Invalid)?;
         match command {
             Command::Open { options, nonce } => return self.open(*options, *nonce),
             Command::Register { owner, start_ts, options } => {

@@ -45,10 +45,7 @@ fn invalid_commands_are_refused() {
     for (command, error) in [
         (acquire(1, 1, exclusive("")), InvalidCommand::Name),
         (acquire(1, 1, numbered_specs(1, MAX_NAME_LEN + 1, LockMode::X)), InvalidCommand::Name),
-        (
-            acquire(1, 1, numbered_specs(MAX_LOCKS_PER_REQUEST + 1, 1, LockMode::X)),
-            InvalidCommand::LockList,
-        ),
+        (acquire(1, 1, Vec::new()), InvalidCommand::LockList),
         (release(1, 1, ""), InvalidCommand::Name),
         (
             Command::Open { options: OwnerOptions::session(Duration::ZERO), nonce: 0 },
@@ -71,6 +68,13 @@ fn invalid_commands_are_refused() {
             Reply::Refused(Refusal::Invalid(error))
         );
     }
+}
+
+#[test]
+fn table_takes_larger_requests_than_the_service() {
+    let command = acquire(1, 1, numbered_specs(MAX_LOCKS_PER_REQUEST + 1, 1, LockMode::X));
+    assert_eq!(command.validate(), Err(InvalidCommand::LockList));
+    assert!(matches!(apply(&mut table_with_sessions(1), command), Reply::Granted(_)));
 }
 
 #[test]
