@@ -25,14 +25,16 @@ use tokio::{
 };
 
 use crate::{
-    AbortReason, AckAt, Compare, Coordinator, GlobalTxnStatus, MAX_OPERATIONS, MAX_PARTICIPANTS,
-    MiniTransaction, Op, OpResult, Outcome, Query, QueryResult, ReadResult, RequestDriver,
-    Resolver, ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult, StartTimestamp,
-    TxnHandle, TxnId, TxnStart, wall_clock,
+    AbortReason, AckAt, Compare, Coordinator, GlobalTxnStatus, MAX_BYTES_PER_GROUP, MAX_OPERATIONS,
+    MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, Outcome, Query, QueryResult, ReadResult,
+    RequestDriver, Resolver, ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult,
+    StartTimestamp, TxnHandle, TxnId, TxnStart, wall_clock,
 };
 
 /// The maximum size of a transaction's keys and values over all groups.
 pub const MAX_BYTES: usize = 2 << 20;
+/// A bound on the encoded size of a compare of a version, without its key.
+const MAX_COMPARE_OVERHEAD_BYTES: usize = 16;
 /// How long the caller waits past the deadline for the transaction to be resolved.
 const ABORT_GRACE: Duration = Duration::from_secs(1);
 /// How long a coordinator goes on after its deadline, or after it has reported the outcome. The
@@ -80,8 +82,8 @@ pub enum Error {
     Contended,
     /// Not applied: the transaction is empty or exceeds a limit.
     #[error(
-        "not applied: a transaction may have 1 to {MAX_OPERATIONS} conditions and \
-         operations, {MAX_PARTICIPANTS} shards and {MAX_BYTES} bytes (half of that per group)"
+        "not applied: a transaction may have {MAX_BYTES} bytes (half of that per group), in 1 to \
+         {MAX_OPERATIONS} conditions and operations on up to {MAX_PARTICIPANTS} shards"
     )]
     TooLarge,
     /// Not applied: a request to the store failed.
@@ -317,14 +319,11 @@ impl Client {
         Ok(self.store.fixed_map().await?)
     }
 
-    /// Returns whether one transaction may touch all of `keys`.
-    async fn fits_in_txn(
-        &self,
-        keys: impl ExactSizeIterator<Item = &Bytes>,
-    ) -> Result<bool, Error> {
-        let (count, map) = (keys.len(), self.map().await?);
-        let shards: BTreeSet<ShardId> = keys.map(|key| map.shard_of(key)).collect();
-        Ok(count <= MAX_OPERATIONS && shards.len() <= MAX_PARTICIPANTS)
+    /// Returns whether one transaction may read or compare all of `keys`, whichever groups have them.
+    async fn fits_in_txn(&self, keys: &[Bytes]) -> Result<bool, Error> {
+        let bytes: usize = keys.iter().map(|key| key.len() + MAX_COMPARE_OVERHEAD_BYTES).sum();
+        let shards = self.map().await?.shards_of_keys(keys);
+        Ok(bytes <= MAX_BYTES_PER_GROUP && shards.len() <= MAX_PARTICIPANTS)
     }
 
     /// Runs a coordinator until it finishes or [`FINISH_TIMEOUT`] ends, even if the caller stops
@@ -425,12 +424,9 @@ impl Client {
             if keys.is_empty() {
                 return Ok(Vec::new());
             }
-            if keys.len() > MAX_OPERATIONS {
-                return Err(Error::TooLarge);
-            }
+            check_read_size(keys.iter())?;
             let (start, deadline) = (self.txn_start(), deadline_after(self.timeout));
-            let (mut backoff, mut fits_in_txn) =
-                (MIN_BACKOFF, self.fits_in_txn(keys.iter()).await?);
+            let (mut backoff, mut fits_in_txn) = (MIN_BACKOFF, self.fits_in_txn(&keys).await?);
             let results = loop {
                 let map = self.map().await?;
                 match self.read_snapshot(SnapshotRead::new(keys.clone(), &map)).await {
@@ -553,6 +549,12 @@ impl Client {
         }
         last_error.map_or(Ok(None), |error| Err(error.into()))
     }
+}
+
+/// Fails if one request could not name all of `keys`.
+fn check_read_size<'a>(keys: impl ExactSizeIterator<Item = &'a Bytes>) -> Result<(), Error> {
+    let fits = keys.len() <= MAX_OPERATIONS && keys.map(Bytes::len).sum::<usize>() <= MAX_BYTES;
+    if fits { Ok(()) } else { Err(Error::TooLarge) }
 }
 
 /// Returns the total size of the keys and values in `body`.

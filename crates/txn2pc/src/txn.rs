@@ -7,20 +7,22 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvpaxos::MAX_COMMAND;
 use lockmgr::Token;
+use protocol::codec;
 use serde::{Deserialize, Serialize};
 use table::{Entry, Expiry, MAX_KEY, MAX_VALUE, Table, Timestamp, Version, Write, append};
 
-/// The maximum number of compares and operations in one transaction.
-pub const MAX_OPERATIONS: usize = 1024;
+/// The maximum number of compares and operations in one transaction, and of keys in one read: as many
+/// as always have room for their results.
+pub const MAX_OPERATIONS: usize = MAX_VALUE / MAX_OVERHEAD_BYTES;
 /// The maximum number of shards in one transaction.
 pub const MAX_PARTICIPANTS: usize = 256;
-/// The maximum size of one group's part of a transaction.
+/// The maximum encoded size of one group's part of a transaction.
 pub const MAX_BYTES_PER_GROUP: usize = MAX_COMMAND;
-/// The maximum bytes that a transaction reads in one group. The results are stored in the client's
+/// The maximum encoded size of a transaction's results in one group. They are stored in the client's
 /// session, and must fit into one `Install` command when the shard migrates.
-const MAX_READ_BYTES: usize = MAX_VALUE + (4 << 10);
-/// The bytes counted for the encoding of each compare, operation or read result.
-const ENTRY_OVERHEAD: usize = 16;
+const MAX_RESULT_BYTES: usize = MAX_VALUE + (4 << 10);
+/// A bound on the encoded size of a result, without its value.
+const MAX_OVERHEAD_BYTES: usize = 32;
 
 /// Identifies one attempt at a transaction.
 ///
@@ -138,15 +140,8 @@ impl MiniTransaction {
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
         let count = self.compares.len() + self.ops.len();
-        let compare_size = |(key, compare): &(Bytes, Compare)| match compare {
-            Compare::Value(value) => key.len() + value.len(),
-            _ => key.len(),
-        };
-        let size: usize = self.compares.iter().map(compare_size).sum::<usize>()
-            + self.ops.iter().map(|(key, op)| key.len() + op.size()).sum::<usize>()
-            + ENTRY_OVERHEAD * count;
         (1..=MAX_OPERATIONS).contains(&count)
-            && size <= MAX_BYTES_PER_GROUP
+            && codec::size(self) <= MAX_BYTES_PER_GROUP as u64
             && self.keys().all(|key| key.len() <= MAX_KEY)
             && self.ops.iter().all(|(_, op)| op.size() <= MAX_VALUE)
     }
@@ -299,6 +294,11 @@ pub fn plan<'a>(
         // A put does not depend on the stored value, so it needs no lookup.
         let stored = if matches!(op, Op::Put(_)) { StoredValue::default() } else { lookup(key) };
         let result = builder.evaluate(key, op, stored)?;
+        builder.count_bytes(match result {
+            // The version is filled in later.
+            OpResult::Written(_) => MAX_OVERHEAD_BYTES,
+            _ => codec::size(&result) as usize,
+        })?;
         builder.plan.results.push(result);
     }
     Ok(builder.plan)
@@ -311,7 +311,7 @@ struct PlanBuilder {
     now: Timestamp,
     /// The index of each key in `plan.writes`.
     write_index: BTreeMap<Bytes, usize>,
-    bytes_read: usize,
+    counted_bytes: usize,
 }
 
 impl PlanBuilder {
@@ -359,10 +359,10 @@ impl PlanBuilder {
         self.write(key, Write::Set(value.into(), self.deadline(key, stored)));
     }
 
-    /// Counts a stored value that the plan will hold, and fails if there are too many.
-    fn count_read(&mut self, value: Option<&Bytes>) -> Result<(), AbortReason> {
-        self.bytes_read += value.map_or(0, Bytes::len) + ENTRY_OVERHEAD;
-        if self.bytes_read > MAX_READ_BYTES { Err(AbortReason::TooLarge) } else { Ok(()) }
+    /// Counts a result or a stored value that the plan will hold, and fails if there are too many.
+    fn count_bytes(&mut self, bytes: usize) -> Result<(), AbortReason> {
+        self.counted_bytes += bytes;
+        if self.counted_bytes > MAX_RESULT_BYTES { Err(AbortReason::TooLarge) } else { Ok(()) }
     }
 
     fn evaluate(
@@ -374,7 +374,6 @@ impl PlanBuilder {
         Ok(match op {
             Op::Get => {
                 let value = self.value(key, stored.value);
-                self.count_read(value.as_ref())?;
                 let is_own_write = self.pending_write(key).is_some();
                 let version = if is_own_write { Version(0) } else { stored.version };
                 OpResult::Read(ReadResult { value, version, deadline: self.deadline(key, stored) })
@@ -428,7 +427,7 @@ impl PlanBuilder {
             Some(Write::Set(value, deadline)) => Write::Set(append(value, tail), deadline),
             Some(Write::Append(before)) => Write::Append(append(before, tail)),
             Some(Write::Deadline(deadline)) => {
-                self.count_read(stored)?;
+                self.count_bytes(stored.map_or(0, Bytes::len))?;
                 Write::Set(append(stored.cloned().unwrap_or_default(), tail), deadline)
             }
         };
@@ -457,7 +456,7 @@ impl PlanBuilder {
             None | Some(Write::Deadline(_)) => Write::Deadline(deadline),
             Some(Write::Set(..) | Write::Delete) => Write::Set(value, deadline),
             Some(Write::Append(_)) => {
-                self.count_read(stored)?;
+                self.count_bytes(stored.map_or(0, Bytes::len))?;
                 Write::Set(value, deadline)
             }
         };

@@ -91,6 +91,9 @@ const MAX_LISTED_WAITERS: usize = 64;
 const MAX_READERS: usize = 16_384;
 /// The maximum total size of queued requests and blocked reads.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
+/// The bytes that a queued request counts for each of its locks. This also bounds the work of a step
+/// that grants the whole queue.
+const QUEUED_LOCK_BYTES: usize = 512;
 /// The maximum number of transactions whose decisions one multi-key read waits for in turn.
 const MAX_AWAITED_DECISIONS: u32 = 4;
 /// The maximum bytes of read results produced by one decision. Further reads are rescheduled.

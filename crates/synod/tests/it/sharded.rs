@@ -141,10 +141,10 @@ fn multi_key_commands_span_groups() {
     assert_eq!(store.run_ok("scan --prefix k29 --count-only"), "90");
     // Builds the arguments `k10 VALUE k20 VALUE ...`. The first 200 were loaded above.
     let keys = |count, value| (1..=count).map(|n| format!(" k{n}0 {value}")).collect::<String>();
-    assert_fails(&store.run(&format!("mset {}", keys(1025, "x"))), EXIT_REFUSED, "1024");
     store.run_ok(&format!("mset {}", keys(150, "x")));
     let found = store.run_ok(&format!("mget {}", keys(200, "")));
     assert_eq!((found.lines().count(), found.matches("\tx").count()), (200, 150));
+    store.run_ok(&format!("mset {}", keys(2000, "x")));
 }
 
 #[test]

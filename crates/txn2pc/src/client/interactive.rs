@@ -6,6 +6,7 @@
 //! Locking reads (`locking.rs`) make retries rare. No guarantee rests on them.
 
 mod locking;
+mod read_set;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,12 +20,13 @@ use shardkv::{Gid, ShardId};
 use table::Timestamp;
 use tokio::time::Instant;
 
-use super::{Client, Error, MIN_BACKOFF, lock};
+use super::{Client, Error, MIN_BACKOFF, check_read_size, lock};
 use crate::{
-    AbortReason, Compare, Expiry, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, Query,
-    QueryResult, ReadResult, ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult,
-    StoredValue, Token, TxnId, TxnStart, plan,
+    AbortReason, Compare, Expiry, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, ReadResult,
+    ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult, StoredValue, Token, TxnId,
+    TxnStart, plan,
 };
+use read_set::ReadKind;
 
 /// The number of failed attempts after which [`Client::run`] locks every key that it reads.
 const OPTIMISTIC_ATTEMPTS: u32 = 2;
@@ -64,15 +66,19 @@ struct TxnState {
     locked_shards: BTreeSet<ShardId>,
     locked_keys: BTreeSet<Bytes>,
     read_set: BTreeMap<Bytes, ReadResult>,
+    /// The size of the keys and values in `read_set`.
+    read_bytes: usize,
     /// Keys whose version the caller has seen. They are validated by version even if missing.
     version_seen_keys: BTreeSet<Bytes>,
     ops: Vec<(Bytes, Op)>,
+    /// The indexes in `ops` of each key's operations.
+    op_indexes: BTreeMap<Bytes, Vec<usize>>,
     /// The time of each group that was asked for it.
     times: BTreeMap<Gid, Timestamp>,
     /// Whether it has waited for a lock while it held others, which older transactions may have
     /// taken meanwhile.
     has_waited_with_locks: bool,
-    /// Whether an earlier read is known to be outdated.
+    /// Whether an earlier read is known to be outdated, or writers have kept a read from finishing.
     is_stale: bool,
     /// Whether the buffered writes are discarded at commit.
     is_discarding_writes: bool,
@@ -177,81 +183,37 @@ impl Txn {
     pub async fn get_stored(&self, key: impl Into<Bytes>) -> Result<ReadResult, Error> {
         let key = key.into();
         self.state().version_seen_keys.insert(key.clone());
-        let read = self.read_cached(&key, self.inner.is_pessimistic).await?;
-        if !read.lacks_version() {
-            return Ok(read);
-        }
-        self.read_again_if(|read_key, _| *read_key == key).await?;
-        self.read_cached(&key, false).await
+        Ok(self.get_many_stored(vec![key], false).await?.remove(0))
     }
 
-    /// Repeats the selected reads as plain reads, which are linearizable and have a version. Fails
-    /// if one of them has changed.
-    async fn read_again_if(
+    /// Returns what is stored under each of `keys`, ignoring this transaction's buffered writes. With
+    /// `for_update`, it locks them like [`get_for_update`](Self::get_for_update).
+    ///
+    /// The commit validates an existing key by its version, which covers its deadline, and a missing
+    /// key only by its absence.
+    ///
+    /// # Errors
+    ///
+    /// If a group does not answer in time, a conflict calls for a new attempt, or the transaction has
+    /// read more than 8 MiB or [`MAX_OPERATIONS`](crate::MAX_OPERATIONS) keys.
+    pub async fn get_many_stored(
         &self,
-        is_selected: impl Fn(&Bytes, &ReadResult) -> bool,
-    ) -> Result<(), Error> {
-        let selected = |(key, read): (&Bytes, &ReadResult)| {
-            is_selected(key, read).then(|| (key.clone(), read.clone()))
-        };
-        let reads = Vec::from_iter(self.state().read_set.iter().filter_map(selected));
-        for (key, read) in reads {
-            let fresh = self.fetch(&key).await?;
-            let mut state = self.state();
-            if !is_unchanged(&read, &fresh) {
-                state.is_stale = true;
-                return Err(PREEMPTED);
-            }
-            state.read_set.insert(key, fresh);
-        }
-        Ok(())
-    }
-
-    /// Reads `key` through the read set, so that repeated reads return the same value.
-    fn read_cached<'a>(
-        &'a self,
-        key: &'a Bytes,
+        keys: Vec<Bytes>,
         for_update: bool,
-    ) -> BoxFuture<'a, Result<ReadResult, Error>> {
-        Box::pin(async move {
-            let cached = {
-                let state = self.state();
-                state
-                    .read_set
-                    .get(key)
-                    .filter(|_| !for_update || state.locked_keys.contains(key))
-                    .cloned()
-            };
-            if let Some(read) = cached {
-                return Ok(read);
-            }
-            let sent_at = Instant::now();
-            let fresh = if for_update {
-                self.fetch_for_update(key).await?
-            } else {
-                self.fetch(key).await?
-            };
-            let mut state = self.state();
-            let read = state.read_set.entry(key.clone()).or_insert_with(|| fresh.clone()).clone();
-            if for_update && !is_unchanged(&read, &fresh) {
-                // The earlier read is outdated, so the commit would fail.
-                state.is_stale = true;
-                return Err(PREEMPTED);
-            }
-            if for_update {
-                state.note_lock(key, sent_at.elapsed());
-            }
-            Ok(read)
-        })
+    ) -> Result<Vec<ReadResult>, Error> {
+        let reads = self.read_cached(&keys, for_update || self.inner.is_pessimistic).await?;
+        let unversioned = keys.iter().zip(reads).filter(|(_, read)| read.lacks_version());
+        let unversioned = Vec::from_iter(unversioned.map(|(key, _)| key.clone()));
+        self.fetch(&unversioned, ReadKind::Repeated).await?;
+        self.state().cached(&keys)
     }
 
     async fn read(&self, key: Bytes, for_update: bool) -> Result<Option<Bytes>, Error> {
-        let own_ops: Vec<_> =
-            self.state().ops.iter().filter(|(written, _)| *written == key).cloned().collect();
+        let own_ops = self.state().ops_on(&key);
         let is_overwritten = matches!(own_ops.first(), Some((_, Op::Put(_) | Op::Delete)));
         let read = match is_overwritten {
             true => ReadResult::default(),
-            false => self.read_cached(&key, for_update).await?,
+            false => self.read_cached(std::slice::from_ref(&key), for_update).await?.remove(0),
         };
         if own_ops.is_empty() {
             return Ok(read.value);
@@ -289,14 +251,10 @@ impl Txn {
         lock(&self.inner.state)
     }
 
-    async fn fetch(&self, key: &Bytes) -> Result<ReadResult, Error> {
-        let shard = self.inner.client.map().await?.shard_of(key);
-        let request = ShardRequest::Query(vec![shard], Query::Read(vec![key.clone()]));
-        single_read(self.inner.request(request).await?)
-    }
-
     fn buffer(&self, key: impl Into<Bytes>, op: Op) {
-        self.state().ops.push((key.into(), op));
+        let (key, state) = (key.into(), &mut *self.state());
+        state.op_indexes.entry(key.clone()).or_default().push(state.ops.len());
+        state.ops.push((key, op));
     }
 
     /// Sets `key` to `value` at commit.
@@ -348,7 +306,7 @@ impl OpenTxn {
             let state = self.state();
             state.read_set.len() == 1 && !state.locked_keys.is_empty()
         };
-        self.read_again_if(|_, read| is_single_locking_read || read.lacks_version()).await?;
+        self.read_again_if(|read| is_single_locking_read || read.lacks_version()).await?;
         let state = self.inner.finish();
         self.inner.release_locks(state.id, state.locked_shards);
         self.inner.validate(state.read_set).await
@@ -367,6 +325,7 @@ impl OpenTxn {
                 let mut state = self.state();
                 if state.is_discarding_writes {
                     state.ops.clear();
+                    state.op_indexes.clear();
                 }
                 let keys = || Vec::from_iter(state.read_set.keys().cloned());
                 (state.ops.is_empty().then(keys), state.bytes() > MAX_BYTES_PER_GROUP / 2)
@@ -376,12 +335,12 @@ impl OpenTxn {
             if let Some(keys) = read_only_keys
                 && !(inner.is_pessimistic
                     && keys.len() > 1
-                    && inner.client.fits_in_txn(keys.iter()).await?)
+                    && inner.client.fits_in_txn(&keys).await?)
             {
                 return self.validate_reads().await.map(|()| Vec::new());
             }
             // Comparing values instead of versions must not take the transaction over its limit.
-            self.read_again_if(|_, read| is_large && read.lacks_version()).await?;
+            self.read_again_if(|read| is_large && read.lacks_version()).await?;
             let TxnState { id, locked_shards, read_set, version_seen_keys, ops, .. } =
                 inner.finish();
             // A missing key's version changes with any deletion in its shard, so prefer `Absent`.
@@ -418,21 +377,13 @@ fn is_unchanged(read: &ReadResult, fresh: &ReadResult) -> bool {
 impl TxnState {
     /// Returns the total size of the keys and values that it has read and written.
     fn bytes(&self) -> usize {
-        let reads = self
-            .read_set
-            .iter()
-            .map(|(key, read)| key.len() + read.value.as_ref().map_or(0, Bytes::len));
-        reads.chain(self.ops.iter().map(|(key, op)| key.len() + op.size())).sum()
+        self.read_bytes + self.ops.iter().map(|(key, op)| key.len() + op.size()).sum::<usize>()
     }
-}
 
-/// Returns the value in the reply to a read of one key.
-fn single_read(reply: ShardReply) -> Result<ReadResult, Error> {
-    match reply {
-        ShardReply::QueryResult(QueryResult::Read(mut read)) if read.len() == 1 => {
-            Ok(read.remove(0))
-        }
-        _ => Err(Error::Store(shardkv::Error::Malformed)),
+    /// Returns the buffered operations on `key`, in order.
+    fn ops_on(&self, key: &Bytes) -> Vec<(Bytes, Op)> {
+        let indexes = self.op_indexes.get(key).into_iter().flatten();
+        indexes.map(|index| self.ops[*index].clone()).collect()
     }
 }
 
@@ -446,12 +397,28 @@ impl Inner {
         Ok(Client { has_locks, ..self.client.clone() }.request(request).await?)
     }
 
+    /// Divides `keys` and their shards by the groups that serve them.
+    async fn keys_by_group(
+        &self,
+        keys: &[Bytes],
+    ) -> Result<Vec<(Vec<ShardId>, Vec<Bytes>)>, Error> {
+        let map = self.client.map().await?;
+        let with_keys = |shards: Vec<ShardId>| {
+            let keys = keys.iter().filter(|key| shards.binary_search(&map.shard_of(key)).is_ok());
+            let keys = keys.cloned().collect();
+            (shards, keys)
+        };
+        let groups = self.client.store.group_by_owner(&map.shards_of_keys(keys));
+        Ok(groups.into_iter().map(with_keys).collect())
+    }
+
     /// Checks that all reads were current at one point in time.
     fn validate(&self, read_set: BTreeMap<Bytes, ReadResult>) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             if read_set.len() < 2 {
                 return Ok(());
             }
+            check_read_size(read_set.keys())?;
             let map = self.client.map().await?;
             match self.client.read_snapshot(SnapshotRead::validate(read_set, &map)).await {
                 SnapshotReadResult::Values(_) => Ok(()),

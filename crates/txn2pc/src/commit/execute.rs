@@ -46,8 +46,7 @@ impl Participant {
             Ok(plan) => RequestOutcome::Committed(self.apply_plan(body, plan)),
             Err(reason) => RequestOutcome::Aborted(reason),
         };
-        for shard in &shards {
-            let outcome = self.outcome_for_shard(&outcome, body, *shard, shards.len() == 1);
+        for (shard, outcome) in shards.iter().zip(self.split_outcome(&outcome, body, &shards)) {
             self.update_served(*shard, |shard| {
                 shard.count_operation();
                 shard.attachment.records.close_below(id.client, first_incomplete);
@@ -75,21 +74,22 @@ impl Participant {
         matches!(response, Response::Outcome(_)).then_some(response)
     }
 
-    /// Returns the part of an outcome that `shard` records: the results of its own operations.
-    fn outcome_for_shard(
+    /// Returns the part of an outcome that each of `shards` records: the results of its own operations.
+    fn split_outcome(
         &self,
         outcome: &RequestOutcome,
         body: &MiniTransaction,
-        shard: ShardId,
-        is_only_shard: bool,
-    ) -> RequestOutcome {
+        shards: &[ShardId],
+    ) -> Vec<RequestOutcome> {
         match outcome {
-            RequestOutcome::Committed(results) if !is_only_shard => {
-                let local = body.ops.iter().zip(results);
-                let local = local.filter(|((key, _), _)| self.group.map().shard_of(key) == shard);
-                RequestOutcome::Committed(local.map(|(_, result)| result.clone()).collect())
+            RequestOutcome::Committed(results) if shards.len() > 1 => {
+                let mut parts = vec![Vec::new(); shards.len()];
+                for ((key, _), result) in body.ops.iter().zip(results) {
+                    parts[self.shard_index(shards, key)].push(result.clone());
+                }
+                parts.into_iter().map(RequestOutcome::Committed).collect()
             }
-            outcome => outcome.clone(),
+            outcome => vec![outcome.clone(); shards.len()],
         }
     }
 

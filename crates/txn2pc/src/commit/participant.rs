@@ -3,6 +3,8 @@
 //! Shards vote, not groups. A command may name several shards, and each answers for itself by the
 //! rules in `votes.rs`. A shard that has migrated answers `WrongGroup`, which is not a vote.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use lockmgr::StartTimestamp;
 use protocol::codec;
@@ -189,24 +191,27 @@ impl Participant {
         participants: &[ShardId],
         start_ts: StartTimestamp,
     ) -> Result<Vec<Intent>, AbortReason> {
-        let intent = |shard: &ShardId| {
-            let is_local = |key: &Bytes| self.group.map().shard_of(key) == *shard;
-            let writes: Vec<_> =
-                plan.writes.iter().filter(|(key, _)| is_local(key)).cloned().collect();
-            let reads = body.keys().filter(|key| is_local(key)).cloned();
-            let reads = reads.filter(|key| writes.iter().all(|(written, _)| written != key));
-            let results = body.ops.iter().zip(&plan.results).filter(|((key, _), _)| is_local(key));
-            Intent {
-                participants: participants.to_vec(),
-                start_ts,
-                reads: reads.collect(),
-                results: results.map(|(_, result)| result.clone()).collect(),
-                writes,
-            }
-        };
-        let intents: Vec<Intent> = shards.iter().map(intent).collect();
+        let (writes, reads, results) = Default::default();
+        let empty =
+            Intent { participants: participants.to_vec(), start_ts, writes, reads, results };
+        let mut intents = vec![empty; shards.len()];
+        for (key, write) in &plan.writes {
+            intents[self.shard_index(shards, key)].writes.push((key.clone(), write.clone()));
+        }
+        let written = BTreeSet::from_iter(plan.writes.iter().map(|(key, _)| key));
+        for key in body.keys().filter(|key| !written.contains(key)) {
+            intents[self.shard_index(shards, key)].reads.push(key.clone());
+        }
+        for ((key, _), result) in body.ops.iter().zip(&plan.results) {
+            intents[self.shard_index(shards, key)].results.push(result.clone());
+        }
         let is_within_limit = intents.iter().all(|intent| codec::size(intent) <= MAX_INTENT_BYTES);
         if is_within_limit { Ok(intents) } else { Err(AbortReason::TooLarge) }
+    }
+
+    /// Returns the position of the key's shard in the sorted `shards`.
+    pub(super) fn shard_index(&self, shards: &[ShardId], key: &[u8]) -> usize {
+        shards.binary_search(&self.group.map().shard_of(key)).expect("the key's shard is listed")
     }
 
     /// Returns a prepared transaction whose locks conflict with `body`. `shards` are the shards of

@@ -16,6 +16,8 @@ use crate::{
 const MAX_RESULT_BYTES: usize = 2 << 20;
 /// The maximum number of entries in a list for recovery or for operators.
 const MAX_LISTED: usize = 32;
+/// The maximum number of prepared transactions that are listed for operators.
+const MAX_LISTED_TXNS: usize = 1024;
 
 impl Participant {
     /// Reads `keys`, ignoring the locks held by transaction `id`.
@@ -125,7 +127,7 @@ impl Participant {
     }
 
     pub(crate) fn prepared_txns(&self) -> Vec<PreparedTxn> {
-        let ids = self.prepared().into_iter().take(MAX_OPERATIONS);
+        let ids = self.prepared().into_iter().take(MAX_LISTED_TXNS);
         let pending = ids.filter_map(|id| {
             let intents: Vec<&Intent> = self.intents(id).collect();
             let first = intents.first()?;

@@ -1,7 +1,10 @@
 //! The scheduler's lock queues: admits requests through a [`lockmgr::Table`] and tracks prepared
 //! transactions.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use lockmgr::{
@@ -15,7 +18,7 @@ use shardkv::ShardId;
 use super::{
     ABANDON_TIMEOUT, LOCK_LEASE, MAX_ABANDON_TIMEOUT, MAX_CHECK_INTERVAL, MAX_IDLE_CHECK_INTERVAL,
     MAX_LISTED_WAITERS, MAX_QUEUED_BYTES, MIN_CHECK_INTERVAL, PROPOSAL_TIMEOUT, QUEUE_TIMEOUT,
-    QueuedRequest, RequestKind, StuckTxn, TrackedTxn, TxnScheduler,
+    QUEUED_LOCK_BYTES, QueuedRequest, RequestKind, StuckTxn, TrackedTxn, TxnScheduler,
 };
 use crate::{MiniTransaction, Participant, TxnId, TxnStart};
 
@@ -45,6 +48,11 @@ pub(super) fn merge_specs<'a>(
     specs.sort_unstable_by(|a, b| a.name.cmp(&b.name).then(b.mode.cmp(&a.mode)));
     specs.dedup_by(|weaker, strongest| weaker.name == strongest.name);
     specs
+}
+
+/// Returns what a request counts towards [`MAX_QUEUED_BYTES`].
+fn queued_size(request: &Bytes, specs: &[LockSpec]) -> usize {
+    request.len() + specs.len() * QUEUED_LOCK_BYTES
 }
 
 impl TxnScheduler {
@@ -99,7 +107,7 @@ impl TxnScheduler {
     fn dequeue(&mut self, request_id: LockRequestId) -> Option<QueuedRequest> {
         let request = self.queued.swap_remove(&request_id)?;
         self.queued_by_txn.swap_remove(&request.id);
-        self.queued_bytes -= request.bytes.len();
+        self.queued_bytes -= queued_size(&request.bytes, &request.specs);
         Some(request)
     }
 
@@ -213,14 +221,15 @@ impl TxnScheduler {
             self.step_table(Some(LockCommand::Close(lock_owner(id))));
             (request_id, reply) = self.acquire(id, start.timestamp, specs.clone());
         }
+        let size = queued_size(&bytes, &specs);
         match reply {
-            Reply::Waiting if self.queued_bytes + bytes.len() > MAX_QUEUED_BYTES => {
+            Reply::Waiting if self.queued_bytes + size > MAX_QUEUED_BYTES => {
                 self.step_table(Some(LockCommand::Close(lock_owner(id))));
                 self.reject(responder);
                 None
             }
             Reply::Waiting => {
-                self.queued_bytes += bytes.len();
+                self.queued_bytes += size;
                 self.queued_by_txn.insert(id, request_id);
                 self.queued.insert(request_id, QueuedRequest { id, responder, bytes, specs, kind });
                 None
@@ -285,8 +294,8 @@ impl TxnScheduler {
         let state = self.table.state();
         let mut edges = Vec::new();
         for (request_id, request) in self.queued.iter().take(MAX_LISTED_WAITERS) {
-            for edge in state.edges_of(*request_id).iter().filter(|edge| edge.is_holder) {
-                let Owner { client, nonce, number } = edge.blocker;
+            let held = state.edges_of(*request_id).into_iter().filter(|edge| edge.is_holder);
+            for Owner { client, nonce, number } in BTreeSet::from_iter(held.map(|it| it.blocker)) {
                 let client = ClientId { number: client, nonce };
                 edges.push((TxnId { client, seq: SeqNum(number) }, request.id));
             }

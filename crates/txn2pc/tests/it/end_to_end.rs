@@ -207,7 +207,7 @@ async fn failed_transaction_leaves_no_writes_or_locks() {
     let failed = client.txn(MiniTransaction { compares: Vec::new(), ops }).await;
     assert_eq!(failed, Err(Error::Aborted(AbortReason::NotANumber(b("a")))));
     assert_eq!(client.txn(MiniTransaction::default()).await, Err(Error::TooLarge));
-    let many = (0..1025).map(|number| (b(&format!("k{number}")), Op::Get));
+    let many = (0..=txn2pc::MAX_OPERATIONS).map(|number| (b(&format!("k{number}")), Op::Get));
     assert_eq!(
         client.txn(MiniTransaction { compares: Vec::new(), ops: many.collect() }).await,
         Err(Error::TooLarge)

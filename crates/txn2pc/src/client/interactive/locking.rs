@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
-use super::{Inner, PREEMPTED, Txn, TxnState, is_unchanged, single_read};
+use super::{Inner, PREEMPTED, Txn, TxnState, is_unchanged, read_set::read_size};
 use crate::{
-    Error, Query, QueryResult, ReadResult, ShardId, ShardReply, ShardRequest, TxnId,
+    Error, Query, QueryResult, ShardId, ShardReply, ShardRequest, TxnId,
     client::{lock, spawn},
 };
 
@@ -31,10 +31,13 @@ impl Txn {
         self.read(key.into(), true).await
     }
 
-    /// Reads a key and locks it at its group's leader.
-    pub(super) async fn fetch_for_update(&self, key: &Bytes) -> Result<ReadResult, Error> {
+    /// Asks the leader of the group that serves `shards` to lock and read `keys`.
+    pub(super) async fn request_for_update(
+        &self,
+        shards: &[ShardId],
+        keys: &[Bytes],
+    ) -> Result<ShardReply, Error> {
         let client = &self.inner.client;
-        let shard = client.map().await?.shard_of(key);
         let existing = self.state().id;
         let opened = match existing {
             Some(id) => id,
@@ -43,7 +46,7 @@ impl Txn {
         let id = {
             let mut state = self.state();
             let id = if state.is_finished { None } else { Some(*state.id.get_or_insert(opened)) };
-            state.locked_shards.insert(shard);
+            state.locked_shards.extend(shards);
             id
         };
         if existing.is_none() && id != Some(opened) {
@@ -52,8 +55,8 @@ impl Txn {
         }
         let (id, inner) = (id.ok_or(PREEMPTED)?, &self.inner);
         let read = || {
-            let query = Query::ReadForUpdate(id, inner.start(), vec![key.clone()]);
-            inner.request(ShardRequest::Query(vec![shard], query))
+            let query = Query::ReadForUpdate(id, inner.start(), keys.to_vec());
+            inner.request(ShardRequest::Query(shards.to_vec(), query))
         };
         let clock_check = inner.clock_check.lock().await;
         let start = inner.start();
@@ -61,12 +64,12 @@ impl Txn {
             let reply = read().await?;
             if !matches!(reply, ShardReply::QueryResult(QueryResult::ClockBehind(_))) {
                 lock(&inner.start).should_check = false;
-                return single_read(reply);
+                return Ok(reply);
             }
             *lock(&inner.start) = client.corrected(start).timestamp.into();
         }
         drop(clock_check);
-        single_read(read().await?)
+        read().await
     }
 }
 
@@ -75,16 +78,14 @@ impl Inner {
     /// whether any value has changed; the read set then holds the new ones.
     pub(super) fn relock(&self) -> BoxFuture<'_, Result<bool, Error>> {
         Box::pin(async move {
-            let (id, shards, keys) = {
+            let (id, keys) = {
                 let mut state = lock(&self.state);
                 let has_waited = std::mem::take(&mut state.has_waited_with_locks);
                 let Some(id) = state.id.filter(|_| has_waited) else { return Ok(false) };
-                (id, Vec::from_iter(state.locked_shards.clone()), state.locked_keys.clone())
+                (id, Vec::from_iter(state.locked_keys.clone()))
             };
-            let (map, sent_at) = (self.client.map().await?, Instant::now());
-            let relock_in_group = async |shards: Vec<ShardId>| {
-                let keys = keys.iter().filter(|key| shards.contains(&map.shard_of(key)));
-                let keys = Vec::from_iter(keys.cloned());
+            let (groups, sent_at) = (self.keys_by_group(&keys).await?, Instant::now());
+            let relock_in_group = async |(shards, keys): (Vec<ShardId>, Vec<Bytes>)| {
                 let query = Query::ReadForUpdate(id, self.start(), keys.clone());
                 match self.request(ShardRequest::Query(shards, query)).await {
                     Ok(ShardReply::QueryResult(QueryResult::Read(reads))) => {
@@ -94,7 +95,6 @@ impl Inner {
                     _ => Vec::new(),
                 }
             };
-            let groups = self.client.store.group_by_owner(&shards);
             let fresh = join_all(groups.into_iter().map(relock_in_group)).await;
             let (mut state, mut has_changed) = (lock(&self.state), false);
             state.has_waited_with_locks = sent_at.elapsed() > LOCK_WAIT_THRESHOLD;
@@ -118,11 +118,13 @@ impl Inner {
             return client.store.close_request(id); // The locks expire with their lease.
         }
         spawn(Box::pin(async move {
-            for shard in locked_shards {
-                // An empty key list releases the locks. If that fails, they expire with their
-                // lease.
-                let request =
-                    ShardRequest::Query(vec![shard], Query::ReadForUpdate(id, start, Vec::new()));
+            for shards in client.store.group_by_owner(&Vec::from_iter(locked_shards)) {
+                // An empty key list releases the locks in the whole group. If that fails, they expire
+                // with their lease.
+                let request = ShardRequest::Query(
+                    vec![shards[0]],
+                    Query::ReadForUpdate(id, start, Vec::new()),
+                );
                 let _ = client.request(request).await;
             }
             client.store.close_request(id);
@@ -131,16 +133,25 @@ impl Inner {
 }
 
 impl TxnState {
-    /// Records that `key` was locked by a read that took `elapsed`.
-    pub(super) fn note_lock(&mut self, key: &Bytes, elapsed: Duration) {
+    /// Records that `keys` were locked by a read that took `elapsed`.
+    pub(super) fn note_locks(&mut self, keys: Vec<Bytes>, elapsed: Duration) {
         self.has_waited_with_locks |= !self.locked_keys.is_empty() && elapsed > LOCK_WAIT_THRESHOLD;
-        self.locked_keys.insert(key.clone());
+        self.locked_keys.extend(keys);
     }
 
     /// Returns the state with which a new attempt keeps the locks and their values.
     pub(super) fn into_locks(self) -> Self {
         let Self { id, locked_shards, locked_keys, mut read_set, has_waited_with_locks, .. } = self;
         read_set.retain(|key, _| locked_keys.contains(key));
-        Self { id, locked_shards, locked_keys, read_set, has_waited_with_locks, ..Self::default() }
+        let read_bytes = read_set.iter().map(read_size).sum();
+        Self {
+            id,
+            locked_shards,
+            locked_keys,
+            read_set,
+            read_bytes,
+            has_waited_with_locks,
+            ..Self::default()
+        }
     }
 }

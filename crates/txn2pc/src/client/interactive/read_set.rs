@@ -1,0 +1,144 @@
+//! Reads keys into a transaction's read set, with one request for each group.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, try_join_all};
+use tokio::time::Instant;
+
+use super::{PREEMPTED, Txn, TxnState, check_read_size, is_unchanged};
+use crate::{
+    Error, MAX_OPERATIONS, Query, QueryResult, ReadResult, ShardId, ShardReply, ShardRequest,
+};
+
+/// The maximum size of the keys and values that one transaction reads.
+const MAX_READ_SET_BYTES: usize = 8 << 20;
+
+/// How a key is read, and what happens to an earlier read of it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadKind {
+    /// Linearizable, and with a version. An earlier read stays.
+    Plain,
+    /// Like `Plain`, but it replaces the earlier read, and fails if that is outdated.
+    Repeated,
+    /// Locks the key, and fails if an earlier read is outdated.
+    Locking,
+}
+
+impl Txn {
+    /// Reads `keys` through the read set, so that repeated reads return the same values.
+    pub(super) async fn read_cached(
+        &self,
+        keys: &[Bytes],
+        for_update: bool,
+    ) -> Result<Vec<ReadResult>, Error> {
+        let missing = {
+            let state = self.state();
+            let is_missing = |key: &&Bytes| match for_update {
+                true => !state.locked_keys.contains(*key),
+                false => !state.read_set.contains_key(*key),
+            };
+            BTreeSet::from_iter(keys.iter().filter(is_missing).cloned())
+        };
+        let kind = if for_update { ReadKind::Locking } else { ReadKind::Plain };
+        self.fetch(&Vec::from_iter(missing), kind).await?;
+        self.state().cached(keys)
+    }
+
+    /// [Repeats](ReadKind::Repeated) the selected reads.
+    pub(super) async fn read_again_if(
+        &self,
+        is_selected: impl Fn(&ReadResult) -> bool,
+    ) -> Result<(), Error> {
+        let selected = |(key, read): (&Bytes, &ReadResult)| is_selected(read).then(|| key.clone());
+        let keys = Vec::from_iter(self.state().read_set.iter().filter_map(selected));
+        self.fetch(&keys, ReadKind::Repeated).await
+    }
+
+    /// Reads `keys` from their groups into the read set.
+    pub(super) fn fetch<'a>(
+        &'a self,
+        keys: &'a [Bytes],
+        kind: ReadKind,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            if keys.is_empty() {
+                return Ok(());
+            }
+            check_read_size(keys.iter())?;
+            let groups = self.inner.keys_by_group(keys).await?.into_iter();
+            let fetches = groups.map(|(shards, keys)| self.fetch_from_group(shards, keys, kind));
+            try_join_all(fetches).await.map(drop)
+        })
+    }
+
+    async fn fetch_from_group(
+        &self,
+        shards: Vec<ShardId>,
+        keys: Vec<Bytes>,
+        kind: ReadKind,
+    ) -> Result<(), Error> {
+        let sent_at = Instant::now();
+        let reply = match kind {
+            ReadKind::Locking => self.request_for_update(&shards, &keys).await?,
+            _ => self.inner.request(ShardRequest::Query(shards, Query::Read(keys.clone()))).await?,
+        };
+        match reply {
+            ShardReply::QueryResult(QueryResult::Read(reads)) if reads.len() == keys.len() => {
+                let mut state = self.state();
+                keys.iter().zip(reads).try_for_each(|(key, read)| state.record(key, read, kind))?;
+                if kind == ReadKind::Locking {
+                    state.note_locks(keys, sent_at.elapsed());
+                }
+                Ok(())
+            }
+            // One half at a time, because a leader queues only one request of a transaction.
+            ShardReply::QueryResult(QueryResult::TooLarge) | ShardReply::Split
+                if keys.len() > 1 =>
+            {
+                let (first, second) = keys.split_at(keys.len() / 2);
+                self.fetch(first, kind).await?;
+                self.fetch(second, kind).await
+            }
+            // A later attempt locks the keys, and so queues with their writers.
+            ShardReply::QueryResult(QueryResult::Blocked(_)) => {
+                self.state().is_stale = true;
+                Err(PREEMPTED)
+            }
+            _ => Err(Error::Store(shardkv::Error::Malformed)),
+        }
+    }
+}
+
+impl TxnState {
+    /// Returns the reads of `keys`, which are fetched. Fails if the transaction has ended since.
+    pub(super) fn cached(&self, keys: &[Bytes]) -> Result<Vec<ReadResult>, Error> {
+        keys.iter().map(|key| self.read_set.get(key).cloned().ok_or(PREEMPTED)).collect()
+    }
+
+    fn record(&mut self, key: &Bytes, fresh: ReadResult, kind: ReadKind) -> Result<(), Error> {
+        match self.read_set.get_mut(key) {
+            // The commit would fail.
+            Some(read) if kind != ReadKind::Plain && !is_unchanged(read, &fresh) => {
+                self.is_stale = true;
+                return Err(PREEMPTED);
+            }
+            Some(read) if kind == ReadKind::Repeated => *read = fresh,
+            Some(_) => {}
+            None => {
+                let bytes = self.read_bytes + read_size((key, &fresh));
+                if bytes > MAX_READ_SET_BYTES || self.read_set.len() == MAX_OPERATIONS {
+                    return Err(Error::TooLarge);
+                }
+                self.read_bytes = bytes;
+                self.read_set.insert(key.clone(), fresh);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the size of a key and its value.
+pub(super) fn read_size((key, read): (&Bytes, &ReadResult)) -> usize {
+    key.len() + read.value.as_ref().map_or(0, Bytes::len)
+}
