@@ -260,7 +260,10 @@ mod tests {
     fn flags_select_rows_and_only_whole_tables_of_long_rounds_are_written() -> Result<()> {
         assert_eq!(parse("all --write")?.len(), TOPICS.len());
         let peers = parse("peers --write --duration 9s")?;
-        assert_eq!(Vec::from_iter(peers.iter().map(|it| it.topic.name)), ["etcd", "postgres"]);
+        assert_eq!(
+            Vec::from_iter(peers.iter().map(|it| it.topic.name)),
+            ["etcd", "postgres", "redis"]
+        );
         assert_eq!(plan("txn --clients 8 --rounds 1")?.cases.len(), 2);
         assert_eq!(plan("postgres --clients 64")?.cases.len(), 2);
         for flags in ["--writers 3", "--size", "--only x", "--rounds 0"] {

@@ -66,6 +66,25 @@ pub(super) const TOPICS: &[Topic] = &[
         ratios: RATE,
     },
     Topic {
+        name: "redis",
+        program: PEERS,
+        sides: &[
+            ("rust-client", "--side synod --groups 1"),
+            ("redis-port", "--side redis-port"),
+            ("redis", "--side redis"),
+        ],
+        grids: &[
+            "--workload put,get --keys 100000 --pipeline 1 --nodes 1 --clients 64 --size 256B \
+             --warmup 0.5s --duration 5s --rounds 3",
+            "--workload put,get --keys 100000 --pipeline 16 --nodes 1 --clients 64 --size 256B \
+             --warmup 0.5s --duration 5s --rounds 3 --without rust-client",
+            "--workload incr,script --keys 1,100000 --pipeline 1 --nodes 3 --clients 51 --size 256B \
+             --warmup 0.5s --duration 5s --rounds 3 --without rust-client",
+        ],
+        columns: RATE,
+        ratios: RATE,
+    },
+    Topic {
         name: "txn",
         program: None,
         sides: &[

@@ -1,17 +1,18 @@
-//! One workload of `synod bench`, on a cluster of `synod start`, on etcd or on PostgreSQL.
+//! One workload on a cluster of `synod start`, on etcd, PostgreSQL or Redis.
 //!
 //! A measurement starts the servers in a new directory, warms up, and measures.
 
 mod etcd;
 mod grpc;
 mod postgres;
+mod redis;
 
 use std::{path::Path, process::Command};
 
 use anyhow::{Result, bail};
 use peers::{flag, servers};
 use serde_json::Value;
-use testbed::{REPLICAS, Topology, cluster};
+use testbed::{REPLICAS, Testbed, Topology, cluster};
 
 /// The client of etcd uses the same allocator as that of Synod.
 #[global_allocator]
@@ -22,16 +23,24 @@ fn main() -> Result<()> {
         "synod" => measure_synod(dir).await,
         "etcd" => etcd::measure(dir).await,
         "postgres" => postgres::measure(dir).await,
-        _ => bail!("--side takes synod, etcd or postgres"),
+        "redis-port" => redis::measure_port(&start_synod(dir, 1).await?),
+        "redis" => redis::measure_server(dir).await,
+        _ => bail!("--side takes synod, etcd, postgres, redis-port or redis"),
     })
 }
 
-/// Starts three nodes for each of `--groups`, and runs `synod bench` against them.
-async fn measure_synod(dir: &Path) -> Result<Value> {
-    let (workload, groups): (String, u16) = (flag("--workload")?, flag("--groups")?);
+/// Starts three nodes for each group.
+async fn start_synod(dir: &Path, groups: u16) -> Result<Testbed> {
     let mut testbed = peers::testbed(Topology::Start(REPLICAS * groups), dir)?;
     cluster::start(&mut testbed.nodes, groups.into(), None).await?;
     testbed.wait_for_groups(groups.into()).await?;
+    Ok(testbed)
+}
+
+/// Runs `synod bench` against a cluster of `--groups`.
+async fn measure_synod(dir: &Path) -> Result<Value> {
+    let (workload, groups): (String, u16) = (flag("--workload")?, flag("--groups")?);
+    let testbed = start_synod(dir, groups).await?;
     let mut bench = Command::new(flag::<String>("--synod")?);
     bench.args(["bench", &workload, "--output", "json", "--addr", &testbed.nodes.client_addr()]);
     for name in ["--clients", "--size", "--keys", "--warmup", "--duration"] {

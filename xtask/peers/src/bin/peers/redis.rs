@@ -1,0 +1,98 @@
+//! `redis-benchmark` against the Redis ports of three nodes, or against one `redis-server`.
+
+use std::{
+    net::{SocketAddr, TcpStream},
+    path::Path,
+    process::Command,
+    thread,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use peers::{
+    flag,
+    servers::{self, Servers},
+};
+use serde_json::{Value, json};
+use testbed::{Testbed, cluster::wait_for};
+
+/// A rate limit with a fixed window.
+const SCRIPT: &str = "local n = redis.call('incr', KEYS[1]) \
+    if n == 1 then redis.call('expire', KEYS[1], 600) end return n";
+/// The requests of the first run, whose rate sizes the next. `redis-benchmark` takes no duration.
+const FIRST_REQUESTS: f64 = 5000.0;
+/// The random writes for each key before gets are measured. They miss 2 % of the keys.
+const FILL_FACTOR: f64 = 4.0;
+
+pub(crate) fn measure_port(testbed: &Testbed) -> Result<Value> {
+    let announced = |node| {
+        let log = testbed.nodes.log(node);
+        log.rsplit_once("Redis is at redis://")?.1.lines().next()?.parse().ok()
+    };
+    let addrs: Option<Vec<_>> = testbed.nodes.running().into_iter().map(announced).collect();
+    measure(&addrs.context("a node has no Redis port")?)
+}
+
+pub(crate) async fn measure_server(dir: &Path) -> Result<Value> {
+    let version = servers::version(Command::new("redis-server"))
+        .context("redis-server is not on the PATH: install it (Debian: redis-server)")?;
+    let addr = SocketAddr::from(([127, 0, 0, 1], servers::free_ports(1)?[0]));
+    let (mut command, mut servers) = (Command::new("redis-server"), Servers::default());
+    command.args(["--bind", "127.0.0.1", "--port", &addr.port().to_string(), "--save", ""]);
+    command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+    // A rewrite's child process would outlive the server.
+    command.args(["--auto-aof-rewrite-percentage", "0"]);
+    servers.start(command.current_dir(dir), &dir.join("redis.log"))?;
+    wait_for("redis-server", async || TcpStream::connect(addr).ok()).await?;
+    let mut report = measure(&[addr; servers::NODES])?;
+    report["version"] = format!("Redis {}", version.trim_start_matches("v=")).into();
+    Ok(report)
+}
+
+fn measure(addrs: &[SocketAddr]) -> Result<Value> {
+    let addrs = addrs.get(..flag("--nodes")?).filter(|it| !it.is_empty());
+    let (addrs, pipeline) = (addrs.context("--nodes takes 1 to 3")?, flag("--pipeline")?);
+    let (key, value) = ("key:__rand_int__", "v".repeat(peers::size()?));
+    let put = vec!["set", key, &value];
+    let command = match &flag::<String>("--workload")?[..] {
+        "put" => put,
+        "get" => {
+            run(addrs, &put, 16, FILL_FACTOR * flag::<f64>("--keys")?)?;
+            vec!["get", key]
+        }
+        "incr" => vec!["incr", key],
+        "script" => vec!["eval", SCRIPT, "1", key],
+        _ => bail!("the workloads of Redis are put, get, incr and script"),
+    };
+    let mut rate = run(addrs, &command, pipeline, FIRST_REQUESTS)?;
+    for name in ["--warmup", "--duration"] {
+        rate = run(addrs, &command, pipeline, rate * peers::duration(name)?.as_secs_f64())?;
+    }
+    Ok(json!({ "per_second": rate }))
+}
+
+/// Divides the clients and `requests` among `addrs`, and returns the rate until the last reply.
+/// `redis-benchmark` fails at the first error.
+fn run(addrs: &[SocketAddr], command: &[&str], pipeline: usize, requests: f64) -> Result<f64> {
+    let (clients, requests) = (flag::<usize>("--clients")?, requests as usize);
+    ensure!(clients >= addrs.len(), "each node needs a client");
+    let numbers = [
+        ("-c", clients / addrs.len()),
+        ("-n", requests.div_ceil(addrs.len())),
+        ("-r", flag("--keys")?),
+        ("-P", pipeline),
+    ];
+    let rate = |addr: &SocketAddr| -> Result<f64> {
+        let mut program = Command::new("redis-benchmark");
+        program.args(["--csv", "-h", &addr.ip().to_string(), "-p", &addr.port().to_string()]);
+        program.args(numbers.iter().flat_map(|(name, it)| [name.to_string(), it.to_string()]));
+        let table = servers::stdout(program.args(command))?;
+        let rate = table.lines().last().and_then(|row| row.split("\",\"").nth(1)?.parse().ok());
+        rate.with_context(|| format!("redis-benchmark has printed no rate: {table}"))
+    };
+    let slowest = thread::scope(|scope| {
+        let threads = Vec::from_iter(addrs.iter().map(|addr| scope.spawn(|| rate(addr))));
+        let mut rates = threads.into_iter().map(|it| it.join().expect("it does not panic"));
+        rates.try_fold(f64::MAX, |min, rate| rate.map(|rate| rate.min(min)))
+    })?;
+    Ok(slowest * addrs.len() as f64)
+}
