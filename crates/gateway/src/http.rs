@@ -23,6 +23,7 @@ use std::{
 
 use axum::{
     Router,
+    body::{Body, HttpBody, to_bytes},
     extract::Request,
     http::{HeaderValue, Method, StatusCode, header},
     response::{IntoResponse, Response},
@@ -35,10 +36,11 @@ use tokio::sync::Semaphore;
 
 use crate::{
     Monitor,
-    metrics::{Outcome, Protocol},
+    budget::{Account, TURN_BYTES},
+    metrics::{Outcome, Protocol, Refusal},
     monitor,
     shared::{Endpoints, Shared},
-    users::MAX_FAILED_LOGINS,
+    users::{MAX_ANONYMOUS_REQUESTS, MAX_FAILED_LOGINS},
 };
 use access::Caller;
 use error::Error;
@@ -56,6 +58,13 @@ const COMMON_HEADERS: [(&str, &str); 3] = [
 pub(crate) struct Server {
     shared: Arc<Shared>,
     routes: TowerToHyperService<Router>,
+}
+
+/// The requests of a connection that lead to its end.
+#[derive(Default)]
+struct Counts {
+    anonymous_requests: AtomicU32,
+    failed_logins: AtomicU32,
 }
 
 impl Server {
@@ -87,21 +96,44 @@ impl Server {
     }
 
     /// Answers the requests of one connection until it ends.
-    pub(crate) async fn serve(self: Arc<Self>, stream: Connection, endpoints: Endpoints) {
-        let failed_logins = AtomicU32::new(0);
-        let respond = |request| self.respond(request, endpoints, &failed_logins);
-        connection::serve(stream, &self.shared.shutdown, respond).await;
+    pub(crate) async fn serve(
+        self: Arc<Self>,
+        stream: Connection,
+        endpoints: Endpoints,
+        account: Arc<Account>,
+    ) {
+        let counts = Counts::default();
+        let respond = |request| Box::pin(self.respond(request, endpoints, &account, &counts));
+        let serve = connection::serve(stream, &account, &self.shared.shutdown, respond);
+        account.until_evicted(Box::pin(serve)).await;
     }
 
     async fn respond(
         &self,
-        request: Request,
+        mut request: Request,
         endpoints: Endpoints,
-        failed_logins: &AtomicU32,
+        account: &Arc<Account>,
+        counts: &Counts,
     ) -> Response {
         let (start, command) = (Instant::now(), command(&request));
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
-        let mut response = self.route(request, endpoints).await.into_response();
+        let admit = || Caller::admit(&self.shared, request.headers(), endpoints, account);
+        let caller = (!PROBES.contains(&request.uri().path())).then(admit).transpose();
+        let mut is_last = !matches!(caller, Ok(Some(_)))
+            && counts.anonymous_requests.fetch_add(1, Relaxed) + 1 >= MAX_ANONYMOUS_REQUESTS;
+        let mut response = match caller {
+            Ok(caller) => {
+                if let Some(caller) = caller {
+                    request.extensions_mut().insert(caller);
+                    // A request for keys waits for a permit of the store instead.
+                    account.begin_turn();
+                    account.pace(if command.is_some() { 0 } else { TURN_BYTES }).await;
+                }
+                let Ok(response) = self.routes.call(request).await;
+                charged(response, account).await
+            }
+            Err(error) => error.into_response(),
+        };
         let (status, headers) = (response.status(), response.headers_mut());
         for (name, value) in COMMON_HEADERS {
             headers.entry(name).or_insert(HeaderValue::from_static(value));
@@ -109,25 +141,29 @@ impl Server {
         if status == StatusCode::UNAUTHORIZED {
             let challenge = HeaderValue::from_static("Basic realm=\"synod\"");
             headers.insert(header::WWW_AUTHENTICATE, challenge);
-            if has_login && failed_logins.fetch_add(1, Relaxed) + 1 >= MAX_FAILED_LOGINS {
-                tracing::debug!("{} has sent too many wrong passwords", endpoints.peer);
-                headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+            if has_login {
+                self.shared.metrics.refusal(Protocol::Http, Refusal::Login, endpoints.peer);
+                is_last |= counts.failed_logins.fetch_add(1, Relaxed) + 1 >= MAX_FAILED_LOGINS;
             }
+        }
+        if is_last {
+            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if let (Some(command), Some(_)) = (command, &self.shared.store) {
             self.shared.metrics.request(Protocol::Http, command, outcome(status), start.elapsed());
         }
         response
     }
+}
 
-    async fn route(&self, mut request: Request, endpoints: Endpoints) -> Result<Response, Error> {
-        if !PROBES.contains(&request.uri().path()) {
-            let caller = Caller::admit(&self.shared, request.headers(), endpoints)?;
-            request.extensions_mut().insert(caller);
-        }
-        let Ok(response) = self.routes.call(request).await;
-        Ok(response)
+/// Counts the body of `response` until it is sent. A watch counts its own events.
+async fn charged(response: Response, account: &Arc<Account>) -> Response {
+    if response.body().size_hint().exact().is_none() {
+        return response;
     }
+    let (head, body) = response.into_parts();
+    let bytes = to_bytes(body, usize::MAX).await.expect("the body is in memory");
+    Response::from_parts(head, Body::from(account.charged(bytes)))
 }
 
 /// Returns the name under which a request is counted, if it is for keys.

@@ -10,7 +10,7 @@
 //! - **In order.** The commands of a Redis connection take effect in the order sent, also after a
 //!   timeout.
 //! - **Explicit outcomes.** An error says whether the request may have been applied.
-//! - **Bounded.** Connections, requests, unsent replies and scripts have limits.
+//! - **Bounded.** All connections share one budget of memory, and scripts have limits of their own.
 //!
 //! # Assumptions
 //!
@@ -23,19 +23,23 @@
 //!
 //! # Where to start reading
 //!
-//! `server.rs` accepts connections. For Redis, `redis/command.rs` parses a command, `redis/keyspace.rs`
+//! `server.rs` accepts connections, and `budget.rs` limits them.
+//! For Redis, `redis/command.rs` parses a command, `redis/keyspace.rs`
 //! gives it its meaning, and `redis/executor.rs` runs it in a transaction. `http.rs` has the routes
 //! of the HTTP API, and `monitor.rs` those for operators. The manuals are `docs/redis.md`,
 //! `docs/http.md` and `docs/monitoring.md`.
 
+mod budget;
 mod http;
 mod metrics;
 pub mod monitor;
+mod mutex;
 mod redis;
 mod server;
 mod shared;
 pub mod users;
 
+pub use budget::Limits;
 pub use monitor::Monitor;
 pub use server::{Config, Gateway};
 pub use shared::Store;

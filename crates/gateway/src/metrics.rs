@@ -1,15 +1,21 @@
-//! The gateway's own metrics: connections and requests.
+//! The gateway's own metrics: connections, requests and refusals.
 
 mod samples;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
 };
 
 use protocol::Histogram;
 pub use samples::{Labels, Samples};
+
+use crate::mutex::lock;
+
+/// The least time between two log lines about refusals with the same protocol and cause.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The protocol of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,9 +36,38 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
-/// The label values of [`Protocol`] and [`Outcome`], in the order of their variants.
+/// Why a client was refused, or its connection closed.
+#[derive(Clone, Copy)]
+pub(crate) enum Refusal {
+    Login,
+    Connections,
+    Memory,
+}
+
+impl Refusal {
+    pub(crate) fn explain(self) -> &'static str {
+        match self {
+            Self::Login => "failed login: there is no user with this name and password",
+            Self::Connections => "max number of clients reached: close some, or use another node",
+            Self::Memory => {
+                "the memory for connections is used up, and this one held the most: send less \
+                 before reading the replies"
+            }
+        }
+    }
+}
+
+/// The label values of [`Protocol`], [`Outcome`] and [`Refusal`], in the order of their variants.
 const PROTOCOLS: [&str; 2] = ["redis", "http"];
 const OUTCOMES: [&str; 4] = ["ok", "refused", "unavailable", "unknown"];
+const REFUSALS: [&str; 3] = ["login", "connections", "memory"];
+
+/// The refusals with one protocol and cause.
+#[derive(Default)]
+struct Refusals {
+    count: u64,
+    logged_at: Option<Instant>,
+}
 
 /// The requests with one protocol and command.
 #[derive(Default)]
@@ -41,18 +76,16 @@ struct Requests {
     durations: Histogram,
 }
 
+#[derive(Default)]
 pub(crate) struct Metrics {
     /// For each protocol, a value of which each open connection holds a clone.
     connections: [Arc<()>; PROTOCOLS.len()],
     /// Bounded, because the commands are constants of the program.
     requests: Mutex<BTreeMap<(Protocol, &'static str), Requests>>,
+    refusals: Mutex<[[Refusals; REFUSALS.len()]; PROTOCOLS.len()]>,
 }
 
 impl Metrics {
-    pub(crate) fn new() -> Self {
-        Self { connections: <_>::default(), requests: Mutex::default() }
-    }
-
     /// Counts a connection until the result is dropped.
     pub(crate) fn connection(&self, protocol: Protocol) -> impl Send + use<> {
         Arc::clone(&self.connections[protocol as usize])
@@ -66,18 +99,37 @@ impl Metrics {
         outcome: Outcome,
         duration: Duration,
     ) {
-        let mut all = self.requests();
+        let mut all = lock(&self.requests);
         let requests = all.entry((protocol, command)).or_default();
         requests.outcomes[outcome as usize] += 1;
         requests.durations.record(duration);
     }
 
+    /// Counts a refusal, and logs it at a bounded rate.
+    pub(crate) fn refusal(&self, protocol: Protocol, cause: Refusal, peer: SocketAddr) {
+        let Refusals { count, logged_at } =
+            &mut lock(&self.refusals)[protocol as usize][cause as usize];
+        *count += 1;
+        if logged_at.is_none_or(|it| it.elapsed() >= REFUSAL_LOG_INTERVAL) {
+            *logged_at = Some(Instant::now());
+            let (protocol, cause) = (PROTOCOLS[protocol as usize], cause.explain());
+            tracing::warn!("refused the {protocol} client {peer} ({count} so far): {cause}");
+        }
+    }
+
     pub(crate) fn add_to(&self, samples: &mut Samples) {
+        for (protocol, refusals) in PROTOCOLS.into_iter().zip(&*lock(&self.refusals)) {
+            for (cause, Refusals { count, .. }) in REFUSALS.into_iter().zip(refusals) {
+                let help = "Failed logins, and connections that were closed at a limit.";
+                let labels = [("protocol", protocol), ("cause", cause)];
+                samples.counter("synod_refused_clients_total", help, &labels, *count as f64);
+            }
+        }
         for (protocol, clones) in PROTOCOLS.into_iter().zip(&self.connections) {
             let (help, open) = ("Open connections to the gateway.", Arc::strong_count(clones) - 1);
             samples.gauge("synod_connections", help, &[("protocol", protocol)], open as f64);
         }
-        for (&(protocol, command), requests) in self.requests().iter() {
+        for (&(protocol, command), requests) in lock(&self.requests).iter() {
             let labels = [("protocol", PROTOCOLS[protocol as usize]), ("command", command)];
             let help = "Durations of the gateway's requests.";
             samples.histogram("synod_request_duration_seconds", help, &labels, &requests.durations);
@@ -87,9 +139,5 @@ impl Metrics {
                 samples.counter("synod_requests_total", help, &labels, count as f64);
             }
         }
-    }
-
-    fn requests(&self) -> MutexGuard<'_, BTreeMap<(Protocol, &'static str), Requests>> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

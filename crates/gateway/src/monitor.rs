@@ -132,6 +132,9 @@ async fn metrics(State(routes): State<Arc<Routes>>) -> Response {
     let monitor = Arc::clone(&routes.monitor);
     let mut samples = routes.metrics.get(async move { monitor.metrics().await }).await;
     routes.shared.metrics.add_to(&mut samples);
+    let (help, bytes) =
+        ("Use of the connections' memory budget.", routes.shared.budget.memory_bytes());
+    samples.gauge("synod_connection_memory_bytes", help, &[], bytes as f64);
     ([(header::CONTENT_TYPE, CONTENT_TYPE)], samples.into_text()).into_response()
 }
 

@@ -7,13 +7,12 @@ use net::{
     limits::{HANDSHAKE_TIMEOUT, MIN_ACCEPT_BACKOFF},
     tls::Certificates,
 };
-use rustix::process::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::AsyncWriteExt,
     net::TcpStream,
     runtime::Builder,
-    sync::{Semaphore, oneshot},
+    sync::oneshot,
     time::{sleep, timeout},
 };
 use tokio_util::{
@@ -22,15 +21,15 @@ use tokio_util::{
 };
 
 use crate::{
-    Monitor, Store, http,
+    Monitor, Store,
+    budget::{Account, Budget, Limits},
+    http,
     metrics::{Metrics, Protocol},
     redis,
     shared::{Endpoints, Shared},
     users::Users,
 };
 
-/// The maximum number of Redis connections, and also of HTTP connections.
-const MAX_CONNECTIONS: u64 = 4096;
 /// The idle time before TCP probes whether a client still exists.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// The stack of a thread for scripts, in bytes. Lua nests up to 200 calls of 9 KiB each.
@@ -54,6 +53,8 @@ pub struct Config {
     pub certificates: Option<Arc<Certificates>>,
     /// The clients that are admitted.
     pub users: Users,
+    /// The limits of their connections.
+    pub limits: Limits,
     /// The source of the probes, the metrics and the console.
     pub monitor: Arc<dyn Monitor>,
 }
@@ -72,7 +73,7 @@ impl Gateway {
     ///
     /// If the system has no thread or file descriptor left.
     pub fn start(config: Config) -> io::Result<Self> {
-        let Config { redis, http, store, certificates, users, monitor } = config;
+        let Config { redis, http, store, certificates, users, limits, monitor } = config;
         let runtime = Builder::new_current_thread()
             .enable_all()
             .thread_stack_size(SCRIPT_STACK_BYTES)
@@ -85,7 +86,9 @@ impl Gateway {
         };
         let (redis, http) = (redis.map(register).transpose()?, http.map(register).transpose()?);
         let shutdown = CancellationToken::new();
-        let shared = Shared { store, users, metrics: Metrics::new(), shutdown: shutdown.clone() };
+        let metrics = Arc::<Metrics>::default();
+        let budget = Arc::new(Budget::new(limits, Arc::clone(&metrics)));
+        let shared = Shared { store, users, metrics, budget, shutdown: shutdown.clone() };
         let acceptor = Acceptor { shared: Arc::new(shared), certificates, tasks: <_>::default() };
         let (sender, stopped) = oneshot::channel();
         thread::Builder::new().name("gateway".into()).spawn(move || {
@@ -120,8 +123,10 @@ impl Acceptor {
         let shared = &self.shared;
         let redis_server = Arc::new(redis::Server::new(Arc::clone(shared)));
         let http_server = Arc::new(http::Server::new(Arc::clone(shared), monitor));
-        let serve_redis = move |stream, ends| Arc::clone(&redis_server).serve(stream, ends);
-        let serve_http = move |stream, ends| Arc::clone(&http_server).serve(stream, ends);
+        let serve_redis =
+            move |stream, ends, account| Arc::clone(&redis_server).serve(stream, ends, account);
+        let serve_http =
+            move |stream, ends, account| Arc::clone(&http_server).serve(stream, ends, account);
         let serve = async {
             tokio::join!(
                 self.accept(redis, Protocol::Redis, serve_redis),
@@ -134,30 +139,29 @@ impl Acceptor {
         let _ = timeout(SHUTDOWN_GRACE, self.tasks.wait()).await;
     }
 
-    /// Runs `serve` in a task for each connection of `listener`.
+    /// Runs `serve` in a task for each connection of `listener`. It must end at an eviction.
     async fn accept<F: Future<Output = ()> + Send + 'static>(
         &self,
         listener: Option<tokio::net::TcpListener>,
         protocol: Protocol,
-        serve: impl Fn(Connection, Endpoints) -> F + Clone + Send + 'static,
+        serve: impl Fn(Connection, Endpoints, Arc<Account>) -> F + Clone + Send + 'static,
     ) {
         let Some(listener) = listener else { return };
-        // The node's own connections may take 3/4 of the open files, and its logs need some.
-        let share = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 10;
-        let slots = Arc::new(Semaphore::new(share.min(MAX_CONNECTIONS) as usize));
         loop {
-            let Ok((stream, _)) = listener.accept().await else {
+            let Ok((stream, peer)) = listener.accept().await else {
                 sleep(MIN_ACCEPT_BACKOFF).await;
                 continue;
             };
-            let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else { continue };
+            let account = self.shared.budget.open(protocol, peer).await;
             let open = open(stream, protocol, self.certificates.clone());
+            let open = Box::pin(timeout(HANDSHAKE_TIMEOUT, open));
             let (counted, serve) = (self.shared.metrics.connection(protocol), serve.clone());
             self.tasks.spawn(async move {
-                if let Ok(Ok((stream, endpoints))) = timeout(HANDSHAKE_TIMEOUT, open).await {
-                    serve(stream, endpoints).await;
+                if let Some(Ok(Ok((stream, endpoints)))) = account.until_evicted(open).await {
+                    serve(stream, endpoints, Arc::clone(&account)).await;
                 }
-                drop((slot, counted));
+                account.close();
+                drop(counted);
             });
         }
     }

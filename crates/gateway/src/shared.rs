@@ -1,22 +1,33 @@
 //! The state that all connections of a gateway share.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use net::Network;
-use tokio::sync::OnceCell;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt},
+    sync::OnceCell,
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 
-use crate::{metrics::Metrics, users::Users};
+use crate::{
+    budget::{Account, Budget},
+    metrics::Metrics,
+    users::Users,
+};
+
+/// How long input is discarded after a connection's last reply.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The bytes that are discarded at a time.
+const LINGER_READ_BYTES: usize = 4 << 10;
 
 /// What the Redis and the HTTP server have in common.
 pub(crate) struct Shared {
     /// `None` if the gateway only monitors.
     pub(crate) store: Option<Store>,
     pub(crate) users: Users,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) budget: Arc<Budget>,
     /// Tells connections to finish their running requests and close.
     pub(crate) shutdown: CancellationToken,
 }
@@ -47,9 +58,20 @@ impl Store {
     }
 }
 
-/// Locks `mutex`. A panic ends the process, so poisoning needs no handling.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// Discards a connection's input after its last reply. Closing with unread input would reset the
+/// connection, and a client that is still sending would not see that reply.
+pub(crate) async fn linger(
+    mut input: impl AsyncRead + Unpin,
+    account: &Account,
+    shutdown: &CancellationToken,
+) {
+    let mut buffer = vec![0; LINGER_READ_BYTES];
+    let discard = async {
+        while let Ok(count @ 1..) = input.read(&mut buffer).await {
+            account.pace(count).await;
+        }
+    };
+    shutdown.run_until_cancelled(timeout(LINGER_TIMEOUT, discard)).await;
 }
 
 /// The two addresses of a connection.

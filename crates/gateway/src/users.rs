@@ -31,6 +31,8 @@ use subtle::ConstantTimeEq;
 
 /// The number of wrong passwords after which a connection is closed.
 pub(crate) const MAX_FAILED_LOGINS: u32 = 5;
+/// The number of requests without a login after which a connection is closed.
+pub(crate) const MAX_ANONYMOUS_REQUESTS: u32 = 32;
 /// How often the file is read.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The random bytes in a password.
@@ -210,6 +212,16 @@ impl Users {
         bool::from(password_sha256.ct_eq(&login.password_sha256)).then(|| {
             Arc::new(Permissions { role: *role, prefixes: prefixes.clone(), scripts: *scripts })
         })
+    }
+
+    /// Returns the name of a client's user, or `None` if it is not admitted. Where no login is needed,
+    /// all clients have the empty name.
+    pub(crate) fn name<'a>(&self, login: Option<&'a Login>) -> Option<&'a str> {
+        if self.is_open() {
+            Some("")
+        } else {
+            self.permissions(login).and(login).map(|it| &*it.name)
+        }
     }
 
     /// Keeps the users equal to the file. Returns at once if there is none.

@@ -10,7 +10,7 @@ use std::{
 
 use clap::Args;
 use cluster::DEFAULT_ADDR;
-use gateway::{Config, Gateway, Monitor, Store, users::Users};
+use gateway::{Config, Gateway, Limits, Monitor, Store, users::Users};
 use net::{Addr, HostPort};
 use wal::OpenError;
 
@@ -166,7 +166,9 @@ impl Ports {
         }
         let store = store.map(|addrs| Store::new(security::network(), addrs));
         let monitor = Arc::new(monitor);
-        Ok(Some(Gateway::start(Config { redis, http, store, certificates, users, monitor })?))
+        let limits = Limits::default();
+        let config = Config { redis, http, store, certificates, users, limits, monitor };
+        Ok(Some(Gateway::start(config)?))
     }
 }
 

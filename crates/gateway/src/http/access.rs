@@ -12,6 +12,7 @@ use datastore::MAX_KEY;
 
 use super::error::Error;
 use crate::{
+    budget::Account,
     shared::{Endpoints, Shared},
     users::{Login, Permissions, Role},
 };
@@ -20,15 +21,18 @@ use crate::{
 #[derive(Clone)]
 pub(super) struct Caller {
     pub(super) shared: Arc<Shared>,
+    pub(super) account: Arc<Account>,
     login: Option<Login>,
 }
 
 impl Caller {
-    /// Admits a request, unless it comes from a foreign web page or lacks a needed login.
+    /// Admits a request, unless it comes from a foreign web page, lacks a needed login, or finds the
+    /// port full.
     pub(super) fn admit(
         shared: &Arc<Shared>,
         headers: &HeaderMap,
         endpoints: Endpoints,
+        account: &Arc<Account>,
     ) -> Result<Self, Error> {
         let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         let (host, origin) = (text("host"), text("origin"));
@@ -51,8 +55,13 @@ impl Caller {
                  the server --users",
             ));
         }
-        let caller = Self { shared: Arc::clone(shared), login: login(headers) };
+        let caller = Self {
+            shared: Arc::clone(shared),
+            account: Arc::clone(account),
+            login: login(headers),
+        };
         caller.permissions()?;
+        account.set_user(shared.users.name(caller.login.as_ref())).map_err(Error::unavailable)?;
         Ok(caller)
     }
 

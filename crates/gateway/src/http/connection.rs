@@ -10,32 +10,28 @@ use futures_util::FutureExt;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use net::Connection;
-use tokio::{
-    io,
-    time::{Instant, sleep_until, timeout},
-};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::{
     io::{InspectReader, InspectWriter},
     sync::CancellationToken,
 };
 
-use crate::shared::lock;
+use crate::{budget::Account, mutex::lock, shared::linger};
 
 /// The maximum size of a request's first line and headers.
 const MAX_HEADER_BYTES: usize = 16 << 10;
 /// The size of hyper's read buffer, and the unsent bytes at which a watch waits.
-const MAX_BUFFER_BYTES: usize = 64 << 10;
+const MAX_BUFFER_BYTES: usize = MAX_HEADER_BYTES;
 /// The time from a request's first byte, or from connecting, to the end of the headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client may neither send a request nor read. It exceeds the 60 s for which load
 /// balancers keep a connection, so that they do not send into one that is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// How long input is discarded after the last reply.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers each request on `stream` with `respond`. After `shutdown`, finishes the running one.
 pub(super) async fn serve<F: Future<Output = Response>>(
     mut stream: Connection,
+    account: &Account,
     shutdown: &CancellationToken,
     respond: impl Fn(Request) -> F,
 ) {
@@ -52,6 +48,8 @@ pub(super) async fn serve<F: Future<Output = Response>>(
         let timed = InspectWriter::new(timed, |_: &[u8]| timer.on_write());
         let connection = http1::Builder::new()
             .max_header_size(MAX_HEADER_BYTES)
+            // A client may close its sending side, and still wait for the reply.
+            .half_close(true)
             .max_buf_size(MAX_BUFFER_BYTES)
             // Otherwise a reply may be copied into a buffer that never shrinks.
             .writev(true)
@@ -66,10 +64,7 @@ pub(super) async fn serve<F: Future<Output = Response>>(
             }
         }
     }
-    // Closing with unread input resets the connection. A client that is still sending an oversized
-    // request would then not see the error.
-    let discard = async { io::copy(&mut stream, &mut io::sink()).await };
-    shutdown.run_until_cancelled(timeout(LINGER_TIMEOUT, discard)).await;
+    linger(stream, account, shutdown).await;
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -10,8 +10,11 @@ use serde_json::{Value, json};
 use txn2pc::{AbortReason, TxnHandle};
 
 use super::json::Data;
+use crate::budget::Busy;
 
 /// A status with a JSON object, whose field `error` is one sentence.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .body["error"].as_str().unwrap_or_default())]
 pub(super) struct Error {
     status: StatusCode,
     pub(super) body: Value,
@@ -84,6 +87,12 @@ impl From<txn2pc::Error> for Error {
             TooLarge => Self::new(StatusCode::PAYLOAD_TOO_LARGE, error),
             Store(error) => error.into(),
         }
+    }
+}
+
+impl From<Busy> for Error {
+    fn from(busy: Busy) -> Self {
+        Self::unavailable(busy)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reads the parts of a request. axum's extractors would demand UTF-8, and have no deadline.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     body::{Body, HttpBody},
@@ -13,12 +13,17 @@ use percent_encoding::percent_decode_str;
 use tokio::time::timeout;
 
 use super::error::Error;
+use crate::budget::Account;
 
 /// The time within which a body must arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Reads a body of at most `max_bytes`.
-pub(super) async fn body(body: Body, max_bytes: usize) -> Result<Bytes, Error> {
+/// Reads a body of at most `max_bytes`, and charges `account` for it.
+pub(super) async fn body(
+    body: Body,
+    max_bytes: usize,
+    account: &Arc<Account>,
+) -> Result<Bytes, Error> {
     let too_large = || {
         let message = format!("not applied: the body may have at most {max_bytes} bytes");
         Error::new(StatusCode::PAYLOAD_TOO_LARGE, message)
@@ -28,7 +33,9 @@ pub(super) async fn body(body: Body, max_bytes: usize) -> Result<Bytes, Error> {
     }
     let read = async {
         // Each chunk is copied: a list of tiny chunks would be much larger than their content.
-        let capacity = body.size_hint().exact().map_or(max_bytes, |bytes| bytes as usize);
+        let capacity = body.size_hint().lower() as usize;
+        let mut charge = account.charge(capacity);
+        account.pace(0).await;
         let (mut chunks, mut all) = (body.into_data_stream(), Vec::with_capacity(capacity));
         while let Some(chunk) = chunks.next().await {
             let chunk =
@@ -37,8 +44,11 @@ pub(super) async fn body(body: Body, max_bytes: usize) -> Result<Bytes, Error> {
                 return Err(too_large());
             }
             all.extend_from_slice(&chunk);
+            charge.set(all.capacity());
+            account.pace(chunk.len()).await;
         }
-        Ok(all.into())
+        drop(charge);
+        Ok(account.charged(all.into_boxed_slice().into()))
     };
     timeout(BODY_TIMEOUT, read).await.unwrap_or_else(|_| {
         let message = format!("not applied: the body did not arrive within {BODY_TIMEOUT:?}");

@@ -88,7 +88,7 @@ pub(super) fn entry(
 
 /// Returns a reply that may be large. It is copied, because the buffer in which it has grown can
 /// have twice its size, and a client that does not read would hold on to that.
-pub(super) fn reply(object: &Value) -> Response {
+pub(super) fn reply(object: impl fmt::Display) -> Response {
     let body = Bytes::copy_from_slice(object.to_string().as_bytes());
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use txn2pc::{AbortReason, Compare, Op, OpResult, ReadResult};
 
 use super::{access::Caller, error::Error, input, json};
-use crate::users::Role;
+use crate::{budget::detached, users::Role};
 
 /// The default and maximum number of keys in a page.
 const MAX_LIMIT: u64 = 1000;
@@ -32,6 +32,7 @@ pub(super) async fn get(
 ) -> Result<Response, Error> {
     let (key, []) = (input::path_argument(&uri), input::query(&uri, [])?);
     caller.check(Role::Read, &key)?;
+    let _permit = caller.account.store_permit(1, key.len()).await?;
     let read = caller.client().await?.transactions().get_many(vec![key.clone()]).await?.pop();
     let Some(ReadResult { value: Some(value), version, deadline }) = read else {
         return Err(Error::new(StatusCode::NOT_FOUND, "the key does not exist"));
@@ -59,7 +60,7 @@ pub(super) async fn put(
     let (key, [ttl]) = (input::path_argument(&uri), input::query(&uri, ["ttl"])?);
     caller.check(Role::Write, &key)?;
     let expiry = ttl.map_or(Ok(Expiry::Never), |ttl| input::ttl(&ttl))?;
-    let mut ops = vec![Op::Put(input::body(body, MAX_VALUE).await?)];
+    let mut ops = vec![Op::Put(input::body(body, MAX_VALUE, &caller.account).await?)];
     ops.extend((expiry != Expiry::Never).then_some(Op::Expire(expiry)));
     let [OpResult::Written(version), ..] = write(&caller, &key, &headers, ops).await?[..] else {
         return Err(datastore::Error::OutcomeUnknown.into());
@@ -73,7 +74,6 @@ pub(super) async fn delete(
     headers: HeaderMap,
 ) -> Result<Json<Value>, Error> {
     let (key, []) = (input::path_argument(&uri), input::query(&uri, [])?);
-    caller.check(Role::Write, &key)?;
     let results = write(&caller, &key, &headers, vec![Op::Delete]).await?;
     Ok(Json(json!({"key": json::Data(key), "deleted": results == [OpResult::Deleted(true)]})))
 }
@@ -98,8 +98,12 @@ async fn write(
         }
         compares.push(Compare::Absent);
     }
-    let client = caller.client().await?.transactions();
-    client.update(key.clone(), compares, ops).await?.map_err(precondition_failed)
+    let (client, key) = (caller.client().await?.transactions().clone(), key.clone());
+    let permit = caller.account.store_permit(1, ops.iter().map(Op::size).sum()).await?;
+    // The user may have been restricted while the body arrived.
+    caller.check(Role::Write, &key)?;
+    let update = async move { client.update(key, compares, ops).await };
+    detached(permit, update).await?.map_err(precondition_failed)
 }
 
 fn precondition_failed(reason: AbortReason) -> Error {
@@ -142,6 +146,7 @@ pub(super) async fn list(
         range.start = range.start.max(KeyRange::single(after).end.unwrap_or_default());
     }
     let scan = Scan { range, limit: limit as usize, projection };
+    let _permit = caller.account.store_permit(scan.limit, 0).await?;
     let page = timeout(LIST_TIMEOUT, read_page(caller.client().await?, scan)).await;
     let page = page.map_err(|_| Error::unavailable("the keys stay locked: try again"))??;
     let next = page.next.and(page.entries.last()).map(|(last, _)| {
@@ -151,7 +156,7 @@ pub(super) async fn list(
     let entries = page.entries.into_iter().map(|(key, Entry { value, version, deadline })| {
         json::entry(key, (!is_keys_only).then_some(value), Some(version), deadline)
     });
-    Ok(json::reply(&json!({"entries": Value::from_iter(entries), "next": next})))
+    Ok(json::reply(json!({"entries": Value::from_iter(entries), "next": next})))
 }
 
 /// Reads a page that is empty only at the end of the range, so that its last key can be the cursor.

@@ -1,7 +1,5 @@
 //! `/v1/txn`: runs a minitransaction, and finds the outcome of one that has timed out.
 
-use std::{fmt, marker::PhantomData};
-
 use axum::{
     Extension, Json,
     body::Body,
@@ -9,12 +7,9 @@ use axum::{
     response::Response,
 };
 use bytes::Bytes;
-use serde::{
-    Deserialize, Deserializer,
-    de::{self, SeqAccess, Visitor},
-};
+use serde::Deserialize;
 use serde_json::{Value, json};
-use txn2pc::{Compare, GlobalTxnStatus, MAX_OPERATIONS, MiniTransaction, Op, OpResult, TxnHandle};
+use txn2pc::{Compare, GlobalTxnStatus, MiniTransaction, Op, OpResult, TxnHandle};
 
 use super::{
     access::Caller,
@@ -22,10 +17,12 @@ use super::{
     input,
     json::{Data, entry, reply},
 };
-use crate::users::Role;
+use crate::{budget::detached, users::Role};
 
 /// The maximum size of a request's body.
 const MAX_BODY_BYTES: usize = 2 << 20;
+/// About the length of the shortest step in a body, in bytes.
+const STEP_BYTES: usize = 12;
 /// The total size of the values in a reply. The store limits only those of each group.
 const MAX_READ_BYTES: usize = 2 << 20;
 /// The length at which the parser's message is cut, because it can quote the whole body.
@@ -34,15 +31,24 @@ const MAX_MESSAGE_CHARS: usize = 200;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `if` and `then`")]
 struct Transaction {
-    #[serde(default, rename = "if", deserialize_with = "bounded")]
+    #[serde(default, rename = "if")]
     conditions: Vec<Condition>,
-    #[serde(default, rename = "then", deserialize_with = "bounded")]
+    #[serde(default, rename = "then")]
     steps: Vec<Step>,
 }
 
+// Each item is checked as soon as it is read. A body full of `{}` would otherwise take 200 MiB.
+#[derive(Deserialize)]
+#[serde(try_from = "ConditionFields")]
+struct Condition(Bytes, Compare);
+
+#[derive(Deserialize)]
+#[serde(try_from = "StepFields")]
+struct Step(Bytes, Op);
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a condition")]
-struct Condition {
+struct ConditionFields {
     key: Data,
     version: Option<String>,
     value: Option<Data>,
@@ -51,7 +57,7 @@ struct Condition {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a step")]
-struct Step {
+struct StepFields {
     get: Option<Data>,
     put: Option<Data>,
     append: Option<Data>,
@@ -65,22 +71,26 @@ struct Step {
     ttl: Option<String>,
 }
 
-impl Condition {
-    fn parse(self) -> Result<(Bytes, Compare), Error> {
-        let compare = match (self.version, self.value, self.exists) {
+impl TryFrom<ConditionFields> for Condition {
+    type Error = Error;
+
+    fn try_from(fields: ConditionFields) -> Result<Self, Error> {
+        let compare = match (fields.version, fields.value, fields.exists) {
             (Some(version), None, None) => Compare::Version(input::version(version.as_bytes())?),
             (None, Some(Data(value)), None) => Compare::Value(value),
             (None, None, Some(true)) => Compare::Exists,
             (None, None, Some(false)) => Compare::Absent,
             _ => return Err(Error::bad_request("a condition has one of version, value, exists")),
         };
-        Ok((self.key.0, compare))
+        Ok(Self(fields.key.0, compare))
     }
 }
 
-impl Step {
-    fn parse(self) -> Result<(Bytes, Op), Error> {
-        let Self { get, put, append, delete, add, expire, value, by, min, max, ttl } = self;
+impl TryFrom<StepFields> for Step {
+    type Error = Error;
+
+    fn try_from(fields: StepFields) -> Result<Self, Error> {
+        let StepFields { get, put, append, delete, add, expire, value, by, min, max, ttl } = fields;
         let malformed = || {
             Error::bad_request(
                 "a step is one of get, put with value, append with value, delete, add with by \
@@ -104,34 +114,8 @@ impl Step {
             ("expire", None, Some(ttl), None, None) => Op::Expire(input::ttl(ttl.as_bytes())?),
             _ => return Err(malformed()),
         };
-        Ok((key, op))
+        Ok(Self(key, op))
     }
-}
-
-/// Deserializes at most [`MAX_OPERATIONS`] items. A body full of `{}` would otherwise take 200 MiB.
-fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(input: D) -> Result<Vec<T>, D::Error> {
-    struct Bounded<T>(PhantomData<T>);
-
-    impl<'de, T: Deserialize<'de>> Visitor<'de> for Bounded<T> {
-        type Value = Vec<T>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            write!(f, "a list of at most {MAX_OPERATIONS} items")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Vec<T>, A::Error> {
-            let mut items = Vec::new();
-            while let Some(item) = seq.next_element()? {
-                if items.len() == MAX_OPERATIONS {
-                    return Err(de::Error::invalid_length(MAX_OPERATIONS + 1, &self));
-                }
-                items.push(item);
-            }
-            Ok(items)
-        }
-    }
-
-    input.deserialize_seq(Bounded(PhantomData))
 }
 
 fn parse(body: Bytes) -> Result<MiniTransaction, Error> {
@@ -143,8 +127,8 @@ fn parse(body: Bytes) -> Result<MiniTransaction, Error> {
         return Err(Error::bad_request("a transaction needs a step in `then`"));
     }
     Ok(MiniTransaction {
-        compares: conditions.into_iter().map(Condition::parse).collect::<Result<_, _>>()?,
-        ops: steps.into_iter().map(Step::parse).collect::<Result<_, _>>()?,
+        compares: conditions.into_iter().map(|Condition(key, compare)| (key, compare)).collect(),
+        ops: steps.into_iter().map(|Step(key, op)| (key, op)).collect(),
     })
 }
 
@@ -155,7 +139,10 @@ pub(super) async fn run(
     body: Body,
 ) -> Result<Response, Error> {
     let [] = input::query(&uri, [])?;
-    let body = parse(input::body(body, MAX_BODY_BYTES).await?)?;
+    let text = input::body(body, MAX_BODY_BYTES, &caller.account).await?;
+    // Parsing multiplies the size, so it needs the permit too.
+    let permit = caller.account.store_permit(text.len() / STEP_BYTES, text.len()).await?;
+    let body = parse(text)?;
     for (key, _) in &body.compares {
         caller.check(Role::Read, key)?;
     }
@@ -163,14 +150,17 @@ pub(super) async fn run(
         caller.check(if op.is_read_only() { Role::Read } else { Role::Write }, key)?;
     }
     let keys = Vec::from_iter(body.ops.iter().map(|(key, _)| key.clone()));
-    let results = caller.client().await?.transactions().txn(body).await?;
+    let client = caller.client().await?.transactions().clone();
+    let results = detached(permit, async move { client.txn(body).await }).await?;
     let mut bytes = 0;
     let results = keys.into_iter().zip(results).map(|(key, result)| {
         let OpResult::Read(read) = &result else { return describe(key, result) };
         bytes += read.value.as_ref().map_or(0, Bytes::len);
         describe(key, if bytes > MAX_READ_BYTES { OpResult::Discarded } else { result })
     });
-    Ok(reply(&json!({"committed": true, "results": Value::from_iter(results)})))
+    // A tree of all results would have twenty times the size of their text.
+    let results = Vec::from_iter(results.map(|result| result.to_string())).join(",");
+    Ok(reply(format_args!(r#"{{"committed":true,"results":[{results}]}}"#)))
 }
 
 fn describe(key: Bytes, result: OpResult) -> Value {
@@ -204,6 +194,11 @@ pub(super) async fn outcome(
     }
     // The caller would take a 503, "not applied", for the outcome.
     let client = caller.client().await.map_err(|_| Error::unknown(&handle))?.transactions();
+    let _permit = caller
+        .account
+        .store_permit(handle.participants.len(), 0)
+        .await
+        .map_err(|_| Error::unknown(&handle))?;
     let status = match should_resolve {
         true => client.resolve(&handle).await,
         false => client.status(&handle).await,

@@ -52,6 +52,7 @@ pub(super) async fn start(
     let range = KeyRange::prefix(prefix.clone());
     let watch = caller.client().await?.store().watch(range, saved).await?;
     let shutdown = caller.shared.shutdown.clone().cancelled_owned();
+    let account = Arc::clone(&caller.account);
     let watcher = Watcher { caller, prefix, watch, is_resuming, _slot: slot };
     let first = (!is_resuming).then(|| watcher.event("progress", &json!({})));
     let rest = stream::unfold(Some(watcher), |watcher| async {
@@ -62,7 +63,8 @@ pub(super) async fn start(
         })
     });
     let events = stream::iter(first).chain(rest).take_until(shutdown);
-    let body = Body::from_stream(events.map(Ok::<_, Infallible>));
+    let body =
+        Body::from_stream(events.map(move |it| Ok::<_, Infallible>(account.charged(it.into()))));
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], body).into_response())
 }
 

@@ -8,7 +8,7 @@ use futures_util::{
 };
 use tokio::time::Instant;
 
-use crate::shared::lock;
+use crate::mutex::lock;
 
 /// The latest result of a computation, of which at most one runs at a time.
 pub(super) struct Cache<T> {

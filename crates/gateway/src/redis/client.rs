@@ -12,12 +12,15 @@ use super::{
     database::Database,
     introspection::{self, REDIS_VERSION},
     listing::Cursors,
+    queue::Queues,
     reply::{Reply, Resp, err, syntax_error},
     request::{integer, integer_arg, option, text},
     script::Scripts,
 };
 use crate::{
-    shared::{Endpoints, Shared, lock},
+    metrics::{Protocol, Refusal},
+    mutex::lock,
+    shared::{Endpoints, Shared},
     users::Login,
 };
 
@@ -31,6 +34,7 @@ pub(super) struct Context {
     pub(super) clients: Mutex<BTreeMap<u64, Client>>,
     pub(super) scripts: Arc<Scripts>,
     pub(super) cursors: Arc<Cursors>,
+    pub(super) queues: Arc<Queues>,
     pub(super) started_at: Instant,
 }
 
@@ -99,7 +103,7 @@ impl Client {
                 "skip" => self.muted_replies = self.muted_replies.max(2),
                 _ => return Err(syntax_error()),
             },
-            // Synod evicts no keys and no clients.
+            // Synod evicts no keys, and exempts no client from the budget.
             ("client|no-evict" | "client|no-touch", [it])
                 if matches!(&*option(it), "on" | "off") => {}
             // `EXEC` has ended the watch. Libraries say their names, and Synod has no functions.
@@ -169,6 +173,7 @@ impl Client {
         let (users, login) = (&context.shared.users, Login::new(user, password));
         if users.permissions(Some(&login)).is_none() || (users.is_open() && user != DEFAULT_USER) {
             self.failed_logins += 1;
+            context.shared.metrics.refusal(Protocol::Redis, Refusal::Login, self.endpoints.peer);
             let error = "WRONGPASS invalid username-password pair or user is disabled.";
             return Err(Reply::Error(error.into()));
         }

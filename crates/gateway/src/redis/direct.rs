@@ -3,6 +3,8 @@
 //! It takes one round of consensus, and never runs again because of a hot key. It covers only the
 //! case that the command succeeds. After an abort, the general form finds the reply.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use datastore::{Expiry, Timestamp};
 use txn2pc::{Compare, MiniTransaction, Op, OpResult};
@@ -21,6 +23,8 @@ pub(super) struct Batch {
     op_counts: Vec<usize>,
     /// The indexes of the operations of commands such as `TTL`.
     deadline_reads: Vec<usize>,
+    /// The keys that the first operations write, and the number of those. Filled only when needed.
+    written: (BTreeSet<Bytes>, usize),
 }
 
 impl Batch {
@@ -29,12 +33,10 @@ impl Batch {
         let Some(MiniTransaction { compares, ops }) = direct_form(command) else { return false };
         // Conditions are checked first, so they would miss the writes of earlier commands. And a key
         // that is created and deleted in one transaction keeps its version, which `WATCH` would miss.
-        let is_written = |key| self.body.ops.iter().any(|(it, op)| it == key && !op.is_read_only());
         let deletes =
             ops.iter().filter(|(_, op)| matches!(op, Op::Delete | Op::Expire(Expiry::At(_))));
         let mut keys = compares.iter().map(|(key, _)| key).chain(deletes.map(|(key, _)| key));
-        let count = self.body.keys().count() + compares.len() + ops.len();
-        if count > txn2pc::MAX_OPERATIONS || keys.any(is_written) {
+        if keys.any(|key| self.writes(key)) {
             return false;
         }
         if matches!(command, Command::Read(_, Read::Deadline(_))) {
@@ -44,6 +46,13 @@ impl Batch {
         self.body.compares.extend(compares);
         self.body.ops.extend(ops);
         true
+    }
+
+    fn writes(&mut self, key: &Bytes) -> bool {
+        let (keys, count) = &mut self.written;
+        let new = &self.body.ops[std::mem::replace(count, self.body.ops.len())..];
+        keys.extend(new.iter().filter(|(_, op)| !op.is_read_only()).map(|(key, _)| key.clone()));
+        keys.contains(key)
     }
 
     /// Returns a key for whose `TTL` the replies need the time, given the results of the body.

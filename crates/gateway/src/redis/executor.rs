@@ -3,73 +3,77 @@
 //! After a timeout, a write may still take effect. It is therefore resolved before the connection's
 //! next command, which it could otherwise overtake.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
-use bytes::Bytes;
-use datastore::{Timestamp, Version};
-use txn2pc::{
-    AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, OpResult, Txn, TxnHandle,
-};
+use datastore::Timestamp;
+use txn2pc::{AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, OpResult, TxnHandle};
 
 use super::{
-    command::Command,
+    client::Context,
     direct::Batch,
+    queue::{Failure, Job, Step, is_refused_for_content},
     reply::{MAX_REPLY_BYTES, Reply, err},
-    script,
-    transaction::Transaction,
 };
-use crate::shared::Shared;
-
-/// A part of a transaction.
-pub(super) enum Step {
-    Command(Command),
-    Script(script::Call),
-}
-
-/// The keys of `WATCH`, with the versions that they had.
-pub(super) type Watched = BTreeMap<Bytes, Version>;
+use crate::budget::{Account, detached};
 
 /// The access of one connection to the store. Its errors are replies.
 pub(super) struct Executor {
-    shared: Arc<Shared>,
+    context: Arc<Context>,
+    pub(super) account: Arc<Account>,
     /// The last write, if its outcome is unknown.
     unresolved: Option<TxnHandle>,
 }
 
 impl Executor {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, unresolved: None }
+    pub(super) fn new(context: Arc<Context>, account: Arc<Account>) -> Self {
+        Self { context, account, unresolved: None }
     }
 
-    /// Runs `steps` as one transaction. Returns their replies, or `None` if a watched key has changed.
-    pub(super) async fn run(
-        &mut self,
-        steps: &[Step],
-        watched: &Watched,
-    ) -> Result<Option<Vec<Reply>>, Reply> {
-        let mut batch = Batch::default();
-        let compare =
-            |(key, version): (&Bytes, &Version)| (key.clone(), Compare::Version(*version));
-        batch.body.compares.extend(watched.iter().map(compare));
-        let direct = steps.iter().map_while(|step| match step {
-            Step::Command(command) if batch.add(command) => Some(command),
-            _ => None,
-        });
-        let direct = Vec::from_iter(direct);
-        if direct.len() == steps.len()
-            && let Some(results) = self.run_direct(&batch.body).await?
-        {
-            let mut now = self.time_for(&batch, &results).await;
-            // Libraries raise the first error of a transaction, and the caller must not repeat this one.
-            if now.is_err() && batch.body.ops.iter().any(|(_, op)| !op.is_read_only()) {
-                now =
-                    Err(Reply::Error("UNKNOWN applied, but the group's time is not known".into()));
-            }
-            return Ok(Some(batch.replies(direct.into_iter(), results, &now)));
+    /// Runs the first blocks of `job`, and at least one, as one transaction. Returns for each what
+    /// `EXEC` would reply: an array, an error, or nil if a watched key has changed.
+    pub(super) async fn run(&mut self, job: Job) -> Vec<Reply> {
+        let count = job.blocks.len();
+        let result = match self.run_in_direct_form(&job).await.transpose() {
+            Some(result) => result,
+            None => Box::pin(self.run_in_general_form(job)).await,
+        };
+        result.unwrap_or_else(|error| vec![error; count])
+    }
+
+    /// Returns `None` if the job needs the general form, and nothing is applied.
+    async fn run_in_direct_form(&mut self, job: &Job) -> Result<Option<Vec<Reply>>, Reply> {
+        let (mut batch, mut commands) = (Batch::default(), Vec::new());
+        for (key, version) in &job.watched {
+            batch.body.compares.push((key.clone(), Compare::Version(*version)));
         }
-        let client = self.client().await?;
-        let result = Box::pin(client.run(|txn| attempt(txn, steps, watched))).await;
-        result.map_err(|error| self.write_failure(error))
+        for step in job.blocks.iter().flatten() {
+            match step {
+                Step::Command(command) if batch.add(command) => commands.push(command),
+                _ => return Ok(None),
+            }
+        }
+        let Some(results) = self.run_direct(&batch.body).await? else { return Ok(None) };
+        let mut now = self.time_for(&batch, &results).await;
+        // Libraries raise the first error of a transaction, and the caller must not repeat this one.
+        let has_multi = job.blocks.iter().any(|block| block.len() > 1);
+        if now.is_err() && has_multi && batch.body.ops.iter().any(|(_, op)| !op.is_read_only()) {
+            now = Err(Reply::Error("UNKNOWN applied, but the group's time is not known".into()));
+        }
+        let mut replies = batch.replies(commands.into_iter(), results, &now).into_iter();
+        let lengths = job.blocks.iter().map(Vec::len);
+        Ok(Some(lengths.map(|it| Reply::Array(replies.by_ref().take(it).collect())).collect()))
+    }
+
+    async fn run_in_general_form(&mut self, job: Job) -> Result<Vec<Reply>, Reply> {
+        let (client, scripts) = (self.client().await?, Arc::clone(&self.context.scripts));
+        let outcomes =
+            self.context.queues.run(job, Arc::clone(&self.account), client, scripts).await;
+        let reply = |outcome| match outcome {
+            Ok(reply) => reply,
+            Err(Failure::Store(error)) => self.write_failure(error),
+            Err(Failure::Busy(busy)) => busy.into(),
+        };
+        Ok(outcomes.into_iter().map(reply).collect())
     }
 
     /// Runs a minitransaction. Returns `None` if it was refused for its content or its size.
@@ -81,38 +85,38 @@ impl Executor {
             return Ok(Some(Vec::new()));
         }
         let client = self.client().await?;
+        let bytes =
+            body.keys().map(|key| key.len()).chain(body.ops.iter().map(|(_, op)| op.size())).sum();
+        let keys = 1 + body.keys().zip(body.keys().skip(1)).filter(|(a, b)| a != b).count();
+        let permit = self.account.store_permit(keys, bytes).await?;
         let is_read = body.compares.is_empty() && body.ops.iter().all(|(_, op)| op.is_read_only());
         let result = if is_read {
             let reads = client.get_many(body.keys().cloned().collect()).await;
             reads.map(|reads| reads.into_iter().map(OpResult::Read).collect())
         } else {
-            client.txn(body.clone()).await
+            let body = body.clone();
+            detached(permit, async move { client.txn(body).await }).await
         };
         match result {
             Ok(results) => Ok(Some(results)),
-            Err(
-                Error::Aborted(_)
-                | Error::TooLarge
-                | Error::Store(datastore::Error::ReplyTooLarge | datastore::Error::NoSpace(_)),
-            ) => Ok(None),
+            Err(error) if is_refused_for_content(&error) => Ok(None),
             Err(error) if is_read => Err(not_applied(error)),
             Err(error) => Err(self.write_failure(error)),
         }
     }
 
     /// Returns the group's time if the replies of `batch` depend on it, and otherwise 0.
-    pub(super) async fn time_for(
-        &mut self,
-        batch: &Batch,
-        results: &[OpResult],
-    ) -> Result<Timestamp, Reply> {
+    async fn time_for(&mut self, batch: &Batch, results: &[OpResult]) -> Result<Timestamp, Reply> {
         let Some(key) = batch.time_needed(results) else { return Ok(Timestamp(0)) };
+        let size = |result: &OpResult| Some(result.clone().into_read()?.value?.len());
+        let _charge = self.account.charge(results.iter().filter_map(size).sum());
         self.client().await?.time(key).await.map_err(|error| not_applied(error.into()))
     }
 
     /// Returns the client, once no earlier write of the connection can take effect any more.
     pub(super) async fn store(&mut self) -> Result<&datastore::Client, Reply> {
-        let store = self.shared.store.as_ref().ok_or_else(|| err("this server has no store"))?;
+        let store =
+            self.context.shared.store.as_ref().ok_or_else(|| err("this server has no store"))?;
         let client = store.client().await.map_err(|error| try_again(&error.to_string()))?;
         if let Some(handle) = &self.unresolved {
             let cause = format!("the outcome of the earlier transaction {handle} is still unknown");
@@ -137,40 +141,13 @@ impl Executor {
     }
 }
 
-async fn attempt(txn: Txn, steps: &[Step], watched: &Watched) -> Result<Option<Vec<Reply>>, Error> {
-    for (key, version) in watched {
-        if txn.get_stored(key.clone()).await?.version != *version {
-            return Ok(None);
-        }
-    }
-    let (mut transaction, mut replies, mut bytes) = (Transaction::new(txn), Vec::new(), 0);
-    for step in steps {
-        let reply = match step {
-            Step::Command(command) => transaction.call(command).await?,
-            Step::Script(call) => {
-                let reply;
-                (transaction, reply) = call.run(transaction).await?;
-                reply
-            }
-        };
-        bytes += reply.size();
-        if bytes > MAX_REPLY_BYTES {
-            return Err(Error::TooLarge);
-        }
-        replies.push(reply);
-        tokio::task::coop::consume_budget().await;
-    }
-    transaction.finish();
-    Ok(Some(replies))
-}
-
 /// Returns the reply to a request that has failed and written nothing.
 pub(super) fn not_applied(error: Error) -> Reply {
     match error {
         Error::Store(error @ datastore::Error::NoSpace(_)) => Reply::Error(format!("OOM {error}")),
         Error::TooLarge | Error::Aborted(AbortReason::TooLarge) => err(format_args!(
-            "not applied: a transaction may have {MAX_OPERATIONS} reads and writes, write 1 MiB \
-             in each group and return {} MiB; split it",
+            "not applied: a transaction may have 1 MiB of keys and written values in each group, \
+             2 MiB and {MAX_OPERATIONS} reads and writes in all, and return {} MiB; split it",
             MAX_REPLY_BYTES >> 20
         )),
         Error::Store(datastore::Error::OutcomeUnknown)

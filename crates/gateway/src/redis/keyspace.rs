@@ -4,11 +4,12 @@
 //! if the command [needs it](Keyspace::time_needed), applies the command, and commits the
 //! [changes](Keyspace::changes). A command that fails changes nothing.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::ops::Range;
 
 use bigdecimal::{BigDecimal, RoundingMode};
 use bytes::Bytes;
 use datastore::{Expiry, MAX_VALUE, Timestamp};
+use imbl::{OrdMap, OrdSet};
 use txn2pc::ReadResult;
 
 use super::{
@@ -22,11 +23,13 @@ const MAX_DIGITS: u64 = 1024;
 /// The digits after the point that `INCRBYFLOAT` keeps.
 const FRACTION_DIGITS: i64 = 17;
 
-/// The keys that a transaction has read or written.
+/// The keys that a transaction has read or written. A clone is cheap.
 #[derive(Clone, Default)]
 pub(super) struct Keyspace {
-    entries: BTreeMap<Bytes, Entry>,
-    /// The total size of the values, in bytes.
+    entries: OrdMap<Bytes, Entry>,
+    /// The keys that were deleted since the latest checkpoint.
+    deleted: OrdSet<Bytes>,
+    /// The total size of the keys and values, in bytes.
     bytes: usize,
     /// The time of a key's group. The gateway's own clock may be wrong, and is never used.
     pub(super) now: Timestamp,
@@ -244,7 +247,10 @@ impl Keyspace {
     }
 
     fn delete(&mut self, key: &Bytes) -> Option<Bytes> {
-        self.get(key).inspect(|_| self.put(key, None, Expiry::Never))
+        let value = self.get(key)?;
+        self.put(key, None, Expiry::Never);
+        self.deleted.insert(key.clone());
+        Some(value)
     }
 
     /// Sets the value, and keeps the deadline.
@@ -257,7 +263,8 @@ impl Keyspace {
     }
 
     fn insert(&mut self, key: Bytes, entry: Entry) {
-        let size = |entry: &Entry| entry.value.as_ref().map_or(0, Bytes::len);
+        let key_bytes = key.len();
+        let size = |entry: &Entry| key_bytes + entry.value.as_ref().map_or(0, Bytes::len);
         self.bytes += size(&entry);
         self.bytes -= self.entries.insert(key, entry).as_ref().map_or(0, size);
     }
@@ -285,9 +292,26 @@ impl Keyspace {
         self.entries.contains_key(key)
     }
 
-    /// Returns the number of keys, and the bytes of their values.
+    /// Returns the number of keys, and their bytes with those of their values.
     pub(super) fn size(&self) -> (usize, usize) {
         (self.entries.len(), self.bytes)
+    }
+
+    /// Returns the size of the values of `keys`, which must be loaded, in bytes.
+    pub(super) fn value_bytes(&self, keys: &[Bytes]) -> usize {
+        keys.iter().filter_map(|key| self.get(key)).map(|value| value.len()).sum()
+    }
+
+    /// Returns the current state, to compare with or to return to.
+    pub(super) fn checkpoint(&mut self) -> Self {
+        self.deleted.clear();
+        self.clone()
+    }
+
+    /// Returns whether a value that was written before the latest `checkpoint` has been deleted since.
+    pub(super) fn has_deleted_write_of(&self, checkpoint: &Self) -> bool {
+        let mut before = self.deleted.iter().filter_map(|key| checkpoint.entries.get(key));
+        before.any(|entry| entry.change == Change::Value && entry.value.is_some())
     }
 
     /// Returns the keys that were written.

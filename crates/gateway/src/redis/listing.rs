@@ -13,9 +13,9 @@ use super::{
     database::Database,
     glob::Glob,
     reply::{ITEM_OVERHEAD, MAX_REPLY_BYTES, Reply, err, syntax_error},
-    request::{integer_arg, option},
+    request::{ARGUMENT_MEMORY, integer_arg, option},
 };
-use crate::{shared::lock, users::Permissions};
+use crate::{budget::Account, mutex::lock, users::Permissions};
 
 /// The number of `SCAN` cursors that a gateway remembers.
 const MAX_CURSORS: usize = 16_384;
@@ -52,6 +52,7 @@ impl From<Reply> for Error {
 pub(super) struct Listing {
     pub(super) store: datastore::Client,
     pub(super) user: Arc<Permissions>,
+    pub(super) account: Arc<Account>,
     /// `None` stands for all databases.
     pub(super) db: Option<Database>,
 }
@@ -116,12 +117,14 @@ impl Listing {
 
     async fn keys(&self, pattern: Glob) -> Result<Reply, Error> {
         let (mut pages, mut all, mut bytes) = (self.pages(pattern)?, Vec::new(), 0);
+        let mut charge = self.account.charge(0);
         while let Some(keys) = pages.next(PAGE_KEYS).await? {
             bytes += keys.iter().map(|key| key.len() + ITEM_OVERHEAD).sum::<usize>();
             if bytes > MAX_REPLY_BYTES {
                 return Err(err("too many keys match for one reply: use SCAN").into());
             }
             all.extend(keys.iter().map(key_reply));
+            charge.set(bytes + ITEM_OVERHEAD * all.capacity());
         }
         Ok(Reply::Array(all))
     }
@@ -164,12 +167,16 @@ impl Listing {
 impl Pages<'_> {
     /// Returns those of the next `limit` keys of the store that match, or `None` at the end.
     pub(super) async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, Error> {
-        let Listing { store, user, db } = self.listing;
+        let Listing { store, user, account, db } = self.listing;
         self.rest.retain(|range| range.contains(&range.start));
         let Some(range) = self.rest.pop() else { return Ok(None) };
         let end = range.end.clone();
         let scan = Scan { range, limit, projection: Projection::Keys };
+        let permit = account.store_permit(limit, 0).await.map_err(Reply::from)?;
         let page = Box::pin(store.scan(scan)).await.map_err(Error::Store)?;
+        drop(permit);
+        let _charge =
+            account.charge(page.entries.iter().map(|(key, _)| key.len() + ARGUMENT_MEMORY).sum());
         let next = page.next.map(|next| db.map_or(next.clone(), |db| db.skip_others(next)));
         self.rest.extend(next.map(|start| KeyRange { start, end }));
         let mut keys = Vec::new();
@@ -178,7 +185,7 @@ impl Pages<'_> {
             if db.is_none_or(|db| db == its_db) && user.covers(&key) && self.pattern.matches(&key) {
                 keys.push(stored);
             }
-            tokio::task::coop::consume_budget().await;
+            account.pace(key.len()).await;
         }
         Ok(Some(keys))
     }

@@ -6,6 +6,8 @@ use std::fmt::{Display, Write};
 
 use bytes::{Bytes, BytesMut};
 
+use crate::budget::Busy;
+
 /// The maximum size of one reply, in bytes.
 pub(super) const MAX_REPLY_BYTES: usize = 8 << 20;
 /// The bytes that are counted for each argument or reply, besides its content.
@@ -119,6 +121,12 @@ fn string(output: &mut BytesMut, kind: char, bytes: &[u8]) {
     output.reserve(bytes.len() + 2);
     output.extend_from_slice(bytes);
     output.extend_from_slice(b"\r\n");
+}
+
+impl From<Busy> for Reply {
+    fn from(busy: Busy) -> Self {
+        Self::Error(format!("TRYAGAIN {busy}"))
+    }
 }
 
 impl From<Option<Bytes>> for Reply {

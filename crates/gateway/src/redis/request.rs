@@ -11,13 +11,29 @@ use datastore::MAX_VALUE;
 use super::reply::{ITEM_OVERHEAD, Reply, err};
 
 /// The maximum size of a request, and of the queued requests of a `MULTI` block, in bytes.
-pub(super) const MAX_REQUEST_BYTES: usize = txn2pc::MAX_BYTES;
-/// The maximum length of a line, in bytes.
-const MAX_LINE_BYTES: usize = 64 << 10;
-/// The number of arguments, and their length in bytes, beyond which the connection is closed.
-const HARD_LIMITS: (i64, i64) = (i32::MAX as i64, 512 << 20);
-/// The same before the client has logged in.
-const ANONYMOUS_LIMITS: (i64, i64) = (10, 16 << 10);
+pub(super) const MAX_REQUEST_BYTES: usize = 2 * txn2pc::MAX_BYTES;
+/// The memory of an argument until its command has run, besides its content, in bytes.
+pub(super) const ARGUMENT_MEMORY: usize = 160;
+
+struct Limits {
+    /// The size beyond which a request's arguments are dropped, in bytes.
+    request_bytes: usize,
+    /// The length of a line, the number of arguments and their length, beyond which the connection
+    /// is closed.
+    line_bytes: usize,
+    args: i64,
+    arg_bytes: i64,
+}
+
+const LIMITS: Limits = Limits {
+    request_bytes: MAX_REQUEST_BYTES,
+    line_bytes: 64 << 10,
+    args: i32::MAX as i64,
+    arg_bytes: 512 << 20,
+};
+/// The limits before the client has logged in.
+const ANONYMOUS_LIMITS: Limits =
+    Limits { request_bytes: 2 << 10, line_bytes: 512, args: 10, arg_bytes: 16 << 10 };
 
 /// A command's name and arguments.
 #[derive(Clone, Default)]
@@ -25,14 +41,21 @@ pub(super) struct Request {
     pub(super) args: Vec<Bytes>,
     /// The bytes that the client has sent for it.
     pub(super) wire_bytes: usize,
+    /// The total length of `args`.
+    kept_bytes: usize,
     /// Whether arguments were dropped because of their size.
     pub(super) is_too_large: bool,
 }
 
 impl Request {
-    /// Returns the memory that the request takes, in bytes.
+    /// Returns the bytes that count against [`MAX_REQUEST_BYTES`].
     pub(super) fn size(&self) -> usize {
         self.wire_bytes + ITEM_OVERHEAD * self.args.len()
+    }
+
+    /// Returns about the memory that the request takes until it has run, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.kept_bytes + ARGUMENT_MEMORY * self.args.len()
     }
 }
 
@@ -43,25 +66,25 @@ pub(super) struct Decoder {
     missing_args: usize,
     /// The bytes that are missing of the current argument, including its line end.
     missing_bytes: usize,
-    /// The length of the input that is known to hold no line end.
-    searched_bytes: usize,
+    /// The part of the current line or argument that has arrived.
+    partial: Vec<u8>,
 }
 
 impl Decoder {
-    /// Takes the next request from `input`, or returns `None` if it is incomplete. After an error,
-    /// the connection must be closed.
+    /// Takes the next request from `input`, or takes all and returns `None` if it is incomplete.
+    /// After an error, the connection must be closed.
     pub(super) fn decode(
         &mut self,
         input: &mut BytesMut,
         is_logged_in: bool,
     ) -> Result<Option<Request>, Reply> {
-        let limits = if is_logged_in { HARD_LIMITS } else { ANONYMOUS_LIMITS };
+        let limits = if is_logged_in { &LIMITS } else { &ANONYMOUS_LIMITS };
         loop {
             if self.missing_bytes > 0 {
                 if !self.read_argument(input) {
                     return Ok(None);
                 }
-            } else if let Some(line) = self.read_line(input)? {
+            } else if let Some(line) = self.read_line(input, limits)? {
                 self.parse_line(&line, limits).map_err(protocol_error)?;
             } else {
                 return Ok(None);
@@ -75,33 +98,46 @@ impl Decoder {
         }
     }
 
-    fn read_line(&mut self, input: &mut BytesMut) -> Result<Option<BytesMut>, Reply> {
-        let found = input[self.searched_bytes..].iter().position(|byte| *byte == b'\n');
-        self.searched_bytes = found.map_or(input.len(), |offset| self.searched_bytes + offset + 1);
-        if self.searched_bytes > MAX_LINE_BYTES {
-            return Err(protocol_error("too big inline request".into()));
-        }
-        Ok(found.map(|_| input.split_to(take(&mut self.searched_bytes))))
+    /// Returns the memory of the incomplete request, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.request.memory() + self.partial.capacity()
     }
 
-    fn parse_line(&mut self, line: &[u8], (max_args, max_bytes): (i64, i64)) -> Result<(), String> {
+    fn read_line(
+        &mut self,
+        input: &mut BytesMut,
+        limits: &Limits,
+    ) -> Result<Option<Vec<u8>>, Reply> {
+        let found = input.iter().position(|byte| *byte == b'\n');
+        let length = found.map_or(input.len(), |offset| offset + 1);
+        if self.partial.len() + length > limits.line_bytes {
+            return Err(protocol_error("too big inline request".into()));
+        }
+        self.partial.extend_from_slice(&input[..length]);
+        input.advance(length);
+        Ok(found.map(|_| take(&mut self.partial)))
+    }
+
+    fn parse_line(&mut self, line: &[u8], limits: &Limits) -> Result<(), String> {
         let length = || integer(line[1..].strip_suffix(b"\r\n")?);
         self.request.wire_bytes += line.len();
         match (line[0], self.missing_args) {
             (b'*', 0) => {
-                let count = length().filter(|count| *count <= max_args);
+                let count = length().filter(|count| *count <= limits.args);
                 self.missing_args = count.ok_or("invalid multibulk length")?.max(0) as usize;
             }
+            (_, 0) if is_http(line) => return Err("this port speaks Redis, not HTTP".into()),
             (_, 0) => {
+                self.request.kept_bytes = line.len();
                 self.request.args = split_words(line).ok_or("unbalanced quotes in request")?;
             }
             (b'$', _) => {
-                let bytes = length().filter(|bytes| (0..=max_bytes).contains(bytes));
+                let bytes = length().filter(|bytes| (0..=limits.arg_bytes).contains(bytes));
                 let bytes = bytes.ok_or("invalid bulk length")? as usize;
                 self.missing_bytes = bytes + 2;
                 self.request.wire_bytes += self.missing_bytes;
                 self.request.is_too_large |=
-                    bytes > MAX_VALUE || self.request.size() > MAX_REQUEST_BYTES;
+                    bytes > MAX_VALUE || self.request.size() > limits.request_bytes;
             }
             (other, _) => return Err(format!("expected '$', got '{}'", char::from(other))),
         }
@@ -112,17 +148,29 @@ impl Decoder {
     fn read_argument(&mut self, input: &mut BytesMut) -> bool {
         let available = input.len().min(self.missing_bytes);
         if !self.request.is_too_large {
-            if available < self.missing_bytes {
-                return false;
+            self.partial.reserve_exact(self.missing_bytes);
+            self.partial.extend_from_slice(&input[..available]);
+            if available == self.missing_bytes {
+                self.partial.truncate(self.partial.len() - 2);
+                self.request.kept_bytes += self.partial.len();
+                self.request.args.push(take(&mut self.partial).into());
             }
-            // A copy, so that a key that is kept does not keep the whole buffer.
-            self.request.args.push(Bytes::copy_from_slice(&input[..available - 2]));
         }
         input.advance(available);
         self.missing_bytes -= available;
         self.missing_args -= usize::from(self.missing_bytes == 0);
         self.missing_bytes == 0
     }
+}
+
+/// Returns whether `line` begins an HTTP request, or is its `Host` header. A web page can make a
+/// browser send one here, with a command as its method and more in its body.
+fn is_http(line: &[u8]) -> bool {
+    let mut words = line.trim_ascii().split(u8::is_ascii_whitespace);
+    let first = option(words.next().unwrap_or_default());
+    first == "post"
+        || first.starts_with("host:")
+        || words.skip(1).last().is_some_and(|it| it.starts_with(b"HTTP/"))
 }
 
 /// Splits a line at white space. A word may end in a part in quotes, which may have escapes.

@@ -3,26 +3,30 @@
 use std::{collections::VecDeque, mem::take, sync::Arc, time::Instant};
 
 use bytes::{Bytes, BytesMut};
-use txn2pc::{MAX_OPERATIONS, MiniTransaction, Op};
+use txn2pc::{MAX_OPERATIONS, MiniTransaction, Op, OpResult};
 
 use super::{
     client::{Client, Context, no_login},
     command::{Command, value_too_large},
-    direct::Batch,
-    executor::{Executor, Step, Watched, not_applied},
+    database::Database,
+    executor::{Executor, not_applied},
     glob::Glob,
     listing::{self, Listing, PAGE_KEYS},
+    queue::{Block, Job, Step, Watched},
     reply::{Reply, err, syntax_error},
-    request::{MAX_REQUEST_BYTES, Request, option},
+    request::{ARGUMENT_MEMORY, MAX_REQUEST_BYTES, Request, option},
     script,
     table::{self, Kind, Spec},
 };
 use crate::{
+    budget::{Account, Charge},
     metrics::{Outcome, Protocol},
-    shared::lock,
+    mutex::lock,
     users::{MAX_FAILED_LOGINS, Permissions, Role},
 };
 
+/// The most pipelined requests that run as one transaction.
+pub(super) const MAX_BATCH: usize = 64;
 /// The maximum number of keys that a connection watches. Each is a condition of the transaction.
 const MAX_WATCHED: usize = MAX_OPERATIONS / 2;
 
@@ -32,11 +36,11 @@ pub(super) struct Session {
     client: Client,
     executor: Executor,
     multi: Option<Multi>,
-    watched: Watched,
-    /// Whether a `WATCH` has failed. A client that has sent on would otherwise commit unguarded.
-    is_watch_broken: bool,
-    /// The number of requests that run one by one, because their batch was refused.
-    unbatched: usize,
+    watch: Watch,
+    /// The most blocks in the next job. It shrinks while the store takes only a part of each.
+    max_blocks: usize,
+    /// The memory of the replies that are made before their block runs, such as that of `INFO`.
+    early_replies: Charge,
     /// Whether the connection ends once its replies are sent.
     pub(super) is_closing: bool,
 }
@@ -45,40 +49,63 @@ pub(super) struct Session {
 #[derive(Default)]
 struct Multi {
     queued: Vec<(&'static Spec, Vec<Bytes>)>,
+    /// The sums of [`Request::size`] and [`Request::memory`].
     bytes: usize,
+    memory: usize,
+    has_error: bool,
+}
+
+/// The effect of `WATCH`.
+#[derive(Default)]
+struct Watch {
+    keys: Watched,
+    /// The memory of `keys`, in bytes.
+    memory: usize,
+    /// Whether a `WATCH` has failed. A client that has sent on would otherwise commit unguarded.
     has_error: bool,
 }
 
 impl Session {
-    pub(super) fn new(context: Arc<Context>, client: Client) -> Self {
+    pub(super) fn new(context: Arc<Context>, client: Client, account: Arc<Account>) -> Self {
         lock(&context.clients).insert(client.id, client.clone());
-        let executor = Executor::new(Arc::clone(&context.shared));
-        let (multi, watched) = (None, Watched::new());
+        let early_replies = account.charge(0);
+        let executor = Executor::new(Arc::clone(&context), account);
+        let (multi, watch) = Default::default();
         Self {
             context,
             client,
             executor,
             multi,
-            watched,
-            is_watch_broken: false,
-            unbatched: 0,
+            watch,
+            max_blocks: MAX_BATCH,
+            early_replies,
             is_closing: false,
         }
     }
 
+    /// Returns the memory of the queued commands and the watched keys, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.multi.as_ref().map_or(0, |multi| multi.memory) + self.watch.memory
+    }
+
+    /// Returns the name of the client's user, or `None` if it must log in.
+    pub(super) fn user_name(&self) -> Option<&str> {
+        self.context.shared.users.name(self.client.login.as_deref())
+    }
+
     /// Returns the permissions of the client, or `None` if it must log in.
-    pub(super) fn user(&self) -> Option<Arc<Permissions>> {
+    fn user(&self) -> Option<Arc<Permissions>> {
         self.context.shared.users.permissions(self.client.login.as_deref())
     }
 
     /// Executes the first request of `pending`, and those after it that can join it.
     pub(super) async fn step(&mut self, pending: &mut VecDeque<Request>, output: &mut BytesMut) {
         let started_at = Instant::now();
-        let mut replies = self.run_batch(pending).await;
+        let mut replies = self.run_batch(pending.make_contiguous()).await;
         if replies.is_empty() {
-            self.unbatched = self.unbatched.saturating_sub(1);
             replies.push(self.run_one(&pending[0]).await);
         }
+        self.early_replies.set(0);
         let elapsed = started_at.elapsed();
         for (name, reply) in replies {
             let request = pending.pop_front().expect("each reply has a request");
@@ -93,37 +120,55 @@ impl Session {
         self.publish();
     }
 
-    /// Runs the first requests as one minitransaction, and returns their names and replies.
-    async fn run_batch(&mut self, pending: &VecDeque<Request>) -> Vec<(&'static str, Reply)> {
-        let (mut batch, mut commands) = (Batch::default(), Vec::new());
-        let may_batch = pending.len() > 1 && self.unbatched == 0 && self.multi.is_none();
-        let Some(user) = self.user().filter(|_| may_batch) else { return Vec::new() };
-        for request in pending {
-            let Ok(spec @ Spec { kind: Kind::Data, .. }) = admit(request, &user) else { break };
-            let command = Command::parse(spec, &request.args, self.client.db);
-            if !batch.add(&command) {
-                break;
+    /// Runs the first requests as one transaction, as far as they are commands on keys, scripts, or
+    /// whole `MULTI` blocks of these. Returns their names and replies.
+    async fn run_batch(&mut self, mut pending: &[Request]) -> Vec<(&'static str, Reply)> {
+        let Some(user) = self.user().filter(|_| self.multi.is_none()) else { return Vec::new() };
+        let (mut job, mut blocks) = (Job::default(), Vec::new());
+        while blocks.len() < self.max_blocks
+            && let Some(specs) = self.first_block(pending, &user)
+        {
+            let requests = pending.split_off(..specs.len()).expect("the block is pending");
+            let commands =
+                specs.iter().zip(requests).filter(|(spec, _)| spec.kind != Kind::Control);
+            let commands = Vec::from_iter(commands.map(|(spec, request)| (*spec, &request.args)));
+            match self.prepare_block(&commands, &user).await {
+                Ok(block) => job.blocks.push(block),
+                Err(error) => {
+                    blocks.push(specs);
+                    return blocks.iter().flat_map(|it| block_replies(it, error.clone())).collect();
+                }
             }
-            commands.push((spec.name, command));
+            job.bytes += requests.iter().map(Request::size).sum::<usize>();
+            blocks.push(specs);
         }
-        let replies = match self.executor.run_direct(&batch.body).await {
-            Ok(Some(results)) => {
-                let now = self.executor.time_for(&batch, &results).await;
-                batch.replies(commands.iter().map(|(_, it)| it), results, &now)
-            }
-            Ok(None) => {
-                self.unbatched = commands.len();
-                Vec::new()
-            }
-            Err(error) => vec![error; commands.len()],
+        let replies = self.executor.run(job).await;
+        self.max_blocks = match replies.len() < blocks.len() {
+            true => replies.len(),
+            false => self.max_blocks.max(2 * replies.len()),
         };
-        commands.iter().map(|(name, _)| *name).zip(replies).collect()
+        blocks.iter().zip(replies).flat_map(|(specs, reply)| block_replies(specs, reply)).collect()
+    }
+
+    /// Returns the commands of the block with which `requests` begin, if it can join a batch.
+    fn first_block(&self, requests: &[Request], user: &Permissions) -> Option<Vec<&'static Spec>> {
+        let is_watching = self.watch.has_error || !self.watch.keys.is_empty();
+        let mut specs = Vec::new();
+        for request in requests {
+            let spec = admit(request, user).ok()?;
+            specs.push(spec);
+            match (spec.kind, spec.name, specs.len()) {
+                (Kind::Data | Kind::Script, _, 1) | (_, "exec", 2..) => return Some(specs),
+                (Kind::Data | Kind::Script, ..) => {}
+                (_, "multi", 1) if !is_watching => {}
+                _ => break,
+            }
+        }
+        None
     }
 
     async fn run_one(&mut self, request: &Request) -> (&'static str, Reply) {
         let name = option(request.args.first().map_or(&[], |name| name));
-        // A web page can make a browser send an HTTP request here, with commands in its body.
-        self.is_closing |= matches!(&*name, "post" | "host:");
         let no_keys =
             || Arc::new(Permissions { role: Role::Read, prefixes: Vec::new(), scripts: false });
         let needs_no_login = matches!(&*name, "auth" | "hello" | "quit" | "reset");
@@ -133,7 +178,7 @@ impl Session {
             Ok(admitted) => admitted,
             Err(error) => {
                 self.multi.iter_mut().for_each(|multi| multi.has_error = true);
-                self.is_watch_broken |= name == "watch" && request.args.len() > 1;
+                self.watch.has_error |= name == "watch" && request.args.len() > 1;
                 return ("unknown", error);
             }
         };
@@ -159,6 +204,7 @@ impl Session {
         if multi.bytes > MAX_REQUEST_BYTES {
             return Err(err(format_args!("a transaction may queue {MAX_REQUEST_BYTES} bytes")));
         }
+        multi.memory += request.memory();
         // Listing is not atomic, and a login could be tried many times at once.
         match spec.kind == Kind::Listing || matches!(spec.name, "auth" | "hello") {
             true => Err(err("Command not allowed inside a transaction")),
@@ -186,7 +232,7 @@ impl Session {
             ("multi", Some(_)) => return Err(err("MULTI calls can not be nested")),
             ("watch", Some(_)) => return Err(err("WATCH inside MULTI is not allowed")),
             ("watch", None) => {
-                self.watch(&args[1..]).await.inspect_err(|_| self.is_watch_broken = true)?
+                self.watch(&args[1..]).await.inspect_err(|_| self.watch.has_error = true)?
             }
             ("exec", None) => return Err(err("EXEC without MULTI")),
             ("exec", Some(_)) => return self.exec(user).await,
@@ -199,24 +245,51 @@ impl Session {
             (name, None) if spec.kind == Kind::Listing => return self.list(name, args, user).await,
             (_, None) => {
                 let step = self.prepare(spec, args, &user).await;
-                let replies = self.executor.run(&[step], &Watched::new()).await?;
-                return Ok(replies.and_then(|mut all| all.pop()).expect("no key was watched"));
+                let job = Job { blocks: vec![vec![step]], ..Job::default() };
+                return Ok(only_reply(self.executor.run(job).await.remove(0)));
             }
         }
         Ok(Reply::OK)
+    }
+
+    /// Prepares the commands of a block. Each keeps its own error, unless it is told to try again.
+    async fn prepare_block(
+        &mut self,
+        commands: &[(&Spec, impl AsRef<[Bytes]>)],
+        user: &Arc<Permissions>,
+    ) -> Result<Block, Reply> {
+        let (mut block, mut bytes) = (Block::new(), 0);
+        for (spec, args) in commands {
+            let step = self.prepare(spec, args.as_ref(), user).await;
+            if let Step::Command(Command::Constant(reply)) = &step {
+                bytes += reply.size();
+                if outcome(reply) == Outcome::Unavailable {
+                    return Err(reply.clone());
+                } else if bytes > MAX_REQUEST_BYTES {
+                    return Err(not_applied(txn2pc::Error::TooLarge));
+                }
+                self.early_replies.set(bytes);
+                self.executor.account.pace(reply.size()).await;
+            }
+            block.push(step);
+        }
+        Ok(block)
     }
 
     /// Returns what remains to do in the store. A command that needs no store is executed now.
     async fn prepare(&mut self, spec: &Spec, args: &[Bytes], user: &Arc<Permissions>) -> Step {
         let reply = match spec.kind {
             Kind::Data => return Step::Command(Command::parse(spec, args, self.client.db)),
-            Kind::Script => match self.parse_script(args, Arc::clone(user)).await {
+            Kind::Script => match Box::pin(self.parse_script(args, Arc::clone(user))).await {
                 Ok(call) => return Step::Script(call),
                 Err(error) => error,
             },
-            _ if spec.name == "script|load" => {
-                self.context.scripts.load(&args[2]).await.map_or_else(|error| error, Reply::bulk)
-            }
+            _ if spec.name == "script|load" => self
+                .context
+                .scripts
+                .load(&args[2], &self.executor.account)
+                .await
+                .map_or_else(|error| error, Reply::bulk),
             _ => self.client.execute(spec.name, args, &self.context).unwrap_or_else(|error| error),
         };
         Step::Command(Command::Constant(reply))
@@ -232,57 +305,71 @@ impl Session {
     }
 
     async fn exec(&mut self, user: Arc<Permissions>) -> Result<Reply, Reply> {
-        let (multi, watched, is_watch_broken) = self.end_transaction();
-        if multi.has_error || is_watch_broken {
+        let (multi, watch) = self.end_transaction();
+        if multi.has_error || watch.has_error {
             let error = "EXECABORT Transaction discarded because of previous errors.";
             return Err(Reply::Error(error.into()));
         }
-        if multi.queued.iter().any(|(spec, _)| spec.kind == Kind::Script) {
-            // A failure of the store must fail the whole transaction, and not just its script.
-            self.executor.client().await?;
+        // The user may have been restricted since it sent the commands.
+        let watched = watch.keys.keys().map(|key| Database::of(key).1);
+        let allowed = multi.queued.iter().try_for_each(|(spec, args)| spec.authorize(args, &user));
+        if let Err(Reply::Error(cause)) = allowed.and(table::authorize_keys(watched, &user)) {
+            return Err(Reply::Error(format!(
+                "EXECABORT Transaction discarded because of: {cause}"
+            )));
         }
-        let (before, mut steps, mut bytes) = (self.client.clone(), Vec::new(), 0);
-        for (spec, args) in &multi.queued {
-            let step = self.prepare(spec, args, &user).await;
-            if let Step::Command(Command::Constant(reply)) = &step {
-                bytes += reply.size();
+        let before = self.client.clone();
+        let reply = match self.prepare_block(&multi.queued, &user).await {
+            Ok(block) => {
+                let job = Job { blocks: vec![block], watched: watch.keys, bytes: multi.bytes };
+                self.executor.run(job).await.remove(0)
             }
-            steps.push(step);
-            if bytes > MAX_REQUEST_BYTES {
-                self.client = before;
-                return Err(not_applied(txn2pc::Error::TooLarge));
-            }
-            tokio::task::coop::consume_budget().await;
-        }
-        let result = self.executor.run(&steps, &watched).await;
-        if !matches!(result, Ok(Some(_))) {
+            Err(error) => error,
+        };
+        if !matches!(reply, Reply::Array(_)) {
             self.client = before; // Undoes `SELECT`.
         }
-        Ok(result?.map_or(Reply::NilArray, Reply::Array))
+        Ok(reply)
     }
 
-    fn end_transaction(&mut self) -> (Multi, Watched, bool) {
-        let multi = self.multi.take().unwrap_or_default();
-        (multi, take(&mut self.watched), take(&mut self.is_watch_broken))
+    fn end_transaction(&mut self) -> (Multi, Watch) {
+        (self.multi.take().unwrap_or_default(), take(&mut self.watch))
     }
 
-    async fn watch(&mut self, keys: &[Bytes]) -> Result<(), Reply> {
-        if self.watched.len() + keys.len() > MAX_WATCHED {
+    async fn watch(&mut self, mut keys: &[Bytes]) -> Result<(), Reply> {
+        if self.watch.keys.len() + keys.len() > MAX_WATCHED {
             return Err(err(format_args!("a connection may watch {MAX_WATCHED} keys")));
         }
-        let client = self.executor.client().await?;
-        // One by one, so that large values need not fit into one reply.
-        for key in keys {
-            let key = self.client.db.stored_key(key)?;
-            let reads = client.get_many(vec![key.clone()]).await.map_err(not_applied)?;
-            self.watched.entry(key).or_insert(reads[0].version);
+        let mut count = keys.len();
+        while let Some(part) = keys.chunks(count).next() {
+            let ops = part.iter().map(|key| Ok((self.client.db.stored_key(key)?, Op::Get)));
+            let body =
+                MiniTransaction { compares: Vec::new(), ops: ops.collect::<Result<_, Reply>>()? };
+            let results = match self.executor.run_direct(&body).await? {
+                Some(results) => results,
+                None if count == 1 => return Err(not_applied(txn2pc::Error::Contended)),
+                // The values do not fit into one reply.
+                None => {
+                    count /= 2;
+                    continue;
+                }
+            };
+            for (key, read) in body.keys().zip(results.into_iter().filter_map(OpResult::into_read))
+            {
+                self.watch.keys.entry(key.clone()).or_insert_with(|| {
+                    self.watch.memory += key.len() + ARGUMENT_MEMORY;
+                    read.version
+                });
+            }
+            keys = &keys[part.len()..];
         }
         Ok(())
     }
 
     async fn listing(&mut self, user: Arc<Permissions>) -> Result<Listing, Reply> {
         let store = self.executor.store().await?.clone();
-        Ok(Listing { store, user, db: Some(self.client.db) })
+        let account = Arc::clone(&self.executor.account);
+        Ok(Listing { store, user, account, db: Some(self.client.db) })
     }
 
     async fn list(
@@ -336,6 +423,24 @@ fn admit(request: &Request, user: &Permissions) -> Result<&'static Spec, Reply> 
         ))),
         true => Err(value_too_large()),
         false => table::lookup(&request.args, user),
+    }
+}
+
+/// Returns the name and the reply of each request of a block, given what `EXEC` would reply.
+fn block_replies(
+    specs: &[&'static Spec],
+    reply: Reply,
+) -> impl Iterator<Item = (&'static str, Reply)> {
+    let last = if specs.len() == 1 { only_reply(reply) } else { reply };
+    let queued = (1..specs.len()).map(|n| if n == 1 { Reply::OK } else { Reply::status("QUEUED") });
+    specs.iter().map(|spec| spec.name).zip(queued.chain([last]))
+}
+
+/// Returns the reply of a command, given that of a block with only this command.
+fn only_reply(reply: Reply) -> Reply {
+    match reply {
+        Reply::Array(mut replies) => replies.remove(0),
+        error => error,
     }
 }
 

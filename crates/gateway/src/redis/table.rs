@@ -207,17 +207,28 @@ impl Spec {
     }
 
     /// Checks that a user may call the command with `args`.
-    fn authorize(&self, args: &[Bytes], user: &Permissions) -> Result<(), Reply> {
+    pub(super) fn authorize(&self, args: &[Bytes], user: &Permissions) -> Result<(), Reply> {
         let runs_lua = self.kind == Kind::Script || self.name == "script|load";
         let lack = if user.role < self.role {
             format!("run '{}', which needs the role {}", self.name, self.role)
         } else if runs_lua && !user.scripts {
             "run scripts, which needs `scripts = true` in the users file".into()
-        } else if let Some(key) = self.keys_of(args).find(|key| !user.covers(key)) {
-            format!("access '{}', which is outside its prefixes", text(key))
         } else {
-            return Ok(());
+            return authorize_keys(self.keys_of(args), user);
         };
-        Err(Reply::Error(format!("NOPERM this user has no permissions to {lack}")))
+        Err(no_permission(&lack))
     }
+}
+
+/// Checks that a user may touch `keys`.
+pub(super) fn authorize_keys(
+    mut keys: impl Iterator<Item: AsRef<[u8]>>,
+    user: &Permissions,
+) -> Result<(), Reply> {
+    let Some(key) = keys.find(|key| !user.covers(key.as_ref())) else { return Ok(()) };
+    Err(no_permission(&format!("access '{}', which is outside its prefixes", text(key.as_ref()))))
+}
+
+fn no_permission(lack: &str) -> Reply {
+    Reply::Error(format!("NOPERM this user has no permissions to {lack}"))
 }

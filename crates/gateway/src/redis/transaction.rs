@@ -1,35 +1,43 @@
 //! The general form of every command: read its keys, compute, and write at the commit.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
-use datastore::Expiry;
-use futures_util::future::try_join_all;
-use txn2pc::{Error, MAX_OPERATIONS, ReadResult, Txn};
+use datastore::{Expiry, Version};
+use txn2pc::{Error, MAX_OPERATIONS, Txn};
 
 use super::{
     command::Command,
     keyspace::{Change, Entry, Keyspace},
     reply::{MAX_REPLY_BYTES, Reply},
 };
+use crate::budget::{Account, Charge};
 
-/// The number of keys that a transaction reads at a time.
-const CONCURRENT_READS: usize = 16;
+/// The memory that a transaction takes for each key, besides its content, in bytes.
+const KEY_MEMORY: usize = 384;
 
 /// One attempt at a transaction.
 pub(super) struct Transaction {
     txn: Txn,
     pub(super) keyspace: Keyspace,
+    /// The size of the values as they were read, which `txn` keeps, and of the replies, in bytes.
+    read_bytes: usize,
+    pub(super) reply_bytes: usize,
+    charge: Charge,
 }
 
 impl Transaction {
-    pub(super) fn new(txn: Txn) -> Self {
-        Self { txn, keyspace: Keyspace::default() }
+    pub(super) fn new(txn: Txn, account: &Arc<Account>) -> Self {
+        let (keyspace, charge) = (Keyspace::default(), account.charge(0));
+        Self { txn, keyspace, read_bytes: 0, reply_bytes: 0, charge }
     }
 
     /// Executes `command`.
     pub(super) async fn call(&mut self, command: &Command) -> Result<Reply, Error> {
-        self.load(command.reads()).await?;
+        self.load(command.reads(), false).await?;
         if let Some(key) = self.keyspace.time_needed(command) {
             self.keyspace.now = self.txn.time(key).await?;
         }
@@ -38,25 +46,49 @@ impl Transaction {
     }
 
     /// Reads those of `keys` that the transaction does not know yet.
-    pub(super) async fn load(&mut self, keys: Vec<Bytes>) -> Result<(), Error> {
+    pub(super) async fn load(&mut self, keys: Vec<Bytes>, should_lock: bool) -> Result<(), Error> {
         let missing = BTreeSet::from_iter(keys.into_iter().filter(|key| !self.keyspace.knows(key)));
-        for keys in Vec::from_iter(missing).chunks(CONCURRENT_READS) {
-            let reads = try_join_all(keys.iter().map(|key| read(&self.txn, key.clone()))).await?;
-            for (key, read) in keys.iter().zip(reads) {
-                self.keyspace.load(key.clone(), read);
-            }
-            self.check_size()?;
+        if missing.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let reads =
+            self.txn.get_many_stored(missing.iter().cloned().collect(), should_lock).await?;
+        for (key, read) in missing.into_iter().zip(reads) {
+            self.read_bytes += read.value.as_ref().map_or(0, Bytes::len);
+            self.keyspace.load(key, read);
+        }
+        self.check_size()
     }
 
-    fn check_size(&self) -> Result<(), Error> {
+    /// Returns whether keys have these `versions`. The commit then requires it.
+    pub(super) async fn has_versions(
+        &self,
+        versions: &BTreeMap<Bytes, Version>,
+    ) -> Result<bool, Error> {
+        for (key, version) in versions {
+            if self.txn.get_stored(key.clone()).await?.version != *version {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Charges the connection for the transaction's memory, and fails beyond a limit.
+    pub(super) fn check_size(&mut self) -> Result<(), Error> {
         let (keys, bytes) = self.keyspace.size();
-        if keys > MAX_OPERATIONS || bytes > MAX_REPLY_BYTES { Err(Error::TooLarge) } else { Ok(()) }
+        self.charge.set(keys * KEY_MEMORY + self.size().1);
+        let fits = keys <= MAX_OPERATIONS && bytes.max(self.reply_bytes) <= MAX_REPLY_BYTES;
+        if fits { Ok(()) } else { Err(Error::TooLarge) }
     }
 
-    /// Hands the writes to the store's transaction, which commits them.
-    pub(super) fn finish(self) {
+    /// Returns the number of keys, and the bytes of all keys, values and replies.
+    pub(super) fn size(&self) -> (usize, usize) {
+        let (keys, bytes) = self.keyspace.size();
+        (keys, bytes + self.read_bytes + self.reply_bytes)
+    }
+
+    /// Hands the writes to the store's transaction, which commits them. Returns whether there are any.
+    pub(super) fn finish(self) -> bool {
         for (key, Entry { value, expiry, change }) in self.keyspace.changes() {
             match value {
                 None => self.txn.delete(key.clone()),
@@ -67,14 +99,6 @@ impl Transaction {
                 self.txn.expire(key.clone(), *expiry);
             }
         }
-    }
-}
-
-/// Reads a key. One that exists is validated by its version, which also covers its deadline. A missing
-/// one is validated by its absence, because its version changes with each deletion in its shard.
-async fn read(txn: &Txn, key: Bytes) -> Result<ReadResult, Error> {
-    match txn.get(key.clone()).await? {
-        Some(_) => txn.get_stored(key).await,
-        None => Ok(ReadResult::default()),
+        self.keyspace.changes().next().is_some()
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use cluster::{Admin, Client, Config, Node, registry::FIRST_SET};
 use futures_util::future::{BoxFuture, select_all};
-use gateway::{Gateway, Monitor, Store, monitor::Samples, users::Users};
+use gateway::{Gateway, Limits, Monitor, Store, monitor::Samples, users::Users};
 use net::{Network, TcpNetwork};
 use tempfile::TempDir;
 use tokio::{
@@ -75,11 +75,11 @@ impl Cluster {
     }
 
     pub fn gateway(&self, users: Users) -> Served {
-        self.gateway_over(Arc::new(TcpNetwork), users)
+        self.gateway_over(Arc::new(TcpNetwork), users, Limits::default())
     }
 
     /// Starts a gateway that reaches the nodes over `network`.
-    pub fn gateway_over(&self, network: Arc<dyn Network>, users: Users) -> Served {
+    pub fn gateway_over(&self, network: Arc<dyn Network>, users: Users, limits: Limits) -> Served {
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [redis, http] = listeners.each_ref().map(|it| it.local_addr().unwrap());
         let [redis_listener, http_listener] = listeners.map(Some);
@@ -89,6 +89,7 @@ impl Cluster {
             store: Some(Store::new(network, self.nodes[0].addr())),
             certificates: None,
             users,
+            limits,
             monitor: Arc::new(Healthy),
         };
         Served { redis, http, gateway: Gateway::start(config).unwrap() }

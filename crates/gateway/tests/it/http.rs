@@ -1,7 +1,7 @@
 //! The HTTP API, against a cluster of three nodes.
 
 mod access;
-mod client;
+pub mod client;
 mod limits;
 
 use cluster::{Bytes, Config, Node};
@@ -188,7 +188,7 @@ async fn malformed_requests_are_refused_with_their_cause() {
         (r#"{"then":[{"get":"a","delete":"a"}]}"#, "a step is"),
         (r#"{"then":[{"get":{"b64":"!"}}]}"#, "base64"),
         (r#"{"if":[{"key":"a"}],"then":[{"get":"a"}]}"#, "a condition has"),
-        (&many, "at most 1024"),
+        (&many, "a step is"),
         (&long_field, "unknown field"),
     ] {
         http.call("POST /v1/txn", body).await.assert_error(400, cause);

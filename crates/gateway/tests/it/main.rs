@@ -5,5 +5,6 @@
 mod fixture;
 mod redis_client;
 
+mod budget;
 mod http;
 mod redis;

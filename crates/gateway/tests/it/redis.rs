@@ -1,5 +1,6 @@
 //! The Redis server: commands, transactions and pipelines.
 
+mod batching;
 mod differential;
 mod failures;
 mod limits;

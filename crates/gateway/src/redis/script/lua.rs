@@ -59,21 +59,18 @@ fn load(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
 }
 
 /// Runs a script. Blocks the thread, also while it reads keys.
-pub(super) fn run(
-    call: &Call,
-    mut transaction: Transaction,
-) -> Result<(Transaction, Reply), txn2pc::Error> {
+pub(super) fn run(call: &Call, transaction: &mut Transaction) -> Result<Reply, txn2pc::Error> {
     let (before, stopped) = (transaction.keyspace.clone(), Stopped::default());
-    let result = evaluate(call, &mut transaction, &stopped);
+    let result = evaluate(call, transaction, &stopped);
     let limit = match (stopped.take(), result) {
-        (None, Ok(reply)) => return Ok((transaction, reply)),
+        (None, Ok(reply)) => return Ok(reply),
         (Some(Stop::Store(error)), _) => return Err(error),
         (Some(Stop::Limit(limit)), _) => limit,
         (None, Err(mlua::Error::MemoryError(_))) => memory_limit(),
         (None, Err(error)) => format!("a limit ({error})"),
     };
     transaction.keyspace = before;
-    Ok((transaction, err(format_args!("not applied: the script exceeds {limit}"))))
+    Ok(err(format_args!("not applied: the script exceeds {limit}")))
 }
 
 fn evaluate(call: &Call, transaction: &mut Transaction, stopped: &Stopped) -> mlua::Result<Reply> {

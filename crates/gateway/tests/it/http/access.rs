@@ -4,6 +4,7 @@ use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
     path::Path,
     sync::Arc,
+    time::Duration,
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -12,9 +13,13 @@ use gateway::{
     users::{self, Permissions, Role, Users},
 };
 use serde_json::json;
+use tokio::time::sleep;
 
 use super::{client::Http, start};
-use crate::fixture::{Cluster, Healthy};
+use crate::{
+    fixture::{Cluster, Healthy, within_timeout},
+    redis_client::Redis,
+};
 
 fn basic(name: &str, password: &str) -> String {
     format!("Authorization: Basic {}", STANDARD.encode(format!("{name}:{password}")))
@@ -67,6 +72,7 @@ async fn monitor_at(addr: SocketAddr) -> (Gateway, Http) {
         store: None,
         certificates: None,
         users: Users::everybody(),
+        limits: gateway::Limits::default(),
         monitor: Arc::new(Healthy),
     };
     (Gateway::start(config).unwrap(), http)
@@ -119,8 +125,12 @@ async fn only_probes_need_no_login_and_wrong_passwords_close_the_connection() {
         http.call_with("GET /", &basic("app", "guess"), "").await.assert_error(401, "no user");
     }
     assert_eq!(http.line().await, None);
+    Redis::connect(served.redis).await.call("auth app guess").await;
     let mut http = Http::connect(served.http).await;
     let metrics = String::from_utf8(http.call_with("GET /metrics", &login, "").await.body).unwrap();
+    for (protocol, count) in [("http", 5), ("redis", 1)] {
+        assert!(metrics.contains(&format!(r#"protocol="{protocol}",cause="login"}} {count}"#)));
+    }
     for count in [r#""ok"} 5"#, r#""refused"} 1"#] {
         assert!(metrics.contains(&format!(r#"protocol="http",command="get",result={count}"#)));
     }
@@ -162,14 +172,27 @@ async fn role_and_prefixes_hold_on_every_route() {
 }
 
 #[tokio::test]
-async fn watch_ends_when_its_user_is_removed() {
+async fn watch_and_unfinished_write_end_when_their_user_is_removed() {
     let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let file = dir.path().join("users.toml");
-    let login = add_user(&file, "app", Role::Read, &[]);
+    let login = add_user(&file, "app", Role::Write, &[]);
     let served = cluster.gateway(Users::load(&file).unwrap());
     let mut http = Http::connect(served.http).await;
     assert_eq!(http.call_with("GET /v1/watch", &login, "").await.status, 200);
+    let (mut put, expect) = (Http::connect(served.http).await, "Expect: 100-continue");
+    put.send(format!("PUT /v1/kv/a HTTP/1.1\r\n{login}\r\n{expect}\r\nContent-Length: 1\r\n\r\n"))
+        .await;
+    assert_eq!(put.reply().await.status, 100);
     std::fs::write(&file, "").unwrap();
+    let mut other = Http::connect(served.http).await;
+    let refusal = async {
+        while other.call_with("GET /", &login, "").await.status != 401 {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    within_timeout(refusal).await;
+    put.send("x").await;
+    put.reply().await.assert_error(401, "no user");
     let end = http.change().await;
     assert_eq!(end.name, "end");
     assert!(end.data["error"].as_str().unwrap().contains("no user"));

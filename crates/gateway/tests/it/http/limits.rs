@@ -39,6 +39,22 @@ async fn oversized_requests_get_an_error_although_they_are_still_being_sent() {
 }
 
 #[tokio::test]
+async fn transaction_takes_ten_thousand_keys() {
+    let (_cluster, _served, mut http) = start().await;
+    let steps = Vec::from_iter((0..10_000).map(|n| json!({"add": n.to_string(), "by": n})));
+    assert_eq!(http.txn(json!({"then": steps})).await.json(200)["results"][9999]["sum"], "9999");
+}
+
+#[tokio::test]
+async fn client_that_closes_its_sending_side_gets_its_reply() {
+    let (_cluster, _served, mut http) = start().await;
+    http.send("PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\nx").await;
+    http.stream.shutdown().await.unwrap();
+    http.reply().await.json(200);
+    assert_eq!(http.line().await, None);
+}
+
+#[tokio::test]
 async fn slow_requests_are_ended_but_an_idle_connection_stays() {
     let (cluster, served, mut idle) = start().await;
     idle.call("GET /v1/kv/", "").await.json(200);
@@ -85,7 +101,7 @@ async fn watches_are_limited_and_a_closed_one_makes_room() {
     if net::raise_open_file_limit() < 2600 {
         return sim::report_skipped("`ulimit -Hn` is below 2600");
     }
-    let (_cluster, served, _) = start().await;
+    let (cluster, served, _) = start().await;
     let (line, mut watches) = ("GET /v1/watch?prefix=%7Ba%7D", Vec::new());
     for _ in 0..256 {
         let mut watch = Http::connect(served.http).await;
@@ -95,7 +111,12 @@ async fn watches_are_limited_and_a_closed_one_makes_room() {
     let mut http = Http::connect(served.http).await;
     http.call(line, "").await.assert_error(503, "256 watches");
     watches.pop();
-    let retry = async { while http.call(line, "").await.status != 200 {} };
+    // Only a write tells a closed connection from one whose sending side is closed.
+    let retry = async {
+        while http.call(line, "").await.status != 200 {
+            cluster.client.put("{a}", "").await.unwrap();
+        }
+    };
     timeout(TIMEOUT, retry).await.unwrap();
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use cluster::{Config, Node};
-use gateway::users::Users;
+use gateway::{Limits, users::Users};
 use net::{FaultInjector, TcpNetwork};
 use tokio::{net::TcpStream, time::sleep};
 
@@ -20,7 +20,7 @@ use crate::{
 async fn start() -> (Cluster, Served, FaultInjector, Redis) {
     let (cluster, faults) = (Cluster::start().await, FaultInjector::new());
     let network = Arc::new(faults.wrap(Arc::new(TcpNetwork), "gateway"));
-    let served = cluster.gateway_over(network, Users::everybody());
+    let served = cluster.gateway_over(network, Users::everybody(), Limits::default());
     let mut redis = Redis::connect(served.redis).await;
     check(&mut redis, "set a first => +OK").await;
     (cluster, served, faults, redis)

@@ -19,10 +19,9 @@ async fn oversized_command_is_refused_and_the_connection_goes_on() {
         (format!("set a {value}x"), "-ERR string exceeds maximum allowed size"),
         ("append big x".into(), "-ERR string exceeds maximum allowed size"),
         ("setbit a 4294967295 1".into(), "-ERR string exceeds maximum allowed size"),
-        (format!("mset a {value} b {value} c {value}"), "-ERR a command may have"),
-        (many("del", 100_000), "-ERR a command may have"),
-        (many("mset", 2 * 1024), "+OK"),
-        (many("mset", 2 * 1025), "-ERR not applied: a transaction may have 1024"),
+        (format!("mset a {value} b {value} c {value} d {value}"), "-ERR a command may have"),
+        (many("del", 200_000), "-ERR a command may have"),
+        (format!("mset a {value} b {value}"), "-ERR not applied: a transaction may have 1 MiB"),
         (format!("mget{}", " big".repeat(3)), "*3 $vvv"),
         (format!("mget{}", " big".repeat(1000)), "-ERR not applied"),
         ("incrbyfloat f 1e999999999".into(), "-ERR value is not a valid float"),
@@ -38,6 +37,7 @@ async fn oversized_command_is_refused_and_the_connection_goes_on() {
 async fn violation_of_the_protocol_closes_the_connection_after_the_earlier_replies() {
     let (_cluster, served, mut other) = start().await;
     let long_line = "x".repeat(65_537);
+    let not_http = "-ERR Protocol error: this port speaks Redis, not HTTP";
     for (input, error) in [
         ("*1\r\n*1\r\n", "-ERR Protocol error: expected '$', got '*'"),
         ("*1\r\n$1073741824\r\n", "-ERR Protocol error: invalid bulk length"),
@@ -46,8 +46,9 @@ async fn violation_of_the_protocol_closes_the_connection_after_the_earlier_repli
         ("get 'a'b\r\n", "-ERR Protocol error: unbalanced quotes in request"),
         (&long_line, "-ERR Protocol error: too big inline request"),
         // What a web page can make a browser send.
-        ("POST / HTTP/1.1\r\n\r\nset a 1\r\n", "-ERR unknown command 'POST'"),
-        ("Host: localhost\r\n\r\nset a 1\r\n", "-ERR unknown command 'Host:'"),
+        ("POST / HTTP/1.1\r\n\r\nset a 1\r\n", not_http),
+        ("SET a HTTP/1.1\r\nHost: localhost\r\n\r\n", not_http),
+        ("Host: localhost\r\n\r\nset a 1\r\n", not_http),
     ] {
         let mut redis = Redis::connect(served.redis).await;
         redis.send(format!("ping\r\n{input}").as_bytes()).await;

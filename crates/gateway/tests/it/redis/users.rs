@@ -101,3 +101,47 @@ async fn removed_user_loses_its_open_connection() {
     within_timeout(refusal).await;
     check(&mut redis, "get a => -NOAUTH ...").await;
 }
+
+#[tokio::test]
+async fn client_that_does_not_log_in_gets_few_replies() {
+    let (_cluster, served, _) = start(Role::Read, &[], false).await;
+    let mut redis = Redis::connect(served.redis).await;
+    redis.send(&b"a\n".repeat(1000)).await;
+    for _ in 0..32 {
+        assert_eq!(redis.reply().await.unwrap(), "-NOAUTH Authentication required.");
+    }
+    assert!(redis.reply().await.unwrap().ends_with("within 10s and 32 commands."));
+    assert_eq!(redis.reply().await, None);
+}
+
+#[tokio::test]
+async fn exec_needs_the_permissions_that_the_user_has_then() {
+    let (cluster, served, password) = start(Role::Write, &["kept", "lost"], true).await;
+    let (login, mut waiting) = (&*format!("auth app {password}"), Vec::new());
+    for lines in [
+        ["multi", "set kept 1"],
+        ["multi", "get lost"],
+        ["multi", "eval 'return 1' 0"],
+        ["watch lost", "multi"],
+    ] {
+        let mut redis = Redis::connect(served.redis).await;
+        let replies = redis.pipeline(&[login, lines[0], lines[1]]).await;
+        assert!(replies.iter().all(|reply| reply.starts_with('+')), "{replies:?}");
+        waiting.push(redis);
+    }
+    let path = cluster.dir.path().join("users");
+    let text = fs::read_to_string(&path).unwrap();
+    let text = text.replace("write", "read").replace("lost", "other").replace("true", "false");
+    fs::write(path, text).unwrap();
+    let mut redis = Redis::connect(served.redis).await;
+    let refusal = async {
+        while !redis.pipeline(&[login, "get lost"]).await[1].starts_with("-NOPERM") {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    within_timeout(refusal).await;
+    for mut redis in waiting {
+        check(&mut redis, "exec => -EXECABORT Transaction discarded because of: NOPERM ...").await;
+    }
+    check(&mut redis, "get kept => $-1").await;
+}

@@ -1,7 +1,8 @@
-//! Counters and transactions through a separate gateway, while shards move and leaders are killed.
+//! Counters and transactions through two separate gateways, while shards move and leaders are killed.
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     net::SocketAddr,
     path::Path,
     time::{Duration, Instant},
@@ -24,31 +25,49 @@ const KILL_INTERVAL: Duration = Duration::from_secs(2);
 const LISTS: u64 = 6;
 /// The number of transactions after which new lists begin, so that they stay short.
 const TXNS_PER_LIST: u64 = 200;
+/// The commands that increment a counter, each with its key. The scripts share transactions.
+const COUNTERS: [(&str, &str); 2] = [
+    ("incr", "{0}counter"),
+    (
+        "eval \"redis.call('expire', KEYS[1], 3600) return redis.call('incr', KEYS[1])\" 1",
+        "{1}counter",
+    ),
+];
 
 struct Run {
-    addr: SocketAddr,
+    addrs: [SocketAddr; 2],
     started_at: Instant,
     is_over: Cell<bool>,
     history: RefCell<Vec<Operation>>,
 }
 
 impl Run {
-    /// Increments the counter, and returns how often that was acknowledged and how often unknown.
-    async fn count(&self) -> (u64, u64) {
-        let (mut redis, mut acknowledged, mut unknown) = (Redis::connect(self.addr).await, 0, 0);
-        while !self.is_over.get() {
-            match redis.call("incr {0}counter").await {
-                reply if reply.starts_with(':') => acknowledged += 1,
-                reply if reply.starts_with("-UNKNOWN") => unknown += 1,
-                reply => assert!(reply.starts_with("-TRYAGAIN"), "{reply}"),
+    /// Increments a counter from many clients, and checks that no increment is lost or repeated.
+    async fn count(&self, command: &str, key: &str) {
+        let (sums, unknown) = (RefCell::new(BTreeSet::new()), Cell::new(0));
+        join_all(self.addrs.repeat(6).into_iter().map(async |addr| {
+            let mut redis = Redis::connect(addr).await;
+            while !self.is_over.get() {
+                match redis.call(&format!("{command} {key}")).await {
+                    sum if sum.starts_with(':') => assert!(sums.borrow_mut().insert(sum)),
+                    reply if reply.starts_with("-UNKNOWN") => unknown.set(unknown.get() + 1),
+                    reply => assert!(reply.starts_with("-TRYAGAIN"), "{reply}"),
+                }
             }
-        }
-        (acknowledged, unknown)
+        }))
+        .await;
+        let (mut redis, get) = (Redis::connect(self.addrs[0]).await, format!("get {key}"));
+        let read = async || redis.call(&get).await.strip_prefix('$')?.parse::<usize>().ok();
+        let counter = cluster::wait_for("the counter", read).await.unwrap();
+        let (acknowledged, unknown) = (sums.borrow().len(), unknown.get());
+        println!("{key} is {counter}: {acknowledged} acknowledged, {unknown} unknown");
+        assert!(acknowledged > 0 && (acknowledged..=acknowledged + unknown).contains(&counter));
     }
 
     /// Runs transactions that read two lists, and append to the first or to both.
     async fn transact(&self, client: u64, seed: u64) {
-        let (mut redis, mut rng) = (Redis::connect(self.addr).await, Rng::new(seed).fork(client));
+        let (mut redis, mut rng) =
+            (Redis::connect(self.addrs[client as usize % 2]).await, Rng::new(seed).fork(client));
         let now = || self.started_at.elapsed().as_nanos() as u64;
         for id in (client << 32..).take_while(|_| !self.is_over.get()) {
             let (first, epoch) =
@@ -105,7 +124,7 @@ async fn cause_faults(testbed: &mut Testbed, rounds: u64) {
 }
 
 #[tokio::test]
-async fn counter_is_exact_and_transactions_are_strictly_serializable() {
+async fn counters_are_exact_and_transactions_are_strictly_serializable() {
     let dir = tempdir();
     let options =
         RunOptions { clients: 1, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
@@ -114,9 +133,10 @@ async fn counter_is_exact_and_transactions_are_strictly_serializable() {
     let test = async {
         let _workload = testbed.start(LISTS).await.unwrap();
         testbed.wait_for_groups(2).await.unwrap();
-        let ((_gateway, addr), seed) = (start_gateway(&testbed.nodes.client_addr()), testbed.seed);
+        let gateways = [(); 2].map(|()| start_gateway(&testbed.nodes.client_addr()));
+        let seed = testbed.seed;
         let run = Run {
-            addr,
+            addrs: gateways.each_ref().map(|(_, addr)| *addr),
             started_at: Instant::now(),
             is_over: false.into(),
             history: RefCell::default(),
@@ -125,23 +145,11 @@ async fn counter_is_exact_and_transactions_are_strictly_serializable() {
             Box::pin(cause_faults(&mut testbed, if sim::is_soak() { 30 } else { 6 })).await;
             run.is_over.set(true);
         };
-        let counters = join_all((0..16).map(|_| run.count()));
-        let transactions = join_all((0..4).map(|client| run.transact(client, seed)));
-        let (counts, ..) = tokio::join!(counters, transactions, faults);
-
-        let (acknowledged, unknown) =
-            counts.iter().fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
-        let mut redis = Redis::connect(addr).await;
-        let read =
-            async || redis.call("get {0}counter").await.strip_prefix('$')?.parse::<u64>().ok();
-        let counter = cluster::wait_for("the counter", read).await.unwrap();
+        let counters = join_all(COUNTERS.map(|(command, key)| run.count(command, key)));
+        let transactions = join_all((0..6).map(|client| run.transact(client, seed)));
+        tokio::join!(counters, transactions, faults);
         let verdict = check_serializable(&run.history.borrow());
-        let summary = format!(
-            "counter {counter}: {acknowledged} acknowledged, {unknown} unknown; {verdict:?}"
-        );
-        println!("{summary} in {:.0?}", run.started_at.elapsed());
-        assert!((acknowledged..=acknowledged + unknown).contains(&counter), "{summary}");
-        assert!(acknowledged > 0 && matches!(verdict, TxnVerdict::Ok(1..)), "{summary}");
+        assert!(matches!(verdict, TxnVerdict::Ok(1..)), "{verdict:?}");
     };
     tokio::task::LocalSet::new().run_until(test).await;
 }

@@ -1,0 +1,231 @@
+//! What the connections of a gateway may use, and which one is closed when that runs out.
+//!
+//! | resource | when it runs out |
+//! |---|---|
+//! | connections of a port | the oldest one that has not logged in is closed |
+//! | connections that have logged in | the new one is refused, unless another user has most of them |
+//! | memory | the connection that holds the most is closed, as with Redis's `maxmemory-clients` |
+//! | requests in the store | requests wait, and users take turns |
+//! | time on the gateway's thread | connections with much work take turns, and the others go first |
+
+mod semaphore;
+mod table;
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use rustix::process::{Resource, getrlimit};
+use tokio::{sync::OwnedSemaphorePermit, task::yield_now};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    metrics::{Metrics, Protocol},
+    mutex::lock,
+};
+pub(crate) use semaphore::{Busy, FairSemaphore, MAX_WAIT};
+use table::Table;
+
+/// The default of [`Limits::connections`], if the process may open enough files.
+const MAX_CONNECTIONS: u64 = 4096;
+/// The default of [`Limits::memory_bytes`].
+const MAX_MEMORY_BYTES: usize = 256 << 20;
+/// The permits for requests in the store. They bound the copies that the store's client and the
+/// replicas make, which no connection can be charged for.
+const STORE_PERMITS: usize = 256;
+/// The bytes of a request that need one more permit.
+pub(crate) const PERMIT_BYTES: usize = 16 << 10;
+/// The bytes that are counted for each key of such a request, besides its content.
+const KEY_OVERHEAD: usize = 64;
+/// The fewest permits for a request with several keys, which keeps each group's reply until the last.
+const MULTI_KEY_PERMITS: usize = 4;
+/// The bytes of requests and replies that a connection handles before it waits for its next turn.
+pub(crate) const TURN_BYTES: usize = 8 << 10;
+
+/// The name of a user. It is empty if no login is needed.
+pub(crate) type UserName = Arc<str>;
+
+/// The limits of a gateway's connections.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The connections that each port serves. The default is 4,096, or a tenth of the open files.
+    pub connections: usize,
+    /// The memory for the requests and replies of all connections, beyond the first 32 KiB of each.
+    /// The default is 256 MiB.
+    pub memory_bytes: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        // The node's own connections may take 3/4 of the open files, and its logs need some.
+        let share = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 10;
+        Self { connections: share.min(MAX_CONNECTIONS) as usize, memory_bytes: MAX_MEMORY_BYTES }
+    }
+}
+
+/// The reason why a connection is refused. Libraries know the first words from Redis.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "max number of clients reached: this port takes {0} connections (a tenth of `ulimit -Hn`, at \
+     most {MAX_CONNECTIONS}); close some, or use another node"
+)]
+pub(crate) struct PortFull(usize);
+
+/// The resources of a gateway.
+pub(crate) struct Budget {
+    table: Mutex<Table>,
+    store: FairSemaphore,
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Budget {
+    pub(crate) fn new(limits: Limits, metrics: Arc<Metrics>) -> Self {
+        let table = Mutex::new(Table::new(limits, metrics));
+        Self { table, store: FairSemaphore::new(STORE_PERMITS, "requests"), turn: <_>::default() }
+    }
+
+    /// Opens the account of a new connection. The caller must [close](Account::close) it.
+    pub(crate) async fn open(self: &Arc<Self>, port: Protocol, peer: SocketAddr) -> Arc<Account> {
+        if lock(&self.table).is_full(port) {
+            // Lets the latest connections log in, and the evicted ones free their files.
+            yield_now().await;
+        }
+        let (id, eviction) = lock(&self.table).insert(port, peer);
+        Arc::new(Account { budget: Arc::clone(self), id, eviction, turn_bytes: 0.into() })
+    }
+
+    /// Returns the bytes that count against [`Limits::memory_bytes`].
+    pub(crate) fn memory_bytes(&self) -> usize {
+        lock(&self.table).memory_bytes()
+    }
+}
+
+/// One connection's use of the [`Budget`].
+pub(crate) struct Account {
+    budget: Arc<Budget>,
+    pub(crate) id: u64,
+    eviction: CancellationToken,
+    turn_bytes: AtomicUsize,
+}
+
+impl Account {
+    /// Runs `work`, but drops it and returns `None` as soon as the connection is evicted.
+    pub(crate) async fn until_evicted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.eviction.cancelled() => None,
+            result = work => Some(result),
+        }
+    }
+
+    /// Returns why the connection has been evicted, if it has.
+    pub(crate) fn eviction_cause(&self) -> Option<&'static str> {
+        lock(&self.budget.table).eviction_cause(self.id)
+    }
+
+    /// Records that the connection has ended.
+    pub(crate) fn close(&self) {
+        lock(&self.budget.table).remove(self.id);
+    }
+
+    /// Records who is logged in, if anybody. After an error, the connection must end.
+    pub(crate) fn set_user(&self, user: Option<&str>) -> Result<(), PortFull> {
+        lock(&self.budget.table).set_user(self.id, user)
+    }
+
+    pub(crate) fn user(&self) -> UserName {
+        lock(&self.budget.table).user(self.id).unwrap_or_default()
+    }
+
+    /// Counts `bytes` of memory until the result is dropped.
+    pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
+        let mut charge = Charge { account: Arc::clone(self), bytes: 0 };
+        charge.set(bytes);
+        charge
+    }
+
+    /// Returns `bytes`, which are counted until their last clone is dropped.
+    pub(crate) fn charged(self: &Arc<Self>, bytes: Bytes) -> Bytes {
+        struct Charged {
+            _charge: Charge,
+            bytes: Bytes,
+        }
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.bytes
+            }
+        }
+        Bytes::from_owner(Charged { _charge: self.charge(bytes.len()), bytes })
+    }
+
+    /// Waits until the store may get a request with so many `keys`, and `bytes` of keys and values.
+    pub(crate) async fn store_permit(
+        &self,
+        keys: usize,
+        bytes: usize,
+    ) -> Result<OwnedSemaphorePermit, Busy> {
+        let least = if keys > 1 { MULTI_KEY_PERMITS } else { 1 };
+        let count = ((bytes + keys * KEY_OVERHEAD) / PERMIT_BYTES).clamp(least, STORE_PERMITS / 2);
+        self.budget.store.acquire(self.user(), count).await
+    }
+
+    /// Counts work on `bytes` of requests or replies, and waits until the connection may go on.
+    ///
+    /// Only one connection gets a new turn in each round of the scheduler. So the rounds stay short
+    /// for the store's client and for connections with little work, however many others are busy.
+    pub(crate) async fn pace(&self, bytes: usize) {
+        if self.turn_bytes.fetch_add(bytes, Relaxed) + bytes >= TURN_BYTES {
+            let _turn = self.budget.turn.lock().await;
+            yield_now().await;
+            self.begin_turn();
+        }
+        // An evicted connection frees its memory when its task runs next.
+        while lock(&self.budget.table).is_overdrawn() {
+            yield_now().await;
+        }
+    }
+
+    /// Begins a turn at once, for a connection that has waited for its client.
+    pub(crate) fn begin_turn(&self) {
+        self.turn_bytes.store(0, Relaxed);
+    }
+}
+
+/// Memory that a connection holds. Its growth may evict any connection, also its own.
+pub(crate) struct Charge {
+    account: Arc<Account>,
+    bytes: usize,
+}
+
+impl Charge {
+    pub(crate) fn set(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if before != bytes {
+            lock(&self.account.budget.table).replace_bytes(self.account.id, before, bytes);
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Runs `work` in a task, to its end even if the caller is evicted. A write goes on in the store's
+/// client in any case, and so must keep its permit.
+pub(crate) async fn detached<T: Send + 'static>(
+    permit: OwnedSemaphorePermit,
+    work: impl Future<Output = T> + Send + 'static,
+) -> T {
+    if permit.num_permits() == 1 {
+        return work.await;
+    }
+    let result = tokio::spawn(async move { (work.await, permit).0 }).await;
+    result.expect("the runtime outlives its connections")
+}

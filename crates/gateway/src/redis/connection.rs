@@ -1,0 +1,263 @@
+//! One connection: moves its bytes to and from its [`Session`].
+//!
+//! Many clients send a whole pipeline before they read. So while replies cannot be sent, reading goes
+//! on, until the budget ends the connection. The gateway then holds requests or their replies,
+//! whichever are smaller: a request runs once the unsent replies take less than the waiting requests.
+
+use std::{collections::VecDeque, io, pin::pin, sync::Arc, time::Duration};
+
+use bytes::{BufMut, BytesMut};
+use futures_util::FutureExt;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    time::{Instant, sleep_until, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    reply::{Reply, Resp, err},
+    request::{Decoder, Request},
+    session::{MAX_BATCH, Session},
+};
+use crate::{budget::Account, shared::linger, users::MAX_ANONYMOUS_REQUESTS};
+
+/// The size of the decoded requests at which decoding pauses, in bytes.
+const MAX_PENDING_BYTES: usize = 512 << 10;
+/// The unsent bytes below which a request runs in any case.
+const MIN_UNSENT_BYTES: usize = 64 << 10;
+/// The size of a [`Buffer`]'s chunks, in bytes.
+const CHUNK_BYTES: usize = 16 << 10;
+/// The bytes that are read at a time from a client that has not logged in.
+const ANONYMOUS_READ_BYTES: usize = 512;
+/// The time that a client has to log in, and to take its replies when the gateway closes.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Serves a connection until it ends.
+pub(super) async fn serve(
+    session: Session,
+    mut stream: net::Connection,
+    account: &Arc<Account>,
+    shutdown: &CancellationToken,
+) {
+    let (input, output) = Default::default();
+    let mut connection = Connection { session, input, output, is_flushed: true, anonymous: None };
+    // An error means that the client is gone.
+    let _ = account.until_evicted(connection.run(&mut stream, account, shutdown)).await;
+    // Otherwise the client would take the error for the reply to a command that has run.
+    if let Some(cause) = account.eviction_cause().filter(|_| connection.is_flushed) {
+        let _ = stream.write_all(format!("-ERR {cause}\r\n").as_bytes()).now_or_never();
+    }
+}
+
+struct Connection {
+    session: Session,
+    input: Input,
+    output: Buffer,
+    /// Whether the reply to each command that has begun is sent.
+    is_flushed: bool,
+    /// While the client is not logged in: its deadline for that, and the commands that it has run.
+    anonymous: Option<(Instant, u32)>,
+}
+
+impl Connection {
+    async fn run(
+        &mut self,
+        stream: &mut net::Connection,
+        account: &Arc<Account>,
+        shutdown: &CancellationToken,
+    ) -> io::Result<()> {
+        let (mut reader, mut writer) = tokio::io::split(&mut *stream);
+        let (mut stopped, mut charge) = (pin!(shutdown.cancelled()), account.charge(0));
+        let mut handled_bytes = 0;
+        while !shutdown.is_cancelled() && !(self.session.is_closing && self.is_flushed) {
+            let deadline = self.check_login(account);
+            handled_bytes += self.input.decode(deadline.is_none());
+            charge.set(self.input.memory() + self.output.memory() + self.session.memory());
+            account.pace(std::mem::take(&mut handled_bytes)).await;
+            if let Some(bytes) = self.step().await {
+                handled_bytes = bytes;
+                continue;
+            }
+            let may_read = !self.input.has_ended && (deadline.is_none() || self.is_flushed);
+            let max_bytes = if deadline.is_some() { ANONYMOUS_READ_BYTES } else { CHUNK_BYTES };
+            let wait = async {
+                if self.is_flushed && !self.input.has_more {
+                    account.begin_turn();
+                }
+                match deadline {
+                    Some(deadline) => sleep_until(deadline).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                result = self.output.write(&mut writer), if !self.is_flushed => {
+                    self.is_flushed = result?;
+                }
+                count = self.input.bytes.read(&mut reader, max_bytes), if may_read => {
+                    let count = count?;
+                    (self.input.has_ended, self.input.has_more) = (count == 0, count == max_bytes);
+                    handled_bytes = if self.is_flushed { 0 } else { count };
+                }
+                () = &mut stopped => break,
+                () = wait => {
+                    self.close_with(&no_login_in_time());
+                    break;
+                }
+            }
+        }
+        let close = async {
+            while !self.output.write(&mut writer).await? {}
+            writer.shutdown().await
+        };
+        timeout(PATIENCE, close).await??;
+        linger(reader, account, shutdown).await;
+        Ok(())
+    }
+
+    /// Tells the budget who is logged in. Returns the deadline for a login if nobody is.
+    fn check_login(&mut self, account: &Account) -> Option<Instant> {
+        let user = self.session.user_name();
+        let first = || (Instant::now() + PATIENCE, 0);
+        self.anonymous = user.is_none().then(|| self.anonymous.unwrap_or_else(first));
+        if !self.session.is_closing
+            && let Err(full) = account.set_user(user)
+        {
+            self.close_with(&err(full));
+        }
+        let (deadline, commands) = self.anonymous?;
+        if commands >= MAX_ANONYMOUS_REQUESTS {
+            self.close_with(&no_login_in_time());
+        }
+        Some(deadline)
+    }
+
+    /// Runs the next requests. Returns the size of their replies, or `None` if none can run now.
+    async fn step(&mut self) -> Option<usize> {
+        let max_unsent = self.input.bytes.memory().max(MIN_UNSENT_BYTES);
+        if self.session.is_closing || self.output.memory() >= max_unsent {
+            return None;
+        }
+        let mut replies = BytesMut::new();
+        if !self.input.pending.is_empty() {
+            self.is_flushed = false;
+            self.anonymous.iter_mut().for_each(|(_, commands)| *commands += 1);
+            Box::pin(self.session.step(&mut self.input.pending, &mut replies)).await;
+            self.output.push(&replies);
+        } else if let Some(error) = self.input.error.clone() {
+            self.close_with(&error);
+        } else if self.input.has_ended {
+            self.session.is_closing = true;
+        } else {
+            return None;
+        }
+        Some(replies.len())
+    }
+
+    /// Makes `error` the last reply.
+    fn close_with(&mut self, error: &Reply) {
+        if !std::mem::replace(&mut self.session.is_closing, true) {
+            let mut bytes = BytesMut::new();
+            error.encode(Resp::V2, &mut bytes);
+            self.output.push(&bytes);
+            self.is_flushed = false;
+        }
+    }
+}
+
+fn no_login_in_time() -> Reply {
+    Reply::Error(format!(
+        "NOAUTH Authentication required within {PATIENCE:?} and {MAX_ANONYMOUS_REQUESTS} commands."
+    ))
+}
+
+/// What a client has sent, and the session has not executed.
+#[derive(Default)]
+struct Input {
+    bytes: Buffer,
+    decoder: Decoder,
+    pending: VecDeque<Request>,
+    /// A violation of the protocol after the pending requests.
+    error: Option<Reply>,
+    /// Whether the client has closed its sending side.
+    has_ended: bool,
+    /// Whether the latest read has filled its buffer.
+    has_more: bool,
+}
+
+impl Input {
+    /// Decodes the next requests, and returns the number of bytes that it has consumed.
+    fn decode(&mut self, is_logged_in: bool) -> usize {
+        // A login changes the limits for the requests after it.
+        let max_pending = if is_logged_in { MAX_BATCH } else { 1 };
+        let (mut size, mut consumed) = (self.pending.iter().map(Request::size).sum::<usize>(), 0);
+        while self.pending.len() < max_pending && size < MAX_PENDING_BYTES && self.error.is_none() {
+            let Some(chunk) = self.bytes.0.front_mut() else { break };
+            consumed += chunk.len();
+            match self.decoder.decode(chunk, is_logged_in) {
+                Ok(request) => self.pending.extend(request.inspect(|it| size += it.size())),
+                Err(error) => self.error = Some(error),
+            }
+            consumed -= chunk.len();
+            self.bytes.0.pop_front_if(|chunk| chunk.is_empty());
+        }
+        consumed
+    }
+
+    fn memory(&self) -> usize {
+        let pending: usize = self.pending.iter().map(Request::memory).sum();
+        self.bytes.memory() + self.decoder.memory() + pending
+    }
+}
+
+/// A queue of bytes in chunks. One allocation would be copied as it grows, and freed only when empty.
+#[derive(Default)]
+struct Buffer(VecDeque<BytesMut>);
+
+impl Buffer {
+    fn memory(&self) -> usize {
+        self.0.len() * CHUNK_BYTES
+    }
+
+    /// Returns a last chunk with room. If it is the only one, it may have just `wanted` bytes.
+    fn room(&mut self, wanted: usize) -> impl BufMut {
+        if self.0.back().is_none_or(|chunk| chunk.len() == chunk.capacity()) {
+            let size = if self.0.is_empty() { wanted.min(CHUNK_BYTES) } else { CHUNK_BYTES };
+            self.0.push_back(BytesMut::with_capacity(size));
+        }
+        let chunk = self.0.back_mut().expect("there is a chunk");
+        let room = chunk.capacity() - chunk.len();
+        chunk.limit(room)
+    }
+
+    fn push(&mut self, mut bytes: &[u8]) {
+        /// The size of the first chunk, in bytes, so that short replies share one write.
+        const MIN_BYTES: usize = 2 << 10;
+        while !bytes.is_empty() {
+            let mut room = self.room(bytes.len().max(MIN_BYTES));
+            let (part, rest) = bytes.split_at(bytes.len().min(room.remaining_mut()));
+            room.put_slice(part);
+            bytes = rest;
+        }
+    }
+
+    async fn read(
+        &mut self,
+        reader: &mut (impl AsyncRead + Unpin),
+        max_bytes: usize,
+    ) -> io::Result<usize> {
+        reader.read_buf(&mut self.room(max_bytes)).await
+    }
+
+    /// Sends the first chunk, and returns whether that was all. Dropping the future loses nothing.
+    async fn write(&mut self, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<bool> {
+        if let Some(chunk) = self.0.front_mut() {
+            writer.write_all_buf(chunk).await?;
+            self.0.pop_front();
+        }
+        if self.0.is_empty() {
+            writer.flush().await?;
+        }
+        Ok(self.0.is_empty())
+    }
+}
