@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use datastore::Timestamp;
-use txn2pc::{AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, OpResult, TxnHandle};
+use txn2pc::{
+    AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, OpResult, TxnHandle,
+};
 
 use super::{
     client::Context,

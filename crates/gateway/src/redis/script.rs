@@ -23,14 +23,16 @@ use crate::{
 
 /// The maximum length of a script, in bytes.
 const MAX_SCRIPT_BYTES: usize = 64 << 10;
-/// The number of scripts that a gateway remembers. A client loads a forgotten one again.
-const MAX_CACHED: usize = 1024;
+/// The size of the scripts that a gateway remembers, in bytes. A client loads a forgotten one again.
+const MAX_CACHE_BYTES: usize = 8 << 20;
+/// The bytes that are counted for each remembered script, besides its source.
+const CACHE_ENTRY_BYTES: usize = 256;
 /// The number of scripts that run at a time, each on a thread.
 const MAX_RUNNING: usize = 8;
 
 /// The scripts of a gateway.
 pub(super) struct Scripts {
-    by_digest: Mutex<LruCache<String, Bytes>>,
+    cache: Mutex<Cache>,
     threads: FairSemaphore,
 }
 
@@ -41,6 +43,7 @@ pub(super) struct Call {
     source: Bytes,
     keys: Vec<Bytes>,
     args: Vec<Bytes>,
+    is_read_only: bool,
     listing: Listing,
     cursors: Arc<Cursors>,
 }
@@ -48,7 +51,7 @@ pub(super) struct Call {
 impl Default for Scripts {
     fn default() -> Self {
         Self {
-            by_digest: Mutex::new(LruCache::new(MAX_CACHED)),
+            cache: Mutex::new(Cache::new()),
             threads: FairSemaphore::new(MAX_RUNNING, "scripts"),
         }
     }
@@ -65,7 +68,7 @@ impl Scripts {
             // Lua's compiler can take a second.
             let text = source.clone();
             self.on_thread(account, move || lua::compile(&text)).await??;
-            lock(&self.by_digest).insert(digest.clone(), source.clone());
+            lock(&self.cache).insert(digest.clone(), source.clone());
         }
         Ok(digest)
     }
@@ -82,14 +85,14 @@ impl Scripts {
     }
 
     pub(super) fn get(&self, digest: &[u8]) -> Option<Bytes> {
-        lock(&self.by_digest).get(&option(digest)).cloned()
+        lock(&self.cache).by_digest.get(&option(digest)).cloned()
     }
 
     pub(super) fn clear(&self) {
-        lock(&self.by_digest).clear();
+        *lock(&self.cache) = Cache::new();
     }
 
-    /// Parses `EVAL` or `EVALSHA`. The script acts as the user, and in the database, of `listing`.
+    /// Parses `EVAL` or a variant. The script acts as the user, and in the database, of `listing`.
     pub(super) async fn parse(
         &self,
         args: &[Bytes],
@@ -101,16 +104,16 @@ impl Scripts {
         let split = args[3..].split_at_checked(key_count);
         let (keys, rest) =
             split.ok_or_else(|| err("Number of keys can't be greater than number of args"))?;
-        let digest = if option(&args[0]) == "eval" {
-            self.load(&args[1], &listing.account).await?
+        let name = option(&args[0]);
+        let (digest, source) = if name.starts_with("evalsha") {
+            let missing = || Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into());
+            (option(&args[1]), self.get(&args[1]).ok_or_else(missing)?)
         } else {
-            option(&args[1])
+            (self.load(&args[1], &listing.account).await?, args[1].clone())
         };
-        let source = self.get(digest.as_bytes());
-        let source = source
-            .ok_or_else(|| Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into()))?;
+        let is_read_only = name.ends_with("_ro");
         let (keys, args) = (keys.to_vec(), rest.to_vec());
-        Ok(Call { digest, source, keys, args, listing, cursors })
+        Ok(Call { digest, source, keys, args, is_read_only, listing, cursors })
     }
 }
 
@@ -125,6 +128,30 @@ impl Call {
     /// Runs the script in `transaction`. It blocks, so call it [on a thread](Scripts::on_thread).
     pub(super) fn run(&self, transaction: &mut Transaction) -> Result<Reply, txn2pc::Error> {
         lua::run(self, transaction)
+    }
+}
+
+/// The sources of the scripts that were used last.
+struct Cache {
+    by_digest: LruCache<String, Bytes>,
+    bytes: usize,
+}
+
+impl Cache {
+    fn new() -> Self {
+        Self { by_digest: LruCache::new_unbounded(), bytes: 0 }
+    }
+
+    fn insert(&mut self, digest: String, source: Bytes) {
+        let bytes = CACHE_ENTRY_BYTES + source.len();
+        if self.by_digest.insert(digest, source).is_none() {
+            self.bytes += bytes;
+        }
+        while self.bytes > MAX_CACHE_BYTES
+            && let Some((_, oldest)) = self.by_digest.remove_lru()
+        {
+            self.bytes -= CACHE_ENTRY_BYTES + oldest.len();
+        }
     }
 }
 

@@ -105,6 +105,8 @@ pub(super) static COMMANDS: &[Spec] = &[
     write("copy", -3, TWO),
     other("eval", -3, Kind::Script),
     other("evalsha", -3, Kind::Script),
+    other("eval_ro", -3, Kind::Script),
+    other("evalsha_ro", -3, Kind::Script),
     other("multi", 1, Kind::Control),
     other("exec", 1, Kind::Control),
     other("discard", 1, Kind::Control),

@@ -76,9 +76,11 @@ impl Transaction {
     /// Charges the connection for the transaction's memory, and fails beyond a limit.
     pub(super) fn check_size(&mut self) -> Result<(), Error> {
         let (keys, bytes) = self.keyspace.size();
+        if keys > MAX_OPERATIONS || bytes.max(self.reply_bytes) > MAX_REPLY_BYTES {
+            return Err(Error::TooLarge);
+        }
         self.charge.set(keys * KEY_MEMORY + self.size().1);
-        let fits = keys <= MAX_OPERATIONS && bytes.max(self.reply_bytes) <= MAX_REPLY_BYTES;
-        if fits { Ok(()) } else { Err(Error::TooLarge) }
+        Ok(())
     }
 
     /// Returns the number of keys, and the bytes of all keys, values and replies.

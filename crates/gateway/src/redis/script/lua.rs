@@ -1,51 +1,52 @@
-//! Runs one script in a new Lua 5.1 state, within limits. `sandbox.lua` decides what it can reach.
+//! Runs one script in Lua 5.1, within limits. `sandbox.lua` decides what it can reach.
 //!
 //! As in Redis, a script that fails keeps its earlier writes. One that exceeds a limit keeps none.
 
+mod budget;
+mod json;
 mod library;
+mod pattern;
 mod values;
 
-use std::{
-    cell::{Cell, RefCell},
-    rc::Rc,
-    time::{Duration, Instant},
-};
+use std::{cell::Cell, rc::Rc};
 
 use bytes::Bytes;
 use mlua::{
-    Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Value, Variadic, VmState,
-    chunk::ChunkMode,
+    Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState, chunk::ChunkMode,
 };
 use tokio::runtime::Handle;
 
-use super::{Call, sha1};
-use crate::redis::{
-    command::Command,
-    listing,
-    reply::{Reply, err},
-    request::MAX_REQUEST_BYTES,
-    table::{self, Kind},
-    transaction::Transaction,
+use self::budget::{Budget, CALL_STEPS, MAX_MEMORY_BYTES, Stop};
+use super::Call;
+use crate::{
+    redis::{
+        command::Command,
+        listing,
+        reply::{Reply, err},
+        table::{self, Kind},
+        transaction::Transaction,
+    },
+    users::Role,
 };
 
-/// The instructions that a script may execute.
-const MAX_INSTRUCTIONS: u32 = 1_000_000;
-/// The memory that a script may use, in bytes.
-const MAX_MEMORY_BYTES: usize = 16 << 20;
-/// The time that a script may take. One instruction can copy megabytes.
-const MAX_DURATION: Duration = Duration::from_secs(5);
-/// The instructions between two checks of the limits.
-const CHECK_INTERVAL: u32 = 20;
-/// The error that Lua raises when an allocation is refused.
-const OUT_OF_MEMORY: &str = "not enough memory";
+/// The memory up to which an interpreter is kept for the next script, in bytes.
+const MAX_IDLE_BYTES: usize = 512 << 10;
 
-/// The reason why a script is ended. It cannot catch this.
-enum Stop {
-    Limit(String),
-    Store(txn2pc::Error),
+thread_local! {
+    /// The interpreter of this thread. A new one takes much longer than a short script.
+    static IDLE: Cell<Option<Interpreter>> = const { Cell::new(None) };
 }
 
-type Stopped = Rc<RefCell<Option<Stop>>>;
+/// A Lua state, which runs one script at a time.
+struct Interpreter {
+    lua: Lua,
+    /// The result of `sandbox.lua`.
+    sandbox: Function,
+    budget: Rc<Budget>,
+    random: library::Random,
+    /// The digest and the code of the last script.
+    compiled: Option<(String, Function)>,
+}
 
 /// Checks the syntax of a script.
 pub(super) fn compile(source: &[u8]) -> Result<(), Reply> {
@@ -53,6 +54,7 @@ pub(super) fn compile(source: &[u8]) -> Result<(), Reply> {
     compile().map_err(|error| err(format_args!("Error compiling script (new function): {error}")))
 }
 
+/// Compiles a script. Only the length of the source bounds the time that this takes.
 fn load(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
     // Lua does not verify binary chunks.
     lua.load(source).set_name("@user_script").set_mode(ChunkMode::Text).into_function()
@@ -60,110 +62,110 @@ fn load(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
 
 /// Runs a script. Blocks the thread, also while it reads keys.
 pub(super) fn run(call: &Call, transaction: &mut Transaction) -> Result<Reply, txn2pc::Error> {
-    let (before, stopped) = (transaction.keyspace.clone(), Stopped::default());
-    let result = evaluate(call, transaction, &stopped);
-    let limit = match (stopped.take(), result) {
-        (None, Ok(reply)) => return Ok(reply),
-        (Some(Stop::Store(error)), _) => return Err(error),
-        (Some(Stop::Limit(limit)), _) => limit,
-        (None, Err(mlua::Error::MemoryError(_))) => memory_limit(),
-        (None, Err(error)) => format!("a limit ({error})"),
+    let mut interpreter = IDLE.take().map_or_else(Interpreter::new, Ok).expect("the sandbox loads");
+    let before = transaction.keyspace.clone();
+    let result = interpreter.evaluate(call, transaction);
+    let stop = match (interpreter.budget.stopped.take(), result) {
+        (None, Ok(reply)) => {
+            IDLE.set(Some(interpreter).filter(|it| it.lua.used_memory() <= MAX_IDLE_BYTES));
+            return Ok(reply);
+        }
+        (Some(stop), _) => stop,
+        // The sandbox turns each other error into a reply.
+        (None, Err(_)) => Stop::out_of_memory(),
     };
     transaction.keyspace = before;
-    Ok(err(format_args!("not applied: the script exceeds {limit}")))
+    match stop {
+        Stop::Limit(limit) => Ok(err(format_args!("not applied: the script exceeds {limit}"))),
+        Stop::Store(error) => Err(error),
+    }
 }
 
-fn evaluate(call: &Call, transaction: &mut Transaction, stopped: &Stopped) -> mlua::Result<Reply> {
-    let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
-    let script = load(&lua, &call.source)?;
-    let sandbox = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").into_function()?;
-    lua.set_memory_limit(MAX_MEMORY_BYTES)?;
-    limit_instructions(&lua, Rc::clone(stopped))?;
-    let strings = |all: &[Bytes]| {
-        let all: mlua::Result<Vec<_>> = all.iter().map(|bytes| lua.create_string(bytes)).collect();
-        lua.create_sequence_from(all?)
-    };
-    let host = lua.create_table()?;
-    host.set("KEYS", strings(&call.keys)?)?;
-    host.set("ARGV", strings(&call.args)?)?;
-    host.set("digest", call.digest.as_str())?;
-    host.set("sha1hex", lua.create_function(|_, text: LuaString| Ok(sha1(&text.as_bytes())))?)?;
-    host.set("check_match", lua.create_function(library::check_match)?)?;
-    host.set("cjson", library::cjson(&lua)?)?;
-    host.set("bit", library::bit(&lua)?)?;
-    let result = lua.scope(|scope| {
-        let call = scope.create_function_mut(|lua, args: Variadic<LuaString>| {
-            let reply = execute(call, transaction, &args);
-            values::to_lua(lua, reply.map_err(|error| stop(stopped, Stop::Store(error)))?)
+impl Interpreter {
+    fn new() -> mlua::Result<Self> {
+        let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
+        let (budget, random) = (Rc::new(Budget::new()), library::Random::default());
+        let host = library::functions(&lua, &budget, &random)?;
+        let sandbox =
+            lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call((host, Value::NULL))?;
+        // Functions of C can call each other with no instruction between. And since each call fails
+        // after a limit, a script cannot catch that error.
+        let triggers = HookTriggers::new().on_calls().every_nth_instruction(CALL_STEPS as u32);
+        let charged = Rc::clone(&budget);
+        lua.set_global_hook(triggers, move |_, _| {
+            charged.charge(CALL_STEPS).map(|()| VmState::Continue)
         })?;
-        host.set("call", call)?;
-        let must_stop = scope.create_function(|_, message: LuaString| {
-            if message.to_string_lossy().contains(OUT_OF_MEMORY) {
-                stop(stopped, Stop::Limit(memory_limit()));
-            }
-            Ok(stopped.borrow().is_some())
-        })?;
-        host.set("must_stop", must_stop)?;
-        sandbox.call::<Value>((script, &host))
-    })?;
-    values::to_reply(&result)
-}
+        Ok(Self { lua, sandbox, budget, random, compiled: None })
+    }
 
-fn limit_instructions(lua: &Lua, stopped: Stopped) -> mlua::Result<()> {
-    let (count, started_at) = (Cell::new(0), Instant::now());
-    lua.set_hook(HookTriggers::new().every_nth_instruction(CHECK_INTERVAL), move |_, _| {
-        count.set(count.get() + CHECK_INTERVAL);
-        let limit = if count.get() > MAX_INSTRUCTIONS {
-            format!("{MAX_INSTRUCTIONS} instructions")
-        } else if started_at.elapsed() > MAX_DURATION {
-            format!("{MAX_DURATION:?}")
-        } else {
-            return Ok(VmState::Continue);
+    fn evaluate(&mut self, call: &Call, transaction: &mut Transaction) -> mlua::Result<Reply> {
+        let Self { lua, sandbox, budget, random, compiled } = self;
+        budget.start();
+        random.take();
+        lua.set_memory_limit(lua.used_memory() + MAX_MEMORY_BYTES)?;
+        let (digest, script) = match compiled {
+            Some(last) if last.0 == call.digest => &*last,
+            _ => compiled.insert((call.digest.clone(), load(lua, &call.source)?)),
         };
-        Err(stop(&stopped, Stop::Limit(limit)))
-    })
-}
-
-fn memory_limit() -> String {
-    format!("{} MiB of memory", MAX_MEMORY_BYTES >> 20)
-}
-
-/// Records the first reason to stop, and returns an error that unwinds the script.
-fn stop(stopped: &Stopped, reason: Stop) -> mlua::Error {
-    stopped.borrow_mut().get_or_insert(reason);
-    mlua::Error::runtime("stopped")
+        let [keys, args] = [&call.keys, &call.args].map(|all| {
+            values::to_lua(
+                lua,
+                budget,
+                Reply::Array(all.iter().cloned().map(Reply::Bulk).collect()),
+            )
+        });
+        let result = lua.scope(|scope| {
+            let execute = scope.create_function_mut(|lua, args: Table| {
+                let reply = execute(call, transaction, &values::to_args(budget, &args)?);
+                values::to_lua(lua, budget, reply.map_err(|error| budget.stop(Stop::Store(error)))?)
+            })?;
+            sandbox.call((script, digest.as_str(), keys?, args?, execute))
+        })?;
+        values::to_reply(budget, &result)
+    }
 }
 
 /// Executes a command of the script.
 fn execute(
     call: &Call,
     transaction: &mut Transaction,
-    args: &[LuaString],
+    args: &[Bytes],
 ) -> Result<Reply, txn2pc::Error> {
-    if args.iter().map(|arg| arg.as_bytes().len()).sum::<usize>() > MAX_REQUEST_BYTES {
-        return Err(txn2pc::Error::TooLarge);
-    }
-    let args = Vec::from_iter(args.iter().map(|arg| Bytes::copy_from_slice(&arg.as_bytes())));
     if args.is_empty() {
         return Ok(err("Please specify at least one argument for this redis lib call"));
     }
     let (Call { listing, cursors, .. }, runtime) = (call, Handle::current());
-    let spec = match table::lookup(&args, &listing.user) {
+    let spec = match table::lookup(args, &listing.user) {
         Ok(spec) => spec,
-        Err(error) => return Ok(error),
+        Err(error) => return Ok(reword(error)),
     };
     match (spec.kind, spec.name) {
+        (Kind::Data, _) if call.is_read_only && spec.role > Role::Read => {
+            Ok(err("Write commands are not allowed from read-only scripts."))
+        }
         (Kind::Data, _) => {
-            let command = Command::parse(spec, &args, listing.db.unwrap_or_default());
+            let command = Command::parse(spec, args, listing.db.unwrap_or_default());
             runtime.block_on(transaction.call(&command))
         }
         (_, "keys" | "scan") if transaction.keyspace.changes().next().is_some() => Ok(err(
             "a listing would miss the script's own writes: list keys before the first write",
         )),
-        (_, "keys" | "scan") => match runtime.block_on(listing.read(spec.name, &args, cursors)) {
+        (_, "keys" | "scan") => match runtime.block_on(listing.read(spec.name, args, cursors)) {
             Ok(reply) | Err(listing::Error::Refused(reply)) => Ok(reply),
             Err(listing::Error::Store(error)) => Err(error.into()),
         },
         _ => Ok(err("This Redis command is not allowed from script")),
+    }
+}
+
+/// Returns the error of a refused command in the words that Redis has for scripts.
+fn reword(error: Reply) -> Reply {
+    let Reply::Error(text) = &error else { return error };
+    if let Some(details) = text.strip_prefix("ERR unknown command ") {
+        err(format_args!("Unknown Redis command called from script: {details}"))
+    } else if text.starts_with("ERR wrong number of arguments") {
+        err("Wrong number of args calling Redis command from script")
+    } else {
+        error
     }
 }

@@ -1,43 +1,33 @@
 //! Converts between replies and Lua values, by the rules of Redis for RESP2.
 
 use bytes::Bytes;
-use mlua::{Lua, Value};
+use mlua::{Lua, LuaString, Result, Table, Value};
 
-use crate::redis::reply::{ITEM_OVERHEAD, MAX_REPLY_BYTES, Reply};
+use super::budget::{Budget, Stop};
+use crate::redis::{
+    reply::{ITEM_OVERHEAD, MAX_REPLY_BYTES, Reply, err},
+    request::MAX_REQUEST_BYTES,
+};
 
-/// The deepest nesting of tables that is converted.
-const MAX_DEPTH: usize = 32;
+/// The deepest nesting of tables in a reply or in JSON.
+pub(super) const MAX_DEPTH: usize = 128;
+/// The length to which a status or an error is cut, in bytes.
+const MAX_LINE_BYTES: usize = 64 << 10;
 
-/// The bytes that a conversion may still produce. A small table can contain itself, or another one
-/// many times.
-pub(super) struct Budget(usize);
-
-impl Budget {
-    pub(super) fn new() -> Self {
-        Self(MAX_REPLY_BYTES)
-    }
-
-    /// Counts `value`, but not its elements.
-    pub(super) fn spend(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
-        let bytes = ITEM_OVERHEAD + value.as_string().map_or(0, |text| text.as_bytes().len());
-        let rest = self.0.checked_sub(bytes).filter(|_| depth <= MAX_DEPTH);
-        self.0 = rest.ok_or_else(|| mlua::Error::runtime("a table is too large or too deep"))?;
-        Ok(())
-    }
-}
-
-pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
-    let field = |name, text: &[u8]| lua.create_table_from([(name, lua.create_string(text)?)]);
+pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> Result<Value> {
+    let string =
+        |bytes: &[u8]| budget.charge_value(bytes.len()).and_then(|()| lua.create_string(bytes));
+    let field = |name, text: &[u8]| lua.create_table_from([(name, string(text)?)]);
     Ok(match reply {
         Reply::Status(text) => Value::Table(field("ok", &text)?),
         Reply::Error(text) => Value::Table(field("err", text.as_bytes())?),
         Reply::Integer(number) => Value::Number(number as f64),
-        Reply::Bulk(bytes) => Value::String(lua.create_string(bytes)?),
+        Reply::Bulk(bytes) => Value::String(string(&bytes)?),
         Reply::Nil => Value::Boolean(false),
         Reply::Array(items) => {
-            let table = lua.create_table()?;
+            let table = lua.create_table_with_capacity(items.len(), 0)?;
             for item in items {
-                table.raw_push(to_lua(lua, item)?)?;
+                table.raw_push(to_lua(lua, budget, item)?)?;
             }
             Value::Table(table)
         }
@@ -47,33 +37,68 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
     })
 }
 
-pub(super) fn to_reply(value: &Value) -> mlua::Result<Reply> {
-    convert(value, 0, &mut Budget::new())
+/// Copies the arguments of a command.
+pub(super) fn to_args(budget: &Budget, list: &Table) -> Result<Vec<Bytes>> {
+    let (mut args, mut bytes) = (Vec::new(), 0);
+    for arg in list.sequence_values::<LuaString>() {
+        let arg = arg?.as_bytes();
+        bytes += ITEM_OVERHEAD + arg.len();
+        if bytes > MAX_REQUEST_BYTES {
+            return Err(budget.stop(Stop::Limit("the size of a command".into())));
+        }
+        args.push(Bytes::copy_from_slice(&arg));
+    }
+    budget.charge_value(bytes).map(|()| args)
 }
 
-fn convert(value: &Value, depth: usize, budget: &mut Budget) -> mlua::Result<Reply> {
-    budget.spend(value, depth)?;
-    Ok(match value {
-        Value::Boolean(true) => Reply::Integer(1),
-        Value::Integer(number) => Reply::Integer(*number),
-        Value::Number(number) => Reply::Integer(*number as i64),
-        Value::String(text) => Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes())),
-        Value::Table(table) => {
-            let mut field = |name| {
-                let value: Value = table.raw_get(name)?;
-                budget
-                    .spend(&value, depth)
-                    .map(|()| value.as_string().map(|it| it.to_string_lossy()))
-            };
-            if let Some(error) = field("err")? {
-                Reply::Error(error)
-            } else if let Some(status) = field("ok")? {
-                Reply::Status(status.into())
-            } else {
-                let items = table.sequence_values().map(|item| convert(&item?, depth + 1, budget));
-                Reply::Array(items.collect::<mlua::Result<_>>()?)
-            }
+pub(super) fn to_reply(budget: &Budget, value: &Value) -> Result<Reply> {
+    Converter { budget, bytes: 0 }.reply(value, 0)
+}
+
+/// Counts the size of a reply while it grows. A small table can contain another one many times.
+struct Converter<'a> {
+    budget: &'a Budget,
+    bytes: usize,
+}
+
+impl Converter<'_> {
+    fn count(&mut self, bytes: usize) -> Result<()> {
+        self.bytes += ITEM_OVERHEAD + bytes;
+        match self.bytes > MAX_REPLY_BYTES {
+            true => Err(self.budget.stop(Stop::Limit("the size of a reply".into()))),
+            false => self.budget.charge_value(bytes),
         }
-        _ => Reply::Nil,
-    })
+    }
+
+    fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
+        self.count(value.as_string().map_or(0, |text| text.as_bytes().len()))?;
+        Ok(match value {
+            Value::Boolean(true) => Reply::Integer(1),
+            Value::Integer(number) => Reply::Integer(*number),
+            Value::Number(number) => Reply::Integer(*number as i64),
+            Value::String(text) => Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes())),
+            Value::Table(table) => {
+                if let Some(error) = self.line(table, "err")? {
+                    Reply::Error(error)
+                } else if let Some(status) = self.line(table, "ok")? {
+                    Reply::Status(status.into())
+                } else if depth == MAX_DEPTH {
+                    err("reached lua stack limit")
+                } else {
+                    let items = table.sequence_values().map(|item| self.reply(&item?, depth + 1));
+                    let mut items = items.collect::<Result<Vec<_>>>()?;
+                    items.shrink_to_fit();
+                    Reply::Array(items)
+                }
+            }
+            _ => Reply::Nil,
+        })
+    }
+
+    fn line(&mut self, table: &Table, field: &str) -> Result<Option<String>> {
+        let Value::String(text) = table.raw_get(field)? else { return Ok(None) };
+        let text = text.as_bytes();
+        let line = String::from_utf8_lossy(&text[..text.len().min(MAX_LINE_BYTES)]).into_owned();
+        self.count(line.capacity()).map(|()| Some(line))
+    }
 }

@@ -1,0 +1,73 @@
+//! The limits of one run of a script.
+
+use std::{
+    cell::{Cell, RefCell},
+    time::{Duration, Instant},
+};
+
+/// The steps that a script may take. A step is about the work of one simple instruction.
+const MAX_STEPS: usize = 100_000_000;
+/// The steps that a call or the conversion of a value counts as, and the instructions between two
+/// checks of the limits.
+pub(super) const CALL_STEPS: usize = 16;
+/// The bytes that are copied or scanned in one step.
+const BYTES_PER_STEP: usize = 8;
+/// The time that a script may take. One instruction can copy megabytes, and a read can wait.
+const MAX_DURATION: Duration = Duration::from_secs(5);
+/// The memory that Lua may allocate for a script, in bytes.
+pub(super) const MAX_MEMORY_BYTES: usize = 16 << 20;
+
+/// The reason why a script is ended. It cannot catch this.
+pub(super) enum Stop {
+    Limit(String),
+    Store(txn2pc::Error),
+}
+
+impl Stop {
+    pub(super) fn out_of_memory() -> Self {
+        Self::Limit(format!("{} MiB of memory", MAX_MEMORY_BYTES >> 20))
+    }
+}
+
+/// The work that a script has done.
+pub(super) struct Budget {
+    steps: Cell<usize>,
+    deadline: Cell<Instant>,
+    pub(super) stopped: RefCell<Option<Stop>>,
+}
+
+impl Budget {
+    pub(super) fn new() -> Self {
+        Self { steps: 0.into(), deadline: Instant::now().into(), stopped: None.into() }
+    }
+
+    /// Begins the run of a script.
+    pub(super) fn start(&self) {
+        self.steps.set(0);
+        self.deadline.set(Instant::now() + MAX_DURATION);
+    }
+
+    /// Counts `steps`. Fails at a limit, and always once the script is stopped.
+    pub(super) fn charge(&self, steps: usize) -> mlua::Result<()> {
+        self.steps.set(self.steps.get().saturating_add(steps));
+        if self.steps.get() > MAX_STEPS {
+            Err(self.stop(Stop::Limit(format!("{MAX_STEPS} steps"))))
+        } else if Instant::now() > self.deadline.get() {
+            Err(self.stop(Stop::Limit(format!("{MAX_DURATION:?}"))))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Counts one pass over a value of `bytes`.
+    pub(super) fn charge_value(&self, bytes: usize) -> mlua::Result<()> {
+        self.charge(CALL_STEPS + bytes / BYTES_PER_STEP)
+    }
+
+    /// Records the first reason to stop, and returns an error that unwinds the script.
+    pub(super) fn stop(&self, reason: Stop) -> mlua::Error {
+        self.steps.set(usize::MAX);
+        self.stopped.borrow_mut().get_or_insert(reason);
+        mlua::Error::runtime("stopped")
+    }
+}

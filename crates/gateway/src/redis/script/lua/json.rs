@@ -1,0 +1,199 @@
+//! `cjson`, with the settings that it has in Redis.
+//!
+//! `serde_json` only reads the strings: its values must be UTF-8, and Lua would not count their memory.
+
+use bytes::Bytes;
+use mlua::{Error, Lua, LuaString, Result, Table, Value};
+
+use super::{budget::Budget, values::MAX_DEPTH};
+
+/// The maximum length of a JSON text, in bytes.
+const MAX_TEXT_BYTES: usize = 4 << 20;
+/// The length up to which an array may have more holes than elements.
+const MAX_SPARSE_LENGTH: i64 = 10;
+
+pub(super) fn encode(lua: &Lua, budget: &Budget, value: Value) -> Result<LuaString> {
+    let mut encoder = Encoder { lua, budget, text: Vec::new() };
+    encoder.value(value, 0)?;
+    lua.create_string(encoder.text)
+}
+
+pub(super) fn decode(lua: &Lua, budget: &Budget, text: LuaString) -> Result<Value> {
+    let text = &text.as_bytes();
+    check_length(text.len())?;
+    budget.charge(text.len())?;
+    let mut decoder = Decoder { lua, budget, rest: text, length: text.len() };
+    let value = decoder.value(0)?;
+    if decoder.rest.trim_ascii().is_empty() { Ok(value) } else { Err(decoder.expected("the end")) }
+}
+
+fn check_length(bytes: usize) -> Result<()> {
+    if bytes > MAX_TEXT_BYTES { Err(Error::runtime("the JSON text is too long")) } else { Ok(()) }
+}
+
+fn cannot_encode(kind: &str, reason: &str) -> Error {
+    Error::runtime(format_args!("Cannot serialise {kind}: {reason}"))
+}
+
+struct Encoder<'a> {
+    lua: &'a Lua,
+    budget: &'a Budget,
+    text: Vec<u8>,
+}
+
+impl Encoder<'_> {
+    fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        check_length(self.text.len() + bytes.len()).map(|()| self.text.extend_from_slice(bytes))
+    }
+
+    fn value(&mut self, value: Value, depth: usize) -> Result<()> {
+        self.budget.charge_value(0)?;
+        match value {
+            Value::Nil | Value::LightUserData(_) => self.write(b"null"),
+            Value::Boolean(flag) => self.write(if flag { b"true" } else { b"false" }),
+            Value::Number(number) if !number.is_finite() => {
+                Err(cannot_encode("number", "must not be NaN or Inf"))
+            }
+            // Lua and cjson both print 14 digits.
+            Value::Integer(_) | Value::Number(_) => {
+                self.write(&self.lua.unpack::<LuaString>(value)?.as_bytes())
+            }
+            Value::String(text) => self.string(&text.as_bytes()),
+            Value::Table(_) if depth == MAX_DEPTH => Err(cannot_encode("table", "too deep")),
+            Value::Table(table) => match self.array_length(&table)? {
+                0 => self.object(&table, depth),
+                length => {
+                    for position in 1..=length {
+                        self.write(if position == 1 { b"[" } else { b"," })?;
+                        self.value(table.raw_get(position)?, depth + 1)?;
+                    }
+                    self.write(b"]")
+                }
+            },
+            _ => Err(cannot_encode(value.type_name(), "type not supported")),
+        }
+    }
+
+    /// Returns the largest key if all are positive integers, and otherwise 0.
+    fn array_length(&self, table: &Table) -> Result<i64> {
+        let (mut length, mut count) = (0, 0);
+        for pair in table.pairs::<Value, Value>() {
+            self.budget.charge_value(0)?;
+            let (Value::Integer(position @ 1..), _) = pair? else { return Ok(0) };
+            (length, count) = (length.max(position), count + 1);
+        }
+        match length > MAX_SPARSE_LENGTH.max(2 * count) {
+            true => Err(cannot_encode("table", "excessively sparse array")),
+            false => Ok(length),
+        }
+    }
+
+    fn object(&mut self, table: &Table, depth: usize) -> Result<()> {
+        self.write(b"{")?;
+        for (index, pair) in table.pairs::<Value, Value>().enumerate() {
+            let (key, value) = pair?;
+            let (kind, name) = (key.type_name(), self.lua.coerce_string(key)?);
+            let name =
+                name.ok_or_else(|| cannot_encode(kind, "table key must be a number or string"))?;
+            self.write(if index == 0 { b"" } else { b"," })?;
+            self.string(&name.as_bytes())?;
+            self.write(b":")?;
+            self.value(value, depth + 1)?;
+        }
+        self.write(b"}")
+    }
+
+    fn string(&mut self, text: &[u8]) -> Result<()> {
+        self.budget.charge(text.len())?;
+        self.write(b"\"")?;
+        text.iter().try_for_each(|&byte| match byte {
+            b'"' | b'\\' | b'/' => self.write(&[b'\\', byte]),
+            0x08 => self.write(b"\\b"),
+            0x0c => self.write(b"\\f"),
+            b'\t' => self.write(b"\\t"),
+            b'\n' => self.write(b"\\n"),
+            b'\r' => self.write(b"\\r"),
+            _ if byte.is_ascii_control() => self.write(format!("\\u{byte:04x}").as_bytes()),
+            _ => self.write(&[byte]),
+        })?;
+        self.write(b"\"")
+    }
+}
+
+struct Decoder<'a> {
+    lua: &'a Lua,
+    budget: &'a Budget,
+    rest: &'a [u8],
+    /// The length of the whole text.
+    length: usize,
+}
+
+impl Decoder<'_> {
+    fn expected(&self, what: &str) -> Error {
+        let position = self.length - self.rest.len() + 1;
+        Error::runtime(format_args!(
+            "Expected {what} but found invalid token at character {position}"
+        ))
+    }
+
+    /// Skips white space, and `token` if it is next.
+    fn take(&mut self, token: &str) -> bool {
+        self.rest = self.rest.trim_ascii_start();
+        self.rest.strip_prefix(token.as_bytes()).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn require(&mut self, token: &str) -> Result<()> {
+        if self.take(token) { Ok(()) } else { Err(self.expected(&format!("'{token}'"))) }
+    }
+
+    fn value(&mut self, depth: usize) -> Result<Value> {
+        self.budget.charge_value(0)?;
+        if self.take("[") {
+            return self.table("]", depth);
+        } else if self.take("{") {
+            return self.table("}", depth);
+        } else if self.rest.starts_with(b"\"") {
+            return self.string();
+        }
+        let is_in_word = |byte: &&u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
+        let (word, rest) = self.rest.split_at(self.rest.iter().take_while(is_in_word).count());
+        let value = match &*String::from_utf8_lossy(word) {
+            "null" => Value::NULL,
+            "true" => Value::Boolean(true),
+            "false" => Value::Boolean(false),
+            number => Value::Number(number.parse().map_err(|_| self.expected("value"))?),
+        };
+        self.rest = rest;
+        Ok(value)
+    }
+
+    /// Reads the members of an array or an object, up to its `end`.
+    fn table(&mut self, end: &str, depth: usize) -> Result<Value> {
+        if depth == MAX_DEPTH {
+            return Err(Error::runtime("the JSON text is too deep"));
+        }
+        let (table, mut count) = (self.lua.create_table()?, 0);
+        while !self.take(end) {
+            self.require(if count == 0 { "" } else { "," })?;
+            count += 1;
+            let mut key = Value::Integer(count);
+            if end == "}" {
+                key = self.string()?;
+                self.require(":")?;
+            }
+            table.raw_set(key, self.value(depth + 1)?)?;
+        }
+        Ok(Value::Table(table))
+    }
+
+    fn string(&mut self) -> Result<Value> {
+        let mut strings = serde_json::Deserializer::from_slice(self.rest).into_iter::<Bytes>();
+        // An array of numbers would also be read as bytes.
+        let (Some(b'"'), Some(Ok(text))) = (self.rest.trim_ascii_start().first(), strings.next())
+        else {
+            return Err(self.expected("string"));
+        };
+        self.rest = &self.rest[strings.byte_offset()..];
+        self.lua.create_string(text).map(Value::String)
+    }
+}
