@@ -35,7 +35,9 @@ impl RequestValidator for Store {
     fn validate_command(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         match layer::decode(LAYER, bytes) {
             None => Participant::validate_command(node, bytes),
-            Some(Command::Tick(_) | Command::Shrink(_)) => Err(RequestError::Malformed),
+            Some(Command::Tick(_) | Command::DeleteDue(_) | Command::Shrink(_)) => {
+                Err(RequestError::Malformed)
+            }
             Some(command) => command.is_within_limits().then_some(()).ok_or(RequestError::TooLarge),
         }
     }
@@ -51,7 +53,7 @@ impl RequestValidator for Store {
         match layer::decode(LAYER, bytes) {
             Some(Command::StartWatch(_)) => Role::Client,
             Some(Command::SkipVersions(..) | Command::Backup(_)) => Role::Admin,
-            Some(Command::Tick(_) | Command::Shrink(_)) => Role::Node,
+            Some(Command::Tick(_) | Command::DeleteDue(_) | Command::Shrink(_)) => Role::Node,
             Some(Command::Txn2pc(_)) | None => Participant::role_for_command(bytes),
         }
     }

@@ -46,6 +46,10 @@ impl StateMachine for Store {
             _ if self.is_paused() => return Response::Paused,
             _ if !command.is_within_limits() => return Response::Refused,
             Command::Tick(now) => self.tick(now),
+            Command::DeleteDue(keys) => {
+                self.delete_due_keys(&keys);
+                Response::Ok
+            }
             Command::StartWatch(shards) => self.update_tables(&shards, |it| _ = it.start_history()),
             Command::SkipVersions(shards, to) => self.update_tables(&shards, |it| it.skip_to(to)),
             Command::Shrink(max_bytes) => {

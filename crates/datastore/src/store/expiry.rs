@@ -1,6 +1,6 @@
 //! Expiry in a group: a due key is deleted like any other, unless a transaction has locked it.
 //!
-//! A key exists until a command deletes it, so all replicas agree, and reads compare no deadlines.
+//! A key exists until a command deletes it, so all replicas agree. A read of a due key waits for that.
 //! The state machine knows no clock. The leader writes its time into each command that sets a
 //! deadline, and logs a *tick* with its time when a deadline is reached. The tick deletes the due keys.
 //! Deadlines move with their keys, and keys expire only in served shards.
@@ -34,17 +34,15 @@ impl Store {
     /// Deletes those of `keys` that are due and unlocked.
     pub(crate) fn delete_due_keys<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) {
         let Some(now) = self.now else { return };
-        let is_due = |key: &&Bytes| {
-            self.group().shard_for_key(key).is_some_and(|shard| {
-                shard
-                    .table()
-                    .get(key)
-                    .and_then(|entry| entry.deadline)
-                    .is_some_and(|deadline| deadline <= now)
-                    && !shard.attachment.locks.is_locked(key)
-            })
-        };
-        self.delete(keys.into_iter().filter(is_due).cloned().collect());
+        self.delete(keys.into_iter().filter(|key| self.is_due(key, now)).cloned().collect());
+    }
+
+    /// Returns whether `key` is served and unlocked, and its deadline is not after `now`.
+    pub(crate) fn is_due(&self, key: &[u8], now: Timestamp) -> bool {
+        self.group().shard_for_key(key).is_some_and(|shard| {
+            let deadline = shard.table().get(key).and_then(|entry| entry.deadline);
+            deadline.is_some_and(|it| it <= now) && !shard.attachment.locks.is_locked(key)
+        })
     }
 
     fn delete(&mut self, keys: Vec<Bytes>) {

@@ -1,8 +1,9 @@
 //! What a group's leader does besides the log, apart from transactions.
 //!
-//! It times expiry, holds watches, and ends a backup whose client is silent.
+//! It times expiry, holds watches and reads of due keys, and ends a backup whose client is silent.
 //! Everything else goes to the [`TxnScheduler`].
 
+mod due_reads;
 mod expiry;
 
 use std::{collections::VecDeque, time::Duration};
@@ -17,6 +18,7 @@ use crate::{
     BackupCommand, BackupId, BackupReply, Command, LAYER, Query, QueryResult, Response, Store,
     store::backup::BackupPhase, watch::Watchers,
 };
+use due_reads::DueReads;
 use expiry::ExpiryTimer;
 
 /// The time after which the leader proposes the end of a backup again.
@@ -36,6 +38,7 @@ pub struct StoreScheduler {
     is_leader: bool,
     txns: TxnScheduler,
     timer: ExpiryTimer,
+    due_reads: DueReads,
     /// The end of [`MAX_TIME_WAIT`].
     time_wait_end: Time,
     watchers: Watchers,
@@ -81,7 +84,8 @@ impl StoreScheduler {
                 self.ready.push_back(Scheduled::Query(responder, query));
                 continue;
             };
-            let result = store.query(scan);
+            let mut result = store.query(scan);
+            self.cut_page(store, &mut result);
             if let QueryResult::Blocked(blocker) = result {
                 self.txns.hold_read(store.participant(), blocker, responder, query);
                 continue;
@@ -101,6 +105,12 @@ impl Scheduler<Store> for StoreScheduler {
         self.watchers.advance(now);
         if let Some(time) = self.timer.advance(now) {
             self.propose(&Command::Tick(time));
+            if let Some(command) = self.due_reads.next_command() {
+                self.propose(&command);
+            }
+        } else if self.timer.time_if_due().is_none() {
+            // The group may have lost its time, and then no tick releases them.
+            self.release_reads(store);
         }
         if let Some((id, phase, _)) = self.backup.filter(|(.., end)| *end <= now) {
             self.backup = Some((id, phase, now.plus(END_RETRY_INTERVAL)));
@@ -132,7 +142,7 @@ impl Scheduler<Store> for StoreScheduler {
         (self.is_leader, self.backup) = (false, None);
         self.timer.set_next_due(None);
         let own = self.ready.drain(..).map(Scheduled::into_responder).chain(self.watchers.drain());
-        own.chain(self.txns.on_leader_stop()).collect()
+        own.chain(self.due_reads.drain()).chain(self.txns.on_leader_stop()).collect()
     }
 
     fn on_command(
@@ -184,6 +194,7 @@ impl Scheduler<Store> for StoreScheduler {
     fn on_batch_applied(&mut self, store: &Store) {
         if self.is_leader {
             self.timer.set_next_due(store.next_due());
+            self.release_reads(store);
             self.time_backup(store);
         }
         self.watchers.on_batch_applied(|shard| store.table(shard));
@@ -195,6 +206,7 @@ impl Scheduler<Store> for StoreScheduler {
         responder: Responder,
         query: Bytes,
     ) -> Option<(Responder, Bytes)> {
+        let (responder, query) = self.admit_read(store, responder, query)?;
         self.txns.on_query(store.participant(), responder, query)
     }
 
@@ -214,6 +226,7 @@ impl Scheduler<Store> for StoreScheduler {
                     return self.reject(refused.err()?);
                 }
             }
+            QueryResult::Page(..) => self.cut_page(store, &mut result),
             QueryResult::Backup(BackupReply::Keys(_)) => {
                 if let Some((_, BackupPhase::Resumed, end)) = &mut self.backup {
                     *end = self.now.plus(IMAGE_IDLE_TIMEOUT);

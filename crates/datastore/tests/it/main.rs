@@ -6,6 +6,7 @@ mod fixture;
 
 // Listing, expiry, watches and backups, without a network
 mod backup;
+mod due_reads;
 mod expiry;
 mod history;
 mod scan;

@@ -64,9 +64,12 @@ fn only_the_queries_of_a_backup_need_an_administrator() {
 
 #[test]
 fn not_even_a_node_may_send_the_commands_of_the_leader() {
-    for command in
-        [Command::Tick(Timestamp(1)), Command::Shrink(0), txn2pc::Command::Shrink(0).into()]
-    {
+    for command in [
+        Command::Tick(Timestamp(1)),
+        Command::DeleteDue(Vec::new()),
+        Command::Shrink(0),
+        txn2pc::Command::Shrink(0).into(),
+    ] {
         assert_eq!(Store::validate_command(PEER, &command.to_bytes()), Err(Malformed));
     }
 }

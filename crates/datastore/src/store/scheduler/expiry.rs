@@ -44,6 +44,12 @@ impl ExpiryTimer {
         Some(Timestamp(0).plus(self.epoch?.saturating_add(self.now.since(Time::ZERO))))
     }
 
+    /// Returns the group's time if a key is due, in which case a tick will follow.
+    pub(super) fn time_if_due(&self) -> Option<Timestamp> {
+        let due = self.next_due?;
+        self.time().filter(|time| due <= *time)
+    }
+
     /// Sets the earliest deadline of a key. Call it after each applied batch, and with `None` when
     /// the replica stops leading.
     pub(super) fn set_next_due(&mut self, deadline: Option<Timestamp>) {
