@@ -141,7 +141,7 @@ fn from_store_error<R: std::error::Error>(error: &ClientError<R>) -> CliError {
     if matches!(error, ClientError::TooLarge) {
         cli_error.message += &format!(
             "; the limits are {MAX_KEY} bytes per key, {MAX_VALUE} bytes per value (including \
-             appends), and {MAX_KEYS_PER_CALL} keys and about {MAX_VALUE} bytes per request"
+             appends), and about {MAX_VALUE} bytes per request ({MAX_KEYS_PER_CALL} keys without shards)"
         );
     }
     cli_error
