@@ -118,6 +118,12 @@ impl TableState {
         first.map(|position| self.priority(position.owner)).min()
     }
 
+    /// Returns the youngest of the owners that hold `name`.
+    #[must_use]
+    pub fn youngest_holder(&self, name: &Name) -> Option<Priority> {
+        self.locks.by_name.get(name)?.holders.keys().map(|owner| self.priority(*owner)).max()
+    }
+
     pub(crate) fn policy(&self) -> Policy {
         self.policy
     }

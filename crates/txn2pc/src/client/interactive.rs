@@ -111,7 +111,7 @@ impl Client {
 
     /// Runs `body` in a transaction and commits it, running it again after a conflict.
     ///
-    /// To prevent starvation, retries keep the original start timestamp, and later attempts lock
+    /// To prevent starvation, the start timestamp is renewed at most once, and later attempts lock
     /// the keys that they read. Call [`Txn::discard_writes`] to finish without writing.
     ///
     /// # Errors
@@ -135,6 +135,8 @@ impl Client {
                 attempts += 1;
                 continue;
             }
+            // As the oldest, its retry would wound the next holder, whose retry would do the same.
+            let should_queue_anew = attempts == 0 && !txn.state().locked_keys.is_empty();
             let result = match body_result {
                 Ok(value) => txn.commit().await.map(|_| value),
                 Err(_) if txn.state().is_stale => {
@@ -156,7 +158,8 @@ impl Client {
                     | AbortReason::CompareFailed(..),
                 )) => {
                     attempts += 1;
-                    start = self.corrected(start);
+                    start =
+                        if should_queue_anew { self.txn_start() } else { self.corrected(start) };
                     self.back_off(&mut backoff, deadline).await?;
                 }
                 result => return result,

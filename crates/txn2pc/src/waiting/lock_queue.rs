@@ -219,7 +219,8 @@ impl TxnScheduler {
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
             // An older transaction took this transaction's earlier locks away, so start over.
             self.step_table(Some(LockCommand::Close(lock_owner(id))));
-            (request_id, reply) = self.acquire(id, start.timestamp, specs.clone());
+            (request_id, reply) =
+                self.acquire(id, self.restart(start, &kind, &specs), specs.clone());
         }
         let size = queued_size(&bytes, &specs);
         match reply {
@@ -246,6 +247,17 @@ impl TxnScheduler {
                 Some((responder, bytes))
             }
         }
+    }
+
+    /// Returns the timestamp with which a wounded transaction asks for its locks again.
+    ///
+    /// Its `Exec` will probably fail, so it waits for the holders. If it wounded them, theirs would
+    /// wound the next ones, without end. It has no locks in other groups, so no deadlock can result.
+    fn restart(&self, start: TxnStart, kind: &RequestKind, specs: &[LockSpec]) -> StartTimestamp {
+        let RequestKind::Write = kind else { return start.timestamp };
+        let holders = specs.iter().filter_map(|it| self.table.state().youngest_holder(&it.name));
+        let behind = holders.map(|holder| StartTimestamp(holder.start_ts.0.saturating_add(1)));
+        behind.fold(start.timestamp, Ord::max)
     }
 
     /// Called when the state machine has refused a request because of the locks of `blocker`.

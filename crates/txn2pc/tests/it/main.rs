@@ -29,6 +29,7 @@ mod model_check;
 // Real servers: isolation, fairness and outages
 mod anomalies;
 mod end_to_end;
+mod large;
 mod outages;
 mod requests;
 mod shared_client;

@@ -1,0 +1,148 @@
+//! Transactions with many keys, and reads in bulk, in virtual time.
+
+use std::{
+    cell::Cell,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use paxosrsm::{StateMachine, consensus::MAX_COMMAND_BYTES};
+use protocol::codec;
+use shardkv::Attachment;
+use table::{MAX_VALUE, Timestamp};
+use testkit::{Layer, Parts, TestCluster, b};
+use txn2pc::{
+    AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, RequestOutcome,
+    Response, ShardId, StartTimestamp, Vote,
+};
+
+use crate::fixture::{Harness, exec, id, prepare_command};
+
+async fn start_groups(count: u32) -> TestCluster {
+    let parts = Parts::default().in_memory().replicas(1);
+    let cluster = TestCluster::sharded_on(parts, Layer::Txn2pc, &[&[1, 2]]).await;
+    for gid in 1..=count {
+        cluster.join(gid).await;
+    }
+    cluster
+}
+
+fn keys(count: usize) -> Vec<Bytes> {
+    (0..count).map(|number| format!("{number:020}").into()).collect()
+}
+
+fn on_each(keys: &[Bytes], ops: &[Op]) -> MiniTransaction {
+    let ops = keys.iter().flat_map(|key| ops.iter().map(|op| (key.clone(), op.clone())));
+    MiniTransaction { compares: Vec::new(), ops: ops.collect() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn contended_transactions_on_ten_thousand_keys_are_atomic() {
+    for groups in [1, 2] {
+        let cluster = start_groups(groups).await;
+        let (client, keys) = (cluster.txn_client(1), &keys(10_000));
+        let extend = |for_update| {
+            client.run(move |txn| async move {
+                txn.get_many_stored(keys.clone(), for_update).await?;
+                for key in keys {
+                    let length = txn.get(key.clone()).await?.unwrap_or_default().len();
+                    txn.put(key.clone(), vec![0; length + 10]);
+                }
+                Ok(())
+            })
+        };
+        let read = client.get_many(keys.clone());
+        let (.., reads) =
+            tokio::try_join!(extend(true), extend(false), extend(true), read).unwrap();
+        assert!(reads.iter().all(|read| read.value == reads[0].value));
+        let results = client.txn(on_each(keys, &[Op::Get, Op::Delete])).await.unwrap();
+        let reads = results.into_iter().filter_map(OpResult::into_read);
+        assert_eq!(
+            reads.filter(|read| read.value.as_deref() == Some(&[0; 30])).count(),
+            keys.len()
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bulk_read_splits_large_replies_until_the_read_set_is_full() {
+    let cluster = start_groups(1).await;
+    let (client, keys) = (cluster.txn_client(1), keys(8));
+    for (byte, key) in (0..).zip(&keys) {
+        let put = Op::Put(vec![byte; MAX_VALUE].into());
+        client.txn(MiniTransaction::single(key.clone(), put)).await.unwrap();
+    }
+    for for_update in [false, true] {
+        let (txn, order) = (client.begin(), [4, 0, 3, 0, 1]);
+        let some = order.map(|index: u8| keys[usize::from(index)].clone());
+        let reads = txn.get_many_stored(some.into(), for_update).await.unwrap();
+        assert!(reads.into_iter().map(|read| read.value.unwrap()[0]).eq(order));
+        assert_eq!(
+            txn.get_many_stored(keys.clone(), for_update).await.err(),
+            Some(Error::TooLarge)
+        );
+    }
+}
+
+/// A clock that never repeats, and that is behind no leader's.
+fn counting_clock() -> StartTimestamp {
+    static NEXT: AtomicU64 = AtomicU64::new(1 << 60);
+    StartTimestamp(NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+/// With `width` keys in two groups, the commit has two phases.
+#[tokio::test(start_paused = true)]
+async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
+    const TURNS: usize = 30;
+    for (width, millis) in [(0, 0), (0, 3), (8, 0), (8, 3)] {
+        let (cluster, attempts) = (start_groups(2).await, &Cell::new(0));
+        let older = Cell::new(Some(cluster.txn_client(9).begin()));
+        let take_turn = async |txn: txn2pc::Txn| {
+            let read = txn.get_many_stored(vec![b("hot")], true).await?.remove(0);
+            assert!(!read.lacks_version());
+            if attempts.replace(attempts.get() + 1) == 5 {
+                let older = older.take().unwrap();
+                older.expire("hot", Expiry::Never);
+                older.commit().await?;
+            }
+            tokio::time::sleep(Duration::from_millis(millis)).await;
+            keys(width).into_iter().for_each(|key| txn.put(key, ""));
+            txn.put("hot", vec![0; read.value.unwrap_or_default().len() + 1]);
+            Ok(())
+        };
+        let take_turns = async |seed| {
+            let mut client = cluster.txn_client(seed);
+            client.clock = counting_clock;
+            for _ in 0..TURNS {
+                client.run(&take_turn).await?;
+            }
+            Ok::<_, Error>(())
+        };
+        try_join_all((1..=3).map(take_turns)).await.unwrap();
+        let value = cluster.txn_client(4).begin().get("hot").await.unwrap();
+        assert_eq!(value.unwrap().len(), 3 * TURNS);
+        let aborts = attempts.get() - 3 * TURNS;
+        assert!(aborts <= 3, "{aborts} aborts with {width} more keys and {millis} ms of work");
+    }
+}
+
+#[test]
+fn largest_records_and_intents_fit_into_an_install() {
+    let mut harness = Harness::new(1, &[1]);
+    let (group, keys) = (harness.group(1), keys(MAX_OPERATIONS));
+    let get_many_times = |size, group: &mut _| {
+        exec(group, id(size, 1), on_each(&[b("k")], &[Op::Put(vec![0; size as usize].into())]));
+        exec(group, id(size, 2), on_each(&vec![b("k"); MAX_OPERATIONS], &[Op::Get]))
+    };
+    assert!(matches!(get_many_times(27, group), Response::Outcome(RequestOutcome::Committed(_))));
+    let too_large = Response::Outcome(RequestOutcome::Aborted(AbortReason::TooLarge));
+    assert!(get_many_times(28, group) == too_large);
+    let ops = [Op::Put(vec![0; 30].into()), Op::Expire(Expiry::At(Timestamp(u64::MAX)))];
+    let prepare = prepare_command(id(1, 1), on_each(&keys[..12_000], &ops), &[0]);
+    let response = group.apply(prepare.with_leader_time(Timestamp(1)));
+    assert!(matches!(response, Response::Votes(votes) if matches!(votes[0].1, Vote::Yes(_))));
+    let mut items = group.group().serving(ShardId(0)).unwrap().attachment.items(0);
+    assert!(items.all(|item| codec::size(&item) + 1024 < MAX_COMMAND_BYTES as u64));
+}
