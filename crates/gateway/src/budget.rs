@@ -5,7 +5,7 @@
 //! | connections of a port | the oldest one that has not logged in is closed |
 //! | connections that have logged in | the new one is refused, unless another user has most of them |
 //! | memory | the connection that holds the most is closed, as with Redis's `maxmemory-clients` |
-//! | requests in the store | requests wait, and users take turns |
+//! | requests in the store | requests wait, and no user can take all |
 //! | time on the gateway's thread | connections with much work take turns, and the others go first |
 
 mod semaphore;
@@ -21,14 +21,14 @@ use std::{
 
 use bytes::Bytes;
 use rustix::process::{Resource, getrlimit};
-use tokio::{sync::OwnedSemaphorePermit, task::yield_now};
+use tokio::task::yield_now;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     metrics::{Metrics, Protocol},
     mutex::lock,
 };
-pub(crate) use semaphore::{Busy, FairSemaphore, MAX_WAIT};
+pub(crate) use semaphore::{Busy, FairSemaphore, MAX_WAIT, Permit};
 use table::Table;
 
 /// The default of [`Limits::connections`], if the process may open enough files.
@@ -37,13 +37,15 @@ const MAX_CONNECTIONS: u64 = 4096;
 const MAX_MEMORY_BYTES: usize = 256 << 20;
 /// The permits for requests in the store. They bound the copies that the store's client and the
 /// replicas make, which no connection can be charged for.
-const STORE_PERMITS: usize = 256;
-/// The bytes of a request that need one more permit.
-pub(crate) const PERMIT_BYTES: usize = 16 << 10;
+const STORE_PERMITS: usize = 1024;
+/// The bytes of a request that need one permit.
+const PERMIT_BYTES: usize = 4 << 10;
 /// The bytes that are counted for each key of such a request, besides its content.
-const KEY_OVERHEAD: usize = 64;
-/// The fewest permits for a request with several keys, which keeps each group's reply until the last.
-const MULTI_KEY_PERMITS: usize = 4;
+pub(crate) const KEY_OVERHEAD: usize = 64;
+/// The permits for each key that is read, whose value may have 1 MiB. No more keys count than fit
+/// into the largest reply.
+const READ_PERMITS: usize = 4;
+const MAX_COUNTED_READS: usize = 8;
 /// The bytes of requests and replies that a connection handles before it waits for its next turn.
 pub(crate) const TURN_BYTES: usize = 8 << 10;
 
@@ -163,14 +165,9 @@ impl Account {
         Bytes::from_owner(Charged { _charge: self.charge(bytes.len()), bytes })
     }
 
-    /// Waits until the store may get a request with so many `keys`, and `bytes` of keys and values.
-    pub(crate) async fn store_permit(
-        &self,
-        keys: usize,
-        bytes: usize,
-    ) -> Result<OwnedSemaphorePermit, Busy> {
-        let least = if keys > 1 { MULTI_KEY_PERMITS } else { 1 };
-        let count = ((bytes + keys * KEY_OVERHEAD) / PERMIT_BYTES).clamp(least, STORE_PERMITS / 2);
+    /// Waits until the store may get a request of `bytes` that `reads` so many values.
+    pub(crate) async fn store_permit(&self, reads: usize, bytes: usize) -> Result<Permit, Busy> {
+        let count = (1 + bytes / PERMIT_BYTES).max(READ_PERMITS * reads.min(MAX_COUNTED_READS));
         self.budget.store.acquire(self.user(), count).await
     }
 
@@ -215,17 +212,4 @@ impl Drop for Charge {
     fn drop(&mut self) {
         self.set(0);
     }
-}
-
-/// Runs `work` in a task, to its end even if the caller is evicted. A write goes on in the store's
-/// client in any case, and so must keep its permit.
-pub(crate) async fn detached<T: Send + 'static>(
-    permit: OwnedSemaphorePermit,
-    work: impl Future<Output = T> + Send + 'static,
-) -> T {
-    if permit.num_permits() == 1 {
-        return work.await;
-    }
-    let result = tokio::spawn(async move { (work.await, permit).0 }).await;
-    result.expect("the runtime outlives its connections")
 }

@@ -30,6 +30,12 @@ use crate::{
     users::Users,
 };
 
+/// The connections that may wait to be accepted. Beyond them, a client tries again only after 1 s.
+const BACKLOG: i32 = 4096;
+/// The unsent bytes that the kernel takes for a client. By default it takes megabytes, and clients that
+/// do not read could use up the memory of all sockets, also of those between the nodes.
+#[cfg(target_os = "linux")]
+const MAX_KERNEL_UNSENT_BYTES: u32 = 32 << 10;
 /// The idle time before TCP probes whether a client still exists.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// The stack of a thread for scripts, in bytes. Lua nests up to 200 calls of 9 KiB each.
@@ -81,6 +87,7 @@ impl Gateway {
         let handle = runtime.handle().clone();
         let _context = handle.enter();
         let register = |listener: TcpListener| {
+            SockRef::from(&listener).listen(BACKLOG)?;
             listener.set_nonblocking(true)?;
             tokio::net::TcpListener::from_std(listener)
         };
@@ -175,6 +182,9 @@ async fn open(
     let endpoints = Endpoints { peer: stream.peer_addr()?, local: stream.local_addr()? };
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE))?;
+    // Not every kernel has the option.
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(MAX_KERNEL_UNSENT_BYTES);
     let mut first_byte = [0];
     if certificates.is_some()
         && stream.peek(&mut first_byte).await? > 0

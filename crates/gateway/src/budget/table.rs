@@ -18,6 +18,8 @@ const OWN_BYTES: usize = 32 << 10;
 /// those, a full port still answers probes, and tells a client why it is refused.
 const CONNECTIONS_PER_SPARE: usize = 16;
 const MIN_SPARE_CONNECTIONS: usize = 4;
+/// The memory of evicted connections at which all others pause until it is freed, in bytes.
+const MAX_EVICTED_BYTES: usize = 32 << 20;
 
 pub(super) struct Table {
     limits: Limits,
@@ -28,6 +30,8 @@ pub(super) struct Table {
     open_bytes: usize,
     /// For each port, their ids by user. `None` has those that have not logged in.
     ids: [BTreeMap<Option<UserName>, BTreeSet<u64>>; 2],
+    /// For each port, those that were refused, and only stay to be told so.
+    refused: [BTreeSet<u64>; 2],
     /// The evicted connections that have not ended yet, with their memory in bytes.
     evicted: BTreeMap<u64, (Refusal, usize)>,
 }
@@ -48,14 +52,15 @@ impl Connection {
 
 impl Table {
     pub(super) fn new(limits: Limits, metrics: Arc<Metrics>) -> Self {
-        let (open, ids, evicted) = Default::default();
-        Self { limits, metrics, last_id: 0, open, open_bytes: 0, ids, evicted }
+        let (open, ids, refused, evicted) = Default::default();
+        Self { limits, metrics, last_id: 0, open, open_bytes: 0, ids, refused, evicted }
     }
 
     /// Adds a connection. Returns its id, and a token that is cancelled when it must end.
     pub(super) fn insert(&mut self, port: Protocol, peer: SocketAddr) -> (u64, CancellationToken) {
         if self.is_full(port) {
-            let oldest = self.ids[port as usize][&None].first();
+            let anonymous = &self.ids[port as usize][&None];
+            let oldest = self.refused[port as usize].first().or(anonymous.first());
             self.evict(*oldest.expect("no spare connection can log in"), Refusal::Connections);
         }
         self.last_id += 1;
@@ -74,6 +79,7 @@ impl Table {
                 users.find(|(name, ids)| name.as_deref() != user && ids.len() > limit.div_ceil(2));
             let Some(&newest) = largest.and_then(|(_, ids)| ids.last()) else {
                 self.metrics.refusal(port, Refusal::Connections, peer);
+                self.refused[port as usize].insert(id);
                 return Err(PortFull(limit));
             };
             self.evict(newest, Refusal::Connections);
@@ -96,8 +102,11 @@ impl Table {
     }
 
     fn evict(&mut self, id: u64, cause: Refusal) {
+        let is_counted = self.refused.iter().any(|ids| ids.contains(&id));
         let connection = self.take(id).expect("it is open");
-        self.metrics.refusal(connection.port, cause, connection.peer);
+        if !is_counted {
+            self.metrics.refusal(connection.port, cause, connection.peer);
+        }
         self.evicted.insert(id, (cause, connection.budgeted_bytes()));
         connection.eviction.cancel();
     }
@@ -115,6 +124,7 @@ impl Table {
 
     fn take(&mut self, id: u64) -> Option<Connection> {
         let connection = self.open.remove(&id)?;
+        self.refused[connection.port as usize].remove(&id);
         self.ids[connection.port as usize].retain(|_, ids| !(ids.remove(&id) && ids.is_empty()));
         self.open_bytes -= connection.budgeted_bytes();
         Some(connection)
@@ -128,7 +138,7 @@ impl Table {
     }
 
     pub(super) fn is_overdrawn(&self) -> bool {
-        self.memory_bytes() > self.limits.memory_bytes
+        self.memory_bytes() > self.limits.memory_bytes + MAX_EVICTED_BYTES
     }
 
     pub(super) fn memory_bytes(&self) -> usize {

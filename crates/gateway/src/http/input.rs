@@ -33,10 +33,8 @@ pub(super) async fn body(
     }
     let read = async {
         // Each chunk is copied: a list of tiny chunks would be much larger than their content.
-        let capacity = body.size_hint().lower() as usize;
-        let mut charge = account.charge(capacity);
-        account.pace(0).await;
-        let (mut chunks, mut all) = (body.into_data_stream(), Vec::with_capacity(capacity));
+        let (mut chunks, mut all, mut charge) =
+            (body.into_data_stream(), Vec::new(), account.charge(0));
         while let Some(chunk) = chunks.next().await {
             let chunk =
                 chunk.map_err(|_| Error::bad_request("the body is cut off or malformed"))?;

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use txn2pc::{AbortReason, Compare, Op, OpResult, ReadResult};
 
 use super::{access::Caller, error::Error, input, json};
-use crate::{budget::detached, users::Role};
+use crate::users::Role;
 
 /// The default and maximum number of keys in a page.
 const MAX_LIMIT: u64 = 1000;
@@ -99,11 +99,11 @@ async fn write(
         compares.push(Compare::Absent);
     }
     let (client, key) = (caller.client().await?.transactions().clone(), key.clone());
-    let permit = caller.account.store_permit(1, ops.iter().map(Op::size).sum()).await?;
+    let permit = caller.account.store_permit(0, ops.iter().map(Op::size).sum()).await?;
     // The user may have been restricted while the body arrived.
     caller.check(Role::Write, &key)?;
     let update = async move { client.update(key, compares, ops).await };
-    detached(permit, update).await?.map_err(precondition_failed)
+    permit.run(update).await?.map_err(precondition_failed)
 }
 
 fn precondition_failed(reason: AbortReason) -> Error {

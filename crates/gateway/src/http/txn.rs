@@ -17,7 +17,7 @@ use super::{
     input,
     json::{Data, entry, reply},
 };
-use crate::{budget::detached, users::Role};
+use crate::{budget::KEY_OVERHEAD, users::Role};
 
 /// The maximum size of a request's body.
 const MAX_BODY_BYTES: usize = 2 << 20;
@@ -141,7 +141,8 @@ pub(super) async fn run(
     let [] = input::query(&uri, [])?;
     let text = input::body(body, MAX_BODY_BYTES, &caller.account).await?;
     // Parsing multiplies the size, so it needs the permit too.
-    let permit = caller.account.store_permit(text.len() / STEP_BYTES, text.len()).await?;
+    let steps = text.len() / STEP_BYTES;
+    let permit = caller.account.store_permit(steps, text.len() + steps * KEY_OVERHEAD).await?;
     let body = parse(text)?;
     for (key, _) in &body.compares {
         caller.check(Role::Read, key)?;
@@ -151,7 +152,7 @@ pub(super) async fn run(
     }
     let keys = Vec::from_iter(body.ops.iter().map(|(key, _)| key.clone()));
     let client = caller.client().await?.transactions().clone();
-    let results = detached(permit, async move { client.txn(body).await }).await?;
+    let results = permit.run(async move { client.txn(body).await }).await?;
     let mut bytes = 0;
     let results = keys.into_iter().zip(results).map(|(key, result)| {
         let OpResult::Read(read) = &result else { return describe(key, result) };
@@ -194,11 +195,7 @@ pub(super) async fn outcome(
     }
     // The caller would take a 503, "not applied", for the outcome.
     let client = caller.client().await.map_err(|_| Error::unknown(&handle))?.transactions();
-    let _permit = caller
-        .account
-        .store_permit(handle.participants.len(), 0)
-        .await
-        .map_err(|_| Error::unknown(&handle))?;
+    let _permit = caller.account.store_permit(0, 0).await.map_err(|_| Error::unknown(&handle))?;
     let status = match should_resolve {
         true => client.resolve(&handle).await,
         false => client.status(&handle).await,

@@ -71,9 +71,15 @@ impl Connection {
         let mut handled_bytes = 0;
         while !shutdown.is_cancelled() && !(self.session.is_closing && self.is_flushed) {
             let deadline = self.check_login(account);
-            handled_bytes += self.input.decode(deadline.is_none());
-            charge.set(self.input.memory() + self.output.memory() + self.session.memory());
-            account.pace(std::mem::take(&mut handled_bytes)).await;
+            charge.set(self.memory());
+            account.pace(handled_bytes).await;
+            if !self.session.is_closing {
+                // Input from earlier reads may have waited until now.
+                let backlog = self.input.decode(deadline.is_none()).saturating_sub(handled_bytes);
+                charge.set(self.memory());
+                account.pace(backlog).await;
+            }
+            handled_bytes = 0;
             if let Some(bytes) = self.step().await {
                 handled_bytes = bytes;
                 continue;
@@ -97,7 +103,7 @@ impl Connection {
                 count = self.input.bytes.read(&mut reader, max_bytes), if may_read => {
                     let count = count?;
                     (self.input.has_ended, self.input.has_more) = (count == 0, count == max_bytes);
-                    handled_bytes = if self.is_flushed { 0 } else { count };
+                    handled_bytes = count;
                 }
                 () = &mut stopped => break,
                 () = wait => {
@@ -113,6 +119,10 @@ impl Connection {
         timeout(PATIENCE, close).await??;
         linger(reader, account, shutdown).await;
         Ok(())
+    }
+
+    fn memory(&self) -> usize {
+        self.input.memory() + self.output.memory() + self.session.memory()
     }
 
     /// Tells the budget who is logged in. Returns the deadline for a login if nobody is.

@@ -16,7 +16,7 @@ use super::{
     queue::{Failure, Job, Step, is_refused_for_content},
     reply::{MAX_REPLY_BYTES, Reply, err},
 };
-use crate::budget::{Account, detached};
+use crate::budget::{Account, KEY_OVERHEAD};
 
 /// The access of one connection to the store. Its errors are replies.
 pub(super) struct Executor {
@@ -87,17 +87,17 @@ impl Executor {
             return Ok(Some(Vec::new()));
         }
         let client = self.client().await?;
-        let bytes =
-            body.keys().map(|key| key.len()).chain(body.ops.iter().map(|(_, op)| op.size())).sum();
-        let keys = 1 + body.keys().zip(body.keys().skip(1)).filter(|(a, b)| a != b).count();
-        let permit = self.account.store_permit(keys, bytes).await?;
-        let is_read = body.compares.is_empty() && body.ops.iter().all(|(_, op)| op.is_read_only());
+        let keys = body.keys().map(|key| key.len() + KEY_OVERHEAD);
+        let bytes = keys.chain(body.ops.iter().map(|(_, op)| op.size())).sum();
+        let reads = body.ops.iter().filter(|(_, op)| op.is_read_only()).count();
+        let permit = self.account.store_permit(reads, bytes).await?;
+        let is_read = body.compares.is_empty() && reads == body.ops.len();
         let result = if is_read {
             let reads = client.get_many(body.keys().cloned().collect()).await;
             reads.map(|reads| reads.into_iter().map(OpResult::Read).collect())
         } else {
             let body = body.clone();
-            detached(permit, async move { client.txn(body).await }).await
+            permit.run(async move { client.txn(body).await }).await
         };
         match result {
             Ok(results) => Ok(Some(results)),

@@ -152,7 +152,8 @@ impl Keyspace {
             Read::Length => Reply::count(value.len()),
             Read::Type => Reply::status(if self.exists(key) { "string" } else { "none" }),
             Read::Range(start, end) => {
-                Reply::Bulk(value.slice(positions(*start, *end, value.len())))
+                // A slice would keep the whole value, and count only as itself.
+                Reply::Bulk(Bytes::copy_from_slice(&value[positions(*start, *end, value.len())]))
             }
             Read::Bit(offset) => Reply::flag(bit(*offset)),
             Read::BitCount(start, end, unit) => {

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use datastore::Version;
-use tokio::sync::{OwnedSemaphorePermit, SetOnce};
+use tokio::sync::SetOnce;
 use txn2pc::{Client, Error, Txn};
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
     transaction::Transaction,
 };
 use crate::{
-    budget::{Account, Busy, MAX_WAIT, PERMIT_BYTES, UserName},
+    budget::{Account, Busy, KEY_OVERHEAD, MAX_WAIT, Permit, UserName},
     mutex::lock,
 };
 
@@ -34,6 +34,8 @@ const MAX_SHARED_BLOCKS: usize = 256;
 const MAX_SHARED_BYTES: usize = 512 << 10;
 /// The running time at which it takes no more blocks, so that slow ones do not add up to a timeout.
 const MAX_SHARED_DURATION: Duration = Duration::from_millis(50);
+/// The size up to which a commit takes no permit, in bytes. All may be held by those who wait for its locks.
+const SMALL_COMMIT_BYTES: usize = 16 << 10;
 
 /// A part of a [`Block`].
 pub(super) enum Step {
@@ -131,9 +133,11 @@ struct State {
     /// Whether the latest attempt has written. The next one then locks its keys, so that gateways
     /// take turns instead of conflicting.
     has_written: bool,
+    /// The number of blocks whose keys the latest attempt has read. It may have run fewer.
+    chosen: usize,
     /// The blocks of the latest attempt, its permit for the commit, and why it has got no turn.
     members: Members,
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<Permit>,
     busy: Option<Busy>,
 }
 
@@ -161,8 +165,8 @@ impl Queue {
         let mut outcomes: Outcomes = match result {
             Ok(replies) => replies.into_iter().map(Ok).collect(),
             // No block may fail for what another has done.
-            Err(error) if members.len() > 1 && is_refused_for_content(&error) => {
-                return state.max_blocks = members.len() / 2;
+            Err(error) if state.chosen > 1 && is_refused_for_content(&error) => {
+                return state.max_blocks = state.chosen / 2;
             }
             Err(error) => vec![Err(busy.map_or(error.into(), Failure::Busy)); members.len()],
         };
@@ -195,7 +199,7 @@ impl Queue {
         });
         let blocks = waiters.flat_map(|it| (0..it.job.blocks.len()).map(move |n| (it.clone(), n)));
         state.members = blocks.take(state.max_blocks).collect();
-        (state.permit, state.busy) = (None, None);
+        (state.chosen, state.permit, state.busy) = (state.members.len(), None, None);
         state.members.clone()
     }
 
@@ -209,7 +213,8 @@ impl Queue {
         let reads = |members: &Members| Vec::from_iter(steps(members).flat_map(Step::reads));
         let (mut keys, should_lock) = (reads(&members), lock(&self.state).has_written);
         keys.extend(watched.keys().cloned());
-        let permit = account.store_permit(keys.len(), keys.iter().map(Bytes::len).sum()).await?;
+        let bytes = keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum();
+        let permit = account.store_permit(keys.len(), bytes).await?;
         transaction.load(keys, should_lock).await?;
         if should_lock {
             // More jobs have arrived during the wait for the lock. They may use a read from before
@@ -227,10 +232,9 @@ impl Queue {
             true => self.scripts.on_thread(account, || futures_executor::block_on(work)).await??,
             false => work.await?,
         };
-        // A small commit takes no permit, because the holders of all may be waiting for its locks.
         let permit = match transaction.size() {
-            (_, ..=PERMIT_BYTES) => None,
-            (keys, bytes) => Some(account.store_permit(keys, bytes).await?),
+            (_, ..=SMALL_COMMIT_BYTES) => None,
+            (keys, bytes) => Some(account.store_permit(0, bytes + keys * KEY_OVERHEAD).await?),
         };
         let mut state = lock(&self.state);
         state.members.truncate(replies.len());
@@ -265,9 +269,12 @@ async fn execute(
                 account.pace(transaction.keyspace.value_bytes(&step.reads())).await;
             }
         }
-        // A key that is created and deleted in one transaction keeps its version, which `WATCH`
-        // would miss.
-        if transaction.keyspace.has_deleted_write_of(&before) {
+        // Two kinds of block must begin a new transaction. A listing would miss the earlier writes.
+        // And a key that is created and deleted in one keeps its version, which `WATCH` would miss.
+        let has_listed = std::mem::take(&mut transaction.has_listed);
+        if (has_listed && before.changes().next().is_some())
+            || transaction.keyspace.has_deleted_write_of(&before)
+        {
             transaction.keyspace = before;
             break;
         }

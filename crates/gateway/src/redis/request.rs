@@ -148,7 +148,11 @@ impl Decoder {
     fn read_argument(&mut self, input: &mut BytesMut) -> bool {
         let available = input.len().min(self.missing_bytes);
         if !self.request.is_too_large {
-            self.partial.reserve_exact(self.missing_bytes);
+            // It doubles up to the announced length, so that announcing alone takes no memory.
+            let length = self.partial.len() + available;
+            if length > self.partial.capacity() {
+                self.partial.reserve_exact(length.min(self.missing_bytes));
+            }
             self.partial.extend_from_slice(&input[..available]);
             if available == self.missing_bytes {
                 self.partial.truncate(self.partial.len() - 2);

@@ -26,13 +26,15 @@ pub(super) struct Transaction {
     /// The size of the values as they were read, which `txn` keeps, and of the replies, in bytes.
     read_bytes: usize,
     pub(super) reply_bytes: usize,
+    /// Whether a script of the current block has tried to list keys.
+    pub(super) has_listed: bool,
     charge: Charge,
 }
 
 impl Transaction {
     pub(super) fn new(txn: Txn, account: &Arc<Account>) -> Self {
         let (keyspace, charge) = (Keyspace::default(), account.charge(0));
-        Self { txn, keyspace, read_bytes: 0, reply_bytes: 0, charge }
+        Self { txn, keyspace, read_bytes: 0, reply_bytes: 0, has_listed: false, charge }
     }
 
     /// Executes `command`.

@@ -87,13 +87,17 @@ async fn connection_that_holds_the_most_is_closed_whatever_it_holds() {
     let cluster = Cluster::start().await;
     let value = "v".repeat(MAX_VALUE);
     cluster.client.put("big", value.clone()).await.unwrap();
+    let part = &value[1..];
     let watch = (0..1000).flat_map(|n| encode(&["watch", &format!("{n:01000}")]));
     for (protocol, input) in [
         ("redis", format!("*3\r\n$4\r\necho\r\n${MAX_VALUE}\r\n{value}").into_bytes()),
         ("redis", [encode(&["multi"]), encode(&["echo", &value])].concat()),
         ("redis", watch.collect()),
         ("redis", encode(&["mget", "big", "big"]).repeat(100)),
-        ("http", format!("PUT /v1/kv/a HTTP/1.1\r\nContent-Length: {MAX_VALUE}\r\n\r\n").into()),
+        (
+            "http",
+            format!("PUT /v1/kv/a HTTP/1.1\r\nContent-Length: {MAX_VALUE}\r\n\r\n{part}").into(),
+        ),
         ("http", b"GET /v1/kv/big HTTP/1.1\r\n\r\n".repeat(100)),
     ] {
         let (served, mut large) = (gateway(&cluster, Users::everybody()), Vec::new());

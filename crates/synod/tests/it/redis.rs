@@ -3,6 +3,7 @@
 #[path = "../../../gateway/tests/it/redis_client.rs"]
 pub(crate) mod client;
 mod faults;
+mod hostile;
 
 use std::{
     fs,

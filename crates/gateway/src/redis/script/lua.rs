@@ -139,6 +139,7 @@ fn execute(
         Ok(spec) => spec,
         Err(error) => return Ok(reword(error)),
     };
+    transaction.has_listed |= spec.kind == Kind::Listing;
     match (spec.kind, spec.name) {
         (Kind::Data, _) if call.is_read_only && spec.role > Role::Read => {
             Ok(err("Write commands are not allowed from read-only scripts."))

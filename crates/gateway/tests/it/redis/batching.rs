@@ -70,6 +70,14 @@ async fn script_that_exceeds_a_limit_does_not_affect_those_that_share_its_transa
     }
 }
 
+#[cfg(feature = "scripts")]
+#[tokio::test]
+async fn script_lists_the_keys_that_its_pipeline_has_written() {
+    let (_cluster, _served, mut redis) = start().await;
+    let lines = ["set a 1", "eval \"return redis.call('keys', '*')\" 0"];
+    assert_eq!(redis.pipeline(&lines).await, ["+OK", "*1 $a"]);
+}
+
 #[tokio::test]
 async fn ten_thousand_keys_fit_into_one_command_or_transaction() {
     let (_cluster, _served, mut redis) = start().await;

@@ -162,6 +162,7 @@ async fn ordinary_sizes_fit() {
     let cases = "for i = 1, 1e4 do redis.call('incrby', 'a', 1) end return redis.call('get', 'a') => $10000
         local t = {} for i = 1, 7999 do t[i] = 'a' end return redis.call('exists', unpack(t)) => :7999
         local t = {} for i = 1, 1e4 do t[i] = {id = 'user:' .. i} end return #cjson.decode(cjson.encode(t)) => :10000
+        return #{pcall(string.byte, ('a'):rep(30), 1, 30)} => :31
         return #(' ' .. ('a'):rep(1e5)):match('^%s*(.-)%s*$') => :100000
         return #('abc,'):rep(1e4):gsub('[^,]+', '<%0>') => :60000
         local s = ('a'):rep(1e6) for i = 1, 100 do s = s .. 'b' end return #s => :1000100";
