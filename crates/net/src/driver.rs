@@ -27,7 +27,7 @@ use tokio::{
 use self::pending_replies::PendingReplies;
 use crate::{
     CallError,
-    limits::{DISK_STALL_TIMEOUT, MAX_REQUEST_BATCH},
+    limits::{DISK_STALL_TIMEOUT, MAX_BUSY_TIME, MAX_REQUEST_BATCH},
 };
 
 /// The record buffer is freed after use if its capacity exceeds this many bytes.
@@ -103,6 +103,7 @@ where
         on_output,
         pending: PendingReplies::new(),
         clock: Clock::new(),
+        busy_since: None,
         sync_monitor: SyncMonitor::default(),
         envelopes: Vec::with_capacity(MAX_REQUEST_BATCH),
         record_buf: Vec::new(),
@@ -121,6 +122,10 @@ where
                 Action::TruncateLog(first_needed) => driver.log.truncate_prefix(first_needed),
             }
         }
+        // Other tasks send the messages, and so the heartbeats.
+        if driver.busy_since.take_if(|it| driver.clock.now().since(*it) > MAX_BUSY_TIME).is_some() {
+            tokio::task::yield_now().await;
+        }
         if std::future::poll_fn(|cx| driver.poll(cx, &mut in_flight)).await?.is_break() {
             return Ok(());
         }
@@ -137,6 +142,8 @@ struct Driver<C: Core, L, O> {
     on_output: O,
     pending: PendingReplies<C::Reply>,
     clock: Clock,
+    /// Since when the core has had input without a pause.
+    busy_since: Option<Time>,
     sync_monitor: SyncMonitor,
     /// A reusable buffer for one batch of requests.
     envelopes: Vec<Envelope<C::Request, C::Reply>>,
@@ -174,6 +181,7 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
     {
         loop {
             let mut now = self.clock.now();
+            let busy_since = self.busy_since.take().unwrap_or(now);
             let mut has_input = false;
             while let Poll::Ready(durable) = self.log.poll_durable(cx) {
                 self.node.on_durable(now, durable?);
@@ -216,6 +224,7 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
                 has_input = true;
             }
             if has_input {
+                self.busy_since = Some(busy_since);
                 return Poll::Ready(Ok(ControlFlow::Continue(())));
             }
             // No input: wait for the next deadline, or loop if it has passed in the meantime.

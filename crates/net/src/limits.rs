@@ -75,6 +75,9 @@ pub const INBOX_CAPACITY: usize = 4096;
 /// The maximum number of requests that a core handles before its records are submitted to the log.
 pub const MAX_REQUEST_BATCH: usize = 1024;
 
+/// How long a core that always has input runs before it lets the other tasks of its thread run.
+pub const MAX_BUSY_TIME: Duration = Duration::from_millis(10);
+
 pub use protocol::DISK_STALL_TIMEOUT;
 
 /// The time allowed for connecting to a peer, including the handshake.

@@ -48,6 +48,13 @@ async fn concurrent_requests_share_one_log_submit() {
 }
 
 #[tokio::test]
+async fn core_that_always_has_work_lets_other_tasks_run() {
+    let node = single_node().await;
+    node.handle.request(None, Request::CountDown(100)).await.unwrap();
+    assert!(matches!(node.handle.request(None, Request::Read).await, Ok(Reply::Read(50..))));
+}
+
+#[tokio::test]
 async fn past_deadline_fires_after_inbox_is_drained() {
     let node = single_node().await;
     wait_until("the core has started", || node.outputs() == ["started"]).await;

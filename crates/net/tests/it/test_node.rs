@@ -31,6 +31,8 @@ pub enum Request {
     /// Emits the output `alarm` after this time.
     Alarm(Duration),
     NoReply,
+    /// Counts the number down to 0, in steps that each take 5 ms.
+    CountDown(u32),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
@@ -46,6 +48,7 @@ pub struct Register {
     batch: Vec<(Responder, u32)>,
     relayed: BTreeMap<CallId, Responder>,
     alarm: Option<Time>,
+    is_counting: bool,
 }
 
 impl Core for Register {
@@ -70,6 +73,10 @@ impl Core for Register {
                 }
                 Request::Alarm(after) => self.alarm = Some(now.plus(after)),
                 Request::NoReply => {}
+                Request::CountDown(n) => {
+                    (self.last, self.is_counting) = (n, true);
+                    fx.reply(responder, Reply::Read(n));
+                }
             },
             Input::Reply(peer_reply) => {
                 if let Some(responder) = self.relayed.remove(&peer_reply.call()) {
@@ -83,6 +90,11 @@ impl Core for Register {
             }
             Input::DiskHealthy(is_healthy) => {
                 fx.output_immediately(Label(if is_healthy { "healthy" } else { "stalled" }))
+            }
+            Input::Wake if self.is_counting => {
+                std::thread::sleep(Duration::from_millis(5));
+                self.last -= 1;
+                self.is_counting = self.last > 0;
             }
             Input::Wake => {
                 if self.alarm.is_none() && self.batch.is_empty() {
@@ -104,7 +116,7 @@ impl Core for Register {
     }
 
     fn deadline(&self) -> Option<Time> {
-        if self.batch.is_empty() { self.alarm } else { Some(Time::ZERO) }
+        if self.batch.is_empty() && !self.is_counting { self.alarm } else { Some(Time::ZERO) }
     }
 }
 
