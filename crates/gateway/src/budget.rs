@@ -70,7 +70,7 @@ impl Default for Limits {
     }
 }
 
-/// The reason why a connection is refused. Libraries know the first words from Redis.
+/// The reason why a connection is refused.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "max number of clients reached: this port takes {0} connections (a tenth of `ulimit -Hn`, at \

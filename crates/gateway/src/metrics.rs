@@ -48,7 +48,9 @@ impl Refusal {
     pub(crate) fn explain(self) -> &'static str {
         match self {
             Self::Login => "failed login: there is no user with this name and password",
-            Self::Connections => "max number of clients reached: close some, or use another node",
+            Self::Connections => {
+                "max number of clients reached: close some, use another node, or see `ulimit -Hn`"
+            }
             Self::Memory => {
                 "the memory for connections is used up, and this one held the most: send less \
                  before reading the replies"

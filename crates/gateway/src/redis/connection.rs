@@ -130,10 +130,9 @@ impl Connection {
         let user = self.session.user_name();
         let first = || (Instant::now() + PATIENCE, 0);
         self.anonymous = user.is_none().then(|| self.anonymous.unwrap_or_else(first));
-        if !self.session.is_closing
-            && let Err(full) = account.set_user(user)
-        {
-            self.close_with(&err(full));
+        if !self.session.is_closing && account.set_user(user).is_err() {
+            // During its handshake, redis-py ignores an error with any other text.
+            self.close_with(&err("max number of clients reached"));
         }
         let (deadline, commands) = self.anonymous?;
         if commands >= MAX_ANONYMOUS_REQUESTS {

@@ -149,7 +149,8 @@ pub(super) fn not_applied(error: Error) -> Reply {
         Error::Store(error @ datastore::Error::NoSpace(_)) => Reply::Error(format!("OOM {error}")),
         Error::TooLarge | Error::Aborted(AbortReason::TooLarge) => err(format_args!(
             "not applied: a transaction may have 1 MiB of keys and written values in each group, \
-             2 MiB and {MAX_OPERATIONS} reads and writes in all, and return {} MiB; split it",
+             2 MiB and {MAX_OPERATIONS} reads and writes in all, and read {} MiB; split it, or \
+             send a pipeline without MULTI",
             MAX_REPLY_BYTES >> 20
         )),
         Error::Store(datastore::Error::OutcomeUnknown)

@@ -274,7 +274,7 @@ impl Keyspace {
         self.entries[key].value.clone()
     }
 
-    fn exists(&self, key: &Bytes) -> bool {
+    pub(super) fn exists(&self, key: &Bytes) -> bool {
         self.entries[key].value.is_some()
     }
 

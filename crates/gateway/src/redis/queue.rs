@@ -271,7 +271,7 @@ async fn execute(
         }
         // Two kinds of block must begin a new transaction. A listing would miss the earlier writes.
         // And a key that is created and deleted in one keeps its version, which `WATCH` would miss.
-        let has_listed = std::mem::take(&mut transaction.has_listed);
+        let has_listed = transaction.end_block();
         if (has_listed && before.changes().next().is_some())
             || transaction.keyspace.has_deleted_write_of(&before)
         {

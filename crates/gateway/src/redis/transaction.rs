@@ -18,6 +18,8 @@ use crate::budget::{Account, Charge};
 
 /// The memory that a transaction takes for each key, besides its content, in bytes.
 const KEY_MEMORY: usize = 384;
+/// The most listed keys that are read together with one that a command needs.
+const MAX_READ_AHEAD_KEYS: usize = 256;
 
 /// One attempt at a transaction.
 pub(super) struct Transaction {
@@ -28,23 +30,50 @@ pub(super) struct Transaction {
     pub(super) reply_bytes: usize,
     /// Whether a script of the current block has tried to list keys.
     pub(super) has_listed: bool,
+    /// The keys of the latest listing. A script that reads some will probably read the next ones.
+    listed: BTreeSet<Bytes>,
     charge: Charge,
 }
 
 impl Transaction {
     pub(super) fn new(txn: Txn, account: &Arc<Account>) -> Self {
-        let (keyspace, charge) = (Keyspace::default(), account.charge(0));
-        Self { txn, keyspace, read_bytes: 0, reply_bytes: 0, has_listed: false, charge }
+        let ((keyspace, listed), charge) = (Default::default(), account.charge(0));
+        Self { txn, keyspace, read_bytes: 0, reply_bytes: 0, has_listed: false, listed, charge }
     }
 
     /// Executes `command`.
     pub(super) async fn call(&mut self, command: &Command) -> Result<Reply, Error> {
-        self.load(command.reads(), false).await?;
+        let mut keys = command.reads();
+        if let [key] = &keys[..]
+            && !self.keyspace.knows(key)
+            && self.listed.contains(key)
+        {
+            // This at most doubles what the transaction reads.
+            let count = self.keyspace.size().0.min(MAX_READ_AHEAD_KEYS);
+            keys.extend(self.listed.range(key.clone()..).take(count).cloned());
+        }
+        self.load(keys, false).await?;
         if let Some(key) = self.keyspace.time_needed(command) {
             self.keyspace.now = self.txn.time(key).await?;
         }
         let reply = self.keyspace.apply(command);
         self.check_size().map(|()| reply)
+    }
+
+    /// Takes the reply of `KEYS` or `SCAN`, and removes the keys that the transaction has deleted.
+    #[cfg(feature = "scripts")]
+    pub(super) fn on_listing(&mut self, reply: &mut Reply, db: super::database::Database) {
+        let Reply::Array(items) = reply else { return };
+        if let [_cursor, keys @ Reply::Array(_)] = &mut items[..] {
+            return self.on_listing(keys, db);
+        }
+        self.listed.clear();
+        items.retain(|item| {
+            let Reply::Bulk(key) = item else { unreachable!("a key is a string") };
+            let key = db.stored_key(key).expect("the store has this key");
+            self.listed.insert(key.clone());
+            !self.keyspace.knows(&key) || self.keyspace.exists(&key)
+        });
     }
 
     /// Reads those of `keys` that the transaction does not know yet.
@@ -60,6 +89,12 @@ impl Transaction {
             self.keyspace.load(key, read);
         }
         self.check_size()
+    }
+
+    /// Ends a block, and returns whether it has tried to list keys.
+    pub(super) fn end_block(&mut self) -> bool {
+        self.listed.clear();
+        std::mem::take(&mut self.has_listed)
     }
 
     /// Returns whether keys have these `versions`. The commit then requires it.

@@ -42,7 +42,7 @@ async fn full_port_tells_a_client_why_and_answers_probes() {
             assert_eq!((&*pong, page.status), ("+PONG", 200));
         } else {
             let cause = "max number of clients reached: this port takes 8 ";
-            assert!(pong.starts_with(&format!("-ERR {cause}")), "{pong}");
+            assert_eq!(pong, "-ERR max number of clients reached");
             page.assert_error(503, cause);
         }
         held.push((redis, http));

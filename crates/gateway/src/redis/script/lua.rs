@@ -148,11 +148,17 @@ fn execute(
             let command = Command::parse(spec, args, listing.db.unwrap_or_default());
             runtime.block_on(transaction.call(&command))
         }
-        (_, "keys" | "scan") if transaction.keyspace.changes().next().is_some() => Ok(err(
-            "a listing would miss the script's own writes: list keys before the first write",
-        )),
+        (_, "keys" | "scan")
+            if transaction.keyspace.changes().any(|(_, it)| it.value.is_some()) =>
+        {
+            Ok(err("a listing would miss the script's own writes: before it, only delete keys"))
+        }
         (_, "keys" | "scan") => match runtime.block_on(listing.read(spec.name, args, cursors)) {
-            Ok(reply) | Err(listing::Error::Refused(reply)) => Ok(reply),
+            Ok(mut reply) => {
+                transaction.on_listing(&mut reply, listing.db.unwrap_or_default());
+                Ok(reply)
+            }
+            Err(listing::Error::Refused(reply)) => Ok(reply),
             Err(listing::Error::Store(error)) => Err(error.into()),
         },
         _ => Ok(err("This Redis command is not allowed from script")),

@@ -44,7 +44,8 @@ async fn script_calls_commands_and_libraries() {
         eval_ro "return redis.call('del', 'b')" 0 => -ERR Write commands are not allowed ...
         eval_ro "return redis.call('get', 'b')" 0 => $x
         eval "return redis.call('flushall')" 0 => -ERR This Redis command is not allowed ...
-        eval "redis.call('del', 'b'); return redis.call('keys', '*')" 0 => -ERR a listing would miss ...
+        eval "redis.call('set', 'b', 1); return redis.call('keys', '*')" 0 => -ERR a listing would miss ...
+        eval "redis.call('del', 'b'); return {{redis.call('keys', 'b'), redis.call('scan', 0, 'match', 'b')}}" 0 => *2 *0 *2 $0 *0
         eval "return redis.call('del', unpack(redis.call('keys', '*')))" 0 => :1
         script flush => +OK
         script exists {digest} => *1 :0"#)).await;
@@ -162,6 +163,8 @@ async fn ordinary_sizes_fit() {
     let cases = "for i = 1, 1e4 do redis.call('incrby', 'a', 1) end return redis.call('get', 'a') => $10000
         local t = {} for i = 1, 7999 do t[i] = 'a' end return redis.call('exists', unpack(t)) => :7999
         local t = {} for i = 1, 1e4 do t[i] = {id = 'user:' .. i} end return #cjson.decode(cjson.encode(t)) => :10000
+        for i = 1, 1e4 do redis.call('set', 'k' .. i, 1) end return 1 => :1
+        local n = 0 for _, k in ipairs(redis.call('keys', 'k*')) do n = n + redis.call('del', k) end return n => :10000
         return #{pcall(string.byte, ('a'):rep(30), 1, 30)} => :31
         return #(' ' .. ('a'):rep(1e5)):match('^%s*(.-)%s*$') => :100000
         return #('abc,'):rep(1e4):gsub('[^,]+', '<%0>') => :60000
