@@ -48,7 +48,7 @@ pub struct Register {
     batch: Vec<(Responder, u32)>,
     relayed: BTreeMap<CallId, Responder>,
     alarm: Option<Time>,
-    is_counting: bool,
+    next_count: Option<Time>,
 }
 
 impl Core for Register {
@@ -74,7 +74,7 @@ impl Core for Register {
                 Request::Alarm(after) => self.alarm = Some(now.plus(after)),
                 Request::NoReply => {}
                 Request::CountDown(n) => {
-                    (self.last, self.is_counting) = (n, true);
+                    (self.last, self.next_count) = (n, Some(now));
                     fx.reply(responder, Reply::Read(n));
                 }
             },
@@ -91,10 +91,10 @@ impl Core for Register {
             Input::DiskHealthy(is_healthy) => {
                 fx.output_immediately(Label(if is_healthy { "healthy" } else { "stalled" }))
             }
-            Input::Wake if self.is_counting => {
+            Input::Wake if self.next_count.is_some() => {
                 std::thread::sleep(Duration::from_millis(5));
                 self.last -= 1;
-                self.is_counting = self.last > 0;
+                self.next_count = (self.last > 0).then(|| now.plus(Duration::from_millis(1)));
             }
             Input::Wake => {
                 if self.alarm.is_none() && self.batch.is_empty() {
@@ -116,7 +116,7 @@ impl Core for Register {
     }
 
     fn deadline(&self) -> Option<Time> {
-        if self.batch.is_empty() && !self.is_counting { self.alarm } else { Some(Time::ZERO) }
+        if self.batch.is_empty() { self.next_count.or(self.alarm) } else { Some(Time::ZERO) }
     }
 }
 
