@@ -93,7 +93,7 @@ impl Budget {
 
     /// Opens the account of a new connection. The caller must [close](Account::close) it.
     pub(crate) async fn open(self: &Arc<Self>, port: Protocol, peer: SocketAddr) -> Arc<Account> {
-        if lock(&self.table).is_full(port) {
+        if lock(&self.table).should_wait(port) {
             // Lets the latest connections log in, and the evicted ones free their files.
             yield_now().await;
         }
@@ -138,6 +138,14 @@ impl Account {
     /// Records who is logged in, if anybody. After an error, the connection must end.
     pub(crate) fn set_user(&self, user: Option<&str>) -> Result<(), PortFull> {
         lock(&self.budget.table).set_user(self.id, user)
+    }
+
+    /// Runs a probe. Meanwhile the connection is the last to give way to a new one.
+    pub(crate) async fn probe<T>(&self, probe: impl Future<Output = T>) -> T {
+        lock(&self.budget.table).set_probing(self.id, true);
+        let result = probe.await;
+        lock(&self.budget.table).set_probing(self.id, false);
+        result
     }
 
     pub(crate) fn user(&self) -> UserName {

@@ -122,13 +122,12 @@ impl Server {
         let mut is_last = !matches!(caller, Ok(Some(_)))
             && counts.anonymous_requests.fetch_add(1, Relaxed) + 1 >= MAX_ANONYMOUS_REQUESTS;
         let mut response = match caller {
-            Ok(caller) => {
-                if let Some(caller) = caller {
-                    request.extensions_mut().insert(caller);
-                    // A request for keys waits for a permit of the store instead.
-                    account.begin_turn();
-                    account.pace(if command.is_some() { 0 } else { TURN_BYTES }).await;
-                }
+            Ok(None) => account.probe(self.routes.call(request)).await.into_response(),
+            Ok(Some(caller)) => {
+                request.extensions_mut().insert(caller);
+                // A request for keys waits for a permit of the store instead.
+                account.begin_turn();
+                account.pace(if command.is_some() { 0 } else { TURN_BYTES }).await;
                 let Ok(response) = self.routes.call(request).await;
                 charged(response, account).await
             }

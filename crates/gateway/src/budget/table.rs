@@ -18,6 +18,8 @@ const OWN_BYTES: usize = 32 << 10;
 /// those, a full port still answers probes, and tells a client why it is refused.
 const CONNECTIONS_PER_SPARE: usize = 16;
 const MIN_SPARE_CONNECTIONS: usize = 4;
+/// The rounds of the scheduler that a flood needs to replace all spare connections, if they are as many.
+const ROUNDS_TO_LOG_IN: usize = 16;
 /// The memory of evicted connections at which all others pause until it is freed, in bytes.
 const MAX_EVICTED_BYTES: usize = 32 << 20;
 
@@ -41,6 +43,8 @@ struct Connection {
     peer: SocketAddr,
     user: Option<UserName>,
     bytes: usize,
+    /// Whether it waits for the reply to a probe, which needs no login.
+    is_probing: bool,
     eviction: CancellationToken,
 }
 
@@ -60,13 +64,18 @@ impl Table {
     pub(super) fn insert(&mut self, port: Protocol, peer: SocketAddr) -> (u64, CancellationToken) {
         if self.is_full(port) {
             let anonymous = &self.ids[port as usize][&None];
-            let oldest = self.refused[port as usize].first().or(anonymous.first());
+            let not_probing = anonymous.iter().find(|id| !self.open[id].is_probing);
+            let oldest = self.refused[port as usize].first().or(not_probing).or(anonymous.first());
             self.evict(*oldest.expect("no spare connection can log in"), Refusal::Connections);
         }
         self.last_id += 1;
         let (id, eviction) = (self.last_id, CancellationToken::new());
-        self.add(id, Connection { port, peer, user: None, bytes: 0, eviction: eviction.clone() });
-        (id, eviction)
+        self.add(id, Connection { port, peer, user: None, bytes: 0, is_probing: false, eviction });
+        (id, self.open[&id].eviction.clone())
+    }
+
+    pub(super) fn set_probing(&mut self, id: u64, is_probing: bool) {
+        self.open.entry(id).and_modify(|connection| connection.is_probing = is_probing);
     }
 
     pub(super) fn set_user(&mut self, id: u64, user: Option<&str>) -> Result<(), PortFull> {
@@ -131,10 +140,19 @@ impl Table {
     }
 
     /// Returns whether a new connection would evict another.
-    pub(super) fn is_full(&self, port: Protocol) -> bool {
-        let limit = self.limits.connections;
-        let spare = (limit / CONNECTIONS_PER_SPARE).max(MIN_SPARE_CONNECTIONS);
-        self.ids[port as usize].values().map(BTreeSet::len).sum::<usize>() >= limit + spare
+    fn is_full(&self, port: Protocol) -> bool {
+        let open: usize = self.ids[port as usize].values().map(BTreeSet::len).sum();
+        open >= self.limits.connections + self.spare_connections()
+    }
+
+    /// Returns whether a new connection should wait for the next round of the scheduler.
+    pub(super) fn should_wait(&self, port: Protocol) -> bool {
+        let per_round = self.spare_connections().div_ceil(ROUNDS_TO_LOG_IN);
+        self.is_full(port) && self.last_id.is_multiple_of(per_round as u64)
+    }
+
+    fn spare_connections(&self) -> usize {
+        (self.limits.connections / CONNECTIONS_PER_SPARE).max(MIN_SPARE_CONNECTIONS)
     }
 
     pub(super) fn is_overdrawn(&self) -> bool {

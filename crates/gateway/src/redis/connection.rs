@@ -69,7 +69,7 @@ impl Connection {
         let (mut reader, mut writer) = tokio::io::split(&mut *stream);
         let (mut stopped, mut charge) = (pin!(shutdown.cancelled()), account.charge(0));
         let mut handled_bytes = 0;
-        while !shutdown.is_cancelled() && !(self.session.is_closing && self.is_flushed) {
+        while !(shutdown.is_cancelled() || (self.session.is_closing && self.is_flushed)) {
             let deadline = self.check_login(account);
             charge.set(self.memory());
             account.pace(handled_bytes).await;

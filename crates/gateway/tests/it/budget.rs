@@ -53,6 +53,23 @@ async fn full_port_tells_a_client_why_and_answers_probes() {
 }
 
 #[tokio::test]
+async fn slow_probe_does_not_give_way_to_new_connections() {
+    let mut cluster = Cluster::start().await;
+    let (served, mut held) = (gateway(&cluster, Users::everybody()), Vec::new());
+    for node in cluster.nodes.drain(..) {
+        node.shutdown().await.unwrap();
+    }
+    let mut probe = Http::connect(served.http).await;
+    probe.send("GET /ready HTTP/1.1\r\n\r\n").await;
+    for _ in 0..2 * LIMITS.connections {
+        let mut http = Http::connect(served.http).await;
+        assert_eq!(http.call("GET /health", "").await.status, 200);
+        held.push(http);
+    }
+    assert_eq!(probe.reply().await.status, 503);
+}
+
+#[tokio::test]
 async fn neither_anonymous_clients_nor_another_user_keep_a_user_out() {
     let cluster = Cluster::start().await;
     let path = cluster.dir.path().join("users");
