@@ -1,9 +1,9 @@
 //! Clients and scripts that try to take a real gateway's memory and time.
 
-use std::{fs, net::SocketAddr};
+use std::{fs, net::SocketAddr, time::Duration};
 
 use datastore::MAX_VALUE;
-use tokio::{io::AsyncWriteExt, task::JoinSet};
+use tokio::{io::AsyncWriteExt, task::JoinSet, time::timeout};
 
 use super::{
     announced,
@@ -16,6 +16,8 @@ use crate::{
 
 /// The growth that is allowed, in MiB: the connections' budget, and as much for what runs.
 const MAX_GROWTH_MIB: usize = 512;
+/// The time in which the next client that reads nothing must be closed.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Sends `request` again and again and reads nothing, until the connection is closed.
 async fn flood(addr: SocketAddr, login: String, request: Vec<u8>) {
@@ -62,7 +64,7 @@ async fn another_user_is_served_within_bounded_memory() {
         deaf.spawn(flood(&["echo", &"v".repeat(MAX_VALUE)]));
     }
     for _ in 0..4 {
-        deaf.join_next().await.unwrap().unwrap();
+        timeout(EVICTION_TIMEOUT, deaf.join_next()).await.expect("an eviction").unwrap().unwrap();
         let mut redis = Redis::connect(announced(&log)).await;
         let replies = redis.pipeline(&[&user, "get a", "eval 'return 1' 0"]).await;
         assert_eq!(replies, ["+OK", "$-1", ":1"]);
