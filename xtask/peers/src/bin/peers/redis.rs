@@ -43,7 +43,10 @@ pub(crate) async fn measure_server(dir: &Path) -> Result<Value> {
     command.args(["--auto-aof-rewrite-percentage", "0"]);
     servers.start(command.current_dir(dir), &dir.join("redis.log"))?;
     wait_for("redis-server", async || TcpStream::connect(addr).ok()).await?;
-    let mut report = measure(&[addr; servers::NODES])?;
+    let report = measure(&[addr; servers::NODES]);
+    // Redis has no handler for SIGQUIT, which a shell's background job ignores.
+    servers.kill(0)?;
+    let mut report = report?;
     report["version"] = format!("Redis {}", version.trim_start_matches("v=")).into();
     Ok(report)
 }
