@@ -39,7 +39,7 @@ async fn oversized_requests_get_an_error_although_they_are_still_being_sent() {
 }
 
 #[tokio::test]
-async fn transaction_takes_ten_thousand_keys() {
+async fn timing_transaction_takes_ten_thousand_keys() {
     let (_cluster, _served, mut http) = start().await;
     let steps = Vec::from_iter((0..10_000).map(|n| json!({"add": n.to_string(), "by": n})));
     assert_eq!(http.txn(json!({"then": steps})).await.json(200)["results"][9999]["sum"], "9999");

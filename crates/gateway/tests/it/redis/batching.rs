@@ -79,7 +79,7 @@ async fn script_lists_the_keys_that_its_pipeline_has_written() {
 }
 
 #[tokio::test]
-async fn ten_thousand_keys_fit_into_one_command_or_transaction() {
+async fn timing_ten_thousand_keys_fit_into_one_command_or_transaction() {
     let (_cluster, _served, mut redis) = start().await;
     let keys = Vec::from_iter((0..10_000).map(|n| format!("session:{n:08}")));
     let all = keys.join(" ");

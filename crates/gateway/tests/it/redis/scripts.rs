@@ -158,7 +158,7 @@ async fn script_leaves_nothing_for_the_next() {
 }
 
 #[tokio::test]
-async fn ordinary_sizes_fit() {
+async fn timing_ordinary_sizes_fit() {
     let (_cluster, _served, mut redis) = start().await;
     let cases = "for i = 1, 1e4 do redis.call('incrby', 'a', 1) end return redis.call('get', 'a') => $10000
         local t = {} for i = 1, 7999 do t[i] = 'a' end return redis.call('exists', unpack(t)) => :7999
