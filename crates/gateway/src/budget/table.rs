@@ -18,7 +18,8 @@ const OWN_BYTES: usize = 32 << 10;
 /// those, a full port still answers probes, and tells a client why it is refused.
 const CONNECTIONS_PER_SPARE: usize = 16;
 const MIN_SPARE_CONNECTIONS: usize = 4;
-/// The rounds of the scheduler that a flood needs to replace all spare connections, if they are as many.
+/// About how many rounds of the scheduler a new connection has to log in before a flood evicts it.
+/// A full port accepts only a part of its spare connections in each round, and at least one.
 const ROUNDS_TO_LOG_IN: usize = 16;
 /// The memory of evicted connections at which all others pause until it is freed, in bytes.
 const MAX_EVICTED_BYTES: usize = 32 << 20;

@@ -70,7 +70,7 @@ impl Transaction {
         self.listed.clear();
         items.retain(|item| {
             let Reply::Bulk(key) = item else { unreachable!("a key is a string") };
-            let key = db.stored_key(key).expect("the store has this key");
+            let Ok(key) = db.stored_key(key) else { return true };
             self.listed.insert(key.clone());
             !self.keyspace.knows(&key) || self.keyspace.exists(&key)
         });
