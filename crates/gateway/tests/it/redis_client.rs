@@ -31,7 +31,13 @@ impl Redis {
 
     /// Sends the words of `line`, which may have shell quotes, and returns the reply.
     pub(crate) async fn call(&mut self, line: &str) -> String {
-        self.pipeline(&[line]).await.remove(0)
+        self.try_call(line).await.expect("the connection is open")
+    }
+
+    /// Like [`call`](Self::call), but returns `None` if the connection breaks.
+    pub(crate) async fn try_call(&mut self, line: &str) -> Option<String> {
+        self.0.write_all(&encode(&shlex::split(line).unwrap())).await.ok()?;
+        self.reply().await
     }
 
     /// Sends all `lines` at once, and returns their replies.

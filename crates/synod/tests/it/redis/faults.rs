@@ -1,4 +1,5 @@
 //! Counters and transactions through two separate gateways, while shards move and leaders are killed.
+//! The counters also go through gateways that are killed, which leaves calls of unknown outcome.
 
 use std::{
     cell::{Cell, RefCell},
@@ -8,14 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use histcheck::{
     Invocation, Operation, ReturnValue, StepKind, TxnStep, TxnVerdict, check_serializable,
 };
 use protocol::Rng;
 use serde_json::{Value, json};
 use testbed::{Connections, RunOptions, Testbed, Topology, cluster};
-use tokio::time::interval;
+use tokio::time::{interval, sleep};
 
 use super::{client::Redis, start_gateway};
 use crate::harness::{MAX_OUTAGE, SYNOD, tempdir};
@@ -35,6 +36,7 @@ const COUNTERS: [(&str, &str); 2] = [
 ];
 
 struct Run {
+    nodes: String,
     addrs: [SocketAddr; 2],
     started_at: Instant,
     is_over: Cell<bool>,
@@ -45,23 +47,38 @@ impl Run {
     /// Increments a counter from many clients, and checks that no increment is lost or repeated.
     async fn count(&self, command: &str, key: &str) {
         let (sums, unknown) = (RefCell::new(BTreeSet::new()), Cell::new(0));
-        join_all(self.addrs.repeat(6).into_iter().map(async |addr| {
+        // Returns whether the connection is still open.
+        let increment = async |redis: &mut Redis| {
+            let reply = redis.try_call(&format!("{command} {key}")).await;
+            match reply.clone().filter(|reply| !reply.starts_with("-UNKNOWN")) {
+                Some(sum) if sum.starts_with(':') => assert!(sums.borrow_mut().insert(sum)),
+                Some(error) => assert!(error.starts_with("-TRYAGAIN"), "{error}"),
+                None => unknown.set(unknown.get() + 1),
+            }
+            reply.is_some()
+        };
+        let lasting = join_all(self.addrs.repeat(6).into_iter().map(async |addr| {
             let mut redis = Redis::connect(addr).await;
             while !self.is_over.get() {
-                match redis.call(&format!("{command} {key}")).await {
-                    sum if sum.starts_with(':') => assert!(sums.borrow_mut().insert(sum)),
-                    reply if reply.starts_with("-UNKNOWN") => unknown.set(unknown.get() + 1),
-                    reply => assert!(reply.starts_with("-TRYAGAIN"), "{reply}"),
-                }
+                assert!(increment(&mut redis).await, "the gateway has closed the connection");
             }
-        }))
-        .await;
+        }));
+        let killed = async {
+            while !self.is_over.get() {
+                let (gateway, addr) = start_gateway(&self.nodes);
+                let mut clients = join_all([addr; 2].map(Redis::connect)).await;
+                let calls = clients.iter_mut().map(async |redis| while increment(redis).await {});
+                tokio::join!(join_all(calls), sleep(KILL_INTERVAL).map(|()| drop(gateway)));
+            }
+        };
+        tokio::join!(lasting, killed);
         let (mut redis, get) = (Redis::connect(self.addrs[0]).await, format!("get {key}"));
         let read = async || redis.call(&get).await.strip_prefix('$')?.parse::<usize>().ok();
         let counter = cluster::wait_for("the counter", read).await.unwrap();
         let (acknowledged, unknown) = (sums.borrow().len(), unknown.get());
         println!("{key} is {counter}: {acknowledged} acknowledged, {unknown} unknown");
-        assert!(acknowledged > 0 && (acknowledged..=acknowledged + unknown).contains(&counter));
+        assert!(acknowledged > 0 && unknown > 0);
+        assert!((acknowledged..=acknowledged + unknown).contains(&counter));
     }
 
     /// Runs transactions that read two lists, and append to the first or to both.
@@ -136,6 +153,7 @@ async fn counters_are_exact_and_transactions_are_strictly_serializable() {
         let gateways = [(); 2].map(|()| start_gateway(&testbed.nodes.client_addr()));
         let seed = testbed.seed;
         let run = Run {
+            nodes: testbed.nodes.client_addr(),
             addrs: gateways.each_ref().map(|(_, addr)| *addr),
             started_at: Instant::now(),
             is_over: false.into(),
