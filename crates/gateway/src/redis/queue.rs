@@ -32,7 +32,7 @@ const MAX_QUEUE_KEYS: usize = 16;
 const MAX_SHARED_BLOCKS: usize = 256;
 /// The size of requests, and of replies, at which a transaction takes no more blocks, in bytes.
 const MAX_SHARED_BYTES: usize = 512 << 10;
-/// The running time at which it takes no more blocks, so that slow ones do not add up to a timeout.
+/// The running time within which blocks must end to share a transaction.
 const MAX_SHARED_DURATION: Duration = Duration::from_millis(50);
 /// The size up to which a commit takes no permit, in bytes. All may be held by those who wait for its locks.
 const SMALL_COMMIT_BYTES: usize = 16 << 10;
@@ -257,10 +257,13 @@ async fn execute(
     let (mut all, started_at) = (Vec::new(), Instant::now());
     for (waiter, index) in members {
         let (before, mut replies) = (transaction.keyspace.checkpoint(), Vec::new());
+        let is_first = all.is_empty();
+        let deadline =
+            started_at + if is_first { script::MAX_DURATION } else { MAX_SHARED_DURATION };
         for step in &waiter.job.blocks[index] {
             let reply = match step {
                 Step::Command(command) => transaction.call(command).await?,
-                Step::Script(call) => call.run(&mut transaction)?,
+                Step::Script(call) => call.run(&mut transaction, deadline)?,
             };
             transaction.reply_bytes += reply.size();
             transaction.check_size()?;
@@ -269,10 +272,12 @@ async fn execute(
                 account.pace(transaction.keyspace.value_bytes(&step.reads())).await;
             }
         }
-        // Two kinds of block must begin a new transaction. A listing would miss the earlier writes.
-        // And a key that is created and deleted in one keeps its version, which `WATCH` would miss.
+        // Three kinds of block must begin a new transaction. A slow one would use up the timeout of
+        // those before it. A listing would miss their writes. And a key that is created and deleted
+        // in one transaction keeps its version, which `WATCH` would miss.
         let has_listed = transaction.end_block();
-        if (has_listed && before.changes().next().is_some())
+        if (!is_first && Instant::now() > deadline)
+            || (has_listed && before.changes().next().is_some())
             || transaction.keyspace.has_deleted_write_of(&before)
         {
             transaction.keyspace = before;

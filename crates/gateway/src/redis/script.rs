@@ -4,7 +4,10 @@
 #[cfg(feature = "scripts")]
 mod lua;
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use hashlink::LruCache;
@@ -27,6 +30,9 @@ const MAX_SCRIPT_BYTES: usize = 64 << 10;
 const MAX_CACHE_BYTES: usize = 8 << 20;
 /// The bytes that are counted for each remembered script, besides its source.
 const CACHE_ENTRY_BYTES: usize = 256;
+/// The time that the scripts of one block may take together. Steps do not bound it: one instruction
+/// can copy megabytes, and a read can wait. It leaves a second of a command's timeout for the commit.
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(4);
 /// The number of scripts that run at a time, each on a thread.
 const MAX_RUNNING: usize = 8;
 
@@ -125,9 +131,14 @@ impl Call {
         keys.flat_map(|key| db.unwrap_or_default().stored_key(key)).collect()
     }
 
-    /// Runs the script in `transaction`. It blocks, so call it [on a thread](Scripts::on_thread).
-    pub(super) fn run(&self, transaction: &mut Transaction) -> Result<Reply, txn2pc::Error> {
-        lua::run(self, transaction)
+    /// Runs the script in `transaction`, and stops it at `deadline`. It blocks, so call it
+    /// [on a thread](Scripts::on_thread).
+    pub(super) fn run(
+        &self,
+        transaction: &mut Transaction,
+        deadline: Instant,
+    ) -> Result<Reply, txn2pc::Error> {
+        lua::run(self, transaction, deadline)
     }
 }
 
@@ -161,13 +172,13 @@ fn sha1(bytes: &[u8]) -> String {
 
 #[cfg(not(feature = "scripts"))]
 mod lua {
-    use super::{Call, Reply, Transaction, err};
+    use super::{Call, Instant, Reply, Transaction, err};
 
     pub(super) fn compile(_: &[u8]) -> Result<(), Reply> {
         Err(err("this build has no scripts: build it with the cargo feature `scripts`"))
     }
 
-    pub(super) fn run(_: &Call, _: &mut Transaction) -> Result<Reply, txn2pc::Error> {
+    pub(super) fn run(_: &Call, _: &mut Transaction, _: Instant) -> Result<Reply, txn2pc::Error> {
         unreachable!("no script compiles")
     }
 }

@@ -8,7 +8,7 @@ mod library;
 mod pattern;
 mod values;
 
-use std::{cell::Cell, rc::Rc};
+use std::{cell::Cell, rc::Rc, time::Instant};
 
 use bytes::Bytes;
 use mlua::{
@@ -61,9 +61,18 @@ fn load(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
 }
 
 /// Runs a script. Blocks the thread, also while it reads keys.
-pub(super) fn run(call: &Call, transaction: &mut Transaction) -> Result<Reply, txn2pc::Error> {
+pub(super) fn run(
+    call: &Call,
+    transaction: &mut Transaction,
+    deadline: Instant,
+) -> Result<Reply, txn2pc::Error> {
+    // The rest of a block is not even compiled.
+    if Instant::now() > deadline {
+        return stopped(Stop::out_of_time());
+    }
     let mut interpreter = IDLE.take().map_or_else(Interpreter::new, Ok).expect("the sandbox loads");
     let before = transaction.keyspace.clone();
+    interpreter.budget.start(deadline);
     let result = interpreter.evaluate(call, transaction);
     let stop = match (interpreter.budget.stopped.take(), result) {
         (None, Ok(reply)) => {
@@ -75,6 +84,10 @@ pub(super) fn run(call: &Call, transaction: &mut Transaction) -> Result<Reply, t
         (None, Err(_)) => Stop::out_of_memory(),
     };
     transaction.keyspace = before;
+    stopped(stop)
+}
+
+fn stopped(stop: Stop) -> Result<Reply, txn2pc::Error> {
     match stop {
         Stop::Limit(limit) => Ok(err(format_args!("not applied: the script exceeds {limit}"))),
         Stop::Store(error) => Err(error),
@@ -100,7 +113,6 @@ impl Interpreter {
 
     fn evaluate(&mut self, call: &Call, transaction: &mut Transaction) -> mlua::Result<Reply> {
         let Self { lua, sandbox, budget, random, compiled } = self;
-        budget.start();
         random.take();
         lua.set_memory_limit(lua.used_memory() + MAX_MEMORY_BYTES)?;
         let (digest, script) = match compiled {

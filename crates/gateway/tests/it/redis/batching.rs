@@ -7,6 +7,9 @@ use super::{check, start};
 use crate::{fixture::Cluster, redis_client::Redis};
 
 const INCR_SCRIPT: &str = "eval \"return redis.call('incr', KEYS[1])\" 1 n";
+/// Reaches the limit on time long before that on steps.
+#[cfg(feature = "scripts")]
+const SLOW_LOOP: &str = "local a = ('a'):rep(1e6) local b = a .. 'b' while a < b do end";
 
 /// Returns the version of the key `n`, which grows by one with each commit that writes it.
 async fn commits(cluster: &Cluster) -> u64 {
@@ -60,14 +63,31 @@ async fn clients_of_one_key_share_commits_and_each_gets_its_own_reply() {
 
 #[cfg(feature = "scripts")]
 #[tokio::test]
-async fn script_that_exceeds_a_limit_does_not_affect_those_that_share_its_transaction() {
+async fn timing_script_that_exceeds_a_limit_does_not_affect_those_that_share_its_transaction() {
     let (_cluster, _served, mut redis) = start().await;
-    for excess in ["while true do end", "for i = 1, 3 do redis.call('setrange', i, 1e6, 1) end"] {
+    let large = "for i = 1, 3 do redis.call('setrange', i, 1e6, 1) end";
+    for excess in ["while true do end", SLOW_LOOP, large] {
         let bad = format!("eval \"redis.call('incrby', KEYS[1], 100) {excess}\" 1 n");
         let replies = redis.pipeline(&["set n 0", INCR_SCRIPT, &bad, INCR_SCRIPT, "get n"]).await;
         assert!(replies[2].starts_with("-ERR not applied"), "{replies:?}");
         assert_eq!([&replies[..2], &replies[3..]].concat(), ["+OK", ":1", ":2", "$2"]);
     }
+}
+
+#[cfg(feature = "scripts")]
+#[tokio::test]
+async fn timing_slow_scripts_of_a_block_share_one_limit_and_delay_no_earlier_block() {
+    let (cluster, _served, mut redis) = start().await;
+    let slow = format!("eval \"{SLOW_LOOP}\" 1 n");
+    let lines = [INCR_SCRIPT, "multi", &slow, &slow, &slow, "exec"];
+    let started_at = std::time::Instant::now();
+    let (replies, ()) = tokio::join!(redis.pipeline(&lines), async {
+        while commits(&cluster).await == 0 {
+            assert!(started_at.elapsed().as_secs() < 3, "the first script waits for the others");
+        }
+    });
+    assert_eq!(replies[5], format!("*3{}", " -ERR not applied: the script exceeds 4s".repeat(3)));
+    assert!(started_at.elapsed().as_secs() < 8);
 }
 
 #[cfg(feature = "scripts")]

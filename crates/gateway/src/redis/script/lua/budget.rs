@@ -2,8 +2,10 @@
 
 use std::{
     cell::{Cell, RefCell},
-    time::{Duration, Instant},
+    time::Instant,
 };
+
+use crate::redis::script::MAX_DURATION;
 
 /// The steps that a script may take. A step is about the work of one simple instruction.
 const MAX_STEPS: usize = 100_000_000;
@@ -12,8 +14,6 @@ const MAX_STEPS: usize = 100_000_000;
 pub(super) const CALL_STEPS: usize = 16;
 /// The bytes that are copied or scanned in one step.
 const BYTES_PER_STEP: usize = 8;
-/// The time that a script may take. One instruction can copy megabytes, and a read can wait.
-const MAX_DURATION: Duration = Duration::from_secs(5);
 /// The memory that Lua may allocate for a script, in bytes.
 pub(super) const MAX_MEMORY_BYTES: usize = 16 << 20;
 
@@ -24,6 +24,10 @@ pub(super) enum Stop {
 }
 
 impl Stop {
+    pub(super) fn out_of_time() -> Self {
+        Self::Limit(format!("{MAX_DURATION:?}"))
+    }
+
     pub(super) fn out_of_memory() -> Self {
         Self::Limit(format!("{} MiB of memory", MAX_MEMORY_BYTES >> 20))
     }
@@ -42,9 +46,9 @@ impl Budget {
     }
 
     /// Begins the run of a script.
-    pub(super) fn start(&self) {
+    pub(super) fn start(&self, deadline: Instant) {
         self.steps.set(0);
-        self.deadline.set(Instant::now() + MAX_DURATION);
+        self.deadline.set(deadline);
     }
 
     /// Counts `steps`. Fails at a limit, and always once the script is stopped.
@@ -53,7 +57,7 @@ impl Budget {
         if self.steps.get() > MAX_STEPS {
             Err(self.stop(Stop::Limit(format!("{MAX_STEPS} steps"))))
         } else if Instant::now() > self.deadline.get() {
-            Err(self.stop(Stop::Limit(format!("{MAX_DURATION:?}"))))
+            Err(self.stop(Stop::out_of_time()))
         } else {
             Ok(())
         }
