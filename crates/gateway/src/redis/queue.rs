@@ -32,8 +32,10 @@ const MAX_QUEUE_KEYS: usize = 16;
 const MAX_SHARED_BLOCKS: usize = 256;
 /// The size of requests, and of replies, at which a transaction takes no more blocks, in bytes.
 const MAX_SHARED_BYTES: usize = 512 << 10;
-/// The running time within which blocks must end to share a transaction.
+/// The running time at which it takes no more blocks, so that slow ones do not add up to a timeout.
 const MAX_SHARED_DURATION: Duration = Duration::from_millis(50);
+/// The running time at which it leaves an unfinished block, other than the first, to the next one.
+const DEFER_AFTER: Duration = Duration::from_millis(500);
 /// The size up to which a commit takes no permit, in bytes. All may be held by those who wait for its locks.
 const SMALL_COMMIT_BYTES: usize = 16 << 10;
 
@@ -258,9 +260,9 @@ async fn execute(
     for (waiter, index) in members {
         let (before, mut replies) = (transaction.keyspace.checkpoint(), Vec::new());
         let is_first = all.is_empty();
-        let deadline =
-            started_at + if is_first { script::MAX_DURATION } else { MAX_SHARED_DURATION };
-        for step in &waiter.job.blocks[index] {
+        let deadline = started_at + if is_first { script::MAX_DURATION } else { DEFER_AFTER };
+        let is_deferred = || !is_first && Instant::now() > deadline;
+        for step in waiter.job.blocks[index].iter().take_while(|_| !is_deferred()) {
             let reply = match step {
                 Step::Command(command) => transaction.call(command).await?,
                 Step::Script(call) => call.run(&mut transaction, deadline)?,
@@ -276,7 +278,7 @@ async fn execute(
         // those before it. A listing would miss their writes. And a key that is created and deleted
         // in one transaction keeps its version, which `WATCH` would miss.
         let has_listed = transaction.end_block();
-        if (!is_first && Instant::now() > deadline)
+        if is_deferred()
             || (has_listed && before.changes().next().is_some())
             || transaction.keyspace.has_deleted_write_of(&before)
         {
