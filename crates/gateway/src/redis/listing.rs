@@ -1,7 +1,10 @@
 //! The commands that go through many keys page by page. They are not atomic, and they see only the
 //! keys that the user may touch.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Instant,
+};
 
 use bytes::Bytes;
 use datastore::{KeyRange, Projection, Scan};
@@ -55,6 +58,8 @@ pub(super) struct Listing {
     pub(super) account: Arc<Account>,
     /// `None` stands for all databases.
     pub(super) db: Option<Database>,
+    /// The time after which no further page is read.
+    pub(super) deadline: Option<Instant>,
 }
 
 /// The keys of a listing that have not been read yet.
@@ -167,7 +172,10 @@ impl Listing {
 impl Pages<'_> {
     /// Returns those of the next `limit` keys of the store that match, or `None` at the end.
     pub(super) async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, Error> {
-        let Listing { store, user, account, db } = self.listing;
+        let Listing { store, user, account, db, deadline } = self.listing;
+        if deadline.is_some_and(|it| Instant::now() > it) {
+            return Err(err("the listing takes too long").into());
+        }
         self.rest.retain(|range| range.contains(&range.start));
         let Some(range) = self.rest.pop() else { return Ok(None) };
         let end = range.end.clone();

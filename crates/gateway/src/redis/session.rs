@@ -369,7 +369,7 @@ impl Session {
     async fn listing(&mut self, user: Arc<Permissions>) -> Result<Listing, Reply> {
         let store = self.executor.store().await?.clone();
         let account = Arc::clone(&self.executor.account);
-        Ok(Listing { store, user, account, db: Some(self.client.db) })
+        Ok(Listing { store, user, account, db: Some(self.client.db), deadline: None })
     }
 
     async fn list(

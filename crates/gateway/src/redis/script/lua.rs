@@ -21,7 +21,7 @@ use super::Call;
 use crate::{
     redis::{
         command::Command,
-        listing,
+        listing::{self, Listing},
         reply::{Reply, err},
         table::{self, Kind},
         transaction::Transaction,
@@ -128,7 +128,8 @@ impl Interpreter {
         });
         let result = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, args: Table| {
-                let reply = execute(call, transaction, &values::to_args(budget, &args)?);
+                let args = values::to_args(budget, &args)?;
+                let reply = execute(call, transaction, &args, budget.deadline.get());
                 values::to_lua(lua, budget, reply.map_err(|error| budget.stop(Stop::Store(error)))?)
             })?;
             sandbox.call((script, digest.as_str(), keys?, args?, execute))
@@ -142,6 +143,7 @@ fn execute(
     call: &Call,
     transaction: &mut Transaction,
     args: &[Bytes],
+    deadline: Instant,
 ) -> Result<Reply, txn2pc::Error> {
     if args.is_empty() {
         return Ok(err("Please specify at least one argument for this redis lib call"));
@@ -165,14 +167,17 @@ fn execute(
         {
             Ok(err("a listing would miss the script's own writes: before it, only delete keys"))
         }
-        (_, "keys" | "scan") => match runtime.block_on(listing.read(spec.name, args, cursors)) {
-            Ok(mut reply) => {
-                transaction.on_listing(&mut reply, listing.db.unwrap_or_default());
-                Ok(reply)
+        (_, "keys" | "scan") => {
+            let listing = Listing { deadline: Some(deadline), ..listing.clone() };
+            match runtime.block_on(listing.read(spec.name, args, cursors)) {
+                Ok(mut reply) => {
+                    transaction.on_listing(&mut reply, listing.db.unwrap_or_default());
+                    Ok(reply)
+                }
+                Err(listing::Error::Refused(reply)) => Ok(reply),
+                Err(listing::Error::Store(error)) => Err(error.into()),
             }
-            Err(listing::Error::Refused(reply)) => Ok(reply),
-            Err(listing::Error::Store(error)) => Err(error.into()),
-        },
+        }
         _ => Ok(err("This Redis command is not allowed from script")),
     }
 }

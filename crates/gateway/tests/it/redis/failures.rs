@@ -52,6 +52,22 @@ async fn read_without_an_answer_is_not_unknown() {
     }
 }
 
+#[cfg(feature = "scripts")]
+#[tokio::test]
+async fn timing_listing_ends_at_the_time_limit_of_its_script() {
+    let (cluster, _served, faults, mut redis) = start().await;
+    // The 40 pages would take 12 s.
+    let pairs = String::from_iter((0..10_000).map(|key| format!("{key} x ")));
+    check(&mut redis, &format!("mset {pairs}=> +OK")).await;
+    for node in &cluster.nodes {
+        faults.delay("gateway", node.addr(), Duration::from_millis(300));
+    }
+    let started_at = std::time::Instant::now();
+    let reply = redis.call("eval \"return redis.pcall('keys', '*')\" 0").await;
+    assert_eq!(reply, "-ERR not applied: the script exceeds 4s");
+    assert!(started_at.elapsed().as_secs() < 8);
+}
+
 #[tokio::test]
 async fn committed_transaction_does_not_say_not_applied_when_the_group_has_no_time() {
     let (mut cluster, _served, _, mut redis) = start().await;

@@ -36,7 +36,7 @@ impl Stop {
 /// The work that a script has done.
 pub(super) struct Budget {
     steps: Cell<usize>,
-    deadline: Cell<Instant>,
+    pub(super) deadline: Cell<Instant>,
     pub(super) stopped: RefCell<Option<Stop>>,
 }
 
