@@ -105,7 +105,8 @@ async fn connection_that_holds_the_most_is_closed_whatever_it_holds() {
     let value = "v".repeat(MAX_VALUE);
     cluster.client.put("big", value.clone()).await.unwrap();
     let part = &value[1..];
-    let watch = (0..1000).flat_map(|n| encode(&["watch", &format!("{n:01000}")]));
+    let keys = Vec::from_iter((0..1000).map(|n| format!("{n:01000}")));
+    let watch = keys.chunks(20).flat_map(|keys| encode(&[&["watch".into()], keys].concat()));
     for (protocol, input) in [
         ("redis", format!("*3\r\n$4\r\necho\r\n${MAX_VALUE}\r\n{value}").into_bytes()),
         ("redis", [encode(&["multi"]), encode(&["echo", &value])].concat()),
