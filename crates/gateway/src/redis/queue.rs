@@ -34,7 +34,7 @@ const MAX_SHARED_BLOCKS: usize = 256;
 const MAX_SHARED_BYTES: usize = 512 << 10;
 /// The running time at which it takes no more blocks, so that slow ones do not add up to a timeout.
 const MAX_SHARED_DURATION: Duration = Duration::from_millis(50);
-/// The running time at which it leaves an unfinished block, other than the first, to the next one.
+/// The running time at which a block other than the first is undone and left to the next transaction.
 const DEFER_AFTER: Duration = Duration::from_millis(500);
 /// The size up to which a commit takes no permit, in bytes. All may be held by those who wait for its locks.
 const SMALL_COMMIT_BYTES: usize = 16 << 10;
