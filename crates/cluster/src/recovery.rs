@@ -208,8 +208,7 @@ pub fn read_keys(storage: Arc<dyn Storage>) -> Result<BTreeMap<Bytes, Entry>, Re
     let stopped = group.retired().filter(|(.., it)| !it.to.is_some() && !it.is_dropped);
     let served = group.owned().filter(|(_, it)| it.phase.is_serving());
     let shards = stopped.map(|(.., it)| &it.shard).chain(served.map(|(_, it)| &it.shard));
-    let entries = shards.flat_map(|shard| shard.table().iter_from(&[]));
-    Ok(entries.map(|(key, entry)| (key.clone(), entry.clone())).collect())
+    Ok(shards.flat_map(|shard| shard.table().iter_from(&[])).collect())
 }
 
 /// Locks the directory of a node, and returns it with the node's file and set.

@@ -41,7 +41,7 @@ impl Command {
             Self::Delete(key) => return Response::Existed(table.write(&key, &Write::Delete)),
             Self::Cas(key, expect, value) => {
                 let current = table.get(&key);
-                if !expect.matches(current) {
+                if !expect.matches(current.as_ref()) {
                     return Response::CompareFailed(current.map(|current| current.version));
                 }
                 table.write(&key, &Write::Set(value, None));
@@ -140,7 +140,7 @@ impl Store {
     /// Returns the value and version of `key`.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<VersionedValue> {
-        self.table.get(key).map(|entry| (entry.value.clone(), entry.version))
+        self.table.get(key).map(|entry| (entry.value, entry.version))
     }
 
     /// Returns a result for each of `keys`, in their order, unless the returned values together exceed

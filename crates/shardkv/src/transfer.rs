@@ -136,8 +136,8 @@ impl<A: Attachment> Shard<A> {
 
     fn copy_keys(&self, start: &[u8], since: Version, writer: &mut ChunkWriter) -> TransferCursor {
         for (key, entry) in self.table.iter_from(start) {
-            if !writer.try_push_key(key, Some(entry)) {
-                return TransferCursor::Keys(key.clone(), since);
+            if !writer.try_push_key(&key, Some(entry)) {
+                return TransferCursor::Keys(key, since);
             }
         }
         TransferCursor::Changes(since, since)
@@ -268,9 +268,10 @@ struct ChunkWriter {
 
 impl ChunkWriter {
     /// Adds a key, or its deletion, if it fits.
-    fn try_push_key(&mut self, key: &Bytes, entry: Option<&Entry>) -> bool {
-        self.try_push(key.len() + entry.map_or(0, |entry| entry.value.len()), || match entry {
-            Some(entry) => TransferItem::Key(key.clone(), entry.clone()),
+    fn try_push_key(&mut self, key: &Bytes, entry: Option<Entry>) -> bool {
+        let size = key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
+        self.try_push(size, || match entry {
+            Some(entry) => TransferItem::Key(key.clone(), entry),
             None => TransferItem::Deleted(key.clone()),
         })
     }

@@ -15,6 +15,8 @@ use super::{Entry, Table, Version, Write, append, detach};
 
 /// The bytes counted for each change besides its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
+/// The further bytes that a change takes in memory, because the nodes of its tree are half full.
+const CHANGE_SLACK_BYTES: usize = 112;
 
 /// A committed change of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +94,10 @@ impl History {
         self.bytes
     }
 
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.bytes + self.changes.len() * CHANGE_SLACK_BYTES
+    }
+
     /// Returns those changes after `version` that are still kept, oldest first.
     pub fn iter_after(&self, version: Version) -> impl Iterator<Item = &Change> {
         self.changes.range((Excluded(version), Unbounded)).map(|(_, change)| change)
@@ -99,8 +105,8 @@ impl History {
 
     pub(super) fn record(&mut self, key: &[u8], version: Version, write: &Write) {
         let write = match write {
-            Write::Set(value, deadline) => Write::Set(detach(value, Bytes::new()), *deadline),
-            Write::Append(tail) => Write::Append(detach(tail, Bytes::new())),
+            Write::Set(value, deadline) => Write::Set(detach(value), *deadline),
+            Write::Append(tail) => Write::Append(detach(tail)),
             Write::Deadline(_) | Write::Delete => write.clone(),
         };
         self.push(Change { key: Bytes::copy_from_slice(key), version, write });

@@ -16,24 +16,22 @@
 //!
 //! `scan.rs` lists a range of keys. A table also stores a deadline for each key (`deadline.rs`) and,
 //! on request, its latest changes (`history.rs`). The caller deletes the keys that are due, and trims
-//! the history.
+//! the history. Only `entries.rs` knows how keys lie in memory.
 
 #![deny(clippy::disallowed_methods)]
 
 mod deadline;
+mod entries;
 mod history;
 mod scan;
 
-use std::{
-    mem::take,
-    ops::Bound::{Included, Unbounded},
-};
-
 use bytes::Bytes;
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdSet;
 use serde::{Deserialize, Deserializer, Serialize};
 
 pub use deadline::{Expiry, Timestamp};
+pub use entries::append;
+use entries::{Entries, detach};
 pub use history::{Change, History};
 pub use scan::{KeyRange, MAX_PAGE_BYTES, MAX_PAGE_KEYS, Page, Projection, Scan};
 
@@ -41,9 +39,6 @@ pub use scan::{KeyRange, MAX_PAGE_BYTES, MAX_PAGE_KEYS, Page, Projection, Scan};
 pub const MAX_KEY: usize = 1 << 10;
 /// The maximum size of a value in bytes.
 pub const MAX_VALUE: usize = 1 << 20;
-/// Values of at least this size share the buffer of their log batch instead of being copied.
-/// Batches are limited to about 1 MiB, so such a value makes up most of its batch.
-const MIN_SHARED_VALUE_BYTES: usize = 512 << 10;
 
 /// The number of a change, counted over all keys of a [`Table`].
 #[derive(
@@ -94,8 +89,7 @@ impl Write {
 /// Keys in byte order, each with its value, version and deadline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
-    #[serde(deserialize_with = "read_collection::<_, (Bytes, Entry), _>")]
-    entries: OrdMap<Bytes, Entry>,
+    entries: Entries,
     /// The total size of the keys and values.
     bytes: usize,
     clock: Version,
@@ -112,41 +106,26 @@ impl Table {
     /// needs a key that does not exist.
     pub fn write(&mut self, key: &[u8], write: &Write) -> bool {
         let version = Version(self.clock.0 + 1);
-        let entry = self.entries.get_mut(key);
-        let old_deadline = entry.as_ref().and_then(|entry| entry.deadline);
-        let old_size = entry.as_ref().map_or(0, |entry| key.len() + entry.value.len());
-        let (deadline, size) = match write {
-            Write::Set(value, deadline) => (*deadline, key.len() + value.len()),
-            Write::Append(tail) => (old_deadline, old_size + tail.len()),
-            Write::Deadline(deadline) => (*deadline, old_size),
-            Write::Delete => (None, 0),
-        };
-        match (entry, write) {
-            (Some(entry), Write::Set(value, _)) => {
-                let value = detach(value, take(&mut entry.value));
-                *entry = Entry { value, version, deadline };
+        match write {
+            Write::Set(value, deadline) => {
+                self.insert(key, Entry { value: detach(value), version, deadline: *deadline });
             }
-            (Some(entry), Write::Append(tail)) => {
-                *entry = Entry { value: append(take(&mut entry.value), tail), version, deadline };
+            Write::Append(tail) => {
+                let Some(old) = self.remove(key) else {
+                    return self.write(key, &Write::Set(tail.clone(), None));
+                };
+                self.insert(key, Entry { value: append(old.value, tail), version, ..old });
             }
-            (Some(entry), Write::Deadline(_)) => {
-                (entry.version, entry.deadline) = (version, deadline);
+            Write::Deadline(deadline) => {
+                let Some(old) = self.get(key) else { return false };
+                self.insert(key, Entry { version, deadline: *deadline, ..old });
             }
-            (Some(_), Write::Delete) => {
-                self.entries.remove(key);
+            Write::Delete => {
+                let Some(_) = self.remove(key) else { return false };
                 self.last_deletion = version;
             }
-            (None, Write::Set(value, _)) => {
-                let entry = Entry { value: detach(value, Bytes::new()), version, deadline };
-                self.entries.insert(Bytes::copy_from_slice(key), entry);
-            }
-            (None, Write::Append(value)) => {
-                return self.write(key, &Write::Set(value.clone(), None));
-            }
-            (None, Write::Deadline(_) | Write::Delete) => return false,
         }
-        (self.clock, self.bytes) = (version, self.bytes + size - old_size);
-        self.move_deadline(key, old_deadline, deadline);
+        self.clock = version;
         if let Some(history) = &mut self.history {
             history.record(key, version, write);
         }
@@ -155,13 +134,13 @@ impl Table {
 
     /// Returns what is stored under `key`.
     #[must_use]
-    pub fn get(&self, key: &[u8]) -> Option<&Entry> {
+    pub fn get(&self, key: &[u8]) -> Option<Entry> {
         self.entries.get(key)
     }
 
     /// Returns the entries from the key `start` on, in order.
-    pub fn iter_from(&self, start: &[u8]) -> impl Iterator<Item = (&Bytes, &Entry)> {
-        self.entries.range::<_, [u8]>((Included(start), Unbounded))
+    pub fn iter_from(&self, start: &[u8]) -> impl Iterator<Item = (Bytes, Entry)> {
+        self.entries.iter_from(start)
     }
 
     /// Returns the number of keys.
@@ -173,13 +152,19 @@ impl Table {
     /// Returns whether the table has no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.len() == 0
     }
 
     /// Returns the total size of the keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Returns an estimate of the memory that the table takes, with its history, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.entries.memory_bytes() + self.history.as_ref().map_or(0, History::memory_bytes)
     }
 
     /// Returns the version of the latest change.
@@ -208,6 +193,21 @@ impl Table {
         self.due.iter()
     }
 
+    fn insert(&mut self, key: &[u8], entry: Entry) {
+        let deadline = entry.deadline;
+        self.bytes += key.len() + entry.value.len();
+        let old = self.entries.insert(key, entry);
+        self.bytes -= old.as_ref().map_or(0, |old| key.len() + old.value.len());
+        self.move_deadline(key, old.and_then(|old| old.deadline), deadline);
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Option<Entry> {
+        let old = self.entries.remove(key)?;
+        self.bytes -= key.len() + old.value.len();
+        self.move_deadline(key, old.deadline, None);
+        Some(old)
+    }
+
     fn move_deadline(&mut self, key: &[u8], old: Option<Timestamp>, new: Option<Timestamp>) {
         if old != new {
             let key = Bytes::copy_from_slice(key);
@@ -223,17 +223,9 @@ impl Table {
 impl Table {
     /// Stores an entry of the original, or removes a key that the original has deleted.
     pub fn install(&mut self, key: Bytes, entry: Option<Entry>) {
-        let deadline = entry.as_ref().and_then(|entry| entry.deadline);
-        let old = match entry {
-            Some(entry) => {
-                self.clock = self.clock.max(entry.version);
-                self.bytes += key.len() + entry.value.len();
-                self.entries.insert(key.clone(), entry)
-            }
-            None => self.entries.remove(&key),
-        };
-        self.bytes -= old.as_ref().map_or(0, |old| key.len() + old.value.len());
-        self.move_deadline(&key, old.and_then(|old| old.deadline), deadline);
+        let Some(entry) = entry else { return drop(self.remove(&key)) };
+        self.clock = self.clock.max(entry.version);
+        self.insert(&key, entry);
     }
 
     /// Completes a copy with the original's [`clock`](Self::clock) and
@@ -247,8 +239,8 @@ impl Table {
     pub fn free(&mut self, max_keys: usize) -> u64 {
         self.history = None;
         let before = self.bytes;
-        for key in Vec::from_iter(self.entries.keys().take(max_keys).cloned()) {
-            self.install(key, None);
+        for (key, _) in Vec::from_iter(self.iter_from(&[]).take(max_keys)) {
+            self.remove(&key);
         }
         (before - self.bytes) as u64
     }
@@ -264,35 +256,4 @@ pub fn read_collection<'de, D: Deserializer<'de>, T: Deserialize<'de>, C: FromIt
     input: D,
 ) -> Result<C, D::Error> {
     Vec::<T>::deserialize(input).map(C::from_iter)
-}
-
-/// Appends `tail`, in place unless a snapshot or a reader shares the value.
-#[must_use]
-pub fn append(value: Bytes, tail: &[u8]) -> Bytes {
-    match value.try_into_mut() {
-        Ok(mut buffer) => {
-            buffer.extend_from_slice(tail);
-            buffer.freeze()
-        }
-        Err(shared) => [&shared[..], tail].concat().into(),
-    }
-}
-
-/// Returns `value` in a form that can be stored. Reuses the buffer of the `old` value if it has
-/// the same size and is not shared.
-///
-/// `value` is a slice of a log batch and would keep the whole batch alive, so all but large values
-/// are copied.
-fn detach(value: &Bytes, old: Bytes) -> Bytes {
-    if value.len() >= MIN_SHARED_VALUE_BYTES {
-        return value.clone();
-    }
-    if !old.is_empty()
-        && old.len() == value.len()
-        && let Ok(mut owned) = old.try_into_mut()
-    {
-        owned.copy_from_slice(value);
-        return owned.freeze();
-    }
-    Bytes::copy_from_slice(value)
 }

@@ -101,14 +101,14 @@ impl Scan {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for (key, entry) in merged.take_while(|(key, _)| self.range.contains(key)) {
             if entries.len() == self.limit.clamp(1, MAX_PAGE_KEYS) || bytes >= MAX_PAGE_BYTES {
-                return Page { entries, next: Some(key.clone()) };
+                return Page { entries, next: Some(key) };
             }
             let value = match self.projection {
                 Projection::Keys => Bytes::new(),
-                Projection::Values => entry.value.clone(),
+                Projection::Values => entry.value,
             };
             bytes += key.len() + value.len();
-            entries.push((key.clone(), Entry { value, ..*entry }));
+            entries.push((key, Entry { value, ..entry }));
         }
         Page { entries, next: None }
     }

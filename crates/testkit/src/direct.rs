@@ -66,7 +66,7 @@ pub fn joining(gids: &[u32]) -> Change {
 /// Returns the stored value of `key`, ignoring locks.
 pub fn value(machine: &impl GroupMachine, key: &str) -> Option<Bytes> {
     let shard = machine.group().shard_for_key(key.as_bytes())?;
-    Some(shard.table().get(key.as_bytes())?.value.clone())
+    Some(shard.table().get(key.as_bytes())?.value)
 }
 
 impl<M: GroupMachine> Harness<M> {

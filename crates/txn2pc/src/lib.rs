@@ -88,6 +88,6 @@ pub use shardkv::ShardId;
 pub use table::{Expiry, Version};
 pub use txn::{
     AbortReason, Compare, MAX_BYTES_PER_GROUP, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction,
-    Op, OpResult, Plan, ReadResult, StoredValue, TxnId, plan,
+    Op, OpResult, Plan, ReadResult, TxnId, plan,
 };
 pub use waiting::{QUEUE_TIMEOUT, TxnScheduler};

@@ -239,27 +239,16 @@ pub struct Plan {
     pub results: Vec<OpResult>,
 }
 
-/// What a shard has stored under a key.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StoredValue<'a> {
-    /// The value, or `None` if the key does not exist.
-    pub value: Option<&'a Bytes>,
-    /// The version, as in a [`ReadResult`].
-    pub version: Version,
-    /// The time at which the key expires.
-    pub deadline: Option<Timestamp>,
-}
-
-impl<'a> StoredValue<'a> {
+impl ReadResult {
     /// Returns what is stored under `key`, ignoring locks.
     ///
     /// A missing key has the version of the shard's last deletion. That lets validation notice a
     /// key that was created and deleted between two reads.
     #[must_use]
-    pub fn of(table: &'a Table, key: &[u8]) -> Self {
+    pub fn of(table: &Table, key: &[u8]) -> Self {
         match table.get(key) {
             Some(Entry { value, version, deadline }) => {
-                Self { value: Some(value), version: *version, deadline: *deadline }
+                Self { value: Some(value), version, deadline }
             }
             None => Self { version: table.last_deletion(), ..Self::default() },
         }
@@ -272,16 +261,16 @@ impl<'a> StoredValue<'a> {
 /// # Errors
 ///
 /// If a compare or an operation fails.
-pub fn plan<'a>(
+pub fn plan(
     body: &MiniTransaction,
     now: Timestamp,
-    lookup: impl Fn(&Bytes) -> StoredValue<'a>,
+    lookup: impl Fn(&Bytes) -> ReadResult,
 ) -> Result<Plan, AbortReason> {
     for (key, compare) in &body.compares {
-        let StoredValue { value, version, .. } = lookup(key);
+        let ReadResult { value, version, .. } = lookup(key);
         let holds = match compare {
             Compare::Version(expected) => *expected == version,
-            Compare::Value(expected) => value == Some(expected),
+            Compare::Value(expected) => value.as_ref() == Some(expected),
             Compare::Exists => value.is_some(),
             Compare::Absent => value.is_none(),
         };
@@ -292,8 +281,8 @@ pub fn plan<'a>(
     let mut builder = PlanBuilder { now, ..PlanBuilder::default() };
     for (key, op) in &body.ops {
         // A put does not depend on the stored value, so it needs no lookup.
-        let stored = if matches!(op, Op::Put(_)) { StoredValue::default() } else { lookup(key) };
-        let result = builder.evaluate(key, op, stored)?;
+        let stored = if matches!(op, Op::Put(_)) { ReadResult::default() } else { lookup(key) };
+        let result = builder.evaluate(key, op, &stored)?;
         builder.count_bytes(match result {
             // The version is filled in later.
             OpResult::Written(_) => MAX_OVERHEAD_BYTES,
@@ -346,7 +335,7 @@ impl PlanBuilder {
     }
 
     /// Returns the key's deadline including this transaction's earlier writes.
-    fn deadline(&self, key: &Bytes, stored: StoredValue<'_>) -> Option<Timestamp> {
+    fn deadline(&self, key: &Bytes, stored: &ReadResult) -> Option<Timestamp> {
         match self.pending_write(key) {
             None | Some(Write::Append(_)) => stored.deadline,
             Some(Write::Set(_, deadline) | Write::Deadline(deadline)) => *deadline,
@@ -355,7 +344,7 @@ impl PlanBuilder {
     }
 
     /// Sets the key's value, and keeps its deadline.
-    fn replace_value(&mut self, key: &Bytes, value: String, stored: StoredValue<'_>) {
+    fn replace_value(&mut self, key: &Bytes, value: String, stored: &ReadResult) {
         self.write(key, Write::Set(value.into(), self.deadline(key, stored)));
     }
 
@@ -369,11 +358,12 @@ impl PlanBuilder {
         &mut self,
         key: &Bytes,
         op: &Op,
-        stored: StoredValue<'_>,
+        stored: &ReadResult,
     ) -> Result<OpResult, AbortReason> {
+        let old = stored.value.as_ref();
         Ok(match op {
             Op::Get => {
-                let value = self.value(key, stored.value);
+                let value = self.value(key, old);
                 let is_own_write = self.pending_write(key).is_some();
                 let version = if is_own_write { Version(0) } else { stored.version };
                 OpResult::Read(ReadResult { value, version, deadline: self.deadline(key, stored) })
@@ -383,18 +373,18 @@ impl PlanBuilder {
                 OpResult::Written(Version(0))
             }
             Op::Append(tail) => {
-                self.append(key, tail, stored.value)?;
+                self.append(key, tail, old)?;
                 OpResult::Written(Version(0))
             }
             Op::Delete => {
-                let existed = self.value(key, stored.value).is_some();
-                if stored.value.is_some() || self.pending_write(key).is_some() {
+                let existed = self.value(key, old).is_some();
+                if old.is_some() || self.pending_write(key).is_some() {
                     self.write(key, Write::Delete);
                 }
                 OpResult::Deleted(existed)
             }
             Op::Add { delta, min, max } => {
-                let sum = parse_number(self.value(key, stored.value).as_ref())
+                let sum = parse_number(self.value(key, old).as_ref())
                     .ok_or_else(|| AbortReason::NotANumber(key.clone()))?
                     .checked_add(*delta)
                     .filter(|sum| (min..=max).contains(&sum))
@@ -403,7 +393,7 @@ impl PlanBuilder {
                 OpResult::Sum(sum)
             }
             Op::Token(Token(token)) => {
-                let highest = parse_number(self.value(key, stored.value).as_ref())
+                let highest = parse_number(self.value(key, old).as_ref())
                     .ok_or_else(|| AbortReason::NotANumber(key.clone()))?;
                 if u64::try_from(highest).is_ok_and(|highest| highest > *token) {
                     return Err(AbortReason::StaleToken(key.clone()));
@@ -411,7 +401,7 @@ impl PlanBuilder {
                 self.replace_value(key, token.to_string(), stored);
                 OpResult::Written(Version(0))
             }
-            Op::Expire(expiry) => OpResult::DeadlineSet(self.expire(key, *expiry, stored.value)?),
+            Op::Expire(expiry) => OpResult::DeadlineSet(self.expire(key, *expiry, old)?),
         })
     }
 

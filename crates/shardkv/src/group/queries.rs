@@ -16,7 +16,7 @@ impl<A: Attachment> Group<A> {
         let id = self.map.shard_of(key);
         let Some(shard) = self.serving(id) else { return QueryResult::WrongGroup(self.hints(id)) };
         shard.count_operation();
-        QueryResult::Value(shard.table.get(key).map(|entry| (entry.value.clone(), entry.version)))
+        QueryResult::Value(shard.table.get(key).map(|entry| (entry.value, entry.version)))
     }
 
     /// Reads a chunk of an outgoing or frozen shard for its new owner.

@@ -180,8 +180,7 @@ impl<'a> State<'a> {
             let Some(served) = serving.first().and_then(|group| group.shard_for_key(&key)) else {
                 continue;
             };
-            let value =
-                served.table().get(&key).map(|entry| entry.value.clone()).unwrap_or_default();
+            let value = served.table().get(&key).map(|entry| entry.value).unwrap_or_default();
             self.check_exactly_once(shard, &value)?;
         }
         Ok(())

@@ -3,6 +3,9 @@
 // Versions, sizes and deadlines
 mod writes;
 
+// The layout in memory
+mod packing;
+
 // Listing
 mod scan;
 

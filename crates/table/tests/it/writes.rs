@@ -72,7 +72,7 @@ fn size_and_deadlines_stay_exact_under_writes_installs_and_frees() {
                 }
             }
             assert_eq!(table.bytes(), counted_bytes(&table), "step {step}");
-            let due = |(key, entry): (&Bytes, &Entry)| Some((entry.deadline?, key.clone()));
+            let due = |(key, entry): (Bytes, Entry)| Some((entry.deadline?, key));
             let expected = BTreeSet::from_iter(table.iter_from(&[]).filter_map(due));
             assert!(table.deadlines().eq(&expected), "step {step}");
         }

@@ -23,8 +23,7 @@ use tokio::time::Instant;
 use super::{Client, Error, MIN_BACKOFF, check_read_size, lock};
 use crate::{
     AbortReason, Compare, Expiry, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, ReadResult,
-    ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult, StoredValue, Token, TxnId,
-    TxnStart, plan,
+    ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult, Token, TxnId, TxnStart, plan,
 };
 use read_set::ReadKind;
 
@@ -227,8 +226,8 @@ impl Txn {
         let mut ops = own_ops;
         ops.push((key, Op::Get));
         let body = MiniTransaction { compares: Vec::new(), ops };
-        let stored = StoredValue { value: read.value.as_ref(), ..StoredValue::default() };
-        let planned = plan(&body, now, |_| stored).map_err(Error::Aborted)?;
+        let stored = |_: &Bytes| ReadResult { value: read.value.clone(), ..ReadResult::default() };
+        let planned = plan(&body, now, stored).map_err(Error::Aborted)?;
         Ok(match planned.results.last() {
             Some(OpResult::Read(read)) => read.value.clone(),
             _ => None,

@@ -13,8 +13,8 @@ use shardkv::{Group, SeqNum, Shard, ShardId};
 use table::Timestamp;
 
 use crate::{
-    AbortReason, Decision, Intent, MAX_BYTES_PER_GROUP, MiniTransaction, Plan, Response,
-    StoredValue, TxnId, TxnStatus, Vote, Votes, plan,
+    AbortReason, Decision, Intent, MAX_BYTES_PER_GROUP, MiniTransaction, Plan, ReadResult,
+    Response, TxnId, TxnStatus, Vote, Votes, plan,
 };
 
 /// The maximum encoded size of an [`Intent`], one shard's part of a prepared transaction. It must
@@ -230,10 +230,10 @@ impl Participant {
         })
     }
 
-    pub(super) fn stored(&self, key: &Bytes) -> StoredValue<'_> {
+    pub(super) fn stored(&self, key: &Bytes) -> ReadResult {
         self.group
             .shard_for_key(key)
-            .map(|shard| StoredValue::of(shard.table(), key))
+            .map(|shard| ReadResult::of(shard.table(), key))
             .unwrap_or_default()
     }
 

@@ -8,8 +8,8 @@ use shardkv::{ClientId, ShardId};
 use table::Version;
 
 use crate::{
-    Decision, Intent, MAX_OPERATIONS, Participant, PreparedTxn, QueryResult, ReadResult,
-    StoredValue, TxnId, TxnRecord,
+    Decision, Intent, MAX_OPERATIONS, Participant, PreparedTxn, QueryResult, ReadResult, TxnId,
+    TxnRecord,
 };
 
 /// The maximum total size of the values in one read result. A single value always fits.
@@ -37,13 +37,13 @@ impl Participant {
             if let Some(blocker) = shard.attachment.locks.conflicting_txn(key, false, id) {
                 return QueryResult::Blocked(blocker);
             }
-            let StoredValue { value, version, deadline } = StoredValue::of(shard.table(), key);
-            let size = value.map_or(0, Bytes::len);
+            let read = ReadResult::of(shard.table(), key);
+            let size = read.value.as_ref().map_or(0, Bytes::len);
             let Some(remaining) = bytes_left.checked_sub(size) else {
                 return QueryResult::TooLarge;
             };
             bytes_left = remaining;
-            found.push(ReadResult { value: value.cloned(), version, deadline });
+            found.push(read);
         }
         QueryResult::Read(found)
     }
@@ -63,7 +63,7 @@ impl Participant {
             if let Some(blocker) = shard.attachment.locks.conflicting_txn(key, false, TxnId::NONE) {
                 return QueryResult::Blocked(blocker);
             }
-            let StoredValue { value, version: current, .. } = StoredValue::of(shard.table(), key);
+            let ReadResult { value, version: current, .. } = ReadResult::of(shard.table(), key);
             is_unchanged &= (value.is_some(), current) == (*existed, *version);
         }
         if is_unchanged {

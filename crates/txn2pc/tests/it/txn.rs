@@ -6,8 +6,7 @@ use bytes::Bytes;
 use table::{MAX_VALUE, Timestamp, Write};
 use testkit::b;
 use txn2pc::{
-    AbortReason, Compare, MiniTransaction, Op, OpResult, Plan, ReadResult, StoredValue, Token,
-    Version, plan,
+    AbortReason, Compare, MiniTransaction, Op, OpResult, Plan, ReadResult, Token, Version, plan,
 };
 
 /// Plans against a store with `a` = `one` (version 3), `n` = `7` (version 4) and a last deletion at
@@ -22,7 +21,7 @@ fn planned(
     plan(&MiniTransaction { compares, ops }, Timestamp(0), |key| {
         let (value, version) =
             store.get(key).map_or((None, Version(2)), |(value, version)| (Some(value), *version));
-        StoredValue { value, version, deadline: None }
+        ReadResult { value: value.cloned(), version, deadline: None }
     })
 }
 

@@ -89,9 +89,9 @@ impl Extension for Datastore {
             return Err("a listing, a backup or a lease is still pending".into());
         }
         let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
-        let entries = groups.flat_map(|group| group.owned()).flat_map(|(_, owned)| {
-            owned.table.iter_from(&[]).map(|(key, entry)| (key.clone(), entry.clone()))
-        });
+        let entries = groups
+            .flat_map(|group| group.owned())
+            .flat_map(|(_, owned)| owned.table.iter_from(&[]));
         let stored = Entries::from_iter(entries);
         match stored.keys().find(|key| key.starts_with(b"lease")) {
             Some(key) => Err(format!("expiry: {key:?} has not expired")),

@@ -261,7 +261,7 @@ pub(super) fn final_value(world: &World<ShardedStore>, key: &[u8]) -> Bytes {
     let view = world.view();
     let mut groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
     let table = groups.find_map(|group| group.served_table(group.map().shard_of(key)));
-    table.and_then(|table| Some(table.get(key)?.value.clone())).unwrap_or_default()
+    table.and_then(|table| Some(table.get(key)?.value)).unwrap_or_default()
 }
 
 /// Asserts that the operations are linearizable, and what the higher layers guarantee.

@@ -325,7 +325,7 @@ fn master_state(master: &ShardMaster) -> Vec<String> {
 
 fn group_view(group: &dyn AnyGroup) -> NodeView {
     let shard = |id: ShardId, phase, to: Option<Gid>, table: &Table, attachment: &dyn Any| {
-        let pairs = table.iter_from(&[]).map(|(key, entry)| (key.clone(), entry.value.clone()));
+        let pairs = table.iter_from(&[]).map(|(key, entry)| (key, entry.value));
         let locks = LAYERS.iter().flat_map(|layer| layer.locks(attachment)).collect();
         let to = to.map(|gid| gid.to_string());
         ShardView { id: id.0, phase, to, entries: entries(pairs), locks }

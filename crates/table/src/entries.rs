@@ -1,0 +1,270 @@
+//! How a table's entries lie in memory: one allocation holds a key, its version, its deadline and its
+//! value.
+//!
+//! A large value lies in a second map. It can grow there in place, and the inner nodes of the tree,
+//! which keep copies of former entries, do not keep it alive.
+
+use std::{
+    borrow::Borrow,
+    cmp::Ordering,
+    fmt,
+    ops::Bound::{Included, Unbounded},
+    sync::Arc,
+};
+
+use bytes::{Buf, Bytes, BytesMut};
+use imbl::{OrdMap, OrdSet};
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer,
+    de::{SeqAccess, Visitor},
+    ser::SerializeSeq,
+};
+use serde_bytes::Bytes as Slice;
+
+use crate::{Entry, Timestamp, Version};
+
+/// The size of the largest value that is packed with its key, in bytes.
+const MAX_PACKED_VALUE: usize = 1 << 10;
+/// Values of at least this size share the buffer of their log batch instead of being copied.
+/// Batches are limited to about 1 MiB, so such a value makes up most of its batch.
+const MIN_SHARED_VALUE_BYTES: usize = 512 << 10;
+
+/// The bytes of tree nodes, if these are half full, for each key, each large value and each deadline.
+const KEY_NODE_BYTES: usize = 48;
+const LARGE_NODE_BYTES: usize = 208;
+const DEADLINE_NODE_BYTES: usize = 112;
+/// The bytes of an `Arc`'s counters.
+const ARC_BYTES: usize = 16;
+
+/// A map from keys to entries.
+#[derive(Clone, Default)]
+pub(crate) struct Entries {
+    packed: OrdSet<Packed>,
+    large: OrdMap<Bytes, Bytes>,
+    memory_bytes: usize,
+}
+
+impl Entries {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<Entry> {
+        self.packed.get(key).map(|packed| packed.clone().unpack(self.large_value(packed).cloned()))
+    }
+
+    pub(crate) fn iter_from(&self, start: &[u8]) -> impl Iterator<Item = (Bytes, Entry)> {
+        self.packed.range::<_, [u8]>((Included(start), Unbounded)).map(|packed| {
+            let entry = packed.clone().unpack(self.large_value(packed).cloned());
+            (Bytes::copy_from_slice(packed.key()), entry)
+        })
+    }
+
+    /// Stores `entry`, and returns the old one. A large value is not copied.
+    pub(crate) fn insert(&mut self, key: &[u8], entry: Entry) -> Option<Entry> {
+        let packed = Packed::new(key, &entry);
+        let large = packed.is_large().then_some(entry.value);
+        self.memory_bytes += packed.memory_bytes(large.as_ref());
+        let old = self.packed.insert(packed).map(|old| self.release(old));
+        self.large.extend(large.map(|value| (Bytes::copy_from_slice(key), value)));
+        old
+    }
+
+    pub(crate) fn remove(&mut self, key: &[u8]) -> Option<Entry> {
+        self.packed.remove(key).map(|old| self.release(old))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.packed.len()
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// Completes the removal of `old`.
+    fn release(&mut self, old: Packed) -> Entry {
+        let large = old.is_large().then(|| self.large.remove(old.key())).flatten();
+        self.memory_bytes -= old.memory_bytes(large.as_ref());
+        old.unpack(large)
+    }
+
+    fn large_value(&self, packed: &Packed) -> Option<&Bytes> {
+        packed.is_large().then(|| &self.large[packed.key()])
+    }
+
+    /// Returns each key with the fields of its [`Entry`], without allocating.
+    fn rows(&self) -> impl Iterator<Item = (&Slice, &Slice, Version, Option<Timestamp>)> {
+        self.packed.iter().map(|packed| {
+            let (version, deadline, value) = packed.fields();
+            let value = self.large_value(packed).map_or(value, |large| large);
+            (Slice::new(packed.key()), Slice::new(value), version, deadline)
+        })
+    }
+}
+
+/// An entry that is compared by its key alone.
+///
+/// ```text
+/// u16 bytes after the key | u8 flags | key | u64 version | u64 deadline, if any | value, unless large
+/// ```
+#[derive(Clone)]
+struct Packed(Arc<[u8]>);
+
+const HEADER_BYTES: usize = 3;
+const HAS_DEADLINE: u8 = 1;
+const IS_LARGE: u8 = 2;
+
+impl Packed {
+    fn new(key: &[u8], Entry { value, version, deadline }: &Entry) -> Self {
+        let is_large = value.len() > MAX_PACKED_VALUE;
+        let flags = u8::from(deadline.is_some()) * HAS_DEADLINE + u8::from(is_large) * IS_LARGE;
+        let (version, deadline) = (version.0.to_le_bytes(), deadline.map(|it| it.0.to_le_bytes()));
+        let deadline = deadline.as_slice().as_flattened();
+        let value = if is_large { &[] } else { &value[..] };
+        let [low, high] = ((version.len() + deadline.len() + value.len()) as u16).to_le_bytes();
+        Self([&[low, high, flags], key, &version, deadline, value].concat().into())
+    }
+
+    fn key_end(&self) -> usize {
+        self.0.len() - usize::from(u16::from_le_bytes([self.0[0], self.0[1]]))
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.0[HEADER_BYTES..self.key_end()]
+    }
+
+    fn has_deadline(&self) -> bool {
+        self.0[2] & HAS_DEADLINE != 0
+    }
+
+    fn is_large(&self) -> bool {
+        self.0[2] & IS_LARGE != 0
+    }
+
+    fn fields(&self) -> (Version, Option<Timestamp>, &[u8]) {
+        let mut rest = &self.0[self.key_end()..];
+        let version = Version(rest.get_u64_le());
+        let deadline = self.has_deadline().then(|| Timestamp(rest.get_u64_le()));
+        (version, deadline, rest)
+    }
+
+    fn unpack(self, large: Option<Bytes>) -> Entry {
+        let (version, deadline, value) = self.fields();
+        let start = self.0.len() - value.len();
+        let value = large.unwrap_or_else(|| {
+            let mut bytes = Bytes::from_owner(self.0);
+            bytes.advance(start);
+            bytes
+        });
+        Entry { value, version, deadline }
+    }
+
+    fn memory_bytes(&self, large: Option<&Bytes>) -> usize {
+        let key_copy = allocated(self.key().len());
+        let large = large.map_or(0, |value| LARGE_NODE_BYTES + key_copy + allocated(value.len()));
+        let deadline = if self.has_deadline() { DEADLINE_NODE_BYTES + key_copy } else { 0 };
+        KEY_NODE_BYTES + allocated(ARC_BYTES + self.0.len()) + large + deadline
+    }
+}
+
+/// Returns the size of the block in which an allocator puts `bytes`. mimalloc and jemalloc have four
+/// sizes between two powers of two.
+fn allocated(bytes: usize) -> usize {
+    bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(16))
+}
+
+/// Appends `tail`, in place unless a snapshot or a reader shares the value. The buffer grows by at least
+/// a seventh at a time, so many appends take linear time.
+#[must_use]
+pub fn append(value: Bytes, tail: &[u8]) -> Bytes {
+    let len = value.len() + tail.len();
+    let copy = |value: &[u8]| {
+        let mut buffer = BytesMut::with_capacity(allocated(len));
+        buffer.extend_from_slice(value);
+        buffer
+    };
+    let mut buffer = match value.try_into_mut() {
+        Ok(buffer) if buffer.capacity() >= len => buffer,
+        Ok(full) => copy(&full),
+        Err(shared) => copy(&shared),
+    };
+    buffer.extend_from_slice(tail);
+    buffer.freeze()
+}
+
+/// Returns `value` in a form that can be kept. It is a slice of a log batch and would keep the whole
+/// batch alive, so all but the largest values are copied.
+pub(crate) fn detach(value: &Bytes) -> Bytes {
+    match value.len() {
+        MIN_SHARED_VALUE_BYTES.. => value.clone(),
+        _ => Bytes::copy_from_slice(value),
+    }
+}
+
+impl Borrow<[u8]> for Packed {
+    fn borrow(&self) -> &[u8] {
+        self.key()
+    }
+}
+
+impl Ord for Packed {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.key().cmp(other.key())
+    }
+}
+
+impl PartialOrd for Packed {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Packed {
+    fn eq(&self, other: &Self) -> bool {
+        self.key() == other.key()
+    }
+}
+
+impl Eq for Packed {}
+
+impl PartialEq for Entries {
+    fn eq(&self, other: &Self) -> bool {
+        self.rows().eq(other.rows())
+    }
+}
+
+impl Eq for Entries {}
+
+impl fmt::Debug for Entries {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter_from(&[])).finish()
+    }
+}
+
+/// The encoding is that of a list of keys with their entries, so it does not depend on the packing.
+impl Serialize for Entries {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        let mut list = output.serialize_seq(Some(self.len()))?;
+        self.rows().try_for_each(|row| list.serialize_element(&row))?;
+        list.end()
+    }
+}
+
+impl<'de> Deserialize<'de> for Entries {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_seq(Self::default())
+    }
+}
+
+/// Packs each entry as it is read, so that the table is never in memory twice.
+impl<'de> Visitor<'de> for Entries {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list of keys with their entries")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Self, A::Error> {
+        while let Some((key, value, version, deadline)) = list.next_element::<(Bytes, _, _, _)>()? {
+            self.insert(&key, Entry { value, version, deadline });
+        }
+        Ok(self)
+    }
+}
