@@ -7,6 +7,7 @@ use std::{
 };
 
 use net::{Addr, Network, TcpNetwork};
+use paxosrsm::memory::MemoryLimit;
 
 use crate::{
     NodeError,
@@ -45,6 +46,8 @@ pub struct Config {
     pub leader_lease: bool,
     /// The size of a group's data beyond which it refuses writes. Default: 8 GiB.
     pub quota_bytes: u64,
+    /// The memory of the process, near which the node's groups refuse writes. Default: no limit.
+    pub memory: Option<MemoryLimit>,
     /// See [`paxosrsm::Config::snapshot_bytes`]. Default: 64 MiB.
     pub snapshot_bytes: u64,
     /// Remarks of the program that runs the node, for the cluster's status. Each continues the
@@ -71,6 +74,7 @@ impl Config {
             down_after: Duration::from_secs(300),
             leader_lease: false,
             quota_bytes: wal::space::DEFAULT_QUOTA_BYTES,
+            memory: None,
             snapshot_bytes: paxosrsm::Config::new(<_>::default()).snapshot_bytes,
             remarks: Vec::new(),
             storage: Arc::new(Directory(data.as_ref().to_owned())),

@@ -266,6 +266,7 @@ fn report(group: &GroupStatus) -> GroupReport {
             membership: replica.consensus.membership.clone(),
             bytes: replica.state_bytes,
             available_bytes: log.as_ref().map_or(u64::MAX, |log| log.available_bytes),
+            memory: replica.memory,
         };
         (replica.me, report)
     };

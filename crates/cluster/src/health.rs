@@ -15,6 +15,7 @@ use net::Addr;
 use paxos::{Membership, PeerHealth};
 use paxosrsm::{
     consensus::Role,
+    memory::MemoryUse,
     message::{NodeStatus, ReplicaStatus},
 };
 use protocol::{Gid, NodeId};
@@ -64,6 +65,15 @@ impl Report {
     pub fn unreachable(error: impl fmt::Display) -> Self {
         let reason = error.to_string().trim_start_matches("not applied: ").to_owned();
         Self::new(Health(HealthLevel::NotServing, reason))
+    }
+
+    /// Returns the memory of each node that has reported it, as its server with the most data sees it.
+    #[must_use]
+    pub fn memory(&self) -> BTreeMap<NodeId, MemoryUse> {
+        let replicas = self.groups.iter().flat_map(|(_, group)| group.replicas());
+        let mut all = Vec::from_iter(replicas.filter_map(|it| Some((it.me, it.memory?))));
+        all.sort_by_key(|(_, memory)| memory.data_bytes);
+        all.into_iter().collect()
     }
 
     /// Returns the verdict and the findings in one line.
@@ -471,7 +481,7 @@ impl GroupStatus {
 /// Returns the alarm for a node that refuses writes.
 #[must_use]
 pub fn out_of_space(NodeId(node): NodeId) -> String {
-    format!("node {node} is out of space: delete keys, or raise its disk size or quota")
+    format!("node {node} is out of space: delete keys, or raise its memory, disk size or quota")
 }
 
 /// Counts of the shards that are unavailable or migrating.

@@ -9,6 +9,7 @@ use std::{
 };
 
 use paxos::{Membership, PeerHealth};
+use paxosrsm::memory::MemoryUse;
 use protocol::{DiskId, Gid, NodeId, Time};
 use serde::{Deserialize, Serialize};
 use shardmaster::ConfigNum;
@@ -74,6 +75,8 @@ pub struct ReplicaReport {
     pub bytes: u64,
     /// The free bytes of its disk, beyond the reserve.
     pub available_bytes: u64,
+    /// The memory of its node, if that has a limit.
+    pub memory: Option<MemoryUse>,
 }
 
 /// What a leader reports of its group.

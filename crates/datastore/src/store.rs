@@ -94,6 +94,10 @@ impl StateMachine for Store {
         self.participant.take_freed_bytes()
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.participant.memory_bytes()
+    }
+
     fn snapshot(&self) -> LazySnapshot {
         LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())
     }

@@ -5,7 +5,7 @@
 //! | connections of a port | the oldest one that has not logged in is closed |
 //! | connections that have logged in | the new one is refused, unless another user has most of them |
 //! | memory | the connection that holds the most is closed, as with Redis's `maxmemory-clients` |
-//! | requests in the store | requests wait, and no user can take all |
+//! | requests in the store, and running scripts | they wait, and no user can take all |
 //! | time on the gateway's thread | connections with much work take turns, and the others go first |
 
 mod semaphore;
@@ -20,6 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use paxosrsm::memory::MemoryLimit;
 use rustix::process::{Resource, getrlimit};
 use tokio::task::yield_now;
 use tokio_util::sync::CancellationToken;
@@ -28,16 +29,19 @@ use crate::{
     metrics::{Metrics, Protocol},
     mutex::lock,
 };
-pub(crate) use semaphore::{Busy, FairSemaphore, MAX_WAIT, Permit};
+use semaphore::FairSemaphore;
+pub(crate) use semaphore::{Busy, MAX_WAIT, Permit};
 use table::Table;
 
-/// The default of [`Limits::connections`], if the process may open enough files.
+/// The memory of a process from which on its gateway has the largest [`Limits`], in bytes.
+const LARGE_PROCESS_BYTES: u64 = 4 << 30;
+/// The largest limits.
 const MAX_CONNECTIONS: u64 = 4096;
-/// The default of [`Limits::memory_bytes`].
-const MAX_MEMORY_BYTES: usize = 256 << 20;
-/// The permits for requests in the store. They bound the copies that the store's client and the
-/// replicas make, which no connection can be charged for.
-const STORE_PERMITS: usize = 1024;
+const MAX_MEMORY_BYTES: u64 = 256 << 20;
+const MAX_STORE_PERMITS: u64 = 1024;
+const MAX_SCRIPTS: u64 = 8;
+/// The fewest scripts that may run at a time. Then one slow script does not hold up its user's others.
+const MIN_SCRIPTS: usize = 3;
 /// The bytes of a request that need one permit.
 const PERMIT_BYTES: usize = 4 << 10;
 /// The bytes that are counted for each key of such a request, besides its content.
@@ -60,21 +64,42 @@ pub struct Limits {
     /// The memory for the requests and replies of all connections, beyond the first 32 KiB of each.
     /// The default is 256 MiB.
     pub memory_bytes: usize,
+    /// The permits for requests in the store, of which a small write takes one and a read four. They
+    /// bound the copies that the store's client and the replicas make. The default is 1,024.
+    pub store_permits: usize,
+    /// The scripts that run at a time, each on a thread. The default is 8.
+    pub scripts: usize,
+}
+
+impl Limits {
+    /// Returns the limits for a process with `memory_bytes`. From 4 GiB down to 256 MiB they shrink in
+    /// proportion.
+    #[must_use]
+    pub fn within(memory_bytes: u64) -> Self {
+        let bytes = memory_bytes.clamp(MemoryLimit::MIN_BYTES, LARGE_PROCESS_BYTES);
+        let scale = |max: u64| (max * bytes / LARGE_PROCESS_BYTES) as usize;
+        // The node's own connections may take 3/4 of the open files, and its logs need some.
+        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 10;
+        Self {
+            connections: scale(MAX_CONNECTIONS).min(files as usize),
+            memory_bytes: scale(MAX_MEMORY_BYTES),
+            store_permits: scale(MAX_STORE_PERMITS),
+            scripts: scale(MAX_SCRIPTS).max(MIN_SCRIPTS),
+        }
+    }
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        // The node's own connections may take 3/4 of the open files, and its logs need some.
-        let share = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 10;
-        Self { connections: share.min(MAX_CONNECTIONS) as usize, memory_bytes: MAX_MEMORY_BYTES }
+        Self::within(u64::MAX)
     }
 }
 
 /// The reason why a connection is refused.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "max number of clients reached: this port takes {0} connections (a tenth of `ulimit -Hn`, at \
-     most {MAX_CONNECTIONS}); close some, or use another node"
+    "max number of clients reached: this port takes {0} connections (a tenth of `ulimit -Hn`, one \
+     for each MiB of memory, at most {MAX_CONNECTIONS}); close some, or use another node"
 )]
 pub(crate) struct PortFull(usize);
 
@@ -82,13 +107,16 @@ pub(crate) struct PortFull(usize);
 pub(crate) struct Budget {
     table: Mutex<Table>,
     store: FairSemaphore,
+    scripts: FairSemaphore,
     turn: tokio::sync::Mutex<()>,
 }
 
 impl Budget {
     pub(crate) fn new(limits: Limits, metrics: Arc<Metrics>) -> Self {
         let table = Mutex::new(Table::new(limits, metrics));
-        Self { table, store: FairSemaphore::new(STORE_PERMITS, "requests"), turn: <_>::default() }
+        let store = FairSemaphore::new(limits.store_permits, "requests");
+        let scripts = FairSemaphore::new(limits.scripts, "scripts");
+        Self { table, store, scripts, turn: <_>::default() }
     }
 
     /// Opens the account of a new connection. The caller must [close](Account::close) it.
@@ -177,6 +205,11 @@ impl Account {
     pub(crate) async fn store_permit(&self, reads: usize, bytes: usize) -> Result<Permit, Busy> {
         let count = (1 + bytes / PERMIT_BYTES).max(READ_PERMITS * reads.min(MAX_COUNTED_READS));
         self.budget.store.acquire(self.user(), count).await
+    }
+
+    /// Waits until a script may take a thread.
+    pub(crate) async fn script_permit(&self) -> Result<Permit, Busy> {
+        self.budget.scripts.acquire(self.user(), 1).await
     }
 
     /// Counts work on `bytes` of requests or replies, and waits until the connection may go on.

@@ -102,6 +102,10 @@ impl Service for Store {
         std::mem::take(&mut self.freed_bytes)
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.table.memory_bytes() as u64
+    }
+
     /// Reads a key, several keys or [a page](table::Scan::read), if the query is
     /// [within its limits](Query::is_within_limits).
     fn query(&self, query: Query) -> QueryResult {

@@ -23,7 +23,7 @@ use crate::{
 pub const MAGIC: [u8; 8] = *b"SYNODnet";
 
 /// The version of the wire protocol.
-pub const VERSION: u16 = 13;
+pub const VERSION: u16 = 14;
 
 /// The service name with which a caller asks only for a node's [`NodeInfo`]. The node replies to
 /// any caller, even one from another cluster, and then closes the connection.

@@ -143,9 +143,10 @@ pub enum ClientError<R = Infallible> {
     /// Not applied: the request, a part of it, or the resulting value exceeds a size limit.
     #[error("not applied: the request exceeds a size limit")]
     TooLarge,
-    /// Not applied: the given node has a nearly full disk, or has reached its quota.
+    /// Not applied: the given node has a nearly full disk, or has reached its memory limit or its quota.
     #[error(
-        "not applied: node {} is out of space; delete data, or enlarge its disk or quota", .0.0
+        "not applied: node {} is out of space; delete data, or enlarge its memory, disk or quota",
+        .0.0
     )]
     NoSpace(NodeId),
     /// Not applied: the request needs the time, and too few clocks of the servers agree.

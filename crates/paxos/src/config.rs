@@ -108,6 +108,9 @@ pub struct Config {
     pub trailing_slots: u64,
     /// The maximum total size of the values in the `trailing_slots`. Default: 16 MiB.
     pub trailing_bytes: usize,
+    /// The total size of the values that a lagging node votes for while it can deliver none. It then
+    /// catches up before it votes again. Default: 512 MiB.
+    pub max_backlog_bytes: usize,
 }
 
 impl Config {
@@ -140,6 +143,7 @@ impl Config {
             max_page_bytes: 1 << 20,
             trailing_slots: 1024,
             trailing_bytes: 16 << 20,
+            max_backlog_bytes: 512 << 20,
         }
     }
 

@@ -337,8 +337,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             Request::Consensus(request) => {
                 self.step_consensus(now, Input::Request { responder, request }, fx)
             }
-            Request::Headroom(bytes) => {
-                self.on_headroom(now, bytes, fx);
+            Request::Headroom(disk, memory) => {
+                self.on_headroom(now, disk, memory, fx);
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
             Request::PeerHeadroom(headroom) => {

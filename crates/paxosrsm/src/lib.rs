@@ -14,6 +14,7 @@ pub mod conformance;
 pub mod consensus;
 pub mod core;
 mod members;
+pub mod memory;
 pub mod message;
 mod multi_paxos;
 mod notice;

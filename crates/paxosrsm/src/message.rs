@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     consensus::{Level, Membership, MembershipChange, RequestError, Slot, Status, Stop},
+    memory::MemoryUse,
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
 
@@ -62,10 +63,10 @@ pub enum Request<Q> {
     /// Local: the node is about to stop, so the replica should hand over its leadership.
     #[serde(skip)]
     Resign,
-    /// Local: this many bytes are left before the replica's disk reserve or quota. Sent once per
-    /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
+    /// Local: this many bytes are left before the replica's disk reserve or quota, and this is the node's
+    /// memory, if it has a limit. Sent once per [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
     #[serde(skip)]
-    Headroom(u64),
+    Headroom(u64, Option<MemoryUse>),
     /// Local: this machine's clock shows this time since 1970.
     #[serde(skip)]
     WallClock(Duration),
@@ -105,9 +106,14 @@ impl<Q> Request<Q> {
     }
 }
 
-/// The bytes that are left before a follower's disk reserve or quota.
+/// The bytes that a replica has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerHeadroom(pub u64);
+pub struct PeerHeadroom {
+    /// The bytes before its disk reserve or its quota.
+    pub disk: u64,
+    /// The bytes before its memory limit.
+    pub memory: u64,
+}
 impl Immediate for PeerHeadroom {
     const SAFE_BECAUSE: &'static str = "it only limits which commands the leader admits";
 }
@@ -218,9 +224,13 @@ pub struct ReplicaStatus {
     pub commands: u64,
     /// The estimated size of the state, which counts toward the quota.
     pub state_bytes: u64,
+    /// The state machine's [estimate](crate::StateMachine::memory_bytes) of its memory.
+    pub state_memory_bytes: u64,
+    /// The latest measurement of the node's memory, if that has a limit.
+    pub memory: Option<MemoryUse>,
     /// Whether a record has been waiting too long for the disk.
     pub is_disk_stalled: bool,
-    /// Whether this replica has reached its disk reserve or its quota.
+    /// Whether this replica has reached its disk reserve, its quota or its memory limit.
     pub is_full: bool,
     /// The number of times since the process started that this replica took up another leader.
     pub leader_changes: u64,

@@ -188,7 +188,7 @@ pub struct NodeSetup<E: ConsensusEngine> {
 pub(crate) async fn start<E: ConsensusEngine>(
     NodeSetup { groups, options, mount }: NodeSetup<E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let Options { config, members, network, listen, peer_service, mut parent } = options;
+    let Options { config, members, network, listen, peer_service, mut parent, memory } = options;
     let (engine, first, _) = groups.first().ok_or(OpenError::Removed)?;
     let (me, mut addrs, seed, log) = (config.me, members.0, first.seed, first.wal.clone());
     let file = Arc::clone(&first.cluster);
@@ -250,7 +250,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         node.tasks.spawn_uncancelled(worker);
     }
     if !monitored.is_empty() {
-        node.tasks.spawn_fallible(Box::pin(crate::space_monitor::run(monitored)));
+        node.tasks.spawn_fallible(Box::pin(crate::space_monitor::run(monitored, memory)));
     }
     Ok((node, replicas))
 }

@@ -87,8 +87,8 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
         false
     }
 
-    /// Returns whether a command is refused when the disks are nearly full, or the state has reached
-    /// 8 GiB. Default: false, so that a replica stops once its disk is full.
+    /// Returns whether a command is refused when disks or memory are nearly full, or the state has
+    /// reached 8 GiB. Default: false, so that a replica stops once its disk is full.
     fn needs_space(&self, _command: &Self::Command) -> bool {
         false
     }
@@ -96,6 +96,12 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// Returns an estimate of the bytes that commands have freed since the last call. They bring the
     /// next snapshot forward, which frees their disk space. Default: 0.
     fn take_freed_bytes(&mut self) -> u64 {
+        0
+    }
+
+    /// Returns an estimate of the state's memory in bytes, for a [limit](crate::Builder::memory). It is
+    /// called often, and must be fast. Default: 0, so that only the resident memory counts.
+    fn memory_bytes(&self) -> u64 {
         0
     }
 

@@ -250,6 +250,10 @@ impl<S: Service> StateMachine for Sessions<S> {
         self.service.take_freed_bytes()
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.service.memory_bytes()
+    }
+
     /// Writes the next client id, the table's capacity, the number of sessions, each session in
     /// eviction order, and finally the service.
     fn snapshot(&self) -> LazySnapshot {

@@ -8,7 +8,10 @@ use wal::{
     space::{GRACE_INTERVALS, SPACE_INTERVAL, Space},
 };
 
-use crate::message::{Reply, Request};
+use crate::{
+    memory::MemoryLimit,
+    message::{Reply, Request},
+};
 
 /// A replica's handle, its log, and its quota in bytes.
 pub(crate) type MonitoredReplica<Q, R> = (Inbox<Request<Q>, Reply<R>>, Arc<Wal>, u64);
@@ -23,11 +26,14 @@ fn disk_headroom(space: Space, state_bytes: u64) -> u64 {
     space.available_bytes.saturating_sub(snapshots + state_bytes / 4)
 }
 
-/// Reports the headroom to `replicas`, which share a disk, until they stop.
-pub(crate) async fn run<Q, R>(mut replicas: Vec<MonitoredReplica<Q, R>>) -> io::Result<()> {
+/// Reports the headroom to `replicas`, which share a disk and `memory`, until they stop.
+pub(crate) async fn run<Q, R>(
+    mut replicas: Vec<MonitoredReplica<Q, R>>,
+    memory: Option<MemoryLimit>,
+) -> io::Result<()> {
     let mut full_intervals = 0_u8;
     while !replicas.is_empty() {
-        let limit = report(&mut replicas).await;
+        let limit = report(&mut replicas, memory.as_ref()).await;
         if limit.is_none() && full_intervals >= GRACE_INTERVALS {
             tracing::info!("this node has space again");
         }
@@ -42,22 +48,27 @@ pub(crate) async fn run<Q, R>(mut replicas: Vec<MonitoredReplica<Q, R>>) -> io::
 
 /// Sends each replica its headroom, and forgets those that have stopped. Returns the name of a limit
 /// that has been reached.
-async fn report<Q, R>(replicas: &mut Vec<MonitoredReplica<Q, R>>) -> Option<&'static str> {
-    let mut sizes = Vec::new();
+async fn report<Q, R>(
+    replicas: &mut Vec<MonitoredReplica<Q, R>>,
+    memory: Option<&MemoryLimit>,
+) -> Option<&'static str> {
+    let (mut sizes, mut data_bytes) = (Vec::new(), 0);
     for replica in std::mem::take(replicas) {
         if let Ok(Reply::Status(status)) = replica.0.request(None, Request::Status).await {
             sizes.push(status.replica.state_bytes);
+            data_bytes += status.replica.state_memory_bytes;
             replicas.push(replica);
         }
     }
-    let (total_bytes, mut limit) = (sizes.iter().sum(), None);
+    let (total_bytes, memory) = (sizes.iter().sum(), memory.map(|it| it.measure(data_bytes)));
+    let mut limit = memory.filter(|it| it.headroom() == 0).map(|_| "memory");
     for ((handle, wal, quota_bytes), state_bytes) in replicas.iter().zip(sizes) {
         let on_disk = disk_headroom(wal.space(), total_bytes).div_ceil(replicas.len() as u64);
         let headroom = on_disk.min(quota_bytes.saturating_sub(state_bytes));
         if headroom == 0 {
             limit = Some(if on_disk == 0 { "disk" } else { "quota" });
         }
-        drop(handle.request(None, Request::Headroom(headroom)).await);
+        drop(handle.request(None, Request::Headroom(headroom, memory)).await);
     }
     limit
 }

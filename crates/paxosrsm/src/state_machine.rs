@@ -151,6 +151,12 @@ pub trait StateMachine: Sized + Send + 'static {
         0
     }
 
+    /// Returns an estimate of the state's memory in bytes, for a [limit](crate::Builder::memory). It is
+    /// called often, and must be fast. Default: 0, so that only the resident memory counts.
+    fn memory_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns a command that shrinks the data which the machine keeps of its own accord, such as a
     /// cache, if that exceeds `max_bytes`. The leader asks ten times a second, and proposes it.
     ///

@@ -91,6 +91,12 @@ impl<A: Attachment> StateMachine for Group<A> {
         std::mem::take(&mut self.freed_bytes)
     }
 
+    fn memory_bytes(&self) -> u64 {
+        let owned = self.owned().map(|(_, owned)| &owned.shard);
+        let shards = owned.chain(self.retired().map(|(.., retired)| &retired.shard));
+        shards.map(|shard| shard.table.memory_bytes() as u64).sum()
+    }
+
     fn snapshot(&self) -> LazySnapshot {
         // The clone shares the keys of the shards instead of copying them.
         LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())

@@ -81,6 +81,7 @@ pub(crate) struct Ports {
     redis: Option<TcpListener>,
     http: Option<TcpListener>,
     users: Users,
+    pub(crate) limits: Limits,
     /// Why a default port is missing, as in "runs without Redis: ...".
     pub(crate) remarks: Vec<String>,
 }
@@ -138,7 +139,8 @@ impl Ports {
             None if security::certificates().is_some() => Users::nobody(),
             None => Users::everybody(),
         };
-        Ok(Self { redis: None, http: None, users, remarks: Vec::new() })
+        let limits = Limits::within(crate::memory::system_bytes());
+        Ok(Self { redis: None, http: None, users, limits, remarks: Vec::new() })
     }
 
     /// Starts the gateway, if it has a port, and says where it is. It serves the keys of the cluster at
@@ -148,7 +150,7 @@ impl Ports {
         store: Option<&str>,
         monitor: impl Monitor,
     ) -> Result<Option<Gateway>, CliError> {
-        let (Self { redis, http, users, remarks }, certificates) =
+        let (Self { redis, http, users, limits, remarks }, certificates) =
             (self, security::server_certificates());
         remarks.iter().for_each(|remark| eprintln!("this process {remark}"));
         if redis.is_none() && http.is_none() {
@@ -166,7 +168,6 @@ impl Ports {
         }
         let store = store.map(|addrs| Store::new(security::network(), addrs));
         let monitor = Arc::new(monitor);
-        let limits = Limits::default();
         let config = Config { redis, http, store, certificates, users, limits, monitor };
         Ok(Some(Gateway::start(config)?))
     }

@@ -59,6 +59,7 @@ mod inspection;
 mod line_editor;
 mod local_cluster;
 mod logging;
+mod memory;
 mod monitor;
 mod output;
 mod output_file;

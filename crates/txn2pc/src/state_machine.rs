@@ -127,6 +127,11 @@ impl StateMachine for Participant {
         std::mem::take(&mut self.freed_bytes) + self.group.take_freed_bytes()
     }
 
+    fn memory_bytes(&self) -> u64 {
+        let kept_reads = self.group.served_shards().map(|(_, shard)| read_bytes(shard) as u64);
+        self.group.memory_bytes() + kept_reads.sum::<u64>()
+    }
+
     fn snapshot(&self) -> LazySnapshot {
         LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())
     }

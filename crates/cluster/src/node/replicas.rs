@@ -209,7 +209,12 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
     if let GroupId::Shards(_) = group {
         storage.quota_bytes = options.quota_bytes;
     }
-    let builder = Server::builder(me, NodeAddrs(addrs))
+    let mut builder = Server::builder(me, NodeAddrs(addrs));
+    // Clients cannot fill the other groups.
+    if let (GroupId::Shards(_) | GroupId::Locks, Some(memory)) = (group, &options.memory) {
+        (engine, builder) = (memory.fit(engine), builder.memory(memory.clone()));
+    }
+    let builder = builder
         .consensus(move |_, _| engine.clone())
         .storage(storage)
         .snapshot_bytes(options.snapshot_bytes)

@@ -99,19 +99,28 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
     if registry.sets[&drain].phase == Phase::Serving && !has_joined {
         return Err(RemovalRefusal::Joining(drain));
     }
-    check_room(view, drain)?;
+    check_room(view, drain, |it| {
+        let disk = it.available_bytes.saturating_add(it.bytes) / DISK_BYTES_PER_BYTE;
+        (it.bytes, disk.min(view.quota_bytes))
+    })?;
+    check_room(view, drain, |it| {
+        it.memory.map_or((0, u64::MAX), |it| (it.data_bytes, it.data_limit_bytes))
+    })?;
     leave(None, Some(drain))
 }
 
-/// Fails unless the groups that stay have room for equal shares of the keys of all others.
-fn check_room(view: &Overview, drain: Gid) -> Result<(), RemovalRefusal> {
+/// Fails unless the groups that stay have room for equal shares of the keys of all others. `space`
+/// returns the used bytes and the capacity of a replica.
+fn check_room(
+    view: &Overview,
+    drain: Gid,
+    space: impl Fn(&ReplicaReport) -> (u64, u64),
+) -> Result<(), RemovalRefusal> {
     let replicas = |gid: Gid| {
         view.groups.get(&GroupId::Shards(gid)).into_iter().flat_map(|it| it.replicas.values())
     };
-    let bytes = |gid: Gid| replicas(gid).map(|replica| replica.bytes).max().unwrap_or_default();
-    let capacity = |it: &ReplicaReport| {
-        view.quota_bytes.min(it.available_bytes.saturating_add(it.bytes) / DISK_BYTES_PER_BYTE)
-    };
+    let bytes = |gid: Gid| replicas(gid).map(|it| space(it).0).max().unwrap_or_default();
+    let capacity = |it| space(it).1;
     let sets = &view.registry.sets;
     let (staying, leaving): (Vec<Gid>, Vec<Gid>) =
         sets.keys().partition(|gid| **gid != drain && sets[gid].phase == Phase::Serving);

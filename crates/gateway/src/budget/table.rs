@@ -21,8 +21,8 @@ const MIN_SPARE_CONNECTIONS: usize = 4;
 /// About how many rounds of the scheduler a new connection has to log in before a flood evicts it.
 /// A full port accepts only a part of its spare connections in each round, and at least one.
 const ROUNDS_TO_LOG_IN: usize = 16;
-/// The memory of evicted connections at which all others pause until it is freed, in bytes.
-const MAX_EVICTED_BYTES: usize = 32 << 20;
+/// Once evicted connections hold the budget divided by this, all others pause until that is freed.
+const EVICTED_DIVISOR: usize = 8;
 
 pub(super) struct Table {
     limits: Limits,
@@ -157,7 +157,7 @@ impl Table {
     }
 
     pub(super) fn is_overdrawn(&self) -> bool {
-        self.memory_bytes() > self.limits.memory_bytes + MAX_EVICTED_BYTES
+        self.memory_bytes() > self.limits.memory_bytes + self.limits.memory_bytes / EVICTED_DIVISOR
     }
 
     pub(super) fn memory_bytes(&self) -> usize {

@@ -74,6 +74,17 @@ function drawVerdict({ state, verdict, findings }) {
   fill($('#findings'), shown.map(text => element('li', {}, text)));
 }
 
+// Returns a node's use of its memory, as its server with the most data sees it.
+function memoryOf(rows) {
+  const [memory] = rows.flatMap(row => row.replica?.memory ?? [])
+    .sort((a, b) => b.data_bytes - a.data_bytes);
+  if (!memory) return '';
+  const mib = (used, limit) => `${count(used / 2 ** 20)} of ${count(limit / 2 ** 20)} MiB`;
+  return element('small', { class: 'memory' },
+    `data ${mib(memory.data_bytes, memory.data_limit_bytes)}`, element('br', {}),
+    `memory ${mib(memory.resident_bytes, memory.limit_bytes)}`);
+}
+
 function drawNodes({ nodes, leaders }) {
   const leads = row => leaders.get(groupOf(row)) === row.node;
   const replica = row => {
@@ -92,7 +103,7 @@ function drawNodes({ nodes, leaders }) {
     element('li', { class: `card node ${!isUp ? 'down' : rows.some(leads) ? 'leader' : ''}` },
       element('b', {}, id),
       element('small', {}, address, isUp ? '' : element('strong', {}, ' down')),
-      element('ul', {}, ...rows.flatMap(replica)))));
+      element('ul', {}, ...rows.flatMap(replica)), memoryOf(rows))));
 }
 
 // The last known group that served each shard, and the time at which it arrived there.

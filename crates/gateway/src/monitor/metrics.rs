@@ -12,7 +12,7 @@ use cluster::{
     probe::{CALL_TIMEOUT, Probe, Replica},
 };
 use futures_util::future::{join, join_all};
-use paxosrsm::{Codec, message::NodeStatus, wal};
+use paxosrsm::{Codec, memory::MemoryUse, message::NodeStatus, wal};
 use protocol::{Histogram, NodeId};
 use shardkv::{GroupStats, Query, QueryResult};
 use tokio::time::{Instant, timeout};
@@ -62,6 +62,10 @@ pub(super) async fn add_node(
             add_oldest_prepared(samples, labels, start);
         }
     }
+    let memory = node.replicas.iter().filter_map(|it| it.status.as_ref()?.replica.memory);
+    if let Some(memory) = memory.max_by_key(|it| it.data_bytes) {
+        add_memory(samples, memory);
+    }
     let mut round_trips = round_trips.lock().unwrap_or_else(PoisonError::into_inner);
     round_trips.retain(|peer, _| measured.contains_key(peer));
     for (peer, time) in measured {
@@ -70,6 +74,17 @@ pub(super) async fn add_node(
         let name = "synod_network_peer_round_trip_time_seconds";
         let help = "Round trips to a peer, one for each scrape.";
         samples.histogram(name, help, &[("peer", &peer.0.to_string())], histogram);
+    }
+}
+
+fn add_memory(samples: &mut Samples, memory: MemoryUse) {
+    let MemoryUse { limit_bytes, data_bytes, data_limit_bytes, .. } = memory;
+    for (name, help, bytes) in [
+        ("synod_memory_limit_bytes", "The memory that the process may use.", limit_bytes),
+        ("synod_memory_data_bytes", "The estimated memory of the node's data.", data_bytes),
+        ("synod_memory_data_limit_bytes", "The data at which writes stop.", data_limit_bytes),
+    ] {
+        samples.gauge(name, help, &[], bytes as f64);
     }
 }
 
@@ -155,7 +170,7 @@ pub fn add_storage(
 ) {
     let help = "The size that counts toward the quota.";
     samples.gauge("synod_state_bytes", help, labels, bytes as f64);
-    let help = "1 at the quota or the disk's reserve.";
+    let help = "1 at the memory limit, the quota or the disk's reserve.";
     samples.gauge("synod_server_is_full", help, labels, is_full.into());
     if let Some(log) = log {
         let help = "Times to write and sync one batch of the log.";

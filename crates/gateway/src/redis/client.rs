@@ -32,7 +32,7 @@ pub(super) struct Context {
     pub(super) shared: Arc<Shared>,
     /// The connections by their ids, each as of its latest command.
     pub(super) clients: Mutex<BTreeMap<u64, Client>>,
-    pub(super) scripts: Arc<Scripts>,
+    pub(super) scripts: Scripts,
     pub(super) cursors: Arc<Cursors>,
     pub(super) queues: Arc<Queues>,
     pub(super) started_at: Instant,

@@ -67,9 +67,8 @@ impl Executor {
     }
 
     async fn run_in_general_form(&mut self, job: Job) -> Result<Vec<Reply>, Reply> {
-        let (client, scripts) = (self.client().await?, Arc::clone(&self.context.scripts));
-        let outcomes =
-            self.context.queues.run(job, Arc::clone(&self.account), client, scripts).await;
+        let client = self.client().await?;
+        let outcomes = self.context.queues.run(job, Arc::clone(&self.account), client).await;
         let reply = |outcome| match outcome {
             Ok(reply) => reply,
             Err(Failure::Store(error)) => self.write_failure(error),

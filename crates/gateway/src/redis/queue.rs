@@ -93,7 +93,6 @@ impl Queues {
         job: Job,
         account: Arc<Account>,
         client: Client,
-        scripts: Arc<Scripts>,
     ) -> Outcomes {
         // A job with `WATCH` runs alone: versions do not show the writes of the jobs before it.
         let count = if job.watched.is_empty() { MAX_QUEUE_KEYS } else { 0 };
@@ -105,7 +104,7 @@ impl Queues {
         // All tasks are on one thread, so a queue cannot end between two of these statements.
         let queue = found.unwrap_or_else(|| {
             let state = State { max_blocks: MAX_SHARED_BLOCKS, ..State::default() };
-            let queue = Arc::new(Queue { client, scripts, state: state.into() });
+            let queue = Arc::new(Queue { client, state: state.into() });
             lock(&self.0).extend(names.iter().map(|name| (name.clone(), Arc::clone(&queue))));
             let (queues, running) = (Arc::clone(self), Arc::clone(&queue));
             tokio::spawn(async move {
@@ -123,7 +122,6 @@ impl Queues {
 
 struct Queue {
     client: Client,
-    scripts: Arc<Scripts>,
     state: Mutex<State>,
 }
 
@@ -231,7 +229,7 @@ impl Queue {
         let has_scripts = steps(&members).any(|step| matches!(step, Step::Script(_)));
         let work = execute(transaction, members, (!has_scripts).then(|| Arc::clone(account)));
         let (transaction, replies) = match has_scripts {
-            true => self.scripts.on_thread(account, || futures_executor::block_on(work)).await??,
+            true => Scripts::on_thread(account, || futures_executor::block_on(work)).await??,
             false => work.await?,
         };
         let permit = match transaction.size() {

@@ -20,7 +20,7 @@ use super::{
     transaction::Transaction,
 };
 use crate::{
-    budget::{Account, Busy, FairSemaphore},
+    budget::{Account, Busy},
     mutex::lock,
 };
 
@@ -33,13 +33,10 @@ const CACHE_ENTRY_BYTES: usize = 256;
 /// The time that the scripts of one block may take together. Steps do not bound it: one instruction
 /// can copy megabytes, and a read can wait. It leaves a second of a command's timeout for the commit.
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(4);
-/// The number of scripts that run at a time, each on a thread.
-const MAX_RUNNING: usize = 8;
 
 /// The scripts of a gateway.
 pub(super) struct Scripts {
     cache: Mutex<Cache>,
-    threads: FairSemaphore,
 }
 
 /// A script with its arguments.
@@ -56,10 +53,7 @@ pub(super) struct Call {
 
 impl Default for Scripts {
     fn default() -> Self {
-        Self {
-            cache: Mutex::new(Cache::new()),
-            threads: FairSemaphore::new(MAX_RUNNING, "scripts"),
-        }
+        Self { cache: Mutex::new(Cache::new()) }
     }
 }
 
@@ -73,7 +67,7 @@ impl Scripts {
         if self.get(digest.as_bytes()).is_none() {
             // Lua's compiler can take a second.
             let text = source.clone();
-            self.on_thread(account, move || lua::compile(&text)).await??;
+            Self::on_thread(account, move || lua::compile(&text)).await??;
             lock(&self.cache).insert(digest.clone(), source.clone());
         }
         Ok(digest)
@@ -81,11 +75,10 @@ impl Scripts {
 
     /// Runs `work` on a thread for scripts, to its end even if the caller stops waiting.
     pub(super) async fn on_thread<T: Send + 'static>(
-        &self,
         account: &Account,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Busy> {
-        let permit = self.threads.acquire(account.user(), 1).await?;
+        let permit = account.script_permit().await?;
         let result = tokio::task::spawn_blocking(move || (work(), permit).0).await;
         Ok(result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())))
     }

@@ -16,7 +16,8 @@ use crate::{
     redis_client::{Redis, encode},
 };
 
-const LIMITS: Limits = Limits { connections: 8, memory_bytes: 4 << 20 };
+const LIMITS: Limits =
+    Limits { connections: 8, memory_bytes: 4 << 20, store_permits: 1024, scripts: 8 };
 
 fn gateway(cluster: &Cluster, users: Users) -> Served {
     cluster.gateway_over(Arc::new(TcpNetwork), users, LIMITS)

@@ -9,8 +9,6 @@ use crate::{
     agreement::{Acceptor, Learner},
 };
 
-/// The size of the backlog at which a node stops voting.
-const MAX_BACKLOG_BYTES: usize = 512 << 20;
 /// The estimated memory of a vote in bytes, besides its value.
 const VOTE_OVERHEAD: usize = 128;
 
@@ -45,7 +43,7 @@ impl Backlog {
 
 impl Paxos {
     pub(super) fn is_backlog_full(&self) -> bool {
-        self.backlog.bytes >= MAX_BACKLOG_BYTES
+        self.backlog.bytes >= self.config.max_backlog_bytes
             && self.backlog.awaited == self.delivery.next
             && self.config.mode == Mode::Append
     }

@@ -42,6 +42,7 @@ pub trait Application {
     fn snapshot(&self) -> LazySnapshot;
     fn checksum(&self) -> Option<u64>;
     fn take_freed_bytes(&mut self) -> u64;
+    fn memory_bytes(&self) -> u64;
     fn shrink_command(&self, max_bytes: u64) -> Option<Bytes>;
     fn decoder(&self) -> Decoder;
     /// Removes the state machine. No request may be passed in until `set_machine` is called.
@@ -145,6 +146,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
 
     fn take_freed_bytes(&mut self) -> u64 {
         self.machine.as_mut().map_or(0, M::take_freed_bytes)
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.machine.as_ref().map_or(0, M::memory_bytes)
     }
 
     fn shrink_command(&self, max_bytes: u64) -> Option<Bytes> {

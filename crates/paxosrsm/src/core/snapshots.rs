@@ -21,7 +21,11 @@ const MAX_CHUNK_LOADS: usize = 16;
 const MAX_DIGEST_REQUESTS: usize = 64;
 /// Between snapshots, the log may grow as large as the state. Because the log stays in memory, it
 /// is also limited to this size or a quarter of the state, whichever is larger.
-const LARGE_LOG_BYTES: u64 = 512 << 20;
+const LARGE_LOG_BYTES: u64 = 128 << 20;
+/// The time that a peer gets to install a snapshot while this node is short of memory. It gets a further
+/// second for each [`INSTALLED_BYTES_PER_SECOND`] of the state's memory.
+const MIN_INSTALL_TIME: Duration = Duration::from_secs(2);
+const INSTALLED_BYTES_PER_SECOND: u64 = 64 << 20;
 /// The pause after the second failure in a row to write or download a snapshot. It doubles with
 /// each further failure.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -52,8 +56,9 @@ pub(super) struct SnapshotState {
     /// The chunk requests that wait for a disk read, by load id.
     loads: BTreeMap<u64, (Responder, ChunkRequest)>,
     last_load_id: u64,
-    /// The index of the snapshot that a peer has asked for last.
+    /// The index of the snapshot that a peer has asked for last, and when.
     served: Slot,
+    served_at: Time,
     retention: Retention,
     /// Bytes applied since the start.
     log_bytes: u64,
@@ -227,6 +232,15 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
     }
 
+    /// Stops keeping the log for a peer that has probably caught up. The usual hold is much longer.
+    pub(super) fn release_idle_hold(&mut self, now: Time, fx: &mut Effects<Self>) {
+        let seconds = self.application.memory_bytes() / INSTALLED_BYTES_PER_SECOND;
+        if now.since(self.snapshots.served_at) > MIN_INSTALL_TIME + Duration::from_secs(seconds) {
+            self.snapshots.retention.release();
+            self.compact_if_due(now, fx);
+        }
+    }
+
     /// Stops offering a corrupt or unreadable snapshot, and replaces it from the state in memory.
     pub(super) fn on_snapshot_damaged(&mut self, upto: Slot, fx: &mut Effects<Self>) {
         self.snapshots.retention.release();
@@ -277,7 +291,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return fx.reply_immediately(responder, unavailable(request));
         };
         if responder.peer().is_some() {
-            self.snapshots.served = tag;
+            (self.snapshots.served, self.snapshots.served_at) = (tag, now);
             self.snapshots.retention.hold(now, total);
         }
         fx.reply_immediately(responder, SnapshotFileChunk { tag, offset, total, bytes });

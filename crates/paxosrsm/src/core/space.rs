@@ -1,12 +1,13 @@
 //! Refusing writes and compacting early when space runs out.
 //!
-//! A replica's *headroom* is the space left before its disk reserve or its quota. Followers report
-//! theirs to the leader, which refuses commands before logging them, so that the state machine
-//! stays deterministic.
+//! A replica's *headroom* is the space left before its disk reserve, its quota or its
+//! [memory limit](crate::memory). Followers report theirs to the leader, which refuses commands before
+//! logging them, so that the state machine stays deterministic.
 //!
 //! While a majority has ample headroom, the leader ignores the other replicas: a full disk counts
 //! as one failed node. Otherwise the smallest headroom limits the group, so that replicas that fill
-//! up together all keep their reserves.
+//! up together all keep their reserves. The memory of a replica always counts, because the system would
+//! kill its process.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +18,7 @@ use wal::space::{GRACE_INTERVALS, WriteBudget};
 use super::{Application, ReplicaCore};
 use crate::{
     consensus::{Consensus, RequestError, Slot},
+    memory::MemoryUse,
     message::PeerHeadroom,
 };
 
@@ -38,12 +40,13 @@ const SHRINKABLE_DIVISOR: u64 = 16;
 #[derive(Debug, Default)]
 pub(super) struct SpaceState {
     budget: WriteBudget,
+    pub(super) memory: Option<MemoryUse>,
     /// The replica whose headroom has set the budget.
     limiting_node: NodeId,
     /// The number of consecutive intervals in which this replica had no headroom.
     full_intervals: u8,
     /// The headroom that each follower has reported, and the intervals until the report expires.
-    peers: BTreeMap<NodeId, (u64, u8)>,
+    peers: BTreeMap<NodeId, (PeerHeadroom, u8)>,
     /// The number of consecutive intervals in which this leader lacked the report of a voter.
     unreported_intervals: u8,
     /// Bytes of commands since the latest snapshot started.
@@ -101,14 +104,23 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Handles a measurement of this replica's headroom.
-    pub(super) fn on_headroom(&mut self, now: Time, headroom: u64, fx: &mut Effects<Self>) {
+    pub(super) fn on_headroom(
+        &mut self,
+        now: Time,
+        disk: u64,
+        memory: Option<MemoryUse>,
+        fx: &mut Effects<Self>,
+    ) {
+        let own = PeerHeadroom { disk, memory: memory.map_or(u64::MAX, MemoryUse::headroom) };
+        let headroom = own.disk.min(own.memory);
+        self.space.memory = memory;
         let SpaceState { peers, full_intervals, .. } = &mut self.space;
         *full_intervals = if headroom > 0 { 0 } else { full_intervals.saturating_add(1) };
         peers.retain(|_, (_, intervals)| {
             *intervals -= 1;
             *intervals > 0
         });
-        let (bytes, node) = self.group_headroom(headroom);
+        let (bytes, node) = self.group_headroom(own);
         self.space.limiting_node = node;
         // A follower's budget never counts as full. If elected, the replica then delays writes
         // until the reports of the others arrive, instead of refusing them.
@@ -118,7 +130,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me)
             && !self.is_disk_stalled
         {
-            fx.send_immediately(leader, PeerHeadroom(headroom));
+            fx.send_immediately(leader, own);
+        }
+        if memory.is_some_and(MemoryUse::is_short) {
+            self.release_idle_hold(now, fx);
         }
         // A snapshot truncates the log, and corrects the estimate of the state's size.
         let changed_bytes = self.space.applied_bytes + self.space.freed_bytes;
@@ -151,22 +166,22 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Returns the headroom by which the leader admits commands, and the replica that has it.
-    fn group_headroom(&self, own_headroom: u64) -> (u64, NodeId) {
+    fn group_headroom(&self, own: PeerHeadroom) -> (u64, NodeId) {
         let voters = self.consensus.membership().map(|membership| &membership.voters);
-        let peers = self.space.peers.iter().map(|(node, (bytes, _))| (*bytes, *node));
-        let peers = peers.filter(|(_, node)| voters.is_some_and(|it| it.contains_key(node)));
-        let mut ascending: Vec<_> = peers.chain([(own_headroom, self.config.me)]).collect();
+        let me = self.config.me;
+        let all = self.space.peers.iter().map(|(node, (it, _))| (*it, *node)).chain([(own, me)]);
+        let mut ascending = Vec::from_iter(all.clone().map(|(it, node)| (it.disk, node)));
+        ascending.retain(|(_, node)| *node == me || voters.is_some_and(|it| it.contains_key(node)));
         ascending.sort_unstable();
         let majority = voters.map_or(0, BTreeMap::len) / 2 + 1;
         let ample_bytes = self.state_bytes().min(AMPLE_HEADROOM_BYTES);
         let of_majority = ascending.iter().nth_back(majority - 1);
-        *of_majority.filter(|(bytes, _)| *bytes > ample_bytes).unwrap_or(&ascending[0])
+        let disk = of_majority.filter(|(bytes, _)| *bytes > ample_bytes).unwrap_or(&ascending[0]);
+        all.map(|(it, node)| (it.memory, node)).fold(*disk, Ord::min)
     }
 
     /// Notes a follower's headroom. A client cannot report one.
     pub(super) fn on_peer_headroom(&mut self, responder: &Responder, headroom: PeerHeadroom) {
-        self.space
-            .peers
-            .extend(responder.peer().map(|peer| (peer, (headroom.0, REPORT_INTERVALS))));
+        self.space.peers.extend(responder.peer().map(|peer| (peer, (headroom, REPORT_INTERVALS))));
     }
 }

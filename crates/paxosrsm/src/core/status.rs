@@ -15,6 +15,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             entries: self.applied_entries,
             commands: self.applied_commands,
             state_bytes: self.state_bytes(),
+            state_memory_bytes: self.application.memory_bytes(),
+            memory: self.space.memory,
             is_disk_stalled: self.is_disk_stalled,
             is_full: self.space.is_full(),
             leader_changes: self.leaders_seen.1,

@@ -10,7 +10,7 @@ use net::{Addr, Network, NodeAddrs, Parent, TcpNetwork};
 use protocol::NodeId;
 use wal::{DiskIdentity, NodeStorage, OpenError, RealDisk};
 
-use crate::core::Config;
+use crate::{core::Config, memory::MemoryLimit};
 
 /// A function that creates the consensus engine of a node, given the founders of its group.
 type NewEngine<E> = Box<dyn Fn(NodeId, &[NodeId]) -> E + Send>;
@@ -34,6 +34,7 @@ pub(super) struct Options {
     pub(super) listen: Option<Addr>,
     pub(super) peer_service: &'static str,
     pub(super) parent: Option<Parent>,
+    pub(super) memory: Option<MemoryLimit>,
 }
 
 impl Builder {
@@ -45,6 +46,7 @@ impl Builder {
             listen: None,
             peer_service: super::SERVICE,
             parent: None,
+            memory: None,
         };
         let new_engine: NewEngine<_> = Box::new(|me, all| paxos::Config::new(me, all.to_vec()));
         Self { new_engine, is_joining: false, dir: None, storages: Vec::new(), options }
@@ -81,6 +83,13 @@ impl<E> Builder<E> {
     /// interval grows with a larger state. Default: 64 MiB.
     pub fn snapshot_bytes(mut self, bytes: u64) -> Self {
         self.options.config.snapshot_bytes = bytes;
+        self
+    }
+
+    /// Lets the group refuse commands that [need space](crate::Service::needs_space) before this process
+    /// reaches `limit`. Like the quota, it needs the built-in log on a disk. Default: no limit.
+    pub fn memory(mut self, limit: MemoryLimit) -> Self {
+        self.options.memory = Some(limit);
         self
     }
 

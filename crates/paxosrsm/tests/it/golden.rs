@@ -161,7 +161,7 @@ fn replica_messages_match_golden_bytes() {
         Request::Status,
         Request::Digest,
         Request::SnapshotDamaged(upto),
-        Request::PeerHeadroom(paxosrsm::message::PeerHeadroom(5)),
+        Request::PeerHeadroom(paxosrsm::message::PeerHeadroom { disk: 5, memory: 6 }),
         Request::Members,
         Request::ChangeMembership { expected: 2, change: MembershipChange::Promote(NodeId(4)) },
         Request::PeerClock(paxosrsm::message::PeerClock(Duration::new(300, 5))),
@@ -188,7 +188,7 @@ fn replica_messages_match_golden_bytes() {
         "local" => Request::Resign
             | Request::SendHashes
             | Request::JobDone(_)
-            | Request::Headroom(_)
+            | Request::Headroom(..)
             | Request::WallClock(_),
     );
     // The last variant is local and has no encoding.

@@ -360,7 +360,7 @@ fn full_replica_compacts_without_further_commands() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     let intervals_until_snapshot = |node: &mut Node| {
         (1..1000).find(|_| {
-            call(node, Request::Headroom(0));
+            call(node, Request::Headroom(0, None));
             take_pending_snapshot(node).is_some()
         })
     };

@@ -22,6 +22,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{Format, parse_size},
     gateway::{self, MonitorFlags},
+    memory::MemoryFlag,
     monitor, security,
     service::Service,
     signals::Signals,
@@ -98,6 +99,8 @@ pub(crate) struct ReplicaFlags {
     #[arg(long, env = "SYNOD_SNAPSHOT_SIZE", default_value = "64MiB")]
     #[arg(value_name = "SIZE", value_parser = parse_size)]
     snapshot_size: u64,
+    #[command(flatten)]
+    memory: MemoryFlag,
     /// Set the size of a group's data beyond which writes are refused.
     #[arg(long, env = "SYNOD_QUOTA", default_value = "8GiB")]
     #[arg(value_name = "SIZE", value_parser = parse_size)]
@@ -371,13 +374,15 @@ impl ReplicaFlags {
         service: Service,
         groups: BTreeSet<Gid>,
     ) -> Result<(StartingNode<'_>, Builder), CliError> {
-        let (id, paxos_config) = (NodeId(self.id), self.paxos_config(service)?);
+        let memory = self.memory.limit()?;
+        let (id, paxos_config) = (NodeId(self.id), memory.fit(self.paxos_config(service)?));
         let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
         let role = Role { id, service, groups, quota_bytes: self.quota };
         let (node, storages) = self.node.open(role, listen).await?;
         let builder = Server::builder(id, self.peers.clone())
             .consensus(move |_, _| paxos_config.clone())
             .snapshot_bytes(self.snapshot_size)
+            .memory(memory)
             .network(security::network())
             .listen(listen.clone());
         Ok((node, storages.into_iter().fold(builder, Builder::storage)))

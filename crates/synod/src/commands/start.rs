@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use ::gateway::monitor::LocalNode;
+use ::gateway::{Limits, monitor::LocalNode};
 use clap::{Args, builder::FalseyValueParser};
 use cluster::{
     Client, Config, DEFAULT_ADDR, Node, NodeError,
@@ -20,6 +20,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{Format, parse_duration, parse_size},
     gateway::{self, GatewayFlags, local_addr},
+    memory::MemoryFlag,
     monitor, security,
     signals::Signals,
 };
@@ -60,6 +61,8 @@ pub(crate) struct StartFlags {
     /// failover.
     #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
     leader_lease: bool,
+    #[command(flatten)]
+    memory: MemoryFlag,
     /// Set the size of a group's data beyond which writes are refused.
     #[arg(long, env = "SYNOD_QUOTA", default_value = "8GiB")]
     #[arg(value_name = "SIZE", value_parser = parse_size)]
@@ -74,6 +77,7 @@ pub(crate) struct StartFlags {
 
 /// Runs a node until it fails, is removed, or receives a signal.
 pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliError> {
+    let memory = flags.memory.limit()?;
     let config = Config {
         listen: flags.listen.0.clone(),
         advertise: flags.advertise.clone().map(|addr| addr.0),
@@ -84,6 +88,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
         down_after: flags.down_after,
         leader_lease: flags.leader_lease,
         quota_bytes: flags.quota,
+        memory: Some(memory.clone()),
         snapshot_bytes: flags.snapshot_size,
         network: security::network(),
         ..Config::new(&flags.data)
@@ -92,7 +97,8 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     security::check_reachable(&config.listen, &others, "use --listen 0.0.0.0:PORT")?;
     security::check_listen(&config.listen)?;
     data_dir::check_creatable(&flags.data)?;
-    let ports = flags.gateway.bind(&config.listen)?;
+    let mut ports = flags.gateway.bind(&config.listen)?;
+    ports.limits = Limits::within(memory.bytes);
     let signals = Signals::install(None)?;
     let explain = |error| node_error(error, &flags.data);
     let remarks = ports.remarks.clone();

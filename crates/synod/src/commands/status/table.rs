@@ -1,12 +1,14 @@
-//! The text of `synod status`: the verdict, a table, and the reason for each missing reply.
+//! The text of `synod status`: the verdict, a table, each node's memory, and the reason for each missing
+//! reply.
 
 use std::{collections::BTreeMap, io};
 
+use bytesize::ByteSize;
 use cluster::{
     health::{GroupStatus, HealthLevel, IdleNode, MemberState},
     registry::GroupId,
 };
-use paxosrsm::{consensus::Status, message::NodeStatus};
+use paxosrsm::{consensus::Status, memory::MemoryUse, message::NodeStatus};
 use protocol::NodeId;
 
 use crate::{
@@ -58,9 +60,17 @@ pub(super) fn print(
     let heading = Vec::from_iter(shown.iter().flat_map(|names| names.split(' ')));
     rows.iter_mut().for_each(|cells| cells.resize(heading.len(), "-".to_owned()));
     output::print_table(format, &heading, &rows)?;
+    report.memory().into_iter().try_for_each(|it| output::print_line(describe_memory(it)))?;
     errors.iter().try_for_each(|((NodeId(id), addr), error)| {
         output::print_line(wrap("", &format!("no reply from node {id} at {addr}: {error}")))
     })
+}
+
+fn describe_memory((NodeId(id), memory): (NodeId, MemoryUse)) -> String {
+    let share = |used, limit| format!("{} of {}", ByteSize(used), ByteSize(limit));
+    let data = share(memory.data_bytes, memory.data_limit_bytes);
+    let resident = share(memory.resident_bytes, memory.limit_bytes);
+    format!("memory of node {id}: data {data}, resident {resident}")
 }
 
 #[derive(Default)]

@@ -1,0 +1,74 @@
+//! The share of a node's memory that its data may take.
+//!
+//! Two figures limit writes. The state machines' estimate of their *data* falls with each delete, and
+//! leaves room for the log, a snapshot and the requests in flight. The *resident* memory of the process
+//! includes all that the estimate misses, but falls only when the allocator returns whole pages.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+/// The memory for the program and its buffers, in bytes.
+const BASE_BYTES: u64 = 128 << 20;
+
+/// The memory that a process may use.
+#[derive(Clone)]
+pub struct MemoryLimit {
+    /// The limit in bytes, which should be at least [`MIN_BYTES`](Self::MIN_BYTES).
+    pub bytes: u64,
+    /// Returns the resident memory of the process in bytes. It is called ten times a second.
+    pub resident_bytes: Arc<dyn Fn() -> u64 + Send + Sync>,
+}
+
+impl MemoryLimit {
+    /// The smallest limit that a node can keep.
+    pub const MIN_BYTES: u64 = 2 * BASE_BYTES;
+
+    /// Measures a process whose state machines have `data_bytes`.
+    pub(crate) fn measure(&self, data_bytes: u64) -> MemoryUse {
+        MemoryUse {
+            resident_bytes: (self.resident_bytes)(),
+            limit_bytes: self.bytes,
+            data_bytes,
+            data_limit_bytes: self.bytes.saturating_sub(BASE_BYTES) / 3 * 2,
+        }
+    }
+
+    /// Returns `config` with queues that fit into this limit.
+    #[must_use]
+    pub fn fit(&self, mut config: paxos::Config) -> paxos::Config {
+        let bytes = usize::try_from(self.bytes).unwrap_or(usize::MAX);
+        config.max_backlog_bytes = config.max_backlog_bytes.min(bytes / 8);
+        config
+    }
+}
+
+/// A measurement of a node's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryUse {
+    /// The resident memory of the process. Writes are refused at 7/8 of `limit_bytes`.
+    pub resident_bytes: u64,
+    /// The [limit](MemoryLimit) of the process.
+    pub limit_bytes: u64,
+    /// The [estimates](crate::StateMachine::memory_bytes) of the server's state machines together.
+    pub data_bytes: u64,
+    /// The size of the data at which writes are refused: two thirds of the limit beyond 128 MiB.
+    pub data_limit_bytes: u64,
+}
+
+impl MemoryUse {
+    /// Returns the bytes that writes may still take.
+    pub(crate) fn headroom(self) -> u64 {
+        let for_data = match self.data_limit_bytes.saturating_sub(self.data_bytes) {
+            0 => 0,
+            // A small headroom slows writes down. Passing this limit slightly does less harm.
+            bytes => bytes.max(self.data_limit_bytes / 16),
+        };
+        for_data.min((self.limit_bytes / 8 * 7).saturating_sub(self.resident_bytes))
+    }
+
+    /// Returns whether the resident memory is near the point at which writes are refused.
+    pub(crate) fn is_short(self) -> bool {
+        self.resident_bytes > self.limit_bytes / 4 * 3
+    }
+}
