@@ -300,13 +300,16 @@ impl Clerk {
     ///
     /// - A response goes to [`on_done`](Self::on_done), and newer members are adopted.
     /// - A redirect to another known server is followed. After `Busy`, the clerk [backs off](Backoff).
-    /// - After any other redirect or members, no connection or an unknown outcome, it
+    /// - A server that reports the first unknown outcome of a command is asked again at once. It has
+    ///   usually seen the leader change, and the next server may be the one that has failed.
+    /// - After any other redirect, members or unknown outcome, or without a connection, the clerk
     ///   [tries the next server](Self::try_next_server). Any other [`paxos::RequestError`]
     ///   [ends the request](Self::fail).
     ///
     /// An unknown outcome of a command sets `may_have_applied` until the request ends. That of a
     /// query or a registration does not.
     fn next_step(&mut self, result: AttemptResult) -> NextStep {
+        let is_command = !self.is_registering() && self.kind != RequestKind::Query;
         match result {
             AttemptResult::Done(bytes, _) => self.on_done(bytes),
             AttemptResult::Error(RequestError::NotLeader(leader)) => {
@@ -324,8 +327,14 @@ impl Clerk {
                 let delay = self.backoff.after_refusal(&mut self.rng);
                 NextStep::Retry(self.attempt(delay))
             }
+            AttemptResult::Error(RequestError::OutcomeUnknown)
+                if is_command && !self.may_have_applied =>
+            {
+                self.may_have_applied = true;
+                NextStep::Retry(self.attempt(Duration::ZERO))
+            }
             AttemptResult::Error(RequestError::OutcomeUnknown) | AttemptResult::NoReply => {
-                self.may_have_applied |= !self.is_registering() && self.kind != RequestKind::Query;
+                self.may_have_applied |= is_command;
                 self.try_next_server()
             }
             AttemptResult::Unreachable => self.try_next_server(),

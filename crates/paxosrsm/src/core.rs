@@ -85,6 +85,8 @@ pub struct ReplicaCore<C, S: ?Sized> {
     /// Requests forwarded to the leader that have no reply yet.
     forwarded: BTreeMap<CallId, Forwarded>,
     forwarded_bytes: usize,
+    /// The time at which to stop waiting for the replies of former leaders.
+    forwards_due: Option<Time>,
     read_queue: ReadQueue,
     space: space::SpaceState,
     clock: GroupClock,
@@ -93,7 +95,7 @@ pub struct ReplicaCore<C, S: ?Sized> {
     has_missed_command: bool,
     /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
-    /// The latest leader, and how many there have been. Only the status uses them.
+    /// The latest leader, and how many there have been.
     leaders_seen: (Option<NodeId>, u64),
     /// The time at which to run the requests that `defer_scheduled` has postponed.
     scheduled_due: Option<Time>,
@@ -297,6 +299,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             comparison: Comparison::new(applied_hash),
             forwarded: BTreeMap::new(),
             forwarded_bytes: 0,
+            forwards_due: None,
             read_queue: ReadQueue::default(),
             space: space::SpaceState::default(),
             clock: GroupClock::default(),
@@ -447,9 +450,9 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
             Input::Reply(peer_reply) => self.on_reply(now, peer_reply, fx),
             Input::CallFailed { to, call } => {
-                if let Some(Forwarded { responder, is_command, .. }) = self.take_forwarded(call) {
+                if let Some(Forwarded { responder, query, .. }) = self.take_forwarded(call) {
                     // The leader may have applied a command. A query is always safe to retry.
-                    let error = if is_command {
+                    let error = if query.is_none() {
                         RequestError::OutcomeUnknown
                     } else {
                         RequestError::NotLeader(None)
@@ -466,6 +469,9 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
             Input::Wake => {
                 self.snapshots.paused_until.take_if(|until| *until <= now);
                 self.compact_if_due(now, fx);
+                if self.forwards_due.take_if(|due| *due <= now).is_some() {
+                    self.abandon_old_forwards(now, fx);
+                }
                 // Release requests first, so that they join the batch that this wake-up proposes.
                 self.run_scheduled(now, fx);
                 self.step_consensus(now, Input::Wake, fx);
@@ -482,6 +488,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
             self.read_queue.due,
             self.application.deadline(),
             self.scheduled_due,
+            self.forwards_due,
             self.snapshots.deadline(),
         ];
         deadlines.into_iter().flatten().min().filter(|_| !self.has_missed_command)

@@ -127,6 +127,7 @@ impl Clerk {
         result: AttemptResult,
     ) -> Step<R::Reply> {
         use AttemptResult::{Done, Error, Members, NoReply, Unreachable};
+        let is_unapplied_command = pending.request.is_command() && !pending.may_have_applied;
         if let NoReply | Error(RequestError::OutcomeUnknown) = result {
             pending.may_have_applied |= pending.request.is_command();
         }
@@ -138,6 +139,8 @@ impl Clerk {
             }
             NoReply | Unreachable => router.on_unreachable(search),
             Members(members) => router.on_members(search, &members),
+            // This replica has usually seen the leader change. The next may be the one that has failed.
+            Error(RequestError::OutcomeUnknown) if is_unapplied_command => router.retry(search),
             Error(RequestError::OutcomeUnknown) => router.try_other_replica(search, None),
             Error(RequestError::NotLeader(leader)) => router.try_other_replica(search, leader),
             Error(RequestError::Busy) => {

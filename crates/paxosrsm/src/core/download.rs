@@ -190,7 +190,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx.output_immediately(Output::SnapshotInstalled(upto));
         // A leader's scheduler must be running before `install` releases entries and reads.
         self.application.tick(now);
-        self.check_leadership(fx);
+        self.check_leadership(now, fx);
         self.with_consensus(now, fx, |core, fx| core.install(upto, fx));
     }
 }

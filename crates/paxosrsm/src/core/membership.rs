@@ -24,7 +24,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         match self.consensus.leader().filter(|leader| *leader != self.config.me && can_forward) {
             Some(leader) => {
                 let call = fx.send(leader, Request::ChangeMembership { expected, change });
-                self.forwarded.insert(call, Forwarded { responder, is_command: true, bytes: 0 });
+                self.forwarded
+                    .insert(call, Forwarded { responder, to: leader, query: None, bytes: 0 });
             }
             None => {
                 let mut unsupported = None;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use protocol::{Effects, Time};
 
-use super::{Application, ReplicaCore};
+use super::{Application, ReplicaCore, forwarding::OLD_LEADER_GRACE};
 use crate::{
     consensus::{Consensus, RequestError},
     message::{ClientReply, Output},
@@ -21,11 +21,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
-    pub(super) fn check_leadership(&mut self, fx: &mut Effects<Self>) {
+    pub(super) fn check_leadership(&mut self, now: Time, fx: &mut Effects<Self>) {
         if let Some(leader) = self.consensus.leader()
             && self.leaders_seen.0.replace(leader) != Some(leader)
         {
             self.leaders_seen.1 += 1;
+            self.forwards_due = (!self.forwarded.is_empty()).then(|| now.plus(OLD_LEADER_GRACE));
         }
         if self.is_leader() == self.was_leader {
             return;
@@ -42,7 +43,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Runs all requests that the scheduler has released, and outputs its notifications.
     pub(super) fn run_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
-        self.check_leadership(fx);
+        self.check_leadership(now, fx);
         self.scheduled_due = None;
         while let Some(scheduled) = self.application.next_scheduled() {
             match scheduled {
@@ -67,7 +68,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// A wake-up must leave the deadline in the future. Proposing these requests now would start a
     /// new batch, which is due immediately.
     pub(super) fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
-        self.check_leadership(fx);
+        self.check_leadership(now, fx);
         if self.scheduled_due.is_none() && self.application.has_scheduled() {
             self.scheduled_due = Some(now.plus(NEXT_STEP_DELAY));
         }
