@@ -56,3 +56,22 @@ pub fn testbed(topology: testbed::Topology, dir: &std::path::Path) -> Result<tes
     testbed.nodes = testbed.nodes.with_program(&flag::<std::path::PathBuf>("--synod")?);
     Ok(testbed)
 }
+
+/// Starts a `redis-server` that takes no snapshots. [Kill](servers::Servers::kill) it afterwards: it has
+/// no handler for SIGQUIT, which a shell's background job ignores.
+#[cfg(feature = "stack")]
+pub async fn start_redis(
+    dir: &std::path::Path,
+    options: &[&str],
+) -> Result<(servers::Servers, std::net::SocketAddr)> {
+    let addr = std::net::SocketAddr::from(([127, 0, 0, 1], servers::free_ports(1)?[0]));
+    let mut command = std::process::Command::new("redis-server");
+    command.args(["--bind", "127.0.0.1", "--port", &addr.port().to_string(), "--save", ""]);
+    let mut server = servers::Servers::default();
+    server
+        .start(command.args(options).current_dir(dir), &dir.join("redis.log"))
+        .context("cannot run redis-server: install it (Debian: redis-server)")?;
+    let connect = async || std::net::TcpStream::connect(addr).ok();
+    testbed::cluster::wait_for("redis-server", connect).await?;
+    Ok((server, addr))
+}

@@ -25,6 +25,11 @@ impl Servers {
         Ok(())
     }
 
+    /// Returns the process id of the `index`th of the remaining servers.
+    pub fn pid(&self, index: usize) -> u32 {
+        self.0[index].id()
+    }
+
     /// Ends the `index`th of the remaining servers with SIGKILL, and waits until it is gone.
     pub fn kill(&mut self, index: usize) -> Result<()> {
         self.0[index].kill()?;

@@ -30,7 +30,6 @@ const EMBED: Option<(&str, &str)> = Some(("embed", "embed"));
 const RATE: &[&str] = &["per_second"];
 const RATE_AND_LATENCY: &[&str] = &["per_second", "p50_ms", "p99_ms"];
 const WITH_CPU: &[&str] = &["per_second", "p50_ms", "p99_ms", "server_cpu_us_per_op"];
-const WAITS: &[&str] = &["events", "p50_ms", "max_ms"];
 
 pub(super) const TOPICS: &[Topic] = &[
     Topic {
@@ -180,25 +179,37 @@ pub(super) const TOPICS: &[Topic] = &[
         name: "failover",
         program: FAULTS,
         sides: &[("sharded", "--store shard"), ("kvpaxos", "--store kv")],
-        grids: &["--event failover --keys 0 --duration 5s --rounds 5"],
-        columns: WAITS,
+        grids: &[
+            "--event kill --keys 0 --size 256B --duration 5s --rounds 5",
+            "--event pause --keys 0 --size 256B --duration 15s --rounds 5",
+        ],
+        columns: &["events", "p50_ms", "p90_ms", "max_ms"],
         ratios: &[],
     },
     Topic {
         name: "transfers",
         program: FAULTS,
         sides: &[("during", "--side during"), ("without", "--side without")],
-        grids: &["--event move,rebuild --keys 100000 --clients 64 \
+        grids: &["--event move,rebuild --keys 100000 --size 256B --clients 64 \
                   --warmup 0.5s --duration 5s --rounds 3"],
         columns: &["events", "per_second", "p50_ms", "p99_ms"],
         ratios: RATE,
     },
     Topic {
-        name: "restart",
+        name: "growth",
         program: FAULTS,
-        sides: &[("synod", "--event restart")],
-        grids: &["--keys 10000,500000 --duration 5s --rounds 3"],
-        columns: WAITS,
+        sides: &[("synod", "--event growth")],
+        grids: &["--keys 100000,1000000,10000000 --size 100B --clients 16 \
+                  --warmup 3s --duration 10s --rounds 3"],
+        columns: &[
+            "memory_mib",
+            "redis_mib",
+            "memory_over_redis",
+            "disk_mib",
+            "slowest_put_ms",
+            "restart_s",
+            "rebuild_s",
+        ],
         ratios: &[],
     },
     Topic {

@@ -1,19 +1,11 @@
 //! `redis-benchmark` against the Redis ports of three nodes, or against one `redis-server`.
 
-use std::{
-    net::{SocketAddr, TcpStream},
-    path::Path,
-    process::Command,
-    thread,
-};
+use std::{net::SocketAddr, path::Path, process::Command, thread};
 
 use anyhow::{Context, Result, bail, ensure};
-use peers::{
-    flag,
-    servers::{self, Servers},
-};
+use peers::{flag, servers};
 use serde_json::{Value, json};
-use testbed::{Testbed, cluster::wait_for};
+use testbed::Testbed;
 
 /// A rate limit with a fixed window.
 const SCRIPT: &str = "local n = redis.call('incr', KEYS[1]) \
@@ -33,19 +25,13 @@ pub(crate) fn measure_port(testbed: &Testbed) -> Result<Value> {
 }
 
 pub(crate) async fn measure_server(dir: &Path) -> Result<Value> {
-    let version = servers::version(Command::new("redis-server"))
-        .context("redis-server is not on the PATH: install it (Debian: redis-server)")?;
-    let addr = SocketAddr::from(([127, 0, 0, 1], servers::free_ports(1)?[0]));
-    let (mut command, mut servers) = (Command::new("redis-server"), Servers::default());
-    command.args(["--bind", "127.0.0.1", "--port", &addr.port().to_string(), "--save", ""]);
-    command.args(["--appendonly", "yes", "--appendfsync", "always"]);
     // A rewrite's child process would outlive the server.
-    command.args(["--auto-aof-rewrite-percentage", "0"]);
-    servers.start(command.current_dir(dir), &dir.join("redis.log"))?;
-    wait_for("redis-server", async || TcpStream::connect(addr).ok()).await?;
+    let options =
+        ["--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"];
+    let (mut server, addr) = peers::start_redis(dir, &options).await?;
     let report = measure(&[addr; servers::NODES]);
-    // Redis has no handler for SIGQUIT, which a shell's background job ignores.
-    servers.kill(0)?;
+    server.kill(0)?;
+    let version = servers::version(Command::new("redis-server")).unwrap_or_default();
     let mut report = report?;
     report["version"] = format!("Redis {}", version.trim_start_matches("v=")).into();
     Ok(report)

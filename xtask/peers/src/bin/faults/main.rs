@@ -1,10 +1,13 @@
-//! What a failover, a restart, a shard move or the rebuild of a replica costs the clients.
+//! What a failover, a shard move, the rebuild of a replica or much data costs the clients.
 //!
 //! A measurement starts a cluster, writes `--keys` keys, and repeats one event for `--duration`.
+
+mod growth;
 
 use std::{
     cell::Cell,
     rc::Rc,
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
@@ -12,6 +15,7 @@ use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use peers::{duration, flag};
 use protocol::{Gid, Rng};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use shardmaster::{Change, ShardId};
 use synod::Client;
@@ -21,7 +25,8 @@ use tokio::task::JoinSet;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
+static VALUE: LazyLock<Bytes> =
+    LazyLock::new(|| vec![b'v'; peers::size().expect("`main` has checked it")].into());
 /// The number of clients that fill the store, and of keys that each writes at once.
 const FILLERS: usize = 16;
 const FILL_BATCH_KEYS: usize = 1000;
@@ -34,24 +39,26 @@ const MOVING_SHARD: ShardId = ShardId(0);
 fn main() -> Result<()> {
     peers::run(async |dir| {
         let event: String = flag("--event")?;
+        peers::size()?;
         let topology = match &event[..] {
-            "failover" if flag::<String>("--store")? == "kv" => Topology::Kv,
-            "failover" | "restart" | "rebuild" => Topology::Start(REPLICAS),
+            "kill" | "pause" if flag::<String>("--store")? == "kv" => Topology::Kv,
+            "kill" | "pause" | "growth" | "rebuild" => Topology::Start(REPLICAS),
             "move" => Topology::Sharded(vec![vec![1], vec![2]]),
-            _ => bail!("--event takes failover, restart, move or rebuild"),
+            _ => bail!("--event takes kill, pause, growth, move or rebuild"),
         };
         let mut testbed = peers::testbed(topology, dir)?;
         cluster::start(&mut testbed.nodes, 2, Some(SHARDS)).await?;
         testbed.reconnect();
-        let key = |number| Bytes::from(format!("key-{number:08}"));
+        let key = |number| Bytes::from(format!("key-{number:012}"));
         let keys = Vec::from_iter((0..flag::<u64>("--keys")?).map(key));
         fill(&testbed, &keys).await?;
         match &event[..] {
-            "failover" => {
+            "kill" | "pause" => {
                 let mut client = client(&testbed, 0);
-                measure_waits(async || fail_over(&mut testbed, &mut client).await).await
+                measure_waits(async || fail_over(&mut testbed, &mut client, event == "pause").await)
+                    .await
             }
-            "restart" => measure_waits(async || restart(&mut testbed).await).await,
+            "growth" => growth::run(&mut testbed, keys, dir).await,
             _ => measure_other_clients(&mut testbed, keys, event == "move").await,
         }
     })
@@ -64,7 +71,7 @@ fn client(testbed: &Testbed, seed: u64) -> Client {
 async fn fill(testbed: &Testbed, keys: &[Bytes]) -> Result<()> {
     let mut fillers = JoinSet::new();
     for (share, seed) in keys.chunks(keys.len() / FILLERS + 1).zip(0..) {
-        let puts = Vec::from_iter(share.iter().map(|key| (key.clone(), VALUE, None)));
+        let puts = Vec::from_iter(share.iter().map(|key| (key.clone(), VALUE.clone(), None)));
         let mut client = client(testbed, seed);
         fillers.spawn_local(async move {
             for batch in puts.chunks(FILL_BATCH_KEYS) {
@@ -88,18 +95,31 @@ async fn measure_waits(mut event: impl AsyncFnMut() -> Result<Duration>) -> Resu
     Ok(report)
 }
 
-/// Kills the leader under a client that writes, and returns the time until its next put is done.
-async fn fail_over(testbed: &mut Testbed, client: &mut Client) -> Result<Duration> {
+/// Kills or pauses the leader under a client that writes, and returns the time until its next put is done.
+async fn fail_over(
+    testbed: &mut Testbed,
+    client: &mut Client,
+    is_silent: bool,
+) -> Result<Duration> {
     let started = Instant::now();
     while started.elapsed() < TIME_BETWEEN_KILLS {
-        client.put("probe".into(), VALUE).await?;
+        client.put("probe".into(), VALUE.clone()).await?;
     }
     let leader = testbed.wait_for_leader(Gid(1), None).await?;
-    let killed_at = Instant::now();
-    testbed.nodes.kill(leader)?;
-    client.put("probe".into(), VALUE).await?;
-    let wait = killed_at.elapsed();
-    testbed.nodes.start(leader)?;
+    let pid = testbed.nodes.pid(leader).and_then(|pid| Pid::from_raw(pid as i32));
+    let (pid, failed_at) = (pid.context("the leader has ended")?, Instant::now());
+    if is_silent {
+        kill_process(pid, Signal::STOP)?
+    } else {
+        testbed.nodes.kill(leader)?
+    }
+    client.put("probe".into(), VALUE.clone()).await?;
+    let wait = failed_at.elapsed();
+    if is_silent {
+        kill_process(pid, Signal::CONT)?
+    } else {
+        testbed.nodes.start(leader)?
+    }
     cluster::check_replicas_equal(&testbed.connections).await?;
     Ok(wait)
 }
@@ -111,8 +131,34 @@ async fn restart(testbed: &mut Testbed) -> Result<Duration> {
     testbed.nodes.start_all()?;
     cluster::wait_until_up(&mut testbed.nodes).await?;
     testbed.reconnect();
-    client(testbed, 0).put("probe".into(), VALUE).await?;
+    client(testbed, 0).put("probe".into(), VALUE.clone()).await?;
     Ok(started.elapsed())
+}
+
+/// Empties the disk of a follower, and waits until its successor votes.
+async fn rebuild(testbed: &mut Testbed) -> Result<()> {
+    let leader = testbed.wait_for_leader(Gid(1), None).await?;
+    let follower = testbed.nodes.running().into_iter().find(|node| *node != leader);
+    let follower = follower.context("the group has no follower")?;
+    testbed.nodes.kill(follower)?;
+    testbed.wipe_and_restart(follower).await?;
+    Ok(())
+}
+
+/// Returns `--clients` clients that overwrite random `keys`.
+fn writers(
+    testbed: &Testbed,
+    keys: Vec<Bytes>,
+) -> Result<Vec<impl AsyncFnMut() -> Result<&'static str, testbed::Error> + use<>>> {
+    let keys = Rc::new(keys);
+    let clients = (1..=flag("--clients")?).map(|seed| {
+        let (mut client, mut rng, keys) = (client(testbed, seed), Rng::new(seed), Rc::clone(&keys));
+        async move || {
+            let key = keys[rng.below(keys.len() as u64) as usize].clone();
+            Ok(client.put(key, VALUE.clone()).await.map(|_| "put")?)
+        }
+    });
+    Ok(clients.collect())
 }
 
 /// Measures puts on the keys that do not move. With `--side during`, one event follows the other.
@@ -124,16 +170,8 @@ async fn measure_other_clients(
     let Connections::Shard(store) = testbed.connections.clone() else { bail!("not sharded") };
     let map = cluster::shard_map(store.shardkv()).await?;
     keys.retain(|key| !is_move || map.shard_of(key) != MOVING_SHARD);
-    let keys = Rc::new(keys);
-    let clients = (1..=flag("--clients")?).map(|seed| {
-        let (mut client, mut rng, keys) = (client(testbed, seed), Rng::new(seed), Rc::clone(&keys));
-        async move || {
-            let key = keys[rng.below(keys.len() as u64) as usize].clone();
-            Ok(client.put(key, VALUE).await.map(|_| "put")?)
-        }
-    });
     let times = (duration("--warmup")?, duration("--duration")?);
-    let measuring = measure(clients.collect(), times, &[]);
+    let measuring = measure(writers(testbed, keys)?, times, &[]);
     let (has_events, events) = (flag::<String>("--side")? == "during", Cell::new(0));
     let repeat = async {
         loop {
@@ -142,11 +180,7 @@ async fn measure_other_clients(
                 let other = if owner == Gid(1) { Gid(2) } else { Gid(1) };
                 cluster::reconfigure(store.shardkv(), Change::Move(MOVING_SHARD, other)).await?;
             } else {
-                let leader = testbed.wait_for_leader(Gid(1), None).await?;
-                let follower = testbed.nodes.running().into_iter().find(|node| *node != leader);
-                let follower = follower.context("the group has no follower")?;
-                testbed.nodes.kill(follower)?;
-                testbed.wipe_and_restart(follower).await?;
+                rebuild(testbed).await?;
             }
             events.set(events.get() + 1);
         }
