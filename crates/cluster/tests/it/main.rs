@@ -17,8 +17,9 @@ mod clients;
 mod clocks;
 mod nodes;
 mod partitions;
-mod quota;
 mod recovery;
+mod silent_leader;
+mod space;
 
 // A node on a real disk and port
 mod embedded;

@@ -33,6 +33,7 @@ pub struct Model {
     /// The size of each group's data, and the free space of each disk.
     pub group_bytes: u64,
     pub available_bytes: u64,
+    pub memory: Option<paxosrsm::memory::MemoryUse>,
     pub contacts: Contacts,
     pub now: Time,
     last_disk: u64,
@@ -59,6 +60,7 @@ impl Model {
             registry,
             contacts: Contacts::new(DOWN_AFTER),
             available_bytes: u64::MAX,
+            memory: None,
             ..Self::default()
         };
         (1..zones.len()).for_each(|index| _ = model.join(&zone(index)));
@@ -157,6 +159,7 @@ impl Model {
                     membership,
                     bytes,
                     available_bytes: self.available_bytes,
+                    memory: self.memory,
                 },
             )
         };

@@ -5,6 +5,7 @@ use cluster::{
     planner::{FORM_AFTER, RemovalRefusal, Severity, findings},
     registry::{Change, FIRST_SET, GroupId},
 };
+use paxosrsm::memory::MemoryUse;
 use protocol::{Gid, NodeId};
 
 use crate::model::{DOWN_AFTER, Model, QUOTA_BYTES, ROUND, entry};
@@ -346,6 +347,13 @@ fn drain_that_would_not_fit_is_refused() {
         let mut model = Model::settled(3, "------");
         (model.group_bytes, model.available_bytes) = (QUOTA_BYTES * percent / 100, available_bytes);
         assert_eq!(model.remove(NodeId(6)), expected, "{percent} % with {available_bytes} free");
+    }
+    for (data_bytes, expected) in [(400, Ok(())), (600, refusal)] {
+        let mut model = Model::settled(3, "------");
+        let (resident_bytes, limit_bytes, data_limit_bytes) = (0, 2000, 1000);
+        model.memory =
+            Some(MemoryUse { resident_bytes, limit_bytes, data_bytes, data_limit_bytes });
+        assert_eq!(model.remove(NodeId(6)), expected, "{data_bytes} bytes in memory");
     }
 }
 

@@ -133,6 +133,15 @@ fn unanswered_command_keeps_seq_at_next_server() {
 }
 
 #[test]
+fn server_that_reports_an_unknown_outcome_is_asked_once_more() {
+    let (mut clerk, first) = registered_clerk();
+    let unknown = AttemptResult::Error(RequestError::OutcomeUnknown);
+    let [second, third] = [(); 2].map(|()| expect_retry(clerk.on_result(unknown.clone())));
+    assert_choice(second.to == first.to, "the first retry goes to the server that has answered");
+    assert_ne!(third.to, second.to);
+}
+
+#[test]
 fn backoff_grows_up_to_limit() {
     let busy = AttemptResult::Error(RequestError::Busy);
     for (result, attempts) in [(busy, 7), (AttemptResult::Unreachable, 40)] {

@@ -56,7 +56,7 @@ impl Nodes {
 
     fn start(&mut self, machine: u16) {
         let (addr, join) = (self.addr(machine), [1, 2, 3].map(|it| self.addr(it)).join(","));
-        let flags = format!("--data {machine} --quota 1GiB --redis off");
+        let flags = format!("--data {machine} --quota 1GiB --memory 512MiB --redis off");
         self.spawn(machine, &format!("start --listen {addr} --join {join} {flags}"));
     }
 
@@ -216,6 +216,9 @@ fn metrics_follow_writes_and_a_failover() {
     wait_until("no write waits", || nodes.total("synod_server_proposals_pending") == 0.0);
     wait_until("all voters are up", || nodes.total("synod_server_voters_up") == 3.0);
     assert_eq!(nodes.metric(1, "synod_quota_bytes"), Some(f64::from(1 << 30)));
+    assert_eq!(nodes.metric(1, "synod_memory_limit_bytes"), Some(f64::from(512 << 20)));
+    assert_eq!(nodes.metric(1, "synod_memory_data_limit_bytes"), Some(f64::from(256 << 20)));
+    wait_until("the keys take memory", || nodes.metric(1, "synod_memory_data_bytes") > Some(0.0));
     assert_eq!(nodes.metric(1, "synod_shards{group=\"1\",phase=\"serving\"}"), Some(256.0));
 
     let (leader, changes) =

@@ -1,0 +1,111 @@
+//! The quota and the memory limit. What counts toward them besides the keys gives way to the keys.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use cluster::{Client, Config, KeyRange, Node};
+use paxosrsm::memory::MemoryLimit;
+use tokio::time::sleep;
+use txn2pc::Op;
+
+use crate::simulation::Simulation;
+
+const QUOTA_BYTES: usize = 200_000;
+/// A limit that leaves as much for the data as the quota does.
+const MEMORY_BYTES: u64 = (128 << 20) + 300_000;
+const VALUE: &[u8] = &[7; QUOTA_BYTES / 20];
+
+async fn start() -> (Simulation, Client) {
+    start_with(|_, config| config.quota_bytes = QUOTA_BYTES as u64).await
+}
+
+async fn start_with(adjust: impl Fn(u16, &mut Config)) -> (Simulation, Client) {
+    let mut simulation = Simulation::new(0).await;
+    for machine in 1..=3 {
+        let mut config = simulation.config(machine);
+        adjust(machine, &mut config);
+        simulation.nodes.insert(machine, Node::start(config).await.unwrap());
+    }
+    simulation.wait_for_layout(3, 1).await;
+    let client = simulation.client().await;
+    (simulation, client)
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_history_does_not_fill_the_quota() {
+    let (_simulation, client) = start().await;
+    let mut watch = client.watch(KeyRange::prefix("k"), None).await.unwrap();
+    for _ in 0..60 {
+        let version = client.put("k", VALUE).await.expect("the store has one key");
+        assert_eq!(watch.next().await.unwrap().version, version, "a current watch goes on");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn values_kept_for_retries_do_not_fill_the_quota() {
+    let (_simulation, client) = start().await;
+    for number in 0..60 {
+        let key = bytes::Bytes::from(number.to_string());
+        client.put(key.clone(), VALUE).await.expect("the store has no keys");
+        let ops = vec![Op::Get, Op::Delete];
+        client.transactions().update(key, Vec::new(), ops).await.unwrap().unwrap();
+    }
+}
+
+/// Starts nodes of which only that on machine `small` has a memory limit. Its resident memory is the
+/// returned number.
+async fn start_with_memory(small: u16) -> (Simulation, Client, Arc<AtomicU64>) {
+    let resident = Arc::new(AtomicU64::new(0));
+    let gauge = Arc::clone(&resident);
+    let limit =
+        MemoryLimit { bytes: MEMORY_BYTES, resident_bytes: Arc::new(move || gauge.load(Relaxed)) };
+    let (simulation, client) =
+        start_with(|machine, it| it.memory = (machine == small).then(|| limit.clone())).await;
+    (simulation, client, resident)
+}
+
+async fn assert_full(simulation: &Simulation, client: &Client, machine: u16) {
+    let alarm = format!("node {} is out of space", simulation.id(machine).await.0);
+    sleep(Duration::from_secs(2)).await;
+    let (error, status) = (client.put("k", "v").await.unwrap_err(), simulation.status().await);
+    assert!(error.to_string().contains(&alarm), "{error}");
+    assert!(status.starts_with("alarm") && status.contains(&alarm), "{status}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_with_the_least_memory_limits_the_data_until_keys_are_deleted() {
+    for small in 1..=3 {
+        let (simulation, client, _) = start_with_memory(small).await;
+        let mut count = 0;
+        while count < 40 && client.put(count.to_string(), VALUE).await.is_ok() {
+            count += 1;
+        }
+        assert!((18..=22).contains(&count), "the store was full after {count} values");
+        assert_full(&simulation, &client, small).await;
+        for key in 0..5 {
+            assert!(client.delete(key.to_string()).await.unwrap());
+        }
+        sleep(Duration::from_millis(300)).await;
+        let _watch = client.watch(KeyRange::prefix("k"), None).await.unwrap();
+        for _ in 0..40 {
+            client.put("k", VALUE).await.expect("neither overwrites nor their history add up");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn resident_memory_stops_writes_and_locks_whatever_takes_it() {
+    let (simulation, client, resident) = start_with_memory(2).await;
+    resident.store(MEMORY_BYTES / 10 * 9, Relaxed);
+    assert_full(&simulation, &client, 2).await;
+    assert!(client.lock_session(Duration::from_secs(10)).await.is_err());
+    resident.store(MEMORY_BYTES / 10 * 8, Relaxed);
+    sleep(Duration::from_secs(1)).await;
+    client.put("k", "v").await.unwrap();
+    client.lock_session(Duration::from_secs(10)).await.unwrap();
+}
