@@ -78,6 +78,12 @@ pub enum Verdict {
 pub struct OpenRequests(pub(crate) BTreeSet<RequestId>);
 
 impl OpenRequests {
+    /// Returns whether this client has opened `id`, and has not closed it.
+    #[must_use]
+    pub fn contains(&self, id: RequestId) -> bool {
+        self.0.contains(&id)
+    }
+
     /// Returns the lowest open sequence number under the client id of `id`, and at most its own.
     #[must_use]
     pub fn first_incomplete(&self, id: RequestId) -> SeqNum {

@@ -67,6 +67,8 @@ pub enum Command {
     Fence {
         /// The transaction.
         id: TxnId,
+        /// As in [`Command::Prepare`] if the transaction's own client sends this, and otherwise 0.
+        first_incomplete: SeqNum,
         /// The shard to fence.
         shard: ShardId,
         /// All shards of the transaction, sorted.

@@ -70,10 +70,15 @@ impl Request for ShardRequest {
     fn next_attempt(&mut self, open: &OpenRequests) -> Option<Bytes> {
         match self {
             Self::Command(_, command) | Self::OneKey(_, command) => {
-                if let Command::Exec { id, first_incomplete, .. }
-                | Command::Prepare { id, first_incomplete, .. } = command
-                {
-                    *first_incomplete = open.first_incomplete(*id);
+                match command {
+                    // Only its client knows which earlier requests are finished.
+                    Command::Fence { id, .. } if !open.contains(*id) => {}
+                    Command::Exec { id, first_incomplete, .. }
+                    | Command::Prepare { id, first_incomplete, .. }
+                    | Command::Fence { id, first_incomplete, .. } => {
+                        *first_incomplete = open.first_incomplete(*id)
+                    }
+                    _ => {}
                 }
                 command.is_within_limits().then(|| command.to_bytes())
             }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
-const SNAPSHOT_VERSION: u8 = 0x10;
+const SNAPSHOT_VERSION: u8 = 0x11;
 
 impl Participant {
     /// Applies a plain write, unless a prepared transaction has read or written its key.
@@ -57,7 +57,9 @@ impl StateMachine for Participant {
                 self.prepare(id, first_incomplete, &body, &participants, start.timestamp, now)
             }
             Command::Decide { decisions, .. } => self.decide(decisions),
-            Command::Fence { id, shard, participants } => self.fence(id, shard, &participants),
+            Command::Fence { id, first_incomplete, shard, participants } => {
+                self.fence(id, first_incomplete, shard, &participants)
+            }
             Command::Forget(txns) => self.forget(txns),
             Command::Shrink(max_bytes) => {
                 self.shrink(read_bytes, max_bytes, |shard, cap| {

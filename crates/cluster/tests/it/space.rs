@@ -10,7 +10,8 @@ use std::{
 
 use cluster::{Client, Config, KeyRange, Node};
 use paxosrsm::memory::MemoryLimit;
-use tokio::time::sleep;
+use protocol::Gid;
+use tokio::time::{Instant, sleep};
 use txn2pc::Op;
 
 use crate::simulation::Simulation;
@@ -108,4 +109,43 @@ async fn resident_memory_stops_writes_and_locks_whatever_takes_it() {
     sleep(Duration::from_secs(1)).await;
     client.put("k", "v").await.unwrap();
     client.lock_session(Duration::from_secs(10)).await.unwrap();
+}
+
+/// Each refusal once left a record of its abort, until the client's session was full.
+#[tokio::test(start_paused = true)]
+async fn refused_transactions_leave_neither_records_nor_locks() {
+    let (mut simulation, _, resident) = start_with_memory(1).await;
+    for machine in 4..=6 {
+        simulation.start(machine).await;
+    }
+    simulation.wait_for_layout(6, 2).await;
+    let client = simulation.client().await;
+    let store = client.store().shardkv();
+    let map = store.latest_map().await.unwrap();
+    let [full, other] = [Gid(1), Gid(2)].map(|gid| {
+        let mut keys = (0..100).map(|number| number.to_string());
+        keys.find(|key| map.owner(map.shard_of(key.as_bytes())) == gid).unwrap()
+    });
+    resident.store(MEMORY_BYTES, Relaxed);
+    sleep(Duration::from_secs(2)).await;
+    let assert_refused = async |keys: &[&String]| {
+        let write = async |txn: txn2pc::Txn| {
+            txn.get_for_update(full.clone()).await?;
+            keys.iter().for_each(|key| txn.put((*key).clone(), "v"));
+            Ok(())
+        };
+        let error = client.transaction(write).await.unwrap_err().to_string();
+        assert!(error.contains("out of space"), "{error}");
+    };
+    let (group, node) = (store.connections().group(Gid(1), &map), simulation.id(1).await);
+    let commands = async || group.status(node).await.unwrap().replica.commands;
+    let (before, started) = (commands().await, Instant::now());
+    for _ in 0..10 {
+        assert_refused(&[&full]).await;
+    }
+    assert!(started.elapsed() < Duration::from_millis(500), "a lock has outlived its transaction");
+    assert!(commands().await < before + 5, "a refusal within one group needs no command");
+    for _ in 0..2 * shardkv::MAX_RECORDS + 10 {
+        assert_refused(&[&full, &other]).await;
+    }
 }

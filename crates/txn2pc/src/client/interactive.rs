@@ -357,7 +357,7 @@ impl OpenTxn {
             let mut client = inner.client.clone();
             client.has_locks = !locked_shards.is_empty();
             let result = client.attempt(body, inner.start(), deadline, id).await;
-            if result == Err(Error::TooLarge) {
+            if let Err(Error::TooLarge | Error::Store(shardkv::Error::NoSpace(_))) = result {
                 // The decision normally releases the locks, but it may not have been sent.
                 inner.release_locks(id, locked_shards);
             }

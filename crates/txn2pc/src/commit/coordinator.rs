@@ -251,6 +251,8 @@ impl Coordinator {
             RequestResult::Reply(ShardReply::Response(Response::ClientExpired)) => {
                 Outcome::ClientExpired
             }
+            // No attempt was applied, and fences would only take more space.
+            RequestResult::NoSpace(node) => Outcome::Aborted(AbortReason::NoSpace(node)),
             // A migration split the shards. If the `Exec` was applied first, the votes will report
             // that.
             RequestResult::Reply(ShardReply::Split) => {

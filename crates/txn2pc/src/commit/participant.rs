@@ -110,14 +110,19 @@ impl Participant {
     pub(crate) fn fence(
         &mut self,
         id: TxnId,
+        first_incomplete: SeqNum,
         shard: ShardId,
         participants: &[ShardId],
     ) -> Response {
         let is_expired = self.group.is_expired(id.client);
-        match self
-            .group
-            .update_if_serving(shard, |it| it.attachment.fence(id, participants, is_expired))
-        {
+        let fence = |shard: &mut Shard<Votes>| {
+            // A group that is out of space logs no prepares, so nothing else would discard these records.
+            if !is_expired {
+                shard.attachment.records.close_below(id.client, first_incomplete);
+            }
+            shard.attachment.fence(id, participants, is_expired)
+        };
+        match self.group.update_if_serving(shard, fence) {
             Ok(status) => Response::TxnStatus(vec![status]),
             Err(hints) => Response::WrongGroup(hints),
         }

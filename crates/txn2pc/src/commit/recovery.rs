@@ -24,7 +24,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use protocol::Time;
-use shardkv::{Gid, ShardId};
+use shardkv::{Gid, SeqNum, ShardId};
 
 use super::driver::{
     GroupByOwner, OutgoingRequest, PendingRequests, RequestDriver, RequestResult, TxnRequestId,
@@ -155,7 +155,8 @@ impl Resolver {
         let send = |shard: &ShardId| {
             self.statuses.remove(shard);
             let (id, participants) = (self.id, self.participants.clone());
-            let command = Command::Fence { id, shard: *shard, participants };
+            let command =
+                Command::Fence { id, first_incomplete: SeqNum(0), shard: *shard, participants };
             let request = ShardRequest::Command(vec![*shard], command);
             self.pending.issue(Purpose::Status(*shard), delay, request)
         };

@@ -134,7 +134,7 @@ fn commands() -> Vec<Command> {
             start,
         },
         Command::Decide { decisions: vec![decision], can_wait: false },
-        Command::Fence { id, shard, participants },
+        Command::Fence { id, first_incomplete: id.seq, shard, participants },
         Command::Forget(vec![(id, shard)]),
         Command::Shrink(1 << 20),
         write_command(id, "k", "v"),

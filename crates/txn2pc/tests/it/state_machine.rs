@@ -373,7 +373,12 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
     let (mut group, txn) = (group_with_all_shards(4), id(1, 1));
     assert_eq!(decide(&mut group, txn, 0, true), TxnStatus::Absent, "the shard has not voted");
     let participants = vec![ShardId(0), ShardId(2)];
-    let fence = Command::Fence { id: txn, shard: ShardId(0), participants };
+    let fence = Command::Fence {
+        id: txn,
+        first_incomplete: shardkv::SeqNum(0),
+        shard: ShardId(0),
+        participants,
+    };
     assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
     assert_eq!(txn_status(&group, txn, 2), TxnStatus::Absent);
     let ops = [("0a", Op::Put(b("x"))), ("2a", Op::Put(b("y")))];
@@ -405,7 +410,12 @@ fn full_session_still_accepts_fence_and_oldest_request() {
     }
     assert_eq!(group.apply(later(full + 1)), Response::SessionFull);
     let participants = vec![ShardId(0), ShardId(2)];
-    let fence = Command::Fence { id: id(1, 2), shard: ShardId(0), participants };
+    let fence = Command::Fence {
+        id: id(1, 2),
+        first_incomplete: shardkv::SeqNum(0),
+        shard: ShardId(0),
+        participants,
+    };
     assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
     let put = [("0w", Op::Put(b("x")))];
     let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);
