@@ -21,7 +21,7 @@ use txn2pc::{Participant, Votes};
 use crate::{Command, LAYER, Query, QueryResult, Response, StoreScheduler};
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
-const SNAPSHOT_VERSION: u8 = 0x20;
+const SNAPSHOT_VERSION: u8 = 0x21;
 
 /// The state machine of one replica group of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use crate::command::{
 };
 
 /// The format of a snapshot of the store.
-const FORMAT_VERSION: u8 = 4;
+const FORMAT_VERSION: u8 = 5;
 
 impl Command {
     /// Applies the command to `table`, entirely or not at all. Each pair that is

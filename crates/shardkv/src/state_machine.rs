@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The format version, stored in the first byte of a snapshot.
-const SNAPSHOT_VERSION: u8 = 7;
+const SNAPSHOT_VERSION: u8 = 8;
 
 impl<A: Attachment> StateMachine for Group<A> {
     type Command = Command;

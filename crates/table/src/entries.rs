@@ -3,6 +3,8 @@
 //!
 //! A large value lies in a second map. It can grow there in place, and the inner nodes of the tree,
 //! which keep copies of former entries, do not keep it alive.
+//!
+//! A snapshot has the same layout, so a restart copies each entry and parses none.
 
 use std::{
     borrow::Borrow,
@@ -16,10 +18,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use imbl::{OrdMap, OrdSet};
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
-    de::{SeqAccess, Visitor},
-    ser::SerializeSeq,
+    de::{Error, Visitor},
 };
-use serde_bytes::Bytes as Slice;
 
 use crate::{Entry, Timestamp, Version};
 
@@ -37,10 +37,11 @@ const DEADLINE_NODE_BYTES: usize = 112;
 const ARC_BYTES: usize = 16;
 
 /// A map from keys to entries.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Serialize)]
 pub(crate) struct Entries {
     packed: OrdSet<Packed>,
     large: OrdMap<Bytes, Bytes>,
+    #[serde(skip)]
     memory_bytes: usize,
 }
 
@@ -88,15 +89,6 @@ impl Entries {
     fn large_value(&self, packed: &Packed) -> Option<&Bytes> {
         packed.is_large().then(|| &self.large[packed.key()])
     }
-
-    /// Returns each key with the fields of its [`Entry`], without allocating.
-    fn rows(&self) -> impl Iterator<Item = (&Slice, &Slice, Version, Option<Timestamp>)> {
-        self.packed.iter().map(|packed| {
-            let (version, deadline, value) = packed.fields();
-            let value = self.large_value(packed).map_or(value, |large| large);
-            (Slice::new(packed.key()), Slice::new(value), version, deadline)
-        })
-    }
 }
 
 /// An entry that is compared by its key alone.
@@ -122,10 +114,12 @@ impl Packed {
         Self([&[low, high, flags], key, &version, deadline, value].concat().into())
     }
 
+    #[inline]
     fn key_end(&self) -> usize {
         self.0.len() - usize::from(u16::from_le_bytes([self.0[0], self.0[1]]))
     }
 
+    #[inline]
     fn key(&self) -> &[u8] {
         &self.0[HEADER_BYTES..self.key_end()]
     }
@@ -198,6 +192,11 @@ pub(crate) fn detach(value: &Bytes) -> Bytes {
     }
 }
 
+/// Like [`detach`], for [`Entries::insert`], which copies a small value itself.
+pub(crate) fn detach_if_large(value: &Bytes) -> Bytes {
+    if value.len() > MAX_PACKED_VALUE { detach(value) } else { value.clone() }
+}
+
 impl Borrow<[u8]> for Packed {
     fn borrow(&self) -> &[u8] {
         self.key()
@@ -226,7 +225,8 @@ impl Eq for Packed {}
 
 impl PartialEq for Entries {
     fn eq(&self, other: &Self) -> bool {
-        self.rows().eq(other.rows())
+        self.packed.iter().map(|it| &it.0).eq(other.packed.iter().map(|it| &it.0))
+            && self.large == other.large
     }
 }
 
@@ -238,33 +238,47 @@ impl fmt::Debug for Entries {
     }
 }
 
-/// The encoding is that of a list of keys with their entries, so it does not depend on the packing.
-impl Serialize for Entries {
-    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        let mut list = output.serialize_seq(Some(self.len()))?;
-        self.rows().try_for_each(|row| list.serialize_element(&row))?;
-        list.end()
-    }
-}
-
 impl<'de> Deserialize<'de> for Entries {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        input.deserialize_seq(Self::default())
+        let (packed, large) = <(Vec<Packed>, Vec<(Bytes, Bytes)>)>::deserialize(input)?;
+        let mut entries = Self { large: OrdMap::from_iter(large), ..Self::default() };
+        for packed in packed {
+            let large = entries.large.get(packed.key());
+            entries.memory_bytes += packed.memory_bytes(large);
+            if large.is_some() != packed.is_large() || entries.packed.insert(packed).is_some() {
+                return Err(D::Error::custom("a key does not have exactly one value"));
+            }
+        }
+        Ok(entries)
     }
 }
 
-/// Packs each entry as it is read, so that the table is never in memory twice.
-impl<'de> Visitor<'de> for Entries {
-    type Value = Self;
+impl Serialize for Packed {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        output.serialize_bytes(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Packed {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_bytes(PackedVisitor)
+    }
+}
+
+struct PackedVisitor;
+
+impl Visitor<'_> for PackedVisitor {
+    type Value = Packed;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a list of keys with their entries")
+        f.write_str("a packed entry")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Self, A::Error> {
-        while let Some((key, value, version, deadline)) = list.next_element::<(Bytes, _, _, _)>()? {
-            self.insert(&key, Entry { value, version, deadline });
-        }
-        Ok(self)
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Packed, E> {
+        let is_valid = bytes.split_first_chunk().is_some_and(|(&[low, high, flags], rest)| {
+            let numbers = size_of::<u64>() * if flags & HAS_DEADLINE == 0 { 1 } else { 2 };
+            (numbers..=rest.len()).contains(&u16::from_le_bytes([low, high]).into())
+        });
+        is_valid.then(|| Packed(bytes.into())).ok_or_else(|| E::invalid_length(bytes.len(), &self))
     }
 }

@@ -31,7 +31,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 pub use deadline::{Expiry, Timestamp};
 pub use entries::append;
-use entries::{Entries, detach};
+use entries::{Entries, detach, detach_if_large};
 pub use history::{Change, History};
 pub use scan::{KeyRange, MAX_PAGE_BYTES, MAX_PAGE_KEYS, Page, Projection, Scan};
 
@@ -108,7 +108,8 @@ impl Table {
         let version = Version(self.clock.0 + 1);
         match write {
             Write::Set(value, deadline) => {
-                self.insert(key, Entry { value: detach(value), version, deadline: *deadline });
+                let value = detach_if_large(value);
+                self.insert(key, Entry { value, version, deadline: *deadline });
             }
             Write::Append(tail) => {
                 let Some(old) = self.remove(key) else {

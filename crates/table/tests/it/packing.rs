@@ -63,3 +63,18 @@ fn appends_between_reads_copy_each_byte_only_a_few_times() {
     }
     assert!(copied_bytes < 8 * MAX_VALUE, "{copied_bytes} bytes were copied");
 }
+
+#[test]
+fn damaged_encoding_is_refused_or_can_be_read() {
+    let mut table = Table::default();
+    table.write(b"a", &Write::Set(b(""), None));
+    table.write(b"b", &Write::Set(vec![0; 2000].into(), Some(Timestamp(1))));
+    let intact = codec::encode(&table, u64::MAX).unwrap();
+    for (index, bit) in (0..64).flat_map(|index| (0..8).map(move |bit| (index, bit))) {
+        let mut damaged = intact.clone();
+        damaged[index] ^= 1 << bit;
+        if let Ok(table) = codec::decode::<Table>(&damaged, u64::MAX) {
+            assert_eq!(table.iter_from(&[]).count(), table.len(), "bit {bit} of byte {index}");
+        }
+    }
+}
