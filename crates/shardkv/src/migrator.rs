@@ -36,8 +36,11 @@ use crate::{
     transfer::{TransferChunk, TransferCursor},
 };
 
-/// How often an idle migrator polls its group.
+/// How often a migrator polls its group.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often it polls once its group has had the same configuration and no migration for [`IDLE_AFTER`].
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_AFTER: Duration = Duration::from_secs(5);
 /// The maximum number of shards pulled concurrently from one group.
 pub const MAX_PULLS_PER_GROUP: usize = 16;
 /// How often the migrator reports to the shardmaster while its progress is unchanged.
@@ -176,6 +179,8 @@ pub struct Migrator {
     last_id: u64,
     in_flight: Map<MigratorRequestId, Purpose>,
     next_poll: Time,
+    /// The time of the last poll that found work.
+    busy_at: Time,
     pulls: Map<Source, ShardPull>,
     /// The latest configuration, fetched while incoming shards hold the group back. It has the
     /// present members of their old owners.
@@ -367,6 +372,14 @@ impl Migrator {
             true => migrations.config,
             false => ConfigNum(migrations.config.0.saturating_sub(1)),
         };
+        let is_settled = migrations.can_reconfigure
+            && migrations.frozen.is_empty()
+            && migrations.dropped.is_empty();
+        if !is_settled || self.reported < Some(installed) {
+            self.busy_at = now;
+        } else if now.since(self.busy_at) > IDLE_AFTER {
+            self.next_poll = now.plus(IDLE_POLL_INTERVAL);
+        }
         self.give_up_lost_shards(&migrations, requests);
         for incoming in migrations.incoming {
             self.start_pull(incoming, requests);

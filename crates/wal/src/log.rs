@@ -23,6 +23,9 @@ use crate::space::{SPACE_INTERVAL, Space};
 use crate::writer::Writer;
 use crate::{Config, Disk, DiskIdentity, OpenError, RealDisk, StreamId, recovery};
 
+/// How often a writer without work checks its files and its space.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A node's write-ahead log, shared by all its streams.
 ///
 /// The writer runs until this value and every [`FileLog`] are dropped. The last drop blocks until
@@ -343,6 +346,13 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
     let mut batch = Vec::new();
     let mut measured_at = Instant::now();
     loop {
+        let mark_delay = Duration::from_millis(IDLE_MARK_DELAY_MS);
+        let timeout = if writer.needs_mark() { mark_delay } else { IDLE_CHECK_INTERVAL };
+        let first = match queue.recv_timeout(timeout) {
+            Ok(command) => command,
+            Err(RecvTimeoutError::Timeout) => WriterCommand::FlushMark,
+            Err(RecvTimeoutError::Disconnected) => break,
+        };
         if measured_at.elapsed() >= SPACE_INTERVAL {
             if !writer.check_files() {
                 return;
@@ -350,13 +360,6 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
             writer.measure_space();
             measured_at = Instant::now();
         }
-        let mark_delay = Duration::from_millis(IDLE_MARK_DELAY_MS);
-        let timeout = if writer.needs_mark() { mark_delay } else { SPACE_INTERVAL };
-        let first = match queue.recv_timeout(timeout) {
-            Ok(command) => command,
-            Err(RecvTimeoutError::Timeout) => WriterCommand::FlushMark,
-            Err(RecvTimeoutError::Disconnected) => break,
-        };
         let mut bytes = first.byte_len();
         batch.push(first);
         while bytes < MAX_BATCH_BYTES
