@@ -34,11 +34,11 @@ impl MemoryLimit {
         }
     }
 
-    /// Returns `config` with queues that fit into this limit.
+    /// Returns `config` with a backlog that fits into this limit.
     #[must_use]
     pub fn fit(&self, mut config: paxos::Config) -> paxos::Config {
         let bytes = usize::try_from(self.bytes).unwrap_or(usize::MAX);
-        config.max_backlog_bytes = config.max_backlog_bytes.min(bytes / 8);
+        config.max_backlog_bytes = config.max_backlog_bytes.min(bytes / 16);
         config
     }
 }

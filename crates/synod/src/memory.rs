@@ -9,6 +9,9 @@ use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 
 use crate::{error::CliError, flags::parse_size};
 
+/// The free memory below which even a small process does without huge pages, in bytes.
+const MIN_FREE_FOR_HUGE_PAGES: u64 = 1 << 30;
+
 #[derive(Args)]
 pub(crate) struct MemoryFlag {
     /// Refuse writes before the process needs more memory than this [default: that of its container or
@@ -30,8 +33,11 @@ impl MemoryFlag {
         let system = Mutex::new(System::new().ok());
         let resident_bytes = Arc::new(move || {
             let mut system = system.lock().unwrap_or_else(PoisonError::into_inner);
-            system.as_mut().and_then(this_process).map_or(0, Process::memory)
+            let resident = system.as_mut().and_then(this_process).map_or(0, Process::memory);
+            limit_huge_pages(bytes, resident);
+            resident
         });
+        limit_huge_pages(bytes, 0);
         Ok(MemoryLimit { bytes, resident_bytes })
     }
 }
@@ -43,6 +49,15 @@ pub(crate) fn system_bytes() -> u64 {
     let container = this_process(&mut system).and_then(Process::cgroup_limits);
     let bytes = container.map_or(system.total_memory(), |limits| limits.total_memory);
     if bytes == 0 { u64::MAX } else { bytes }
+}
+
+/// Turns transparent huge pages off once half of the memory is in use. They make a node faster, but Linux
+/// fills the gaps in them, so freed memory would become resident again.
+fn limit_huge_pages(limit: u64, resident: u64) {
+    if limit.saturating_sub(resident) < resident.max(MIN_FREE_FOR_HUGE_PAGES) {
+        #[cfg(target_os = "linux")]
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
 }
 
 fn this_process(system: &mut System) -> Option<&Process> {

@@ -60,8 +60,9 @@ pub(super) struct SnapshotState {
     served: Slot,
     served_at: Time,
     retention: Retention,
-    /// Bytes applied since the start.
+    /// Bytes applied since the start, and their number at the latest compaction.
     log_bytes: u64,
+    compacted_bytes: u64,
     /// The requests that wait for the hash being computed.
     digest_requests: Vec<Responder>,
     /// After a failure, no snapshot is written or downloaded until this time.
@@ -98,6 +99,11 @@ impl SnapshotState {
     pub(super) fn on_failed(&mut self, now: Time) {
         self.paused_until = Some(now.plus(self.next_pause)).filter(|until| *until > now);
         self.next_pause = (2 * self.next_pause).clamp(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE);
+    }
+
+    /// Returns about how many bytes of log are kept for a peer that downloads.
+    pub(super) fn held_bytes(&self) -> u64 {
+        self.retention.deadline().map_or(0, |_| self.log_bytes - self.compacted_bytes)
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
@@ -226,6 +232,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if !self.snapshots.retention.take_compaction(now) {
             return;
         }
+        self.snapshots.compacted_bytes = self.snapshots.log_bytes;
         // If its latest snapshot is damaged, a node without peers must recover from the previous
         // snapshot and the log since then.
         let upto = if self.has_peers() { self.snapshots.durable } else { self.snapshots.previous };

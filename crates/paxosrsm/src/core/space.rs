@@ -26,6 +26,8 @@ use crate::{
 const AMPLE_HEADROOM_BYTES: u64 = 1 << 30;
 /// The number of the leader's own measurements after which a follower's report expires.
 const REPORT_INTERVALS: u8 = 10;
+/// The number of measurements from one report of an idle follower to the next.
+const IDLE_REPORT_INTERVALS: u8 = 4;
 /// Low headroom triggers a snapshot only if the state is at most this many times larger than the
 /// changes since the last snapshot.
 const MAX_WRITE_AMPLIFICATION: u64 = 32;
@@ -35,6 +37,9 @@ const FULL_SNAPSHOT_INTERVALS: u64 = 100;
 /// Data that clients cannot delete may take as much as the headroom, or the state's size divided by
 /// this. So a full store keeps some, and an empty one does not stay full.
 const SHRINKABLE_DIVISOR: u64 = 16;
+
+/// A follower's leader, its next index to apply, and whether it has no headroom.
+type Situation = (NodeId, Slot, bool);
 
 /// The space that a replica uses and has left.
 #[derive(Debug, Default)]
@@ -47,6 +52,8 @@ pub(super) struct SpaceState {
     full_intervals: u8,
     /// The headroom that each follower has reported, and the intervals until the report expires.
     peers: BTreeMap<NodeId, (PeerHeadroom, u8)>,
+    /// This follower's situation at its latest report, and the intervals since.
+    reported: (Situation, u8),
     /// The number of consecutive intervals in which this leader lacked the report of a voter.
     unreported_intervals: u8,
     /// Bytes of commands since the latest snapshot started.
@@ -64,6 +71,14 @@ impl SpaceState {
     /// Returns whether this replica itself is out of space.
     pub(super) fn is_full(&self) -> bool {
         self.full_intervals >= GRACE_INTERVALS
+    }
+
+    /// Counts an interval of a follower, which reports less often while nothing changes.
+    fn is_report_due(&mut self, situation: Situation) -> bool {
+        let (last, intervals) = self.reported;
+        let intervals = if situation == last { (intervals + 1) % IDLE_REPORT_INTERVALS } else { 0 };
+        self.reported = (situation, intervals);
+        intervals == 0
     }
 
     pub(super) fn on_applied(&mut self, bytes: u64, freed: u64) {
@@ -111,9 +126,13 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         memory: Option<MemoryUse>,
         fx: &mut Effects<Self>,
     ) {
+        self.space.memory = memory;
+        // Log that is held for a peer counts twice. The peer applies it all at once, and a snapshot of its
+        // own may then keep the overwritten values.
+        let held = self.snapshots.held_bytes();
+        let memory = memory.map(|it| MemoryUse { resident_bytes: it.resident_bytes + held, ..it });
         let own = PeerHeadroom { disk, memory: memory.map_or(u64::MAX, MemoryUse::headroom) };
         let headroom = own.disk.min(own.memory);
-        self.space.memory = memory;
         let SpaceState { peers, full_intervals, .. } = &mut self.space;
         *full_intervals = if headroom > 0 { 0 } else { full_intervals.saturating_add(1) };
         peers.retain(|_, (_, intervals)| {
@@ -129,6 +148,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // A replica with a hung disk must not count toward the majority.
         if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me)
             && !self.is_disk_stalled
+            && self.space.is_report_due((leader, self.applied, headroom == 0))
         {
             fx.send_immediately(leader, own);
         }

@@ -117,6 +117,13 @@ fn status() -> NodeStatus {
         entries: 3,
         commands: 7,
         state_bytes: 900,
+        state_memory_bytes: 20,
+        memory: Some(paxosrsm::memory::MemoryUse {
+            resident_bytes: 21,
+            limit_bytes: 22,
+            data_bytes: 23,
+            data_limit_bytes: 24,
+        }),
         is_disk_stalled: false,
         is_full: true,
         leader_changes: 2,

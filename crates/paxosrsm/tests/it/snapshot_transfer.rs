@@ -10,6 +10,7 @@ use paxos::{
 use paxosrsm::{
     Config, Replica, RequestError, Restored, Slot,
     conformance::CommandRecorder,
+    memory::MemoryUse,
     message::{Output, Reply, Request, SnapshotFileChunk},
     snapshot::{ChunkRequest, Job, JobResult, RestoredState},
 };
@@ -166,9 +167,14 @@ impl Follower {
     /// Serves a chunk of a snapshot of 300 kB, or 15 entries, to a peer.
     #[track_caller]
     fn serve_chunk(&mut self, index: u64) {
+        self.serve_chunk_of(index, 300_000);
+    }
+
+    #[track_caller]
+    fn serve_chunk_of(&mut self, index: u64, total: u64) {
         self.0.call(Some(OTHER), ChunkRequest { tag: Slot(index), offset: 0 }.into());
         let Some(Job::LoadChunk(id, _)) = self.take_last_job() else { panic!("no chunk is read") };
-        self.report(JobResult::ChunkLoaded(id, Some((300_000, Bytes::from("x")))));
+        self.report(JobResult::ChunkLoaded(id, Some((total, Bytes::from("x")))));
     }
 }
 
@@ -278,6 +284,23 @@ fn log_is_kept_for_downloading_peer() {
     assert_eq!(node.snapshot_at(45), 40);
     node.wait(300);
     assert_eq!(node.floor(), 45, "the peer has stopped asking");
+}
+
+#[test]
+fn log_is_kept_only_briefly_when_it_makes_memory_short() {
+    let mut node = Follower::new();
+    node.snapshot_at(10);
+    node.serve_chunk_of(10, 100 << 20);
+    node.snapshot_at(20);
+    // The held log has 200 kB.
+    for (millis, resident_bytes, floor) in [(0, 600_000, 10), (3000, 500_000, 10), (0, 600_000, 20)]
+    {
+        node.wait(millis);
+        let (limit_bytes, data_bytes, data_limit_bytes) = (1_000_000, 0, 500_000);
+        let memory = MemoryUse { resident_bytes, limit_bytes, data_bytes, data_limit_bytes };
+        node.0.call(None, Request::Headroom(u64::MAX, Some(memory)));
+        assert_eq!(node.floor(), floor, "with {resident_bytes} bytes");
+    }
 }
 
 #[test]

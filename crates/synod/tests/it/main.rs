@@ -26,6 +26,7 @@ mod load;
 mod locked_commands;
 mod locks;
 mod manual;
+mod memory;
 mod monitoring;
 mod nodes;
 mod output_files;

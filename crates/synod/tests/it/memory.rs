@@ -1,0 +1,46 @@
+//! Nodes that reach their memory limit.
+
+use testbed::Topology;
+
+use crate::harness::{
+    EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, exit_code, lacks_linux, run,
+    stderr, stdout, wait_until,
+};
+
+fn assert_peaks_below_limit(store: &TestCluster) {
+    for pid in store.pids() {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        let peak = status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap();
+        assert!(peak.parse::<u64>().unwrap() < 256 << 10, "a node has taken {peak} KiB");
+    }
+}
+
+#[test]
+fn full_nodes_stay_within_their_memory_restart_and_delete() {
+    if lacks_linux("/proc") {
+        return;
+    }
+    let mut store = TestCluster::unstarted(Topology::Start(3));
+    store.variables.push(("SYNOD_MEMORY", "256MiB".into()));
+    let mut store = store.started();
+    let value = "v".repeat(500_000);
+    let put = |key: &u32| store.run_with_stdin(&format!("put {key} - --timeout 1m"), &value);
+    let keys = (0..300).find(|key| stderr(&put(key)).contains("out of space"));
+    assert!(keys > Some(150), "the store was full after {keys:?} values");
+    assert_peaks_below_limit(&store);
+
+    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    store.start_all().unwrap();
+    store.wait_for_status("out of space");
+    assert!(stdout(&store.run("status")).contains("of 85.3 MiB, resident"));
+    assert_eq!(store.run_ok("get 150"), value);
+    wait_until("writes are refused", || exit_code(&store.run("put k v")) == EXIT_REFUSED);
+    (0..10).for_each(|key| drop(store.run_ok(&format!("delete {key}"))));
+    wait_until("writes are accepted", || exit_code(&store.run("put k v")) == 0);
+    assert_peaks_below_limit(&store);
+}
+
+#[test]
+fn too_little_memory_is_refused() {
+    assert_fails(&run("start --memory 100MiB"), EXIT_USAGE, "raise --memory");
+}
