@@ -37,6 +37,7 @@ groups:
         expr: >
           synod_state_bytes > ignoring (group) group_left 0.8 * synod_quota_bytes
           or synod_state_bytes > ignoring (group) group_left synod_disk_free_bytes / 3
+          or synod_keys and ignoring (group) synod_memory_data_bytes > 0.8 * synod_memory_data_limit_bytes
           or synod_server_is_full == 1
         for: 5m
         labels:

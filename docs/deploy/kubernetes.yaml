@@ -112,7 +112,9 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 12
           resources:
-            # All data must fit in memory.
+            # The node refuses writes before it reaches this limit, which holds 1.25 GiB of data.
+            limits:
+              memory: 2Gi
             requests:
               cpu: "1"
               memory: 2Gi
