@@ -178,7 +178,9 @@ impl Command {
                 };
                 decisions.len() <= MAX_DECISIONS && decisions.iter().all(is_valid)
             }
-            Self::Fence { id, participants, .. } => id.is_valid() && is_valid_set(participants),
+            Self::Fence { id, first_incomplete, participants, .. } => {
+                id.is_valid() && *first_incomplete <= id.seq && is_valid_set(participants)
+            }
             // The first two create no record from a client's input, and `shardkv` checks its own.
             Self::Forget(_) | Self::Shrink(_) | Self::Shardkv(_) => true,
         }

@@ -11,7 +11,7 @@ use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
 use shardkv::{Gid, Group, Shard, WriteRequest};
 
 use crate::{
-    Command, LAYER, Participant, Query, QueryResult, Response, TxnId, TxnScheduler, Votes,
+    Command, LAYER, Op, Participant, Query, QueryResult, Response, TxnId, TxnScheduler, Votes,
     command::QueryKind,
 };
 
@@ -107,10 +107,10 @@ impl StateMachine for Participant {
             // A retry only asks for the recorded result.
             Command::Exec { id, body, .. } | Command::Prepare { id, body, .. } => {
                 // For a shard that is served elsewhere, the client must get `WrongGroup`.
-                body.ops
-                    .iter()
-                    .any(|(key, op)| op.needs_space() && self.group.shard_for_key(key).is_some())
-                    && !self.has_record(*id, body)
+                let needs_space = |(key, op): &(Bytes, Op)| {
+                    self.group.shard_for_key(key).is_some_and(|it| op.needs_space(it.table(), key))
+                };
+                body.ops.iter().any(needs_space) && !self.has_record(*id, body)
             }
             // A full group must still release locks and free space.
             Command::Decide { .. }

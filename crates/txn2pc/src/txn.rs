@@ -67,11 +67,13 @@ impl Op {
         }
     }
 
-    /// Returns whether the operation can make the store larger.
-    pub(crate) fn needs_space(&self) -> bool {
+    /// Returns whether the operation on `key` can make `table` larger.
+    pub(crate) fn needs_space(&self, table: &Table, key: &[u8]) -> bool {
         match self {
             Self::Put(_) | Self::Append(_) | Self::Add { .. } | Self::Token(_) => true,
-            Self::Get | Self::Delete | Self::Expire(_) => false,
+            Self::Get | Self::Delete | Self::Expire(Expiry::Never) => false,
+            // A first deadline takes as much memory as a small key.
+            Self::Expire(_) => table.get(key).is_some_and(|entry| entry.deadline.is_none()),
         }
     }
 

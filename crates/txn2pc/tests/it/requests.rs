@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use shardkv::Gid;
+use shardkv::{Gid, SeqNum};
 use shardmaster::{Change, MAX_SHARDS, Scheme};
 use table::MAX_VALUE;
 use testkit::{Layer, SHARDS, TestCluster, b};
@@ -176,4 +176,26 @@ async fn decision_is_not_confirmed_while_its_group_is_down() {
     tokio::time::pause();
     let reply = client.request(request).await;
     assert!(reply.is_err(), "{reply:?}");
+}
+
+#[tokio::test]
+async fn only_its_own_client_closes_earlier_requests_with_a_fence() {
+    let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1]]).await;
+    cluster.join(1).await;
+    let [owner, other] = [1, 2].map(|seed| cluster.txn_client(seed));
+    let fence = async |client: &Client, id, first_incomplete| {
+        let (shard, participants) = (ShardId(0), vec![ShardId(0)]);
+        let fence = Command::Fence { id, first_incomplete, shard, participants };
+        client.request(ShardRequest::Command(vec![shard], fence)).await
+    };
+    let first = owner.shardkv().open_request().await.expect("an id");
+    let second = owner.shardkv().open_request().await.expect("an id");
+    owner.shardkv().close_request(first);
+    for (client, status) in [(&other, TxnStatus::Aborted), (&owner, TxnStatus::Closed)] {
+        fence(client, second, SeqNum(0)).await.expect("a status");
+        let expected = ShardReply::Response(Response::TxnStatus(vec![status]));
+        assert_eq!(fence(&other, first, SeqNum(0)).await, Ok(expected));
+    }
+    assert!(fence(&other, first, second.seq).await.is_err(), "it would close itself");
+    cluster.stop_all().await;
 }

@@ -448,3 +448,16 @@ fn full_group_redirects_writes_to_shards_that_it_does_not_serve() {
         assert_eq!([1, 2].map(|gid| harness.group(gid).needs_space(&write)), [false, true]);
     }
 }
+
+#[test]
+fn only_the_first_deadline_of_a_key_needs_space() {
+    let mut group = group_with_even_shards();
+    let later = Op::Expire(table::Expiry::At(table::Timestamp(u64::MAX)));
+    let expire = |seq| exec_command(id(1, seq), 1, body(&[("0k", later.clone())]));
+    assert!(!group.needs_space(&expire(2)), "the key does not exist");
+    group.apply(exec_command(id(1, 1), 1, append("0k", "value")));
+    assert!(group.needs_space(&expire(2)));
+    let deadline = table::Write::Deadline(Some(table::Timestamp(5)));
+    group.group_mut().update_if_serving(ShardId(0), |it| it.write(b"0k", &deadline)).unwrap();
+    assert!(!group.needs_space(&expire(2)));
+}
