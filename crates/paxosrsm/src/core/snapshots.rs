@@ -220,8 +220,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             self.maybe_snapshot(0, fx);
         }
         self.snapshots.retention.on_snapshot(self.snapshots.log_bytes);
-        // A peer cannot hold the log for a snapshot that is gone, or on a full disk.
-        if self.snapshots.served < self.snapshots.previous || self.space.is_full() {
+        // A peer cannot hold the log for a snapshot that is gone, or on a full disk. Where the held log
+        // fills the memory, writes wait instead: each new download would meet the same end.
+        let is_disk_full = self.space.is_full() && self.space.is_disk_full;
+        if self.snapshots.served < self.snapshots.previous || is_disk_full {
             self.snapshots.retention.release();
         }
         self.compact_if_due(now, fx);

@@ -45,6 +45,8 @@ type Situation = (NodeId, Slot, bool);
 #[derive(Debug, Default)]
 pub(super) struct SpaceState {
     budget: WriteBudget,
+    /// Whether the latest measurement was at the disk reserve or the quota.
+    pub(super) is_disk_full: bool,
     pub(super) memory: Option<MemoryUse>,
     /// The replica whose headroom has set the budget.
     limiting_node: NodeId,
@@ -126,7 +128,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         memory: Option<MemoryUse>,
         fx: &mut Effects<Self>,
     ) {
-        self.space.memory = memory;
+        (self.space.is_disk_full, self.space.memory) = (disk == 0, memory);
         // Log that is held for a peer counts twice. The peer applies it all at once, and a snapshot of its
         // own may then keep the overwritten values.
         let held = self.snapshots.held_bytes();

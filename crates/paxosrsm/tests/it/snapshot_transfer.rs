@@ -304,6 +304,21 @@ fn log_is_kept_only_briefly_when_it_makes_memory_short() {
 }
 
 #[test]
+fn download_outlasts_full_memory_but_not_a_full_disk() {
+    let memory =
+        MemoryUse { resident_bytes: 8, limit_bytes: 8, data_bytes: 0, data_limit_bytes: 4 };
+    for (headroom, floor) in
+        [(Request::Headroom(u64::MAX, Some(memory)), 10), (Request::Headroom(0, None), 20)]
+    {
+        let mut node = Follower::new();
+        node.snapshot_at(10);
+        node.serve_chunk(10);
+        (0..10).for_each(|_| _ = node.0.call(None, headroom.clone()));
+        assert_eq!(node.snapshot_at(20), floor, "{headroom:?}");
+    }
+}
+
+#[test]
 fn source_of_a_snapshot_is_asked_for_its_log_before_another_download_starts() {
     let mut node = Follower::new();
     node.start_decoding();
