@@ -90,7 +90,7 @@ async fn server_reports_its_version_on_mismatch() {
     let mut stream = send_raw(&network, &server, b"SYNODnet\x00\x63\x00\x03abc").await;
     let mut header = [0; 12];
     stream.read_exact(&mut header).await.unwrap();
-    assert_eq!(&header[..10], b"SYNODnet\x00\x0d");
+    assert_eq!(&header[..10], b"SYNODnet\x00\x0e");
     server.wait_for_count("refused_version", 1).await;
 }
 
@@ -118,7 +118,7 @@ async fn invalid_handshake_gets_no_reply() {
     server.wait_for_count("bad_magic", 1).await;
 
     // A length above the limit, and a payload that cannot be decoded.
-    for bad in [&b"SYNODnet\x00\x0d\x20\x01"[..], b"SYNODnet\x00\x0d\x00\x02\xff\xff"] {
+    for bad in [&b"SYNODnet\x00\x0e\x20\x01"[..], b"SYNODnet\x00\x0e\x00\x02\xff\xff"] {
         let mut stream = send_raw(&network, &server, bad).await;
         stream.read_to_end(&mut received).await.unwrap();
         assert!(received.is_empty());

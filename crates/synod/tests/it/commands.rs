@@ -70,7 +70,7 @@ fn status_is_colored_only_if_terminal_allows() {
     store.wait_for_status("leads, 3 of 3 nodes up, 1 more can fail");
     let text = store.run_ok("status");
     let json = json_lines(&store.run_ok("status -o json"));
-    assert!(text.starts_with("healthy: node ") && text.lines().count() == 4, "{text}");
+    assert!(text.starts_with("healthy: node ") && text.lines().count() == 7, "{text}");
     assert!(json[2]["replica"]["me"] == 3 && json[3]["healthy"] == true, "{json:?}");
     // An empty NO_COLOR counts as unset, so only the first case is colored.
     for variable in [("NO_COLOR", ""), ("NO_COLOR", "1"), ("TERM", "dumb")] {

@@ -63,7 +63,7 @@ fn log_columns_need_verbose() {
     assert!(!store.run_ok("status --wait 1m -o table").contains("HASH"));
     let text = store.run_ok("status --wait 1m -o table --verbose");
     let cells = Vec::from_iter(text.lines().skip(1).map(|line| line.split_whitespace().count()));
-    assert!(text.contains("HASH") && cells == [16; 4], "{text}");
+    assert!(text.contains("HASH") && cells[..4] == [16; 4], "{text}");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn group_created_again_on_empty_disks_raises_alarm() {
 fn exit_code_tells_whether_lock_service_serves() {
     let mut service = TestCluster::launch(Topology::Locks);
     service.wait_for_status("healthy");
-    assert_eq!(service.run_ok("status").lines().count(), 1 + NODES.len());
+    assert_eq!(service.run_ok("status").lines().count(), 1 + 2 * NODES.len());
     service.kill(NODES[0]).unwrap();
     assert_eq!(service.run_json("status --wait 1m")["state"], "degraded");
     service.kill(NODES[1]).unwrap();

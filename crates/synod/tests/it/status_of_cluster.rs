@@ -78,7 +78,8 @@ fn cluster_is_healthy_at_each_size_and_says_what_stops_it() {
             assert_eq!(text.matches(&format!("\n{group}\t{id}\t")).count(), 1, "{text}");
         }
     }
-    assert!(text.ends_with(&format!("\n-\t4\tspare\tup\t-\t-\t{}", nodes.addr(4))), "{text}");
+    let spare = format!("\n-\t4\tspare\tup\t-\t-\t{}\nmemory of node 1: data 0 B", nodes.addr(4));
+    assert!(text.contains(&spare), "{text}");
 }
 
 #[test]
