@@ -98,6 +98,10 @@ impl StateMachine for Store {
         self.participant.memory_bytes()
     }
 
+    fn keeps_old_version(&self) -> bool {
+        self.backup.phase != backup::BackupPhase::Ended
+    }
+
     fn snapshot(&self) -> LazySnapshot {
         LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())
     }

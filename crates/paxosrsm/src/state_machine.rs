@@ -157,6 +157,12 @@ pub trait StateMachine: Sized + Send + 'static {
         0
     }
 
+    /// Returns whether the machine keeps an old version of its state for a while, so that overwrites
+    /// take memory. Writes then stop earlier before the [limit](crate::Builder::memory).
+    fn keeps_old_version(&self) -> bool {
+        false
+    }
+
     /// Returns a command that shrinks the data which the machine keeps of its own accord, such as a
     /// cache, if that exceeds `max_bytes`. The leader asks ten times a second, and proposes it.
     ///

@@ -149,3 +149,16 @@ async fn refused_transactions_leave_neither_records_nor_locks() {
         assert_refused(&[&full, &other]).await;
     }
 }
+
+/// The memory that a backup frees stays resident.
+#[tokio::test(start_paused = true)]
+async fn writes_that_a_backup_has_stopped_resume_after_it() {
+    let (simulation, client, resident) = start_with_memory(3).await;
+    client.put("k", "v").await.unwrap();
+    let mut backup = client.store().backup().await.unwrap();
+    resident.store(MEMORY_BYTES / 100 * 85, Relaxed);
+    assert_full(&simulation, &client, 3).await;
+    while backup.next_page().await.unwrap().is_some() {}
+    sleep(Duration::from_secs(1)).await;
+    client.put("k", "v").await.unwrap();
+}

@@ -43,6 +43,7 @@ pub trait Application {
     fn checksum(&self) -> Option<u64>;
     fn take_freed_bytes(&mut self) -> u64;
     fn memory_bytes(&self) -> u64;
+    fn keeps_old_version(&self) -> bool;
     fn shrink_command(&self, max_bytes: u64) -> Option<Bytes>;
     fn decoder(&self) -> Decoder;
     /// Removes the state machine. No request may be passed in until `set_machine` is called.
@@ -150,6 +151,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
 
     fn memory_bytes(&self) -> u64 {
         self.machine.as_ref().map_or(0, M::memory_bytes)
+    }
+
+    fn keeps_old_version(&self) -> bool {
+        self.machine.as_ref().is_some_and(M::keeps_old_version)
     }
 
     fn shrink_command(&self, max_bytes: u64) -> Option<Bytes> {

@@ -129,10 +129,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx: &mut Effects<Self>,
     ) {
         (self.space.is_disk_full, self.space.memory) = (disk == 0, memory);
-        // Log that is held for a peer counts twice. The peer applies it all at once, and a snapshot of its
-        // own may then keep the overwritten values.
-        let held = self.snapshots.held_bytes();
-        let memory = memory.map(|it| MemoryUse { resident_bytes: it.resident_bytes + held, ..it });
+        let memory = memory.map(|it| self.with_margins(it));
         let own = PeerHeadroom { disk, memory: memory.map_or(u64::MAX, MemoryUse::headroom) };
         let headroom = own.disk.min(own.memory);
         let SpaceState { peers, full_intervals, .. } = &mut self.space;
@@ -167,6 +164,18 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if is_due || self.space.stuck_intervals >= max_intervals {
             self.start_snapshot(fx);
         }
+    }
+
+    /// Counts as resident what must stay free because of a download or an old version of the state.
+    fn with_margins(&self, mut memory: MemoryUse) -> MemoryUse {
+        // The peer applies the held log all at once, and a snapshot of its own may then keep the overwritten
+        // values.
+        memory.resident_bytes += self.snapshots.held_bytes();
+        // The old version is freed in scattered pieces, which stay resident. Writes must resume nevertheless.
+        if self.application.keeps_old_version() {
+            memory.resident_bytes += memory.limit_bytes / 16;
+        }
+        memory
     }
 
     /// Lets a leader discard the data that clients cannot delete, as far as the group's `headroom`
