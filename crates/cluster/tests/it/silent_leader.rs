@@ -15,6 +15,8 @@ async fn requests_at_any_replica_wait_for_at_most_one_timeout() {
     let connections = simulation.client().await.store().shardkv().connections().clone();
     let mut clients = Vec::new();
     for seed in 0..24 {
+        // A call over an open connection waits for its whole timeout.
+        shardkv::Client::new(connections.clone(), seed).get("k".into()).await.unwrap();
         let client = shardkv::Client::new(connections.clone(), seed);
         client.close_request(client.open_request().await.unwrap());
         clients.push((client, seed % 2 == 0));
