@@ -387,3 +387,14 @@ fn get_goes_to_old_owner_during_migration() {
     let result = AttemptResult::Done(QueryResult::WrongGroup(hints).to_bytes(), None);
     assert_eq!(expect_send(clerk.on_result(&mut pending, result)).gid, Gid(1));
 }
+
+#[test]
+fn replica_that_reports_an_unknown_outcome_is_asked_once_more() {
+    let mut clerk = clerk(first_map());
+    let (mut pending, step) = clerk.submit(put("0a"));
+    let unknown = AttemptResult::Error(RequestError::OutcomeUnknown);
+    let [second, third] =
+        [(); 2].map(|()| expect_send(clerk.on_result(&mut pending, unknown.clone())).to);
+    sim::assert_choice(second == expect_send(step).to, "the first retry goes to the same replica");
+    assert_ne!(third, second);
+}
