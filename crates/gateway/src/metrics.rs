@@ -53,7 +53,7 @@ impl Refusal {
             }
             Self::Memory => {
                 "the memory for connections is used up, and this one held the most: send less \
-                 before reading the replies"
+                 before reading the replies, or give a node with under 4 GiB more memory"
             }
         }
     }

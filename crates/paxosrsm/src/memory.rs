@@ -57,6 +57,12 @@ pub struct MemoryUse {
 }
 
 impl MemoryUse {
+    /// Returns the resident memory at which writes are refused.
+    #[must_use]
+    pub fn resident_limit_bytes(self) -> u64 {
+        self.limit_bytes / 8 * 7
+    }
+
     /// Returns the bytes that writes may still take.
     pub(crate) fn headroom(self) -> u64 {
         let for_data = match self.data_limit_bytes.saturating_sub(self.data_bytes) {
@@ -64,7 +70,7 @@ impl MemoryUse {
             // A small headroom slows writes down. Passing this limit slightly does less harm.
             bytes => bytes.max(self.data_limit_bytes / 16),
         };
-        for_data.min((self.limit_bytes / 8 * 7).saturating_sub(self.resident_bytes))
+        for_data.min(self.resident_limit_bytes().saturating_sub(self.resident_bytes))
     }
 
     /// Returns whether the resident memory is near the point at which writes are refused.

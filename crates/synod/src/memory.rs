@@ -14,8 +14,8 @@ const MIN_FREE_FOR_HUGE_PAGES: u64 = 1 << 30;
 
 #[derive(Args)]
 pub(crate) struct MemoryFlag {
-    /// Use at most this much memory, and refuse writes before it runs out [default: that of the
-    /// container or machine].
+    /// Use at most this much memory (256MiB or more), and refuse writes before it runs out [default and
+    /// maximum: that of the container or machine].
     #[arg(long, env = "SYNOD_MEMORY", value_name = "SIZE", value_parser = parse_size)]
     memory: Option<u64>,
 }

@@ -80,9 +80,10 @@ function memoryOf(rows) {
     .sort((a, b) => b.data_bytes - a.data_bytes);
   if (!memory) return '';
   const mib = (used, limit) => `${count(used / 2 ** 20)} of ${count(limit / 2 ** 20)} MiB`;
-  return element('small', { class: 'memory' },
+  const isFull = rows.some(row => row.replica?.is_full);
+  return element('small', { class: isFull ? 'memory full' : 'memory' },
     `data ${mib(memory.data_bytes, memory.data_limit_bytes)}`, element('br', {}),
-    `memory ${mib(memory.resident_bytes, memory.limit_bytes)}`);
+    `resident ${mib(memory.resident_bytes, memory.limit_bytes)}`);
 }
 
 function drawNodes({ nodes, leaders }) {

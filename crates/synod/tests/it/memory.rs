@@ -32,7 +32,11 @@ fn full_nodes_stay_within_their_memory_restart_and_delete() {
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
     store.start_all().unwrap();
     store.wait_for_status("out of space");
-    assert!(stdout(&store.run("status")).contains("of 85.3 MiB, resident"));
+    let status = stdout(&store.run("status"));
+    assert!(
+        status.contains("of 85.3 MiB, resident") && status.contains("too much data"),
+        "{status}"
+    );
     assert_eq!(store.run_ok("get 150"), value);
     wait_until("writes are refused", || exit_code(&store.run("put k v")) == EXIT_REFUSED);
     (0..10).for_each(|key| drop(store.run_ok(&format!("delete {key}"))));

@@ -70,7 +70,14 @@ fn describe_memory((NodeId(id), memory): (NodeId, MemoryUse)) -> String {
     let share = |used, limit| format!("{} of {}", ByteSize(used), ByteSize(limit));
     let data = share(memory.data_bytes, memory.data_limit_bytes);
     let resident = share(memory.resident_bytes, memory.limit_bytes);
-    format!("memory of node {id}: data {data}, resident {resident}")
+    let remark = if memory.data_bytes >= memory.data_limit_bytes {
+        "; too much data"
+    } else if memory.resident_bytes >= memory.resident_limit_bytes() {
+        "; over 7/8 resident"
+    } else {
+        ""
+    };
+    format!("memory of node {id}: data {data}, resident {resident}{remark}")
 }
 
 #[derive(Default)]
