@@ -117,7 +117,9 @@ impl CheckReport {
 /// one has no effect. If replies include versions, these must increase with every write.
 #[must_use]
 pub fn check(history: &[Operation], timeout: Duration) -> CheckReport {
-    let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
+    let timeout = timeout.min(MAX_TIMEOUT);
+    let deadline = Instant::now() + timeout;
+    let shrink_timeout = (timeout / SHRINK_TIMEOUT_DIVISOR).max(MIN_SHRINK_TIMEOUT);
     let mut counts = count_outcomes(history);
     let keys = partition_by_key(history, &mut counts);
     let mut out_of_time = Vec::new();
@@ -136,6 +138,7 @@ pub fn check(history: &[Operation], timeout: Duration) -> CheckReport {
             match search(&Problem::new(entries), Budget { deadline, max_choices }) {
                 SearchResult::Linearizable => {}
                 SearchResult::NotLinearizable => {
+                    let deadline = deadline.min(Instant::now() + shrink_timeout);
                     let verdict =
                         Verdict::Illegal(Box::new(shrink_violation(key, entries, deadline)));
                     return CheckReport { verdict, counts };
@@ -252,8 +255,10 @@ const MAX_SHRINK_CHOICES: u64 = 20_000;
 /// Search budget for one bisection step. It is larger because all shrinking builds on the result.
 const MAX_BISECT_CHOICES: u64 = 500_000;
 
-/// Time limit for shrinking. The deadline of the whole check also applies.
-const SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Shrinking may take this part of the check's timeout, and at least the minimum. The deadline of
+/// the whole check also applies.
+const SHRINK_TIMEOUT_DIVISOR: u32 = 10;
+const MIN_SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Shrinks the non-linearizable history of `key`, sorted by call time, to a small counterexample.
 ///
@@ -262,7 +267,6 @@ const SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
 /// treats their outcome as unknown. If the history stays illegal, the chunk is left out of the
 /// counterexample.
 fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Instant) -> Counterexample {
-    let deadline = deadline.min(Instant::now() + SHRINK_TIMEOUT);
     let mut current = shortest_illegal_prefix(entries, deadline);
     let culprit = last_to_return(&current);
     // Try without the failed compare-and-swaps first: they rarely matter and slow the search down.

@@ -18,6 +18,9 @@ const MIN_INJECTED: usize = 40;
 /// Number of operations to which a counterexample should shrink.
 const MAX_COUNTEREXAMPLE_LEN: usize = 6;
 
+/// So long that a busy machine does not cut the shrinking short.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1200);
+
 /// Returns a copy of the history with an anomaly, or `None` if it has no suitable operations.
 type Injector = fn(&[Operation], &mut Rng) -> Option<Vec<Operation>>;
 
@@ -26,11 +29,11 @@ fn assert_detected(workload: Workload, inject: Injector) {
     let (mut injected, mut oversized) = (0, Vec::new());
     sim::seeds(SEEDS, |seed| {
         let valid = generate_history(workload, seed);
-        let report = check(&valid, Duration::from_secs(60));
+        let report = check(&valid, CHECK_TIMEOUT);
         assert!(report.passed(), "seed {seed}: {report}");
         let Some(broken) = inject(&valid, &mut Rng::new(seed)) else { return };
         assert_ne!(valid, broken, "seed {seed}: the injection changed nothing");
-        let report = check(&broken, Duration::from_secs(60));
+        let report = check(&broken, CHECK_TIMEOUT);
         let Verdict::Illegal(violation) = &report.verdict else {
             panic!("seed {seed}: anomaly not detected: {report}");
         };
@@ -243,7 +246,7 @@ fn duplicate_version_is_detected() {
         let same_key = puts.iter().skip(1).find(|index| ops[**index].key() == ops[puts[0]].key());
         let version = ops[puts[0]].version;
         ops[*same_key.expect("two puts share a key")].version = version;
-        let report = check(&ops, Duration::from_secs(60));
+        let report = check(&ops, CHECK_TIMEOUT);
         assert!(matches!(report.verdict, Verdict::Illegal(_)), "seed {seed}: {report}");
     });
 }

@@ -8,7 +8,8 @@ use histcheck::{
 
 use super::generator::{Rng, Workload, generate_history};
 
-const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+/// So long that a busy machine does not cut the shrinking short.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1200);
 
 fn put(id: u64, client: u64, call_time: u64, value: &str) -> Operation {
     Operation::invoked(
