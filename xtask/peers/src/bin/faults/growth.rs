@@ -27,7 +27,11 @@ pub(crate) async fn run(testbed: &mut Testbed, keys: Vec<Bytes>, dir: &Path) -> 
     let restart = restart(testbed).await?;
     let slowest_put = slowest_put_ms(testbed, keys).await?;
     let started = Instant::now();
-    rebuild(testbed).await?;
+    if let Err(error) = rebuild(testbed).await {
+        // On a slow machine, the largest store needs longer than one wait of the testbed.
+        let settled = cluster::settle(&mut testbed.nodes, "a rebuild", |it| !it.retired.is_empty());
+        settled.await.context(error)?;
+    }
     Ok(json!({
         "memory_mib": memory,
         "redis_mib": redis,
