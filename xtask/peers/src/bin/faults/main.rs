@@ -47,7 +47,8 @@ fn main() -> Result<()> {
             _ => bail!("--event takes kill, pause, growth, move or rebuild"),
         };
         let mut testbed = peers::testbed(topology, dir)?;
-        cluster::start(&mut testbed.nodes, 2, Some(SHARDS)).await?;
+        let groups = if event == "move" { 2 } else { 1 };
+        cluster::start(&mut testbed.nodes, groups, Some(SHARDS)).await?;
         testbed.reconnect();
         let key = |number| Bytes::from(format!("key-{number:012}"));
         let keys = Vec::from_iter((0..flag::<u64>("--keys")?).map(key));
