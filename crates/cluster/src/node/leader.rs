@@ -15,8 +15,9 @@ use crate::{
     registry::{Change, Command, FIRST_SET, GroupId, Registry},
 };
 
-/// The time between two rounds while nothing changes.
-const IDLE_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between two rounds while nothing changes. Each round costs every node some work. But
+/// the interval and the timeout of one lost probe must together stay below [`MAX_SILENCE`].
+const IDLE_INTERVAL: Duration = Duration::from_millis(400);
 /// The time between two rounds during a change, which takes several steps.
 const BUSY_INTERVAL: Duration = Duration::from_millis(25);
 
