@@ -43,6 +43,10 @@ pub(crate) struct Entries {
     large: OrdMap<Bytes, Bytes>,
     #[serde(skip)]
     memory_bytes: usize,
+    /// The entry that was replaced last, whose allocation the next one may reuse. In a large table,
+    /// freeing a block in a full page and finding another one are the allocator's slow paths.
+    #[serde(skip)]
+    spare: Option<Packed>,
 }
 
 impl Entries {
@@ -59,7 +63,7 @@ impl Entries {
 
     /// Stores `entry`, and returns the old one. A large value is not copied.
     pub(crate) fn insert(&mut self, key: &[u8], entry: Entry) -> Option<Entry> {
-        let packed = Packed::new(key, &entry);
+        let packed = Packed::new(key, &entry, self.spare.take());
         let large = packed.is_large().then_some(entry.value);
         self.memory_bytes += packed.memory_bytes(large.as_ref());
         let old = self.packed.insert(packed).map(|old| self.release(old));
@@ -83,6 +87,7 @@ impl Entries {
     fn release(&mut self, old: Packed) -> Entry {
         let large = old.is_large().then(|| self.large.remove(old.key())).flatten();
         self.memory_bytes -= old.memory_bytes(large.as_ref());
+        self.spare = Some(old.clone());
         old.unpack(large)
     }
 
@@ -104,14 +109,21 @@ const HAS_DEADLINE: u8 = 1;
 const IS_LARGE: u8 = 2;
 
 impl Packed {
-    fn new(key: &[u8], Entry { value, version, deadline }: &Entry) -> Self {
+    fn new(key: &[u8], Entry { value, version, deadline }: &Entry, spare: Option<Self>) -> Self {
         let is_large = value.len() > MAX_PACKED_VALUE;
         let flags = u8::from(deadline.is_some()) * HAS_DEADLINE + u8::from(is_large) * IS_LARGE;
         let (version, deadline) = (version.0.to_le_bytes(), deadline.map(|it| it.0.to_le_bytes()));
         let deadline = deadline.as_slice().as_flattened();
         let value = if is_large { &[] } else { &value[..] };
         let [low, high] = ((version.len() + deadline.len() + value.len()) as u16).to_le_bytes();
-        Self([&[low, high, flags], key, &version, deadline, value].concat().into())
+        let bytes = [&[low, high, flags], key, &version, deadline, value].concat();
+        match spare {
+            Some(mut spare) if spare.0.len() == bytes.len() => {
+                Arc::make_mut(&mut spare.0).copy_from_slice(&bytes);
+                spare
+            }
+            _ => Self(bytes.into()),
+        }
     }
 
     #[inline]
