@@ -225,8 +225,8 @@ impl Simulation {
     pub async fn wait_for_layout(&self, nodes: usize, sets: usize) -> Overview {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            // The leader may not have seen the latest fault yet.
-            sleep(Duration::from_millis(300)).await;
+            // The leader sees the latest fault only in its next round, up to 400 ms later.
+            sleep(Duration::from_millis(600)).await;
             let view = self.admin().await.overview().await;
             let answers = |(group, report): (&GroupId, &cluster::overview::GroupReport)| {
                 report.replicas.keys().copied().eq(view.registry.nodes_of(group.set()))
