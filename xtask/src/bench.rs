@@ -1,4 +1,4 @@
-//! `cargo xtask bench TOPIC`: measures tables of `docs/performance.md`, and draws their charts.
+//! `cargo xtask bench TOPIC`: measures tables of `docs/reference/performance.md`, and draws their charts.
 //!
 //! A measurement is one run of a program that takes flags and prints a JSON object: `synod bench`,
 //! or a program of `xtask/peers`. The compared systems (*sides*) alternate in each round, so that
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The page that `--write` updates.
-const PAGE: &str = "docs/performance.md";
+const PAGE: &str = "docs/reference/performance.md";
 /// The least number of rounds, and their least duration, for `--write`.
 const MIN_ROUNDS: usize = 3;
 const MIN_DURATION: Duration = Duration::from_secs(5);

@@ -123,7 +123,7 @@ fn list(all: &[Exercise]) {
         let state = if exercise.is_started() { " (set up)" } else { "" };
         println!("{number:2}  {layer:13}{lines:>5}  {title}{state}");
     }
-    println!("\nSet one up with `cargo xtask exercise LAYER`. docs/exercises.md says more.");
+    println!("\nSet one up with `cargo xtask exercise LAYER`. docs/guides/exercises.md says more.");
 }
 
 impl Exercise {
@@ -206,7 +206,7 @@ impl Exercise {
     fn print_task(&self) {
         let Self { layer, title, .. } = self;
         println!(
-            "{layer}: {title}\n\nRead docs/{layer}.md. Then write these functions, as their docs say:\n"
+            "{layer}: {title}\n\nRead docs/layers/{layer}.md. Then write these functions, as their docs say:\n"
         );
         for (path, write, _) in self.files() {
             println!("  {path}\n      {}", write.join(", "));

@@ -22,7 +22,7 @@ const LAB: &str = "watch it in the lab: ";
 pub(crate) const DIFFERS: &str = "differs: ";
 
 /// The page whose tables say what each invariant requires.
-const INVARIANTS: &str = "docs/testing.md";
+const INVARIANTS: &str = "docs/reference/testing.md";
 
 /// The timeout of the run that prints the events.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(60);

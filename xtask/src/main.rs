@@ -87,7 +87,7 @@ enum Command {
     Mutants(mutants::Options),
     /// Run the whole store in virtual time: `--seeds A..B`, or `--seed N --trace`.
     Virtual(Arguments),
-    /// Measure tables of docs/performance.md, such as `peers` or `all`, or run `synod bench`.
+    /// Measure tables of docs/reference/performance.md, such as `peers` or `all`, or run `synod bench`.
     Bench(Arguments),
     /// Kill real processes at random under load: `--duration 60s`, `--seed N`.
     Chaos(Arguments),

@@ -1,7 +1,7 @@
 //! `cargo xtask mutants`: checks that the tests catch deliberate bugs.
 //!
 //! All mutants are applied to one copy of the tree, each behind a run-time switch, so that one build
-//! serves them all. `docs/testing.md` describes the entries in `tests/mutants`.
+//! serves them all. `docs/reference/testing.md` describes the entries in `tests/mutants`.
 
 mod entry;
 

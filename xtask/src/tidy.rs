@@ -23,7 +23,7 @@ const MACHINE_PATHS: [&str; 3] =
     [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/")];
 
 /// The page with the table of allowed dependencies.
-const ARCHITECTURE: &str = "docs/architecture.md";
+const ARCHITECTURE: &str = "docs/layers/architecture.md";
 
 /// Crates that every crate may use in its tests.
 const TEST_TOOLS: [&str; 3] = ["sim", "histcheck", "testkit"];
@@ -87,7 +87,10 @@ fn uncompiled_snippets(files: &Files) -> Vec<String> {
         (!sources.iter().any(|source| source.contains(&snippet)))
             .then(|| format!("{page}: no source file has the snippet {snippet:?}"))
     };
-    text_after(files, "docs/swap.md", "```rust\n").into_iter().filter_map(uncompiled).collect()
+    text_after(files, "docs/guides/swap.md", "```rust\n")
+        .into_iter()
+        .filter_map(uncompiled)
+        .collect()
 }
 
 /// Finds blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.

@@ -49,7 +49,7 @@
 //!
 //! [`registry`] for the replicated state, [`planner`] for the rules of placement and repair, and
 //! [`founding`] for a node's first start. All three are free of I/O. `node.rs` runs a node, and
-//! `docs/cluster.md` follows one repair through all of them.
+//! `docs/layers/cluster.md` follows one repair through all of them.
 //!
 //! To operate an embedded node: [`inspect::cluster`] judges the whole store and [`probe`] one node,
 //! [`backup`] is the file of a backup, and [`recovery`] goes on after the loss of a majority.

@@ -1,4 +1,4 @@
-//! The HTTP server: its routes, and what happens to every request. `docs/http.md` is the manual.
+//! The HTTP server: its routes, and what happens to every request. `docs/reference/http.md` is the manual.
 //!
 //! - `connection.rs` has the limits of a connection, and `access.rs` decides who is admitted.
 //! - `kv.rs`, `txn.rs` and `watch.rs` are the routes of keys, which `openapi.json` describes.

@@ -26,8 +26,8 @@
 //! `server.rs` accepts connections, and `budget.rs` limits them.
 //! For Redis, `redis/command.rs` parses a command, `redis/keyspace.rs`
 //! gives it its meaning, and `redis/executor.rs` runs it in a transaction. `http.rs` has the routes
-//! of the HTTP API, and `monitor.rs` those for operators. The manuals are `docs/redis.md`,
-//! `docs/http.md` and `docs/monitoring.md`.
+//! of the HTTP API, and `monitor.rs` those for operators. The manuals are `docs/reference/redis.md`,
+//! `docs/reference/http.md` and `docs/guides/monitoring.md`.
 
 mod budget;
 mod http;

@@ -40,7 +40,7 @@
 //! # Where to start reading
 //!
 //! `state_machine.rs` for the operations and `command.rs` for their encodings, then
-//! [`Client`]. The map itself is the crate `table`. `docs/kvpaxos.md` explains the design.
+//! [`Client`]. The map itself is the crate `table`. `docs/layers/kvpaxos.md` explains the design.
 
 mod client;
 mod command;

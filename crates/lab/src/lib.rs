@@ -14,7 +14,7 @@
 //! # Where to start reading
 //!
 //! `run.rs` for the text of a run, `session.rs` for its events, and `layers.rs` for the commands of
-//! each layer. The sentences come from [`testkit::simulation::present`]. `docs/lab.md` is the guide.
+//! each layer. The sentences come from [`testkit::simulation::present`]. `docs/guides/lab.md` is the guide.
 
 mod arguments;
 mod catalog;

@@ -14,7 +14,7 @@ use crate::{
 /// The maximum number of lines of a run.
 const MAX_LINES: usize = 10_000;
 
-/// A simulation, and the commands that have led to its state. `docs/lab.md` lists the commands.
+/// A simulation, and the commands that have led to its state. `docs/guides/lab.md` lists the commands.
 #[derive(Default)]
 pub struct Run {
     lines: Vec<String>,

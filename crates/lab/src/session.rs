@@ -28,7 +28,7 @@ const NEXT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The virtual time after which `until` fails.
 const UNTIL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The page whose tables say what each invariant requires.
-const INVARIANTS: &str = include_str!("../../../docs/testing.md");
+const INVARIANTS: &str = include_str!("../../../docs/reference/testing.md");
 
 /// The state after an event.
 #[derive(Clone, Debug, Serialize)]
@@ -260,7 +260,7 @@ impl<L: Layer> Session<L> {
         self.cluster.world.begin_explanation();
         let sentence = self.layer.act(&mut self.cluster, name, arguments)?;
         let sentence =
-            sentence.context("this layer has no such command; docs/lab.md lists them")?;
+            sentence.context("this layer has no such command; docs/guides/lab.md lists them")?;
         self.perform(sim::World::follow_up, Some(sentence));
         Ok(())
     }

@@ -45,7 +45,7 @@
 //! # Where to start reading
 //!
 //! `message.rs` for the protocol, `core/primary.rs` and `core/backup.rs` for the two roles,
-//! `state.rs` for state transfer, [`clerk`] for the client's retries. `docs/pbservice.md` explains
+//! `state.rs` for state transfer, [`clerk`] for the client's retries. `docs/layers/pbservice.md` explains
 //! each rule.
 
 pub mod clerk;

@@ -13,7 +13,7 @@
 //! - [`check_stores`] runs the real servers of the key/value store, the sharded store and a bank on
 //!   any [`Parts`]: consensus, log, disk and network.
 //!
-//! The suites of the other parts are in the crates of their traits. `docs/swap.md` is a walk through
+//! The suites of the other parts are in the crates of their traits. `docs/guides/swap.md` is a walk through
 //! all of them.
 //!
 //! # Features

@@ -53,7 +53,7 @@
 //! # Where to start reading
 //!
 //! `view.rs` and `message.rs` for the types, `core/succession.rs` for the safety rules, `pinger.rs`
-//! for the code that runs in each server. `docs/viewservice.md` explains each rule.
+//! for the code that runs in each server. `docs/layers/viewservice.md` explains each rule.
 
 pub mod client;
 mod core;

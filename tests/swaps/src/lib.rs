@@ -1,7 +1,7 @@
 //! Parts of Synod replaced by libraries from the registry, as models for your own.
 //!
 //! Each is behind a feature, so that the default build compiles none of them. Run their tests with
-//! `cargo test -p swaps --all-features`. `docs/swap.md` walks through them.
+//! `cargo test -p swaps --all-features`. `docs/guides/swap.md` walks through them.
 
 #[cfg(feature = "raft")]
 pub mod raft;

@@ -1,4 +1,4 @@
-//! The SVG charts of `docs/performance.md`. Each plots one *topic*: a table of results.
+//! The SVG charts of `docs/reference/performance.md`. Each plots one *topic*: a table of results.
 
 mod draw;
 

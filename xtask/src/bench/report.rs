@@ -1,4 +1,4 @@
-//! Turns measurements into a section of `docs/performance.md`.
+//! Turns measurements into a section of `docs/reference/performance.md`.
 
 use std::{collections::BTreeSet, fs, process::Command};
 

@@ -1,4 +1,4 @@
-//! The tables of `docs/performance.md`: what each compares, and with which parameters.
+//! The tables of `docs/reference/performance.md`: what each compares, and with which parameters.
 
 /// One table.
 pub(super) struct Topic {

@@ -55,7 +55,7 @@ fn repository() -> Result<(TempDir, Workspace, Vec<Exercise>)> {
         (FILE, SOLVED.into()),
         ("tests/mutants/wal.toml", mutant("is_the_solution") + &mutant("kept")),
         (
-            "docs/wal.md",
+            "docs/layers/wal.md",
             format!("<!-- quotes -->\n[`is_the_solution`](../{FILE}) [`kept`](../{FILE})"),
         ),
     ];

@@ -28,7 +28,7 @@ const TESTS: [(&str, &str); 7] = [
 fn verdict(tests: &[(&str, &str)], timeout_ms: u64) -> Result<Value> {
     let root = tempfile::tempdir()?;
     let others = [
-        ("docs/testing.md", "\n## Invariants\n| quorum | a majority votes |\n"),
+        ("docs/reference/testing.md", "\n## Invariants\n| quorum | a majority votes |\n"),
         ("tests/it/main.rs", "/// Why.\nfn sum_is_kept() {\n    fails();\n    later();\n}\n"),
     ];
     for (path, text) in TESTS.iter().chain(&others) {

@@ -1,4 +1,4 @@
-//! The rules for doc comments that a program can check. `docs/contributing.md` has all rules.
+//! The rules for doc comments that a program can check. `docs/guides/contributing.md` has all rules.
 
 /// The maximum number of words in the first sentence of a doc comment.
 const MAX_SUMMARY_WORDS: usize = 25;

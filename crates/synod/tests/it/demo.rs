@@ -110,7 +110,12 @@ fn pb_demo_passes_and_tampered_history_fails() {
     let dir = tempdir();
     let dir = dir.path();
     let check = "check history history -o json";
-    assert_demo_matches_docs(dir, "--store pb --history history", "docs/serve.md", "demo pb");
+    assert_demo_matches_docs(
+        dir,
+        "--store pb --history history",
+        "docs/guides/serve.md",
+        "demo pb",
+    );
     assert_eq!(assert_passed(&run(dir, check))["seed"], 1);
 
     let history = fs::read_to_string(dir.join("history")).expect("a history");

@@ -1,5 +1,5 @@
 //! Runs the documented commands: the code blocks after `<!-- session: NAME -->` in `README.md`,
-//! `docs/operations.md` and `docs/serve.md`.
+//! `docs/guides/operations.md` and `docs/guides/serve.md`.
 //!
 //! A line that ends in `# on db1` runs in a directory `db1`, and `db1:7001` stands for a free address.
 
@@ -15,8 +15,8 @@ use crate::harness::{
 
 const PAGES: &str = concat!(
     include_str!("../../../../README.md"),
-    include_str!("../../../../docs/operations.md"),
-    include_str!("../../../../docs/serve.md"),
+    include_str!("../../../../docs/guides/operations.md"),
+    include_str!("../../../../docs/guides/serve.md"),
 );
 
 /// Runs before a session. Stubs out `cargo`, and records the process id and the arguments of each

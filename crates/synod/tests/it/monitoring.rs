@@ -244,7 +244,7 @@ fn each_metric_of_the_manual_and_the_rules_exists_and_promtool_accepts_both() {
     let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     // The next test checks the one that needs TLS.
     let served = BTreeSet::from_iter(names.chain(["synod_certificate_expiry_timestamp_seconds"]));
-    let [manual, rules] = ["monitoring.md", "deploy/alerts.yaml"].map(|name| {
+    let [manual, rules] = ["guides/monitoring.md", "deploy/alerts.yaml"].map(|name| {
         let text = fs::read_to_string(doc(name)).unwrap();
         let words = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
         let names = words.filter(|it| it.starts_with("synod_") || it.starts_with("process_"));

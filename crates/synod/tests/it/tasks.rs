@@ -1,4 +1,4 @@
-//! `synod start` in the README, and the tasks of `docs/operations.md`, with the commands they give.
+//! `synod start` in the README, and the tasks of `docs/guides/operations.md`, with the commands they give.
 
 use std::collections::BTreeSet;
 

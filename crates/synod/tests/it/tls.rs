@@ -238,7 +238,7 @@ fn renewed_certificate_serves_with_no_failed_request() {
     site.run_ok("cert create-node db1 --certs ca --to node");
     append_until_logged(&site, "now using the renewed", 1);
 
-    // A change of the authority, as `docs/security.md` describes it.
+    // A change of the authority, as `docs/guides/security.md` describes it.
     site.run_ok("cert create-ca --certs ca2");
     site.run_ok("cert create-client --certs ca --to old");
     site.assert_refused("cert create-client --certs ca2 --to client", EXIT_REFUSED, "append");

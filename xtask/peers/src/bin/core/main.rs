@@ -2,7 +2,7 @@
 //!
 //! The harness proposes a window of entries at the leader, delivers messages until none is in
 //! flight, and repeats. It measures the thread's CPU time, without elections. See
-//! `docs/performance.md` for the details.
+//! `docs/reference/performance.md` for the details.
 
 mod group;
 mod omni;
