@@ -52,9 +52,11 @@ impl SnapshotFile {
     ///
     /// # Errors
     ///
-    /// If the directory is in use, the disk fails, or the snapshot with index 0 is needed and damaged.
+    /// If the directory is in use or of another format version, the disk fails, or the snapshot with
+    /// index 0 is needed and damaged.
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let disk = Arc::new(RealDisk::create(dir.as_ref()).map_err(io::Error::other)?);
+        wal::check_versions(&*disk).map_err(io::Error::other)?;
         let store = SnapshotStore::new(disk.clone());
         let mut snapshots = Self { disk, store, latest: None, incoming: None };
         snapshots.latest = snapshots.recover().map_err(|error| snapshots.failed("open", &error))?;

@@ -77,7 +77,7 @@ pub enum OpenError {
     },
     /// A file has an unsupported format version.
     #[error(
-        "{file} in {dir} has format version {found} and this program reads version {supported}: use the version of synod that wrote it"
+        "the file `{file}` in {dir} has format version {found} and this program reads version {supported}: use the version of synod that wrote it"
     )]
     UnknownVersion {
         /// Data directory.

@@ -25,7 +25,7 @@ pub const MAX_RECORD_LEN: usize = 16 << 20;
 /// Maximum number of streams in one log.
 pub const MAX_STREAMS: usize = 256;
 
-const MAGIC: [u8; 8] = *b"SYNODWAL";
+pub(crate) const MAGIC: [u8; 8] = *b"SYNODWAL";
 const STREAM_TABLE_OFFSET: usize = 128;
 
 /// Identifies a stream, an independently numbered sequence of records in a shared log. Must be less

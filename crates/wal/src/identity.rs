@@ -15,8 +15,8 @@ use crate::{Disk, OpenError};
 /// Name of the identity file.
 pub const IDENTITY_FILE: &str = "identity";
 
-const MAGIC: [u8; 8] = *b"SYNODIDN";
-const VERSION: u32 = 3;
+pub(crate) const MAGIC: [u8; 8] = *b"SYNODIDN";
+pub(crate) const VERSION: u32 = 3;
 const ENCODED_LEN: usize = 40;
 
 /// Draws the id for a new data directory from the operating system's randomness.

@@ -81,6 +81,7 @@ mod sim_disk;
 pub mod snapshots;
 pub mod space;
 pub mod storage;
+mod versions;
 mod writer;
 
 pub use blocking::await_durable;
@@ -106,3 +107,4 @@ pub use sim_disk::{DiskFault, DiskOp, FaultKind, SECTOR_LEN, SimDisk, Trace};
 pub use snapshots::{SnapshotId, SnapshotStore};
 pub use startup::{init, init_dir};
 pub use storage::{NodeStorage, OpenedLog};
+pub use versions::check_versions;

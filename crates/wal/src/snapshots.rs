@@ -17,7 +17,7 @@ use crate::{ClusterId, Disk, StreamId};
 
 /// The first bytes of every snapshot.
 pub const MAGIC: [u8; 8] = *b"SYNODSNP";
-const VERSION: u32 = 4;
+pub(crate) const VERSION: u32 = 4;
 const HEADER_LEN: usize = 32;
 const TRAILER_LEN: usize = 12;
 const BUFFER_BYTES: usize = 64 << 10;
@@ -99,6 +99,14 @@ impl SnapshotHeader {
         io::copy(&mut body, &mut io::sink())?;
         verify_trailer(body.get_ref().trailer(), input).map(|()| header)
     }
+}
+
+/// Verifies a snapshot of any format version. All versions end with the same trailer.
+pub(crate) fn verify_checksum(disk: &dyn Disk, name: &str) -> io::Result<()> {
+    let file = disk.open(name, false)?;
+    let len = file.size()?.saturating_sub(TRAILER_LEN as u64);
+    let body = Checksummed::new(FileCursor { file, offset: 0 }).take(len);
+    io::copy(&mut PayloadReader(body), &mut io::sink()).map(drop)
 }
 
 fn payload_len(file_len: u64) -> io::Result<u64> {
@@ -253,7 +261,7 @@ impl SnapshotId {
         format!("{}.tmp", self.file_name())
     }
 
-    fn from_file_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_file_name(name: &str) -> Option<Self> {
         let (stream, index) = name.strip_prefix("snap-")?.split_once('-')?;
         let snapshot = Self { stream: StreamId(stream.parse().ok()?), index: index.parse().ok()? };
         (snapshot.file_name() == name).then_some(snapshot)

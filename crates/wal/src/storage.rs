@@ -99,6 +99,7 @@ impl NodeStorage {
         config: Config,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
+        crate::check_versions(&*disk)?;
         // Remove unfinished snapshots first, because the log may need their space.
         SnapshotStore::new(Arc::clone(&disk)).discard_unfinished().map_err(OpenError::Snapshots)?;
         let identity = DiskIdentity::open(&*disk, node)?;
@@ -153,6 +154,7 @@ impl NodeStorage {
         groups: &BTreeSet<Gid>,
         mut open: impl FnMut(Arc<dyn Disk>, Gid) -> io::Result<OpenedLog<L>>,
     ) -> Result<Vec<Self>, OpenError> {
+        crate::check_versions(&*disk)?;
         let dir = disk.location();
         let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, DiskId::default())?);
         if let Some(unlisted) = cluster.groups().difference(groups).next() {

@@ -210,6 +210,21 @@ fn corrupt_snapshot_is_never_read_to_its_end() {
 }
 
 #[test]
+fn snapshot_of_a_newer_format_is_refused() {
+    let (_dir, path) = temporary_path();
+    write(&mut SnapshotFile::open(&path).unwrap(), 5, "five");
+    let file = only_file(&path);
+    let mut bytes = fs::read(&file).unwrap();
+    let end = bytes.len();
+    bytes[8] = 99;
+    let checksum = crc32c::crc32c(&bytes[..end - 12]);
+    bytes[end - 4..].copy_from_slice(&checksum.to_le_bytes());
+    fs::write(&file, bytes).unwrap();
+    let error = SnapshotFile::open(&path).unwrap_err().to_string();
+    assert!(error.contains("format version 99 and this program reads version 4"), "{error}");
+}
+
+#[test]
 fn saved_initial_state_is_never_replaced_by_an_empty_one() {
     let (_dir, path) = temporary_path();
     let mut snapshots = SnapshotFile::open(&path).unwrap();
