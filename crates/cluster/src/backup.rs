@@ -51,7 +51,8 @@ pub type Put = (Bytes, Bytes, Option<Timestamp>);
 
 /// The first bytes of every backup.
 pub const MAGIC: &[u8; 8] = b"SYNODBAK";
-const FORMAT_VERSION: u32 = 1;
+/// The version of the format that this build writes and reads.
+pub const FORMAT_VERSION: u32 = 1;
 /// Enough for the largest key and value, their lengths and a deadline.
 const MAX_RECORD_BYTES: u64 = (MAX_KEY + MAX_VALUE + 64) as u64;
 const BUFFER_BYTES: usize = 256 << 10;
@@ -149,7 +150,7 @@ pub enum ReadError {
     #[error("the input is not a backup")]
     Foreign,
     /// The backup has this version of the format.
-    #[error("the backup has the unknown format {0}")]
+    #[error("the backup has format version {0} and this program reads version {FORMAT_VERSION}")]
     OtherVersion(u32),
     /// The input ends before its trailer does.
     #[error("the end of the backup is missing")]

@@ -24,8 +24,10 @@ use crate::{
 pub const NODE_FILE: &str = "node";
 /// The name of the file that holds the id of the directory, until the node's own file does.
 const DISK_ID_FILE: &str = "disk-id";
-/// The start of a node's file, with the version of its format. A CRC32C of the rest follows.
-const MAGIC: &[u8] = b"SYNODNOD\x01";
+/// The first bytes of a node's file.
+const MAGIC: &[u8] = b"SYNODNOD";
+/// The format version of a node's file, and so of its whole directory.
+pub const FORMAT_VERSION: u32 = 1;
 /// The size of a log segment of the groups that hold no keys. It keeps the first start short.
 const SMALL_SEGMENT_BYTES: u64 = 2 << 20;
 
@@ -109,15 +111,31 @@ impl NodeFile {
     ///
     /// # Errors
     ///
-    /// If the file is missing or corrupt.
+    /// If the file is missing, corrupt or of another format version.
     pub fn read(root: &dyn Disk) -> Result<Self, NodeError> {
-        let bytes = wal::read_file(root, NODE_FILE).map_err(failed)?;
-        let checked = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk());
+        let (bytes, dir) = (wal::read_file(root, NODE_FILE).map_err(failed)?, root.location());
+        let corrupt = || {
+            NodeError::Damaged(format!("{dir} has a file `node` that is corrupt or not Synod's"))
+        };
+        let rest = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk());
+        let (version, rest) = rest.ok_or_else(corrupt)?;
+        let (found, supported) = (u32::from_le_bytes(*version), FORMAT_VERSION);
+        if found != supported {
+            let file = NODE_FILE.to_owned();
+            return Err(OpenError::UnknownVersion { dir, file, found, supported }.into());
+        }
+        let checked = rest.split_first_chunk();
         let checked = checked.filter(|(crc, body)| **crc == crc32c::crc32c(body).to_le_bytes());
-        checked.and_then(|(_, body)| record::decode(body).ok()).ok_or_else(|| {
-            let problem = "has a file `node` that is corrupt or not Synod's";
-            NodeError::Damaged(format!("{} {problem}", root.location()))
-        })
+        checked.and_then(|(_, body)| record::decode(body).ok()).ok_or_else(corrupt)
+    }
+
+    /// Returns the bytes of the file: `"SYNODNOD" version:u32 checksum:u32 record`. The integers are
+    /// little-endian, and the checksum is the CRC-32C of the record.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut body = Vec::new();
+        record::encode(self, &mut body);
+        [MAGIC, &FORMAT_VERSION.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
     }
 }
 
@@ -133,7 +151,7 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// If the directory is in use or damaged, or belongs to a server of one layer.
+    /// If the directory is in use, damaged or of another format, or belongs to a server of one layer.
     pub(crate) fn open(storage: Arc<dyn Storage>) -> Result<(Self, Option<NodeFile>), NodeError> {
         let dir = Self { root: storage.disk("")?, storage };
         let damaged =
@@ -151,6 +169,10 @@ impl DataDir {
         let file = NodeFile::read(&*dir.root)?;
         if let Some(group) = file.replicas.difference(&present).next() {
             return Err(damaged(&format!("has lost its subdirectory {}", directory_name(*group))));
+        }
+        // Opening a replica writes to it, so all are checked before the first is opened.
+        for group in &file.replicas {
+            wal::check_versions(&*dir.storage.disk(&directory_name(*group))?)?;
         }
         Ok((dir, Some(file)))
     }
@@ -173,9 +195,7 @@ impl DataDir {
 
     /// Replaces the file durably, and then deletes the subdirectories that it does not list.
     pub(crate) fn save(&self, file: &NodeFile) -> Result<(), NodeError> {
-        let mut body = Vec::new();
-        record::encode(file, &mut body);
-        let bytes = [MAGIC, &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
+        let bytes = file.encode();
         // A node must be able to start on a full disk.
         match wal::read_file(&*self.root, NODE_FILE).is_ok_and(|saved| saved == bytes) {
             true => self.root.sync_dir().map_err(failed)?,

@@ -145,7 +145,11 @@ fn read_error(path: &Path, error: ReadError) -> CliError {
         ),
         ReadError::OtherVersion(version) => (
             Exit::Environment,
-            format!("has the unknown format {version}: use the version of synod that wrote it"),
+            format!(
+                "has format version {version} and this program reads version {}: use the version of \
+                 synod that wrote it",
+                cluster::backup::FORMAT_VERSION
+            ),
         ),
         ReadError::Incomplete => {
             (Exit::Storage, "is incomplete (its end is missing): use another copy".to_owned())
