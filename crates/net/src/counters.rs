@@ -100,8 +100,8 @@ impl Counters {
                 Self::increment(&self.bad_magic)
             }
             HandshakeError::Tls(_) => Self::increment(&self.refused_certificate),
-            HandshakeError::VersionMismatch { version } => {
-                self.record_refusal(&ConnectionRefusal::WrongVersion { expected: *version });
+            HandshakeError::VersionMismatch { versions } => {
+                self.record_refusal(&ConnectionRefusal::WrongVersion { expected: *versions });
             }
             HandshakeError::Refused(refusal) => self.record_refusal(refusal),
         }

@@ -1,14 +1,16 @@
 //! The handshake, in which both ends of a new connection identify themselves.
 //!
 //! ```text
-//!   magic (8) | version (2, big-endian) | length (2, big-endian) | payload
+//!   magic (8) | oldest version (2) | newest version (2) | length (2) | payload      big-endian
 //! ```
 //!
-//! The header is the same in all versions, so incompatible versions can report the mismatch. A
-//! connection that does not start with the magic bytes is closed without a reply, unless it starts
+//! Each side sends the range of wire versions that it supports, and both use the newest version that is
+//! in both ranges. The header and the [`Hello`] precede that agreement, so they never change.
+//!
+//! A connection that does not start with the magic bytes is closed without a reply, unless it starts
 //! like TLS: a reply then shows the caller that this side does not use it.
 
-use std::{collections::BTreeMap, io, time::Duration};
+use std::{collections::BTreeMap, fmt, io, time::Duration};
 
 use protocol::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -22,18 +24,44 @@ use crate::{
 /// The first bytes of every connection.
 pub const MAGIC: [u8; 8] = *b"SYNODnet";
 
-/// The version of the wire protocol.
-pub const VERSION: u16 = 14;
+/// The wire versions that this build supports.
+pub const VERSIONS: VersionRange = VersionRange { oldest: 1, newest: 1 };
 
 /// The service name with which a caller asks only for a node's [`NodeInfo`]. The node replies to
 /// any caller, even one from another cluster, and then closes the connection.
 pub const INFO_SERVICE: &str = "info";
 
-/// The size of magic, version and length in bytes.
-const HEADER_LEN: usize = 12;
+/// The size of magic, versions and length in bytes.
+const HEADER_LEN: usize = 14;
 
 /// The first bytes of a TLS alert and of a TLS handshake.
 const TLS_RECORDS: [[u8; 2]; 2] = [[21, 3], [22, 3]];
+
+/// An inclusive range of wire versions. It is displayed as `1-2`, or as `1` if it has only one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionRange {
+    /// The oldest supported version.
+    pub oldest: u16,
+    /// The newest supported version.
+    pub newest: u16,
+}
+
+impl VersionRange {
+    /// Returns the newest version that is in both ranges.
+    #[must_use]
+    pub fn agree(self, other: Self) -> Option<u16> {
+        (self.oldest.max(other.oldest)..=self.newest.min(other.newest)).last()
+    }
+}
+
+impl fmt::Display for VersionRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.oldest == self.newest {
+            true => write!(f, "{}", self.oldest),
+            false => write!(f, "{}-{}", self.oldest, self.newest),
+        }
+    }
+}
 
 /// The first message from the connecting side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,11 +96,13 @@ pub enum ConnectionRefusal {
         /// The server's cluster id.
         expected: ClusterId,
     },
-    /// The server uses another protocol version.
-    #[error("the server uses protocol version {expected}")]
+    /// The server supports none of the caller's wire versions.
+    #[error(
+        "the server has wire version {expected} and this program {VERSIONS}: upgrade the older one"
+    )]
     WrongVersion {
-        /// The server's version.
-        expected: u16,
+        /// The server's versions.
+        expected: VersionRange,
     },
     /// The server has no service with the requested name.
     #[error("the server does not provide this service")]
@@ -117,11 +147,13 @@ pub enum HandshakeError {
     /// The payload is too long or cannot be decoded.
     #[error("malformed handshake")]
     Malformed,
-    /// The other side uses another protocol version.
-    #[error("the other side uses protocol version {version}")]
+    /// The other side supports none of this side's wire versions.
+    #[error(
+        "the other side has wire version {versions} and this one {VERSIONS}: upgrade the older one"
+    )]
     VersionMismatch {
-        /// The other side's version.
-        version: u16,
+        /// The other side's versions.
+        versions: VersionRange,
     },
     /// The server refused the connection.
     #[error("refused: {0}")]
@@ -169,8 +201,8 @@ where
     match read_frame(stream).await {
         Ok(HelloReply::Accepted(info)) => Ok(info),
         Ok(HelloReply::Refused(refusal)) => Err(HandshakeError::Refused(refusal)),
-        Err(HandshakeError::VersionMismatch { version }) => {
-            Err(HandshakeError::Refused(ConnectionRefusal::WrongVersion { expected: version }))
+        Err(HandshakeError::VersionMismatch { versions }) => {
+            Err(HandshakeError::Refused(ConnectionRefusal::WrongVersion { expected: versions }))
         }
         Err(error) => Err(error),
     }
@@ -232,8 +264,7 @@ where
     let length = u16::try_from(payload.len()).map_err(|_| HandshakeError::Malformed)?;
     let mut frame = Vec::with_capacity(HEADER_LEN + payload.len());
     frame.extend_from_slice(&MAGIC);
-    frame.extend_from_slice(&VERSION.to_be_bytes());
-    frame.extend_from_slice(&length.to_be_bytes());
+    frame.extend([VERSIONS.oldest, VERSIONS.newest, length].into_iter().flat_map(u16::to_be_bytes));
     frame.extend_from_slice(&payload);
     stream.write_all(&frame).await?;
     stream.flush().await?;
@@ -258,15 +289,15 @@ where
     if magic != MAGIC {
         return Err(HandshakeError::BadMagic);
     }
-    let version = stream.read_u16().await?;
+    let versions =
+        VersionRange { oldest: stream.read_u16().await?, newest: stream.read_u16().await? };
     let length = usize::from(stream.read_u16().await?);
     if length > MAX_HELLO_FRAME {
         return Err(HandshakeError::Malformed);
     }
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload).await?;
-    if version != VERSION {
-        return Err(HandshakeError::VersionMismatch { version });
-    }
+    // This build has one version, so nothing depends on which was agreed.
+    VERSIONS.agree(versions).ok_or(HandshakeError::VersionMismatch { versions })?;
     protocol::codec::decode(&payload, MAX_HELLO_FRAME as u64).map_err(|_| HandshakeError::Malformed)
 }

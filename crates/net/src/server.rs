@@ -216,7 +216,7 @@ async fn server_handshake(
                 stream.flush().await?;
             }
             let HandshakeError::VersionMismatch { .. } = error else { return Err(error) };
-            Err(ConnectionRefusal::WrongVersion { expected: handshake::VERSION })
+            Err(ConnectionRefusal::WrongVersion { expected: handshake::VERSIONS })
         }
     };
     match result {

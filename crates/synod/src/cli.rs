@@ -179,7 +179,9 @@ pub(crate) fn print_version(is_verbose: bool, format: Format) -> Result<(), CliE
         "version": version,
         "build": if cfg!(debug_assertions) { "debug" } else { "release" },
         "system": format!("{} {}", std::env::consts::OS, std::env::consts::ARCH),
-        "log_format": wal::format::VERSION, "wire_format": net::handshake::VERSION,
+        "wire_versions": net::handshake::VERSIONS, "log_format": wal::format::VERSION,
+        "directory_format": cluster::storage::FORMAT_VERSION,
+        "backup_format": cluster::backup::FORMAT_VERSION,
         "max_key_bytes": datastore::MAX_KEY, "max_value_bytes": datastore::MAX_VALUE,
     });
     match format {

@@ -3,7 +3,7 @@
 use net::{
     codec::Outgoing,
     handshake::{
-        ConnectionRefusal, HandshakeError, Hello, NodeInfo, client_handshake, read_hello,
+        ConnectionRefusal, HandshakeError, Hello, NodeInfo, VERSIONS, client_handshake, read_hello,
         write_reply,
     },
 };
@@ -17,7 +17,7 @@ use crate::codec::{self, request, server};
 #[tokio::test]
 async fn handshakes_and_frames_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/wire.txt");
-    golden.section("Hello: magic, version, length, cluster, node, service");
+    golden.section("Hello: magic, versions, length, cluster, node, service");
     let client = net::Identity::client().hello("kv");
     let node = Hello {
         cluster: Some(ClusterId(u64::MAX)),
@@ -44,7 +44,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
     );
     let refusals = [
         ConnectionRefusal::WrongCluster { expected: ClusterId(300) },
-        ConnectionRefusal::WrongVersion { expected: 1 },
+        ConnectionRefusal::WrongVersion { expected: VERSIONS },
         ConnectionRefusal::UnknownService,
         ConnectionRefusal::NotAMember,
         ConnectionRefusal::NotFounded { missing: "h:3".to_owned() },

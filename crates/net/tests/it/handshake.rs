@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use net::{
     Addr, Connection, ConnectionLimits, MemoryNetwork, Network, PeerStatus, Server,
-    handshake::{self, ConnectionRefusal, HandshakeError, Hello},
+    handshake::{self, ConnectionRefusal, HandshakeError, Hello, VersionRange},
     limits::{HANDSHAKE_TIMEOUT, MAX_SERVICE_NAME},
 };
 use protocol::{ClusterId, NodeId};
@@ -86,11 +86,11 @@ async fn refusals_carry_reason_and_are_counted() {
 async fn server_reports_its_version_on_mismatch() {
     let network = MemoryNetwork::new();
     let server = start_server(&network).await;
-    // Magic, version 99, length 3, payload.
-    let mut stream = send_raw(&network, &server, b"SYNODnet\x00\x63\x00\x03abc").await;
+    // Magic, versions 98 to 99, length 3, payload.
+    let mut stream = send_raw(&network, &server, b"SYNODnet\x00\x62\x00\x63\x00\x03abc").await;
     let mut header = [0; 12];
     stream.read_exact(&mut header).await.unwrap();
-    assert_eq!(&header[..10], b"SYNODnet\x00\x0e");
+    assert_eq!(&header, b"SYNODnet\x00\x01\x00\x01");
     server.wait_for_count("refused_version", 1).await;
 }
 
@@ -100,11 +100,39 @@ async fn client_reports_server_version_on_mismatch() {
     let mut listener = network.listen(&Addr::any()).await.unwrap();
     let mut stream = network.connect(&listener.addr()).await.unwrap();
     let mut accepted = listener.accept().await.unwrap();
-    // Magic, version 99, length 1, payload.
-    accepted.write_all(b"SYNODnet\x00\x63\x00\x01?").await.unwrap();
+    // Magic, versions 98 to 99, length 1, payload.
+    accepted.write_all(b"SYNODnet\x00\x62\x00\x63\x00\x01?").await.unwrap();
     let refusal =
         expect_refusal(handshake::client_handshake(&mut stream, &echo_service::hello()).await);
-    assert_eq!(refusal, ConnectionRefusal::WrongVersion { expected: 99 });
+    assert!(refusal.to_string().contains("wire version 98-99 and this program 1:"), "{refusal}");
+}
+
+#[test]
+fn both_sides_agree_on_the_newest_common_version() {
+    for (ranges, agreed) in [
+        ([(1, 1), (1, 2)], Some(1)),
+        ([(1, 3), (2, 5)], Some(3)),
+        ([(1, 1), (2, 3)], None),
+        ([(1, 3), (3, 1)], None),
+    ] {
+        let [a, b] = ranges.map(|(oldest, newest)| VersionRange { oldest, newest });
+        assert_eq!([a.agree(b), b.agree(a)], [agreed; 2], "{a} and {b}");
+    }
+}
+
+#[tokio::test]
+async fn server_and_client_accept_a_wider_range() {
+    let network = MemoryNetwork::new();
+    let server = start_server(&network).await;
+    // Versions 1 to 99, length 7, a client's hello.
+    let hello = b"SYNODnet\x00\x01\x00\x63\x00\x07\x00\x00\x04info";
+    let mut reply = Vec::new();
+    send_raw(&network, &server, hello).await.read_to_end(&mut reply).await.unwrap();
+
+    reply[..12].copy_from_slice(&hello[..12]);
+    let mut stream = tokio::io::join(&reply[..], Vec::new());
+    let info = handshake::client_handshake(&mut stream, &echo_service::hello()).await;
+    assert_eq!(info.unwrap().node, echo_service::SERVER);
 }
 
 #[tokio::test]
@@ -118,7 +146,9 @@ async fn invalid_handshake_gets_no_reply() {
     server.wait_for_count("bad_magic", 1).await;
 
     // A length above the limit, and a payload that cannot be decoded.
-    for bad in [&b"SYNODnet\x00\x0e\x20\x01"[..], b"SYNODnet\x00\x0e\x00\x02\xff\xff"] {
+    for bad in
+        [&b"SYNODnet\x00\x01\x00\x01\x20\x01"[..], b"SYNODnet\x00\x01\x00\x01\x00\x02\xff\xff"]
+    {
         let mut stream = send_raw(&network, &server, bad).await;
         stream.read_to_end(&mut received).await.unwrap();
         assert!(received.is_empty());
