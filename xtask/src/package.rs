@@ -1,5 +1,5 @@
-//! `cargo xtask package`: builds and checks the registry packages of `paxos` and `paxosrsm`. It
-//! publishes nothing.
+//! `cargo xtask package`: builds and checks the registry packages of `paxos`, `paxosrsm` and
+//! `cluster`. It publishes nothing.
 //!
 //! The names of these crates are taken on crates.io, so a copy gives each package a prefix. The
 //! libraries keep their names.
@@ -13,8 +13,22 @@ use crate::{
     process::{cargo, run_inherited, stdout},
 };
 
-/// `paxosrsm` and the crates that it needs.
-const PACKAGED: [&str; 5] = ["protocol", "wal", "net", "paxos", "paxosrsm"];
+/// `cluster` and the crates that it needs.
+const PACKAGED: [&str; 13] = [
+    "protocol",
+    "wal",
+    "net",
+    "paxos",
+    "paxosrsm",
+    "table",
+    "kvpaxos",
+    "shardmaster",
+    "lockmgr",
+    "shardkv",
+    "txn2pc",
+    "datastore",
+    "cluster",
+];
 
 /// What a package takes from its crate's folder. The tests stay, since they need other crates.
 const CONTENTS: [&str; 4] = ["Cargo.toml", "README.md", "src/", "examples/"];

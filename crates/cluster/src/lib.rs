@@ -49,7 +49,7 @@
 //!
 //! [`registry`] for the replicated state, [`planner`] for the rules of placement and repair, and
 //! [`founding`] for a node's first start. All three are free of I/O. `node.rs` runs a node, and
-//! `docs/layers/cluster.md` follows one repair through all of them.
+//! the chapter *cluster* of Synod's book follows one repair through all of them.
 //!
 //! To operate an embedded node: [`inspect::cluster`] judges the whole store and [`probe`] one node,
 //! [`backup`] is the file of a backup, and [`recovery`] goes on after the loss of a majority.
@@ -64,7 +64,7 @@ mod error;
 pub mod founding;
 pub mod health;
 pub mod inspect;
-mod message;
+pub mod message;
 mod node;
 pub mod overview;
 pub mod planner;
@@ -85,6 +85,7 @@ pub use discovery::{Location, discover};
 pub use error::{AdminError, NodeError, RecoveryError};
 pub use lockmgr;
 pub use message::SERVICE;
+pub use net;
 pub use node::Node;
 pub use txn2pc::{self, Txn};
 
@@ -95,3 +96,8 @@ pub mod watch {
         watch::{Position, WatchEnded},
     };
 }
+
+/// Makes the program in the README a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

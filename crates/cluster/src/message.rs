@@ -33,8 +33,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for finding out who is at an address. It covers a dead name server, which costs 5 s.
 pub(crate) const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Request {
+/// A request to a node. Programs use [`Admin`](crate::Admin) instead.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
     /// Asks who the node is. This is the only request that an empty node serves. A node that searches
     /// for others gives its own address, so that it is found in turn, and no second cluster is founded.
     Describe(Option<String>),
@@ -69,8 +70,10 @@ impl Request {
     }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Reply {
+/// The reply to a [`Request`].
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    /// Who the node is.
     Description(Description),
     /// A registry that lists the new node.
     Registered(Registry),
@@ -78,11 +81,15 @@ pub(crate) enum Reply {
     NotAdmitted(String),
     /// The version of the node's registry.
     Version(u64),
+    /// What the registry's leader has last seen.
     Overview(Box<Overview>),
+    /// Whether the removal has begun, or was cancelled.
     Removal(Result<(), RemovalRefusal>),
     /// The request cannot be served now or here, for this reason.
     Unavailable(String),
+    /// The node's remarks.
     Remarks(Vec<String>),
+    /// The groups that the node cannot reach.
     Unreached(BTreeSet<GroupId>),
 }
 

@@ -25,7 +25,7 @@ pub const MAX_SILENCE: Duration = Duration::from_secs(2);
 const MAX_ROUND: Duration = Duration::from_secs(4);
 
 /// The input of the [planner](crate::planner), and of `synod node list`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overview {
     /// The registry. It had this version both before and after [`shards`](Self::shards) was read.
     pub registry: Registry,
@@ -54,7 +54,7 @@ pub enum Contact {
 }
 
 /// What the replicas of one group report.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupReport {
     /// The replicas that have answered.
     pub replicas: BTreeMap<NodeId, ReplicaReport>,
@@ -63,7 +63,7 @@ pub struct GroupReport {
 }
 
 /// What one replica reports.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
     /// Its condition.
     pub state: MemberState,
@@ -80,7 +80,7 @@ pub struct ReplicaReport {
 }
 
 /// What a leader reports of its group.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderReport {
     /// The leader.
     pub node: NodeId,
@@ -91,7 +91,7 @@ pub struct LeaderReport {
 }
 
 /// The groups in the shardmaster's latest configuration.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardsReport {
     /// The number of the configuration.
     pub latest: ConfigNum,

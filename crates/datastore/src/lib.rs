@@ -42,7 +42,7 @@
 //!
 //! `store.rs` wraps the participant of `txn2pc`, and `store/scheduler.rs` its scheduler. Each feature
 //! has one file in `store/` and one in `client/`; [`watch`] and `backup.rs` have the protocols between
-//! the two. `docs/layers/data-model.md` explains the design.
+//! the two. The chapter on the data model in Synod's book explains the design.
 
 mod backup;
 mod client;

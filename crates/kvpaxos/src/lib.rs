@@ -40,7 +40,8 @@
 //! # Where to start reading
 //!
 //! `state_machine.rs` for the operations and `command.rs` for their encodings, then
-//! [`Client`]. The map itself is the crate `table`. `docs/layers/kvpaxos.md` explains the design.
+//! [`Client`]. The map itself is the crate `table`.
+//! The chapter *kvpaxos* of Synod's book explains the design.
 
 mod client;
 mod command;

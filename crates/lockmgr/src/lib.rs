@@ -51,7 +51,8 @@
 //! # Where to start reading
 //!
 //! `table/lock.rs` and `table/grant.rs` for the table, `state_machine/leader.rs` for leases,
-//! `session.rs` for the client. `docs/layers/lockmgr.md` explains the design.
+//! `session.rs` for the client.
+//! The chapter *lockmgr* of Synod's book explains the design.
 //!
 //! ```text
 //!   Session ── acquire, release ──▶ replicated log ──▶ TableState, on every replica

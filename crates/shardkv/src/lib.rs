@@ -42,7 +42,8 @@
 //! - A migration: `group/migration.rs` has the rules, `transfer.rs` copies, [`migrator`] drives.
 //! - [`layer`] is for code that builds on this crate. Until then, read `Group<A>` as `Group`.
 //!
-//! [`Client`] and [`server`] add the I/O. `docs/layers/shardkv.md` explains the design.
+//! [`Client`] and [`server`] add the I/O.
+//! The chapter *shardkv* of Synod's book explains the design.
 
 mod clerk;
 mod client;

@@ -44,7 +44,8 @@
 //! # Where to start reading
 //!
 //! `state_machine.rs` for the rules, `shard_map.rs` for one configuration, `rebalance.rs` for the
-//! choice of shards, `command.rs` for the operations. `docs/layers/shardmaster.md` explains the design.
+//! choice of shards, `command.rs` for the operations.
+//! The chapter *shardmaster* of Synod's book explains the design.
 
 mod client;
 mod client_registry;

@@ -47,8 +47,8 @@
 //! 2. `waiting/` decides at the leader who waits for whom, and breaks deadlocks.
 //! 3. `client/` builds consistent reads and interactive transactions on it.
 //!
-//! `txn.rs` says what a transaction is, and `command.rs` lists the messages. `docs/layers/txn2pc.md` explains
-//! the design.
+//! `txn.rs` says what a transaction is, and `command.rs` lists the messages.
+//! The chapter *txn2pc* of Synod's book explains the design.
 
 mod client;
 mod command;
