@@ -335,7 +335,7 @@ impl fmt::Display for Step {
                 Change::Admit(gid) => write!(f, "{gid} has its voters"),
                 Change::Drain(gid) => write!(f, "gave up {gid}"),
                 Change::Drop(gid) => write!(f, "dissolved {gid}"),
-                Change::Found(_) | Change::Register(_) | Change::Move(..) => {
+                Change::Found(_) | Change::Register(_) | Change::Move(..) | Change::Report(..) => {
                     write!(f, "{change:?}")
                 }
             },

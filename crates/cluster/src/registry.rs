@@ -17,6 +17,7 @@ use std::{
     fmt,
 };
 
+use net::handshake::{VERSIONS, VersionRange};
 use paxosrsm::{RequestError, Service};
 use protocol::{ClusterId, DiskId, Gid, NodeId};
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ use serde::{Deserialize, Serialize};
 pub const FIRST_SET: Gid = Gid(1);
 /// The maximum number of nodes that are not retired.
 pub const MAX_NODES: usize = 256;
-/// The maximum length of an address or a zone, in bytes.
+/// The maximum length of an address, a zone or the name of a release, in bytes.
 pub const MAX_NAME_BYTES: usize = paxos::MAX_ADDRESS_BYTES;
 /// The number of node ids, and of group ids, that [`Registry::skip_ids`] skips.
 const SKIPPED_IDS: u16 = 1_000;
@@ -69,6 +70,19 @@ pub struct NodeEntry {
     pub zone: String,
     /// Whether the node is to be taken out of its groups and retired.
     pub is_leaving: bool,
+    /// The build that the node has last reported.
+    pub build: Build,
+}
+
+/// The program that a node runs. The default is this one.
+///
+/// A later release reads it to learn whether all nodes know its new commands.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Build {
+    /// The release, such as `0.1.0`.
+    pub version: String,
+    /// The wire versions that it supports.
+    pub wire: VersionRange,
 }
 
 /// The nodes that hold the replicas of one group.
@@ -147,6 +161,8 @@ pub enum Change {
     Drop(Gid),
     /// Lets a node leave whose set was recovered without it.
     Displace(NodeId),
+    /// Sets the build of a node, after an upgrade or a downgrade.
+    Report(NodeId, Build),
 }
 
 /// A [`Change`], and the version to which it applies.
@@ -216,6 +232,11 @@ impl Registry {
             Change::Move(node, address, zone) => {
                 let entry = self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?;
                 (entry.address, entry.zone) = (address, zone);
+                require(entry.is_valid())?;
+            }
+            Change::Report(node, build) => {
+                let entry = self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?;
+                entry.build = build;
                 require(entry.is_valid())?;
             }
             Change::Assign(node, gid) => self.assign(node, gid)?,
@@ -406,7 +427,14 @@ fn require(condition: bool) -> Result<(), Refusal> {
 
 impl NodeEntry {
     fn is_valid(&self) -> bool {
-        (1..=MAX_NAME_BYTES).contains(&self.address.len()) && self.zone.len() <= MAX_NAME_BYTES
+        let names = [&self.address, &self.zone, &self.build.version];
+        !self.address.is_empty() && names.iter().all(|name| name.len() <= MAX_NAME_BYTES)
+    }
+}
+
+impl Default for Build {
+    fn default() -> Self {
+        Self { version: env!("CARGO_PKG_VERSION").to_owned(), wire: VERSIONS }
     }
 }
 

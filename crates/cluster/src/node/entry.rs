@@ -207,8 +207,12 @@ async fn get_id(
         let as_text = |answer: Result<_, Failure>| answer.map_err(|cause| cause.to_string());
         let answers = answers.into_iter().map(|(addr, it)| (addr, as_text(it))).collect();
         let zone = config.zone.clone();
-        let entry =
-            address.map(|address| NodeEntry { disk: me.disk, address, zone, is_leaving: false });
+        let entry = address.map(|address| NodeEntry {
+            disk: me.disk,
+            address,
+            zone,
+            ..NodeEntry::default()
+        });
         let missing = match (decide(&with_caller(me, last_call), &answers), entry) {
             (Decision::TwoClusters(first, second), _) => {
                 return Err(NodeError::TwoClusters(first, second));

@@ -22,7 +22,7 @@ use crate::{
     founding::{Answers, Description},
     message::{Failure, describe_all},
     overview::Overview,
-    registry::{Change, Command, FIRST_SET, MAX_NAME_BYTES, MAX_NODES, Registry},
+    registry::{Build, Change, Command, FIRST_SET, MAX_NAME_BYTES, MAX_NODES, Registry},
     router::Router,
     storage::NodeFile,
 };
@@ -117,13 +117,13 @@ impl Host {
         }
     }
 
-    /// Looks for the others while no leader polls this node, and registers a new address or zone.
+    /// Looks for the others while no leader polls this node, and keeps its entry up to date.
     /// Returns only if the options lead to another cluster.
     pub(super) async fn search(&self) -> NodeError {
         loop {
             let is_polled = self.state().polled_at.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL);
             // A node that has moved may be polled by a leader whose new address it does not know.
-            if !is_polled || self.has_changed(&self.registry.borrow()) {
+            if !is_polled || self.correction(&self.registry.borrow()).is_some() {
                 let book = self.address_book();
                 let sets = [Some(FIRST_SET), book.set_of(self.id)].into_iter().flatten();
                 let nodes = sets
@@ -137,7 +137,7 @@ impl Host {
                     return error;
                 }
             }
-            self.register_move().await;
+            self.correct_entry().await;
             sleep(SEARCH_INTERVAL).await;
         }
     }
@@ -176,19 +176,21 @@ impl Host {
             .map_or(Ok(()), |addr| Err(NodeError::OtherCluster(addr.clone())))
     }
 
-    /// Returns whether `registry` has another address or zone for this node.
-    fn has_changed(&self, registry: &Registry) -> bool {
-        let entry = registry.nodes.get(&self.id);
-        entry.is_some_and(|it| it.address != self.address || it.zone != self.config.zone)
+    /// Returns the next change that this node's entry in `registry` needs.
+    fn correction(&self, registry: &Registry) -> Option<Change> {
+        let (entry, build) = (registry.nodes.get(&self.id)?, Build::default());
+        if entry.address != self.address || entry.zone != self.config.zone {
+            return Some(Change::Move(self.id, self.address.clone(), self.config.zone.clone()));
+        }
+        (entry.build != build).then_some(Change::Report(self.id, build))
     }
 
-    async fn register_move(&self) -> Option<()> {
-        self.has_changed(&self.registry.borrow()).then_some(())?;
+    async fn correct_entry(&self) -> Option<()> {
+        self.correction(&self.registry.borrow())?;
         let book = self.address_book();
         let registry = self.connections.read(&book, None).await?;
         self.adopt(&registry);
-        let change = Change::Move(self.id, self.address.clone(), self.config.zone.clone());
-        self.has_changed(&registry).then_some(())?;
+        let change = self.correction(&registry)?;
         self.connections.submit(&book, None, &Command(registry.version, change)).await?.ok()
     }
 }

@@ -40,7 +40,12 @@ pub struct Model {
 }
 
 pub fn entry(disk: u64, address: &str, zone: &str) -> NodeEntry {
-    NodeEntry { disk: DiskId(disk), address: address.into(), zone: zone.into(), is_leaving: false }
+    NodeEntry {
+        disk: DiskId(disk),
+        address: address.into(),
+        zone: zone.into(),
+        ..NodeEntry::default()
+    }
 }
 
 impl Model {

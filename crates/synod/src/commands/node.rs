@@ -27,7 +27,8 @@ use crate::{
     security,
 };
 
-const COLUMNS: [&str; 7] = ["NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "KEYS", "BYTES"];
+const COLUMNS: [&str; 9] =
+    ["NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "KEYS", "BYTES", "VERSION", "WIRE"];
 /// The index of the column that continues on further lines if the table would be too wide.
 const REPLICAS_COLUMN: usize = 4;
 /// The width of the table, in columns.
@@ -138,13 +139,14 @@ async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
             "node": node.0, "address": entry.address, "zone": entry.zone, "state": state,
             "group": set.map(|gid| gid.0), "replicas": Vec::from_iter(names),
             "leads": Vec::from_iter(leads), "keys": keys, "bytes": bytes,
+            "version": entry.build.version, "wire_versions": entry.build.wire,
         });
         output::print_if_json(format, &object)?;
         let starred =
             |group: &GroupId| format!("{group}{}", if is_leader(*group) { "*" } else { "" });
         let cell = |text: &str| output::or_dash(Some(text).filter(|text| !text.is_empty()));
-        let [address, zone] =
-            [&entry.address, &entry.zone].map(|it| output::escape_cell(it.as_bytes()));
+        let [address, zone, version] = [&entry.address, &entry.zone, &entry.build.version]
+            .map(|it| output::escape_cell(it.as_bytes()));
         let replicas = cell(&output::comma_separated(groups.iter().map(starred)));
         let bytes = match format {
             Format::Table => output::or_dash(bytes.map(ByteSize)),
@@ -157,7 +159,9 @@ async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
             state,
             replicas,
             output::or_dash(keys),
-            bytes
+            bytes,
+            version,
+            entry.build.wire
         ]);
     }
     let rows = if format == Format::Table { fit_width(rows) } else { rows };
@@ -343,7 +347,8 @@ Examples:
   synod node list --addr db1:7001 -o json
 
 A node is up, down, a spare without replicas, a learner that does not vote yet, or leaving. * marks
-the leader of a group. The lines below the table name the step in progress, or why none is possible.";
+the leader of a group. VERSION and WIRE are the release and the wire versions that it last reported.
+The lines below the table name the step in progress, or why none is possible.";
 
 const REMOVE_HELP: &str = "\
 Examples:

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use cluster::message::Request as NodeRequest;
 use cluster::registry::{self, NodeEntry, Registry};
 use datastore::{BackupCommand, BackupId, BackupQuery, Command, Query};
 use net::{
@@ -130,20 +131,22 @@ async fn replicas_deny_privileged_requests() {
 async fn node_denies_joining_and_forged_registries() {
     let site = Site::with_store();
     let target = Target::new(&site, Role::Client).await;
-    // The requests are private to `cluster`, so they are written as the variant's number and field.
     macro_rules! assert_needs {
         ($role:expr, $request:expr) => {
             let config = target.config(cluster::SERVICE, None);
-            let peers = Peers::<(u32, _), ()>::new(Arc::clone(&target.network), config);
+            let peers = Peers::<NodeRequest, ()>::new(Arc::clone(&target.network), config);
             let result = peers.call(target.node, $request).await;
             assert!(matches!(result, Err(CallError::Denied(it)) if it.0 == $role), "{result:?}");
         };
     }
     let (disk, address) = (wal::random_disk_id(), site.addr(4).to_owned());
-    assert_needs!(Role::Node, (0, Some(address.clone())));
-    assert_needs!(Role::Node, (1, NodeEntry { disk, address, zone: "".into(), is_leaving: false }));
-    assert_needs!(Role::Node, (2, Some(Registry::default())));
-    assert_needs!(Role::Admin, (4, NodeId(2)));
+    assert_needs!(Role::Node, NodeRequest::Describe(Some(address.clone())));
+    assert_needs!(
+        Role::Node,
+        NodeRequest::Register(NodeEntry { disk, address, ..NodeEntry::default() })
+    );
+    assert_needs!(Role::Node, NodeRequest::Poll(Some(Registry::default())));
+    assert_needs!(Role::Admin, NodeRequest::Remove(NodeId(2)));
 
     // The library does not check its own certificate before it tries to join.
     let config = cluster::Config {
