@@ -99,9 +99,9 @@ fn assert_demo_matches_docs(dir: &Path, flags: &str, page: &str, session: &str) 
 
 /// The demo's verdict includes how long a key was unavailable, and seven nodes need both cores.
 #[test]
-fn timing_sharded_demo_matches_readme() {
+fn timing_sharded_demo_matches_docs() {
     let dir = tempdir();
-    assert_demo_matches_docs(dir.path(), "--store shard", "README.md", "demo");
+    assert_demo_matches_docs(dir.path(), "--store shard", "docs/reference/tools.md", "demo");
     assert_cleaned_up(dir.path());
 }
 
