@@ -1,4 +1,4 @@
-# Builds the binaries for a version tag, and attaches them to a draft release.
+# Tests a version tag, builds its binaries, and attaches them to a draft release.
 name: Release
 
 on:
@@ -13,11 +13,15 @@ env:
   RUST_VERSION: "1.95"
 
 jobs:
+  test:
+    uses: ./.github/workflows/ci.yml
+
   build:
+    needs: test
     strategy:
       matrix:
-        # The oldest runners, so that the binaries need no recent glibc.
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+        # The oldest Linux runners, so that the binaries need no recent glibc.
+        runner: [ubuntu-22.04, ubuntu-22.04-arm, macos-15, macos-15-intel]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
@@ -26,11 +30,15 @@ jobs:
         with:
           toolchain: ${{ env.RUST_VERSION }}
       - run: cargo build --release --locked
+      - name: Check the binary
+        run: |
+          test "v$(target/release/synod version)" = "$GITHUB_REF_NAME"
+          target/release/synod demo --no-shell
       - name: Package
         run: |
-          name="synod-$GITHUB_REF_NAME-$(uname -m)-linux"
+          name="synod-$GITHUB_REF_NAME-$(uname -m)-$(echo "$RUNNER_OS" | tr '[:upper:]' '[:lower:]')"
           mkdir "$name"
-          cp target/release/synod README.md LICENSE-* "$name"
+          cp target/release/synod README.md CHANGELOG.md LICENSE-* "$name"
           tar -czf "$name.tar.gz" "$name"
       - uses: actions/upload-artifact@v4
         with:
@@ -44,6 +52,7 @@ jobs:
     permissions:
       contents: write
     steps:
+      - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
         with:
           merge-multiple: true
@@ -52,4 +61,6 @@ jobs:
           GH_REPO: ${{ github.repository }}
         run: |
           sha256sum synod-*.tar.gz > SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag synod-*.tar.gz SHA256SUMS
+          awk -v version="${GITHUB_REF_NAME#v}" '/^## / { on = $2 == version; next } on' CHANGELOG.md > notes.md
+          test -s notes.md
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file notes.md synod-*.tar.gz SHA256SUMS
