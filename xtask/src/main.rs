@@ -3,6 +3,7 @@
 //! Only `exercise`, `fix`, `golden`, `lab --export-broken` and `bench ... --write` change tracked files.
 
 mod bench;
+mod book;
 mod exercise;
 mod failure;
 mod lab;
@@ -61,6 +62,8 @@ enum Command {
     Lint,
     /// Check crate dependencies, file lengths, imports, links, quotes, exercises and doc comments.
     Tidy,
+    /// Build the book with the API docs and the lab into `target/book`. Needs `mdbook`.
+    Book,
     /// Build and check the registry packages of `paxos` and the crates below it. Publish nothing.
     Package,
     /// Format the code and apply clippy's suggestions.
@@ -169,6 +172,7 @@ fn run(command: Command) -> Result<bool> {
         Command::TestAll { changed } => test_all::run(&workspace, changed),
         Command::Lint => lint::run(&workspace),
         Command::Tidy => tidy::run(&workspace),
+        Command::Book => book::run(&workspace).map(|()| true),
         Command::Package => package::run(&workspace),
         Command::Fix => fix(&workspace),
         Command::Golden { name } => golden(&workspace, name),

@@ -1,0 +1,256 @@
+//! `cargo xtask book`: builds the pages, the API docs and the lab into one folder, with mdBook.
+//!
+//! The folder has the layout of the repository, so relative links stay valid. A browser would
+//! download a source file, so each linked file or folder `PATH` gets a page `PATH.html`.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::{
+    Workspace,
+    process::{cargo, run_inherited, stdout},
+};
+
+/// The page whose tables list all other pages.
+const CONTENTS: &str = "docs/README.md";
+
+/// The extensions of the files that a browser shows or loads as they are.
+const WEB_FILES: [&str; 5] = [".html", ".css", ".js", ".svg", ".png"];
+
+/// The script of the lab that links to source files, and the path in those links.
+const LAB_SCRIPT: &str = "crates/lab/page/panels.js";
+const LAB_LINK: &str = r#"../../${path.split(":")[0]}"#;
+
+/// Builds the book into `book` in the build folder.
+pub(crate) fn run(workspace: &Workspace) -> Result<()> {
+    ensure!(
+        stdout(Command::new("mdbook").arg("--version")).is_ok(),
+        "cannot run mdbook; install it with `cargo install mdbook --locked --version 0.5.2`"
+    );
+    let (input, book) = (workspace.target.join("book-input"), workspace.target.join("book"));
+    if input.exists() {
+        fs::remove_dir_all(&input)?;
+    }
+    write(&input.join("book.toml"), include_str!("book/book.toml"))?;
+    write(&input.join("book.css"), include_str!("book/book.css"))?;
+    write_pages(workspace, &input.join("src"))?;
+    write_api_docs(workspace, &input.join("src/api"))?;
+    let mut mdbook = Command::new("mdbook");
+    mdbook.arg("build").arg(&input).arg("--dest-dir").arg(&book);
+    ensure!(run_inherited(&mut mdbook)?, "mdbook failed");
+    println!("Open {}", book.join("index.html").display());
+    Ok(())
+}
+
+/// Writes the pages, the lab and all that they link to into `folder`.
+fn write_pages(workspace: &Workspace, folder: &Path) -> Result<()> {
+    let read = |path: &str| {
+        fs::read_to_string(workspace.root.join(path)).context(format!("cannot read {path}"))
+    };
+    let files = workspace.files()?;
+    let (summary, pages) = summary(&read(CONTENTS)?);
+    write(&folder.join("SUMMARY.md"), summary)?;
+    let mut linked = BTreeSet::new();
+    for page in &pages {
+        write(&folder.join(page), rewrite_links(page, &read(page)?, &mut linked))?;
+    }
+    for path in files.iter().filter(|path| path.starts_with("docs/")).chain(&linked) {
+        let is_missing = path.ends_with(".md") && !pages.contains(path);
+        ensure!(!is_missing, "{path} is not in the contents; add a row to {CONTENTS}");
+    }
+    for path in &files {
+        // The lab loads its scripts from the crates, and may link to any of their files.
+        let is_in_crate = path.starts_with("crates/");
+        let bytes = || fs::read(workspace.root.join(path));
+        if is_web_file(path)
+            && (path.starts_with("docs/") || is_in_crate && !path.ends_with(".html"))
+        {
+            write(&folder.join(path), bytes()?)?;
+        }
+        if is_in_crate || linked.iter().any(|link| Path::new(path).starts_with(link)) {
+            let text = String::from_utf8(bytes()?).unwrap_or_else(|_| "(a binary file)".into());
+            write(&folder.join(format!("{path}.html")), file_page(path, &text))?;
+        }
+    }
+    for path in linked.iter().filter(|path| workspace.root.join(path).is_dir()) {
+        write(&folder.join(format!("{path}.html")), folder_page(path, &files))?;
+    }
+    let script = read(LAB_SCRIPT)?;
+    ensure!(script.contains(LAB_LINK), "{LAB_SCRIPT} has changed; update LAB_LINK in {}", file!());
+    write(&folder.join(LAB_SCRIPT), script.replace(LAB_LINK, &format!("{LAB_LINK}.html")))
+}
+
+/// Writes the API docs of the libraries in `crates` into `folder`, with a page that lists them.
+fn write_api_docs(workspace: &Workspace, folder: &Path) -> Result<()> {
+    let run = |arguments: &str| stdout(cargo(&workspace.root).args(arguments.split(' ')));
+    let metadata: Value = serde_json::from_str(&run("metadata --format-version 1 --no-deps")?)?;
+    // The search index would keep the crates of earlier runs.
+    run("clean --doc")?;
+    let output = workspace.target.join("doc");
+    let (mut arguments, mut rows) = (vec!["--lib", "--all-features"], BTreeSet::new());
+    for package in metadata["packages"].as_array().into_iter().flatten() {
+        let [name, purpose] = ["name", "description"].map(|it| package[it].as_str().unwrap_or(""));
+        if workspace.root.join("crates").join(name).is_dir() {
+            arguments.extend(["--package", name]);
+            rows.insert(format!("| [{name}]({name}/index.html) | {purpose} |\n"));
+            // rustdoc links to another crate only if the folder of that crate exists already.
+            fs::create_dir_all(output.join(name))?;
+        }
+    }
+    // cargo removes that folder while it documents the crate, so only the check runs in parallel.
+    for step in ["check", "doc --no-deps --jobs 1"] {
+        let mut command = cargo(&workspace.root);
+        command.args(step.split(' ')).args(&arguments);
+        ensure!(run_inherited(&mut command)?, "`cargo {step}` failed");
+    }
+    fs::rename(output, folder)?;
+    let rows = String::from_iter(rows);
+    write(&folder.join("index.md"), format!("# API docs\n\n| crate | purpose |\n|---|---|\n{rows}"))
+}
+
+/// Returns mdBook's `SUMMARY.md` for the text of [`CONTENTS`], and the paths of the pages.
+///
+/// Each section is a part of the book, and the first link in a row of a table is a chapter.
+fn summary(contents: &str) -> (String, Vec<String>) {
+    let mut summary = format!("[Introduction](README.md)\n[Contents]({CONTENTS})\n");
+    summary += "[API docs](api/index.md)\n";
+    let mut pages = vec!["README.md".to_owned(), CONTENTS.to_owned()];
+    for line in contents.lines() {
+        if let Some(part) = line.strip_prefix("## ") {
+            summary += &format!("\n# {part}\n\n");
+        } else if line.starts_with('|')
+            && let Some((_, rest)) = line.split_once('[')
+            && let Some((title, rest)) = rest.split_once("](")
+            && let Some((link, _)) = rest.split_once(')')
+        {
+            let page = resolve(CONTENTS, link);
+            summary += &format!("- [{title}]({page})\n");
+            pages.push(page);
+        }
+    }
+    (summary, pages)
+}
+
+/// Points the links to source files and folders at their pages. Adds all local targets to `linked`.
+fn rewrite_links(page: &str, text: &str, linked: &mut BTreeSet<String>) -> String {
+    let (mut result, mut is_in_block) = (String::new(), false);
+    for (index, part) in text.split_inclusive("](").enumerate() {
+        let (link, rest) = part.split_at(part.find([')', ' ', '#']).unwrap_or(0));
+        let is_local = index > 0 && !is_in_block && !link.is_empty() && !link.contains(':');
+        if is_local && !is_web_file(link) {
+            linked.insert(resolve(page, link));
+            let suffix = if link.ends_with(".md") { "" } else { ".html" };
+            result.extend([link.trim_end_matches('/'), suffix, rest]);
+        } else {
+            result += part;
+        }
+        is_in_block ^= part.matches("```").count() % 2 == 1;
+    }
+    result
+}
+
+/// Returns the target of a `link` on `page`, as a path from the root of the repository.
+fn resolve(page: &str, link: &str) -> String {
+    let mut path = PathBuf::new();
+    for name in &Path::new(page).with_file_name(link) {
+        if name == ".." {
+            path.pop();
+        } else if name != "." {
+            path.push(name);
+        }
+    }
+    path.to_string_lossy().into_owned()
+}
+
+fn is_web_file(path: &str) -> bool {
+    WEB_FILES.iter().any(|extension| path.ends_with(extension))
+}
+
+/// Returns a page that shows the `text` of a file, with line numbers.
+fn file_page(path: &str, text: &str) -> String {
+    let numbers = String::from_iter((1..=text.lines().count()).map(|line| format!("{line}\n")));
+    let text = text.replace('&', "&amp;").replace('<', "&lt;");
+    let language = path.rsplit_once('.').map_or("txt", |(_, extension)| extension);
+    let code = format!("<code class=\"language-{language}\">{text}</code>");
+    source_page(path, &format!("<pre aria-hidden=\"true\">{numbers}</pre><pre>{code}</pre>"))
+}
+
+/// Returns a page that links to those `files` that are below the folder `path`.
+fn folder_page(path: &str, files: &[String]) -> String {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    let files = files.iter().filter_map(|file| file.strip_prefix(path)?.strip_prefix('/'));
+    let links = files.map(|file| format!("<a href=\"{name}/{file}.html\">{file}</a>\n"));
+    source_page(path, &format!("<pre>{}</pre>", String::from_iter(links)))
+}
+
+fn source_page(path: &str, body: &str) -> String {
+    let root = "../".repeat(path.matches('/').count());
+    format!(include_str!("book/source.html"), root = root, path = path, body = body)
+}
+
+fn write(path: &Path, contents: impl AsRef<[u8]>) -> Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    fs::write(path, contents).context(format!("cannot write {path:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// Writes the pages of a small repository with these files into its folder `target`.
+    fn pages_of(files: &[(&str, &str)]) -> Result<TempDir> {
+        let root = tempfile::tempdir()?;
+        let required = [("README.md", ""), (CONTENTS, ""), (LAB_SCRIPT, LAB_LINK)];
+        for (path, text) in required.iter().chain(files) {
+            write(&root.path().join(path), text)?;
+        }
+        let workspace = Workspace { root: root.path().into(), target: root.path().join("target") };
+        write_pages(&workspace, &workspace.target).map(|()| root)
+    }
+
+    #[test]
+    fn first_link_of_each_row_is_a_chapter() {
+        let contents = "## Part\nSee [x](x.md).\n| 1 | [A](a.md) | [y](y.md) |\n| [B](../B.md) |";
+        let (summary, pages) = summary(contents);
+        assert!(summary.ends_with("# Part\n\n- [A](docs/a.md)\n- [B](B.md)\n"), "{summary}");
+        assert_eq!(pages, ["README.md", CONTENTS, "docs/a.md", "B.md"]);
+    }
+
+    #[test]
+    fn only_links_to_source_files_and_folders_change() {
+        let kept = "So [a](a.md#b) [c](#c) ![d](d.svg) [e](https://e.rs)\n```\nf[0](g)\n```\n";
+        let (text, mut linked) = (format!("{kept}[h](../h.rs) [i](i/)"), BTreeSet::new());
+        let text = rewrite_links("docs/page.md", &text, &mut linked);
+        assert_eq!(text, format!("{kept}[h](../h.rs.html) [i](i.html)"));
+        assert_eq!(Vec::from_iter(linked), ["docs/a.md", "docs/i", "h.rs"]);
+    }
+
+    #[test]
+    fn page_outside_the_contents_is_an_error() {
+        for file in [("docs/new.md", ""), ("README.md", "[new](new.md)")] {
+            let error = pages_of(&[file]).unwrap_err().to_string();
+            assert!(error.contains("new.md is not in the contents"), "{error}");
+        }
+    }
+
+    #[test]
+    fn linked_folder_gets_pages_for_its_own_files() {
+        let files = [("README.md", "[b](a/b)"), ("a/b/c.rs", "&Vec<u8>"), ("a/b2/d.rs", "")];
+        let root = pages_of(&files).unwrap();
+        let read = |path| fs::read_to_string(root.path().join("target").join(path));
+        assert!(
+            read("a/b.html").unwrap().contains("<pre><a href=\"b/c.rs.html\">c.rs</a>\n</pre>")
+        );
+        assert!(read("a/b/c.rs.html").unwrap().contains("&amp;Vec&lt;u8>"));
+        assert!(read("a/b2/d.rs.html").is_err());
+    }
+}
