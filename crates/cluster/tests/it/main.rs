@@ -8,6 +8,7 @@ mod simulation;
 
 // The parts that are free of I/O
 mod founding;
+mod golden;
 mod planner;
 mod random_plans;
 mod registry;
@@ -18,6 +19,7 @@ mod clocks;
 mod nodes;
 mod partitions;
 mod recovery;
+mod releases;
 mod silent_leader;
 mod space;
 

@@ -132,7 +132,7 @@ async fn server_and_client_accept_a_wider_range() {
     reply[..12].copy_from_slice(&hello[..12]);
     let mut stream = tokio::io::join(&reply[..], Vec::new());
     let info = handshake::client_handshake(&mut stream, &echo_service::hello()).await;
-    assert_eq!(info.unwrap().node, echo_service::SERVER);
+    assert_eq!(info.unwrap().node, SERVER);
 }
 
 #[tokio::test]

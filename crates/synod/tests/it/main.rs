@@ -33,6 +33,7 @@ mod output_files;
 mod primary_backup;
 mod reconfiguration;
 mod redis;
+mod releases;
 mod restores;
 mod rolling_restarts;
 mod self_repair;

@@ -25,7 +25,7 @@ pub(crate) struct Machines {
 }
 
 impl Machines {
-    fn unstarted(founders: u16) -> Self {
+    pub(crate) fn unstarted(founders: u16) -> Self {
         let addrs = free_addresses(1..=9).unwrap();
         Self { running: BTreeMap::new(), addrs, founders, dir: tempdir() }
     }
@@ -47,7 +47,7 @@ impl Machines {
     }
 
     /// Returns the one command line of a machine.
-    fn line(&self, machine: u16) -> String {
+    pub(crate) fn line(&self, machine: u16) -> String {
         let join = Vec::from_iter((1..=self.founders).map(|founder| self.addr(founder))).join(",");
         format!("start --listen {} --data data-{machine} --join {join}", self.addr(machine))
     }

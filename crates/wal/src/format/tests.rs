@@ -66,6 +66,12 @@ fn disk_format_matches_golden_bytes() {
     let saved = crate::SnapshotId { stream: StreamId(7), index: 300 };
     snapshots.save(&saved, Box::new(|output| output.write_all(b"state"))).unwrap();
     golden.add(&saved.file_name(), &read_file(&disk, &saved.file_name()).unwrap());
+    golden.section("the cluster file: checksum, version, owner, cluster, used and removed groups");
+    let cluster = crate::ClusterFile::open(std::sync::Arc::new(disk.clone()), node, id).unwrap();
+    cluster.save_id(protocol::ClusterId(300)).unwrap();
+    cluster.note_used(protocol::Gid(7)).unwrap();
+    cluster.note_removed(protocol::Gid(8)).unwrap();
+    golden.add("cluster", &read_file(&disk, crate::CLUSTER_FILE).unwrap());
     golden.finish();
 }
 

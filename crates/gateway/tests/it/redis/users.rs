@@ -57,6 +57,24 @@ async fn client_must_log_in_and_has_five_attempts() {
 }
 
 #[tokio::test]
+async fn users_file_of_0_1_is_read() {
+    let cluster = Cluster::start().await;
+    let (path, text) = (
+        cluster.dir.path().join("users"),
+        r#"
+        [users.app]
+        password_sha256 = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
+        role = "write"
+        prefixes = ["app:"]
+        scripts = true"#,
+    );
+    fs::write(&path, text).unwrap();
+    let served = cluster.gateway(Users::load(&path).unwrap());
+    let lines = "auth app test => +OK\n set app:1 1 => +OK\n set b 1 => -NOPERM ...";
+    check(&mut Redis::connect(served.redis).await, lines).await;
+}
+
+#[tokio::test]
 async fn user_stays_within_its_prefixes() {
     let (cluster, served, password) = start(Role::Admin, &["app:1", "zone:", "app:"], true).await;
     for key in ["secret", "secret2"] {
