@@ -380,9 +380,7 @@ fn restore<M: StateMachine>(
         );
     }
     let Some((id, restored)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
-    let reason = "the newest snapshot belongs to another version of this program or another type \
-                  of state machine: run the version that wrote it";
-    let restored = restored.ok_or_else(|| OpenError::Recovery(reason.to_owned()))?;
+    let restored = restored.ok_or(OpenError::ForeignSnapshot)?;
     // A crash can leave a third snapshot, in the space that is reserved for writing the next one.
     let newest_first = snapshots.list(stream).map_err(OpenError::Snapshots)?;
     if let Some(surplus) = newest_first.iter().filter(|older| older.index < id.index).nth(1) {

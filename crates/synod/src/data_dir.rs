@@ -10,7 +10,7 @@ use cluster::{
     registry::GroupId,
     storage::{NODE_FILE, group_of_directory},
 };
-use protocol::NodeId;
+use protocol::{NodeId, record::RecordError};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use wal::{CLUSTER_FILE, Disk, DiskIdentity, IDENTITY_FILE, OpenError, RealDisk};
 
@@ -183,7 +183,7 @@ pub(crate) fn describe_damage(error: &OpenError) -> Option<String> {
         E::WrongOwner { dir, file, found, .. } => format!("{file} in {dir} belongs to {found}"),
         E::LogLost(_) => "a replica has lost its log".to_owned(),
         E::Recovery(text) => text.split(": replace the node").next()?.to_owned(),
-        E::Record(_) => error.to_string(),
+        E::Record(RecordError::Malformed(_)) => error.to_string(),
         _ => return None,
     })
 }

@@ -85,6 +85,10 @@ impl From<wal::OpenError> for CliError {
         use wal::OpenError as E;
         let exit = match &error {
             E::CorruptIdentity { .. } | E::Corrupt { .. } | E::Snapshots(_) => Exit::Storage,
+            E::Record(protocol::record::RecordError::Version(_)) => {
+                let message = format!("{error}: run the version that wrote it");
+                return Self::new(Exit::Environment, message);
+            }
             E::Record(_) | E::Recovery(_) => return undecodable_log(&error),
             E::Listen { addr, reason } => return cannot_listen(addr, reason),
             E::Removed => Exit::Ok,

@@ -111,6 +111,12 @@ pub enum OpenError {
     /// A record is intact, but another service or version wrote it.
     #[error("the log holds a record that cannot be read: {0}")]
     Record(#[from] protocol::record::RecordError),
+    /// The newest snapshot is intact, but another service or version wrote it.
+    #[error(
+        "the newest snapshot belongs to another version of this program or another type of state \
+         machine: run the version that wrote it"
+    )]
+    ForeignSnapshot,
     /// The records and the snapshot are intact, but the server cannot recover from them.
     #[error("{0}")]
     Recovery(String),

@@ -55,10 +55,9 @@ impl DiskIdentity {
     ///
     /// # Errors
     ///
-    /// [`OpenError::WrongOwner`], [`OpenError::UnknownVersion`], or any error of [`peek`](Self::peek).
+    /// [`OpenError::WrongOwner`], or any error of [`peek`](Self::peek).
     pub fn open(disk: &dyn Disk, node: NodeId) -> Result<Self, OpenError> {
         let dir = disk.location();
-        crate::check_versions(disk)?;
         let found = Self::peek(disk)?;
         if found.node != node {
             let expected = format!("node {node}");

@@ -108,7 +108,10 @@ pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
 /// Returns the subdirectories that the file of a node of `synod start` lists.
 fn replica_directories(dir: &Path) -> Result<Vec<PathBuf>, CliError> {
     let file = NodeFile::read(&RealDisk::read_only(dir));
-    let file = file.map_err(|error| CliError::new(Exit::CheckFailed, node_error(error, dir)))?;
+    let file = file.map_err(|error| match error {
+        cluster::NodeError::Open(error @ OpenError::UnknownVersion { .. }) => error.into(),
+        error => CliError::new(Exit::CheckFailed, node_error(error, dir)),
+    })?;
     Ok(file.replicas.iter().map(|group| dir.join(directory_name(*group))).collect())
 }
 
@@ -189,7 +192,7 @@ fn inspect_error(dir: &Path, error: OpenError) -> CliError {
             let message = format!("{dir} holds no node: pass a node's data directory");
             CliError::new(Exit::Environment, message)
         }
-        error @ OpenError::PartiallyInitialized { .. } => CliError::new(Exit::Environment, error),
+        OpenError::PartiallyInitialized { .. } | OpenError::UnknownVersion { .. } => error.into(),
         error => CliError::new(Exit::CheckFailed, error),
     }
 }

@@ -68,27 +68,46 @@ fn backup_of_0_1_is_restored_and_a_newer_one_is_refused() {
     assert_eq!(store.run_ok("scan --prefix snapshot/soon --count-only"), "0");
 }
 
+/// Sets the byte at `offset` to 99 in the first file below `dir` whose path starts with `prefix`, as a
+/// later release would. Returns the former byte.
+fn raise_version(dir: &Path, prefix: &str, offset: usize) -> u8 {
+    let (path, mut bytes) = files(dir).split_off(&dir.join(prefix)).pop_first().unwrap();
+    let former = std::mem::replace(&mut bytes[offset], 99);
+    // The other files are refused before their checksum is read.
+    if prefix.ends_with("snap-") {
+        let (body, trailer) = bytes.split_last_chunk_mut::<12>().unwrap();
+        trailer[8..].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
+    } else if prefix.ends_with("cluster") {
+        let (checksum, body) = bytes.split_first_chunk_mut().unwrap();
+        *checksum = crc32c::crc32c(body).to_le_bytes();
+    }
+    fs::write(path, bytes).unwrap();
+    former
+}
+
 #[test]
-fn directory_with_any_newer_file_is_refused_untouched() {
+fn directory_with_a_newer_file_is_refused_untouched() {
     // The locks are the last replica that a node opens.
     for kind in ["node", "locks/identity", "locks/wal-", "locks/snap-"] {
         let machines = machines_of("0.1");
-        let (dir, prefix) = (machines.path("data-1"), format!("data-1/{kind}"));
-        let mut all = files(&dir).into_iter();
-        let (path, mut bytes) = all.find(|(it, _)| it.to_str().unwrap().contains(&prefix)).unwrap();
-        let own = std::mem::replace(&mut bytes[VERSION_OFFSET], 99);
-        if kind.ends_with("snap-") {
-            let (body, trailer) = bytes.split_last_chunk_mut::<12>().unwrap();
-            trailer[8..].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
-        }
-        fs::write(path, bytes).unwrap();
-
-        let before = files(&dir);
-        for line in [&machines.line(1), "node recover --data data-1 --yes"] {
+        let dir = machines.path("data-1");
+        let (own, before) = (raise_version(&dir, kind, VERSION_OFFSET), files(&dir));
+        for line in [&machines.line(1), "node recover --data data-1 --yes", "wal verify data-1"] {
             let (code, log) = machines.spawn(line).wait_for_exit();
             let message = format!("format version 99 and this program reads version {own}");
-            assert!(code == EXIT_ENVIRONMENT && log.contains(&message), "{kind}: {code}: {log}");
+            assert!(code == EXIT_ENVIRONMENT && log.contains(&message), "{line}: {code}: {log}");
             assert!(files(&dir) == before, "`{line}` has changed a directory with a newer {kind}");
         }
+    }
+}
+
+#[test]
+fn newer_state_or_record_is_not_called_damage() {
+    for (kind, offset) in [("locks/snap-", 32), ("locks/cluster", 4)] {
+        let machines = machines_of("0.1");
+        raise_version(&machines.path("data-1"), kind, offset);
+        let (code, log) = machines.spawn(&machines.line(1)).wait_for_exit();
+        assert!(log.trim_end().ends_with("run the version that wrote it"), "{log}");
+        assert_eq!(code, EXIT_ENVIRONMENT, "{log}");
     }
 }
