@@ -57,7 +57,8 @@ impl fmt::Display for Role {
 pub struct Denied(pub Role);
 
 impl Denied {
-    /// Recognizes the message of a denial, which is all that an RPC error keeps.
+    /// Recognizes the message of a denial, which is all that an RPC error keeps. So the text is a
+    /// part of the wire format.
     pub(crate) fn from_message(message: &str) -> Option<Self> {
         Role::ALL.map(Self).into_iter().find(|denied| denied.to_string() == message)
     }

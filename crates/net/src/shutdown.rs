@@ -10,7 +10,7 @@ use crate::{Addr, Counters, limits::HANDOVER_TIMEOUT};
 
 /// A running node. Dropping it aborts its tasks; [`shutdown`](Self::shutdown) also waits for them.
 pub struct RunningNode<H = ()> {
-    /// Local access to the node, usually the [`Inbox`](crate::Inbox) of its core.
+    /// Local access to the node, usually the `Inbox` of its core.
     pub handle: H,
     /// The listening address.
     pub addr: Addr,

@@ -1,8 +1,8 @@
 //! Golden-byte tests, which detect changes to wire and disk formats.
 //!
 //! A golden file has lines of the form `name: hex`, and comments that start with `#`. Long runs of
-//! zeros are written as `00*N`. `cargo xtask golden` regenerates the files; before committing a
-//! change, make sure that the old bytes can still be read.
+//! zeros are written as `00*N`. `cargo xtask golden` regenerates the files; the bytes of a
+//! release must not change.
 
 use std::{
     fmt::Write as _,

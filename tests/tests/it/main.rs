@@ -14,5 +14,8 @@ mod throughput;
 // Determinism
 mod determinism;
 
+// Formats
+mod variants;
+
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

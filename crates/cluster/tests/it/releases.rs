@@ -15,7 +15,10 @@ use cluster::{
     storage::Storage,
 };
 use lockmgr::{LockMode, LockSpec, LockStateMachine, Session};
-use net::{Identity, handshake::VersionRange};
+use net::{
+    Identity,
+    handshake::{VersionRange, fetch_info},
+};
 use paxosrsm::{Codec, Connections, client_service::RequestValidator, sessions::Sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{OpenRequests, Request, Route, Verdict, WriteRequest};
@@ -23,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use txn2pc::{MiniTransaction, Op, Query, QueryResult, ShardReply, ShardRequest};
 use wal::Disk;
 
-use crate::simulation::{Simulation, TIMEOUT};
+use crate::simulation::{Simulation, TIMEOUT, addr};
 
 /// The prefixes of the keys and locks that are written before the snapshots, and after them.
 const PARTS: [&str; 2] = ["snapshot", "log"];
@@ -73,6 +76,19 @@ async fn node_reports_its_build_after_a_downgrade() {
         }
     };
     timeout(TIMEOUT, reported).await.expect("the node reports its build");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_serves_the_service_names_of_0_1() {
+    let simulation = Simulation::with(3, 1).await;
+    let (network, peer) =
+        (simulation.network("db2"), Identity::caller(Some(simulation.id(2).await)));
+    let names = ["shards", "registry", "master", "lock"].into_iter().flat_map(|group| {
+        ["", "-replica", "-replica-control"].map(|suffix| format!("{group}{suffix}"))
+    });
+    for name in names.chain(["node".into(), "info".into()]) {
+        fetch_info(&*network, &addr(1), &peer.hello(&name), TIMEOUT).await.expect(&name);
+    }
 }
 
 /// Starts three nodes from `folder`, and looks for everything that [`write`] has left there.

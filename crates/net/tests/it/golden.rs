@@ -72,7 +72,27 @@ async fn handshakes_and_frames_match_golden_bytes() {
     let reply = Response { request_id: 300, message: Ok(Outgoing::new("ho")) };
     server().encode(reply, &mut bytes).unwrap();
     golden.add("reply", &bytes);
+    add_errors(&mut golden);
     golden.finish();
+}
+
+fn add_errors(golden: &mut Golden) {
+    golden
+        .section("Error replies, which a client recognizes by their text; the names of the roles");
+    let encode = |message| {
+        let mut bytes = bytes::BytesMut::new();
+        server().encode(Response { request_id: 300, message }, &mut bytes).unwrap();
+        bytes
+    };
+    let oversized = bytes::Bytes::from(vec![0; net::limits::MAX_PEER_FRAME]);
+    let reply = codec::client().decode(&mut encode(Ok(Outgoing::new(oversized)))).unwrap().unwrap();
+    let text = reply.message.err().unwrap().detail;
+    golden.add("reply too large, up to the colon", text.split_once(':').unwrap().0.as_bytes());
+    for role in net::Role::ALL {
+        let (kind, text) = (std::io::ErrorKind::PermissionDenied, net::Denied(role).to_string());
+        golden.add(&format!("needs {role}"), &encode(Err(tarpc::ServerError::new(kind, text))));
+        golden.add(&format!("{role} in a certificate"), role.dns_name().as_bytes());
+    }
 }
 
 async fn encode_reply(result: Result<NodeInfo, ConnectionRefusal>) -> Vec<u8> {

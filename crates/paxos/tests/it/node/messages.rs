@@ -133,3 +133,21 @@ fn envelopes_match_golden_bytes() {
     }
     golden.finish();
 }
+
+#[test]
+fn snapshot_transfer_keeps_its_encoding() {
+    let tag = "Tag { index: 4, sender: NodeId(5), upload: UniqueId { incarnation: 6, seq: 7 } }";
+    for (step, expected) in [
+        (&[0, 4][..], "Wanted { beyond: 4 }"),
+        (&[1, 1, 4, 5, 6, 7], "Offer(Some(TAG))"),
+        (&[2, 2, 3, 4, 5, 6, 7, 8], "seq: 3 }, ChunkRequest { tag: TAG, offset: 8 })"),
+        (&[3, 4, 5, 6, 7, 8, 9, 1, b'x'], "Chunk { tag: TAG, offset: 8, total: 9, bytes: b\"x\" }"),
+        (&[4, 4, 5, 6, 7], "Gone(TAG)"),
+    ] {
+        // Version, sender, recipient, no group, no reply address, a step of a transfer.
+        let bytes = [&[3, 1, 2, 0, 0, 2], step].concat();
+        let message = Message::from_bytes(&bytes).unwrap();
+        assert!(format!("{message:?}").contains(&expected.replace("TAG", tag)), "{message:?}");
+        assert_eq!(message.to_bytes(), bytes);
+    }
+}

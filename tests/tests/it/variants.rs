@@ -1,0 +1,51 @@
+//! The number of each variant of each enum that is stored or sent.
+//!
+//! The codec writes a variant's position. The golden bytes of a crate have samples of its messages,
+//! but not of every enum inside them, so this test reads the declarations.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use sim::Golden;
+
+const CRATES: &str = "protocol net wal table paxos paxosrsm kvpaxos shardmaster lockmgr shardkv \
+                      txn2pc viewservice pbservice datastore cluster";
+
+/// Adds the enums that derive `Deserialize` in the files below `path`.
+fn add_enums(golden: &mut Golden, path: &Path) {
+    if path.is_dir() {
+        let paths = BTreeSet::from_iter(fs::read_dir(path).unwrap().map(|it| it.unwrap().path()));
+        return paths.iter().for_each(|path| add_enums(golden, path));
+    }
+    if path.extension().is_none_or(|extension| extension != "rs") {
+        return;
+    }
+    let module = path.strip_prefix("../crates").unwrap().with_extension("");
+    let module = module.to_str().unwrap().replace("/src", "");
+    for item in fs::read_to_string(path).unwrap().split("\n#[derive(").skip(1) {
+        let (traits, item) = item.split_once(")]").unwrap();
+        let mut lines = item.lines().skip_while(|line| !line.starts_with(char::is_lowercase));
+        let name = lines.next().unwrap().split_once("enum ").filter(|it| it.1.ends_with('{'));
+        let Some((_, name)) = name.filter(|_| traits.contains("Deserialize")) else { continue };
+        // Variants that are never encoded come last.
+        let lines = lines.take_while(|line| !["}", "    #[serde(skip)]"].contains(line));
+        let lines = lines.filter_map(|line| line.strip_prefix("    "));
+        for (number, variant) in (0..).zip(lines.filter(|it| it.starts_with(char::is_uppercase))) {
+            golden
+                .add(&format!("{module} {}.{}", first_word(name), first_word(variant)), &[number]);
+        }
+    }
+}
+
+fn first_word(text: &str) -> &str {
+    text.split(|it: char| !it.is_alphanumeric()).next().unwrap()
+}
+
+#[test]
+fn variants_keep_their_numbers() {
+    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "data/variants.txt");
+    for name in CRATES.split(' ') {
+        golden.section(name);
+        add_enums(&mut golden, &Path::new("../crates").join(name).join("src"));
+    }
+    golden.finish();
+}
