@@ -64,7 +64,7 @@ enum Command {
     Tidy,
     /// Build the book with the API docs and the lab into `target/book`. Needs `mdbook`.
     Book,
-    /// Build and check the registry packages of `paxos` and the crates below it. Publish nothing.
+    /// Build and check the registry packages of `cluster` and the crates below it. Publish nothing.
     Package,
     /// Format the code and apply clippy's suggestions.
     Fix,
