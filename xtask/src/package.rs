@@ -4,7 +4,7 @@
 //! The names of these crates are taken on crates.io, so a copy gives each package a prefix. The
 //! libraries keep their names.
 
-use std::{fs, os::unix::fs::symlink, path::Path, time::UNIX_EPOCH};
+use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
 
@@ -30,6 +30,9 @@ const PACKAGED: [&str; 13] = [
     "cluster",
 ];
 
+/// The packages whose users run the binary, so that their docs may name its commands.
+const OF_THE_STORE: [&str; 2] = ["datastore", "cluster"];
+
 /// What a package takes from its crate's folder. The tests stay, since they need other crates.
 const CONTENTS: [&str; 4] = ["Cargo.toml", "README.md", "src/", "examples/"];
 
@@ -37,13 +40,15 @@ const CONTENTS: [&str; 4] = ["Cargo.toml", "README.md", "src/", "examples/"];
 const EXCLUDED: [&str; 2] = ["tokio", "tarpc"];
 
 /// The checks that cargo runs in the copy, which has the same files as the packages.
-const CHECKS: [&str; 6] = [
+const CHECKS: [&str; 7] = [
     "check --quiet --package synod-paxos --examples --no-default-features",
     "check --quiet --package synod-paxos --examples",
     "check --quiet --package synod-paxosrsm --examples",
+    "check --quiet --package synod-cluster",
     "check --quiet --workspace --examples --all-features",
     "doc --quiet --workspace --no-deps --all-features",
-    "package --workspace --allow-dirty",
+    // To verify, cargo would build most crates several times. `cargo publish` does that.
+    "package --workspace --allow-dirty --no-verify",
 ];
 
 /// Makes the copy, checks it, and packages it. Fails at the first check that does.
@@ -57,14 +62,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     for name in tree.lines().filter_map(|line| line.split(' ').next()) {
         ensure!(!EXCLUDED.contains(&name), "the default features of paxos build {name}");
     }
-    // To verify a package, cargo reuses the dependencies that it once unpacked for the same build
-    // folder and version, even if they have changed. So each run gives that folder a new name.
-    let target = copy.join(format!("crates/.target-{}", UNIX_EPOCH.elapsed()?.as_nanos()));
-    fs::create_dir_all(copy.join("target"))?;
-    symlink("../target", &target)?;
     for check in CHECKS {
         let mut cargo = cargo(&copy);
-        cargo.env("CARGO_TARGET_DIR", &target).env("RUSTDOCFLAGS", "-D warnings");
+        cargo.env("CARGO_TARGET_DIR", copy.join("target")).env("RUSTDOCFLAGS", "-D warnings");
         ensure!(run_inherited(cargo.args(check.split(' ')))?, "`cargo {check}` failed in {copy:?}");
     }
     println!("the packages are in {}", copy.join("target/package").display());
@@ -89,7 +89,8 @@ fn make_copy(workspace: &Workspace, copy: &Path) -> Result<Vec<String>> {
     let crates = crates.filter_map(|path| path.strip_suffix("/Cargo.toml"));
     let others = Vec::from_iter(crates.filter(|name| !PACKAGED.contains(name)));
     for name in PACKAGED {
-        let folder = format!("crates/{name}/");
+        let (folder, mut others) = (format!("crates/{name}/"), others.clone());
+        others.retain(|other| *other != "synod" || !OF_THE_STORE.contains(&name));
         for license in ["LICENSE-APACHE", "LICENSE-MIT"] {
             write(&format!("{folder}{license}"), &read(license)?)?;
         }
