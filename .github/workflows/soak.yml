@@ -30,6 +30,22 @@ jobs:
           name: soak-failures
           path: target/soak
 
+  fuzz:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: ${{ env.RUST_VERSION }}
+      - run: cargo install --locked cargo-fuzz
+      - run: tests/fuzz/run 300
+      - if: failure() || cancelled()
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-failures
+          path: tests/fuzz/artifacts
+
   # The benchmarks against other systems are a workspace of their own, which `test-all` leaves out.
   benchmarks-compile:
     runs-on: ubuntu-latest

@@ -11,9 +11,10 @@ use crate::{
 };
 
 /// The checks that cargo runs, with its arguments.
-const CHECKS: [(&str, &str); 4] = [
+const CHECKS: [(&str, &str); 5] = [
     ("fmt", "fmt --all --check"),
     ("fmt-peers", "fmt --check --manifest-path xtask/peers/Cargo.toml"),
+    ("fmt-fuzz", "fmt --check --manifest-path tests/fuzz/Cargo.toml"),
     ("clippy", "clippy --quiet --workspace --all-targets -- -D warnings"),
     ("rustdoc", "doc --quiet --workspace --no-deps"),
 ];
