@@ -25,6 +25,9 @@ pub const MAX_RECORD_LEN: usize = 16 << 20;
 /// Maximum number of streams in one log.
 pub const MAX_STREAMS: usize = 256;
 
+/// The bound on a position, an LSN or an incarnation in a file. Counting on from it cannot overflow.
+pub(crate) const MAX_COUNTER: u64 = 1 << 62;
+
 pub(crate) const MAGIC: [u8; 8] = *b"SYNODWAL";
 const STREAM_TABLE_OFFSET: usize = 128;
 
@@ -199,6 +202,18 @@ pub(crate) enum DecodedHeader {
 }
 
 impl SegmentHeader {
+    /// Returns whether a writer can have produced these numbers, which a checksum does not prove.
+    pub(crate) fn is_consistent(&self) -> bool {
+        let is_range = |it: &StreamBounds| match it.next_lsn {
+            // A crash may have lost the stream's first record, but not the header before it.
+            0 => it.first_needed <= 1,
+            next => next <= MAX_COUNTER && (1..=next).contains(&it.first_needed),
+        };
+        self.previous_segment < self.segment
+            && (1..=MAX_COUNTER).contains(&self.first_position)
+            && self.streams.iter().all(is_range)
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; SEGMENT_HEADER_LEN];
         write_field(&mut bytes, 0, &MAGIC);

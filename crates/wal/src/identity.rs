@@ -9,7 +9,7 @@ use protocol::{DiskId, NodeId};
 
 use crate::cluster_file::CLUSTER_FILE;
 use crate::disk::read_file;
-use crate::format::segment_number;
+use crate::format::{MAX_COUNTER, segment_number};
 use crate::{Disk, OpenError};
 
 /// Name of the identity file.
@@ -90,7 +90,11 @@ impl DiskIdentity {
             return Err(corrupt("checksum mismatch"));
         }
         let node = u16::try_from(u64_at(24)).map_err(|_| corrupt("node id out of range"))?;
-        Ok(Self { disk: DiskId(u64_at(16)), node: NodeId(node), incarnation: u64_at(32) })
+        let incarnation = u64_at(32);
+        if incarnation > MAX_COUNTER {
+            return Err(corrupt("incarnation out of range"));
+        }
+        Ok(Self { disk: DiskId(u64_at(16)), node: NodeId(node), incarnation })
     }
 
     /// Reads the identity without modifying the disk.

@@ -406,6 +406,9 @@ fn read_segment_header(
         let (found, expected) = (foreign.describe_owner(), identity.describe_owner());
         return Err(OpenError::WrongOwner { dir, file, found, expected });
     }
+    if !header.is_consistent() {
+        return Err(corrupt_header(dir, file, header.first_position));
+    }
     // A recycled file keeps its old header until the writer starts using it.
     Ok(Some(*header).filter(|header| header.segment == number))
 }

@@ -16,6 +16,7 @@ mod rules;
 mod corrupt_segments;
 mod durability;
 mod faults;
+mod forged_files;
 mod reclaim;
 
 // The data directory, snapshots and full disks

@@ -220,3 +220,16 @@ fn old_segments_are_released_exactly_when_their_truncation_is_durable() {
     write(&mut log, "c");
     assert_eq!(wal.stats().segments, 1, "`flush` has synced the truncation with c");
 }
+
+#[test]
+fn stream_whose_first_record_is_lost_after_a_rotation_stays_empty() {
+    let (disk, _, mut log) = log_with_batches(&[]);
+    disk.start_trace();
+    let record = "a".repeat(tiny_config().segment_bytes as usize);
+    write(&mut log, &record);
+    disk.take_trace().unwrap().for_each_crash_image(0, 4, &mut protocol::Rng::new(1), |_, image| {
+        let first = recover(image);
+        assert!(first == record || first == "no records", "{first}");
+        assert_eq!(recover(image), first, "after a second restart");
+    });
+}

@@ -1,0 +1,77 @@
+//! Files with valid checksums, and with numbers that no writer produces.
+
+use crc32c::{crc32c, crc32c_append};
+use protocol::{Log, Lsn};
+use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
+use wal::{IDENTITY_FILE, OpenError, SimDisk, StreamId};
+
+use super::{open_sim, tiny_config, try_open_sim};
+
+/// The segment to which a new log appends.
+const SEGMENT: &str = "wal-000000000002";
+
+// The offsets of fields in a segment's header, in a record's header, and in the identity.
+const PREVIOUS_SEGMENT: usize = 48;
+const FIRST_POSITION: usize = 64;
+const FIRST_NEEDED: usize = 128;
+const NEXT_LSN: usize = 136;
+const LSN: usize = 24;
+const INCARNATION: usize = 32;
+
+fn set(bytes: &mut [u8], offset: usize, field: &[u8]) {
+    bytes[offset..][..field.len()].copy_from_slice(field);
+}
+
+/// Checks that a log with one record and its truncation is refused once `forge` has changed `file`.
+fn assert_refused(file: &str, forge: impl FnOnce(&mut [u8])) {
+    let disk = SimDisk::new();
+    let (wal, _) = open_sim(&disk, tiny_config());
+    let mut log = wal.stream(StreamId(0));
+    log.append(b"8 bytes.");
+    log.submit();
+    log.truncate_prefix(Lsn(2));
+    wal.flush_mark();
+    drop((log, wal));
+    let mut bytes = wal::read_file(&disk, file).unwrap();
+    forge(&mut bytes);
+    wal::write_atomically(&disk, file, &bytes).unwrap();
+    let error = try_open_sim(&disk, tiny_config()).err();
+    let is_refused =
+        matches!(error, Some(OpenError::Corrupt { .. } | OpenError::CorruptIdentity { .. }));
+    assert!(is_refused, "{error:?}");
+}
+
+fn assert_header_refused(fields: &[(usize, u64)]) {
+    assert_refused(SEGMENT, |bytes| {
+        fields.iter().for_each(|(offset, value)| set(bytes, *offset, &value.to_le_bytes()));
+        let checksum = crc32c_append(crc32c(&bytes[..12]), &bytes[16..SEGMENT_HEADER_LEN]);
+        set(bytes, 12, &checksum.to_le_bytes());
+    });
+}
+
+#[test]
+fn segment_that_precedes_itself_is_refused() {
+    assert_header_refused(&[(PREVIOUS_SEGMENT, 2)]);
+}
+
+#[test]
+fn position_out_of_range_is_refused() {
+    assert_header_refused(&[(FIRST_POSITION, 0)]);
+    assert_header_refused(&[(FIRST_POSITION, u64::MAX)]);
+}
+
+#[test]
+fn impossible_bounds_of_a_stream_are_refused() {
+    for (first, next) in [(3, 2), (0, 1), (u64::MAX, u64::MAX)] {
+        assert_header_refused(&[(FIRST_NEEDED, first), (NEXT_LSN, next)]);
+    }
+}
+
+#[test]
+fn last_incarnation_is_refused() {
+    assert_refused(IDENTITY_FILE, |bytes| {
+        set(bytes, INCARNATION, &u64::MAX.to_le_bytes());
+        set(bytes, 12, &[0; 4]);
+        set(bytes, 12, &crc32c(bytes).to_le_bytes());
+    });
+}
