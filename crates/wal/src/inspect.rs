@@ -112,7 +112,7 @@ pub fn inspect(
         stream,
         first_lsn: Lsn(state.first_needed),
         records: state.next_lsn.saturating_sub(state.first_needed),
-        live_bytes: state.records.iter().flatten().map(|record| record.len() as u64).sum(),
+        live_bytes: state.records.values().map(|record| record.len() as u64).sum(),
     });
     Ok(Inspection {
         identity,

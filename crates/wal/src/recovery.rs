@@ -97,7 +97,7 @@ pub(crate) fn recover(
     }
     for recovered_stream in &mut recovered {
         let records = &mut scan.streams[recovered_stream.stream.0 as usize].records;
-        recovered_stream.records = records.drain(..).flatten().collect();
+        recovered_stream.records = std::mem::take(records).into_values().collect();
     }
     Ok((writer, recovered))
 }
@@ -171,7 +171,7 @@ fn resume_in_new_segment(
 
 fn stream_state(stream: &crate::scan::ScannedStream) -> StreamState {
     let lengths: VecDeque<u32> =
-        stream.records.iter().flatten().map(|record| record.len() as u32).collect();
+        stream.records.values().map(|record| record.len() as u32).collect();
     StreamState {
         first_needed: stream.first_needed,
         next_lsn: stream.next_lsn,

@@ -5,7 +5,7 @@
 //! record that a later durable mark covers may have been acknowledged, so it is corruption.
 //! Otherwise it is a *torn tail*, part of a last batch that a crash interrupted, and is dropped.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use protocol::Lsn;
 
@@ -30,9 +30,9 @@ pub(crate) struct ScannedSegment {
 pub(crate) struct ScannedStream {
     pub(crate) first_needed: u64,
     pub(crate) next_lsn: u64,
-    /// Records from `first_needed` on. `None` stands for a record that compaction moved to a later
-    /// segment.
-    pub(crate) records: VecDeque<Option<Vec<u8>>>,
+    /// Records from `first_needed` on, by LSN. One that compaction has moved is missing until the
+    /// scan reaches its copy.
+    pub(crate) records: BTreeMap<u64, Vec<u8>>,
 }
 
 /// The result of scanning a log.
@@ -120,7 +120,7 @@ impl Scan {
             .map(|(stream, state)| RecoveredStream {
                 stream,
                 first_lsn: Lsn(state.first_needed),
-                records: state.records.iter().flatten().cloned().collect(),
+                records: state.records.values().cloned().collect(),
             })
             .collect()
     }
@@ -155,7 +155,6 @@ impl Scan {
             if is_oldest && bounds.next_lsn > 0 {
                 stream.next_lsn = bounds.next_lsn;
                 stream.first_needed = bounds.first_needed;
-                stream.records.resize((bounds.next_lsn - bounds.first_needed) as usize, None);
             }
             stream.truncate_prefix(bounds.first_needed);
         }
@@ -286,14 +285,14 @@ impl Scan {
     /// Checks that every stream has all its retained records. A gap means an acknowledged record
     /// was lost.
     fn check_no_gaps(&self, dir: &str) -> Result<(), OpenError> {
-        for (id, stream) in self.used_streams() {
-            if let Some(gap) = stream.records.iter().position(Option::is_none) {
+        for (id, stream) in (0..).zip(&self.streams) {
+            if let Some(lsn) = stream.first_missing() {
                 let oldest = &self.segments[0].header;
                 let corruption = Corruption {
                     file: segment_name(oldest.segment),
                     offset: 0,
                     position: oldest.first_position,
-                    record: Some((id.0, stream.first_needed + gap as u64)),
+                    record: Some((id, lsn)),
                     reason: "no segment holds this record; an older file is missing".to_owned(),
                 };
                 return Err(OpenError::Corrupt { dir: dir.to_owned(), corruption });
@@ -310,23 +309,29 @@ impl ScannedStream {
         if self.next_lsn == 0 {
             (self.first_needed, self.next_lsn) = (1, 1);
         }
-        if lsn == self.next_lsn {
-            self.next_lsn += 1;
-            if lsn >= self.first_needed {
-                self.records.push_back(Some(payload.to_vec()));
-            }
-        } else if lsn > self.next_lsn {
+        if lsn > self.next_lsn {
             return false;
-        } else if let Some(index) = lsn.checked_sub(self.first_needed) {
-            self.records[index as usize] = Some(payload.to_vec());
+        }
+        self.next_lsn = self.next_lsn.max(lsn + 1);
+        if lsn >= self.first_needed {
+            self.records.insert(lsn, payload.to_vec());
         }
         true
     }
 
     fn truncate_prefix(&mut self, first_needed: u64) {
-        let count = first_needed.saturating_sub(self.first_needed).min(self.records.len() as u64);
-        self.records.drain(..count as usize);
+        self.records = self.records.split_off(&first_needed);
         self.first_needed = self.first_needed.max(first_needed);
+    }
+
+    /// Returns the LSN of the first record that the scan should have found, but has not.
+    fn first_missing(&self) -> Option<u64> {
+        // Only records that were appended can have been truncated.
+        if self.first_needed > self.next_lsn.max(1) {
+            return Some(self.next_lsn);
+        }
+        let mut found = self.records.keys();
+        (self.first_needed..self.next_lsn).find(|lsn| found.next() != Some(lsn))
     }
 }
 

@@ -75,3 +75,19 @@ fn last_incarnation_is_refused() {
         set(bytes, 12, &crc32c(bytes).to_le_bytes());
     });
 }
+
+#[test]
+fn records_that_a_header_only_announces_take_no_memory() {
+    assert_header_refused(&[(FIRST_NEEDED, 1), (NEXT_LSN, 1 << 60)]);
+}
+
+#[test]
+fn truncation_beyond_the_last_record_is_refused() {
+    assert_refused(SEGMENT, |bytes| {
+        let rest = &mut bytes[SEGMENT_HEADER_LEN + RECORD_HEADER_LEN + 8..];
+        let (truncation, rest) = rest.split_at_mut(RECORD_HEADER_LEN);
+        rest.fill(0);
+        set(truncation, LSN, &u64::MAX.to_le_bytes());
+        set(truncation, 0, &crc32c(&truncation[4..]).to_le_bytes());
+    });
+}
