@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use protocol::NodeId;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error};
 
 use super::KnownVote;
-use crate::{Membership, agreement::Record, founding::Roster};
+use crate::{Membership, Slot, agreement::Record, founding::Roster};
 
 /// The maximum size of an encoded record, in bytes.
 pub const MAX_RECORD: u64 = 4 << 20;
@@ -15,7 +15,7 @@ pub const MAX_RECORD: u64 = 4 << 20;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeRecord {
     /// A promise, a vote, a chosen value or a checkpoint.
-    Agreement(Record),
+    Agreement(#[serde(deserialize_with = "read_in_range")] Record),
     /// The longest time that a leader lease lasts. After a restart, the node promises nothing this
     /// long. Written before the node's first grant, and after each checkpoint.
     Lease(Duration),
@@ -31,6 +31,18 @@ pub enum NodeRecord {
     Membership(Arc<Membership>),
     /// The configured addresses, each with the number of the membership in which it first appeared.
     Addresses(BTreeMap<NodeId, (String, u64)>),
+}
+
+/// Refuses a record with a slot beyond [`Slot::MAX`], with which recovery could overflow.
+fn read_in_range<'de, D: Deserializer<'de>>(input: D) -> Result<Record, D::Error> {
+    let record = Record::deserialize(input)?;
+    let is_in_range = match record {
+        Record::Promised { .. } => true,
+        Record::Accepted { slot, committed, .. } => slot < Slot::END && committed <= Slot::END,
+        Record::Learned { slot, .. } => slot < Slot::END,
+        Record::Checkpoint { floor, committed, .. } => floor.max(committed) <= Slot::END,
+    };
+    is_in_range.then_some(record).ok_or_else(|| D::Error::custom("a slot is out of range"))
 }
 
 impl From<Roster> for NodeRecord {

@@ -208,3 +208,23 @@ fn add_replies(golden: &mut Golden) {
     );
     golden.add_messages(&replies, variants);
 }
+
+#[test]
+fn record_with_a_slot_out_of_range_is_refused() {
+    let ballot = ballot();
+    for (slot, end, is_valid) in [(Slot::MAX, Slot::END, true), (Slot::END, Slot(u64::MAX), false)]
+    {
+        for record in [
+            Record::Accepted { ballot, slot, value: data(), committed: Slot(0) },
+            Record::Accepted { ballot, slot: Slot(0), value: data(), committed: end },
+            Record::Learned { slot, value: data() },
+            Record::Checkpoint { promised: ballot, floor: end, committed: Slot(0) },
+            Record::Checkpoint { promised: ballot, floor: Slot(0), committed: end },
+        ] {
+            let (record, mut bytes) = (NodeRecord::from(record), Vec::new());
+            protocol::record::encode(&record, &mut bytes);
+            let decoded = protocol::record::decode::<NodeRecord>(&bytes);
+            assert_eq!(decoded.is_ok(), is_valid, "{record:?}");
+        }
+    }
+}
