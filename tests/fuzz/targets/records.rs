@@ -6,7 +6,10 @@ use std::fmt::Debug;
 
 use fuzz::{SEPARATOR, golden};
 use paxos::{RawNode, Slot, StoredRecord, core::Paxos};
-use protocol::{Lsn, NodeId, record};
+use protocol::{
+    Lsn, NodeId,
+    record::{self, RecordError},
+};
 use serde::de::DeserializeOwned;
 
 const ME: NodeId = NodeId(1);
@@ -43,7 +46,14 @@ fn replay<R: DeserializeOwned + Debug, T>(
 }
 
 fn init() {
-    let lines = ["paxos", "paxosrsm", "viewservice", "pbservice"].map(|it| golden(it, "")).concat();
-    let logs = (1..=MAX_SEED_RECORDS).flat_map(|count| lines.windows(count));
-    fuzz::seed("records", logs.map(|records| records.join(SEPARATOR)));
+    let mut lines =
+        ["paxos", "paxosrsm", "viewservice", "pbservice"].map(|it| golden(it, "")).concat();
+    for item in golden("pbservice", "").iter().filter_map(|it| paxosrsm::state_machine::decode(it))
+    {
+        record::encode(&pbservice::Record::Items(vec![item]), lines.push_mut(Vec::new()));
+    }
+    lines.retain(|line| !matches!(record::decode::<()>(line), Err(RecordError::Version(_))));
+    let runs = (1..=MAX_SEED_RECORDS).flat_map(|count| lines.windows(count));
+    let pairs = lines.iter().flat_map(|a| lines.iter().map(move |b| [a, SEPARATOR, b].concat()));
+    fuzz::seed("records", runs.map(|records| records.join(SEPARATOR)).chain(pairs));
 }

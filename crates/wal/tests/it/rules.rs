@@ -227,9 +227,14 @@ fn stream_whose_first_record_is_lost_after_a_rotation_stays_empty() {
     disk.start_trace();
     let record = "a".repeat(tiny_config().segment_bytes as usize);
     write(&mut log, &record);
-    disk.take_trace().unwrap().for_each_crash_image(0, 4, &mut protocol::Rng::new(1), |_, image| {
-        let first = recover(image);
-        assert!(first == record || first == "no records", "{first}");
-        assert_eq!(recover(image), first, "after a second restart");
-    });
+    disk.take_trace().unwrap().for_each_crash_image(
+        0,
+        4,
+        &mut protocol::Rng::new(1),
+        |_, image| {
+            let first = recover(image);
+            assert!(first == record || first == "no records", "{first}");
+            assert_eq!(recover(image), first, "after a second restart");
+        },
+    );
 }
