@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use protocol::{Immediate, NodeId, SeqNum};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use viewservice::{Incarnation, Member, View, ViewNum};
 
 /// The maximum key length, in bytes.
@@ -91,8 +91,8 @@ pub const MAX_CHUNK_ROWS: usize = 2_048;
 pub const PAIR_OVERHEAD: usize = 16;
 /// An upper bound on the encoding overhead of an item or session row, in bytes.
 pub const ITEM_OVERHEAD: usize = 48;
-/// The largest counter value accepted from a peer. It is low enough that counting on from it cannot
-/// overflow.
+/// The largest counter value accepted from a peer or a log. It is low enough that counting on from it
+/// cannot overflow.
 const MAX_CLOCK: u64 = u64::MAX / 2;
 
 /// A position in the replication stream of one view, starting at 1.
@@ -524,8 +524,16 @@ pub enum Record {
     /// state it includes.
     Checkpoint(Vec<Incarnation>),
     /// These items were applied, in order.
-    Items(Vec<StreamItem>),
+    Items(#[serde(deserialize_with = "read_in_range")] Vec<StreamItem>),
     /// The server was primary or backup of this view. It reports the number after a restart, so
     /// that a view service with an outdated log notices.
     ViewAdopted(ViewNum),
+}
+
+/// Refuses logged items whose counters exceed [`MAX_CLOCK`].
+fn read_in_range<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<StreamItem>, D::Error> {
+    let items = Vec::<StreamItem>::deserialize(input)?;
+    let mut starts = items.iter().filter(|item| matches!(item, StreamItem::Begin { .. }));
+    let is_in_range = starts.all(StreamItem::is_within_limits);
+    is_in_range.then_some(items).ok_or_else(|| D::Error::custom("a counter is out of range"))
 }

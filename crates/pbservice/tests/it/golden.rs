@@ -208,3 +208,13 @@ fn golden_bytes_of_every_message() {
     golden.add_messages(&replies, (name_of, &names[..16]));
     golden.finish();
 }
+
+#[test]
+fn record_with_a_counter_out_of_range_is_refused() {
+    for (sessions_opened, clock) in [(u64::MAX, 0), (0, u64::MAX)] {
+        let record = Record::Items(vec![StreamItem::Begin { sessions_opened, clock }]);
+        let mut bytes = Vec::new();
+        protocol::record::encode(&record, &mut bytes);
+        assert!(protocol::record::decode::<Record>(&bytes).is_err(), "{record:?}");
+    }
+}
