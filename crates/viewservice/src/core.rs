@@ -21,6 +21,8 @@ pub use succession::{Record, ReplayError, Suspicions, ViewState};
 
 /// The number of log records after which the service writes a checkpoint and truncates its log.
 pub const CHECKPOINT_INTERVAL: u64 = 1_000;
+/// The largest incarnation or view number in a checkpoint. Counting on from it cannot overflow.
+const MAX_COUNTER: u64 = u64::MAX / 2;
 
 /// The I/O-free core of the view service.
 ///
@@ -52,6 +54,11 @@ impl ViewService {
         for (index, (_, record)) in records.into_iter().enumerate() {
             since_checkpoint =
                 if matches!(record, Record::Checkpoint(_)) { 0 } else { since_checkpoint + 1 };
+            if let Record::Checkpoint(saved) = &record
+                && saved.last_incarnation.0.max(saved.view.number.0) > MAX_COUNTER
+            {
+                return Err(ReplayError { state: Box::new(state), record });
+            }
             let is_first = index == 0;
             state.replay(record, is_first)?;
         }

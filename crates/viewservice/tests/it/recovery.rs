@@ -5,7 +5,7 @@
 //! repeats `(server, view)` pings for `n` intervals. `summary()` is `(view, primary, backup)`, with
 //! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
 
-use protocol::Time;
+use protocol::{Lsn, Time};
 use viewservice::{
     Incarnation, Ping, Record, RequestError, ViewNum, ViewRole, ViewService, ViewState,
 };
@@ -285,4 +285,13 @@ fn incarnation_from_outdated_service_does_not_lock_server_out() {
     harness.start_empty(1);
     let view = harness.try_ping(Ping { inherited, ..harness.make_ping(1, 2) }).expect("ping");
     assert_eq!(view.role(harness.member(1)), ViewRole::Primary);
+}
+
+#[test]
+fn checkpoint_with_a_counter_out_of_range_is_refused() {
+    let mut states: [ViewState; 2] = Default::default();
+    (states[0].last_incarnation.0, states[1].view.number.0) = (u64::MAX, u64::MAX);
+    for state in states {
+        assert!(ViewService::recover([(Lsn(1), Record::Checkpoint(state))]).is_err());
+    }
 }
