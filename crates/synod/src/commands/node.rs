@@ -29,8 +29,10 @@ use crate::{
 
 const COLUMNS: [&str; 9] =
     ["NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "KEYS", "BYTES", "VERSION", "WIRE"];
-/// The index of the column that continues on further lines if the table would be too wide.
-const REPLICAS_COLUMN: usize = 4;
+/// The indexes of the zone and the replicas, which continue on further lines if the table would be too wide.
+const WRAPPED_COLUMNS: [usize; 2] = [2, 4];
+/// The width below which neither of these is narrowed, in columns.
+const MIN_WRAPPED_WIDTH: usize = "shardmaster*,".len();
 /// The width of the table, in columns.
 const MAX_WIDTH: usize = 100;
 /// The time between two looks at a removal.
@@ -211,17 +213,23 @@ async fn count_keys(view: &Overview) -> BTreeMap<Gid, u64> {
     join_all(view.registry.sets.keys().map(count)).await.into_iter().flatten().collect()
 }
 
-/// Continues the replicas on further rows where long addresses leave too little room for them.
+/// Continues the replicas on further rows where there is too little room, and then also the zone.
 fn fit_width(rows: Vec<Vec<String>>) -> Vec<Vec<String>> {
     let width = |column: usize| {
         rows.iter().map(|row| row[column].chars().count()).fold(COLUMNS[column].len(), usize::max)
     };
-    let others = (0..COLUMNS.len()).filter(|column| *column != REPLICAS_COLUMN);
-    let room = MAX_WIDTH.saturating_sub(others.map(|column| width(column) + 2).sum());
+    let [zone, replicas] = WRAPPED_COLUMNS;
+    let others = (0..COLUMNS.len()).filter(|column| !WRAPPED_COLUMNS.contains(column));
+    let room = (MAX_WIDTH - 2).saturating_sub(others.map(|column| width(column) + 2).sum());
+    let zone_width = width(zone).min(room.saturating_sub(MIN_WRAPPED_WIDTH).max(MIN_WRAPPED_WIDTH));
     let mut fitted = Vec::new();
     for mut row in rows {
-        for line in wrap(&row[REPLICAS_COLUMN], room) {
-            row[REPLICAS_COLUMN] = line;
+        let letters = Vec::from_iter(row[zone].chars());
+        let mut zones = letters.chunks(zone_width).map(String::from_iter);
+        let mut groups = wrap(&row[replicas], room.saturating_sub(zone_width)).into_iter();
+        for _ in 0..zones.len().max(groups.len()) {
+            row[zone] = zones.next().unwrap_or_default();
+            row[replicas] = groups.next().unwrap_or_default();
             fitted.push(std::mem::replace(&mut row, vec![String::new(); COLUMNS.len()]));
         }
     }

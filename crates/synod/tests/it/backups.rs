@@ -114,7 +114,7 @@ fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
     let others = [
         (flipped(15), EXIT_STORAGE, "a record is invalid"),
         ([&intact[..], b"\n"].concat(), EXIT_STORAGE, "other data follows"),
-        (flipped(8), EXIT_ENVIRONMENT, "unknown format 5"),
+        (flipped(8), EXIT_ENVIRONMENT, "format version 5"),
         (flipped(0), EXIT_ENVIRONMENT, "is not a backup"),
         (b"k\tv\n".to_vec(), EXIT_ENVIRONMENT, "is not a backup"),
     ];
