@@ -352,7 +352,14 @@ impl InvariantChecker {
 
     /// Checks the membership that was just chosen in `slot`.
     fn check_change(&mut self, slot: Slot, next: &Arc<Membership>) -> Result<(), String> {
-        if let Some((later, _)) = self.chosen.range(slot.next()..).next() {
+        // Only a leader between the membership's proposal and its recovery can have missed it.
+        let (chosen_at, value) = &self.chosen[&slot];
+        let may_have_missed = |ballot: &Ballot| {
+            let mut earlier = self.votes.range((slot, Ballot::NONE)..(slot, *ballot));
+            ballot < chosen_at && earlier.any(|(_, (voted, _))| voted == value)
+        };
+        let mut above = self.chosen.range(slot.next()..);
+        if let Some((later, _)) = above.find(|(_, (ballot, _))| !may_have_missed(ballot)) {
             return Err(format!("one sequence: slot {later} was chosen before {next} in {slot}"));
         }
         self.memberships.on_chosen(slot, next)?;

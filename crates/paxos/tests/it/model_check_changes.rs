@@ -62,6 +62,43 @@ fn all_states_within_a_few_steps_of_a_proposed_change() {
 }
 
 #[test]
+fn value_chosen_above_a_recovered_membership_survives_it() {
+    let elect = |proposer, node, other| {
+        let seen = proposer as u64;
+        [
+            Step::Campaign { node, seen },
+            Step::Prepare { proposer, node },
+            Step::Prepare { proposer, node: other },
+        ]
+    };
+    let propose = |proposer| Step::Propose { proposer, change: None };
+    let vote = |proposal, node| Step::Accept { proposal, node };
+    let change = Some(MembershipChange::Promote(id(3)));
+    let steps = [
+        // Only n0 votes for the change in slot 0.
+        &elect(0, 0, 1)[..],
+        &[Step::Propose { proposer: 0, change }, vote(0, 0)],
+        // The next leader misses it. Of its two proposals, only that in slot 1 arrives.
+        &elect(1, 1, 2),
+        &[propose(1), propose(1), vote(2, 1), vote(2, 2)],
+        // The third recovers the change, and fails before it comes to slot 1.
+        &elect(2, 0, 1),
+        &[propose(2), vote(3, 0), vote(3, 1), Step::CountVotes { proposer: 2 }],
+        // The fourth needs three of the new voters.
+        &[Step::Heartbeat { proposer: 2, node: 0 }],
+        &elect(3, 0, 3),
+        &[Step::Prepare { proposer: 3, node: 2 }, propose(3)],
+    ];
+    let mut state = State::new();
+    for step in steps.concat() {
+        state.apply(&step).and_then(|()| state.check()).unwrap();
+    }
+    let Sent { stamp, proposal, .. } = &state.sent[4];
+    assert_eq!((stamp.number, proposal.slot), (1, Slot(1)));
+    assert_eq!(proposal.value, state.sent[2].proposal.value);
+}
+
+#[test]
 fn random_runs_of_150_steps() {
     let reached = sim::seeds(4000, |seed| {
         let (mut rng, mut state) = (Rng::new(seed), State::new());
