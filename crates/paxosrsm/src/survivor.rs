@@ -39,9 +39,6 @@ pub enum SurvivorError {
     /// The log or the snapshots cannot be read.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The newest snapshot is intact, but of another version or state machine.
-    #[error("another version wrote the snapshot")]
-    ForeignSnapshot,
     /// Another version has logged a command.
     #[error(transparent)]
     Undecodable(#[from] UndecodableCommand),
@@ -80,7 +77,7 @@ impl<M: StateMachine> Survivor<M> {
         let newest = newest.map_err(OpenError::Snapshots)?;
         newest.skipped.iter().for_each(|error| tracing::warn!("skipped a snapshot: {error}"));
         let mut state = match newest.snapshot {
-            Some((_, state)) => state.ok_or(SurvivorError::ForeignSnapshot)?,
+            Some((_, state)) => state.ok_or(OpenError::ForeignSnapshot)?,
             None => Restored::initial(initial),
         };
         let (mut membership, mut addresses, mut is_older_copy) = (None, BTreeMap::new(), false);
