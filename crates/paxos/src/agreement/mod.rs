@@ -70,12 +70,16 @@
 //! | **One disk.** An id belongs to one disk, and never returns once removed. | [`Membership::apply`], [`founding`](crate::founding) |
 //!
 //! Step 1 above still holds if the membership that chose `v` and the one that elected `n` are at most
-//! one apart. If `n` was elected two or more behind, a quorum of the membership after its own has voted
-//! for the next change, and one of those nodes promised `n`. Before that vote, the promise would have
-//! stopped all lower ballots. After it, the node would not have served the `Prepare`. If `n` was
-//! elected ahead, its quorum has a node that voted for its membership. That node has no gap below, so
-//! its promise reports the slot as committed. Without that rule, {1,2} of {1,2,3} could choose a value,
-//! and after two additions {3,4,5} would be a quorum without a trace of it.
+//! one apart. That leaves two cases:
+//!
+//! - `n` was elected two or more behind. A quorum of the membership after its own has voted for the
+//!   next change, and one of those nodes promised `n`. Before that vote, the promise would have
+//!   stopped all lower ballots. After it, the node would not have served the `Prepare`.
+//! - `n` was elected two or more ahead. The first change may lie below the slot, if the leader of `v`
+//!   missed it and a later one recovered it. The second lies above: its leader was at most one apart,
+//!   so it knew of the slot. The quorum of `n` has a node that voted for its membership. That node has
+//!   no gap below, so its promise reports the slot as committed. Without that rule, {1,2} of {1,2,3}
+//!   could choose a value, and after two additions {3,4,5} would be a quorum without a trace of it.
 //!
 //! # What the caller must guarantee
 //!

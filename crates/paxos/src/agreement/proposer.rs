@@ -183,7 +183,7 @@ impl Leader {
 
     /// Returns whether `slot` has no proposal at this ballot yet, and is not known to be committed.
     ///
-    /// A membership decides who votes in all later slots, so it is never open beside another value.
+    /// A membership changes the voters of later proposals, so it is never open beside another value.
     #[must_use]
     pub fn can_propose(&self, slot: Slot) -> bool {
         (self.start..Slot::END).contains(&slot)

@@ -317,7 +317,8 @@ impl InvariantChecker {
             ));
         }
         voters.insert(node);
-        let membership = self.memberships.at(slot).ok_or("one disk: a vote before founding")?;
+        let membership =
+            self.memberships.of_vote(node, slot).ok_or("one disk: a vote before founding")?;
         let has_quorum = membership.is_quorum(|voter| voters.contains(&voter));
         match self.chosen.get(&slot) {
             Some((chosen_ballot, chosen))
@@ -355,8 +356,9 @@ impl InvariantChecker {
         // Only a leader between the membership's proposal and its recovery can have missed it.
         let (chosen_at, value) = &self.chosen[&slot];
         let may_have_missed = |ballot: &Ballot| {
-            let mut earlier = self.votes.range((slot, Ballot::NONE)..(slot, *ballot));
-            ballot < chosen_at && earlier.any(|(_, (voted, _))| voted == value)
+            let mut so_far = self.votes.range((slot, Ballot::NONE)..=(slot, *ballot));
+            let last = so_far.rfind(|(_, (voted, _))| voted == value);
+            last.is_some_and(|((_, proposed_at), _)| proposed_at < ballot && ballot < chosen_at)
         };
         let mut above = self.chosen.range(slot.next()..);
         if let Some((later, _)) = above.find(|(_, (ballot, _))| !may_have_missed(ballot)) {

@@ -14,7 +14,7 @@
 use std::{collections::BTreeSet, hash::Hash, sync::Arc};
 
 use paxos::{
-    DiskId, Member, Membership, MembershipChange, NodeId, Rng, Slot, Value,
+    Ballot, DiskId, Member, Membership, MembershipChange, NodeId, Rng, Slot, Value,
     agreement::{
         Accepted, Acceptor, Candidate, Leader, Learner, Proposal, Record, checkpoint, recover,
     },
@@ -74,28 +74,50 @@ fn value_chosen_above_a_recovered_membership_survives_it() {
     let propose = |proposer| Step::Propose { proposer, change: None };
     let vote = |proposal, node| Step::Accept { proposal, node };
     let change = Some(MembershipChange::Promote(id(3)));
-    let steps = [
-        // Only n0 votes for the change in slot 0.
-        &elect(0, 0, 1)[..],
-        &[Step::Propose { proposer: 0, change }, vote(0, 0)],
-        // The next leader misses it. Of its two proposals, only that in slot 1 arrives.
-        &elect(1, 1, 2),
-        &[propose(1), propose(1), vote(2, 1), vote(2, 2)],
-        // The third recovers the change, and fails before it comes to slot 1.
-        &elect(2, 0, 1),
-        &[propose(2), vote(3, 0), vote(3, 1), Step::CountVotes { proposer: 2 }],
-        // The fourth needs three of the new voters.
-        &[Step::Heartbeat { proposer: 2, node: 0 }],
-        &elect(3, 0, 3),
-        &[Step::Prepare { proposer: 3, node: 2 }, propose(3)],
-    ];
-    let mut state = State::new();
-    for step in steps.concat() {
-        state.apply(&step).and_then(|()| state.check()).unwrap();
+    for (early, late) in [(&[vote(2, 2)][..], &[][..]), (&[], &[vote(2, 2)])] {
+        let steps = [
+            // Only n0 votes for the change in slot 0.
+            &elect(0, 0, 1)[..],
+            &[Step::Propose { proposer: 0, change: change.clone() }, vote(0, 0)],
+            // The next leader misses it. Of its two proposals, only that in slot 1 arrives.
+            &elect(1, 1, 2),
+            &[propose(1), propose(1), vote(2, 1)],
+            early,
+            // The third recovers the change, and fails before it comes to slot 1.
+            &elect(2, 0, 1),
+            &[propose(2), vote(3, 0), vote(3, 1), Step::CountVotes { proposer: 2 }],
+            late,
+            // The fourth needs three of the new voters.
+            &[Step::Heartbeat { proposer: 2, node: 0 }],
+            &elect(3, 0, 3),
+            &[Step::Prepare { proposer: 3, node: 2 }, propose(3)],
+        ];
+        let mut state = State::new();
+        for step in steps.concat() {
+            state.apply(&step).and_then(|()| state.check()).unwrap();
+        }
+        let Sent { stamp, proposal, .. } = &state.sent[4];
+        assert_eq!((stamp.number, proposal.slot), (1, Slot(1)));
+        assert_eq!(state.checker.value(Slot(1)), Some(&proposal.value));
     }
-    let Sent { stamp, proposal, .. } = &state.sent[4];
-    assert_eq!((stamp.number, proposal.slot), (1, Slot(1)));
-    assert_eq!(proposal.value, state.sent[2].proposal.value);
+}
+
+#[test]
+fn checker_refuses_a_value_above_a_membership_that_its_leader_knew() {
+    let mut state = State::new();
+    let next = state.nodes[0].membership.apply(&MembershipChange::Promote(id(3))).unwrap();
+    let values = [Value::Membership(next.into()), Value::Data("above".into())];
+    let mut vote = |node, round, slot: usize| {
+        let (ballot, value) = (Ballot { round, node: id(0) }, values[slot].clone());
+        let slot = Slot(slot as u64);
+        state.save(node, Some(Record::Accepted { ballot, slot, value, committed: Slot(0) }))
+    };
+    // Round 2 proposes the membership again, and does not wait for it.
+    for (node, round, slot) in [(0, 1, 0), (0, 2, 0), (0, 2, 1), (1, 2, 1), (0, 3, 0)] {
+        vote(node, round, slot).unwrap();
+    }
+    let error = vote(1, 3, 0).unwrap_err();
+    assert!(error.starts_with("one sequence: slot 1 was chosen before"), "{error}");
 }
 
 #[test]
@@ -261,6 +283,7 @@ impl State {
     fn save(&mut self, node: usize, record: Option<Record>) -> Result<(), String> {
         let (it, Some(record)) = (&mut self.nodes[node], record) else { return Ok(()) };
         it.saved_membership = it.membership.clone();
+        self.checker.check_record(id(node), &NodeRecord::Membership(it.membership.clone()))?;
         sim::event!("  it saves {record:?}");
         it.log.push(record.clone());
         self.checker.check_record(id(node), &NodeRecord::Agreement(record))

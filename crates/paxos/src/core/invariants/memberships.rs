@@ -12,17 +12,24 @@ use crate::{Membership, Slot};
 /// The memberships of a group, as its durable votes have chosen them.
 #[derive(Clone, Debug, Default)]
 pub struct Memberships {
-    /// Each membership by the first slot whose votes it counts.
+    /// Each membership by the slot after its own.
     chosen: BTreeMap<Slot, Arc<Membership>>,
     /// The number of the newest membership in each node's durable log.
     durable: BTreeMap<NodeId, u64>,
 }
 
 impl Memberships {
-    /// Returns the membership whose voters choose the value of `slot`, once the group is founded.
+    /// Returns the membership that was chosen last below `slot`, once the group is founded.
     #[must_use]
     pub fn at(&self, slot: Slot) -> Option<&Arc<Membership>> {
         self.chosen.range(..=slot).next_back().map(|(_, membership)| membership)
+    }
+
+    /// Returns the membership in which the vote that `node` has just saved in `slot` counts. That is
+    /// an older one than [`at`](Self::at) if the leader, and so its voter, has missed a change.
+    pub(super) fn of_vote(&self, node: NodeId, slot: Slot) -> Option<&Arc<Membership>> {
+        let saved = self.durable.get(&node).copied().unwrap_or(0);
+        self.chosen.range(..=slot).map(|(_, it)| it).rfind(|it| it.number <= saved)
     }
 
     /// Returns the newest membership, once the group is founded.
