@@ -105,7 +105,8 @@ async fn watches_are_limited_and_a_closed_one_makes_room() {
     let (line, mut watches) = ("GET /v1/watch?prefix=%7Ba%7D", Vec::new());
     for _ in 0..256 {
         let mut watch = Http::connect(served.http).await;
-        assert_eq!(watch.call(line, "").await.status, 200);
+        let reply = watch.call(line, "").await;
+        assert_eq!(reply.status, 200, "{}", String::from_utf8_lossy(&reply.body));
         watches.push(watch);
     }
     let mut http = Http::connect(served.http).await;
