@@ -81,10 +81,11 @@ fn decoding_random_bytes_never_panics() {
     );
 }
 
-/// Checks that any input that decodes re-encodes to the same bytes.
-fn assert_round_trips<T: Codec>(random_bytes: &Bytes) {
+/// Checks that any decoded value survives another encoding. The bytes may differ from the input,
+/// because bincode also reads an integer that is longer than necessary.
+fn assert_round_trips<T: Codec + PartialEq + std::fmt::Debug>(random_bytes: &Bytes) {
     if let Some(decoded) = T::decode(random_bytes) {
-        assert_eq!(decoded.to_bytes(), random_bytes);
+        assert_eq!(T::decode(&decoded.to_bytes()), Some(decoded));
     }
 }
 
