@@ -100,6 +100,8 @@ impl Paxos {
         let is_ahead = end > self.learner.committed();
         if is_ahead {
             self.truncate_log(end, fx);
+            // The values above the gap are now committed too.
+            self.deliver(fx);
         }
         is_ahead
     }

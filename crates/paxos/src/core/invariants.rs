@@ -14,7 +14,7 @@ use protocol::{Lsn, NodeId};
 pub use memberships::Memberships;
 
 use crate::{
-    Ballot, Membership, Slot, Value,
+    Ballot, Membership, Mode, Slot, Value,
     agreement::{Chosen, Leader, Record},
     core::{NodeRecord, Paxos, PeerRequest, Reply, Request, Role},
 };
@@ -179,6 +179,11 @@ impl InvariantChecker {
                 "order: {node} has truncated the uncommitted slot {}",
                 current.committed
             ));
+        }
+        let can_deliver =
+            paxos.is_started && paxos.config.mode == Mode::Append && !paxos.delivery.is_paused;
+        if can_deliver && (current.floor..current.committed).contains(&current.delivered) {
+            return Err(format!("prompt delivery: {node} holds back slot {}", current.delivered));
         }
         let delivered = previous.delivered.0..current.delivered.0;
         let has_used_lease = current.lease_reads > previous.lease_reads;

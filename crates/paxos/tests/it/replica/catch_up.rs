@@ -126,6 +126,23 @@ fn state_ahead_of_the_log_commits_only_what_a_fetch_reply_reports() {
 }
 
 #[test]
+fn value_above_a_gap_is_delivered_when_the_state_closes_the_gap() {
+    for is_forced in [false, true] {
+        let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(9), Vec::new());
+        node.call(Some(N2), accept(ballot(1, N2), 9, "v"));
+        node.call(Some(N2), heartbeat(ballot(1, N2), 10));
+        node.run_millis(10);
+        if is_forced {
+            node.call_local(LocalRequest::ForceMembership);
+        } else {
+            let reply = FetchReply { floor: Slot(9), snapshot: Some(Slot(9)), ..page(10..10) };
+            node.reply(N2, is_fetch, reply);
+        }
+        assert_eq!(node.decided(), [9]);
+    }
+}
+
+#[test]
 fn only_survivor_proposes_after_its_state() {
     let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(9), Vec::new());
     assert_eq!(node.call_local(LocalRequest::ForceMembership), Some(Ok(())));
