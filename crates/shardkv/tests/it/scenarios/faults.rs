@@ -343,21 +343,19 @@ fn disk_usage_is_bounded_under_constant_migration() {
     scenario_on(1, compacting_groups(3, 20_000, 0), |cluster, seed| {
         cluster.join(&[1, 2, 3]);
         let (clients, keys, mut rng) = (cluster.add_clients(10), keys(30), Rng::new(seed));
-        let mut early_peak = 0;
-        let mut late_peak = 0;
+        let mut samples = Vec::new();
         for second in 0..600 {
             cluster.move_shard(rng.below(10) as u16, 1 + rng.below(3) as u32);
             cluster
                 .execute_per_key(&clients, &keys[..10], |key| put(key, format!("{second:0100}")));
             cluster.run_for(Duration::from_millis(900));
-            let bytes = total_bytes(&disk_usage(cluster));
-            if second < 60 {
-                early_peak = bytes.max(early_peak)
-            } else {
-                late_peak = bytes.max(late_peak)
-            }
+            samples.push(total_bytes(&disk_usage(cluster)));
         }
         cluster.assert_values(&clients, &keys[..10], |_| format!("{:0100}", 599));
-        assert!(late_peak <= early_peak * 5 / 4 + 10_000, "{early_peak} bytes, later {late_peak}");
+        let [early, late] = [60, 360].map(|from| samples[from..][..240].iter().sum::<u64>() / 240);
+        assert!(late <= early * 11 / 10, "{early} bytes on average, later {late}");
+        // A log is half full on average, and by chance all may be full at once.
+        let peak = samples.into_iter().max().unwrap();
+        assert!(peak <= 2 * early, "{early} bytes on average, and {peak} at most");
     });
 }
