@@ -71,6 +71,10 @@ impl Workload {
         client_number: u64,
     ) -> Result<(), CliError> {
         let BenchFlags { workload, keys, .. } = self.flags;
+        if self.txn_keys.is_some() {
+            // The first check fetches the shard map, which must not fall into the measurement.
+            client.require(Feature::Transactions).await?;
+        }
         if matches!(workload, WorkloadKind::Get | WorkloadKind::Mixed) {
             for number in (client_number..keys).step_by(self.flags.clients() as usize) {
                 client.put(key(workload, number), self.value.clone()).await?;
