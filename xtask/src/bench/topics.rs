@@ -105,10 +105,9 @@ pub(super) const TOPICS: &[Topic] = &[
         name: "span",
         program: None,
         sides: &[("synod", "txn --groups 8 --cross 100 --writes 8 --keys 1000000")],
-        // The new nodes preallocate 1.5 GiB of logs, after which a virtual disk may stall for seconds.
         grids: &[
-            "--round-trip 2ms --clients 1 --span 1,2,4,8 --warmup 8s --duration 5s --rounds 3",
-            "--round-trip 0ms --clients 64 --span 1,2,4,8 --warmup 8s --duration 5s --rounds 3",
+            "--round-trip 2ms --clients 1 --span 1,2,4,8 --warmup 0.5s --duration 5s --rounds 3",
+            "--round-trip 0ms --clients 64 --span 1,2,4,8 --warmup 0.5s --duration 5s --rounds 3",
         ],
         columns: WITH_CPU,
         ratios: &[],
