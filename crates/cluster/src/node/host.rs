@@ -21,13 +21,13 @@ use crate::{
     connections::Connections,
     founding::{Answers, Description},
     message::{Failure, describe_all},
-    overview::Overview,
+    overview::{MAX_SILENCE, Overview},
     registry::{Build, Change, Command, FIRST_SET, MAX_NAME_BYTES, MAX_NODES, Registry},
     router::Router,
     storage::NodeFile,
 };
 
-/// The time without a poll after which a node looks for the others, and the time between two rounds.
+/// The time between two rounds of the search for the others.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Host {
@@ -121,7 +121,8 @@ impl Host {
     /// Returns only if the options lead to another cluster.
     pub(super) async fn search(&self) -> NodeError {
         loop {
-            let is_polled = self.state().polled_at.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL);
+            // A shorter gap may be a slow round of the leader, which searches would slow down further.
+            let is_polled = self.state().polled_at.is_some_and(|at| at.elapsed() < MAX_SILENCE);
             // A node that has moved may be polled by a leader whose new address it does not know.
             if !is_polled || self.correction(&self.registry.borrow()).is_some() {
                 let book = self.address_book();

@@ -20,6 +20,7 @@ mod nodes;
 mod partitions;
 mod recovery;
 mod releases;
+mod search;
 mod silent_leader;
 mod space;
 

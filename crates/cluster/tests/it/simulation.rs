@@ -5,7 +5,7 @@ use std::{
     io,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, UNIX_EPOCH},
 };
@@ -74,7 +74,8 @@ impl Storage for SimStorage {
 }
 
 /// The network of the machine with this address, which is what a node there really listens on.
-struct Machine(Arc<dyn Network>, Addr);
+/// It counts the connections that it opens.
+struct Machine(Arc<dyn Network>, Addr, Arc<AtomicUsize>);
 /// A listener that reports the address that was asked for.
 struct Bound(Box<dyn Listener>, Addr);
 
@@ -84,7 +85,7 @@ impl Network for Machine {
     }
 
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
-        self.0.connect(addr)
+        Box::pin(async { self.0.connect(addr).await.inspect(|_| _ = self.2.fetch_add(1, Relaxed)) })
     }
 }
 
@@ -109,6 +110,8 @@ pub struct Simulation {
     pub nodes: BTreeMap<u16, Node>,
     /// How far the clock of a machine is ahead, from its next start on.
     pub clock_errors: BTreeMap<u16, Duration>,
+    /// The number of connections that the nodes have opened.
+    pub connections: Arc<AtomicUsize>,
     started: Instant,
     network: Arc<dyn Network>,
 }
@@ -129,6 +132,7 @@ impl Simulation {
             storages: BTreeMap::new(),
             nodes: BTreeMap::new(),
             clock_errors: BTreeMap::new(),
+            connections: Arc::default(),
             started: Instant::now(),
             network: Arc::new(MemoryNetwork::new()),
         }
@@ -151,6 +155,7 @@ impl Simulation {
     pub fn config(&mut self, machine: u16) -> Config {
         let error = self.clock_errors.get(&machine).copied().unwrap_or_default();
         let (started, epoch) = (self.started, UNIX_EPOCH + Duration::from_secs(1_000_000) + error);
+        let network = self.network(&format!("db{machine}"));
         Config {
             clock: Arc::new(move || epoch + started.elapsed()),
             listen: if self.is_on_wildcard { WILDCARD.into() } else { addr(machine) },
@@ -158,7 +163,7 @@ impl Simulation {
             down_after: DOWN_AFTER,
             snapshot_bytes: 64 << 10,
             storage: self.storages.entry(machine).or_default().clone(),
-            network: Arc::new(Machine(self.network(&format!("db{machine}")), addr(machine))),
+            network: Arc::new(Machine(network, addr(machine), Arc::clone(&self.connections))),
             ..Config::new("")
         }
     }
