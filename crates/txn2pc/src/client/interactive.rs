@@ -311,6 +311,7 @@ impl OpenTxn {
         self.read_again_if(|read| is_single_locking_read || read.lacks_version()).await?;
         let state = self.inner.finish();
         self.inner.release_locks(state.id, state.locked_shards);
+        state.id.into_iter().for_each(|id| self.inner.client.store.close_request(id));
         self.inner.validate(state.read_set).await
     }
 
@@ -443,5 +444,6 @@ impl Drop for OpenTxn {
     fn drop(&mut self) {
         let state = self.inner.finish();
         self.inner.release_locks(state.id, state.locked_shards);
+        state.id.into_iter().for_each(|id| self.inner.client.store.close_request(id));
     }
 }

@@ -9,8 +9,8 @@ use table::MAX_VALUE;
 use testkit::{Layer, SHARDS, TestCluster, b};
 use txn2pc::{
     AbortReason, Client, Command, Compare, Decision, Error, MAX_PARTICIPANTS, MiniTransaction, Op,
-    OpResult, QUEUE_TIMEOUT, Response, ShardId, ShardReply, ShardRequest, TxnId, TxnStatus,
-    Version,
+    OpResult, QUEUE_TIMEOUT, Query, QueryResult, Response, ShardId, ShardReply, ShardRequest,
+    TxnId, TxnStatus, Version,
 };
 
 use crate::fixture::{append, prepare_command};
@@ -129,6 +129,35 @@ async fn blocked_read_succeeds_while_shardmaster_is_down() {
         writer.request(commit).await
     });
     assert_eq!(found, Ok(Some((b("x"), Version(1)))));
+    cluster.stop_all().await;
+}
+
+/// The coordinator cannot deliver the abort to the stopped group, so the id must stay open.
+#[tokio::test]
+async fn refused_transaction_is_not_closed_while_its_coordinator_runs() {
+    let (mut cluster, stopped) = cluster_with_stopped_shard().await;
+    let client = cluster.txn_client(1);
+    let previous = client.shardkv().open_request().await.expect("an id");
+    client.shardkv().close_request(previous);
+    let id = TxnId { seq: SeqNum(previous.seq.0 + 1), ..previous };
+    let map = client.shardkv().map().expect("a map");
+    let far = (0..).map(|key: u32| key.to_string()).find(|it| map.shard_of(it.as_ref()) == stopped);
+    // The status query to the stopped group times out long before the transaction does.
+    let mut writer = client.clone().with_timeout(Duration::from_secs(2));
+    writer.timeout = Duration::from_secs(30);
+    let txn = writer.begin();
+    txn.get_for_update("a").await.expect("the lock");
+    ["{a}x", "{a}y"].into_iter().for_each(|key| txn.put(key, vec![0; MAX_VALUE * 2 / 3]));
+    txn.put(far.expect("a key"), "v");
+    assert_eq!(txn.commit().await, Err(Error::TooLarge));
+    // Each of these writes tells the shard which earlier requests are closed.
+    for _ in 0..10 {
+        client.txn(append("a", "x")).await.expect("a commit");
+    }
+    let shard = map.shard_of(b"a");
+    let status = client.request(ShardRequest::Query(vec![shard], Query::TxnStatus(id, shard)));
+    let aborted = ShardReply::QueryResult(QueryResult::TxnStatus(TxnStatus::Aborted));
+    assert_eq!(status.await, Ok(aborted));
     cluster.stop_all().await;
 }
 

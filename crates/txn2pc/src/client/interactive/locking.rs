@@ -109,13 +109,13 @@ impl Inner {
         })
     }
 
-    /// Spawns a task that releases the locks taken by [`Txn::get_for_update`] and then lets the
-    /// shards forget the transaction.
+    /// Spawns a task that releases the locks taken by [`Txn::get_for_update`]. It does not close
+    /// the id, which a coordinator may still need.
     pub(super) fn release_locks(&self, id: Option<TxnId>, locked_shards: BTreeSet<ShardId>) {
         let Some(id) = id else { return };
         let (client, start) = (self.client.clone(), self.start());
         if tokio::runtime::Handle::try_current().is_err() {
-            return client.store.close_request(id); // The locks expire with their lease.
+            return; // The locks expire with their lease.
         }
         spawn(Box::pin(async move {
             for shards in client.store.group_by_owner(&Vec::from_iter(locked_shards)) {
@@ -127,7 +127,6 @@ impl Inner {
                 );
                 let _ = client.request(request).await;
             }
-            client.store.close_request(id);
         }));
     }
 }
