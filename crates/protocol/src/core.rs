@@ -229,7 +229,10 @@ impl<C: Core> Effects<C> {
         self.hold(HeldAction::Output(output));
     }
 
-    /// Discards the records below `first_needed` once every record saved so far is durable.
+    /// Lets the log discard the records below `first_needed` once every record saved so far is durable.
+    ///
+    /// The log [may keep some](crate::Log::truncate_prefix), so recovery must work from any earlier
+    /// record too.
     pub fn truncate_log(&mut self, first_needed: Lsn) {
         self.hold(HeldAction::TruncateLog(first_needed));
     }

@@ -17,11 +17,15 @@ pub trait Log {
     fn submit(&mut self);
 
     /// Returns the LSN of the last durable record, once it has advanced since the previous result.
+    /// That record may be in the middle of a batch.
     ///
     /// An error is permanent: the disk has failed, and the process must stop.
     fn poll_durable(&mut self, cx: &mut task::Context<'_>) -> task::Poll<io::Result<Lsn>>;
 
     /// Allows the log to discard the records below `first_needed` and reuse their space.
+    ///
+    /// The log may keep any number of the newest of these records, for example because it frees only
+    /// whole segments. After `truncate_prefix(Lsn(7))`, each restart may begin at any record from 1 to 7.
     fn truncate_prefix(&mut self, first_needed: Lsn);
 }
 

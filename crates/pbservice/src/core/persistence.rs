@@ -320,6 +320,11 @@ impl Replica {
     pub fn recover(config: Config, records: impl IntoIterator<Item = (Lsn, Record)>) -> Self {
         let mut persister = Persister::new(&config);
         let mut state = State::missing();
+        // The log may have kept truncated records, and so begin in the middle of a checkpoint or a
+        // transfer. Its last chunk would mark the state as complete without the earlier keys.
+        let records = records.into_iter().skip_while(|(_, record)| {
+            !matches!(record, Record::Initialized(_) | Record::Wiped(_) | Record::Checkpoint(_))
+        });
         for (lsn, record) in records {
             match record {
                 Record::Joined(incarnation) => {

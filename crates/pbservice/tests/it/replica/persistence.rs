@@ -64,11 +64,13 @@ fn retained(harness: &Harness, up_to: Lsn) -> Vec<(Lsn, Record)> {
 }
 
 /// Asserts that every log prefix recovers the state that the replica had when it wrote that prefix,
-/// with and without truncation.
+/// with and without truncation. Right after a truncation, the log may begin at any earlier record.
 fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
     for (index, (up_to, _)) in harness.disk.iter().enumerate() {
-        let truncated = retained(harness, *up_to);
-        for records in [&truncated, &harness.disk[..=index]] {
+        let truncated = index + 1 - retained(harness, *up_to).len();
+        let has_truncated = harness.truncations.iter().any(|(durable_at, _)| durable_at == up_to);
+        for first in (0..=truncated).filter(|it| has_truncated || [0, truncated].contains(it)) {
+            let records = &harness.disk[first..=index];
             let restarted = Replica::recover(harness.config.clone(), records.iter().cloned());
             if restarted.state() != history.state_at(*up_to) {
                 sim::begin_run();
