@@ -51,7 +51,13 @@ impl ViewService {
     pub fn recover(records: impl IntoIterator<Item = (Lsn, Record)>) -> Result<Self, ReplayError> {
         let mut state = ViewState::default();
         let mut since_checkpoint = 0;
-        for (index, (_, record)) in records.into_iter().enumerate() {
+        // The log may have kept some truncated records. They cannot be replayed without their
+        // predecessors, and the next checkpoint includes their effects.
+        let records = Vec::from_iter(records);
+        let start = records
+            .iter()
+            .position(|(lsn, record)| *lsn == Lsn(1) || matches!(record, Record::Checkpoint(_)));
+        for (index, (_, record)) in records.into_iter().skip(start.unwrap_or(0)).enumerate() {
             since_checkpoint =
                 if matches!(record, Record::Checkpoint(_)) { 0 } else { since_checkpoint + 1 };
             if let Record::Checkpoint(saved) = &record

@@ -199,7 +199,7 @@ impl ViewState {
         }
     }
 
-    /// Applies a log record during recovery. `is_first` marks the oldest retained record.
+    /// Applies a log record during recovery. `is_first` marks the record at which recovery begins.
     ///
     /// The state must become the one that the service had when it saved the record.
     ///

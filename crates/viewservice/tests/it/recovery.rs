@@ -229,6 +229,17 @@ fn truncated_log_recovers_full_state() {
 }
 
 #[test]
+fn log_that_keeps_truncated_records_recovers_full_state() {
+    let harness = Harness::pair();
+    let (mut log, state) = (harness.disk().to_vec(), harness.core().state());
+    log.push((Lsn(log.len() as u64 + 1), Record::Checkpoint(state.clone())));
+    for first in 0..log.len() {
+        let recovered = ViewService::recover(log[first..].to_vec()).expect("the log is valid");
+        assert_eq!(recovered.state(), state);
+    }
+}
+
+#[test]
 fn inconsistent_log_fails_recovery() {
     let harness = Harness::pair();
     let records: Vec<_> = harness.disk().to_vec();
