@@ -38,6 +38,7 @@ pub struct ViewService {
     /// The time of the last view change or restart.
     view_started_at: Time,
     records_since_checkpoint: u64,
+    checkpoint_interval: u64,
     /// Whether the first input has arrived. The core does not know the time before that.
     is_started: bool,
 }
@@ -74,8 +75,15 @@ impl ViewService {
             outdated_log: None,
             view_started_at: Time::ZERO,
             records_since_checkpoint: since_checkpoint,
+            checkpoint_interval: CHECKPOINT_INTERVAL,
             is_started: false,
         })
+    }
+
+    /// Sets the number of records between two checkpoints, in place of [`CHECKPOINT_INTERVAL`].
+    #[must_use]
+    pub fn with_checkpoint_interval(self, records: u64) -> Self {
+        Self { checkpoint_interval: records.max(1), ..self }
     }
 
     /// Returns the persistent state.
@@ -167,7 +175,7 @@ impl ViewService {
         for record in records {
             fx.save(record);
         }
-        if self.records_since_checkpoint >= CHECKPOINT_INTERVAL {
+        if self.records_since_checkpoint >= self.checkpoint_interval {
             let checkpoint_lsn = fx.save(Record::Checkpoint(self.state.clone()));
             fx.truncate_log(checkpoint_lsn);
             self.records_since_checkpoint = 0;

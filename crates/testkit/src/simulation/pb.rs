@@ -63,7 +63,11 @@ impl PbStore {
                 Record::Service(record) => Some((lsn, record)),
                 Record::Server(_) => None,
             });
-            let service = ViewService::recover(records).expect("valid records");
+            let service = ViewService::recover(records)
+                .unwrap_or_else(|error| {
+                    panic!("durability: the view service cannot restart: {error}")
+                })
+                .with_checkpoint_interval(self.params.view_checkpoint_interval);
             return Node::Service(Box::new(service));
         }
         Node::recover_server(self.params.server_config(node), records)

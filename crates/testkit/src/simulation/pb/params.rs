@@ -16,6 +16,8 @@ pub struct Params {
     pub is_durable: bool,
     /// The log size that triggers a checkpoint.
     pub checkpoint_bytes: usize,
+    /// The number of records between two checkpoints of the view service.
+    pub view_checkpoint_interval: u64,
     pub workload: WorkloadParams,
 }
 
@@ -26,6 +28,7 @@ impl Params {
             servers,
             is_durable: false,
             checkpoint_bytes: pbservice::config::CHECKPOINT_BYTES,
+            view_checkpoint_interval: viewservice::CHECKPOINT_INTERVAL,
             workload: WorkloadParams::SCRIPTED,
         }
     }
@@ -50,6 +53,7 @@ impl Params {
             // Pad some values by up to 200 kB, so that a state transfer takes many chunks.
             params.workload.mix.padding = (50 + rng.below(300), 200_000);
         }
+        params.view_checkpoint_interval = 1 << rng.below(8);
         params
     }
 
