@@ -30,7 +30,8 @@
 //! - **Checked for liveness.** After the fault phase, all faults are healed and the system must
 //!   reach *quiescence*: clients have finished and nodes agree.
 //! - **Realistic crashes.** A crash keeps the durable records and a random prefix of the others. A
-//!   reply to a call made before the crash is never delivered after the restart.
+//!   reply to a call made before the crash is never delivered after the restart. A restart may
+//!   also find the newest of the truncated records, as in a log that frees only whole segments.
 //!
 //! # Assumptions
 //!

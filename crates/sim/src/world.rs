@@ -152,6 +152,8 @@ pub struct World<S: SystemUnderTest> {
     io_rng: Rng,
     /// A separate generator, so that twin checks do not change the course of the run.
     twin_rng: Rng,
+    /// Draws how many truncated records a restart finds.
+    log_rng: Rng,
     /// The links that drop all messages, as (sender, receiver).
     cuts: BTreeSet<(NodeId, NodeId)>,
     /// The number of sides of the current network partition, or 0 if there is none.
@@ -199,6 +201,7 @@ impl<S: SystemUnderTest> World<S> {
             seq: 0,
             io_rng: rng.fork(2),
             twin_rng: rng.fork(3),
+            log_rng: rng.fork(4),
             rng: rng.fork(1),
             cuts: BTreeSet::new(),
             partition_count: 0,
@@ -345,6 +348,7 @@ impl<S: SystemUnderTest> World<S> {
         self.crash(node);
         if let Some(state) = self.nodes.get_mut(&node) {
             state.durable = records;
+            state.truncated.clear();
         }
     }
 

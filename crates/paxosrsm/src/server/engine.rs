@@ -26,7 +26,7 @@ pub trait ConsensusEngine: Sized + Send + 'static {
     ///
     /// `applied` is also the index of the replica's latest snapshot. The log may end before it, if
     /// the node crashed during an installation. `seed` differs for each start, and must be the core's
-    /// only source of randomness.
+    /// only source of randomness. `records` may begin with some that the core has truncated.
     ///
     /// # Errors
     ///

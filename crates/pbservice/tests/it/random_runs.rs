@@ -44,8 +44,12 @@ fn pb_survives_faults() {
 
 #[test]
 fn durable_pb_survives_power_cuts() {
-    scenario(20, |seed| {
-        let params = Params { is_durable: true, ..Params::from_seed(seed) };
+    scenario(40, |seed| {
+        let mut params = Params { is_durable: true, ..Params::from_seed(seed) };
+        if seed.is_multiple_of(2) {
+            // A checkpoint advances with the bytes that clients write, so small values finish few.
+            params.workload.mix.padding = (500, 40_000);
+        }
         let mut plan = power_cut_plan(seed, &params.nodes());
         // The first view needs time to form.
         plan.faults.retain(|(at, _)| at.since(Time::ZERO) > Duration::from_millis(300));

@@ -60,6 +60,8 @@ pub(crate) struct SimNode<C: Core> {
     pub(super) twin: Option<DurableCore<C>>,
     /// The records that survive a crash.
     pub(super) durable: Vec<Record<C>>,
+    /// The newest truncated records, which a restart may still find.
+    pub(super) truncated: Vec<Record<C>>,
     /// The records that are saved but not yet durable.
     pub(super) pending: Vec<Record<C>>,
     /// The size of the pending records that the running sync covers.
@@ -96,6 +98,7 @@ impl<C: Core> SimNode<C> {
             durable_core: None,
             twin: None,
             durable: Vec::new(),
+            truncated: Vec::new(),
             pending: Vec::new(),
             syncing_bytes: 0,
             queued_bytes: 0,
@@ -245,6 +248,8 @@ pub struct FaultStats {
     pub torn_writes: u64,
     /// Crashes that lost all unsynced records.
     pub lost_writes: u64,
+    /// Restarts that found truncated records in the log.
+    pub inexact_truncations: u64,
     /// Events delayed by a slow node.
     pub slowed: u64,
     /// Restarts refused because the disk was missing.
@@ -265,6 +270,10 @@ const FRAME_HEADER_BYTES: u64 = 11;
 const MAX_REPLY_WAIT: Duration = Duration::from_secs(10);
 /// The chance that a node gets a twin when it starts, if the system under test provides twins.
 const TWIN_PER_MILLE: u64 = 40;
+/// The most truncated records that a node's log keeps.
+const MAX_TRUNCATED_RECORDS: usize = 256;
+/// The chance that a restart finds no truncated record.
+const EXACT_TRUNCATION_PER_MILLE: u64 = 400;
 
 impl<S: SystemUnderTest> World<S> {
     /// Injects `fault` at the current time.
@@ -512,8 +521,9 @@ impl<S: SystemUnderTest> World<S> {
                 self.with_io(|system, io| system.on_output(node, output, io));
             }
             Action::TruncateLog(first_needed) => {
-                if let Some(state) = self.nodes.get_mut(&node) {
-                    state.durable.retain(|(lsn, _)| *lsn >= first_needed);
+                if let Some(SimNode { durable, truncated, .. }) = self.nodes.get_mut(&node) {
+                    truncated.extend(durable.extract_if(.., |(lsn, _)| *lsn < first_needed));
+                    truncated.drain(..truncated.len().saturating_sub(MAX_TRUNCATED_RECORDS));
                 }
             }
         }
@@ -619,12 +629,19 @@ impl<S: SystemUnderTest> World<S> {
             return;
         }
         let seed = self.rng.next_u64();
-        let core = self.system.recover(node, seed, state.durable.clone());
+        // A log may keep the newest of its truncated records, as `Log::truncate_prefix` allows.
+        let freed = match self.log_rng.chance(EXACT_TRUNCATION_PER_MILLE) {
+            true => state.truncated.len(),
+            false => self.log_rng.below(state.truncated.len() as u64 + 1) as usize,
+        };
+        self.stats.inexact_truncations += u64::from(freed < state.truncated.len());
+        let records = || [&state.truncated[freed..], &state.durable].concat();
+        let core = self.system.recover(node, seed, records());
         state.saved = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
         state.durable_core = Some(DurableCore::new(node, core, state.saved));
         // Runs on slow hardware have large values, which take too long to compare with a twin's.
         if self.plan.hardware.is_none() && self.twin_rng.chance(TWIN_PER_MILLE) {
-            let twin = self.system.recover_twin(node, seed, state.durable.clone());
+            let twin = self.system.recover_twin(node, seed, records());
             state.twin = twin.map(|core| DurableCore::new(node, core, state.saved));
         }
         state.wake_at = Some(self.now);

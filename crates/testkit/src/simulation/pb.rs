@@ -165,10 +165,11 @@ impl SystemUnderTest for PbStore {
         self.hosts.on_start(node, &mut self.probes);
         let is_restart = self.hosts.incarnations[&node] > 1;
         self.disks.apply_durable(node, &records);
-        // A finished checkpoint truncates the log, so the log then starts with that checkpoint.
+        // A server logs its view at the end of each checkpoint.
         let was_checkpointing = records
             .iter()
-            .skip(1)
+            .rev()
+            .take_while(|(_, it)| !matches!(it, Record::Server(pbservice::Record::ViewAdopted(_))))
             .any(|(_, record)| matches!(record, Record::Server(pbservice::Record::Checkpoint(_))));
         let core = self.recover_node(node, records);
         match &core {

@@ -19,6 +19,7 @@ const MAX_SHRINK_RUNS: usize = 300;
 // The rare states that `cargo xtask soak` must reach, as labels of code probes (see `CodeProbes`).
 const COMMON_PROBES: &[&str] = &[
     "log truncated",
+    "restart with truncated records",
     "restart after all nodes were down",
     "client gave up",
     "message lost",

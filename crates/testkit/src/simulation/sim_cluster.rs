@@ -235,6 +235,7 @@ impl<S: SimStore> SimCluster<S> {
         probes.add("message missed by a deaf node", stats.dropped_by_deaf_node);
         probes.add("message delayed by 4-5 s", stats.delayed);
         probes.add("write torn by a power cut", stats.torn_writes);
+        probes.add("restart with truncated records", stats.inexact_truncations);
         probes.add("event waited at a slow node", stats.slowed);
         probes.add("start refused without a disk", stats.refused_starts);
         probes.add("state compared with a twin node", stats.twin_comparisons);
