@@ -84,8 +84,8 @@ struct Disk {
     written: Vec<StoredRecord>,
     /// The index of the saved state. The state itself is in the history.
     saved_index: u64,
-    /// Whether some records that are no longer needed stay, which [`Storage`] allows.
-    is_lazy: bool,
+    /// If set, picks records that stay although they are no longer needed, which [`Storage`] allows.
+    lazy: Option<Rng>,
     /// Makes the next write fail after a part of its records. Holds the seed that picks the part.
     tear: Option<u64>,
 }
@@ -107,8 +107,8 @@ impl Storage for Disk {
         }
         self.written = records.to_vec();
         self.records.extend_from_slice(records);
-        let is_left_over = |number: u64| self.is_lazy && !number.is_multiple_of(3);
-        self.records.retain(|record| record.number >= first_needed || is_left_over(record.number));
+        let mut is_left_over = || self.lazy.as_mut().is_some_and(|rng| rng.chance(950));
+        self.records.retain(|record| record.number >= first_needed || is_left_over());
         Ok(())
     }
 }
@@ -339,7 +339,7 @@ impl Process {
         let is_state_missing = node.core().delivered() < node.core().learner().floor();
         world.report.restarts_without_state += u64::from(is_state_missing);
         world.checker.on_start(id);
-        disk.is_lazy = world.rng.chance(200);
+        disk.lazy = world.rng.chance(200).then(|| world.rng.fork(1));
         Self {
             id,
             node,
