@@ -37,6 +37,10 @@ pub trait Disk: Send + Sync {
 
     /// Removes a large file in steps, so that other files can sync in between. A crash may leave
     /// the first part of the file.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the file is missing.
     fn remove_gradually(&self, name: &str) -> io::Result<()> {
         self.remove(name)
     }
@@ -91,6 +95,8 @@ pub trait DiskFile: Send + Sync {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
     /// Writes all of `data` at `offset`, extending the file if necessary.
+    ///
+    /// A crash before the next [`sync`](Self::sync) may leave any content in the bytes that change.
     ///
     /// # Errors
     ///

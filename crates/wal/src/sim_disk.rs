@@ -5,6 +5,7 @@
 //! - Each unsynced sector is independently old, new or half of each.
 //! - Each unsynced creation, rename or removal is independently kept or lost.
 //! - Pages of a failed sync stay readable, but later syncs skip them, as on Linux.
+//! - A file that was being removed gradually may have only its first half.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -47,6 +48,8 @@ pub enum FaultKind {
     Enospc,
     /// Half of the bytes are written before an error. Acts as `Eio` for other operations.
     ShortWrite,
+    /// Like `ShortWrite`, but random parts are written, perhaps all or none. The bytes are the seed.
+    ScatteredWrite,
 }
 
 /// A fault to inject.
@@ -127,6 +130,24 @@ impl SimDisk {
             false => rng.below(n as u64) as usize,
         });
         Self::from_state(image)
+    }
+
+    /// Gives random values to some of the bytes that unsynced writes have changed.
+    ///
+    /// A crash may do that to a [`DiskFile`], for example on a disk that encrypts.
+    pub fn garble_unsynced(&self, seed: u64) {
+        let mut rng = Rng::new(seed);
+        let per_mille = 1000 >> rng.below(8);
+        for Inode { durable, pending, .. } in self.inner().state.inodes.values_mut() {
+            for (sector, pending) in pending {
+                let newest = pending.versions.last_mut().expect("a pending sector has a version");
+                for (offset, byte) in (sector * SECTOR_LEN..).zip(newest) {
+                    if durable.get(offset).unwrap_or(&0) != byte && rng.chance(per_mille) {
+                        *byte = rng.next_u64() as u8;
+                    }
+                }
+            }
+        }
     }
 
     /// Starts recording changes in a [`Trace`].
@@ -306,6 +327,15 @@ impl Disk for SimDisk {
         Ok(())
     }
 
+    fn remove_gradually(&self, name: &str) -> io::Result<()> {
+        let mut inner = self.inner();
+        inner.check_fault(DiskOp::Remove)?;
+        let inode = inner.lookup(name)?;
+        inner.apply(Change::Halve { inode });
+        inner.apply(Change::Remove { name: name.to_owned() });
+        Ok(())
+    }
+
     fn sync_dir(&self) -> io::Result<()> {
         let mut inner = self.inner();
         inner.check_fault(DiskOp::SyncDir)?;
@@ -354,6 +384,15 @@ impl DiskFile for SimFile {
         let mut inner = self.inner()?;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         let (written_len, error) = match inner.next_fault(DiskOp::Write) {
+            Some(FaultKind::ScatteredWrite) => {
+                let mut rng = Rng::new(crc32c::crc32c(data).into());
+                let part_len = 1 + rng.below(data.len() as u64 + 1) as usize;
+                let parts = (offset..).step_by(part_len).zip(data.chunks(part_len));
+                for (offset, part) in parts.filter(|_| rng.chance(500)) {
+                    inner.apply(Change::Write { inode: self.inode, offset, data: part.into() });
+                }
+                return Err(eio());
+            }
             None => (data.len(), None),
             Some(FaultKind::Eio) => return Err(eio()),
             Some(FaultKind::Enospc) => return Err(enospc()),
@@ -395,6 +434,7 @@ enum Change {
     Write { inode: u64, offset: usize, data: Arc<[u8]> },
     Sync { inode: u64 },
     FailedSync { inode: u64 },
+    Halve { inode: u64 },
     Rename { from: String, to: String },
     Remove { name: String },
     SyncDir,
@@ -519,6 +559,13 @@ impl DiskState {
             Change::FailedSync { inode } => {
                 self.inode(*inode).pending.values_mut().for_each(|sector| sector.is_dirty = false);
             }
+            Change::Halve { inode } => {
+                let file = self.inode(*inode);
+                let len = file.cached.len() / 2;
+                file.cached.truncate(len);
+                file.pending.retain(|sector, _| sector * SECTOR_LEN < len);
+                file.sync();
+            }
             Change::Rename { from, to } => {
                 let inode = self.names.remove(from).expect("the file exists");
                 self.names.insert(to.clone(), inode);
@@ -616,6 +663,7 @@ impl Trace {
                 }
                 Change::Sync { inode } => format!("sync {}", name(inode)),
                 Change::FailedSync { inode } => format!("fail to sync {}", name(inode)),
+                Change::Halve { inode } => format!("free half of {}", name(inode)),
                 Change::Rename { from, to } => format!("rename {from} to {to}"),
                 Change::Remove { name } => format!("remove {name}"),
                 Change::SyncDir => "sync the directory".to_owned(),

@@ -183,6 +183,14 @@ fn check_directory_operations(disk: &dyn Disk) {
     assert_eq!(error_kind(disk.remove("b")), Some(ErrorKind::NotFound), "removing a file twice");
     let recreated = disk.open("b", true).expect("open");
     assert_eq!(recreated.size().expect("size"), 0, "a recreated file must be empty");
+    disk.remove_gradually("b").expect("remove_gradually");
+    assert_eq!(
+        file_names(disk),
+        ["C", "a.tmp", "b.tmp", "c-1"],
+        "the list after a gradual removal"
+    );
+    let again = error_kind(disk.remove_gradually("b"));
+    assert_eq!(again, Some(ErrorKind::NotFound), "removing a missing file gradually");
 }
 
 fn check_reads_and_writes(disk: &dyn Disk) {

@@ -70,6 +70,7 @@ enum DiskBug {
     SkipsFileSync,
     SyncsBeforeNextWrite,
     RemovesSimilarName,
+    PostponesGradualRemoval,
     RecreatesLostFile,
     CreateOverwrites,
     ReadsPastEnd,
@@ -132,6 +133,10 @@ impl Disk for BuggyDisk {
         self.disk.remove(name)
     }
 
+    fn remove_gradually(&self, name: &str) -> io::Result<()> {
+        if self.bug == DiskBug::PostponesGradualRemoval { Ok(()) } else { self.remove(name) }
+    }
+
     fn sync_dir(&self) -> io::Result<()> {
         if self.bug == DiskBug::SkipsDirectorySync { Ok(()) } else { self.disk.sync_dir() }
     }
@@ -180,6 +185,7 @@ fn suite_detects_every_disk_bug() {
         (DiskBug::NonAtomicRename, "Identity"),
         (DiskBug::RecreatesLostFile, "Lost file"),
         (DiskBug::RemovesSimilarName, "Files"),
+        (DiskBug::PostponesGradualRemoval, "Files"),
         (DiskBug::CreateOverwrites, "Files"),
         (DiskBug::ReadsPastEnd, "Files"),
         (DiskBug::UnsortedList, "Files"),

@@ -127,7 +127,9 @@ fn no_disk_error_loses_durable_data() {
     // The target `None` matches every operation. Soak runs also target each kind separately, which
     // adds cases where only that kind fails permanently.
     for op in FAULT_TARGETS.into_iter().filter(|op| op.is_none() || sim::is_soak()) {
-        for kind in [FaultKind::Eio, FaultKind::Enospc, FaultKind::ShortWrite] {
+        for kind in
+            [FaultKind::Eio, FaultKind::Enospc, FaultKind::ShortWrite, FaultKind::ScatteredWrite]
+        {
             for is_permanent in [false, true] {
                 for after in 0.. {
                     let disk = SimDisk::new();
@@ -144,6 +146,9 @@ fn no_disk_error_loses_durable_data() {
                         assert_recovers(&disk, &observed);
                     }
                     event!("the power fails");
+                    if kind == FaultKind::ScatteredWrite {
+                        disk.garble_unsynced(after);
+                    }
                     disk.crash(after);
                     assert_recovers(&disk, &observed);
                     cases += 1;

@@ -79,7 +79,10 @@ fn crash_during_save_leaves_old_or_new_snapshot() {
         let newest = store(image).newest(STREAM, read_payload).unwrap();
         let (snapshot, payload) = newest.snapshot.expect("the old or the new snapshot is intact");
         assert_eq!(payload, sample_payload(snapshot.index));
-        assert!(newest.skipped.is_empty(), "a partial file has a snapshot's name");
+        for listed in store(image).list(STREAM).unwrap() {
+            let is_intact = store(image).read(&listed, read_payload).is_ok();
+            assert!(is_intact, "a partial file has a snapshot's name");
+        }
         assert!(point < save_end || snapshot.index == 2, "a saved snapshot was lost");
     });
 }
