@@ -61,6 +61,8 @@ impl fmt::Display for Addr {
 }
 
 /// An ordered, bidirectional byte stream.
+///
+/// A read or write may move only some of its bytes, and written bytes may wait until they are flushed.
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
     /// Returns the role of the other side, which is known once a byte has been read.
     ///

@@ -44,6 +44,11 @@ pub struct Device {
 }
 
 impl Device {
+    /// Returns a random number below `bound`.
+    pub fn below(&self, bound: u64) -> u64 {
+        self.rng.lock().unwrap().below(bound)
+    }
+
     /// Takes as long as one sync does.
     pub fn sync(&self) -> BoxFuture<'static, ()> {
         let latency = sleep(self.rng.lock().unwrap().between(self.latency.0, self.latency.1));
@@ -70,6 +75,8 @@ pub struct Volume {
     device: Arc<Device>,
     condition: Mutex<Condition>,
     disks: Mutex<BTreeMap<String, SimDisk>>,
+    /// The subdirectories that were deleted since the last power cut.
+    removed: Mutex<BTreeMap<String, SimDisk>>,
     streams: Mutex<Vec<Weak<Mutex<Stream>>>>,
 }
 
@@ -89,6 +96,7 @@ impl Volume {
             device,
             condition: condition.into(),
             disks: disks.into(),
+            removed: <_>::default(),
             streams: <_>::default(),
         };
         volume.set(condition);
@@ -101,9 +109,10 @@ impl Volume {
         self.disks.lock().unwrap().values().for_each(|disk| apply(condition, disk));
     }
 
-    /// Returns what a power cut leaves: each sector that was not synced is old, new or torn.
+    /// Returns what a power cut leaves: each sector that was not synced is old, new, torn or garbled.
+    /// A deleted subdirectory may be back with some of its files.
     pub fn cut_power(&self) -> Arc<Self> {
-        let disks = self.disks.lock().unwrap().clone();
+        let mut disks = self.disks.lock().unwrap().clone();
         // The tasks of the node end a moment later, and must not get anything synced meanwhile.
         disks.values().for_each(|disk| fail(disk, DiskOp::Sync));
         for stream in self.streams.lock().unwrap().iter().filter_map(Weak::upgrade) {
@@ -114,6 +123,14 @@ impl Volume {
             }
         }
         let seed = || self.device.rng.lock().unwrap().next_u64();
+        let is_picked = || self.device.below(2) == 0;
+        for (name, disk) in self.removed.lock().unwrap().iter().filter(|_| is_picked()) {
+            let rest = disk.synced_copy();
+            // The crash undoes some of these removals, because they are not synced.
+            rest.list().unwrap().iter().for_each(|file| rest.remove(file).unwrap());
+            disks.entry(name.clone()).or_insert(rest);
+        }
+        disks.values().filter(|_| is_picked()).for_each(|disk| disk.garble_unsynced(seed()));
         let images = disks.into_iter().map(|(name, disk)| (name, disk.crash_image(seed())));
         Self::new(Arc::clone(&self.device), images.collect(), *self.condition.lock().unwrap())
     }
@@ -164,7 +181,7 @@ impl Storage for Volume {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.disks.lock().unwrap().remove(name);
+        self.removed.lock().unwrap().extend(self.disks.lock().unwrap().remove_entry(name));
         Ok(())
     }
 
@@ -177,7 +194,14 @@ impl Storage for Volume {
         let stream = Arc::new(Mutex::new(Stream { log: replica.log, has_batch: false }));
         self.streams.lock().unwrap().push(Arc::downgrade(&stream));
         let (wal, device) = (replica.wal.clone().expect("a log on disk"), Arc::clone(&self.device));
-        let log = Box::new(VirtualLog { wal, stream, device: Arc::clone(&device), timer: None });
+        let next = replica.recovered.0.0 + replica.recovered.1.len() as u64;
+        let log = Box::new(VirtualLog {
+            wal,
+            stream,
+            device: Arc::clone(&device),
+            timer: None,
+            unreported: next..next,
+        });
         let snapshot_executor = SnapshotExecutor::Task(Arc::new(move || device.sync()));
         NodeStorage { log, snapshot_executor, ..replica }
     }

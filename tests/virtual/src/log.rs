@@ -3,11 +3,14 @@
 //! The writer runs inline in `submit`. This wrapper restores the thread's timing: it holds a batch back
 //! for as long as the disk would need for it. When idle, it writes the durable mark, which tells recovery
 //! how far the log was synced.
+//!
+//! As [`Log`] allows, the wrapper also reports a batch in parts, and keeps some truncated records.
 
 use std::{
     io,
+    ops::Range,
     sync::{Arc, Mutex},
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -18,6 +21,9 @@ use wal::{IDLE_MARK_DELAY_MS, Wal};
 
 use crate::disk::Device;
 
+/// The bound on the truncated records that the log keeps.
+const MAX_TRUNCATED_RECORDS: u64 = 16;
+
 pub struct VirtualLog {
     pub wal: Arc<Wal>,
     /// Shared with the volume, which writes a batch without syncing it when the power fails.
@@ -25,6 +31,8 @@ pub struct VirtualLog {
     pub device: Arc<Device>,
     /// Ends when the present batch is on disk or, without one, when the durable mark is due.
     pub timer: Option<BoxFuture<'static, ()>>,
+    /// The LSNs that are durable, but not yet reported.
+    pub unreported: Range<u64>,
 }
 
 pub struct Stream {
@@ -53,10 +61,15 @@ impl Log for VirtualLog {
                 self.wal.flush_mark();
             }
         }
-        stream.log.poll_durable(cx)
+        if self.unreported.is_empty() {
+            self.unreported.end = ready!(stream.log.poll_durable(cx))?.0 + 1;
+        }
+        self.unreported.start += 1 + self.device.below(self.unreported.end - self.unreported.start);
+        Poll::Ready(Ok(Lsn(self.unreported.start - 1)))
     }
 
     fn truncate_prefix(&mut self, first_needed: Lsn) {
-        self.stream.lock().unwrap().log.truncate_prefix(first_needed);
+        let kept = self.device.below(first_needed.0.min(MAX_TRUNCATED_RECORDS));
+        self.stream.lock().unwrap().log.truncate_prefix(Lsn(first_needed.0 - kept));
     }
 }

@@ -1,37 +1,97 @@
 //! The network in memory, with latency and cuts. It adds all traffic to the hash of the run.
+//!
+//! It also does at random what [`Network`] allows and TCP on one host rarely does: it splits reads and
+//! writes, holds bytes back until they are flushed, and fails to accept or to find a host.
 
 use std::{
-    io,
+    io::{self, ErrorKind},
     pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
+    sync::Mutex,
+    task::{Context, Poll, ready},
 };
 
 use futures_util::future::BoxFuture;
-use net::{Addr, Connection, FaultyNetwork, Listener, Network};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use net::{Addr, Connection, FaultyNetwork, Listener, Network, Role};
+use protocol::Rng;
+use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
 use crate::event_log::hash;
 
+/// The share of calls that take each unusual course, per mille.
+const UNUSUAL_RATE: u64 = 30;
+
 /// The network as one host sees it.
-pub struct HashedNetwork(pub Arc<FaultyNetwork>);
+pub struct HashedNetwork(pub FaultyNetwork, pub Mutex<Rng>);
 
-impl Network for HashedNetwork {
-    fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
-        self.0.listen(addr)
-    }
-
-    fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
-        Box::pin(async { Ok(Box::new(HashedStream(self.0.connect(addr).await?)) as Connection) })
+impl HashedNetwork {
+    fn rng(&self) -> Rng {
+        Rng::new(self.1.lock().unwrap().next_u64())
     }
 }
 
-/// The connecting end of a connection, which sees the bytes of both directions.
-struct HashedStream(Connection);
+impl Network for HashedNetwork {
+    fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
+        Box::pin(async {
+            Ok(Box::new(HashedListener(self.0.listen(addr).await?, self.rng())) as _)
+        })
+    }
+
+    fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
+        Box::pin(async {
+            match self.0.connect(addr).await {
+                // The name of a host may be unknown while the host is down.
+                Err(_) if self.rng().chance(UNUSUAL_RATE) => Err(ErrorKind::NotFound.into()),
+                result => Ok(HashedStream::wrap(result?, self.rng())),
+            }
+        })
+    }
+}
+
+struct HashedListener(Box<dyn Listener>, Rng);
+
+impl Listener for HashedListener {
+    fn addr(&self) -> Addr {
+        self.0.addr()
+    }
+
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<Connection>> {
+        Box::pin(async {
+            if self.1.chance(UNUSUAL_RATE) {
+                return Err(ErrorKind::ConnectionAborted.into());
+            }
+            Ok(HashedStream::wrap(self.0.accept().await?, self.1.fork(1)))
+        })
+    }
+}
+
+/// One end of a connection.
+struct HashedStream {
+    inner: BufWriter<Connection>,
+    rng: Rng,
+    has_read: bool,
+}
+
+impl HashedStream {
+    fn wrap(stream: Connection, mut rng: Rng) -> Connection {
+        let inner = BufWriter::with_capacity(1 << rng.below(14), stream);
+        Box::new(Self { inner, rng, has_read: false })
+    }
+
+    /// Returns how many of `len` bytes a read or write may move, or makes the caller try again.
+    fn poll_limit(&mut self, cx: &Context<'_>, len: usize) -> Poll<usize> {
+        if self.rng.chance(UNUSUAL_RATE) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let is_short = self.rng.chance(UNUSUAL_RATE);
+        Poll::Ready(if is_short { len.min(1 << self.rng.below(7)) } else { len })
+    }
+}
 
 impl net::ByteStream for HashedStream {
-    fn role(&self) -> net::Role {
-        self.0.role()
+    fn role(&self) -> Role {
+        assert!(self.has_read, "the role is unknown until a byte has been read");
+        self.inner.get_ref().role()
     }
 }
 
@@ -41,8 +101,14 @@ impl AsyncRead for HashedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        Pin::new(&mut self.0).poll_read(cx, buf).map_ok(|()| hash(&buf.filled()[before..]))
+        let limit = ready!(self.poll_limit(cx, buf.remaining()));
+        let mut part = ReadBuf::new(buf.initialize_unfilled_to(limit));
+        ready!(Pin::new(&mut self.inner).poll_read(cx, &mut part))?;
+        hash(part.filled());
+        let count = part.filled().len();
+        self.has_read |= count > 0;
+        buf.advance(count);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -52,15 +118,15 @@ impl AsyncWrite for HashedStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.0).poll_write(cx, bytes);
-        written.map(|result| result.inspect(|count| hash(&bytes[..*count])))
+        let limit = ready!(self.poll_limit(cx, bytes.len()));
+        Pin::new(&mut self.inner).poll_write(cx, &bytes[..limit])
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.inner).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.inner).poll_shutdown(cx)
     }
 }

@@ -89,7 +89,8 @@ impl World {
             self.links.delay(&other, name, latency);
         }
         self.hosts.borrow_mut().push(name.to_owned());
-        Arc::new(HashedNetwork(Arc::new(self.links.wrap(Arc::clone(&self.network), name))))
+        let rng = self.rng.borrow().fork(2);
+        Arc::new(HashedNetwork(self.links.wrap(Arc::clone(&self.network), name), rng.into()))
     }
 
     /// Returns the names of all machines and clients that there have ever been.
