@@ -44,7 +44,7 @@ pub trait Consensus: Core<Output: TryInto<Output>> {
     /// [`Output::Failed`].
     ///
     /// Commands of up to [`MAX_COMMAND_BYTES`] must fit. Proposals that arrive together can share an
-    /// entry: queue them, and set a deadline in the past.
+    /// entry: queue them, and set a deadline in the past. Pending proposals may commit in any order.
     fn propose(&mut self, now: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>);
 
     /// Starts a linearizable read. Returns `query` and `responder` in [`Output::ReadReady`], or

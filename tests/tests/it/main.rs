@@ -2,6 +2,7 @@
 
 // The consensus suite
 mod consensus;
+mod erratic_consensus;
 mod flawed_consensus;
 
 // Real servers
