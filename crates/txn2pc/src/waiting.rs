@@ -78,8 +78,9 @@ const LOCK_LEASE: Duration = Duration::from_secs(3);
 /// The longest interval between two checks of a transaction that blocks a request.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The longest interval between two checks of a transaction that blocks no request.
-const MAX_IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// The longest interval between two checks of a transaction that blocks no request. After an
+/// outage of another group, the transaction can stay prepared for this long.
+const MAX_IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A proposed command that has had no effect for this long is considered refused or lost.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often the leader looks for prepared transactions that arrived with a migrated shard.

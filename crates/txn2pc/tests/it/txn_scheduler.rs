@@ -196,7 +196,7 @@ fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
     let mut leader = Leader::new();
     for is_read in [true, false] {
         let reports = leader.count_reports(Duration::from_secs(600));
-        assert!((5..25).contains(&reports), "{reports} reports in ten minutes");
+        assert!((60..130).contains(&reports), "{reports} reports in ten minutes");
         if is_read {
             leader.read(&["0a"]);
         } else {
