@@ -51,6 +51,14 @@ groups:
           severity: warning
         annotations:
           summary: "the clock of {{ $labels.instance }} disagrees with group {{ $labels.group }}"
+      - alert: SynodStuckTransaction
+        # Only the leader reports more than 0.
+        expr: max without (instance, pod) (synod_oldest_prepared_transaction_seconds) > 30
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "a transaction keeps keys of group {{ $labels.group }} locked"
       - alert: SynodCertificateExpires
         expr: synod_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels:

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
 use futures_util::{
@@ -18,6 +19,7 @@ use paxosrsm::{
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{Query, QueryResult, ShardMaster};
 use tokio::time::Instant;
+use txn2pc::TxnHandle;
 
 use crate::{
     health::{Activity, GroupStatus},
@@ -114,6 +116,22 @@ impl Connections {
             }
         };
         join_all(view.registry.sets.keys().map(ask)).await.into_iter().flatten().flatten().collect()
+    }
+
+    /// Returns the oldest prepared transaction of each group whose leader reports one, with its age.
+    pub(crate) async fn oldest_prepared(&self, view: &Overview) -> Vec<(Gid, TxnHandle, Duration)> {
+        let ask = async |&gid: &Gid| {
+            let (group, query) = (GroupId::Shards(gid), txn2pc::Query::OldestPrepared.to_bytes());
+            let leader = view.leader(group)?.node;
+            let result = self.group(&view.registry, group).query_once(leader, query).await.ok()?;
+            match Codec::decode(&result)? {
+                txn2pc::QueryResult::OldestPrepared(Some((id, participants, age))) => {
+                    Some((gid, TxnHandle { id, participants }, age))
+                }
+                _ => None,
+            }
+        };
+        join_all(view.registry.sets.keys().map(ask)).await.into_iter().flatten().collect()
     }
 
     /// Returns the status of one replica, if it answers.

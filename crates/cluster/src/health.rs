@@ -7,6 +7,7 @@
 #![deny(clippy::disallowed_methods)]
 
 mod clocks;
+mod transactions;
 mod whole_store;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 
 use crate::registry::GroupId;
+pub use transactions::stuck_transactions;
 pub(crate) use whole_store::of_cluster;
 
 /// The number of slots that a replica may lack and still be up. Under load it always lacks some.
@@ -111,7 +113,7 @@ pub struct IdleNode {
 pub enum HealthLevel {
     /// It serves, and keeps serving if any one node fails.
     Healthy,
-    /// It serves, but one more failure can stop it.
+    /// It serves, but one more failure can stop it, or some keys stay locked.
     Degraded,
     /// Some or all requests fail.
     NotServing,

@@ -54,13 +54,15 @@ pub async fn cluster(network: &Arc<dyn Network>, addrs: &[Addr], time_limit: Dur
     };
     let store = shardkv::Connections::new(Arc::clone(network), addrs_of(registry, FIRST_SET), SEED);
     let up = Vec::from_iter(registry.nodes.keys().copied().filter(|node| view.is_up(*node)));
-    let ((sharded, counts, shards), (registry_group, _), (locks, _), remarks, unreached) = tokio::join!(
+    let (sharded, (registry_group, _), (locks, _), remarks, unreached, oldest) = tokio::join!(
         inspect_sharded(&store, time_limit),
         inspect(GroupId::Registry, Bytes::new()),
         inspect(GroupId::Locks, lock_query()),
         join_all(up.into_iter().map(|node| connections.remarks(registry, node))),
         connections.unreached(&view),
+        connections.oldest_prepared(&view),
     );
+    let (sharded, counts, shards) = sharded;
     let Health(store_level, _) = health::of_sharded(&sharded, counts);
     let mut groups = BTreeMap::from_iter(sharded.into_iter().map(|it| (group_id(it.gid), it)));
     // The shardmaster does not know a group that has yet to join, and may be down.
@@ -69,7 +71,8 @@ pub async fn cluster(network: &Arc<dyn Network>, addrs: &[Addr], time_limit: Dur
     let others = join_all(others.map(|id| inspect(id, Query::Overview.to_bytes()))).await;
     groups.extend(others.into_iter().map(|(group, _)| (group_id(group.gid), group)));
     groups.extend([(GroupId::Registry, registry_group), (GroupId::Locks, locks)]);
-    let mut report = health::of_cluster(view, groups, counts, store_level, &unreached);
+    let stuck = health::stuck_transactions(&view, &shards.owners, &oldest);
+    let mut report = health::of_cluster(view, groups, counts, store_level, &unreached, stuck);
     report.findings.extend(remarks.concat());
     Report { shards: Some(shards), ..report }
 }

@@ -2,6 +2,8 @@
 //!
 //! Each enum also holds that of `shardkv`, which the participant [passes down](shardkv::layer).
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use lockmgr::StartTimestamp;
 use paxosrsm::{Codec, SeqNum};
@@ -247,8 +249,8 @@ pub enum Query {
     OrphanedTxns(Option<(ShardId, TxnId)>),
     /// Lists the prepared transactions, for operators.
     PreparedTxns,
-    /// Returns the start of the oldest prepared transaction at the replica that is asked, which needs
-    /// no leader.
+    /// Returns the transaction that has been prepared longest. The replica that is asked answers by
+    /// itself, and only a leader knows of any.
     OldestPrepared,
     /// Returns the time of the group that serves this shard.
     Time(ShardId),
@@ -282,8 +284,8 @@ pub enum QueryResult {
     PreparedTxns(Vec<PreparedTxn>),
     /// No key was locked. See [`Response::ClockBehind`].
     ClockBehind(StartTimestamp),
-    /// The start of the oldest prepared transaction, by its client's clock.
-    OldestPrepared(Option<StartTimestamp>),
+    /// The transaction, its shards, and for how long it has been prepared under this leader.
+    OldestPrepared(Option<(TxnId, Vec<ShardId>, Duration)>),
     /// The group's time, if it has one. A higher layer fills it in.
     Time(Option<Timestamp>),
     /// The result of a query of `shardkv`.

@@ -372,6 +372,9 @@ impl Scheduler<Participant> for TxnScheduler {
                 }
                 Some((responder, QueryResult::PreparedTxns(txns)))
             }
+            QueryResult::OldestPrepared(Some(_)) => {
+                Some((responder, QueryResult::OldestPrepared(self.oldest_prepared(participant))))
+            }
             result => Some((responder, result)),
         }
     }

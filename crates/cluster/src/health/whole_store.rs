@@ -17,18 +17,20 @@ type Groups = BTreeMap<GroupId, GroupStatus>;
 
 /// Judges all groups together with the planner's findings. `store_level` is the verdict on the
 /// sharded store alone. `unreached` pairs each set with the groups that its leader cannot reach.
+/// `stuck` has the findings about transactions.
 pub(crate) fn of_cluster(
     mut view: Overview,
     groups: Groups,
     counts: ShardCounts,
     store_level: HealthLevel,
     unreached: &[(Gid, GroupId)],
+    stuck: Vec<(Severity, String)>,
 ) -> Report {
     // A node that has just registered counts as down until the leader asks it again.
     let is_new = |contact: &Contact| matches!(contact, Contact::Down(time) if *time < MAX_SILENCE);
     let has_new_node = view.contacts.values().any(is_new);
     add_recent_changes(&mut view, &groups);
-    let mut report = judge(&view, &groups, counts, store_level, unreached);
+    let mut report = judge(&view, &groups, counts, store_level, unreached, stuck);
     report.is_changing |= has_new_node;
     report.down = Some(view.registry.nodes.keys().copied().filter(|it| !view.is_up(*it)).collect());
     for (&node, entry) in &view.registry.nodes {
@@ -84,6 +86,7 @@ fn judge(
     shards: ShardCounts,
     store_level: HealthLevel,
     unreached: &[(Gid, GroupId)],
+    stuck: Vec<(Severity, String)>,
 ) -> Report {
     let alarms = groups.values().filter_map(|group| Some((HealthLevel::Alarm, group.alarm()?)));
     let outages = Vec::from_iter(alarms.chain(shards.findings()));
@@ -98,6 +101,7 @@ fn judge(
     {
         findings.push((Severity::InProgress, "a group is changing its members".to_owned()));
     }
+    findings.extend(stuck);
     findings.extend(remarks(view));
     findings.extend(super::clocks::findings(groups));
     findings.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));

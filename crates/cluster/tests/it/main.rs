@@ -23,6 +23,7 @@ mod releases;
 mod search;
 mod silent_leader;
 mod space;
+mod stuck_transactions;
 
 // A node on a real disk and port
 mod embedded;

@@ -16,7 +16,6 @@ use paxosrsm::{Codec, memory::MemoryUse, message::NodeStatus, wal};
 use protocol::{Histogram, NodeId};
 use shardkv::{GroupStats, Query, QueryResult};
 use tokio::time::{Instant, timeout};
-use txn2pc::StartTimestamp;
 
 use crate::metrics::{Labels, Samples};
 
@@ -58,8 +57,10 @@ pub(super) async fn add_node(
         if let Some(QueryResult::Stats(stats)) = stats {
             add_shards(samples, &replica.group, stats);
         }
-        if let Some(txn2pc::QueryResult::OldestPrepared(start)) = oldest {
-            add_oldest_prepared(samples, labels, start);
+        if let Some(txn2pc::QueryResult::OldestPrepared(oldest)) = oldest {
+            let seconds = oldest.map_or(0.0, |(.., age)| age.as_secs_f64());
+            let help = "How long the oldest transaction has been prepared under this leader, or 0.";
+            samples.gauge("synod_oldest_prepared_transaction_seconds", help, labels, seconds);
         }
     }
     let memory = node.replicas.iter().filter_map(|it| it.status.as_ref()?.replica.memory);
@@ -190,10 +191,4 @@ fn add_shards(samples: &mut Samples, group: &str, stats: GroupStats) {
     }
     let help = "Shards received from other groups.";
     samples.counter("synod_shard_moves_total", help, &labels, received as f64);
-}
-
-fn add_oldest_prepared(samples: &mut Samples, labels: Labels, start: Option<StartTimestamp>) {
-    let micros = start.map_or(0, |at| txn2pc::wall_clock().0.saturating_sub(at.0));
-    let help = "The age of the oldest prepared transaction, or 0.";
-    samples.gauge("synod_oldest_prepared_transaction_seconds", help, labels, micros as f64 / 1e6);
 }

@@ -263,7 +263,7 @@ fn each_metric_of_the_manual_and_the_rules_exists_and_promtool_accepts_both() {
     metrics.args(["check", "metrics"]).stdin(fs::File::open(scrape).unwrap());
     rules.args(["check", "rules"]).arg(doc("deploy/alerts.yaml"));
     assert_ok(&metrics.output().unwrap());
-    assert!(assert_ok(&rules.output().unwrap()).contains("7 rules found"));
+    assert!(assert_ok(&rules.output().unwrap()).contains("8 rules found"));
 }
 
 #[test]

@@ -1,9 +1,8 @@
 //! Reads of keys, which respect the locks, and reports about transactions to resolvers and operators.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use lockmgr::StartTimestamp;
 use shardkv::{ClientId, ShardId};
 use table::Version;
 
@@ -147,9 +146,12 @@ impl Participant {
         pending.collect()
     }
 
-    pub(crate) fn oldest_prepared(&self) -> Option<StartTimestamp> {
-        let intents = self.group.served_shards().flat_map(|(_, it)| it.attachment.intents.values());
-        intents.map(|intent| intent.start_ts).min()
+    /// Returns any prepared transaction. The replicated state has no clock, so the `TxnScheduler`
+    /// replaces this result with the oldest transaction and its age.
+    pub(crate) fn oldest_prepared(&self) -> Option<(TxnId, Vec<ShardId>, Duration)> {
+        let id = self.prepared().pop_first()?;
+        let participants = self.intents(id).next()?.participants.clone();
+        Some((id, participants, Duration::ZERO))
     }
 
     /// Returns the transaction's intents (pending writes and locks) in the served shards.

@@ -301,6 +301,17 @@ impl TxnScheduler {
         !self.is_being_decided(id) && participant.intents(id).next().is_some()
     }
 
+    /// Returns the prepared transaction that this leader has tracked longest, and for how long.
+    pub(super) fn oldest_prepared(
+        &self,
+        participant: &Participant,
+    ) -> Option<(TxnId, Vec<ShardId>, Duration)> {
+        let tracked = |id| Some((id, self.prepared.get(&id)?));
+        let prepared = participant.prepared().into_iter().filter_map(tracked);
+        let (id, txn) = prepared.min_by_key(|(_, txn)| txn.since)?;
+        Some((id, txn.participants.clone(), self.now.since(txn.since)))
+    }
+
     /// Returns `(holder, waiter)` pairs. A waiting read appears as [`TxnId::NONE`].
     pub(super) fn wait_edges(&self) -> Vec<(TxnId, TxnId)> {
         let state = self.table.state();

@@ -187,6 +187,7 @@ fn query_results() -> Vec<QueryResult> {
     let decision = Decision { id, shard, commit: true, participants: participants.clone() };
     let (start_ts, writes, reads) = (StartTimestamp(300), vec![b("k")], vec![b("r")]);
     let waiters = vec![id];
+    let oldest = (id, participants.clone(), Duration::from_secs(300));
     let pending = PreparedTxn { id, start_ts, participants, writes, reads, waiters };
     vec![
         QueryResult::Read(read_results()),
@@ -201,7 +202,7 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::ClockBehind(start_ts),
         QueryResult::PreparedTxns(vec![pending]),
         QueryResult::Time(Some(Timestamp(300))),
-        QueryResult::OldestPrepared(Some(start_ts)),
+        QueryResult::OldestPrepared(Some(oldest)),
         shardkv::QueryResult::Value(None).into(),
     ]
 }

@@ -206,6 +206,22 @@ fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
     }
 }
 
+#[test]
+fn age_of_a_prepared_transaction_does_not_depend_on_its_start_timestamp() {
+    let (mut leader, minute) = (Leader::new(), Duration::from_secs(60));
+    leader.commit(1);
+    // The sequence number is also the start timestamp, so the second transaction claims to be older.
+    for (txn, key) in [(3, "0a"), (2, "0b")] {
+        leader.0.run_until(leader.0.now.plus(minute));
+        leader.prepare(txn, key);
+    }
+    let query = leader.0.submit(None, Request::query(encoded(&Query::OldestPrepared)));
+    let Some(QueryResult::OldestPrepared(Some((txn, _, age)))) = leader.take_result(query) else {
+        panic!("no transaction is prepared")
+    };
+    assert_eq!((txn, age.as_secs()), (id(1, 3), minute.as_secs()));
+}
+
 /// Without the extra time, a transaction whose prepare is slow to reach another group would be
 /// fenced in every attempt.
 #[test]

@@ -1,0 +1,76 @@
+//! What `status` says of a transaction that stays prepared, with real nodes in virtual time.
+
+use std::time::Duration;
+
+use cluster::{Txn, health::stuck_transactions, overview::Contact, planner::Severity};
+use protocol::Gid;
+use tokio::time::sleep;
+use txn2pc::{GlobalTxnStatus, ShardId, TxnHandle, TxnId};
+
+use crate::simulation::Simulation;
+
+/// This is longer than a coordinator keeps trying, and than `status` lets a transaction be prepared.
+const LONG_TIME: Duration = Duration::from_secs(31);
+const STEP: &str = "run `synod txn resolve ";
+
+/// Cuts two sets off from each other, and leaves a transaction on both prepared only in `near`.
+async fn prepare_across_cut(simulation: &Simulation, near: Gid, far: Gid) {
+    let (client, view) = (simulation.client().await, simulation.admin().await.overview().await);
+    let map = client.store().shardkv().latest_map().await.unwrap();
+    let keys = &[near, far].map(|gid| {
+        let mut keys = (0..100).map(|key| key.to_string());
+        keys.find(|key| map.owner(map.shard_of(key.as_bytes())) == gid).unwrap()
+    });
+    let write = |txn: Txn| async move {
+        keys.iter().for_each(|key| txn.put(key.clone(), "value"));
+        Ok(())
+    };
+    // These writes wait until both shards have reached their groups.
+    for key in keys {
+        client.put(key.clone(), "old").await.unwrap();
+    }
+    let label = |node| view.registry.nodes[&node].address.split(':').next().unwrap();
+    for one in view.registry.nodes_of(near).map(label).chain(["client"]) {
+        for other in view.registry.nodes_of(far).map(label) {
+            simulation.faults.cut(one, other);
+            simulation.faults.cut(other, one);
+        }
+    }
+    assert!(client.transaction(write).await.unwrap_err().is_outcome_unknown());
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_names_the_step_that_resolves_a_stuck_transaction() {
+    let simulation = Simulation::with(9, 3).await;
+    prepare_across_cut(&simulation, Gid(2), Gid(3)).await;
+    sleep(LONG_TIME).await;
+    let status = simulation.status().await;
+    assert!(status.starts_with("degraded") && status.contains("keys of group 2"), "{status}");
+    let handle = status.split_once(STEP).unwrap().1.split('`').next().unwrap().parse().unwrap();
+    let operator = cluster::Client::connect_over(simulation.network("admin"), "db1:7001").await;
+    let outcome = operator.unwrap().transactions().resolve(&handle).await;
+    assert_eq!(outcome, Ok(Some(GlobalTxnStatus::Aborted)));
+    let status = simulation.status().await;
+    assert!(!status.contains(STEP), "{status}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn transaction_is_not_stuck_while_it_is_young_or_its_group_has_just_returned() {
+    let mut view = Simulation::with(3, 1).await.admin().await.overview().await;
+    let txn = TxnHandle { id: TxnId::NONE, participants: vec![ShardId(0)] };
+    let short_time = Duration::from_secs(15);
+    let (up, back, down) =
+        (Contact::Up(LONG_TIME), Contact::Up(short_time), Contact::Down(LONG_TIME));
+    for (age, contacts, is_stuck) in [
+        (LONG_TIME, [up, up, down], true),
+        (short_time, [up, up, up], false),
+        (LONG_TIME, [up, down, down], false),
+        (LONG_TIME, [up, back, back], false),
+    ] {
+        view.contacts = view.registry.nodes.keys().copied().zip(contacts).collect();
+        let findings = stuck_transactions(&view, &[Gid(1)], &[(Gid(1), txn.clone(), age)]);
+        // A remark would leave the store healthy.
+        let is_reported = findings.iter().any(|(severity, _)| *severity > Severity::Remark);
+        assert_eq!(is_reported, is_stuck, "{age:?}, {contacts:?}");
+    }
+}
