@@ -22,7 +22,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(4);
 /// A client on a machine of its own, which works as long as it knows one present address.
 pub struct RemoteClient {
     addrs: Vec<Addr>,
-    client: Client,
+    pub client: Client,
     task: JoinHandle<()>,
 }
 

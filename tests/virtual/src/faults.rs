@@ -2,6 +2,7 @@
 
 use std::{rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
 
+use cluster::Client;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -33,7 +34,24 @@ pub const OUTAGES: [Outage; 6] = [
     Outage::Disk(Condition::Unwritable),
 ];
 
+/// The range of the length of a whole set's outage. Every coordinator gives up before its end.
+const LONG_OUTAGE: (Duration, Duration) = (Duration::from_secs(21), Duration::from_secs(30));
+/// The number of calls that one client starts just before such an outage.
+const CALLS_BEFORE_OUTAGE: usize = 12;
+
 impl World {
+    /// Stops all nodes of one set for a long time, while `client` is in the middle of transactions.
+    pub async fn long_outage(&self, client: &Client) {
+        let victims = self.machines_of(Some(self.random_set()));
+        let outage = self.pick(&[Outage::PowerCut, Outage::Pause, Outage::Isolation]);
+        let time = self.rng().between(LONG_OUTAGE.0, LONG_OUTAGE.1);
+        let fault = async {
+            self.wait_up_to(100).await;
+            join_all(victims.iter().map(|machine| self.outage(machine, outage, sleep(time)))).await;
+        };
+        tokio::join!(self.workload.run_concurrently(client, CALLS_BEFORE_OUTAGE), fault);
+    }
+
     /// Lets one random fault last for `time`.
     pub async fn random_fault(&self, time: Duration) {
         let (machine, end) = (self.pick(&self.machines()), sleep(time));

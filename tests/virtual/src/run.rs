@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use cluster::Config;
+use cluster::{Config, registry::FIRST_SET};
 use futures_util::future::join_all;
 use mad_turmoil::time::SimClocksGuard;
 use protocol::Rng;
@@ -22,20 +22,22 @@ use tracing_subscriber::fmt::format::Writer;
 
 use crate::{
     acts::{ACTS, Act},
-    checks::CONSTANT_KEYS,
+    checks::{CONSTANT_KEYS, RemoteClient},
     disk::INTERRUPTED_SYNCS,
     event_log::{HASH, IS_TRACING, START, hash, now, tell},
     world::{DOWN_AFTER, World},
 };
 
-/// The number of episodes in a run.
+/// The number of episodes with an act.
 const EPISODES: usize = 4;
+/// One seed in this many ends with a long outage of a set, which makes its run half as long again.
+const SEEDS_PER_LONG_OUTAGE: u64 = 3;
 /// The `--quota` of all nodes.
 const QUOTA_BYTES: usize = 4 << 20;
 /// The longest fault during an act that loses a disk. After [`DOWN_AFTER`] the group would remove a second
 /// voter, and the lost disk could be half of those that remain.
 const MAX_SHORT_FAULT: Duration = Duration::from_secs(3);
-/// The longest other fault.
+/// The longest fault during any other act.
 const MAX_FAULT: Duration = Duration::from_secs(14);
 
 /// Runs and checks one seed, and prints a summary. It seeds the randomness of the whole process.
@@ -99,21 +101,35 @@ async fn run_episodes(seed: u64) {
             true => world.wrong_clock(disturb(&world, act)).await,
             false => disturb(&world, act).await,
         }
-        world.converge().await;
-        world.update_join();
-        world.workload.resume_history();
-        world.check_clients_work(&mut remote).await;
-        world.check_survives_one_loss().await;
-        world.converge().await;
+        end_episode(&world, &mut remote).await;
+    }
+    // With one set, no group would be left to wait for the other.
+    let has_long_outage = (seed + 1).is_multiple_of(SEEDS_PER_LONG_OUTAGE)
+        && world.machines().iter().any(|it| it.set() > Some(FIRST_SET));
+    if has_long_outage {
+        tell("last episode: a long outage");
+        world.long_outage(&remote.client).await;
+        end_episode(&world, &mut remote).await;
     }
     world.workload.end_history();
     let (acknowledged, unknown) = world.workload.counts.get();
     println!(
-        "seed {seed} hash {:016x} seconds {} acknowledged {acknowledged} unknown {unknown} interrupted_syncs {}",
+        "seed {seed} hash {:016x} seconds {} acknowledged {acknowledged} unknown {unknown} interrupted_syncs {} long_outages {}",
         HASH.load(Relaxed),
         now().as_secs(),
         INTERRUPTED_SYNCS.load(Relaxed),
+        u8::from(has_long_outage),
     );
+}
+
+/// Lets the operator get the store healthy, and checks it.
+async fn end_episode(world: &World, remote: &mut RemoteClient) {
+    world.converge().await;
+    world.update_join();
+    world.workload.resume_history();
+    world.check_clients_work(remote).await;
+    world.check_survives_one_loss().await;
+    world.converge().await;
 }
 
 /// Performs `act`, with up to three faults.

@@ -1,4 +1,6 @@
 //! What each client does: operations on single keys, bank transfers, and keys that expire.
+//!
+//! Like the users of a gateway, callers share a client, ask for too much, and stop waiting.
 
 use std::{
     cell::{Cell, RefCell},
@@ -6,14 +8,15 @@ use std::{
     time::Duration,
 };
 
-use cluster::{Bytes, Client, Error, Expect, Expiry, Txn, Version};
+use cluster::{Bytes, Client, Error, Expect, Expiry, Txn, Version, txn2pc};
+use futures_util::future::join_all;
 use histcheck::{Completion, Invocation, ReturnValue};
 use protocol::Rng;
 use testkit::simulation::history::{
     History, OperationMix, OperationResult, assert_appended_once, assert_linearizable,
     count_acknowledged,
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::event_log::{now, trace};
 
@@ -24,6 +27,11 @@ const ANY_BALANCE: (i64, i64) = (i64::MIN, i64::MAX);
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest pause between two operations of a client.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// The longest time after which a caller drops a future, or commits what it has read. It is about as long
+/// as a transaction takes.
+const MAX_CALLER_DELAY: Duration = Duration::from_millis(80);
+/// Two such values are too large for one group, and four for any transaction.
+static LARGE_VALUE: &[u8] = &[0; txn2pc::MAX_BYTES_PER_GROUP * 3 / 5];
 /// The lifetime of a key that expires.
 const TTL: Duration = Duration::from_secs(20);
 /// How much earlier than its deadline a key may go. A group's time lags by the delay of its readings.
@@ -71,13 +79,31 @@ impl Workload {
                         let action = epoch.history.borrow().random_action(id, &MIX, &mut rng);
                         drop(epoch.execute(id, &client, action).await);
                     }
-                    5..8 => drop(epoch.transfer(&client, &mut rng).await),
+                    5..7 => drop(epoch.transfer(&client, &mut rng).await),
+                    7 => self.run_concurrently(&client, 2).await,
                     8 => drop(epoch.audit(&client).await),
                     _ => epoch.try_expiry(&client, &mut rng).await,
                 }
                 sleep(rng.between(Duration::ZERO, MAX_PAUSE)).await;
             }
         }
+    }
+
+    /// Makes `count` calls at once with `client`. Some are refused for their size, and some are dropped.
+    pub async fn run_concurrently(&self, client: &Client, count: usize) {
+        let (epoch, client) = (self.epoch(), &client.clone().with_timeout(TIMEOUT));
+        let call = async |_| {
+            let rng = &mut Rng::new(self.rng.borrow_mut().next_u64());
+            let delay = rng.between(Duration::ZERO, MAX_CALLER_DELAY);
+            match rng.below(8) {
+                0..2 => epoch.exceed_size_limit(client, delay, rng).await,
+                // A dropped transfer stays counted as begun, like one whose outcome is unknown.
+                2..4 => drop(timeout(delay, epoch.transfer(client, rng)).await),
+                4 => drop(timeout(delay / 8, client.put(scratch_key(rng), "value")).await),
+                _ => drop(epoch.transfer(client, rng).await),
+            }
+        };
+        join_all((0..count).map(call)).await;
     }
 
     /// Returns the keys that transactions write.
@@ -98,7 +124,7 @@ impl Workload {
     pub async fn try_client(&self, client: &Client) -> Result<(), Error> {
         let (epoch, mut rng) = (self.epoch(), Rng::new(self.rng.borrow_mut().next_u64()));
         epoch.transfer(client, &mut rng).await?;
-        client.put(format!("scratch {}", rng.below(16)), "value").await?;
+        client.put(scratch_key(&mut rng), "value").await?;
         epoch.audit(client).await
     }
 
@@ -204,8 +230,12 @@ impl Epoch {
     async fn transfer(&self, client: &Client, rng: &mut Rng) -> Result<(), Error> {
         let accounts = Vec::from_iter(self.accounts());
         let [from, to] = [(); 2].map(|()| &accounts[rng.below(ACCOUNTS) as usize]);
+        let should_lock = rng.chance(500);
         let body = |txn: Txn| async move {
-            let balance = number(txn.get(from.clone()).await?);
+            let balance = number(match should_lock {
+                true => txn.get_for_update(from.clone()).await?,
+                false => txn.get(from.clone()).await?,
+            });
             txn.put(from.clone(), (balance - 7).to_string());
             txn.add(to.clone(), 7, ANY_BALANCE);
             txn.add(self.key("transfers"), 1, ANY_BALANCE);
@@ -218,6 +248,22 @@ impl Epoch {
             Err(error) => (acknowledged, begun - i64::from(!error.is_outcome_unknown())),
         });
         result
+    }
+
+    /// Locks a key, and after `delay` commits too much. The audit notices if the small part is applied.
+    async fn exceed_size_limit(&self, client: &Client, delay: Duration, rng: &mut Rng) {
+        let account = &self.accounts().nth(rng.below(ACCOUNTS) as usize).expect("an account");
+        let (key, values) = (&scratch_key(rng), 2 + rng.below(3));
+        let body = |txn: Txn| async move {
+            txn.get_for_update(key.clone()).await?;
+            sleep(delay).await;
+            // The hash tag puts all large values into one group.
+            (0..values).for_each(|index| txn.put(format!("{{{key}}}{index}"), LARGE_VALUE));
+            txn.add(account.clone(), 1, ANY_BALANCE);
+            Ok(())
+        };
+        let error = client.transaction(body).await.expect_err("the transaction is too large");
+        trace(&format!("a large transaction ends with {error:?}"));
     }
 
     /// Checks that the balances add up to 0, and that each transfer has counted once.
@@ -259,6 +305,10 @@ impl Epoch {
             self.expiring.borrow_mut().push((key, before));
         }
     }
+}
+
+fn scratch_key(rng: &mut Rng) -> String {
+    format!("scratch {}", rng.below(16))
 }
 
 fn number(value: Option<Bytes>) -> i64 {
