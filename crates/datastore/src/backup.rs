@@ -16,6 +16,8 @@
 
 #![deny(clippy::disallowed_methods)]
 
+pub(crate) mod rounds;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,

@@ -1,5 +1,7 @@
 //! The async client of the store. Each feature adds its calls in a file of its own.
 
+#![deny(clippy::disallowed_methods)]
+
 mod backup;
 mod expiry;
 mod scan;
@@ -9,7 +11,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::try_join_all;
 use shardkv::{Request, ShardId};
-use tokio::time::{Instant, sleep};
 
 use crate::{Command, Connections, Error, KeyRange, Response, ShardCommand, Version};
 pub use backup::Backup;
@@ -17,10 +18,24 @@ pub use backup::Backup;
 /// The pause before shards that were not where they were expected are asked for again.
 const REGROUP_DELAY: Duration = Duration::from_millis(2);
 
+/// The timeout of this layer that a simulation varies, like [those of `shardkv`](shardkv::Limits).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// How long the groups wait for each other in the first attempt at a backup. Each further attempt
+    /// doubles it.
+    pub first_pause: Duration,
+}
+
+impl Limits {
+    /// The value of every real store.
+    pub const DEFAULT: Self = Self { first_pause: Duration::from_millis(500) };
+}
+
 /// A client of the store. Requests may run concurrently, and clones share one session.
 #[derive(Clone)]
 pub struct Client {
     txn2pc: txn2pc::Client,
+    limits: Limits,
     watches: Arc<watch::SharedByWatches>,
 }
 
@@ -28,7 +43,13 @@ impl Client {
     /// Creates a client that retries each operation for 5 s. Each should have a different `seed`.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        Self { txn2pc: txn2pc::Client::new(connections, seed), watches: Arc::default() }
+        Self::wrap(txn2pc::Client::new(connections, seed), Limits::DEFAULT)
+    }
+
+    /// Creates a client that shares the session and the environment of `txn2pc`.
+    #[must_use]
+    pub fn wrap(txn2pc: txn2pc::Client, limits: Limits) -> Self {
+        Self { txn2pc, limits, watches: Arc::default() }
     }
 
     /// Returns a client that retries each operation of every layer for up to `timeout`.
@@ -105,9 +126,9 @@ async fn ask_owners<R: Request>(
             sets.extend(client.group_by_owner(&unserved));
         }
         let Some(shard) = sets.iter().flatten().next() else { return Ok(()) };
-        if Instant::now() >= deadline {
+        if client.environment().now() >= deadline {
             return Err(Error::Unreachable(format!(": no group that answers serves {shard}")));
         }
-        sleep(REGROUP_DELAY).await;
+        client.environment().sleep(REGROUP_DELAY).await;
     }
 }

@@ -54,7 +54,7 @@ pub mod watch;
 
 pub use backup::{BackupDriver, BackupError, BackupFailed, BackupRequest, BackupSummary};
 pub use client::{
-    Backup, Client,
+    Backup, Client, Limits,
     watch::{Watch, WatchError},
 };
 pub use command::{Command, LAYER, Query, QueryResult, Response};

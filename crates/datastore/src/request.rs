@@ -1,10 +1,10 @@
-//! Tells the clerk of `shardkv` how to route and repeat the requests of listings and watches.
+//! Tells the clerk of `shardkv` how to route and repeat the requests of listings, watches and backups.
 
 use bytes::Bytes;
 use paxosrsm::Codec;
-use shardkv::{OpenRequests, Request, Route, ShardId, Verdict};
+use shardkv::{Gid, OpenRequests, Request, Route, ShardId, Verdict};
 
-use crate::{Command, Query, QueryResult, Response};
+use crate::{BackupReply, BackupRequest, Command, Query, QueryResult, Response};
 
 /// An idempotent command for the presumed owner of these shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,5 +62,36 @@ impl Request for ShardQuery {
 
     fn may_wait(&self) -> bool {
         matches!(self.1, Query::Scan(..))
+    }
+}
+
+/// A request of a backup for this group.
+pub(crate) struct BackupCall(pub(crate) Gid, pub(crate) BackupRequest);
+
+impl Request for BackupCall {
+    type Reply = BackupReply;
+
+    fn route(&self) -> Route {
+        Route::Group(self.0)
+    }
+
+    fn is_command(&self) -> bool {
+        matches!(self.1, BackupRequest::Command(_))
+    }
+
+    fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
+        Some(match &self.1 {
+            BackupRequest::Command(command) => command.to_bytes(),
+            BackupRequest::Query(query) => query.to_bytes(),
+        })
+    }
+
+    fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, BackupReply)> {
+        if self.is_command() {
+            let Response::Backup(reply) = Response::decode(bytes)? else { return None };
+            return Some((Verdict::Done, reply));
+        }
+        let QueryResult::Backup(reply) = QueryResult::decode(bytes)? else { return None };
+        Some((Verdict::Done, reply))
     }
 }

@@ -21,7 +21,7 @@ use txn2pc::{Participant, Votes};
 use crate::{Command, LAYER, Query, QueryResult, Response, StoreScheduler};
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
-const SNAPSHOT_VERSION: u8 = 0x21;
+const SNAPSHOT_VERSION: u8 = 0x22;
 
 /// The state machine of one replica group of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,6 +117,12 @@ impl Store {
     pub fn new(gid: Gid) -> Self {
         let (now, history_budget, backup) = Default::default();
         Self { participant: Participant::below(LAYER, gid), now, history_budget, backup }
+    }
+
+    /// Replaces the default limits of the lower layers in a new store.
+    #[must_use]
+    pub fn with_limits(self, of_group: shardkv::Limits, limits: txn2pc::Limits) -> Self {
+        Self { participant: self.participant.with_limits(of_group, limits), ..self }
     }
 
     /// Returns the wrapped participant.

@@ -377,14 +377,14 @@ impl Layer for Shards {
             let participants = view.cores().filter_map(|(_, core)| core.machine()?.participant());
             let shards = participants.flat_map(|it| it.group().owned());
             let mut known =
-                Vec::from_iter(shards.map(|(_, it)| it.shard.attachment.status(txn.id, false)));
+                Vec::from_iter(shards.map(|(_, it)| it.shard.attachment.status(*txn, false)));
             known.extend(match cluster.outcome(*id) {
                 Some(Outcome::Committed(_)) => Some(TxnStatus::Committed),
                 Some(Outcome::Aborted(_)) => Some(TxnStatus::Aborted),
                 _ => None,
             });
             if known.contains(&TxnStatus::Committed) && known.contains(&TxnStatus::Aborted) {
-                return Err(format!("atomicity: T{} is both committed and aborted", txn.id));
+                return Err(format!("atomicity: T{} is both committed and aborted", txn));
             }
         }
         self.history.check(cluster)

@@ -9,11 +9,11 @@ mod routing;
 use std::time::Duration;
 
 use bytes::Bytes;
-use paxosrsm::{ClientId, RequestError, SeqNum, clerk::AttemptResult};
+use paxosrsm::{ClientId, Codec, RequestError, clerk::AttemptResult};
 use protocol::NodeId;
 use shardmaster::{ConfigNum, Gid};
 
-use crate::{Map, OpenRequests, Request, RequestId, Verdict};
+use crate::{CloseRequest, Command, OpenRequest, OpenRequests, Request, RequestId, Verdict};
 use routing::{Next, Router, Search};
 
 /// How long a request waits for a newer map before it tries the cached one again. The cached map
@@ -71,10 +71,14 @@ pub enum RefusalReason {
 }
 
 /// The retry state of one request.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct PendingRequest<R> {
     pub(crate) request: R,
+    /// The request's id, if the clerk has assigned it.
+    open: Option<OpenRequest>,
     may_have_applied: bool,
+    /// The request's id while its session is full. Each attempt is then a [`Command::Close`].
+    needs_room: Option<RequestId>,
     search: Search,
 }
 
@@ -87,13 +91,9 @@ impl<R> PendingRequest<R> {
 }
 
 /// The routing and session state shared by all concurrent requests of one client.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Clerk {
-    client: Option<ClientId>,
-    last_seq: SeqNum,
     open: OpenRequests,
-    /// For each client id, the oldest open request that will never be closed.
-    left_open: Map<ClientId, RequestId>,
     router: Router,
 }
 
@@ -102,14 +102,19 @@ impl Clerk {
     /// backoff jitter.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        let (client, last_seq, open, left_open) = Default::default();
-        Self { client, last_seq, open, left_open, router: Router::new(seed) }
+        Self { open: OpenRequests::default(), router: Router::new(seed) }
     }
 
     /// Starts a request, and returns its first step.
     pub fn submit<R: Request>(&mut self, request: R) -> (PendingRequest<R>, Step<R::Reply>) {
         let search = Search::new(request.route());
-        let mut pending = PendingRequest { request, may_have_applied: false, search };
+        let mut pending = PendingRequest {
+            request,
+            open: None,
+            may_have_applied: false,
+            needs_room: None,
+            search,
+        };
         let step = self.step(&mut pending);
         (pending, step)
     }
@@ -129,7 +134,8 @@ impl Clerk {
         use AttemptResult::{Done, Error, Members, NoReply, Unreachable};
         let is_unapplied_command = pending.request.is_command() && !pending.may_have_applied;
         if let NoReply | Error(RequestError::OutcomeUnknown) = result {
-            pending.may_have_applied |= pending.request.is_command();
+            pending.may_have_applied |=
+                pending.request.is_command() && pending.needs_room.is_none();
         }
         let (router, search) = (&mut self.router, &mut pending.search);
         let next = match result {
@@ -163,6 +169,9 @@ impl Clerk {
         pending: &mut PendingRequest<R>,
         bytes: &Bytes,
     ) -> Step<R::Reply> {
+        if pending.needs_room.take().is_some() {
+            return self.step(pending);
+        }
         let Some((verdict, reply)) = pending.request.on_reply(bytes) else {
             return self.refuse(pending, RefusalReason::Malformed);
         };
@@ -172,15 +181,15 @@ impl Clerk {
             }
             // No attempt was applied, so the request can restart under a new client id. In all
             // other cases it keeps its id, even if the client has a new one.
-            (Verdict::ClientExpired | Verdict::SessionFull, Some(id))
-                if !pending.may_have_applied =>
-            {
-                self.close_request(*id);
-                return Step::Register(Some(std::mem::replace(id, RequestId::NONE).client));
+            (Verdict::ClientExpired, Some(id)) if !pending.may_have_applied => {
+                let expired = std::mem::replace(id, RequestId::NONE).client;
+                return self.finish(pending, Step::Register(Some(expired)));
             }
-            (Verdict::Retry, _) | (Verdict::SessionFull, Some(_)) => {
+            (Verdict::SessionFull(id), _) if self.open.contains(id) => {
+                pending.needs_room = Some(id);
                 self.router.retry(&mut pending.search)
             }
+            (Verdict::Retry, _) => self.router.retry(&mut pending.search),
             (Verdict::ClientExpired, _) if pending.may_have_applied => {
                 return self.finish(pending, Step::OutcomeUnknown);
             }
@@ -188,7 +197,7 @@ impl Clerk {
             (Verdict::Refused, _) => return self.refuse(pending, RefusalReason::Malformed),
             // A caller that has chosen the id also handles its refusal.
             (
-                Verdict::Done | Verdict::ClientExpired | Verdict::SessionFull | Verdict::Closed,
+                Verdict::Done | Verdict::ClientExpired | Verdict::SessionFull(_) | Verdict::Closed,
                 _,
             ) => return self.finish(pending, Step::Done(reply)),
         };
@@ -208,13 +217,23 @@ impl Clerk {
         };
         if let Some(id) = pending.request.assigned_id().filter(|id| **id == RequestId::NONE) {
             let Some(opened) = self.open_request() else { return Step::Register(None) };
-            *id = opened;
+            *id = pending.open.insert(opened).id();
         }
-        let Some(bytes) = pending.request.next_attempt(&self.open) else {
+        let Some(bytes) = self.next_attempt(pending) else {
             return self.refuse(pending, RefusalReason::TooLarge);
         };
         let (Search { gid, to, .. }, is_command) = (&pending.search, pending.request.is_command());
         Step::Send(Attempt { gid: *gid, to: *to, delay, bytes, is_command, membership })
+    }
+
+    /// Encodes the request, or else the command that makes room for it in a full session.
+    fn next_attempt(&self, pending: &mut PendingRequest<impl Request>) -> Option<Bytes> {
+        pending.needs_room = pending.needs_room.filter(|id| self.open.contains(*id));
+        let Some(RequestId { client, .. }) = pending.needs_room else {
+            return pending.request.next_attempt(&self.open);
+        };
+        let (closed, shards) = (self.open.closed(client), self.router.shards_of(&pending.search));
+        Some(Command::Close(CloseRequest { client, closed, shards }).to_bytes())
     }
 
     /// Ends a request whose last attempt was refused. An earlier attempt may still have been
@@ -235,8 +254,8 @@ impl Clerk {
 
     /// Stops retrying a request, and closes its id if the clerk assigned it.
     pub fn abandon(&mut self, pending: &mut PendingRequest<impl Request>) {
-        if let Some(id) = pending.request.assigned_id() {
-            self.close_request(*id);
+        if let Some(open) = pending.open.take() {
+            self.close_request(open);
         }
     }
 }
@@ -246,48 +265,29 @@ impl Clerk {
     /// Returns the current client id.
     #[must_use]
     pub fn client_id(&self) -> Option<ClientId> {
-        self.client
+        self.open.client_id()
     }
 
     /// Sets the client id for new requests. Open requests keep their ids, and sequence numbers
     /// continue.
     pub fn set_client_id(&mut self, client: ClientId) {
-        self.client = Some(client);
+        self.open.set_client_id(client);
     }
 
     /// Allocates a request id, or returns `None` if there is no client id yet. Shards keep the
     /// request's records until [`close_request`](Self::close_request) is called.
-    pub fn open_request(&mut self) -> Option<RequestId> {
-        let client = self.client?;
-        self.last_seq.0 += 1;
-        let id = RequestId { client, seq: self.last_seq };
-        self.open.0.insert(id);
-        Some(id)
+    pub fn open_request(&mut self) -> Option<OpenRequest> {
+        self.open.open()
     }
 
     /// Allows the shards to forget a request.
-    pub fn close_request(&mut self, id: RequestId) {
-        self.open.0.remove(&id);
+    pub fn close_request(&mut self, request: OpenRequest) {
+        self.open.close(request);
     }
 
-    /// Gives up a request, and makes the shards keep its records until its client id expires.
-    pub fn leave_request_open(&mut self, id: RequestId) {
-        // Only the oldest open request of a client id determines `first_incomplete`.
-        let oldest = self.left_open.entry(id.client).or_insert(id);
-        if *oldest != id {
-            self.open.0.remove(&id.max(*oldest));
-            *oldest = id.min(*oldest);
-        }
-        // That request can be dropped too once no later request can be sent under that client
-        // id.
-        self.left_open.retain(|client, oldest| {
-            let next = self.open.0.range(*oldest..).nth(1);
-            let is_needed =
-                self.client == Some(*client) || next.is_some_and(|next| next.client == *client);
-            if !is_needed {
-                self.open.0.remove(oldest);
-            }
-            is_needed
-        });
+    /// Returns whether this clerk has opened `id`, and has not closed it.
+    #[must_use]
+    pub fn is_open(&self, id: RequestId) -> bool {
+        self.open.contains(id)
     }
 }

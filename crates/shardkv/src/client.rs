@@ -1,6 +1,10 @@
-//! The async client: runs the [`Clerk`] over real connections and renews the client id.
+//! The async client: runs the [`Clerk`] in an [`Environment`], and renews the client id.
 
+#![deny(clippy::disallowed_methods)]
+
+mod environment;
 mod master;
+mod runner;
 
 use std::{
     collections::BTreeMap,
@@ -11,25 +15,19 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvpaxos::{Command, Expect, Version};
-use net::{Addr, Network, Retries, deadline_after};
+use net::{Addr, Network, Retries};
 use paxosrsm::{ClientId, ClientRequest, clerk};
-use protocol::{Gid, NodeId};
+use protocol::{Gid, NodeId, Time};
 use shardmaster::{ConfigNum, GroupMembers, JoiningGroup, ShardId, ShardMap};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, sleep, timeout, timeout_at},
-};
+use tokio::sync::Semaphore;
 
 use crate::{
-    Attempt, Clerk, Get, Group, MAX_MAP_WAIT, PendingRequest, QueryResult, RefusalReason, Request,
-    RequestId, Response, Step, WriteRequest,
+    Attempt, Clerk, Get, Group, Limits, MAX_MAP_WAIT, OpenRequest, PendingRequest, QueryResult,
+    RefusalReason, Request, RequestId, Response, Step, WriteRequest,
 };
+pub use environment::Environment;
 use master::{MasterCalls, MasterRequest};
-
-/// The maximum number of calls to one node that [may wait](Request::may_wait). The rest of the
-/// connection's capacity is reserved for the requests that they wait for.
-pub const MAX_WAITING_CALLS: usize =
-    <Group as paxosrsm::client_service::RequestValidator>::LIMITS.max_in_flight * 3 / 4;
+pub use runner::Runner;
 
 /// The delay before [`Connections::identify`] asks the next replica.
 const IDENTIFY_BACKOFF: Duration = Duration::from_millis(20);
@@ -42,10 +40,16 @@ pub type Error = net::ClientError;
 pub struct Connections {
     groups: paxosrsm::Connections<Group>,
     master: shardmaster::Connections,
-    /// Enforces [`MAX_WAITING_CALLS`] for each node.
-    waiting_calls: Arc<Mutex<crate::Map<NodeId, Arc<Semaphore>>>>,
+    common: Arc<Common>,
+}
+
+/// What all clients of the same connections have in common.
+#[derive(Default)]
+struct Common {
+    /// Enforces [`Limits::max_waiting_calls`] for each node.
+    waiting_calls: Mutex<crate::Map<NodeId, Arc<Semaphore>>>,
     /// The map that a client has fetched last.
-    last_map: Arc<Mutex<Arc<ShardMap>>>,
+    last_map: Mutex<Arc<ShardMap>>,
 }
 
 impl Connections {
@@ -71,7 +75,7 @@ impl Connections {
         groups: paxosrsm::Connections<Group>,
         master: shardmaster::Connections,
     ) -> Self {
-        Self { groups, master, waiting_calls: Arc::default(), last_map: Arc::default() }
+        Self { groups, master, common: Arc::default() }
     }
 
     /// Returns the connections to the shardmaster.
@@ -120,7 +124,9 @@ impl Connections {
     pub fn group(&self, gid: Gid, map: &ShardMap) -> paxosrsm::Connections<Group> {
         self.groups.to_group(gid, &map.members(gid).map(addrs).unwrap_or_default())
     }
+}
 
+impl Common {
     /// Returns one copy for equal maps, so that many clients do not each read their own.
     fn share(&self, map: ShardMap) -> Arc<ShardMap> {
         let mut last = lock(&self.last_map);
@@ -141,7 +147,9 @@ pub struct Client {
 
 struct Shared {
     clerk: Mutex<Clerk>,
-    connections: Connections,
+    environment: Arc<dyn Environment>,
+    limits: Limits,
+    common: Arc<Common>,
     master: MasterCalls,
 }
 
@@ -171,10 +179,19 @@ impl Client {
     /// Creates a client. Each client should have a different `seed`.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
+        let environment = environment::Tokio::new(connections, seed ^ 0x3A57);
+        Self::in_environment(Arc::new(environment), Limits::DEFAULT, seed)
+    }
+
+    /// Creates a client in any environment, such as a simulation. `limits` must be those of the store.
+    #[must_use]
+    pub fn in_environment(environment: Arc<dyn Environment>, limits: Limits, seed: u64) -> Self {
         let shared = Shared {
             clerk: Mutex::new(Clerk::new(seed)),
-            master: MasterCalls::new(&connections.master, seed ^ 0x3A57),
-            connections,
+            master: MasterCalls::new(environment.now(), &limits),
+            common: environment.connections().map(|it| Arc::clone(&it.common)).unwrap_or_default(),
+            environment,
+            limits,
         };
         Self { shared: Arc::new(shared), timeout: Duration::from_secs(5) }
     }
@@ -245,8 +262,13 @@ impl Client {
         Box::pin(self.request(Get(key), self.deadline()))
     }
 
+    /// Applies any write of one key, and returns its response.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     #[inline(never)]
-    fn write(&self, op: Command) -> BoxFuture<'_, Result<kvpaxos::Response, Error>> {
+    pub fn write(&self, op: Command) -> BoxFuture<'_, Result<kvpaxos::Response, Error>> {
         Box::pin(async move {
             if !op.is_within_limits() {
                 return Err(Error::TooLarge);
@@ -262,20 +284,37 @@ impl Client {
 
 /// The calls for a [higher layer](crate::layer), and the retry loop of all requests.
 impl Client {
-    /// Returns the client's connections.
+    /// Returns the client's clock and network.
     #[must_use]
-    pub fn connections(&self) -> &Connections {
-        &self.shared.connections
+    pub fn environment(&self) -> &(dyn Environment + 'static) {
+        &*self.shared.environment
+    }
+
+    /// Returns the cluster's id, once the shardmaster has accepted a connection.
+    #[must_use]
+    pub fn cluster(&self) -> Option<protocol::ClusterId> {
+        self.environment().connections()?.master.cluster()
+    }
+
+    pub(crate) fn limits(&self) -> &Limits {
+        &self.shared.limits
+    }
+
+    /// Caches `map` if it is newer than the cached map.
+    pub(crate) fn update_map(&self, map: ShardMap) {
+        self.shared.clerk().update_map(map);
     }
 
     /// Returns a new client with its own connections to the groups. It starts with this one's map,
     /// because the shardmaster may be down.
     #[must_use]
     pub fn reopen(&self, seed: u64) -> Self {
-        let Connections { groups, master, .. } = self.connections();
+        let Some(Connections { groups, master, .. }) = self.environment().connections() else {
+            return self.clone();
+        };
         let client = Self::new(Connections::from_parts(groups.reopen(), master.clone()), seed);
         if let Some(map) = self.map() {
-            client.shared.clerk().update_map(Arc::unwrap_or_clone(map));
+            client.update_map(Arc::unwrap_or_clone(map));
         }
         client
     }
@@ -285,7 +324,7 @@ impl Client {
     /// # Errors
     ///
     /// If the shardmaster is needed and cannot be reached in time.
-    pub async fn open_request(&self) -> Result<RequestId, Error> {
+    pub async fn open_request(&self) -> Result<OpenRequest, Error> {
         self.renew_id_if_due().await;
         let deadline = self.deadline();
         loop {
@@ -300,21 +339,21 @@ impl Client {
                 }
             };
             let result = self.call_master(request, deadline).await;
-            if Instant::now() >= deadline || self.shared.connections.master.is_misconfigured() {
+            if self.environment().now() >= deadline || self.is_misconfigured() {
                 return Err(Error::Unreachable(result.err().unwrap_or_default()));
             }
         }
     }
 
     /// Allows the shards to forget a request.
-    pub fn close_request(&self, id: RequestId) {
-        self.shared.clerk().close_request(id);
+    pub fn close_request(&self, request: OpenRequest) {
+        self.shared.clerk().close_request(request);
     }
 
-    /// Gives up a request without letting the shards forget it. See
-    /// [`Clerk::leave_request_open`].
-    pub fn leave_request_open(&self, id: RequestId) {
-        self.shared.clerk().leave_request_open(id);
+    /// Returns whether this client has opened `id`, and has not closed it.
+    #[must_use]
+    pub fn is_open(&self, id: RequestId) -> bool {
+        self.shared.clerk().is_open(id)
     }
 
     /// Partitions `shards` by the group believed to serve them.
@@ -344,8 +383,8 @@ impl Client {
         let request = MasterRequest::FetchMap(ConfigNum(u64::MAX));
         let deadline = self.deadline();
         while let Err(cause) = self.call_master(request, deadline).await {
-            let should_retry = self.map().is_none() && Instant::now() < deadline;
-            if !should_retry || self.shared.connections.master.is_misconfigured() {
+            let should_retry = self.map().is_none() && self.environment().now() < deadline;
+            if !should_retry || self.is_misconfigured() {
                 return Err(Error::Unreachable(cause));
             }
         }
@@ -373,11 +412,11 @@ impl Client {
                 if map.is_sharding_fixed() {
                     return Ok(map.into());
                 }
-                if Instant::now() >= deadline {
+                if self.environment().now() >= deadline {
                     let cause = ": no group has joined yet".to_owned();
                     return Err(Error::Unreachable(cause));
                 }
-                sleep(clerk::MAX_BACKOFF).await;
+                self.environment().sleep(clerk::MAX_BACKOFF).await;
             }
         })
     }
@@ -399,8 +438,8 @@ impl Client {
 
     /// Returns the deadline of an operation that starts now.
     #[must_use]
-    pub fn deadline(&self) -> Instant {
-        deadline_after(self.timeout)
+    pub fn deadline(&self) -> Time {
+        self.environment().now().plus(self.timeout)
     }
 
     /// Sends `request` until it is answered or `deadline` passes. Returns `None` if it must be
@@ -412,11 +451,11 @@ impl Client {
     pub async fn request<R: Request>(
         &self,
         request: R,
-        deadline: Instant,
+        deadline: Time,
     ) -> Result<Option<R::Reply>, Error> {
         let (pending, mut step) = self.shared.clerk().submit(request);
         let mut guard = RequestGuard { shared: &self.shared, pending };
-        let mut retries = Retries::until(deadline);
+        let mut retries = Retries::new(deadline.since(self.environment().now()));
         loop {
             let request = match step {
                 Step::Done(reply) => return Ok(Some(reply)),
@@ -426,13 +465,13 @@ impl Client {
                 Step::Refused(RefusalReason::NoSpace(node)) => return Err(Error::NoSpace(node)),
                 Step::Refused(RefusalReason::Malformed) => return Err(retries.refusal()),
                 // Checked after the final steps, so that a late reply is still returned.
-                _ if Instant::now() >= deadline => {
+                _ if self.environment().now() >= deadline => {
                     let mut clerk = self.shared.clerk();
                     clerk.on_deadline(&guard.pending);
                     // The group may have left, and been powered off. Each attempt then takes so
                     // long that the time ends before the clerk asks for a newer map.
                     if let Some(map) = clerk.map() {
-                        self.spawn_map_fetch(map.num);
+                        drop(self.spawn_map_fetch(map.num));
                         if map.groups.is_empty() {
                             retries.set_cause(NodeId(u16::MAX), "no group has joined yet".into());
                         }
@@ -440,34 +479,36 @@ impl Client {
                     return Err(retries.give_up(guard.pending.may_have_applied()));
                 }
                 Step::Send(attempt) => {
-                    let _permit = match self.call_limit(&guard.pending.request, attempt.to) {
-                        Some(limit) => match timeout_at(deadline, limit.acquire_owned()).await {
-                            Ok(permit) => permit.ok(),
-                            Err(_) => {
-                                step = Step::Send(attempt);
-                                continue;
-                            }
-                        },
-                        None => None,
+                    let limit = self.call_limit(&guard.pending.request, attempt.to);
+                    let Some(result) = self.send(&attempt, limit, deadline, &mut retries).await
+                    else {
+                        step = Step::Send(attempt);
+                        continue;
                     };
-                    let result = self.send(attempt, &mut retries).await;
                     step = self.shared.clerk().on_result(&mut guard.pending, result);
                     continue;
                 }
                 Step::FetchMap(known, delay) if self.shared.clerk().map().is_some() => {
-                    sleep(delay).await;
-                    let _ = timeout(MAX_MAP_WAIT, self.spawn_map_fetch(known)).await;
+                    self.environment().trace("client used a stale shard map");
+                    self.environment().sleep(delay).await;
+                    let _ =
+                        self.environment().timeout(MAX_MAP_WAIT, self.spawn_map_fetch(known)).await;
                     step = self.shared.clerk().step(&mut guard.pending);
                     continue;
                 }
                 Step::FetchMap(known, delay) => {
-                    sleep(delay).await;
+                    self.environment().sleep(delay).await;
                     MasterRequest::FetchMap(known)
                 }
-                Step::Register(old) => MasterRequest::Register(old),
+                Step::Register(old) => {
+                    if old.is_some() {
+                        self.environment().trace("client expired");
+                    }
+                    MasterRequest::Register(old)
+                }
             };
             if let Err(error) = self.call_master(request, deadline).await {
-                if self.shared.connections.master.is_misconfigured() {
+                if self.is_misconfigured() {
                     return Err(Error::Unreachable(error));
                 }
                 // The shardmaster as a whole has no node id, so its cause is listed last.
@@ -479,38 +520,61 @@ impl Client {
 
     /// Returns the text for [`Error::Unreachable`] if the time ends in a call to the shardmaster.
     fn master_timeout_cause(&self) -> String {
-        let mut causes = self.shared.connections.master.connect_errors();
+        let connections = self.environment().connections();
+        let mut causes = connections.map(|it| it.master.connect_errors()).unwrap_or_default();
         causes.insert(0, ": the shardmaster did not answer".to_owned());
         causes.join("; ")
     }
 
-    /// Sends one attempt, unless the deadline passes during its delay.
-    async fn send(&self, attempt: Attempt, retries: &mut Retries) -> clerk::AttemptResult {
-        if !attempt.delay.is_zero() && !retries.back_off(attempt.delay).await {
-            // Unlike `Unreachable`, this keeps the clerk's leader hint.
-            return clerk::AttemptResult::Error(paxosrsm::RequestError::Busy);
-        }
-        let Attempt { gid, to, bytes, is_command, membership, .. } = attempt;
-        let addr =
-            self.map().and_then(|map| Some(Addr::from(map.members(gid)?.get(&to)?.as_str())));
-        let Some(addr) = addr else { return clerk::AttemptResult::Unreachable };
-        let group = self.shared.connections.groups.to_replica(gid, to, addr);
-        let request = ClientRequest { is_command, bytes, membership: Some(membership) };
-        group.attempt(to, request, retries).await
+    /// Returns whether all addresses of the shardmaster are wrong, so that waiting cannot help.
+    fn is_misconfigured(&self) -> bool {
+        self.environment().connections().is_some_and(|it| it.master.is_misconfigured())
     }
 
-    /// Returns the semaphore of `node` if the request counts towards [`MAX_WAITING_CALLS`].
+    /// Sends one attempt. Returns `None` if the deadline passes during its delay or its wait for `limit`.
+    async fn send(
+        &self,
+        attempt: &Attempt,
+        limit: Option<Arc<Semaphore>>,
+        deadline: Time,
+        retries: &mut Retries,
+    ) -> Option<clerk::AttemptResult> {
+        let Attempt { gid, to, delay, ref bytes, is_command, membership } = *attempt;
+        let environment = self.environment();
+        let _permit = match &limit {
+            Some(limit) => Some(environment.timeout_at(deadline, limit.acquire()).await?),
+            None => None,
+        };
+        if !delay.is_zero() {
+            environment.sleep(delay).await;
+            if environment.now() >= deadline {
+                return None;
+            }
+        }
+        let map = self.map();
+        let Some(addr) = map.as_ref().and_then(|map| map.members(gid)?.get(&to)) else {
+            return Some(clerk::AttemptResult::Unreachable);
+        };
+        let request =
+            ClientRequest { is_command, bytes: bytes.clone(), membership: Some(membership) };
+        Some(environment.attempt((gid, to, addr), request, deadline, retries).await)
+    }
+
+    /// Returns the semaphore of `node` if the request counts towards [`Limits::max_waiting_calls`].
     fn call_limit(&self, request: &impl Request, node: NodeId) -> Option<Arc<Semaphore>> {
         request.may_wait().then(|| {
-            let mut limits = lock(&self.shared.connections.waiting_calls);
-            Arc::clone(
-                limits.entry(node).or_insert_with(|| Semaphore::new(MAX_WAITING_CALLS).into()),
-            )
+            let mut limits = lock(&self.shared.common.waiting_calls);
+            let new = || Semaphore::new(self.limits().max_waiting_calls).into();
+            let limit = limits.entry(node).or_insert_with(new);
+            if limit.available_permits() == 0 {
+                self.environment().trace("limit of waiting calls reached");
+            }
+            Arc::clone(limit)
         })
     }
 }
 
 /// Returns the addresses of a group's members.
-pub(crate) fn addrs(members: &GroupMembers) -> BTreeMap<NodeId, Addr> {
+fn addrs(members: &GroupMembers) -> BTreeMap<NodeId, Addr> {
     members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect()
 }

@@ -9,7 +9,7 @@ use paxosrsm::{
 use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupMembers, ShardId, ShardMap};
 
-use crate::{LAYER, RequestId, TransferChunk, TransferCursor, impl_layer_codec};
+use crate::{ClosedRequests, LAYER, RequestId, TransferChunk, TransferCursor, impl_layer_codec};
 
 /// A change to a group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +18,8 @@ pub enum Command {
     Write(WriteRequest),
     /// A change of the configuration or of a shard's ownership.
     Migrator(MigratorCommand),
+    /// A client's answer to [`Response::SessionFull`].
+    Close(CloseRequest),
 }
 
 /// A put, append, delete or compare-and-set, which is applied at most once.
@@ -44,6 +46,17 @@ impl WriteRequest {
         let has_valid_id = self.id.is_valid() && self.first_incomplete <= self.id.seq;
         self.op.key().filter(|_| has_valid_id && self.op.is_within_limits())
     }
+}
+
+/// Tells shards exactly which requests of a client are finished, so that they discard those records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CloseRequest {
+    /// The client id whose session is full.
+    pub client: ClientId,
+    /// The finished requests.
+    pub closed: ClosedRequests,
+    /// The shards of the refused request.
+    pub shards: Vec<ShardId>,
 }
 
 /// A command that a [`Migrator`](crate::migrator::Migrator) sends.
@@ -118,10 +131,10 @@ pub enum Response {
     WrongGroup(WrongGroup),
     /// The client id has expired. This attempt was not applied, but an earlier one may have been.
     ClientExpired,
-    /// The client has declared the request finished: its sequence number is below
-    /// `first_incomplete`. This attempt was not applied.
+    /// The client has declared the request finished. This attempt was not applied.
     Closed,
-    /// Not applied: a shard already stores the maximum number of outcomes for this client.
+    /// Not applied: a shard already stores the maximum number of outcomes for this client. The
+    /// client sends a [`Command::Close`], and then repeats the request.
     SessionFull,
     /// The command was applied, or had nothing left to do.
     Ok,
@@ -265,12 +278,18 @@ impl_layer_codec!(LAYER, QueryResult);
 // The tags of an encoded `Command`. A write is encoded by hand, so that decoding copies nothing.
 const WRITE: u8 = 0;
 const MIGRATOR: u8 = 1;
+const CLOSE: u8 = 2;
 
 impl Command {
     /// Returns whether `bytes` encode a write, without decoding them.
     #[must_use]
     pub fn is_write(bytes: &[u8]) -> bool {
         bytes.starts_with(&[LAYER, WRITE])
+    }
+
+    /// Returns whether `bytes` encode a command of a migrator, without decoding them.
+    pub(crate) fn is_of_migrator(bytes: &[u8]) -> bool {
+        bytes.starts_with(&[LAYER, MIGRATOR])
     }
 }
 
@@ -279,13 +298,15 @@ impl Codec for Command {
         match self {
             Self::Write(request) => request.encode(buf),
             Self::Migrator(command) => encode(&(LAYER, MIGRATOR, command), buf),
+            Self::Close(request) => encode(&(LAYER, CLOSE, request), buf),
         }
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
-        match bytes.strip_prefix(&[LAYER, MIGRATOR]) {
-            Some(command) => decode(command).map(Self::Migrator),
-            None => WriteRequest::decode(bytes).map(Self::Write),
+        match &bytes[..] {
+            [LAYER, MIGRATOR, command @ ..] => decode(command).map(Self::Migrator),
+            [LAYER, CLOSE, request @ ..] => decode(request).map(Self::Close),
+            _ => WriteRequest::decode(bytes).map(Self::Write),
         }
     }
 }

@@ -17,7 +17,7 @@ use shardmaster::{ConfigNum, ExpiredClients, Gid, Scheme, ShardId, ShardMap};
 use table::History;
 
 use crate::{
-    Attachment, ClientId, LAYER, Map, Shard, TransferCursor, WrongGroup, shard::OpCounter,
+    Attachment, ClientId, LAYER, Limits, Map, Shard, TransferCursor, WrongGroup, shard::OpCounter,
 };
 
 /// The migration phase of an owned shard.
@@ -77,6 +77,9 @@ pub struct RetiredShard<A = ()> {
 pub struct Group<A = ()> {
     gid: Gid,
     pub(crate) top_layer: u8,
+    // These two [`Limits`] are replicated, so that all replicas apply a command alike.
+    max_records: usize,
+    max_chunk_bytes: usize,
     map: ShardMap,
     expired: ExpiredClients,
     owned: BTreeMap<ShardId, OwnedShard<A>>,
@@ -110,6 +113,8 @@ impl<A: Attachment> Group<A> {
         Self {
             gid,
             top_layer,
+            max_records: Limits::DEFAULT.max_records,
+            max_chunk_bytes: Limits::DEFAULT.max_chunk_bytes,
             map: ShardMap::initial(Scheme::default(), 1),
             expired: ExpiredClients::default(),
             owned: BTreeMap::new(),
@@ -119,6 +124,18 @@ impl<A: Attachment> Group<A> {
             freed_bytes: 0,
             received_shards: OpCounter::default(),
         }
+    }
+
+    /// Replaces the default limits of a new group.
+    #[must_use]
+    pub fn with_limits(self, limits: Limits) -> Self {
+        Self { max_records: limits.max_records, max_chunk_bytes: limits.max_chunk_bytes, ..self }
+    }
+
+    /// Returns the group's [`Limits::max_records`].
+    #[must_use]
+    pub fn max_records(&self) -> usize {
+        self.max_records
     }
 
     /// Returns the group's id.

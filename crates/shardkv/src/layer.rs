@@ -15,6 +15,8 @@ use paxosrsm::Codec;
 use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::ExpiredClients;
 
+use crate::{ClientId, ClosedRequests};
+
 /// The number of this layer. A wrapper takes the next one.
 pub const LAYER: u8 = 0;
 
@@ -34,6 +36,9 @@ pub trait Attachment:
     /// Adds a valid item to the copy at the new owner.
     fn install(&mut self, item: Self::Item);
 
+    /// Discards what only these requests of `client` needed.
+    fn close_requests(&mut self, client: ClientId, closed: &ClosedRequests);
+
     /// Discards what only these clients needed. The group refuses them from now on.
     fn expire_clients(&mut self, expired: ExpiredClients);
 }
@@ -50,6 +55,8 @@ impl Attachment for () {
     }
 
     fn install(&mut self, (): ()) {}
+
+    fn close_requests(&mut self, _: ClientId, _: &ClosedRequests) {}
 
     fn expire_clients(&mut self, _: ExpiredClients) {}
 }

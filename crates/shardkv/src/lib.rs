@@ -42,37 +42,45 @@
 //! - A migration: `group/migration.rs` has the rules, `transfer.rs` copies, [`migrator`] drives.
 //! - [`layer`] is for code that builds on this crate. Until then, read `Group<A>` as `Group`.
 //!
-//! [`Client`] and [`server`] add the I/O.
+//! [`Client`] and [`server`] add the I/O. A simulation runs the same client in its own [`Environment`].
 //! The chapter *shardkv* of Synod's book explains the design.
 
+mod background;
 mod clerk;
 mod client;
 mod command;
 mod group;
 pub mod layer;
+mod limits;
 pub mod migrator;
+mod open_requests;
 mod request;
 pub mod server;
 mod session;
 mod shard;
 mod state_machine;
+pub mod task;
 mod transfer;
 
 pub use clerk::{Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, Step};
-pub use client::{Client, Connections, Error, MAX_WAITING_CALLS};
+pub use client::{Client, Connections, Environment, Error, Runner};
 pub use command::{
-    Command, GroupOverview, GroupStats, IncomingShard, MigratorCommand, PendingMigrations, Query,
-    QueryResult, Response, WriteRequest, WrongGroup,
+    CloseRequest, Command, GroupOverview, GroupStats, IncomingShard, MigratorCommand,
+    PendingMigrations, Query, QueryResult, Response, WriteRequest, WrongGroup,
 };
 pub use group::{Group, OwnedShard, Phase, RetiredShard};
 pub use kvpaxos::{Expect, Version};
 pub use layer::{Attachment, LAYER};
+pub use limits::Limits;
+pub use open_requests::{OpenRequest, OpenRequests};
 pub use paxosrsm::{ClientId, SeqNum};
-pub use request::{Get, GroupQuery, OpenRequests, Request, Route, Verdict};
-pub use session::{MAX_RECORDS, RequestId, Session, SessionItem, ShardSessions};
+pub use request::{Get, GroupQuery, Request, Route, Verdict};
+pub use session::{
+    ClosedRequests, MAX_OPEN_REQUESTS, RequestId, Session, SessionItem, ShardSessions,
+};
 pub use shard::Shard;
 pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
-pub use transfer::{MAX_CHUNK_BYTES, TransferChunk, TransferCursor, TransferItem};
+pub use transfer::{TransferChunk, TransferCursor, TransferItem};
 
 /// A hash map whose order depends only on its insertions and removals. It generates much less
 /// machine code than a `BTreeMap`.

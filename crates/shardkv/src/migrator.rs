@@ -22,8 +22,6 @@ mod lost;
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use paxosrsm::Codec;
 use protocol::Time;
 use shardmaster::{
     ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, GroupReport, Members, ShardId,
@@ -33,6 +31,7 @@ use shardmaster::{
 use crate::{
     Map, MigratorCommand,
     command::{Command, IncomingShard, PendingMigrations, Query, QueryResult, Response},
+    task::{Call, CallId, GroupByOwner, Input, Task},
     transfer::{TransferChunk, TransferCursor},
 };
 
@@ -55,6 +54,8 @@ const MAX_CATCH_UP_ROUNDS: u32 = 16;
 /// A request that the server sends on behalf of the migrator.
 #[derive(Clone, Debug, PartialEq)]
 pub enum MigratorRequest {
+    /// Asks the local replica whether it is the leader.
+    Leadership,
     /// A query to the migrator's own group.
     LocalQuery(Query),
     /// A command to the migrator's own group.
@@ -77,6 +78,8 @@ pub enum MigratorRequest {
 /// The result of a [`MigratorRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum MigratorReply {
+    /// The members of the group if the local replica is its leader, and otherwise `None`.
+    Leadership(Option<Members>),
     /// A group answered a query.
     QueryResult(QueryResult),
     /// A group responded to a command, or the shardmaster received a report.
@@ -93,12 +96,8 @@ pub enum MigratorReply {
     Timeout,
 }
 
-/// Matches a [`MigratorReply`] to its request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MigratorRequestId(pub u64);
-
 /// The requests to send now.
-pub type Requests = Vec<(MigratorRequestId, MigratorRequest)>;
+pub type Requests = Vec<(CallId, MigratorRequest)>;
 
 /// A shard and the configuration that reassigned it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -155,6 +154,7 @@ enum PullStep {
 /// The context needed to handle the reply to a request in flight.
 #[derive(Clone, Debug, PartialEq)]
 enum Purpose {
+    Leadership,
     Poll,
     /// Carries the expired client ids that the group already knows, and whether it can advance.
     NextConfig(ExpiredClients, bool),
@@ -177,7 +177,7 @@ pub struct Migrator {
     gid: Gid,
     members: Members,
     last_id: u64,
-    in_flight: Map<MigratorRequestId, Purpose>,
+    in_flight: Map<CallId, Purpose>,
     next_poll: Time,
     /// The time of the last poll that found work.
     busy_at: Time,
@@ -198,6 +198,38 @@ pub struct Migrator {
     rates: Map<ShardId, u32>,
 }
 
+impl Task for Migrator {
+    type Request = MigratorRequest;
+    type Reply = MigratorReply;
+
+    fn step(
+        &mut self,
+        now: Time,
+        input: Input<MigratorReply>,
+        _: GroupByOwner<'_>,
+    ) -> Vec<Call<MigratorRequest>> {
+        let mut requests = Requests::new();
+        match input {
+            Input::Wake => {
+                self.send(Purpose::Leadership, MigratorRequest::Leadership, &mut requests)
+            }
+            Input::Reply(id, reply) => requests = self.on_reply(now, id, reply),
+        }
+        requests
+            .into_iter()
+            .map(|(id, request)| Call { id, delay: Duration::ZERO, request })
+            .collect()
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        (!self.is_in_flight(&Purpose::Leadership)).then_some(self.next_poll)
+    }
+
+    fn is_finished(&self) -> bool {
+        false
+    }
+}
+
 impl Migrator {
     /// Creates the migrator for a replica of `gid`.
     #[must_use]
@@ -206,17 +238,11 @@ impl Migrator {
     }
 
     /// Sets the members that the local replica knows, and reports them at the next poll if they have
-    /// changed. Call it before each [`tick`](Self::tick).
+    /// changed.
     pub fn set_members(&mut self, members: Members) {
         if members != self.members {
             (self.members, self.reported) = (members, None);
         }
-    }
-
-    /// Returns when [`tick`](Self::tick) must be called next.
-    #[must_use]
-    pub fn deadline(&self) -> Time {
-        self.next_poll
     }
 
     fn poll_now(&mut self, now: Time) {
@@ -245,10 +271,15 @@ impl Migrator {
     }
 
     /// Handles a reply and returns the next requests to send.
-    pub fn on_reply(&mut self, now: Time, id: MigratorRequestId, reply: MigratorReply) -> Requests {
+    pub fn on_reply(&mut self, now: Time, id: CallId, reply: MigratorReply) -> Requests {
         let mut requests = Requests::new();
         let Some(purpose) = self.in_flight.swap_remove(&id) else { return requests };
         match (purpose, reply) {
+            (Purpose::Leadership, MigratorReply::Leadership(Some(members))) => {
+                self.set_members(members);
+                return self.tick(now, true);
+            }
+            (Purpose::Leadership, _) => return self.tick(now, false),
             (
                 Purpose::Poll,
                 MigratorReply::QueryResult(QueryResult::PendingMigrations(migrations)),
@@ -320,42 +351,13 @@ impl Migrator {
         self.latest_map = map;
     }
 
-    /// Decodes the reply to request `id`. An undecodable reply counts as a timeout.
-    #[must_use]
-    pub fn decode_reply(&self, id: MigratorRequestId, bytes: &Bytes) -> MigratorReply {
-        use shardmaster::QueryResult as MasterResult;
-        let reply = match self.in_flight.get(&id) {
-            Some(Purpose::Poll | Purpose::Pull(_, PullStep::Fetch)) => {
-                QueryResult::decode(bytes).map(MigratorReply::QueryResult)
-            }
-            Some(Purpose::NextConfig(..) | Purpose::Installed(_) | Purpose::LatestConfig) => {
-                match MasterResult::decode(bytes) {
-                    Some(MasterResult::NextConfig(map, expired)) => {
-                        Some(MigratorReply::NextConfig(map, expired))
-                    }
-                    Some(MasterResult::Installed(installed)) => {
-                        Some(MigratorReply::Installed(installed))
-                    }
-                    Some(MasterResult::Map(map)) => Some(MigratorReply::LatestConfig(map)),
-                    Some(MasterResult::Outdated(config)) => Some(MigratorReply::Outdated(config)),
-                    _ => None,
-                }
-            }
-            // Any reply means that the report arrived.
-            Some(Purpose::Report) => Some(MigratorReply::Response(Response::Ok)),
-            Some(_) => Response::decode(bytes).map(MigratorReply::Response),
-            None => None,
-        };
-        reply.unwrap_or(MigratorReply::Timeout)
-    }
-
     fn is_in_flight(&self, purpose: &Purpose) -> bool {
         self.in_flight.values().any(|pending| pending == purpose)
     }
 
     fn send(&mut self, purpose: Purpose, request: MigratorRequest, requests: &mut Requests) {
         self.last_id += 1;
-        let id = MigratorRequestId(self.last_id);
+        let id = CallId(self.last_id);
         self.in_flight.insert(id, purpose);
         requests.push((id, request));
     }

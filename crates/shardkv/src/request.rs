@@ -1,12 +1,10 @@
 //! What the [`Clerk`](crate::Clerk) needs to know of a request, and this layer's three requests.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
-use paxosrsm::{Codec, SeqNum};
+use paxosrsm::Codec;
 use shardmaster::{Gid, ShardId};
 
-use crate::{Query, QueryResult, RequestId, Response, WriteRequest, WrongGroup};
+use crate::{OpenRequests, Query, QueryResult, RequestId, Response, WriteRequest, WrongGroup};
 
 /// A command or query that a clerk can route and repeat. It may be delivered more than once.
 pub trait Request: Send {
@@ -31,7 +29,7 @@ pub trait Request: Send {
         None
     }
 
-    /// Returns whether it counts toward [`MAX_WAITING_CALLS`](crate::MAX_WAITING_CALLS), because a
+    /// Returns whether it counts toward [`max_waiting_calls`](crate::Limits::max_waiting_calls), because a
     /// leader may hold it until another request arrives.
     fn may_wait(&self) -> bool {
         false
@@ -65,31 +63,12 @@ pub enum Verdict {
     WrongGroup(WrongGroup),
     /// As [`Response::ClientExpired`].
     ClientExpired,
-    /// As [`Response::SessionFull`].
-    SessionFull,
+    /// As [`Response::SessionFull`]. Carries the id of the refused request.
+    SessionFull(RequestId),
     /// As [`Response::Closed`].
     Closed,
     /// As [`Response::Refused`].
     Refused,
-}
-
-/// A client's unfinished requests, including those under its earlier client ids.
-#[derive(Clone, Debug, Default)]
-pub struct OpenRequests(pub(crate) BTreeSet<RequestId>);
-
-impl OpenRequests {
-    /// Returns whether this client has opened `id`, and has not closed it.
-    #[must_use]
-    pub fn contains(&self, id: RequestId) -> bool {
-        self.0.contains(&id)
-    }
-
-    /// Returns the lowest open sequence number under the client id of `id`, and at most its own.
-    #[must_use]
-    pub fn first_incomplete(&self, id: RequestId) -> SeqNum {
-        let mut open = self.0.range(RequestId { seq: SeqNum(0), ..id }..=id);
-        open.next().map_or(id.seq, |first| first.seq)
-    }
 }
 
 impl Request for WriteRequest {
@@ -114,7 +93,7 @@ impl Request for WriteRequest {
             Response::Done(_) => Verdict::Done,
             Response::WrongGroup(hints) => Verdict::WrongGroup(hints),
             Response::ClientExpired => Verdict::ClientExpired,
-            Response::SessionFull => Verdict::SessionFull,
+            Response::SessionFull => Verdict::SessionFull(self.id),
             Response::Closed => Verdict::Closed,
             Response::Refused | Response::Ok | Response::ConfigNotReached => Verdict::Refused,
         };

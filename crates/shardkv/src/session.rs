@@ -7,6 +7,11 @@
 //! A record is discarded only when its request is refused from then on. Each request carries its
 //! client's lowest unfinished sequence number, `first_incomplete`, which *closes* those below it. And
 //! the shardmaster lets client ids *expire*.
+//!
+//! Suppose that request 5 waits for a group that is down, while requests 6 to 1,030 finish at this shard.
+//! `first_incomplete` stays 5, and the session becomes full. The client then sends its exact
+//! [`ClosedRequests`]: all below 1,032, except 5 and the refused request 1,031. An unfinished request
+//! therefore never stops the other requests of its client.
 
 mod client_map;
 
@@ -19,9 +24,8 @@ use smallvec::SmallVec;
 
 use client_map::ClientMap;
 
-/// The maximum number of records per client in one shard. At the limit, new requests are refused
-/// until the client finishes its oldest request.
-pub const MAX_RECORDS: usize = 1024;
+/// The maximum number of open requests that a [`ClosedRequests`] lists.
+pub const MAX_OPEN_REQUESTS: usize = 65_536;
 
 /// Identifies a request. A resent request keeps its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -49,12 +53,51 @@ impl fmt::Display for RequestId {
     }
 }
 
+/// The requests that a client has declared finished.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClosedRequests {
+    /// The requests with lower sequence numbers are closed.
+    pub below: SeqNum,
+    /// The lower sequence numbers that are still open, in order.
+    pub except: Box<[SeqNum]>,
+}
+
+impl ClosedRequests {
+    /// Returns the requests that a `first_incomplete` closes.
+    #[must_use]
+    pub fn below(first_incomplete: SeqNum) -> Self {
+        Self { below: first_incomplete, except: Box::default() }
+    }
+
+    /// Returns whether the request is closed.
+    #[must_use]
+    pub fn contains(&self, seq: SeqNum) -> bool {
+        seq < self.below && self.except.binary_search(&seq).is_err()
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        self.except.len() <= MAX_OPEN_REQUESTS
+            && self.except.iter().chain([&self.below]).is_sorted_by(|a, b| a < b)
+    }
+
+    /// Adds the requests of `other`. A delayed message therefore opens no closed request again.
+    fn extend(&mut self, other: &Self) {
+        let still_open = self.except.iter().filter(|seq| !other.contains(**seq));
+        let newly_listed = other.except.iter().filter(|seq| **seq >= self.below);
+        self.except = still_open.chain(newly_listed).copied().collect();
+        self.below = self.below.max(other.below);
+    }
+
+    fn first_incomplete(&self) -> SeqNum {
+        self.except.first().copied().unwrap_or(self.below)
+    }
+}
+
 /// One client's records in one shard. The record `R` of a write is its response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(bound(deserialize = "R: Deserialize<'de>"))]
 pub struct Session<R> {
-    /// The lowest sequence number that the client may still retry.
-    first_incomplete: SeqNum,
+    closed: ClosedRequests,
     /// Sorted by sequence number. Usually there is one, which is stored inline.
     #[serde(deserialize_with = "table::read_collection::<_, (SeqNum, R), _>")]
     records: SmallVec<[(SeqNum, R); 1]>,
@@ -70,28 +113,30 @@ impl<R> Session<R> {
     /// Returns whether the client has declared the request finished.
     #[must_use]
     pub fn is_closed(&self, seq: SeqNum) -> bool {
-        seq < self.first_incomplete
+        self.closed.contains(seq)
     }
 
-    /// Returns whether a record for `seq` would exceed [`MAX_RECORDS`]. The client's oldest open
-    /// request is always accepted, because the session cannot shrink until it finishes.
+    /// Returns whether a record for `seq` would exceed `max_records`.
+    ///
+    /// The client's oldest open request is always accepted. So are the requests that the client has
+    /// [listed](ClosedRequests::except) as open, and their records do not count.
     #[must_use]
-    pub fn is_full(&self, seq: SeqNum, first_incomplete: SeqNum) -> bool {
-        let first_kept = self.records.partition_point(|(seq, _)| *seq < first_incomplete);
-        seq > first_incomplete && self.records.len() - first_kept >= MAX_RECORDS
+    pub fn is_full(&self, seq: SeqNum, first_incomplete: SeqNum, max_records: usize) -> bool {
+        let first_counted = first_incomplete.max(self.closed.below);
+        let uncounted = self.records.partition_point(|(seq, _)| *seq < first_counted);
+        seq > first_counted && self.records.len() - uncounted >= max_records
     }
 
-    /// Closes the requests below `first_incomplete`, and discards those of their records that
-    /// `should_keep` does not select.
-    pub fn close_below(
+    /// Closes requests, and discards those of their records that `should_keep` does not select.
+    pub fn close(
         &mut self,
-        first_incomplete: SeqNum,
+        closed: &ClosedRequests,
         mut should_keep: impl FnMut(SeqNum, &R) -> bool,
     ) {
-        if first_incomplete > self.first_incomplete {
-            self.first_incomplete = first_incomplete;
+        if closed.below > self.closed.first_incomplete() {
+            self.closed.extend(closed);
             self.records
-                .retain(|(seq, record)| *seq >= first_incomplete || should_keep(*seq, record));
+                .retain(|(seq, record)| !closed.contains(*seq) || should_keep(*seq, record));
         }
     }
 
@@ -129,8 +174,9 @@ pub struct ShardSessions<R> {
     clients: ClientMap<Session<R>>,
 }
 
-/// A part of a migrating session: its client, its `first_incomplete`, and one record if it has any.
-pub type SessionItem<R> = (ClientId, SeqNum, Option<(SeqNum, R)>);
+/// A part of a migrating session: its client, its closed requests if this is the first part, and one
+/// record if it has any.
+pub type SessionItem<R> = (ClientId, ClosedRequests, Option<(SeqNum, R)>);
 
 impl<R> Default for ShardSessions<R> {
     fn default() -> Self {
@@ -147,7 +193,7 @@ impl<R: Clone> ShardSessions<R> {
 
     /// Returns the session of `client`, which may be a new one.
     pub fn open(&mut self, client: ClientId) -> &mut Session<R> {
-        let new = || Session { first_incomplete: SeqNum(0), records: SmallVec::new() };
+        let new = || Session { closed: ClosedRequests::default(), records: SmallVec::new() };
         self.clients.get_or_insert_with(client, new)
     }
 
@@ -192,14 +238,15 @@ impl<R: Clone> ShardSessions<R> {
             (0..session.records.len().max(1)).map(move |index| (client, session, index))
         });
         indexes.skip(skip).map(|(client, session, index)| {
-            (client, session.first_incomplete, session.records.get(index).cloned())
+            let closed = if index == 0 { session.closed.clone() } else { Default::default() };
+            (client, closed, session.records.get(index).cloned())
         })
     }
 
     /// Adds an item from the shard's old owner.
-    pub fn install(&mut self, (client, first_incomplete, record): SessionItem<R>) {
+    pub fn install(&mut self, (client, closed, record): SessionItem<R>) {
         let session = self.open(client);
-        session.first_incomplete = session.first_incomplete.max(first_incomplete);
+        session.close(&closed, |_, _| true);
         if let Some((seq, record)) = record {
             session.insert(seq, record);
         }

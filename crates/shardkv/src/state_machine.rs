@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The format version, stored in the first byte of a snapshot.
-const SNAPSHOT_VERSION: u8 = 8;
+const SNAPSHOT_VERSION: u8 = 9;
 
 impl<A: Attachment> StateMachine for Group<A> {
     type Command = Command;
@@ -24,6 +24,7 @@ impl<A: Attachment> StateMachine for Group<A> {
         match command {
             Command::Write(request) => self.write(request, |_, _| true),
             Command::Migrator(command) => self.apply_migrator(command),
+            Command::Close(request) => self.close(request),
         }
     }
 
@@ -54,7 +55,8 @@ impl<A: Attachment> StateMachine for Group<A> {
                 )
             }
             // A full group must still hand over shards and free space.
-            Command::Migrator(
+            Command::Close(_)
+            | Command::Migrator(
                 MigratorCommand::Reconfigure(_)
                 | MigratorCommand::ExpireClients(_)
                 | MigratorCommand::Freeze { .. }

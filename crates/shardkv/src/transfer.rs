@@ -22,11 +22,6 @@ use table::{Change, Entry, History, MAX_KEY, MAX_VALUE, Version};
 
 use crate::{Attachment, SessionItem, Shard};
 
-/// The maximum size of a chunk. A larger item gets a chunk of its own.
-///
-/// Client writes to the receiving group wait for the disk behind each chunk. With 256 KiB chunks
-/// they were a third slower during a migration.
-pub const MAX_CHUNK_BYTES: usize = 64 << 10;
 /// The largest valid version. It is never reached in practice, and rules out an overflow.
 const MAX_VERSION: u64 = 1 << 62;
 /// The approximate encoded size of an item in bytes, excluding its key and value.
@@ -90,10 +85,15 @@ pub struct TransferChunk {
 impl<A: Attachment> Shard<A> {
     /// Returns the chunk that starts at `from`. Only a frozen shard can be copied beyond
     /// [`TransferCursor::Changes`].
-    pub(crate) fn chunk(&self, from: TransferCursor, is_frozen: bool) -> TransferChunk {
+    pub(crate) fn chunk(
+        &self,
+        from: TransferCursor,
+        is_frozen: bool,
+        max_bytes: usize,
+    ) -> TransferChunk {
         let mut writer = ChunkWriter {
             items: Vec::new(),
-            bytes_left: MAX_CHUNK_BYTES,
+            bytes_left: max_bytes,
             is_full: false,
             is_caught_up: false,
         };
@@ -258,7 +258,7 @@ impl<A: Attachment> Shard<A> {
     }
 }
 
-/// Collects items up to [`MAX_CHUNK_BYTES`].
+/// Collects items up to the size of a chunk.
 struct ChunkWriter {
     items: Vec<TransferItem>,
     bytes_left: usize,

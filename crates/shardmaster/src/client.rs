@@ -105,16 +105,15 @@ impl Client {
     /// Asks each replica once, and returns the newest configuration among the replies, ignoring any
     /// without groups. This needs no majority, but the configuration may be outdated.
     pub async fn newest_known_map(&mut self) -> Option<ShardMap> {
+        QueryResult::newest_map(self.query_each(Query::LocalMap).await)
+    }
+
+    /// Sends `query` once to each replica, and returns the results that arrive.
+    pub async fn query_each(&self, query: Query) -> Vec<QueryResult> {
         let connections = self.inner.connections();
-        let ask = |server: &NodeId| connections.query_once(*server, Query::LocalMap.to_bytes());
+        let ask = |server: &NodeId| connections.query_once(*server, query.to_bytes());
         let results = join_all(connections.known_members().iter().map(ask)).await;
-        let maps = results.iter().flatten().filter_map(|bytes| match QueryResult::decode(bytes)? {
-            // A map from before the first join may have the wrong number of shards, so a client
-            // would compute wrong shard ids from it.
-            QueryResult::Map(map) if !map.groups.is_empty() => Some(map),
-            _ => None,
-        });
-        maps.max_by_key(|map| map.num)
+        results.iter().flatten().filter_map(QueryResult::decode).collect()
     }
 
     /// Returns the latest configuration with the progress and load of each group.

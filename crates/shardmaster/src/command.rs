@@ -232,6 +232,20 @@ pub enum QueryResult {
     Outdated(ConfigNum),
 }
 
+impl QueryResult {
+    /// Returns the newest configuration among `results`, ignoring any without groups.
+    #[must_use]
+    pub fn newest_map(results: Vec<Self>) -> Option<ShardMap> {
+        let maps = results.into_iter().filter_map(|result| match result {
+            // A map from before the first join may have the wrong number of shards, so a client
+            // would compute wrong shard ids from it.
+            Self::Map(map) if !map.groups.is_empty() => Some(map),
+            _ => None,
+        });
+        maps.max_by_key(|map| map.num)
+    }
+}
+
 /// The latest configuration, with the progress and load of each group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overview {

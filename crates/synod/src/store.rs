@@ -293,7 +293,8 @@ impl Client {
                 // The groups also serve while the shardmaster is down.
                 let latest = client.latest_map().await.map(Into::into);
                 let map = latest.or_else(|error| client.map().ok_or(error))?;
-                let layer = layer_of_store(client.connections(), &map, client.timeout).await?;
+                let connections = client.environment().connections().expect("a real client");
+                let layer = layer_of_store(connections, &map, client.timeout).await?;
                 *self.layer.insert(layer)
             }
         })

@@ -172,7 +172,7 @@ impl Bank {
     pub async fn abandon_transfer(&self) -> Result<Duration, Error> {
         let client = long_timeout_client(&self.connections, self.seed ^ 0xDEAD);
         let store = client.shardkv();
-        let id = store.open_request().await?;
+        let id = store.open_request().await?.id();
         let map = store.latest_map().await?;
         let from = account_key(0);
         let to =

@@ -19,6 +19,7 @@ use protocol::NodeId;
 use shardkv::{
     Gid, Response,
     migrator::{Migrator, MigratorReply, MigratorRequest},
+    task::Task,
 };
 use shardmaster::{
     Change, Command, GroupIdentity, GroupMembers, JoiningGroup, Members, Query, QueryResult,
@@ -140,6 +141,7 @@ impl<M: GroupMachine> Harness<M> {
             group.apply_as(&command).map_or(MigratorReply::Timeout, MigratorReply::Response)
         };
         match request {
+            MigratorRequest::Leadership => panic!("the test says who leads, with `tick`"),
             MigratorRequest::LocalQuery(query) => {
                 MigratorReply::QueryResult(self.group(local.0).query_shardkv(query))
             }
@@ -165,7 +167,7 @@ impl<M: GroupMachine> Harness<M> {
 
 /// Ticks `migrator` at its deadline and passes its requests to `run` until it is idle.
 pub fn drive(migrator: &mut Migrator, mut run: impl FnMut(MigratorRequest) -> MigratorReply) {
-    let now = migrator.deadline();
+    let now = migrator.deadline().expect("a next poll");
     let mut requests = migrator.tick(now, true);
     for _ in 0..MAX_STEPS {
         if requests.is_empty() {

@@ -19,13 +19,40 @@ pub enum Layer {
     Datastore,
 }
 
+/// The limits and timeouts of all layers, which all nodes and clients of a store share.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs, reason = "the fields are named after their layers")]
+pub struct StoreLimits {
+    pub shardkv: shardkv::Limits,
+    #[cfg(feature = "txn2pc")]
+    pub txn2pc: txn2pc::Limits,
+    #[cfg(feature = "datastore")]
+    pub datastore: datastore::Limits,
+}
+
+impl StoreLimits {
+    /// The values of every real store.
+    pub const DEFAULT: Self = Self {
+        shardkv: shardkv::Limits::DEFAULT,
+        #[cfg(feature = "txn2pc")]
+        txn2pc: txn2pc::Limits::DEFAULT,
+        #[cfg(feature = "datastore")]
+        datastore: datastore::Limits::DEFAULT,
+    };
+}
+
 /// The state machine of a [`Layer`]. It accepts the encoded requests of the layers below.
 pub trait GroupMachine: StateMachine + Clone + Debug + PartialEq {
     /// What the layer keeps in each shard.
     type Attachment: Attachment;
 
     /// Creates a group without shards.
-    fn new(gid: Gid) -> Self;
+    fn new(gid: Gid) -> Self {
+        Self::limited(gid, &StoreLimits::DEFAULT)
+    }
+
+    /// Creates a group without shards that has these limits.
+    fn limited(gid: Gid, limits: &StoreLimits) -> Self;
 
     /// Returns the lowest layer.
     fn group(&self) -> &Group<Self::Attachment>;
@@ -59,8 +86,8 @@ fn recode<T: Codec>(message: &impl Codec) -> Option<T> {
 impl GroupMachine for Group {
     type Attachment = ();
 
-    fn new(gid: Gid) -> Self {
-        Self::new(gid)
+    fn limited(gid: Gid, limits: &StoreLimits) -> Self {
+        Self::new(gid).with_limits(limits.shardkv)
     }
 
     fn group(&self) -> &Self {
@@ -72,8 +99,8 @@ impl GroupMachine for Group {
 impl GroupMachine for txn2pc::Participant {
     type Attachment = txn2pc::Votes;
 
-    fn new(gid: Gid) -> Self {
-        Self::new(gid)
+    fn limited(gid: Gid, limits: &StoreLimits) -> Self {
+        Self::new(gid).with_limits(limits.shardkv, limits.txn2pc)
     }
 
     fn group(&self) -> &Group<txn2pc::Votes> {
@@ -85,8 +112,8 @@ impl GroupMachine for txn2pc::Participant {
 impl GroupMachine for datastore::Store {
     type Attachment = txn2pc::Votes;
 
-    fn new(gid: Gid) -> Self {
-        Self::new(gid)
+    fn limited(gid: Gid, limits: &StoreLimits) -> Self {
+        Self::new(gid).with_limits(limits.shardkv, limits.txn2pc)
     }
 
     fn group(&self) -> &Group<txn2pc::Votes> {

@@ -58,7 +58,7 @@ pub use cluster::{Parts, SHARDS, Service, TestCluster, wait_until};
 #[cfg(feature = "kvpaxos")]
 pub use consensus::{MAX_TRAILING_ENTRIES, check_consensus};
 #[cfg(feature = "shardkv")]
-pub use layer::{GroupMachine, Layer};
+pub use layer::{GroupMachine, Layer, StoreLimits};
 #[cfg(feature = "full")]
 pub use stores::check_stores;
 

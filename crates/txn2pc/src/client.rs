@@ -1,45 +1,41 @@
 //! The async client: runs coordinators and retries conflicting transactions until a timeout.
 //!
 //! The large futures are boxed, so that their code is generated here and not in each calling crate.
+//! Time, tasks and the network come only from the [`Environment`], so a simulation runs all of this.
+
+#![deny(clippy::disallowed_methods)]
 
 mod calls;
 pub(crate) mod clock;
 mod decisions;
 pub(crate) mod interactive;
 pub(crate) mod snapshot_read;
+mod unfinished;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use net::{Addr, Network, deadline_after};
-use protocol::{NodeId, Rng};
-use shardkv::{ShardId, ShardMap};
-use tokio::{
-    sync::{oneshot, watch},
-    time::{Instant, sleep, sleep_until, timeout_at},
-};
+use net::{Addr, Network};
+use protocol::{NodeId, Rng, Time};
+use shardkv::{Environment, ShardId, ShardMap};
 
 use crate::{
-    AbortReason, AckAt, Compare, Coordinator, GlobalTxnStatus, MAX_BYTES_PER_GROUP, MAX_OPERATIONS,
-    MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, Outcome, Query, QueryResult, ReadResult,
-    RequestDriver, Resolver, ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult,
-    StartTimestamp, TxnHandle, TxnId, TxnStart, wall_clock,
+    AbortReason, AckAt, Compare, Coordinator, GlobalTxnStatus, Limits, MAX_BYTES_PER_GROUP,
+    MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, Outcome, Query, QueryResult,
+    ReadResult, Resolver, ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult,
+    StartTimestamp, TxnHandle, TxnId, TxnStart,
 };
+use unfinished::{Unfinished, UnusedId};
 
 /// The maximum size of a transaction's keys and values over all groups.
 pub const MAX_BYTES: usize = 2 << 20;
 /// A bound on the encoded size of a compare of a version, without its key.
 const MAX_COMPARE_OVERHEAD_BYTES: usize = 16;
-/// How long the caller waits past the deadline for the transaction to be resolved.
-const ABORT_GRACE: Duration = Duration::from_secs(1);
-/// How long a coordinator goes on after its deadline, or after it has reported the outcome. The
-/// groups' recovery managers finish what is left.
-pub const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The initial backoff between attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(1);
@@ -47,11 +43,6 @@ const MIN_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_BACKOFF: Duration = Duration::from_millis(64);
 /// The size of the largest transaction whose start timestamp leaders compare with their clocks.
 const MAX_CLOCK_CHECKED_BYTES: usize = 64 << 10;
-/// After [`Error::OutcomeUnknown`], the outcome stays available to [`Client::status`]. This is the
-/// maximum number of such outcomes per client.
-pub const MAX_UNKNOWN: usize = 64;
-/// The longest time that [`Client::drain`] waits.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a transaction was not confirmed as committed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -139,11 +130,11 @@ pub struct Client {
     pub timeout: Duration,
     /// The point at which a cross-group commit is acknowledged.
     pub ack_at: AckAt,
-    /// The source of start timestamps. The default is [`wall_clock`].
-    pub clock: fn() -> StartTimestamp,
+    /// The source of start timestamps, if it is not this machine's clock.
+    pub clock: Option<fn() -> StartTimestamp>,
     /// Whether this clone serves a transaction that has locked keys. Its requests then do not count
-    /// towards [`shardkv::MAX_WAITING_CALLS`], because the calls that use up that limit may be waiting for
-    /// this transaction's locks.
+    /// towards [`shardkv::Limits::max_waiting_calls`], because the calls that use up that limit may be
+    /// waiting for this transaction's locks.
     has_locks: bool,
 }
 
@@ -151,19 +142,19 @@ struct Shared {
     rng: Mutex<Rng>,
     batches: Arc<decisions::Batches>,
     correction: Mutex<Option<clock::Correction>>,
-    /// The number of running coordinator tasks.
-    unfinished: watch::Sender<usize>,
-    /// Finished transactions whose callers may have got [`Error::OutcomeUnknown`].
-    unknown: Mutex<BTreeSet<TxnId>>,
+    limits: Limits,
+    unfinished: Unfinished,
+}
+
+impl Shared {
+    fn new(batches: Arc<decisions::Batches>, limits: Limits, seed: u64) -> Arc<Self> {
+        let (rng, correction) = (Mutex::new(Rng::new(seed ^ 0x7C0)), Mutex::default());
+        Arc::new(Self { rng, batches, correction, limits, unfinished: Unfinished::default() })
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Starts a task. All tasks have one type, so that tokio's task code is generated once.
-fn spawn(task: BoxFuture<'static, ()>) {
-    tokio::spawn(task);
 }
 
 impl Client {
@@ -171,22 +162,31 @@ impl Client {
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
         let store = shardkv::Client::new(connections.shardkv, seed);
-        let shared = Shared {
-            rng: Mutex::new(Rng::new(seed ^ 0x7C0)),
-            batches: connections.batches,
-            correction: Mutex::default(),
-            unfinished: watch::Sender::new(0),
-            unknown: Mutex::default(),
-        };
+        Self::from_parts(store, Shared::new(connections.batches, Limits::DEFAULT, seed))
+    }
+
+    /// Creates a client that shares the session and the environment of `store`.
+    #[must_use]
+    pub fn wrap(store: shardkv::Client, limits: Limits, seed: u64) -> Self {
+        Self::from_parts(store, Shared::new(Arc::default(), limits, seed))
+    }
+
+    fn from_parts(store: shardkv::Client, shared: Arc<Shared>) -> Self {
         let timeout = store.timeout;
-        Self {
-            store,
-            shared: Arc::new(shared),
-            timeout,
-            ack_at: AckAt::default(),
-            clock: wall_clock,
-            has_locks: false,
-        }
+        Self { store, shared, timeout, ack_at: AckAt::default(), clock: None, has_locks: false }
+    }
+
+    fn environment(&self) -> &(dyn Environment + 'static) {
+        self.store.environment()
+    }
+
+    fn now(&self) -> Time {
+        self.environment().now()
+    }
+
+    /// Returns the deadline of a transaction that starts now.
+    fn deadline(&self) -> Time {
+        self.now().plus(self.timeout)
     }
 
     /// Returns a client that retries each transaction, and also each single request, for up to
@@ -213,6 +213,15 @@ impl Client {
         self.txn_started_at(self.txn_start(), body).await
     }
 
+    /// Like [`txn`](Self::txn), but a conflict aborts the transaction and is not retried.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub fn txn_once(&self, body: MiniTransaction) -> BoxFuture<'_, Result<Vec<OpResult>, Error>> {
+        Box::pin(self.attempt(body, self.txn_start(), self.deadline(), None))
+    }
+
     /// Like [`txn`](Self::txn), with a given start timestamp.
     fn txn_started_at(
         &self,
@@ -220,7 +229,7 @@ impl Client {
         body: MiniTransaction,
     ) -> BoxFuture<'_, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
-            let deadline = deadline_after(self.timeout);
+            let deadline = self.deadline();
             let mut backoff = MIN_BACKOFF;
             loop {
                 match self.attempt(body.clone(), start, deadline, None).await {
@@ -235,13 +244,13 @@ impl Client {
     }
 
     /// Sleeps for a random, growing delay. Fails if the delay could pass `deadline`.
-    async fn back_off(&self, backoff: &mut Duration, deadline: Instant) -> Result<(), Error> {
-        if Instant::now() + *backoff >= deadline {
+    async fn back_off(&self, backoff: &mut Duration, deadline: Time) -> Result<(), Error> {
+        if self.now().plus(*backoff) >= deadline {
             return Err(Error::Contended);
         }
         let delay = lock(&self.shared.rng).between(Duration::ZERO, *backoff);
         *backoff = (*backoff * 2).min(MAX_BACKOFF);
-        sleep(delay).await;
+        self.environment().sleep(delay).await;
         Ok(())
     }
 
@@ -250,63 +259,52 @@ impl Client {
         &self,
         body: MiniTransaction,
         mut start: TxnStart,
-        deadline: Instant,
-        mut id: Option<TxnId>,
+        deadline: Time,
+        mut id: Option<UnusedId>,
     ) -> Result<Vec<OpResult>, Error> {
         let count = body.compares.len() + body.ops.len();
         let bytes = payload_bytes(&body);
         if !(1..=MAX_OPERATIONS).contains(&count) || bytes > MAX_BYTES {
-            if let Some(id) = id {
-                self.store.close_request(id);
-            }
             return Err(Error::TooLarge);
         }
         // A leader would mistake the transfer time of a large transaction for a slow clock, and the
         // client would have to send all of it again.
         start.should_check &= bytes <= MAX_CLOCK_CHECKED_BYTES;
-        // Wait for the map before opening an id, which would stay open if this future were dropped.
-        // A caller that passes `id` already has the map.
         let map = self.map().await?;
         loop {
-            let txn_id = match id.take() {
-                Some(id) if !self.store.is_stale() => id,
-                old => {
-                    if let Some(old) = old {
-                        self.store.close_request(old);
-                    }
-                    self.store.open_request().await?
-                }
+            let unused = match id.take().filter(|_| !self.store.is_stale()) {
+                Some(unused) => unused,
+                None => UnusedId::open(&self.store).await?,
             };
+            let txn_id = unused.id();
             let coordinator = Coordinator::new(txn_id, start, body.clone(), &map, self.ack_at);
             let participants = coordinator.participants().to_vec();
             if participants.len() > MAX_PARTICIPANTS {
-                self.store.close_request(txn_id);
                 return Err(Error::TooLarge);
             }
+            self.admit(&participants, deadline).await?;
             let handle = TxnHandle { id: txn_id, participants };
-            let (sender, receiver) = oneshot::channel();
-            self.shared.unfinished.send_modify(|unfinished| *unfinished += 1);
-            spawn(Box::pin(self.clone().drive(coordinator, deadline, sender)));
-            return match timeout_at(deadline + ABORT_GRACE, receiver).await {
-                Ok(Ok(Outcome::Committed(results))) => Ok(results),
-                Ok(Ok(Outcome::Aborted(AbortReason::TooLarge))) => Err(Error::TooLarge),
-                Ok(Ok(Outcome::Aborted(AbortReason::NoSpace(node)))) => {
+            return match self.start_attempt(unused, coordinator, deadline).await {
+                Ok(Some(Outcome::Committed(results))) => Ok(results),
+                Ok(Some(Outcome::Aborted(AbortReason::TooLarge))) => Err(Error::TooLarge),
+                Ok(Some(Outcome::Aborted(AbortReason::NoSpace(node)))) => {
                     Err(shardkv::Error::NoSpace(node).into())
                 }
                 // A leader refused the timestamp. Begin again, and send the corrected timestamp to
                 // all groups.
-                Ok(Ok(Outcome::Aborted(AbortReason::Preempted)))
-                    if self.corrected(start) != start && Instant::now() < deadline =>
+                Ok(Some(Outcome::Aborted(AbortReason::Preempted)))
+                    if self.corrected(start) != start && self.now() < deadline =>
                 {
                     start = self.corrected(start);
                     continue;
                 }
-                Ok(Ok(Outcome::Aborted(reason))) => Err(Error::Aborted(reason)),
-                Ok(Ok(Outcome::Forgotten)) => {
+                Ok(Some(Outcome::Aborted(reason))) => Err(Error::Aborted(reason)),
+                Ok(Some(Outcome::Forgotten)) => {
                     let _ = self.store.replace_id(txn_id.client).await; // Best effort.
                     Err(Error::Forgotten(handle))
                 }
-                Ok(Ok(Outcome::ClientExpired)) => {
+                Ok(Some(Outcome::ClientExpired)) => {
+                    self.environment().trace("client expired");
                     self.store.replace_id(txn_id.client).await?;
                     continue;
                 }
@@ -326,91 +324,6 @@ impl Client {
         Ok(bytes <= MAX_BYTES_PER_GROUP && shards.len() <= MAX_PARTICIPANTS)
     }
 
-    /// Runs a coordinator until it finishes or [`FINISH_TIMEOUT`] ends, even if the caller stops
-    /// waiting.
-    async fn drive(
-        self,
-        mut coordinator: Coordinator,
-        deadline: Instant,
-        sender: oneshot::Sender<Outcome>,
-    ) {
-        let (id, store) = (coordinator.id(), &self.store);
-        let by_owner = |shards: &[ShardId]| store.group_by_owner(shards);
-        let mut in_flight = FuturesUnordered::new();
-        // The timer fires at the transaction's deadline. Once `is_finishing` is set, it fires when
-        // the coordinator gives up.
-        let mut timer = std::pin::pin!(sleep_until(deadline));
-        let mut is_finishing = false;
-        let mut was_reported_in_time = false;
-        let mut sender = Some(sender);
-        let mut requests = coordinator.start(&by_owner);
-        loop {
-            in_flight.extend(requests.into_iter().map(|outgoing| self.send(outgoing)));
-            if let Some(outcome) = coordinator.outcome()
-                && let Some(sender) = sender.take()
-            {
-                let _ = sender.send(outcome.clone());
-                let now = Instant::now();
-                was_reported_in_time = now < deadline + ABORT_GRACE;
-                timer.as_mut().reset(now + FINISH_TIMEOUT);
-                is_finishing = true;
-            }
-            if coordinator.is_finished() {
-                break;
-            }
-            requests = tokio::select! {
-                Some((request_id, result)) = in_flight.next() => {
-                    coordinator.on_result(request_id, result, &by_owner)
-                }
-                () = &mut timer => {
-                    if is_finishing {
-                        break;
-                    }
-                    timer.as_mut().reset(Instant::now() + FINISH_TIMEOUT);
-                    is_finishing = true;
-                    coordinator.on_deadline(&by_owner)
-                }
-            };
-        }
-        if !coordinator.is_finished() {
-            store.leave_request_open(id);
-        } else if was_reported_in_time {
-            store.close_request(id);
-        } else {
-            self.keep_outcome(id);
-        }
-        if !coordinator.is_finished() || !was_reported_in_time {
-            // This transaction stays open, which makes the shards keep all later outcomes of its
-            // client id. So switch to a new id. If that fails, the client switches when a session
-            // is full.
-            let store = store.clone();
-            spawn(Box::pin(async move { drop(store.replace_id(id.client).await) }));
-        }
-        self.shared.unfinished.send_modify(|unfinished| *unfinished -= 1);
-    }
-
-    /// Keeps the shards from discarding a finished transaction's outcome, so that the caller can
-    /// query it.
-    fn keep_outcome(&self, id: TxnId) {
-        let mut unknown = lock(&self.shared.unknown);
-        unknown.insert(id);
-        if unknown.len() > MAX_UNKNOWN
-            && let Some(oldest) = unknown.pop_first()
-        {
-            self.store.close_request(oldest);
-        }
-    }
-
-    /// Waits up to five seconds for all decisions to reach their participants. Call this before
-    /// exiting, so that no locks are left for recovery to release.
-    pub async fn drain(&self) {
-        let mut unfinished = self.shared.unfinished.subscribe();
-        // After the timeout, the groups' recovery managers resolve what is left.
-        let _ =
-            tokio::time::timeout(DRAIN_TIMEOUT, unfinished.wait_for(|unfinished| *unfinished == 0))
-                .await;
-    }
-
     /// Reads `keys` atomically across any groups and returns their values in the same order.
     ///
     /// Under write contention this falls back to a read-only transaction, or keeps retrying if the
@@ -425,7 +338,7 @@ impl Client {
                 return Ok(Vec::new());
             }
             check_read_size(keys.iter())?;
-            let (start, deadline) = (self.txn_start(), deadline_after(self.timeout));
+            let (start, deadline) = (self.txn_start(), self.deadline());
             let (mut backoff, mut fits_in_txn) = (MIN_BACKOFF, self.fits_in_txn(&keys).await?);
             let results = loop {
                 let map = self.map().await?;
@@ -455,21 +368,10 @@ impl Client {
         })
     }
 
-    async fn read_snapshot(&self, mut snapshot: SnapshotRead) -> SnapshotReadResult {
-        self.run_driver(&mut snapshot).await;
-        snapshot.result().cloned().unwrap_or(SnapshotReadResult::Timeout)
-    }
-
-    /// Sends the requests of `driver` until it finishes.
-    async fn run_driver(&self, driver: &mut (dyn RequestDriver + Send)) {
-        let by_owner = |shards: &[ShardId]| self.store.group_by_owner(shards);
-        let mut in_flight = FuturesUnordered::new();
-        let mut requests = driver.start(&by_owner);
-        while !driver.is_finished() {
-            in_flight.extend(requests.into_iter().map(|outgoing| self.send(outgoing)));
-            let Some((request_id, result)) = in_flight.next().await else { return };
-            requests = driver.on_result(request_id, result, &by_owner);
-        }
+    async fn read_snapshot(&self, snapshot: SnapshotRead) -> SnapshotReadResult {
+        let mut runner = self.runner(snapshot);
+        runner.finish().await;
+        runner.task.result().cloned().expect("a finished read has a result")
     }
 
     /// Returns a transaction's status without forcing a decision. `None` means that no shard has a
@@ -479,7 +381,7 @@ impl Client {
     ///
     /// [`Error::StatusUnavailable`] if the status depends on a server that does not answer.
     pub async fn status(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
-        self.run_resolver(handle, false).await
+        self.run_resolver(handle, Fencing::Never).await
     }
 
     /// Resolves a transaction: commits it if every participant voted yes, and otherwise aborts it.
@@ -489,13 +391,26 @@ impl Client {
     ///
     /// [`Error::StatusUnavailable`] if the status depends on a server that does not answer.
     pub async fn resolve(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
-        self.run_resolver(handle, true).await
+        self.run_resolver(handle, Fencing::Always).await
+    }
+
+    /// Like [`resolve`](Self::resolve), for a handle that may be made up. Returns `None` and stores
+    /// nothing, unless a shard has a record of the transaction or this client has begun it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::StatusUnavailable`] if the status depends on a server that does not answer.
+    pub async fn resolve_if_known(
+        &self,
+        handle: &TxnHandle,
+    ) -> Result<Option<GlobalTxnStatus>, Error> {
+        self.run_resolver(handle, Fencing::IfKnown).await
     }
 
     fn run_resolver<'a>(
         &'a self,
         handle: &'a TxnHandle,
-        should_fence: bool,
+        fencing: Fencing,
     ) -> BoxFuture<'a, Result<Option<GlobalTxnStatus>, Error>> {
         Box::pin(async move {
             // A store error says "not applied", which the caller would take for the transaction's
@@ -509,7 +424,13 @@ impl Client {
             };
             // Prefer the recorded participants: the caller's list may be wrong.
             let given = Some(&handle.participants).filter(|given| !given.is_empty()).cloned();
-            let participants = match self.find_participants(handle.id).await {
+            let found = self.find_participants(handle.id).await;
+            let should_fence = match fencing {
+                Fencing::Never => false,
+                Fencing::IfKnown => matches!(found, Ok(Some(_))) || self.store.is_open(handle.id),
+                Fencing::Always => true,
+            };
+            let participants = match found {
                 Ok(found) => found.or(given),
                 Err(error) => Some(given.ok_or_else(|| unavailable(error))?),
             };
@@ -518,9 +439,10 @@ impl Client {
             if participants.iter().any(|shard| usize::from(shard.0) >= shard_count) {
                 return Ok(None);
             }
-            let mut resolver = Resolver::new(handle.id, participants, should_fence);
-            let run = tokio::time::timeout(self.timeout, self.run_driver(&mut resolver));
-            let _ = run.await; // The status may be known even if delivering it timed out.
+            let mut runner = self.runner(Resolver::new(handle.id, participants, should_fence));
+            // The status may be known even if delivering it times out.
+            self.environment().timeout(self.timeout, runner.finish()).await;
+            let resolver = runner.task;
             match resolver.status().unwrap_or(GlobalTxnStatus::Undecided) {
                 GlobalTxnStatus::Undecided if !resolver.has_all_statuses() => {
                     Err(Error::StatusUnavailable(handle.clone(), String::new()))
@@ -534,10 +456,14 @@ impl Client {
 
     /// Returns a transaction's participants, if any group has a record of it.
     async fn find_participants(&self, id: TxnId) -> Result<Option<Vec<ShardId>>, Error> {
-        let groups = self.store.serving_groups().await?.into_iter();
+        // Without the shardmaster, the groups of the cached map may still have a record.
+        let (groups, mut last_error) = match (self.store.serving_groups().await, self.store.map()) {
+            (Ok(groups), _) => (groups, None),
+            (Err(error), Some(map)) => (map.groups.keys().copied().collect(), Some(error)),
+            (Err(error), None) => return Err(error.into()),
+        };
         let query = |gid| self.request(ShardRequest::GroupQuery(gid, Query::Participants(id)));
-        let mut replies: FuturesUnordered<_> = groups.map(query).collect();
-        let mut last_error = None;
+        let mut replies: FuturesUnordered<_> = groups.into_iter().map(query).collect();
         while let Some(reply) = replies.next().await {
             match reply {
                 Ok(ShardReply::QueryResult(QueryResult::Participants(Some(shards)))) => {
@@ -549,6 +475,14 @@ impl Client {
         }
         last_error.map_or(Ok(None), |error| Err(error.into()))
     }
+}
+
+/// When a query for a transaction's outcome aborts it in the shards that have not voted.
+#[derive(Clone, Copy)]
+enum Fencing {
+    Never,
+    IfKnown,
+    Always,
 }
 
 /// Fails if one request could not name all of `keys`.

@@ -201,8 +201,7 @@ pub enum Response {
     Blocked(TxnId),
     /// The client id has expired. This attempt was not applied, but an earlier one may have been.
     ClientExpired,
-    /// The client has declared the request finished: its sequence number is below
-    /// `first_incomplete`. This attempt was not applied.
+    /// The client has declared the request finished. This attempt was not applied.
     Closed,
     /// The same id was prepared for two-phase commit and is not yet decided in all its shards.
     Undecided,

@@ -7,12 +7,14 @@
 //! - `locks.rs`: a yes vote locks the transaction's keys until the decision.
 //! - `participant.rs`: a group applies these rules to the shards that it serves.
 //! - `recovery.rs`: if the coordinator fails, anybody can count the votes again.
+//! - `attempt.rs`: the shards may forget their votes only once all of them have the decision.
 //!
 //! `execute.rs` is the shortcut for a transaction within one group. The other files store, move and
 //! report what these decide. None of them does I/O.
 
 #![deny(clippy::disallowed_methods)]
 
+pub(crate) mod attempt;
 pub(crate) mod coordinator;
 pub(crate) mod driver;
 mod execute;

@@ -53,6 +53,7 @@
 mod client;
 mod command;
 mod commit;
+mod limits;
 mod request;
 pub mod server;
 mod state_machine;
@@ -60,7 +61,7 @@ mod txn;
 mod waiting;
 
 pub use client::{
-    Client, Connections, Error, FINISH_TIMEOUT, MAX_BYTES, MAX_UNKNOWN,
+    Client, Connections, Error, MAX_BYTES,
     clock::wall_clock,
     interactive::{OpenTxn, Txn},
     snapshot_read::{SnapshotRead, SnapshotReadResult},
@@ -71,17 +72,15 @@ pub use command::{
 };
 pub use commit::{
     coordinator::Coordinator,
-    driver::{
-        AckAt, GlobalTxnStatus, GroupByOwner, Outcome, OutgoingRequest, RequestDriver,
-        RequestResult, TxnHandle, TxnRequestId,
-    },
+    driver::{AckAt, GlobalTxnStatus, Outcome, OutgoingRequest, RequestResult, TxnHandle},
     locks::{Intent, KeyLocks},
     migration::VotesItem,
     participant::Participant,
-    records::{MAX_KEPT_READ_BYTES, RequestOutcome, TxnRecord, TxnRecords},
+    records::{RequestOutcome, TxnRecord, TxnRecords},
     recovery::{RecoveryManager, Resolver},
     votes::{TxnStatus, Vote, Votes},
 };
+pub use limits::Limits;
 pub use lockmgr::{StartTimestamp, Token};
 pub use request::{ShardReply, ShardRequest};
 pub use shardkv::ShardId;

@@ -70,15 +70,11 @@ impl Request for ShardRequest {
     fn next_attempt(&mut self, open: &OpenRequests) -> Option<Bytes> {
         match self {
             Self::Command(_, command) | Self::OneKey(_, command) => {
-                match command {
-                    // Only its client knows which earlier requests are finished.
-                    Command::Fence { id, .. } if !open.contains(*id) => {}
-                    Command::Exec { id, first_incomplete, .. }
-                    | Command::Prepare { id, first_incomplete, .. }
-                    | Command::Fence { id, first_incomplete, .. } => {
-                        *first_incomplete = open.first_incomplete(*id)
-                    }
-                    _ => {}
+                if let Command::Exec { id, first_incomplete, .. }
+                | Command::Prepare { id, first_incomplete, .. }
+                | Command::Fence { id, first_incomplete, .. } = command
+                {
+                    *first_incomplete = open.first_incomplete(*id);
                 }
                 command.is_within_limits().then(|| command.to_bytes())
             }
@@ -136,7 +132,10 @@ fn on_response(command: &mut Command, response: &Response) -> Verdict {
     match (response, command) {
         (Response::WrongGroup(hints), _) => Verdict::WrongGroup(*hints),
         (Response::ClientExpired, _) => Verdict::ClientExpired,
-        (Response::SessionFull, _) => Verdict::SessionFull,
+        (
+            Response::SessionFull,
+            Command::Exec { id, .. } | Command::Prepare { id, .. } | Command::Fence { id, .. },
+        ) => Verdict::SessionFull(*id),
         (Response::Closed | Response::Undecided, _) => Verdict::Closed,
         (Response::Refused, _) => Verdict::Refused,
         (Response::Blocked(_), _) => Verdict::Retry,

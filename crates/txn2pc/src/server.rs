@@ -1,28 +1,22 @@
 //! Runs a node whose groups are [`Participant`]s, with a [`RecoveryManager`] for each replica.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::future::BoxFuture;
 use net::{ConnectionLimits, Role};
 use paxosrsm::{
     Builder, Codec, ConsensusEngine, RequestError, StateMachine, client_service::RequestValidator,
     server::OpenError,
 };
-use protocol::{NodeId, Time};
+use protocol::NodeId;
 use shardkv::{
-    Gid, Group, ShardId, layer,
-    server::{Node, NodeOptions, ReplicaContext},
+    Gid, Group, layer,
+    server::{Node, NodeOptions, Notifications, ReplicaContext},
 };
-use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    Client, Command, LAYER, MAX_OPERATIONS, Participant, Query, RecoveryManager, StuckTxn,
+    Client, Command, LAYER, Limits, MAX_OPERATIONS, Participant, Query, RecoveryManager, StuckTxn,
     command::CommandKind,
 };
-
-/// The timeout of one recovery request. A transaction that stays stuck is reported again.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Starts this node's replica of each group.
 ///
@@ -48,42 +42,41 @@ pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine + RequestValidator
     new_state: fn(Gid) -> M,
 ) -> Result<Node, OpenError> {
     let (mut node, replicas) = shardkv::server::open_wrapped(builder, options, new_state).await?;
-    for context in replicas {
-        node.tasks.spawn(recovery_task(context));
+    for (context, notifications) in replicas {
+        node.tasks.spawn(run_recovery(context, notifications, Limits::DEFAULT));
     }
     Ok(node)
 }
 
-/// Boxed, so that it is compiled only in this crate.
+/// Runs the [`RecoveryManager`] of a replica until the replica stops.
 #[inline(never)]
-fn recovery_task(context: ReplicaContext) -> BoxFuture<'static, ()> {
-    Box::pin(run_recovery(context))
-}
-
-async fn run_recovery(mut context: ReplicaContext) {
-    let started = Instant::now();
-    let now = || Time::ZERO.plus(started.elapsed());
-    let client =
-        Client::new(context.connections.clone().into(), context.seed).with_timeout(REQUEST_TIMEOUT);
-    let by_owner = |shards: &[ShardId]| client.shardkv().group_by_owner(shards);
-    let mut manager = RecoveryManager::new(context.gid);
-    let mut in_flight = FuturesUnordered::new();
-    loop {
-        let requests = tokio::select! {
-            Some((request_id, result)) = in_flight.next() => {
-                manager.on_result(request_id, result, &by_owner)
+pub fn run_recovery(
+    context: ReplicaContext,
+    mut notifications: Notifications,
+    limits: Limits,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        // The seed does not matter, because this client begins no transaction.
+        let client = Client::wrap(context.client.clone(), limits, 0);
+        let client = client.with_timeout(limits.recovery_timeout);
+        let mut runner = client.runner(RecoveryManager::new(context.gid, limits));
+        loop {
+            runner.task.is_leader = context.is_leader();
+            tokio::select! {
+                biased;
+                () = runner.step() => {}
+                next = notifications.recv() => {
+                    let Some(notification) = next else { return };
+                    if let Some(stuck) = StuckTxn::decode(&notification) {
+                        runner.task.report(stuck);
+                    }
+                }
             }
-            next = context.notifications.recv() => {
-                let Some(notification) = next else { return };
-                let Some(stuck) = StuckTxn::decode(&notification) else { continue };
-                manager.on_stuck(stuck, &by_owner)
+            if let Some(event) = runner.task.event.take() {
+                context.client.environment().trace(event);
             }
-            () = sleep_until(started + manager.deadline().since(Time::ZERO)) => {
-                manager.tick(now(), context.is_leader())
-            }
-        };
-        in_flight.extend(requests.into_iter().map(|outgoing| client.send(outgoing)));
-    }
+        }
+    })
 }
 
 /// Clients may coordinate and resolve transactions. Only nodes clean up after expired clients.

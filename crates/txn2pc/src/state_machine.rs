@@ -11,12 +11,12 @@ use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
 use shardkv::{Gid, Group, Shard, WriteRequest};
 
 use crate::{
-    Command, LAYER, Op, Participant, Query, QueryResult, Response, TxnId, TxnScheduler, Votes,
-    command::QueryKind,
+    Command, LAYER, Limits, Op, Participant, Query, QueryResult, Response, TxnId, TxnScheduler,
+    Votes, command::QueryKind,
 };
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
-const SNAPSHOT_VERSION: u8 = 0x11;
+const SNAPSHOT_VERSION: u8 = 0x12;
 
 impl Participant {
     /// Applies a plain write, unless a prepared transaction has read or written its key.
@@ -68,9 +68,9 @@ impl StateMachine for Participant {
                 Response::Ok
             }
             Command::Shardkv(shardkv::Command::Write(request)) => self.write(request),
-            Command::Shardkv(command @ shardkv::Command::Migrator(_)) => {
-                self.group.apply(command).into()
-            }
+            Command::Shardkv(
+                command @ (shardkv::Command::Migrator(_) | shardkv::Command::Close(_)),
+            ) => self.group.apply(command).into(),
         }
     }
 
@@ -157,7 +157,15 @@ impl Participant {
     /// Creates a participant to be wrapped. See [`Group::below`].
     #[must_use]
     pub fn below(top_layer: u8, gid: Gid) -> Self {
-        Self { group: Group::below(top_layer, gid), freed_bytes: 0 }
+        let max_kept_read_bytes = Limits::DEFAULT.max_kept_read_bytes;
+        Self { group: Group::below(top_layer, gid), max_kept_read_bytes, freed_bytes: 0 }
+    }
+
+    /// Replaces the default limits of a new participant, and of the group that it wraps.
+    #[must_use]
+    pub fn with_limits(self, of_group: shardkv::Limits, limits: Limits) -> Self {
+        let group = self.group.with_limits(of_group);
+        Self { group, max_kept_read_bytes: limits.max_kept_read_bytes, ..self }
     }
 
     /// Returns the wrapped group.

@@ -172,7 +172,7 @@ async fn write_part(client: &Client, part: &str) -> Session {
         client.put_expiring(key(part, name), "expires", expiry).await.unwrap();
     }
 
-    let id = client.store().shardkv().open_request().await.unwrap();
+    let id = client.store().shardkv().open_request().await.unwrap().id();
     let op = kvpaxos::Command::Append(key(part, "appended"), "once".into());
     let append = WriteRequest { id, first_incomplete: id.seq, op };
     put("request", append.to_bytes()).await;
@@ -190,7 +190,7 @@ async fn prepare(client: &Client, part: &str) {
     let (map, keys) = (client.shardkv().latest_map().await.unwrap(), ["ada", "bob"]);
     let mut participants = keys.map(|name| map.shard_of(&key(part, name)));
     participants.sort();
-    let (id, start) = (client.shardkv().open_request().await.unwrap(), client.txn_start());
+    let (id, start) = (client.shardkv().open_request().await.unwrap().id(), client.txn_start());
     for key in keys.map(|name| key(part, name)) {
         let shards = vec![map.shard_of(&key)];
         let prepare = txn2pc::Command::Prepare {

@@ -12,7 +12,8 @@ use crate::simulation::Simulation;
 #[tokio::test(start_paused = true)]
 async fn requests_at_any_replica_wait_for_at_most_one_timeout() {
     let simulation = Simulation::with(3, 1).await;
-    let connections = simulation.client().await.store().shardkv().connections().clone();
+    let connections =
+        simulation.client().await.store().shardkv().environment().connections().unwrap().clone();
     let mut clients = Vec::new();
     for seed in 0..24 {
         // A call over an open connection waits for its whole timeout.

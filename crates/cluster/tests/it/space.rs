@@ -137,7 +137,8 @@ async fn refused_transactions_leave_neither_records_nor_locks() {
         let error = client.transaction(write).await.unwrap_err().to_string();
         assert!(error.contains("out of space"), "{error}");
     };
-    let (group, node) = (store.connections().group(Gid(1), &map), simulation.id(1).await);
+    let (group, node) =
+        (store.environment().connections().unwrap().group(Gid(1), &map), simulation.id(1).await);
     let commands = async || group.status(node).await.unwrap().replica.commands;
     let (before, started) = (commands().await, Instant::now());
     for _ in 0..10 {
@@ -145,7 +146,7 @@ async fn refused_transactions_leave_neither_records_nor_locks() {
     }
     assert!(started.elapsed() < Duration::from_millis(500), "a lock has outlived its transaction");
     assert!(commands().await < before + 5, "a refusal within one group needs no command");
-    for _ in 0..2 * shardkv::MAX_RECORDS + 10 {
+    for _ in 0..2 * shardkv::Limits::DEFAULT.max_records + 10 {
         assert_refused(&[&full, &other]).await;
     }
 }

@@ -1,16 +1,10 @@
-//! Runs a [`WatchProgress`] over real connections.
+//! Runs a [`WatchProgress`], and sends its queries.
 
-use std::{
-    collections::BTreeMap,
-    future::poll_fn,
-    sync::{Arc, Mutex, PoisonError, Weak},
-    task::Poll,
-    time::Duration,
-};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use futures_util::FutureExt;
-use shardkv::ShardId;
-use tokio_util::task::AbortOnDropHandle;
+use futures_util::{FutureExt, future::BoxFuture};
+use shardkv::{Runner, ShardId};
+use tokio::sync::oneshot;
 
 use super::{Client, ask_owners};
 use crate::{
@@ -45,15 +39,18 @@ impl Client {
         let clocks = self.update_shards(shards, Command::StartWatch).await;
         let versions = clocks.map_err(Error::widen)?.into_values().collect();
         let own = self.shardkv();
-        let cluster = own.connections().master().cluster().unwrap_or_default();
+        let cluster = own.cluster().unwrap_or_default();
         let current = Position::new(cluster, &range, first_shard, versions);
         let progress = WatchProgress::new(range, current, saved)?;
-        Ok(Watch {
-            progress,
-            client: self.watches.get(own),
-            timeout: own.timeout,
-            open: BTreeMap::new(),
-        })
+        // The reference count of `shared` is the number of watches that use its connections.
+        let (shared, timeout) = (self.watches.get(own), own.timeout);
+        let client = (*shared).clone();
+        let send = move |query: ChangesQuery| {
+            let mut client = (*shared).clone();
+            client.timeout = query.timeout(timeout);
+            read_in_background(&client, query)
+        };
+        Ok(Watch { runner: Runner::new(&client, progress, send) })
     }
 }
 
@@ -61,12 +58,7 @@ impl Client {
 ///
 /// There is no order between shards, and the changes of a transaction may arrive apart.
 pub struct Watch {
-    progress: WatchProgress,
-    /// Its reference count is the number of watches that use its connections.
-    client: Arc<shardkv::Client>,
-    timeout: Duration,
-    /// The open queries, by their shards.
-    open: BTreeMap<Vec<ShardId>, AbortOnDropHandle<Result<Changes, Error>>>,
+    runner: Runner<'static, WatchProgress>,
 }
 
 impl Watch {
@@ -78,11 +70,10 @@ impl Watch {
     /// group has not answered within the client's timeout: call again to keep waiting.
     pub async fn next(&mut self) -> Result<Change, WatchError> {
         loop {
-            if let Some(change) = self.progress.next_change()? {
+            if let Some(change) = self.runner.task.next_change()? {
                 return Ok(change);
             }
-            self.open_queries();
-            self.receive().await.map_err(Error::widen)?;
+            self.step().await?;
         }
     }
 
@@ -95,15 +86,13 @@ impl Watch {
     ///
     /// As for [`next`](Self::next).
     pub async fn catch_up(&mut self) -> Result<Option<Change>, WatchError> {
-        self.open.clear();
-        self.progress.begin_catch_up();
+        self.runner.task.begin_catch_up();
         loop {
-            let change = self.progress.next_change()?;
-            if change.is_some() || self.progress.has_caught_up() {
+            let change = self.runner.task.next_change()?;
+            if change.is_some() || self.runner.task.has_caught_up() {
                 return Ok(change);
             }
-            self.open_queries();
-            self.receive().await.map_err(Error::widen)?;
+            self.step().await?;
         }
     }
 
@@ -113,43 +102,38 @@ impl Watch {
     /// stays within the history of a busy store.
     #[must_use]
     pub fn position(&self) -> &Position {
-        self.progress.position()
+        self.runner.task.position()
     }
 
     /// Returns whether [`next`](Self::next) would return a change without waiting.
     #[must_use]
     pub fn has_pending(&self) -> bool {
-        self.progress.has_pending()
+        self.runner.task.has_pending()
     }
 
-    fn open_queries(&mut self) {
-        let mut open = std::mem::take(&mut self.open);
-        for shards in self.progress.shard_sets(|shards| self.client.group_by_owner(shards)) {
-            let task = open.remove(&shards).unwrap_or_else(|| {
-                let (mut client, query) = ((*self.client).clone(), self.progress.query(&shards));
-                client.timeout = query.timeout(self.timeout);
-                AbortOnDropHandle::new(tokio::spawn(read_changes(client, query)))
-            });
-            self.open.insert(shards, task);
+    async fn step(&mut self) -> Result<(), WatchError> {
+        self.runner.retain_calls(WatchProgress::is_open);
+        self.runner.step().await;
+        self.runner.task.failure.take().map_or(Ok(()), |error| Err(error.widen()))
+    }
+}
+
+/// Runs [`read_changes`] also while the watcher is busy with something else, so that the query's
+/// timeout measures only the group. Dropping the future cancels the query.
+fn read_in_background(
+    client: &shardkv::Client,
+    query: ChangesQuery,
+) -> BoxFuture<'static, Result<Changes, Error>> {
+    let ((mut sender, reply), read) = (oneshot::channel(), read_changes(client.clone(), query));
+    client.environment().spawn(Box::pin(async move {
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            result = read => drop(sender.send(result)),
         }
-    }
-
-    /// Waits for a reply, and takes all that have arrived, so that no group can starve another.
-    async fn receive(&mut self) -> Result<(), Error> {
-        poll_fn(|context| {
-            let (mut result, count) = (Ok(()), self.open.len());
-            self.open.retain(|shards, task| {
-                let Poll::Ready(reply) = task.poll_unpin(context) else { return true };
-                // A task is cancelled only if the runtime is shutting down.
-                let reply = reply.unwrap_or(Err(Error::Unreachable(String::new())));
-                let reply = reply.map_err(|error| result = Err(error));
-                self.progress.on_reply(shards, reply.unwrap_or_default());
-                false
-            });
-            if self.open.len() < count { Poll::Ready(result) } else { Poll::Pending }
-        })
-        .await
-    }
+    }));
+    // The sender is dropped only if the process is shutting down.
+    reply.map(|reply| reply.unwrap_or(Err(Error::Unreachable(String::new())))).boxed()
 }
 
 /// Sends a query, with retries. One that cannot wait also follows its shards to other groups.
@@ -163,6 +147,7 @@ async fn read_changes(client: shardkv::Client, query: ChangesQuery) -> Result<Ch
             Some(_) => Err(Error::Malformed),
         };
     }
+    client.environment().trace("watched shard moved");
     let mut all = Changes::default();
     let request = |shards: Vec<ShardId>| {
         let mut part = query.clone();
@@ -192,7 +177,7 @@ impl SharedByWatches {
         let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let shared =
             newest.upgrade().filter(|shared| Arc::strong_count(shared) <= WATCHES_PER_CONNECTION);
-        let shared = shared.unwrap_or_else(|| Arc::new(own.reopen(net::random_nonce())));
+        let shared = shared.unwrap_or_else(|| Arc::new(own.reopen(own.environment().nonce())));
         *newest = Arc::downgrade(&shared);
         shared
     }

@@ -7,15 +7,17 @@ use std::{
     collections::{BTreeSet, VecDeque},
     fmt,
     str::FromStr,
+    time::Duration,
 };
 
 use itertools::Itertools;
 use paxosrsm::state_machine::{encode, fingerprint};
-use protocol::ClusterId;
+use protocol::{ClusterId, Time};
+use shardkv::task::{Call, CallId, GroupByOwner, Input, PendingCalls, Task};
 use shardmaster::{MAX_SHARDS, ShardId};
 
 use super::{Changes, ChangesQuery};
-use crate::{Change, KeyRange, Version};
+use crate::{Change, Error, KeyRange, Version};
 
 /// The point from which a watch continues. It converts to and from text, to be saved.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +63,40 @@ pub struct WatchProgress {
     is_compacted: bool,
     /// The shards that no reply has read to their end since [`begin_catch_up`](Self::begin_catch_up).
     unconfirmed: BTreeSet<ShardId>,
+    /// The open queries, each with its shards. The reply to any other query is ignored.
+    queries: PendingCalls<Vec<ShardId>>,
+    /// Whether every shard is in an open query.
+    has_all_queries: bool,
+    /// The error of a query, until the watcher is told.
+    pub(crate) failure: Option<Error>,
+}
+
+impl Task for WatchProgress {
+    type Request = ChangesQuery;
+    type Reply = Result<Changes, Error>;
+
+    fn step(
+        &mut self,
+        _: Time,
+        input: Input<Self::Reply>,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<Call<ChangesQuery>> {
+        let Input::Reply(id, reply) = input else { return self.open_queries(by_owner) };
+        if let Some(shards) = self.queries.take(id) {
+            (self.has_all_queries, self.failure) = (false, reply.as_ref().err().cloned());
+            self.on_reply(&shards, reply.unwrap_or_default());
+        }
+        Vec::new()
+    }
+
+    /// A query starts from the position, so it waits until all changes that have arrived are handed out.
+    fn deadline(&self) -> Option<Time> {
+        (!self.has_all_queries && self.pending.is_empty()).then_some(Time::ZERO)
+    }
+
+    fn is_finished(&self) -> bool {
+        self.is_compacted
+    }
 }
 
 impl WatchProgress {
@@ -79,8 +115,21 @@ impl WatchProgress {
             return Err(WatchEnded::ForeignPosition);
         }
         let (pending, examined, moved, last_read, is_compacted, unconfirmed) = Default::default();
+        let (queries, has_all_queries, failure) = Default::default();
         let position = saved.unwrap_or(current);
-        Ok(Self { range, position, pending, examined, moved, last_read, is_compacted, unconfirmed })
+        Ok(Self {
+            range,
+            position,
+            pending,
+            examined,
+            moved,
+            last_read,
+            is_compacted,
+            unconfirmed,
+            queries,
+            has_all_queries,
+            failure,
+        })
     }
 
     /// Hands out the next change, or `None` if a reply is needed first.
@@ -97,8 +146,26 @@ impl WatchProgress {
         if self.is_compacted { Err(WatchEnded::Compacted) } else { Ok(None) }
     }
 
-    /// Returns the sets of shards for which one query each should be open. The caller drops its
-    /// other queries. `by_owner` partitions shards by their presumed owner.
+    /// Puts each shard into exactly one open query. A second query would repeat its changes.
+    fn open_queries(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call<ChangesQuery>> {
+        let mut sets = self.shard_sets(by_owner);
+        self.queries.retain(|open| sets.contains(open));
+        sets.retain(|set| !self.queries.any(|open| open == set));
+        self.has_all_queries = true;
+        let open = |set: Vec<ShardId>| {
+            let query = self.query(&set);
+            self.queries.issue(set, Duration::ZERO, query)
+        };
+        sets.into_iter().map(open).collect()
+    }
+
+    /// Returns whether the reply to a query is still needed.
+    pub(crate) fn is_open(&self, query: CallId) -> bool {
+        self.queries.contains(query)
+    }
+
+    /// Returns the sets of shards for which one query each should be open. `by_owner` partitions shards
+    /// by their presumed owner.
     pub fn shard_sets(
         &self,
         by_owner: impl Fn(&[ShardId]) -> Vec<Vec<ShardId>>,
@@ -140,9 +207,11 @@ impl WatchProgress {
         self.is_compacted |= reply.is_compacted;
     }
 
-    /// Begins to wait for a complete reply for each shard. The caller drops its open queries, whose
-    /// replies may be of any age.
+    /// Begins to wait for a complete reply for each shard. The open queries no longer count, because
+    /// their replies may be of any age.
     pub fn begin_catch_up(&mut self) {
+        self.queries.retain(|_| false);
+        self.has_all_queries = false;
         self.unconfirmed = self.position.shards().collect();
     }
 

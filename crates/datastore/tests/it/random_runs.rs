@@ -6,8 +6,13 @@ use testkit::simulation::{random_runs::run_seeds, shard::random_run::run_data_mo
 const COMMON_PROBES: &[&str] =
     &["keys listed", "backup taken", "key expired", "watched shard moved"];
 /// The rare states that `cargo xtask soak` must reach.
-const RARE_PROBES: &[&str] =
-    &["plain write met a lock", "plain get met a lock", "plain write met a pause"];
+const RARE_PROBES: &[&str] = &[
+    "plain write met a lock",
+    "plain get met a lock",
+    "plain write met a pause",
+    "backup repeated with a longer pause",
+    "client corrected its clock",
+];
 
 #[test]
 fn listings_watches_backups_and_expiry_survive_faults() {

@@ -181,6 +181,9 @@ fn describe(key: Bytes, result: OpResult) -> Value {
 }
 
 /// Tells the outcome of a transaction. `POST` first aborts it, unless it has committed.
+///
+/// An abort is stored only if a shard or this node knows the transaction. Under a made-up id, it would
+/// never expire.
 pub(super) async fn outcome(
     Extension(caller): Extension<Caller>,
     method: Method,
@@ -197,7 +200,7 @@ pub(super) async fn outcome(
     let client = caller.client().await.map_err(|_| Error::unknown(&handle))?.transactions();
     let _permit = caller.account.store_permit(0, 0).await.map_err(|_| Error::unknown(&handle))?;
     let status = match should_resolve {
-        true => client.resolve(&handle).await,
+        true => client.resolve_if_known(&handle).await,
         false => client.status(&handle).await,
     };
     let status = match status? {

@@ -252,6 +252,10 @@ async fn without_a_majority_reads_fail_and_a_transaction_is_resolved_later() {
     http.txn(add.clone()).await.json(200);
     let never_sent = http.call("GET /v1/txn/999-1.1", "").await.json(200);
     assert_eq!(never_sent["status"], "unknown");
+    // An abort under an id that was never issued would never expire.
+    for line in ["POST /v1/txn/999-1.1@0,1", "GET /v1/txn/999-1.1@0,1"] {
+        assert_eq!(http.call(line, "").await.json(200)["status"], "unknown", "{line}");
+    }
     let addrs = Vec::from_iter(cluster.nodes.iter().map(|node| Addr::from(node.addr())));
     for node in cluster.nodes.split_off(1) {
         node.shutdown().await.unwrap();

@@ -138,7 +138,7 @@ impl Router {
         self.attempt(search, delay)
     }
 
-    fn shards_of(&self, search: &Search) -> Vec<ShardId> {
+    pub(super) fn shards_of(&self, search: &Search) -> Vec<ShardId> {
         match &search.route {
             Route::Key(key) => self.map.iter().map(|map| map.shard_of(key)).collect(),
             Route::AllOf(shards) | Route::EachOf(shards) => shards.clone(),

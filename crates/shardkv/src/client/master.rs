@@ -4,36 +4,23 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::BoxFuture;
 use paxosrsm::ClientId;
-use shardmaster::{ConfigNum, Gid, LIFETIME_TICKS, server::TICK_INTERVAL};
-use tokio::{
-    task::JoinHandle,
-    time::{Instant, sleep, timeout, timeout_at},
-};
+use protocol::Time;
+use shardmaster::{Command, ConfigNum, Gid, Query, QueryResult, Response};
+use tokio::sync::oneshot;
 
-use super::{Client, lock};
-
-/// How long the client waits for a map from the shardmaster's leader. After that it accepts a
-/// possibly outdated map from any replica.
-const MAP_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The timeout for getting a client id, which includes a write to the shardmaster's log.
-const REGISTER_TIMEOUT: Duration = Duration::from_secs(4);
+use super::{Client, Error, lock};
+use crate::Limits;
 
 /// The delay after a failed call.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A client takes a new id after half of the old one's lifetime.
-const RENEW_AFTER: Duration = TICK_INTERVAL.saturating_mul(LIFETIME_TICKS / 2);
-
-/// An id of this age may expire during the next request.
-const STALE_AFTER: Duration = TICK_INTERVAL.saturating_mul(LIFETIME_TICKS * 3 / 4);
-
-/// The interval between renewal attempts, and the longest time that a request waits for one.
-const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for getting a client id, which includes a write to the shardmaster's log. The unit is
+/// [`Limits::master_timeout`].
+const REGISTER_TIMEOUTS: u32 = 4;
 
 /// For this long after a failed renewal, requests use the old id without waiting for another
-/// renewal.
-const NO_WAIT_PERIOD: Duration = Duration::from_secs(10);
+/// renewal. The unit is [`Limits::master_timeout`].
+const NO_WAIT_TIMEOUTS: u32 = 10;
 
 /// A request from the client to the shardmaster.
 #[derive(Clone, Copy)]
@@ -54,42 +41,36 @@ pub(super) struct MasterCalls {
 /// Fetches either maps or client ids. Its mutex is held for a whole call, and the requests that
 /// waited for the mutex reuse the call's result.
 struct Caller {
-    master: shardmaster::Client,
     last_result: Result<(), String>,
     /// Requests that were made before this time share `last_result`.
-    shared_until: Instant,
+    shared_until: Time,
 }
 
 struct Renewal {
-    /// The start of the call that returned the client id.
-    issued_at: Instant,
-    next_attempt: Instant,
-    no_wait_until: Instant,
+    next_attempt: Time,
+    /// From this time on, a request waits for the renewal.
+    wait_from: Time,
 }
 
 impl Renewal {
-    fn new(issued_at: Instant) -> Self {
-        Self { issued_at, next_attempt: issued_at + RENEW_AFTER, no_wait_until: issued_at }
+    /// A client takes a new id after half of the old one's lifetime. After three quarters, the old id
+    /// may expire during the next request.
+    fn new(issued_at: Time, limits: &Limits) -> Self {
+        Self {
+            next_attempt: issued_at.plus(limits.id_lifetime / 2),
+            wait_from: issued_at.plus(limits.id_lifetime * 3 / 4),
+        }
     }
 
-    fn should_wait(&self, now: Instant) -> bool {
-        now >= self.issued_at + STALE_AFTER && now >= self.no_wait_until
+    fn should_wait(&self, now: Time) -> bool {
+        now >= self.wait_from
     }
 }
 
 impl MasterCalls {
-    pub(super) fn new(connections: &shardmaster::Connections, seed: u64) -> Self {
-        let now = Instant::now();
-        let caller = |timeout| {
-            let mut master = shardmaster::Client::new(connections.clone(), seed);
-            master.timeout = timeout;
-            Caller { master, last_result: Ok(()), shared_until: now }.into()
-        };
-        Self {
-            maps: caller(MAP_TIMEOUT),
-            ids: caller(REGISTER_TIMEOUT),
-            renewal: Renewal::new(now).into(),
-        }
+    pub(super) fn new(now: Time, limits: &Limits) -> Self {
+        let caller = || Caller { last_result: Ok(()), shared_until: now }.into();
+        Self { maps: caller(), ids: caller(), renewal: Renewal::new(now, limits).into() }
     }
 }
 
@@ -97,7 +78,7 @@ impl Client {
     /// Returns whether the next request waits for a new client id, as this one may have expired.
     #[must_use]
     pub fn is_stale(&self) -> bool {
-        lock(&self.shared.master.renewal).should_wait(Instant::now())
+        lock(&self.shared.master.renewal).should_wait(self.environment().now())
     }
 
     /// Renews the client id in the background, and waits for that only if the id may have expired.
@@ -106,42 +87,58 @@ impl Client {
     /// this client is cut off, the shardmaster will expire the id, so the attempts go on until one
     /// succeeds.
     pub async fn renew_id_if_due(&self) {
-        let (now, state) = (Instant::now(), &self.shared.master.renewal);
+        let (now, state) = (self.environment().now(), &self.shared.master.renewal);
+        let timeout = self.limits().master_timeout;
         let should_wait = {
             let mut renewal = lock(state);
             let should_wait = renewal.should_wait(now);
             if now < renewal.next_attempt && !should_wait {
                 return;
             }
-            renewal.next_attempt = now + RENEW_INTERVAL;
+            renewal.next_attempt = now.plus(timeout);
             should_wait
         };
         let request = MasterRequest::Register(self.shared.clerk().client_id());
         let client = self.clone();
-        let attempt = tokio::spawn(async move {
-            if client.call_master(request, now + REGISTER_TIMEOUT).await.is_err() {
+        let attempt = self.spawn(async move {
+            if client.call_master(request, now.plus(timeout * REGISTER_TIMEOUTS)).await.is_err() {
                 client.stop_waiting_for_renewal();
             }
         });
-        if should_wait && timeout(RENEW_INTERVAL, attempt).await.is_err() {
+        if should_wait && self.environment().timeout(timeout, attempt).await.is_none() {
             self.stop_waiting_for_renewal();
         }
     }
 
     /// Fetches a map newer than `known` in the background.
-    pub(super) fn spawn_map_fetch(&self, known: ConfigNum) -> JoinHandle<Result<(), String>> {
+    pub(super) fn spawn_map_fetch(&self, known: ConfigNum) -> oneshot::Receiver<()> {
         let client = self.clone();
-        tokio::spawn(async move { client.call_or_share(MasterRequest::FetchMap(known)).await })
+        self.spawn(async move { _ = client.call_or_share(MasterRequest::FetchMap(known)).await })
+    }
+
+    /// Runs `future` in the background. The result tells when it has ended.
+    fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) -> oneshot::Receiver<()> {
+        let (sender, ended) = oneshot::channel();
+        self.environment().spawn(Box::pin(async move {
+            future.await;
+            _ = sender.send(());
+        }));
+        ended
     }
 
     /// Returns the groups that have left but may still have shards, if the shardmaster answers.
     pub(super) async fn draining_groups(&self) -> Option<BTreeSet<Gid>> {
-        let overview = self.shared.master.maps.lock().await.master.overview().await;
-        Some(overview.ok()?.draining_groups())
+        match self.environment().query_master(Query::Overview, self.limits().master_timeout).await {
+            Ok(QueryResult::Overview(overview)) => Some(overview.draining_groups()),
+            _ => None,
+        }
     }
 
     fn stop_waiting_for_renewal(&self) {
-        lock(&self.shared.master.renewal).no_wait_until = Instant::now() + NO_WAIT_PERIOD;
+        self.environment().trace("client id not renewed in time");
+        let until = self.environment().now().plus(self.limits().master_timeout * NO_WAIT_TIMEOUTS);
+        let mut renewal = lock(&self.shared.master.renewal);
+        renewal.wait_from = renewal.wait_from.max(until);
     }
 
     /// Fetches a map or client id, unless a concurrent request just tried. The error is the text
@@ -150,20 +147,20 @@ impl Client {
     pub(super) fn call_master(
         &self,
         request: MasterRequest,
-        deadline: Instant,
+        deadline: Time,
     ) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            let call = timeout_at(deadline, self.call_or_share(request));
-            let result = call.await.map_err(|_| self.master_timeout_cause())?;
+            let call = self.environment().timeout_at(deadline, self.call_or_share(request));
+            let result = call.await.ok_or_else(|| self.master_timeout_cause())?;
             if result.is_err() {
-                sleep(RETRY_DELAY).await;
+                self.environment().sleep(RETRY_DELAY).await;
             }
             result
         })
     }
 
     async fn call_or_share(&self, request: MasterRequest) -> Result<(), String> {
-        let (shared, requested_at) = (&self.shared, Instant::now());
+        let (shared, requested_at) = (&self.shared, self.environment().now());
         let is_fetch = matches!(request, MasterRequest::FetchMap(_));
         let caller = if is_fetch { &shared.master.maps } else { &shared.master.ids };
         let mut caller = caller.lock().await;
@@ -177,28 +174,38 @@ impl Client {
             return Ok(());
         }
         if requested_at >= caller.shared_until {
-            let started = Instant::now();
-            let result = if is_fetch {
-                // An outdated map is safe, because groups refuse shards that they do not serve.
-                match caller.master.map(None).await {
-                    Err(error) => {
-                        let known = caller.master.newest_known_map().await;
-                        known.map(|map| shared.clerk().update_map(map)).ok_or(error)
-                    }
-                    latest => latest
-                        .map(|map| shared.clerk().set_latest_map(shared.connections.share(map))),
-                }
-            } else {
-                caller.master.register().await.map(|id| {
-                    shared.clerk().set_client_id(id);
-                    *lock(&shared.master.renewal) = Renewal::new(started);
-                })
-            };
+            let started = self.environment().now();
+            let result = if is_fetch { self.fetch_map().await } else { self.register().await };
             // Requests made during the call share only a failure: they may need a newer map.
-            caller.shared_until = if result.is_ok() { started } else { Instant::now() };
+            caller.shared_until = if result.is_ok() { started } else { self.environment().now() };
             caller.last_result =
                 result.map_err(|error| format!(": shardmaster request failed: {error}"));
         }
         caller.last_result.clone()
+    }
+
+    async fn fetch_map(&self) -> Result<(), Error> {
+        let (shared, environment) = (&self.shared, self.environment());
+        match environment.query_master(Query::Map(None), shared.limits.master_timeout).await {
+            Ok(QueryResult::Map(map)) => shared.clerk().set_latest_map(shared.common.share(map)),
+            Ok(_) => return Err(Error::Malformed),
+            // An outdated map is safe, because groups refuse shards that they do not serve.
+            Err(error) => {
+                let known = environment.query_each_master(Query::LocalMap).await;
+                self.update_map(QueryResult::newest_map(known).ok_or(error)?);
+            }
+        }
+        Ok(())
+    }
+
+    async fn register(&self) -> Result<(), Error> {
+        let (shared, environment) = (&self.shared, self.environment());
+        let (started, nonce) = (environment.now(), environment.nonce());
+        let timeout = shared.limits.master_timeout * REGISTER_TIMEOUTS;
+        let response = environment.submit_to_master(Command::Register { nonce }, timeout).await?;
+        let Response::Registered(id) = response else { return Err(Error::Malformed) };
+        shared.clerk().set_client_id(id);
+        *lock(&shared.master.renewal) = Renewal::new(started, &shared.limits);
+        Ok(())
     }
 }

@@ -31,7 +31,8 @@ impl<A: Attachment> Group<A> {
         }
         let chunk = |shard: &Shard<A>, is_frozen| {
             let (expired, top_layer) = (self.expired, self.top_layer);
-            QueryResult::Chunk(TransferChunk { expired, top_layer, ..shard.chunk(from, is_frozen) })
+            let chunk = shard.chunk(from, is_frozen, self.max_chunk_bytes);
+            QueryResult::Chunk(TransferChunk { expired, top_layer, ..chunk })
         };
         if let Some(retired) =
             self.retired.get(&(shard, config)).filter(|retired| !retired.is_dropped)

@@ -5,7 +5,9 @@
 //! group that answers `WrongGroup`, or the record.
 
 use super::Group;
-use crate::{Attachment, Response, Shard, WriteRequest, session::keep_none};
+use crate::{
+    Attachment, CloseRequest, ClosedRequests, Response, Shard, WriteRequest, session::keep_none,
+};
 
 impl<A: Attachment> Shard<A> {
     /// [Applies](kvpaxos::Command::apply_to) a new write and records its response, whatever that is.
@@ -19,6 +21,7 @@ impl<A: Attachment> Shard<A> {
         &mut self,
         key: &[u8],
         WriteRequest { id, first_incomplete, op }: WriteRequest,
+        max_records: usize,
         is_allowed: impl FnOnce(&A, &[u8]) -> bool,
     ) -> Response {
         let session = self.sessions.open(id.client);
@@ -28,14 +31,14 @@ impl<A: Attachment> Shard<A> {
         if session.is_closed(id.seq) {
             return Response::Closed;
         }
-        if session.is_full(id.seq, first_incomplete) {
+        if session.is_full(id.seq, first_incomplete, max_records) {
             return Response::SessionFull;
         }
         if !is_allowed(&self.attachment, key) {
             return Response::Refused;
         }
         let response = self.changes.track(&mut self.table, key, |table| op.apply_to(table));
-        session.close_below(first_incomplete, keep_none);
+        session.close(&ClosedRequests::below(first_incomplete), keep_none);
         session.insert(id.seq, response.clone());
         self.count_operation();
         Response::Done(response)
@@ -53,12 +56,30 @@ impl<A: Attachment> Group<A> {
         is_allowed: impl FnOnce(&A, &[u8]) -> bool,
     ) -> Response {
         let Some(key) = request.key().cloned() else { return Response::Refused };
-        let is_expired = self.is_expired(request.id.client);
+        let (is_expired, max_records) = (self.is_expired(request.id.client), self.max_records);
         self.update_if_serving(self.map.shard_of(&key), |shard| match is_expired {
             true => Response::ClientExpired,
-            false => shard.write_once(&key, request, is_allowed),
+            false => shard.write_once(&key, request, max_records, is_allowed),
         })
         .unwrap_or_else(Response::WrongGroup)
+    }
+
+    /// Discards the records of a client's closed requests.
+    pub(crate) fn close(&mut self, request: CloseRequest) -> Response {
+        let CloseRequest { client, closed, shards } = request;
+        if !closed.is_valid() {
+            return Response::Refused;
+        }
+        for shard in shards {
+            // If the shard has moved, the client's next attempt finds the new owner.
+            _ = self.update_if_serving(shard, |shard| {
+                if shard.sessions.get(client).is_some() {
+                    shard.sessions.open(client).close(&closed, keep_none);
+                }
+                shard.attachment.close_requests(client, &closed);
+            });
+        }
+        Response::Ok
     }
 
     /// Returns the response to a write that was applied before, if its shard is served here.

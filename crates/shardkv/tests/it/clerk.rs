@@ -10,8 +10,9 @@ use protocol::NodeId;
 use shardmaster::{GroupIdentity, Members, ShardId};
 
 use shardkv::{
-    Attempt, Clerk, ConfigNum, Get, Gid, OpenRequests, Query, QueryResult, RefusalReason, Request,
-    RequestId, Response, Route, Step, Verdict, WriteRequest, WrongGroup,
+    Attempt, Clerk, ClosedRequests, ConfigNum, Get, Gid, MAX_OPEN_REQUESTS, OpenRequests, Query,
+    QueryResult, RefusalReason, Request, RequestId, Response, Route, SeqNum, Step, Verdict,
+    WriteRequest, WrongGroup,
 };
 use testkit::direct::{
     IDENTITY,
@@ -313,15 +314,35 @@ fn refusal_after_timeout_means_unknown_outcome() {
 }
 
 #[test]
-fn request_left_open_is_never_declared_finished() {
+fn dropped_request_is_never_declared_finished() {
     let mut clerk = clerk(first_map());
-    let ids = [(); 3].map(|()| clerk.open_request().expect("an id"));
-    clerk.leave_request_open(ids[1]);
-    clerk.leave_request_open(ids[0]);
+    _ = clerk.open_request();
     let (mut pending, _) = clerk.submit(put("0a"));
     clerk.set_client_id(ClientId::lowest(8));
-    clerk.leave_request_open(ids[2]);
-    assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))), (id(7, 4), 1));
+    assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))), (id(7, 2), 1));
+}
+
+#[test]
+fn dropped_requests_beyond_the_limit_are_not_declared_finished_either() {
+    let mut clerk = clerk(first_map());
+    (0..=MAX_OPEN_REQUESTS).for_each(|_| _ = clerk.open_request());
+    let (mut pending, _) = clerk.submit(put("0a"));
+    let closed =
+        closed_by(&expect_send(clerk.on_result(&mut pending, replied(&Response::SessionFull))));
+    assert_eq!(
+        (closed.except.len(), closed.below.0 as usize),
+        (MAX_OPEN_REQUESTS, MAX_OPEN_REQUESTS + 1)
+    );
+    clerk.set_client_id(ClientId::lowest(8));
+    assert!(!clerk.is_open(id(7, 1)), "the clerk keeps the dropped ids for ever");
+    assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))).1, 0);
+}
+
+fn closed_by(attempt: &Attempt) -> ClosedRequests {
+    match shardkv::Command::decode(&attempt.bytes) {
+        Some(shardkv::Command::Close(request)) => request.closed,
+        other => panic!("expected a Close: {other:?}"),
+    }
 }
 
 #[test]
@@ -346,15 +367,18 @@ fn request_that_asks_for_a_retry_is_repeated_after_backoff() {
 }
 
 #[test]
-fn full_session_changes_client_id_only_if_nothing_was_applied() {
+fn full_session_gets_the_open_requests_and_then_the_same_write() {
     let mut clerk = clerk(first_map());
-    let (mut pending, _) = clerk.submit(put("0a"));
-    let step = clerk.on_result(&mut pending, replied(&Response::SessionFull));
-    assert_eq!(step, Step::Register(Some(ClientId::lowest(7))));
-    let (mut pending, _) = clerk.submit(put("0a"));
-    let attempt = expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply));
-    let next = expect_send(clerk.on_result(&mut pending, replied(&Response::SessionFull)));
-    assert_eq!(next.bytes, attempt.bytes);
+    let [_unfinished, finished] = [(); 2].map(|()| clerk.open_request().expect("an id"));
+    clerk.close_request(finished);
+    let (mut pending, step) = clerk.submit(put("0a"));
+    for result in [replied(&Response::SessionFull), AttemptResult::NoReply] {
+        let closed = closed_by(&expect_send(clerk.on_result(&mut pending, result)));
+        assert_eq!(closed, ClosedRequests { below: SeqNum(4), except: [1, 3].map(SeqNum).into() });
+    }
+    assert!(!pending.may_have_applied(), "only the Close got no reply");
+    let next = expect_send(clerk.on_result(&mut pending, replied(&Response::Ok)));
+    assert_eq!(next.bytes, expect_send(step).bytes);
 }
 
 #[test]

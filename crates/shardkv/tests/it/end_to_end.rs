@@ -103,7 +103,7 @@ async fn client_id_renewal_waits_out_shardmaster_outage() {
     let mut cluster = TestCluster::sharded(Layer::Shardkv, &[&[1]]).await;
     cluster.join(1).await;
     let client = cluster.shard_client(1);
-    let current_id = async || client.open_request().await.expect("an id").client;
+    let current_id = async || client.open_request().await.expect("an id").id().client;
     let first = current_id().await;
     cluster.stop_masters().await;
     skip_minutes(40).await;
@@ -127,7 +127,7 @@ async fn active_client_renews_id_in_background() {
     let mut cluster = TestCluster::sharded(Layer::Shardkv, &[&[1]]).await;
     cluster.join(1).await;
     let client = cluster.shard_client(1);
-    let current_id = async || client.open_request().await.expect("an id").client;
+    let current_id = async || client.open_request().await.expect("an id").id().client;
     let first = current_id().await;
     skip_minutes(16).await;
     assert_eq!(current_id().await, first);

@@ -8,9 +8,9 @@ use sim::Golden;
 use table::{Change, Entry, Table, Timestamp, Write};
 
 use shardkv::{
-    Command, ConfigNum, Gid, Group, GroupOverview, GroupStats, IncomingShard, MigratorCommand,
-    PendingMigrations, Query, QueryResult, Response, ShardId, TransferChunk, TransferCursor,
-    TransferItem, Version, WrongGroup,
+    CloseRequest, ClosedRequests, Command, ConfigNum, Gid, Group, GroupOverview, GroupStats,
+    IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult, Response, ShardId,
+    TransferChunk, TransferCursor, TransferItem, Version, WrongGroup,
 };
 use testkit::{add_messages, direct::members};
 
@@ -30,10 +30,14 @@ fn cursors() -> Vec<TransferCursor> {
     ]
 }
 
+fn closed() -> ClosedRequests {
+    ClosedRequests { below: SeqNum(4), except: [SeqNum(2)].into() }
+}
+
 fn items() -> Vec<TransferItem> {
     let version = Version(300);
     let entry = Entry { value: b("v"), version, deadline: Some(Timestamp(900)) };
-    let session = |record| TransferItem::Session((ClientId::lowest(300), SeqNum(2), record));
+    let session = |record| TransferItem::Session((ClientId::lowest(300), closed(), record));
     vec![
         TransferItem::Key(b("k"), entry),
         TransferItem::Deleted(b("k")),
@@ -74,6 +78,11 @@ fn commands() -> Vec<Command> {
         Command::Migrator(MigratorCommand::Abandon { shard, config }),
         Command::Migrator(MigratorCommand::StartEmpty { shard, config }),
         Command::Migrator(MigratorCommand::StopIfBehind(ConfigNum(1))),
+        Command::Close(CloseRequest {
+            client: ClientId::lowest(300),
+            closed: closed(),
+            shards: vec![shard],
+        }),
     ]
 }
 
@@ -149,6 +158,7 @@ fn check_commands(golden: &mut Golden) {
     golden.section("commands");
     let variants = sim::variants!(Command:
         "write" => Command::Write(_),
+        "close" => Command::Close(_),
         "reconfigure" => Command::Migrator(MigratorCommand::Reconfigure(_)),
         "expire clients" => Command::Migrator(MigratorCommand::ExpireClients(_)),
         "freeze" => Command::Migrator(MigratorCommand::Freeze { .. }),

@@ -6,9 +6,8 @@ use bytes::Bytes;
 use paxosrsm::{ClientId, SeqNum, StateMachine, state_machine::encode};
 use serde::{Deserialize, Serialize};
 use shardkv::{
-    Attachment, Command, ConfigNum, Gid, Group, LAYER, MAX_CHUNK_BYTES, MAX_RECORDS,
-    MigratorCommand, Query, QueryResult, RequestId, Response, ShardId, TransferChunk,
-    TransferCursor, TransferItem, WriteRequest,
+    Attachment, Command, ConfigNum, Gid, Group, LAYER, MigratorCommand, Query, QueryResult,
+    RequestId, Response, ShardId, TransferChunk, TransferCursor, TransferItem, WriteRequest,
 };
 use shardmaster::ExpiredClients;
 
@@ -38,6 +37,8 @@ impl Attachment for Reservations {
     fn install(&mut self, item: Self::Item) {
         self.0.push(item);
     }
+
+    fn close_requests(&mut self, _: ClientId, _: &shardkv::ClosedRequests) {}
 
     fn expire_clients(&mut self, expired: ExpiredClients) {
         self.0.retain(|(client, _)| !expired.contains(*client));
@@ -102,7 +103,7 @@ fn attachment_moves_with_its_shard() {
     let first = next_chunk(&old, &new);
     assert!(first.is_caught_up && first.items.is_empty(), "the attachment can still change");
     assert_eq!(install(&mut new, first), Response::Ok);
-    for number in 0..3 * MAX_CHUNK_BYTES / 1000 {
+    for number in 0..3 * shardkv::Limits::DEFAULT.max_chunk_bytes / 1000 {
         reserve(&mut old, 2, &format!("{number:01000}"));
     }
     let expected = reservations(&old);
@@ -162,7 +163,10 @@ fn shard_is_never_frozen_for_a_group_with_another_top_layer() {
         group.apply(Command::Migrator(MigratorCommand::Reconfigure(map)));
         *harness.group(higher) = group;
         for seq in 1..=keys {
-            let large = append(&format!("0{seq}"), &"v".repeat(MAX_CHUNK_BYTES / 2));
+            let large = append(
+                &format!("0{seq}"),
+                &"v".repeat(shardkv::Limits::DEFAULT.max_chunk_bytes / 2),
+            );
             write(harness.group(1), id(1, seq), large);
         }
         harness.assign(0, 2);
@@ -198,7 +202,7 @@ fn check_is_asked_only_for_a_new_write() {
     assert!(matches!(held_back(group, id(1, 3), "1k"), Ok(Response::WrongGroup(_))));
     group.apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
     assert_eq!(held_back(group, id(1, 3), "0k"), Ok(Response::ClientExpired));
-    let limit = MAX_RECORDS as u64;
+    let limit = shardkv::Limits::DEFAULT.max_records as u64;
     for seq in 1..=limit {
         write(group, id(2, seq), append("0k", "x"));
     }

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use protocol::Time;
 use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 
+use shardkv::task::{CallId, Task};
 use shardkv::{
     Command, ConfigNum, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
     Response, ShardId, ShardMap, TransferChunk, TransferCursor, TransferItem, Version,
     migrator::{
-        MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, MigratorRequestId,
-        POLL_INTERVAL, Requests,
+        MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, POLL_INTERVAL, Requests,
     },
 };
 use table::Entry;
@@ -34,7 +34,7 @@ fn waiting_for(incoming: Vec<IncomingShard>) -> PendingMigrations {
 /// Answers the migrator's next poll with `migrations` and returns its requests.
 #[track_caller]
 pub fn poll(migrator: &mut Migrator, migrations: &PendingMigrations) -> Requests {
-    let now = migrator.deadline();
+    let now = migrator.deadline().expect("a next poll");
     let (id, request) = only(migrator.tick(now, true));
     assert_eq!(request, MigratorRequest::LocalQuery(Query::PendingMigrations));
     migrator.on_reply(
@@ -46,7 +46,7 @@ pub fn poll(migrator: &mut Migrator, migrations: &PendingMigrations) -> Requests
 
 /// Asserts that there is exactly one request, and returns it.
 #[track_caller]
-pub fn only(mut requests: Requests) -> (MigratorRequestId, MigratorRequest) {
+pub fn only(mut requests: Requests) -> (CallId, MigratorRequest) {
     assert_eq!(requests.len(), 1, "{requests:?}");
     requests.remove(0)
 }
@@ -103,7 +103,7 @@ fn migrator_is_idle_unless_replica_is_leader() {
     let mut migrator = Migrator::new(Gid(2));
     assert!(migrator.tick(Time::ZERO, false).is_empty());
     let next = Time::ZERO.plus(POLL_INTERVAL);
-    assert_eq!(migrator.deadline(), next);
+    assert_eq!(migrator.deadline().expect("a next poll"), next);
     assert!(migrator.tick(NOW, true).is_empty(), "no poll is due");
     let (id, request) = only(migrator.tick(next, true));
     assert_eq!(request, MigratorRequest::LocalQuery(Query::PendingMigrations));
@@ -157,7 +157,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
     for id in ids {
         assert!(migrator.on_reply(NOW, id, ok()).is_empty());
     }
-    assert_eq!(migrator.deadline(), NOW, "the next poll is due at once");
+    assert_eq!(migrator.deadline().expect("a next poll"), NOW, "the next poll is due at once");
     // During a migration the group cannot advance.
     let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
     let (id, request) = only(poll(&mut migrator, &migrations));
@@ -189,7 +189,7 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     let (id, request) = only(migrator.on_reply(NOW, id, chunk_reply(last.clone())));
     assert_eq!(request, install(caught_up_chunk().next, &last));
     assert!(migrator.on_reply(NOW, id, ok()).is_empty());
-    assert_eq!(migrator.deadline(), NOW, "the next poll is due at once");
+    assert_eq!(migrator.deadline().expect("a next poll"), NOW, "the next poll is due at once");
 }
 
 #[test]

@@ -11,6 +11,7 @@ use protocol::Time;
 use shardkv::{
     Command, Gid, MigratorCommand, Query, QueryResult, Response,
     migrator::{Migrator, MigratorReply, MigratorRequest, Requests},
+    task::Task,
 };
 use testkit::direct::joining;
 
@@ -33,7 +34,7 @@ impl ScriptRunner {
         while lines.len() < steps {
             requests.next().expect("the migrator becomes idle");
             if pending.is_empty() {
-                self.now = migrator.deadline().max(self.now);
+                self.now = migrator.deadline().expect("a next poll").max(self.now);
                 *pending = migrator.tick(self.now, true);
             }
             let (id, request) = pending.remove(0);

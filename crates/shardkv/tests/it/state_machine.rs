@@ -7,8 +7,8 @@ use kvpaxos::{MAX_KEY, MAX_VALUE};
 use paxosrsm::StateMachine;
 
 use shardkv::{
-    Command, ConfigNum, Expect, Gid, Group, MAX_RECORDS, MigratorCommand, Query, QueryResult,
-    Response, ShardId, WrongGroup,
+    CloseRequest, ClosedRequests, Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query,
+    QueryResult, Response, SeqNum, ShardId, WrongGroup,
 };
 
 use crate::fixture::{
@@ -110,7 +110,7 @@ fn failed_compare_is_remembered_after_its_cause_disappears() {
 #[test]
 fn full_session_refuses_new_requests() {
     let mut group = group_with_all_shards(4);
-    let limit = MAX_RECORDS as u64;
+    let limit = shardkv::Limits::DEFAULT.max_records as u64;
     for seq in 1..=limit {
         assert!(is_written(write(&mut group, id(1, seq), append("1k", "x"))));
     }
@@ -118,7 +118,10 @@ fn full_session_refuses_new_requests() {
     assert!(is_written(write(&mut group, id(1, 1), append("1k", "x"))), "a duplicate is answered");
     assert!(is_written(write(&mut group, id(2, 1), append("1k", "x"))), "the limit is per client");
     assert!(is_written(group.apply(write_command(id(1, limit + 1), 2, append("1k", "x")))));
-    assert_eq!(value(&group, "1k").map(|value| value.len()), Some(MAX_RECORDS + 2));
+    assert_eq!(
+        value(&group, "1k").map(|value| value.len()),
+        Some(shardkv::Limits::DEFAULT.max_records + 2)
+    );
 }
 
 #[test]
@@ -146,11 +149,33 @@ fn invalid_command_is_refused_and_changes_nothing() {
 fn full_session_still_accepts_oldest_request() {
     let mut group = group_with_all_shards(4);
     let mut send = |seq| write(&mut group, id(1, seq), put("0k", "v"));
-    let limit = MAX_RECORDS as u64;
+    let limit = shardkv::Limits::DEFAULT.max_records as u64;
     assert!((2..=limit + 1).all(|seq| is_written(send(seq))));
     assert_eq!(send(limit + 2), Response::SessionFull);
     assert_eq!(send(1), written(limit + 1));
     assert_eq!(send(1), written(limit + 1), "its retry is answered");
+}
+
+#[test]
+fn close_keeps_only_the_records_of_the_listed_requests() {
+    let limits = shardkv::Limits { max_records: 4, ..shardkv::Limits::DEFAULT };
+    let mut group = group_with_all_shards(4).with_limits(limits);
+    let send = |group: &mut Group, seq| write(group, id(1, seq), put("0k", "v"));
+    let close = |below, except: &[u64]| {
+        let except = except.iter().copied().map(SeqNum).collect();
+        let closed = ClosedRequests { below: SeqNum(below), except };
+        Command::Close(CloseRequest { client: id(1, 1).client, closed, shards: vec![ShardId(0)] })
+    };
+    assert!((1..=4).all(|seq| is_written(send(&mut group, seq))));
+    assert_eq!(send(&mut group, 5), Response::SessionFull);
+    assert_eq!(group.apply(close(6, &[3, 1])), Response::Refused, "the list is not in order");
+    group.apply(close(6, &[1, 3, 5]));
+    // This earlier list was delayed, and does not open request 2 again.
+    group.apply(close(4, &[1, 2, 3]));
+    let expected = [written(1), Response::Closed, written(3), Response::Closed, written(5)];
+    assert_eq!([1, 2, 3, 4, 5].map(|seq| send(&mut group, seq)), expected);
+    assert!((6..=9).all(|seq| is_written(send(&mut group, seq))), "listed requests take no room");
+    assert_eq!(send(&mut group, 10), Response::SessionFull);
 }
 
 #[test]

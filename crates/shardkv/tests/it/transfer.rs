@@ -9,9 +9,8 @@ use protocol::Rng;
 use shardmaster::Change;
 
 use shardkv::{
-    Command, ConfigNum, Expect, Gid, Group, MAX_CHUNK_BYTES, MAX_RECORDS, MigratorCommand, Query,
-    QueryResult, Response, ShardId, TransferChunk, TransferCursor, TransferItem, Version,
-    WrongGroup,
+    Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
+    TransferChunk, TransferCursor, TransferItem, Version, WrongGroup,
 };
 use table::{Entry, Write};
 use testkit::direct::{joining, trace::describe_command};
@@ -126,7 +125,9 @@ fn returning_shard_keeps_writes_and_sessions() {
 #[test]
 fn sessions_move_in_several_chunks() {
     let mut harness = Harness::new(1, &[1, 2]);
-    let ids = (1..=5).flat_map(|client| (1..=MAX_RECORDS as u64).map(move |seq| id(client, seq)));
+    let ids = (1..=5).flat_map(|client| {
+        (1..=shardkv::Limits::DEFAULT.max_records as u64).map(move |seq| id(client, seq))
+    });
     let send_all = |group: &mut Group| {
         for (version, id) in (1..).zip(ids.clone()) {
             assert_eq!(write(group, id, append("0k", "x")), written(version));
@@ -379,7 +380,7 @@ fn migrators_install_configuration_and_free_old_copies() {
 fn copy_is_exact_despite_chunks_read_at_different_versions() {
     for is_early_first in [true, false] {
         let mut harness = Harness::new(1, &[1, 2]);
-        let large = Bytes::from(vec![b'x'; MAX_CHUNK_BYTES / 3 - 1000]);
+        let large = Bytes::from(vec![b'x'; shardkv::Limits::DEFAULT.max_chunk_bytes / 3 - 1000]);
         let put = |key: &str| Op::Put(b(key), large.clone());
         for (seq, key) in (1..).zip(["0a", "0b", "0c", "0d", "0e", "0f"]) {
             write(harness.group(1), id(1, seq), put(key));

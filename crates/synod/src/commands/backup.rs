@@ -61,7 +61,7 @@ async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals)
     let mut client = store_addr.client(flags.client.timeout)?;
     let store = client.require(Feature::Backups).await?;
     let mut backup = store.backup().await?;
-    let cluster = store.shardkv().connections().master().cluster();
+    let cluster = store.shardkv().cluster();
     let (cluster, summary) = (cluster.unwrap_or_default(), backup.summary());
     let header = Header { cluster, time: SystemTime::now().into(), summary };
     let failed = |error| file.error(&error);

@@ -10,6 +10,7 @@ use crate::GroupMachine;
 /// Describes a command without its values.
 pub fn describe_command(command: &Command) -> String {
     match command {
+        Command::Close(request) => format!("close requests of client {}", request.client),
         Command::Write(write) => {
             let verb = if let kvpaxos::Command::Delete(_) = write.op { "delete" } else { "write" };
             let key = write.key().cloned().unwrap_or_default();

@@ -11,13 +11,13 @@ use paxosrsm::{
     state_machine::{encode, fingerprint},
 };
 use serde::Serialize;
-use shardkv::{ClientId, MigratorCommand, SeqNum};
+use shardkv::{ClientId, MigratorCommand, SeqNum, task::Task};
 use shardmaster::ExpiredClients;
 use sim::{Model, event};
 use txn2pc::{
     AckAt, Command, Compare, Coordinator, GlobalTxnStatus, MiniTransaction, Op, Outcome,
-    OutgoingRequest, Query, QueryResult, RequestDriver, RequestResult, Resolver, Response, ShardId,
-    ShardReply, ShardRequest, StartTimestamp, TxnId, TxnStatus,
+    OutgoingRequest, Query, QueryResult, RequestResult, Resolver, Response, ShardId, ShardReply,
+    ShardRequest, StartTimestamp, TxnId, TxnStatus,
 };
 
 use super::{Harness, deliver, describe_request, describe_result, shards_of, value};
@@ -155,12 +155,12 @@ impl<M: GroupMachine> World<M> {
     }
 
     /// Records the driver's requests as sent. Returns `None` if the driver has finished.
-    fn activate<D: RequestDriver + Debug>(
+    fn activate<D: Task + Debug>(
         &mut self,
         driver: D,
         pending: Vec<OutgoingRequest>,
     ) -> Option<Rc<Active<D>>> {
-        for OutgoingRequest { request_id, request, .. } in &pending {
+        for OutgoingRequest { id: request_id, request, .. } in &pending {
             assert!(request_id.0 < MAX_REQUESTS, "resolution: the requests never end");
             self.send(request);
         }
@@ -194,7 +194,7 @@ impl<M: GroupMachine> World<M> {
     /// Ends a pending request with `failure`, or else with the group's reply.
     fn complete(&mut self, sender: Sender, index: usize, failure: Option<RequestResult>) {
         let mut pending = self.pending(sender).to_vec();
-        let OutgoingRequest { request_id, request, .. } = pending.remove(index);
+        let OutgoingRequest { id: request_id, request, .. } = pending.remove(index);
         let result = failure.unwrap_or_else(|| self.deliver(request));
         if sender == Sender::Resolver {
             let mut resolver = self.resolver.take().expect("a resolver").driver.clone();
@@ -228,7 +228,9 @@ impl<M: GroupMachine> World<M> {
     fn resolve(&mut self, mut resolver: Resolver) {
         let mut pending = resolver.start(&one_group_per_shard);
         for _ in 0..MAX_REQUESTS {
-            let Some(OutgoingRequest { request_id, request, .. }) = pending.pop() else { break };
+            let Some(OutgoingRequest { id: request_id, request, .. }) = pending.pop() else {
+                break;
+            };
             if matches!(request, ShardRequest::Command(_, Command::Forget(_))) {
                 self.send(&request); // Each group forgets in a separate step.
             } else {

@@ -79,7 +79,7 @@ pub fn run_transactions(seed: u64) -> CodeProbes {
     (params.workload, params.txn_clients) = (workload(params.workload), 2);
     params.group.election_timeout = Some(Duration::from_millis(160 << (seed % 2)));
     params.change_interval = Some(Duration::from_millis(400 << (seed % 3)));
-    (params.tick_interval, params.expiring_client_rate) = (shardmaster::server::TICK_INTERVAL, 0);
+    params.limits.shardkv.id_lifetime = shardkv::Limits::DEFAULT.id_lifetime;
     let nodes = params.nodes();
     let groups = nodes.chunks(usize::from(params.group.replicas + SPARES)).map(<[_]>::to_vec);
     run(&params, &Vec::from_iter(groups), FaultPlan::random(seed, &nodes, FAULT_PHASE))

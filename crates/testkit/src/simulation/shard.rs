@@ -4,8 +4,9 @@
 //! [`Params::layer`] chooses the groups' state machine. Each layer above `shardkv` adds its clients
 //! and invariants as an `Extension`: `transactions.rs` and `data_model.rs`.
 //!
-//! Everything outside the nodes runs on callbacks: each timer and request carries the code to run
-//! when it completes.
+//! The clients and the background tasks are the async code that ships, which `process.rs` runs in virtual
+//! time. The simulation around them uses callbacks: each timer and request carries the code to run when
+//! it completes.
 
 pub mod admin;
 pub mod background;
@@ -14,10 +15,12 @@ pub mod clients;
 mod data_model;
 mod extension;
 mod invariants;
+mod limits;
 pub mod network;
 pub mod node;
 pub mod params;
 mod present;
+mod process;
 pub mod random_run;
 pub mod script;
 #[cfg(feature = "full")]
@@ -37,7 +40,6 @@ use paxosrsm::{
     message::{Output, Reply, Request},
 };
 use protocol::{Action, Gid, NodeId, Rng, Time};
-use shardkv::migrator::Migrator;
 use shardmaster::ShardMaster;
 use sim::{
     CheckResult, ClusterView, Fault, FaultPlan, LinkProfile, Record, SystemUnderTest, World,
@@ -83,8 +85,7 @@ pub struct ShardedStore {
     rng: Rng,
     admins: Vec<Admin>,
     clients: Vec<clients::Client>,
-    /// The clients that register a new id before the old one expires.
-    renewing_clients: Vec<usize>,
+    executor: process::Executor,
     /// The client of each stream. A stream runs one operation at a time; a client may have several.
     stream_clients: Vec<usize>,
     workload: Workload,
@@ -99,8 +100,8 @@ pub struct ShardedStore {
     #[cfg(feature = "full")]
     measurement: Option<throughput::Measurement>,
     groups: BTreeMap<Gid, ReplicaGroup>,
-    /// The migrator of each running replica of a group.
-    migrators: BTreeMap<NodeId, Migrator>,
+    /// The background tasks of each running replica of a group.
+    replicas: BTreeMap<NodeId, background::Background>,
     migration_checker: invariants::MigrationChecker,
     /// Every configuration that any shardmaster replica has created.
     maps: BTreeMap<shardkv::ConfigNum, shardmaster::ShardMap>,
@@ -108,6 +109,8 @@ pub struct ShardedStore {
     pending: network::PendingRequests,
     timers: Timers<Callback<()>>,
     link_profile: LinkProfile,
+    /// Whether the network duplicates requests at any time of the run.
+    has_duplicates: bool,
     fault_phase_end: Time,
     hosts: Hosts,
     /// When the shardmaster's clock ticks next.
@@ -127,7 +130,7 @@ impl ShardedStore {
             rng: Rng::new(plan.seed).fork(0xC1_1E_48),
             admins: Vec::new(),
             clients: Vec::new(),
-            renewing_clients: Vec::new(),
+            executor: process::Executor::new(),
             stream_clients: Vec::new(),
             workload: Workload::new(
                 params.workload,
@@ -143,13 +146,14 @@ impl ShardedStore {
             #[cfg(feature = "full")]
             measurement: None,
             groups: (0..=params.groups).map(group).collect(),
-            migrators: BTreeMap::new(),
+            replicas: BTreeMap::new(),
             migration_checker: Default::default(),
             maps: BTreeMap::new(),
             leaders: BTreeSet::new(),
             pending: Default::default(),
             timers: Timers::new(0),
             link_profile: plan.profile.clone(),
+            has_duplicates: plan.profile.duplication > 0,
             fault_phase_end: plan.fault_phase_end,
             hosts: Hosts::new(plan),
             next_tick: Time::ZERO,
@@ -158,10 +162,7 @@ impl ShardedStore {
         };
         store.add_admin();
         for _ in 0..store.params.workload.clients {
-            let client = store.add_client(None);
-            if !store.rng.chance(store.params.expiring_client_rate) {
-                store.renewing_clients.push(client);
-            }
+            let client = store.add_random_client();
             for _ in 0..store.params.streams_per_client {
                 store.add_stream(client);
             }
@@ -209,7 +210,7 @@ impl ShardedStore {
     fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
         let empty = if gid != Gid::NONE {
-            Machine::new_group(self.params.layer, gid)
+            Machine::new_group(self.params.layer, gid, &self.params.limits)
         } else {
             let master = ShardMaster::new(self.params.scheme, self.params.shards);
             Machine::Master(Box::new(Sessions::new(master)))
@@ -250,8 +251,7 @@ impl SystemUnderTest for ShardedStore {
         }
         self.groups.get_mut(&gid_of(node)).expect("a known group").on_start(node, &core);
         if gid != Gid::NONE {
-            self.migrators.insert(node, Migrator::new(gid));
-            self.extensions().iter().for_each(|it| it.on_replica_start(self, node));
+            self.start_background_tasks(node);
         }
         core
     }
@@ -296,14 +296,13 @@ impl SystemUnderTest for ShardedStore {
 
     fn on_output(&mut self, node: NodeId, output: Output, io: &mut Io) {
         if let Output::Notification(notification) = &output {
-            self.extensions()
-                .iter()
-                .for_each(|it| it.on_notification(self, io, node, notification));
+            self.extensions().iter().for_each(|it| it.on_notification(self, node, notification));
+            self.run_processes(io);
         }
         if let Output::Membership { membership, addresses } = &output
-            && let Some(migrator) = self.migrators.get_mut(&node)
+            && let Some(background) = self.replicas.get_mut(&node)
         {
-            migrator.set_members(paxosrsm::Members::new(membership, addresses));
+            background.members = paxosrsm::Members::new(membership, addresses);
         }
         let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
         group.on_output(node, output, &self.hosts, &mut self.probes, io);
@@ -322,7 +321,9 @@ impl SystemUnderTest for ShardedStore {
                 });
             }
             self.extensions().iter().for_each(|it| it.start(self, io));
-            return self.poll(io);
+            self.poll(io);
+            self.measure_space(io);
+            return self.run_processes(io);
         }
         match self.timers.pending.remove(&token) {
             Some(callback) => callback(self, io, ()),
@@ -332,12 +333,14 @@ impl SystemUnderTest for ShardedStore {
                 }
             }
         }
+        self.run_processes(io);
     }
 
     fn on_crash(&mut self, node: NodeId) {
         self.hosts.down.insert(node);
-        self.migrators.remove(&node);
-        self.extensions().iter().for_each(|it| it.on_crash(self, node));
+        if let Some(background) = self.replicas.remove(&node) {
+            self.kill_client(background.client, |_| false);
+        }
     }
 
     fn check_action(
@@ -426,6 +429,7 @@ impl SimStore for ShardedStore {
 
     fn on_submit(&mut self, client: usize, io: &mut Io) {
         self.begin_operation(io, client);
+        self.run_processes(io);
     }
 
     fn verify(world: &World<Self>) -> CodeProbes {

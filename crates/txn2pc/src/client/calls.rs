@@ -2,13 +2,12 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use shardkv::{Error, OpenRequests, Request, Route, Verdict};
+use shardkv::{Error, OpenRequests, Request, Route, Runner, Verdict, task::Task};
 use table::Timestamp;
 
 use crate::{
-    AbortReason, Client, Command, Compare, MiniTransaction, Op, OpResult, OutgoingRequest, Query,
-    QueryResult, RequestOutcome, RequestResult, Response, ShardReply, ShardRequest, TxnId,
-    TxnRequestId,
+    AbortReason, Client, Command, Compare, MiniTransaction, Op, OpResult, Query, QueryResult,
+    RequestOutcome, RequestResult, Response, ShardReply, ShardRequest, TxnId,
 };
 
 impl Client {
@@ -40,19 +39,21 @@ impl Client {
         })
     }
 
-    /// Sends a request after its delay and returns its result.
-    pub(crate) async fn send(&self, outgoing: OutgoingRequest) -> (TxnRequestId, RequestResult) {
-        let OutgoingRequest { request_id, delay, request } = outgoing;
-        if !delay.is_zero() {
-            tokio::time::sleep(delay).await;
-        }
-        let result = match self.request(request).await {
+    /// Prepares `task` to send its requests through this client.
+    pub(crate) fn runner<T>(&self, task: T) -> Runner<'_, T>
+    where
+        T: Task<Request = ShardRequest, Reply = RequestResult>,
+    {
+        Runner::new(&self.store, task, |request| Box::pin(self.send(request)))
+    }
+
+    async fn send(&self, request: ShardRequest) -> RequestResult {
+        match self.request(request).await {
             Ok(reply) => RequestResult::Reply(reply),
             Err(Error::TooLarge) => RequestResult::TooLarge,
             Err(Error::NoSpace(node)) => RequestResult::NoSpace(node),
             Err(_) => RequestResult::Timeout,
-        };
-        (request_id, result)
+        }
     }
 
     /// Applies `ops` to one key if all `compares` hold. The inner result holds the operations' results,

@@ -8,7 +8,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use lockmgr::StartTimestamp;
-use tokio::time::Instant;
+use protocol::Time;
 
 use super::{Client, lock};
 use crate::TxnStart;
@@ -31,16 +31,16 @@ pub fn wall_clock() -> StartTimestamp {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Correction {
     offset_micros: u64,
-    measured_at: Instant,
+    measured_at: Time,
 }
 
 impl Correction {
-    fn new(leader: StartTimestamp, client: StartTimestamp) -> Self {
-        Self { offset_micros: leader.0.saturating_sub(client.0), measured_at: Instant::now() }
+    fn new(leader: StartTimestamp, client: StartTimestamp, now: Time) -> Self {
+        Self { offset_micros: leader.0.saturating_sub(client.0), measured_at: now }
     }
 
-    fn apply(self, start: TxnStart) -> TxnStart {
-        if !start.should_check || self.measured_at.elapsed() >= CORRECTION_LIFETIME {
+    fn apply(self, start: TxnStart, now: Time) -> TxnStart {
+        if !start.should_check || now.since(self.measured_at) >= CORRECTION_LIFETIME {
             return start;
         }
         StartTimestamp(start.timestamp.0.saturating_add(self.offset_micros)).into()
@@ -52,17 +52,27 @@ impl Client {
     /// requests.
     #[must_use]
     pub fn txn_start(&self) -> TxnStart {
-        self.corrected(TxnStart { timestamp: (self.clock)(), should_check: true })
+        self.corrected(TxnStart { timestamp: self.read_clock(), should_check: true })
+    }
+
+    fn read_clock(&self) -> StartTimestamp {
+        match self.clock {
+            Some(clock) => clock(),
+            None => StartTimestamp(self.environment().wall_clock().as_micros() as u64),
+        }
     }
 
     /// Corrects `start` if a leader has recently refused a timestamp of this client.
     #[must_use]
     pub fn corrected(&self, start: TxnStart) -> TxnStart {
-        lock(&self.shared.correction).map_or(start, |correction| correction.apply(start))
+        lock(&self.shared.correction)
+            .map_or(start, |correction| correction.apply(start, self.now()))
     }
 
     /// Notes the time of a leader that has refused a timestamp.
     pub(super) fn correct_clock(&self, leader: StartTimestamp) {
-        *lock(&self.shared.correction) = Some(Correction::new(leader, (self.clock)()));
+        self.environment().trace("client corrected its clock");
+        *lock(&self.shared.correction) =
+            Some(Correction::new(leader, self.read_clock(), self.now()));
     }
 }

@@ -38,7 +38,7 @@ impl Client {
                 return Ok(None);
             }
             if batch.callers.is_empty() {
-                tokio::spawn(self.clone().send_batch(gid));
+                self.environment().spawn(Box::pin(self.clone().send_batch(gid)));
             }
             batch.decisions.extend_from_slice(decisions);
             batch.callers.push((decisions.len(), sender));

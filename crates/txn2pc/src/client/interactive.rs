@@ -15,12 +15,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use net::deadline_after;
+use protocol::Time;
 use shardkv::{Gid, ShardId};
 use table::Timestamp;
-use tokio::time::Instant;
 
-use super::{Client, Error, MIN_BACKOFF, check_read_size, lock};
+use super::{Client, Error, MIN_BACKOFF, UnusedId, check_read_size, lock};
 use crate::{
     AbortReason, Compare, Expiry, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, ReadResult,
     ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult, Token, TxnId, TxnStart, plan,
@@ -52,7 +51,7 @@ struct Inner {
     /// Makes locking reads run one at a time until a leader has checked the start timestamp. The
     /// check may change the timestamp, and all groups must see the same one.
     clock_check: tokio::sync::Mutex<()>,
-    deadline: Option<Instant>,
+    deadline: Option<Time>,
     /// Whether every read locks its key.
     is_pessimistic: bool,
     state: Mutex<TxnState>,
@@ -61,7 +60,8 @@ struct Inner {
 /// The reads, locks and buffered writes of a transaction.
 #[derive(Default)]
 struct TxnState {
-    id: Option<TxnId>,
+    /// The id under which keys are locked. The commit takes it over.
+    id: Option<UnusedId>,
     locked_shards: BTreeSet<ShardId>,
     locked_keys: BTreeSet<Bytes>,
     read_set: BTreeMap<Bytes, ReadResult>,
@@ -95,12 +95,7 @@ impl Client {
         self.begin_with(self.txn_start(), None, false)
     }
 
-    fn begin_with(
-        &self,
-        start: TxnStart,
-        deadline: Option<Instant>,
-        is_pessimistic: bool,
-    ) -> OpenTxn {
+    fn begin_with(&self, start: TxnStart, deadline: Option<Time>, is_pessimistic: bool) -> OpenTxn {
         let (client, state) = (self.clone(), Mutex::default());
         let (start, clock_check) = (Mutex::new(start), tokio::sync::Mutex::default());
         OpenTxn(Txn {
@@ -120,7 +115,7 @@ impl Client {
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let (mut start, deadline) = (self.txn_start(), deadline_after(self.timeout));
+        let (mut start, deadline) = (self.txn_start(), self.deadline());
         let (mut attempts, mut backoff) = (0, MIN_BACKOFF);
         let mut kept_locks = TxnState::default();
         loop {
@@ -129,7 +124,7 @@ impl Client {
             let body_result = body(Txn { inner: Arc::clone(&txn.inner) }).await;
             start = txn.inner.start();
             // A commit that must fail would keep the keys locked for a round of consensus.
-            if body_result.is_ok() && Instant::now() < deadline && txn.inner.relock().await? {
+            if body_result.is_ok() && self.now() < deadline && txn.inner.relock().await? {
                 kept_locks = txn.inner.finish().into_locks();
                 attempts += 1;
                 continue;
@@ -310,8 +305,7 @@ impl OpenTxn {
         };
         self.read_again_if(|read| is_single_locking_read || read.lacks_version()).await?;
         let state = self.inner.finish();
-        self.inner.release_locks(state.id, state.locked_shards);
-        state.id.into_iter().for_each(|id| self.inner.client.store.close_request(id));
+        self.inner.release_locks(state.id(), state.locked_shards);
         self.inner.validate(state.read_set).await
     }
 
@@ -354,13 +348,14 @@ impl OpenTxn {
             };
             let body =
                 MiniTransaction { compares: read_set.into_iter().map(to_compare).collect(), ops };
-            let deadline = inner.deadline.unwrap_or_else(|| deadline_after(inner.client.timeout));
+            let deadline = inner.deadline.unwrap_or_else(|| inner.client.deadline());
             let mut client = inner.client.clone();
             client.has_locks = !locked_shards.is_empty();
+            let lock_holder = id.as_ref().map(UnusedId::id);
             let result = client.attempt(body, inner.start(), deadline, id).await;
-            if let Err(Error::TooLarge | Error::Store(shardkv::Error::NoSpace(_))) = result {
+            if let Err(Error::TooLarge | Error::Store(_)) = result {
                 // The decision normally releases the locks, but it may not have been sent.
-                inner.release_locks(id, locked_shards);
+                inner.release_locks(lock_holder, locked_shards);
             }
             result
         })
@@ -378,6 +373,10 @@ fn is_unchanged(read: &ReadResult, fresh: &ReadResult) -> bool {
 }
 
 impl TxnState {
+    fn id(&self) -> Option<TxnId> {
+        self.id.as_ref().map(UnusedId::id)
+    }
+
     /// Returns the total size of the keys and values that it has read and written.
     fn bytes(&self) -> usize {
         self.read_bytes + self.ops.iter().map(|(key, op)| key.len() + op.size()).sum::<usize>()
@@ -443,7 +442,6 @@ impl Inner {
 impl Drop for OpenTxn {
     fn drop(&mut self) {
         let state = self.inner.finish();
-        self.inner.release_locks(state.id, state.locked_shards);
-        state.id.into_iter().for_each(|id| self.inner.client.store.close_request(id));
+        self.inner.release_locks(state.id(), state.locked_shards);
     }
 }

@@ -16,12 +16,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use shardkv::{ShardId, ShardMap};
+use protocol::Time;
+use shardkv::{
+    ShardId, ShardMap,
+    task::{CallId, GroupByOwner, Input, PendingCalls, Task},
+};
 
 use crate::{
     OutgoingRequest, Query, QueryResult, ReadResult, RequestResult, ShardReply, ShardRequest,
-    TxnRequestId,
-    commit::driver::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
 /// The number of failed validations after which the read gives up.
@@ -51,7 +53,7 @@ pub struct SnapshotRead {
     /// Whether a key has changed in this round.
     has_changed: bool,
     /// The round of each request, and the indexes of its keys.
-    pending: PendingRequests<(u32, Vec<usize>)>,
+    pending: PendingCalls<(u32, Vec<usize>)>,
     result: Option<SnapshotReadResult>,
     /// Whether to fail on a changed key instead of continuing with its new value.
     is_validation_only: bool,
@@ -134,16 +136,17 @@ impl SnapshotRead {
     }
 }
 
-impl RequestDriver for SnapshotRead {
+impl SnapshotRead {
     /// Begins the next round.
-    fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         self.round += 1;
         self.send_queries(by_owner)
     }
 
-    fn on_result(
+    /// Handles the result of a request, and returns the next requests to send.
+    pub fn on_result(
         &mut self,
-        request_id: TxnRequestId,
+        request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
@@ -190,6 +193,23 @@ impl RequestDriver for SnapshotRead {
             self.finish(SnapshotReadResult::Values(values.into_values().collect()))
         } else {
             self.send_queries(by_owner)
+        }
+    }
+}
+
+impl Task for SnapshotRead {
+    type Request = ShardRequest;
+    type Reply = RequestResult;
+
+    fn step(
+        &mut self,
+        _: Time,
+        input: Input<RequestResult>,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        match input {
+            Input::Wake => self.start(by_owner),
+            Input::Reply(id, result) => self.on_result(id, result, by_owner),
         }
     }
 

@@ -16,11 +16,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use shardkv::{ShardId, ShardMap};
-
-use super::driver::{
-    GroupByOwner, OutgoingRequest, PendingRequests, RequestDriver, RequestResult, TxnRequestId,
+use protocol::Time;
+use shardkv::{
+    ShardId, ShardMap,
+    task::{CallId, GroupByOwner, Input, PendingCalls, Task},
 };
+
+use super::driver::{OutgoingRequest, RequestResult};
 use crate::{
     AbortReason, AckAt, Command, GlobalTxnStatus, MiniTransaction, OpResult, Outcome,
     RequestOutcome, Resolver, Response, ShardReply, ShardRequest, TxnId, TxnStart, Vote,
@@ -32,7 +34,7 @@ enum Purpose {
     Exec,
     Prepare(Vec<ShardId>),
     /// Carries the resolver's generation and the id that the resolver gave the request.
-    Resolve(u32, TxnRequestId),
+    Resolve(u32, CallId),
 }
 
 /// Drives one attempt at a transaction to commit or abort.
@@ -47,7 +49,7 @@ pub struct Coordinator {
     participants: Vec<ShardId>,
     /// The results from each shard that voted yes.
     votes: BTreeMap<ShardId, Vec<OpResult>>,
-    pending: PendingRequests<Purpose>,
+    pending: PendingCalls<Purpose>,
     /// Counts the resolvers started, so that late replies to an earlier one are ignored.
     resolver_generation: u32,
     /// Distributes the decision, after determining it if a vote is missing.
@@ -55,15 +57,15 @@ pub struct Coordinator {
     outcome: Option<Outcome>,
     /// The reason to report if the transaction is resolved as aborted.
     abort_reason: AbortReason,
-    /// Whether a shard reported that the client id has expired, or that its session is full.
-    is_client_id_unusable: bool,
+    /// Whether a shard reported that the client id has expired.
+    is_client_expired: bool,
     /// Whether a shard may have discarded its results.
     is_forgotten: bool,
 }
 
 impl Coordinator {
     /// Creates a coordinator for `body`. `id` must be unused, and must stay open until the
-    /// coordinator is [finished](RequestDriver::is_finished).
+    /// coordinator is [finished](Task::is_finished).
     #[must_use]
     pub fn new(
         id: TxnId,
@@ -84,12 +86,12 @@ impl Coordinator {
             key_shards,
             participants,
             votes: BTreeMap::new(),
-            pending: PendingRequests::default(),
+            pending: PendingCalls::default(),
             resolver_generation: 0,
             resolver: None,
             outcome: None,
             abort_reason: AbortReason::Preempted,
-            is_client_id_unusable: false,
+            is_client_expired: false,
             is_forgotten: false,
         }
     }
@@ -166,7 +168,7 @@ impl Coordinator {
     fn note_refusals(&mut self, result: &RequestResult) {
         if let RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) = result {
             for (_, vote) in votes {
-                self.is_client_id_unusable |= *vote == Vote::ClientExpired;
+                self.is_client_expired |= *vote == Vote::ClientExpired;
                 self.is_forgotten |= matches!(vote, Vote::ClientExpired | Vote::Closed);
             }
         }
@@ -285,7 +287,7 @@ impl Coordinator {
 
     fn on_resolver_result(
         &mut self,
-        request_id: TxnRequestId,
+        request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
@@ -300,7 +302,7 @@ impl Coordinator {
                 Some(GlobalTxnStatus::Committed) if is_finished && self.is_forgotten => {
                     Some(Outcome::Forgotten)
                 }
-                Some(GlobalTxnStatus::Aborted) if self.is_client_id_unusable => {
+                Some(GlobalTxnStatus::Aborted) if self.is_client_expired => {
                     Some(Outcome::ClientExpired)
                 }
                 Some(GlobalTxnStatus::Aborted) => Some(Outcome::Aborted(self.abort_reason.clone())),
@@ -328,9 +330,9 @@ impl Coordinator {
     }
 }
 
-impl RequestDriver for Coordinator {
+impl Coordinator {
     /// Sends the prepares, or a single `Exec` if one group serves all shards.
-    fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         if by_owner(&self.participants).len() > 1 {
             return self.prepare(&self.participants.clone(), by_owner);
         }
@@ -346,18 +348,16 @@ impl RequestDriver for Coordinator {
         vec![self.pending.issue(Purpose::Exec, Duration::ZERO, request)]
     }
 
-    fn on_result(
+    /// Handles the result of a request, and returns the next requests to send.
+    pub fn on_result(
         &mut self,
-        request_id: TxnRequestId,
+        request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
         match result {
             RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
             RequestResult::NoSpace(node) => self.abort_reason = AbortReason::NoSpace(node),
-            RequestResult::Reply(ShardReply::Response(Response::SessionFull)) => {
-                self.is_client_id_unusable = true;
-            }
             _ => {}
         }
         match self.pending.take(request_id) {
@@ -373,6 +373,23 @@ impl RequestDriver for Coordinator {
             }
             // A late reply cannot change the decision.
             _ => Vec::new(),
+        }
+    }
+}
+
+impl Task for Coordinator {
+    type Request = ShardRequest;
+    type Reply = RequestResult;
+
+    fn step(
+        &mut self,
+        _: Time,
+        input: Input<RequestResult>,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        match input {
+            Input::Wake => self.start(by_owner),
+            Input::Reply(id, result) => self.on_result(id, result, by_owner),
         }
     }
 

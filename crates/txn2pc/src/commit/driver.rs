@@ -1,7 +1,6 @@
-//! Transaction outcomes, and [`RequestDriver`]: the I/O-free interface of the coordinator, the
-//! resolver and snapshot reads.
+//! The outcomes of transactions, and the calls and replies of this layer's [tasks](shardkv::task).
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, str::FromStr};
 
 use shardkv::{ClientId, SeqNum, ShardId};
 
@@ -14,8 +13,7 @@ pub enum Outcome {
     Committed(Vec<OpResult>),
     /// No operation was or will be applied.
     Aborted(AbortReason),
-    /// Not applied: the client id had expired, or its session in a shard was full. The client can
-    /// retry under a new id.
+    /// Not applied: the client id had expired. The client can retry under a new id.
     ClientExpired,
     /// Outcome unknown: the client id expired, and the shards have discarded their records.
     Forgotten,
@@ -98,20 +96,8 @@ pub enum GlobalTxnStatus {
     Forgotten,
 }
 
-/// Matches a [`RequestResult`] to its request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TxnRequestId(pub u64);
-
-/// A request that the caller of a [`RequestDriver`] must send.
-#[derive(Clone, Debug, PartialEq)]
-pub struct OutgoingRequest {
-    /// The id to pass back with the result.
-    pub request_id: TxnRequestId,
-    /// How long to wait before sending.
-    pub delay: Duration,
-    /// The command or query, and its shards.
-    pub request: ShardRequest,
-}
+/// A request that a coordinator, a resolver or a snapshot read wants to have sent.
+pub type OutgoingRequest = shardkv::task::Call<ShardRequest>;
 
 /// The result of an [`OutgoingRequest`].
 #[derive(Clone, Debug, PartialEq)]
@@ -124,71 +110,4 @@ pub enum RequestResult {
     TooLarge,
     /// Not applied: the given node of the group is out of space.
     NoSpace(protocol::NodeId),
-}
-
-/// A function that partitions shards by the group believed to serve them.
-pub type GroupByOwner<'a> = &'a dyn Fn(&[ShardId]) -> Vec<Vec<ShardId>>;
-
-/// A protocol that issues requests and consumes their results, without I/O or a clock.
-pub trait RequestDriver {
-    /// Returns the first requests to send.
-    fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest>;
-
-    /// Handles the result of a request and returns the next requests to send.
-    fn on_result(
-        &mut self,
-        request_id: TxnRequestId,
-        result: RequestResult,
-        by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest>;
-
-    /// Returns whether the driver has nothing left to do.
-    fn is_finished(&self) -> bool;
-}
-
-/// The requests in flight, each with its purpose `P`.
-#[derive(Clone, Debug)]
-pub(crate) struct PendingRequests<P> {
-    last_id: u64,
-    purposes: std::collections::BTreeMap<TxnRequestId, P>,
-}
-
-impl<P> Default for PendingRequests<P> {
-    fn default() -> Self {
-        Self { last_id: 0, purposes: Default::default() }
-    }
-}
-
-impl<P> PendingRequests<P> {
-    pub(crate) fn issue(
-        &mut self,
-        purpose: P,
-        delay: Duration,
-        request: ShardRequest,
-    ) -> OutgoingRequest {
-        self.last_id += 1;
-        let request_id = TxnRequestId(self.last_id);
-        self.purposes.insert(request_id, purpose);
-        OutgoingRequest { request_id, delay, request }
-    }
-
-    pub(crate) fn take(&mut self, request_id: TxnRequestId) -> Option<P> {
-        self.purposes.remove(&request_id)
-    }
-
-    /// Assigns new ids to the requests of a nested driver. `purpose` receives each original id.
-    pub(crate) fn nest(
-        &mut self,
-        requests: Vec<OutgoingRequest>,
-        purpose: impl Fn(TxnRequestId) -> P,
-    ) -> Vec<OutgoingRequest> {
-        requests
-            .into_iter()
-            .map(|inner| self.issue(purpose(inner.request_id), inner.delay, inner.request))
-            .collect()
-    }
-
-    pub(crate) fn any(&self, predicate: impl Fn(&P) -> bool) -> bool {
-        self.purposes.values().any(predicate)
-    }
 }

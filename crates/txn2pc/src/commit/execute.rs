@@ -32,10 +32,7 @@ impl Participant {
         if let Some(response) = self.recorded_response(id, body, &shards) {
             return response;
         }
-        if shards
-            .iter()
-            .any(|shard| self.shard(*shard).attachment.records.is_full(id, first_incomplete))
-        {
+        if shards.iter().any(|shard| self.lacks_room(*shard, id, first_incomplete)) {
             return Response::SessionFull;
         }
         if let Some(blocker) = self.conflict(id, body, &shards) {
@@ -46,11 +43,13 @@ impl Participant {
             Ok(plan) => RequestOutcome::Committed(self.apply_plan(body, plan)),
             Err(reason) => RequestOutcome::Aborted(reason),
         };
+        let max_kept_read_bytes = self.max_kept_read_bytes;
         for (shard, outcome) in shards.iter().zip(self.split_outcome(&outcome, body, &shards)) {
             self.update_served(*shard, |shard| {
                 shard.count_operation();
                 shard.attachment.records.close_below(id.client, first_incomplete);
                 shard.attachment.records.set(id, TxnRecord::finished(outcome, Vec::new()));
+                shard.attachment.records.trim_reads(max_kept_read_bytes);
             });
         }
         Response::Outcome(outcome)

@@ -1,7 +1,7 @@
 //! Moves a shard's votes with it. The new owner takes the locks again from the intents.
 
 use serde::{Deserialize, Serialize};
-use shardkv::{Attachment, SessionItem};
+use shardkv::{Attachment, ClientId, ClosedRequests, SessionItem};
 use shardmaster::ExpiredClients;
 
 use crate::{Intent, TxnId, TxnRecord, Votes};
@@ -41,6 +41,12 @@ impl Attachment for Votes {
                 self.intents.insert(id, intent);
             }
             VotesItem::Session(item) => self.records.install(item),
+        }
+    }
+
+    fn close_requests(&mut self, client: ClientId, closed: &ClosedRequests) {
+        if self.records.sessions().get(client).is_some() {
+            self.records.close(client, closed);
         }
     }
 

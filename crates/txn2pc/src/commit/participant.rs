@@ -25,6 +25,8 @@ const MAX_INTENT_BYTES: u64 = MAX_BYTES_PER_GROUP as u64 + (4 << 10);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Participant {
     pub(crate) group: Group<Votes>,
+    /// See [`Limits::max_kept_read_bytes`](crate::Limits::max_kept_read_bytes).
+    pub(crate) max_kept_read_bytes: usize,
     /// Bytes freed by [`shrink`](Self::shrink) since the last call of `take_freed_bytes`.
     #[serde(skip)]
     pub(crate) freed_bytes: u64,
@@ -94,11 +96,17 @@ impl Participant {
             return Response::WrongGroup(hints);
         }
         let decide = |Decision { id, shard, commit, participants }| {
+            // An abort need not be recorded in a shard that has not voted: another shard's no vote
+            // has decided it. The record only keeps a late prepare from taking locks for a moment.
+            if self.lacks_room(shard, id, SeqNum(0)) {
+                return TxnStatus::Absent;
+            }
             let is_expired = self.group.is_expired(id.client);
             let status = self.group.update_if_serving(shard, |shard| {
                 let (status, writes) =
                     shard.attachment.decide(id, commit, &participants, is_expired);
                 writes.iter().for_each(|(key, write)| shard.write(key, write));
+                shard.attachment.records.trim_reads(self.max_kept_read_bytes);
                 status
             });
             status.unwrap_or(TxnStatus::WrongGroup)
@@ -107,6 +115,10 @@ impl Participant {
     }
 
     /// Makes the shard vote no, unless it has voted.
+    ///
+    /// The fence of a recovery manager always succeeds. It adds one record for a transaction that is
+    /// prepared in another shard, and so was admitted by the client's session there. Only the
+    /// transaction's own client is told to make room first, because only that client can.
     pub(crate) fn fence(
         &mut self,
         id: TxnId,
@@ -114,6 +126,10 @@ impl Participant {
         shard: ShardId,
         participants: &[ShardId],
     ) -> Response {
+        let is_from_own_client = first_incomplete > SeqNum(0);
+        if is_from_own_client && self.lacks_room(shard, id, first_incomplete) {
+            return Response::SessionFull;
+        }
         let is_expired = self.group.is_expired(id.client);
         let fence = |shard: &mut Shard<Votes>| {
             // A group that is out of space logs no prepares, so nothing else would discard these records.
@@ -157,15 +173,16 @@ impl Participant {
         if !all_exist || !shards.iter().all(|shard| participants.binary_search(shard).is_ok()) {
             return Some(Response::Refused);
         }
-        let is_expired = self.group.is_expired(id.client);
-        // Repeating an existing vote needs no new record.
-        let is_full = |shard: &ShardId| {
-            self.group.serving(*shard).is_some_and(|shard| {
-                shard.attachment.records.is_full(id, first_incomplete)
-                    && shard.attachment.existing_vote(id, is_expired).is_none()
-            })
-        };
-        shards.iter().any(is_full).then_some(Response::SessionFull)
+        let lacks_room = |shard: &ShardId| self.lacks_room(*shard, id, first_incomplete);
+        shards.iter().any(lacks_room).then_some(Response::SessionFull)
+    }
+
+    /// Returns whether `shard` would need a new record for `id`, and the client's session there is full.
+    pub(super) fn lacks_room(&self, shard: ShardId, id: TxnId, first_incomplete: SeqNum) -> bool {
+        let Some(Shard { attachment: votes, .. }) = self.group.serving(shard) else { return false };
+        let session = votes.records.sessions().get(id.client);
+        session.is_some_and(|it| it.is_full(id.seq, first_incomplete, self.group.max_records()))
+            && votes.status(id, self.group.is_expired(id.client)) == TxnStatus::Absent
     }
 
     /// Extracts and evaluates the part of `body` that belongs to `shards`.

@@ -9,14 +9,10 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use shardkv::{ClientId, MAX_RECORDS, SeqNum, SessionItem, ShardId, ShardSessions};
+use shardkv::{ClientId, ClosedRequests, SeqNum, SessionItem, ShardId, ShardSessions};
 use shardmaster::ExpiredClients;
 
 use crate::{AbortReason, OpResult, ReadResult, TxnId};
-
-/// The maximum total size of the `Get` results that one shard keeps to answer retried
-/// transactions. Beyond this size, the oldest values become [`OpResult::Discarded`].
-pub const MAX_KEPT_READ_BYTES: usize = 4 << 20;
 
 /// The final outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,25 +120,17 @@ impl TxnRecords {
         self.sessions.get(id.client).is_some_and(|session| session.is_closed(id.seq))
     }
 
-    pub(crate) fn is_full(&self, id: TxnId, first_incomplete: SeqNum) -> bool {
-        self.sessions
-            .get(id.client)
-            .is_some_and(|session| session.is_full(id.seq, first_incomplete))
-    }
-
-    /// Returns whether the session can still record an abort. Aborts have a higher limit, so
-    /// that a full session does not block the resolution of a transaction.
-    pub(crate) fn can_record_abort(&self, client: ClientId) -> bool {
-        self.sessions.get(client).is_none_or(|session| session.records().len() < 2 * MAX_RECORDS)
-    }
-
-    /// Raises the client's `first_incomplete` and discards the records below it. Prepared
-    /// transactions are kept until they are decided.
-    pub fn close_below(&mut self, client: ClientId, first_incomplete: SeqNum) {
-        self.sessions.open(client).close_below(first_incomplete, |seq, record| {
+    /// Discards the records of closed requests. Prepared transactions are kept until they are decided.
+    pub fn close(&mut self, client: ClientId, closed: &ClosedRequests) {
+        self.sessions.open(client).close(closed, |seq, record| {
             self.kept_reads.remove(TxnId { client, seq }, record);
             *record == TxnRecord::Prepared
         });
+    }
+
+    /// [Closes](Self::close) the requests below the client's `first_incomplete`.
+    pub fn close_below(&mut self, client: ClientId, first_incomplete: SeqNum) {
+        self.close(client, &ClosedRequests::below(first_incomplete));
     }
 
     /// Inserts or replaces the record of a transaction.
@@ -162,7 +150,6 @@ impl TxnRecords {
         }
         self.kept_reads.insert(id, &record);
         session.insert(id.seq, record);
-        self.trim_reads(MAX_KEPT_READ_BYTES);
     }
 
     pub(crate) fn remove(&mut self, id: TxnId) {

@@ -24,21 +24,19 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use protocol::Time;
-use shardkv::{Gid, SeqNum, ShardId};
-
-use super::driver::{
-    GroupByOwner, OutgoingRequest, PendingRequests, RequestDriver, RequestResult, TxnRequestId,
+use shardkv::{
+    Gid, SeqNum, ShardId,
+    task::{CallId, GroupByOwner, Input, PendingCalls, Task},
 };
+
+use super::driver::{OutgoingRequest, RequestResult};
 use crate::{
-    Command, Decision, GlobalTxnStatus, Query, QueryResult, Response, ShardReply, ShardRequest,
-    StuckTxn, TxnId, TxnStatus,
+    Command, Decision, GlobalTxnStatus, Limits, Query, QueryResult, Response, ShardReply,
+    ShardRequest, StuckTxn, TxnId, TxnStatus,
 };
 
 /// The delay before a request that had no effect is sent again.
-const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The maximum number of concurrent resolvers. A transaction that is skipped is reported again
-/// later.
-const MAX_RESOLVERS: usize = 256;
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How often the leader looks for *orphans*: decided transactions whose records are still stored
 /// because their client has expired.
 const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,7 +47,7 @@ enum Purpose {
     /// A status query or a fence. Both return the status of the shard.
     Status(ShardId),
     Decide(Vec<ShardId>),
-    Forget,
+    Forget(Vec<ShardId>),
 }
 
 /// Determines one transaction's decision from its participants and delivers it to all of them.
@@ -60,8 +58,6 @@ pub struct Resolver {
     /// Whether shards that have not voted are fenced, which aborts the transaction.
     should_fence: bool,
     statuses: BTreeMap<ShardId, TxnStatus>,
-    /// How many times fences have been sent.
-    fence_rounds: u32,
     /// Whether the prepared shards were queried a second time. See the module documentation.
     has_rechecked: bool,
     /// Whether to discard the records after the decision is delivered.
@@ -71,7 +67,7 @@ pub struct Resolver {
     is_logging_decision: bool,
     /// Whether the decision was known from the start. If not, a request may be waiting for it.
     was_decided: bool,
-    pending: PendingRequests<Purpose>,
+    pending: PendingCalls<Purpose>,
 }
 
 impl Resolver {
@@ -84,13 +80,12 @@ impl Resolver {
             participants,
             should_fence,
             statuses: BTreeMap::new(),
-            fence_rounds: 0,
             has_rechecked: false,
             should_forget: false,
             status: None,
             is_logging_decision: false,
             was_decided: false,
-            pending: PendingRequests::default(),
+            pending: PendingCalls::default(),
         }
     }
 
@@ -137,6 +132,15 @@ impl Resolver {
         self.statuses.values().any(|status| *status == TxnStatus::Prepared)
     }
 
+    /// Returns whether a request to any of the sorted `shards` is unanswered.
+    fn waits_for_any(&self, shards: &[ShardId]) -> bool {
+        let is_listed = |shard: &ShardId| shards.binary_search(shard).is_ok();
+        self.pending.any(|purpose| match purpose {
+            Purpose::Status(shard) => is_listed(shard),
+            Purpose::Decide(asked) | Purpose::Forget(asked) => asked.iter().any(is_listed),
+        })
+    }
+
     /// Asks `shards` for their statuses. Their earlier replies no longer count.
     fn query_statuses(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
         let query = |shard: &ShardId| {
@@ -149,16 +153,13 @@ impl Resolver {
 
     /// Asks `shards` to record a no vote unless they have voted meanwhile.
     fn fence(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
-        // A fence fails while the client's session is full, so wait before repeating it.
-        let delay = if self.fence_rounds == 0 { Duration::ZERO } else { RETRY_DELAY };
-        self.fence_rounds += 1;
         let send = |shard: &ShardId| {
             self.statuses.remove(shard);
             let (id, participants) = (self.id, self.participants.clone());
             let command =
                 Command::Fence { id, first_incomplete: SeqNum(0), shard: *shard, participants };
             let request = ShardRequest::Command(vec![*shard], command);
-            self.pending.issue(Purpose::Status(*shard), delay, request)
+            self.pending.issue(Purpose::Status(*shard), Duration::ZERO, request)
         };
         shards.iter().map(send).collect()
     }
@@ -286,11 +287,13 @@ impl Resolver {
         if let RequestResult::Reply(ShardReply::Response(Response::TxnStatus(statuses))) = result {
             // The reply has one status per shard, in order. Keep the unconfirmed shards.
             let mut statuses = statuses.into_iter();
-            shards.retain(|_| match statuses.next() {
-                Some(Committed | Aborted | ClientExpired | Closed) => false,
-                // The shard has voted yes and lost that vote with its group's disks.
-                Some(Absent) => self.status != Some(GlobalTxnStatus::Committed),
-                _ => true,
+            // `Absent` confirms too. After an abort, the shard had no room to record it. After a commit,
+            // the shard has lost its yes vote with its group's disks.
+            shards.retain(|_| {
+                !matches!(
+                    statuses.next(),
+                    Some(Committed | Aborted | ClientExpired | Closed | Absent)
+                )
             });
         }
         if !shards.is_empty() {
@@ -307,7 +310,7 @@ impl Resolver {
         let forget = |group_shards: Vec<ShardId>| {
             let txns = group_shards.iter().map(|shard| (self.id, *shard)).collect();
             self.pending.issue(
-                Purpose::Forget,
+                Purpose::Forget(group_shards.clone()),
                 Duration::ZERO,
                 ShardRequest::Command(group_shards, Command::Forget(txns)),
             )
@@ -316,24 +319,43 @@ impl Resolver {
     }
 }
 
-impl RequestDriver for Resolver {
-    fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+impl Resolver {
+    /// Returns the first requests to send.
+    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         match self.status {
             Some(status) => self.conclude(status, by_owner),
             None => self.query_statuses(&self.participants.clone()),
         }
     }
 
-    fn on_result(
+    /// Handles the result of a request, and returns the next requests to send.
+    pub fn on_result(
         &mut self,
-        request_id: TxnRequestId,
+        request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
         match self.pending.take(request_id) {
             Some(Purpose::Status(shard)) => self.on_status(shard, result, by_owner),
             Some(Purpose::Decide(shards)) => self.on_decision_result(shards, result, by_owner),
-            Some(Purpose::Forget) | None => Vec::new(),
+            Some(Purpose::Forget(_)) | None => Vec::new(),
+        }
+    }
+}
+
+impl Task for Resolver {
+    type Request = ShardRequest;
+    type Reply = RequestResult;
+
+    fn step(
+        &mut self,
+        _: Time,
+        input: Input<RequestResult>,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        match input {
+            Input::Wake => self.start(by_owner),
+            Input::Reply(id, result) => self.on_result(id, result, by_owner),
         }
     }
 
@@ -347,7 +369,7 @@ impl RequestDriver for Resolver {
 enum ManagerPurpose {
     /// Carries the transaction, the resolver's generation, and the resolver's own id for the
     /// request.
-    Resolve(TxnId, u64, TxnRequestId),
+    Resolve(TxnId, u64, CallId),
     OrphanScan,
 }
 
@@ -355,74 +377,113 @@ enum ManagerPurpose {
 #[derive(Debug)]
 pub struct RecoveryManager {
     gid: Gid,
+    max_resolvers: usize,
+    /// Whether the replica is the leader. Only the leader looks for orphans.
+    pub is_leader: bool,
+    /// The stuck transactions that were reported since the last step.
+    reported: Vec<StuckTxn>,
     /// Each resolver has a generation, so that late replies to an earlier one are ignored.
     resolvers: BTreeMap<TxnId, (u64, Resolver)>,
     last_generation: u64,
-    pending: PendingRequests<ManagerPurpose>,
+    pending: PendingCalls<ManagerPurpose>,
     next_scan: Time,
     /// Whether the last scan found orphans, so that the next one should follow without delay.
     has_more_orphans: bool,
     /// The last record listed. The next scan starts after it, because orphans with an unreachable
     /// participant stay stored and could otherwise fill every page.
     last_orphan: Option<(ShardId, TxnId)>,
-    /// The number of resolvers that ran to completion.
-    pub resolved: u64,
+    /// The latest event that is worth a line in a trace.
+    pub(crate) event: Option<&'static str>,
+}
+
+impl Task for RecoveryManager {
+    type Request = ShardRequest;
+    type Reply = RequestResult;
+
+    fn step(
+        &mut self,
+        now: Time,
+        input: Input<RequestResult>,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let mut requests = match input {
+            Input::Wake => self.scan_if_due(now),
+            Input::Reply(id, result) => self.on_result(id, result, by_owner),
+        };
+        for StuckTxn { id, participants, should_fence } in std::mem::take(&mut self.reported) {
+            let resolver = Resolver::new(id, participants, should_fence);
+            requests.extend(self.start_resolver(resolver, by_owner));
+        }
+        requests
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        Some(if self.reported.is_empty() { self.next_scan } else { Time::ZERO })
+    }
+
+    fn is_finished(&self) -> bool {
+        false
+    }
 }
 
 impl RecoveryManager {
     /// Creates the recovery manager for a replica of `gid`.
     #[must_use]
-    pub fn new(gid: Gid) -> Self {
+    pub fn new(gid: Gid, limits: Limits) -> Self {
         Self {
             gid,
+            max_resolvers: limits.max_resolvers,
+            is_leader: false,
+            reported: Vec::new(),
             resolvers: BTreeMap::new(),
             last_generation: 0,
-            pending: PendingRequests::default(),
+            pending: PendingCalls::default(),
             next_scan: Time::ZERO,
             has_more_orphans: false,
             last_orphan: None,
-            resolved: 0,
+            event: None,
         }
     }
 
-    /// Returns when [`tick`](Self::tick) must be called next.
-    #[must_use]
-    pub fn deadline(&self) -> Time {
-        self.next_scan
-    }
-
-    /// Starts a resolver for a stuck transaction, unless one is running or the limit is reached.
-    pub fn on_stuck(
-        &mut self,
-        stuck: StuckTxn,
-        by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
-        let StuckTxn { id, participants, should_fence } = stuck;
-        if self.resolvers.contains_key(&id) || self.resolvers.len() >= MAX_RESOLVERS {
-            return Vec::new();
-        }
-        self.start_resolver(id, Resolver::new(id, participants, should_fence), by_owner)
+    /// Notes a stuck transaction, for which the next step starts a resolver.
+    pub fn report(&mut self, stuck: StuckTxn) {
+        self.reported.push(stuck);
     }
 
     /// Starts an orphan scan if one is due and the local replica is the leader.
-    pub fn tick(&mut self, now: Time, is_leader: bool) -> Vec<OutgoingRequest> {
+    fn scan_if_due(&mut self, now: Time) -> Vec<OutgoingRequest> {
         if now < self.next_scan {
             return Vec::new();
         }
         self.next_scan = now.plus(ORPHAN_SCAN_INTERVAL);
-        if !is_leader || self.pending.any(|purpose| matches!(purpose, ManagerPurpose::OrphanScan)) {
+        if !self.is_leader
+            || self.pending.any(|purpose| matches!(purpose, ManagerPurpose::OrphanScan))
+        {
             return Vec::new();
         }
         let request = ShardRequest::GroupQuery(self.gid, Query::OrphanedTxns(self.last_orphan));
         vec![self.pending.issue(ManagerPurpose::OrphanScan, Duration::ZERO, request)]
     }
 
+    /// Starts `resolver`, unless its transaction has one or too many are running. A transaction that is
+    /// skipped is reported again later.
     fn start_resolver(
         &mut self,
-        id: TxnId,
         mut resolver: Resolver,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
+        let id = resolver.id;
+        if self.resolvers.contains_key(&id) {
+            return Vec::new();
+        }
+        // While a group is down, the resolvers that wait for its shards can use up the limit. They must
+        // not keep out a transaction on other shards. Each shard adds at most one such exception.
+        if self.resolvers.len() >= self.max_resolvers
+            && self.resolvers.values().any(|(_, it)| it.waits_for_any(&resolver.participants))
+        {
+            self.event = Some("limit of resolvers reached");
+            return Vec::new();
+        }
         let requests = resolver.start(by_owner);
         self.last_generation += 1;
         self.resolvers.insert(id, (self.last_generation, resolver));
@@ -435,7 +496,7 @@ impl RecoveryManager {
         &mut self,
         id: TxnId,
         generation: u64,
-        request_id: TxnRequestId,
+        request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
@@ -448,7 +509,11 @@ impl RecoveryManager {
         let (is_finished, has_status) = (resolver.is_finished(), resolver.status().is_some());
         if is_finished || (timed_out && has_status) {
             self.resolvers.remove(&id);
-            self.resolved += u64::from(is_finished);
+            self.event = Some(if timed_out {
+                "recovery timed out"
+            } else {
+                "transaction resolved by recovery"
+            });
             if self.resolvers.is_empty() && std::mem::take(&mut self.has_more_orphans) {
                 self.next_scan = Time::ZERO;
             }
@@ -459,9 +524,9 @@ impl RecoveryManager {
     }
 
     /// Handles the result of a request, and returns the next requests to send.
-    pub fn on_result(
+    fn on_result(
         &mut self,
-        request_id: TxnRequestId,
+        request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
@@ -477,15 +542,8 @@ impl RecoveryManager {
                 self.has_more_orphans |= !orphans.is_empty();
                 self.last_orphan = orphans.last().map(|decision| (decision.shard, decision.id));
                 for decision in orphans {
-                    if self.resolvers.len() < MAX_RESOLVERS
-                        && !self.resolvers.contains_key(&decision.id)
-                    {
-                        requests.extend(self.start_resolver(
-                            decision.id,
-                            Resolver::for_expired_client(decision),
-                            by_owner,
-                        ));
-                    }
+                    let resolver = Resolver::for_expired_client(decision);
+                    requests.extend(self.start_resolver(resolver, by_owner));
                 }
                 requests
             }

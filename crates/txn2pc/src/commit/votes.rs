@@ -163,11 +163,11 @@ impl Votes {
 
     /// Records a no vote if the transaction is `Absent`, and returns the resulting status.
     ///
-    /// The reason is [`AbortReason::Preempted`]. The status stays `Absent` while the client's session has
-    /// no room even for an abort (`can_record_abort`).
+    /// The reason is [`AbortReason::Preempted`]. No limit applies, because the transaction's keys in
+    /// other shards stay locked until this shard has voted.
     pub fn fence(&mut self, id: TxnId, participants: &[ShardId], is_expired: bool) -> TxnStatus {
         let status = self.status(id, is_expired);
-        if status != TxnStatus::Absent || !self.records.can_record_abort(id.client) {
+        if status != TxnStatus::Absent {
             return status;
         }
         self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);

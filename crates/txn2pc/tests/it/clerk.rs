@@ -102,11 +102,8 @@ fn blocked_command_is_retried_after_backoff() {
     let next = expect_send(clerk.on_result(&mut pending, replied(&Response::Blocked(id(9, 9)))));
     assert_eq!((next.to, &next.bytes), (attempt.to, &attempt.bytes));
     assert!(!next.delay.is_zero());
-    // A full session makes the clerk register a new client id.
-    assert_eq!(
-        clerk.on_result(&mut pending, replied(&Response::SessionFull)),
-        Step::Register(Some(ClientId::lowest(7)))
-    );
+    let next = expect_send(clerk.on_result(&mut pending, replied(&Response::SessionFull)));
+    assert!(matches!(Codec::decode(&next.bytes), Some(shardkv::Command::Close(_))));
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! The rules by which a coordinator and a resolver decide, with the replies of two shards given.
 
+use protocol::Time;
+use shardkv::task::{Input, Task};
 use testkit::direct::{clerk::first_map, describe_request, describe_result, shards_of};
 use txn2pc::{
     AbortReason, AckAt, Coordinator, GlobalTxnStatus, Op, OpResult, Outcome, OutgoingRequest,
-    QueryResult, RequestDriver, RequestResult, Resolver, Response, ShardId, ShardReply,
-    StartTimestamp,
+    QueryResult, RequestResult, Resolver, Response, ShardId, ShardReply, StartTimestamp,
     TxnStatus::{self, Aborted, Absent, ClientExpired, Closed, Committed, Prepared},
     Vote,
 };
@@ -18,22 +19,27 @@ const TIMEOUT: TxnStatus = TxnStatus::WrongGroup;
 /// Passes the name and shard of each request to `answer`. Returns the names of the unanswered ones.
 #[track_caller]
 fn run(
-    driver: &mut dyn RequestDriver,
+    driver: &mut dyn Task<Request = txn2pc::ShardRequest, Reply = RequestResult>,
     shards_per_group: usize,
     mut answer: impl FnMut(&str, usize) -> Option<RequestResult>,
 ) -> Vec<&'static str> {
     sim::begin_run();
     let by_owner = |shards: &[ShardId]| shards.chunks(shards_per_group).map(Vec::from).collect();
-    let (mut requests, mut unanswered) = (driver.start(&by_owner), Vec::new());
+    let (mut requests, mut unanswered) =
+        (driver.step(Time::ZERO, Input::Wake, &by_owner), Vec::new());
     while !requests.is_empty() {
-        let OutgoingRequest { request_id, request, .. } = requests.remove(0);
+        let OutgoingRequest { id: request_id, request, .. } = requests.remove(0);
         assert!(request_id.0 < 30, "the requests never end");
         let (name, shard) = (describe_request(&request), shards_of(&request)[0]);
         let result = answer(name, shard.0.into());
         let reply = result.as_ref().map_or("no reply yet".into(), describe_result);
         sim::event!("{name} at {shard}: {reply}");
         match result {
-            Some(result) => requests.extend(driver.on_result(request_id, result, &by_owner)),
+            Some(result) => requests.extend(driver.step(
+                Time::ZERO,
+                Input::Reply(request_id, result),
+                &by_owner,
+            )),
             None => unanswered.push(name),
         }
     }

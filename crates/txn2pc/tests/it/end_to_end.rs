@@ -128,11 +128,9 @@ async fn canceled_calls_conserve_total_and_release_session() {
     }
     bank.drain().await;
     assert_eq!(total(&bank).await, 1000);
-    // A session holds 1,024 records, so these puts would fill it if a canceled call stayed open.
-    for round in 0..1100_u32 {
-        let put = bank.update(account(0), Vec::new(), vec![Op::Put(round.to_string().into())]);
-        put.await.expect("the session is not full").expect("a commit");
-    }
+    let next = bank.shardkv().open_request().await.expect("an id").id();
+    let is_open = |seq| bank.shardkv().is_open(txn2pc::TxnId { seq: shardkv::SeqNum(seq), ..next });
+    wait_until("all earlier ids are closed", async || !(1..next.seq.0).any(is_open)).await;
     cluster.stop_all().await;
 }
 
@@ -149,7 +147,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
     let mut participants: Vec<ShardId> = vec![shard(0), shard(other)];
     participants.sort();
     for prepared_shards in [1, 2] {
-        let id = store.open_request().await.expect("an id");
+        let id = store.open_request().await.expect("an id").id();
         for number in [0, other].into_iter().take(prepared_shards) {
             let body = MiniTransaction::single(account(number), Op::Put(b("7")));
             let (first_incomplete, participants) = (id.seq, participants.clone());
@@ -325,10 +323,12 @@ pub async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
 #[tokio::test]
 async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
     let mut cluster = start_cluster().await;
-    let client = cluster.txn_client(1).with_timeout(Duration::from_secs(1));
+    let limits = txn2pc::Limits { max_unknown: 64, ..txn2pc::Limits::DEFAULT };
+    let client =
+        Client::wrap(cluster.shard_client(1), limits, 1).with_timeout(Duration::from_secs(1));
     let put = || client.update(account(0), Vec::new(), vec![Op::Put(b("0"))]);
     wait_until("the first put registers", async || put().await.is_ok()).await;
-    let mut handles = time_out_writes(&mut cluster, &client, txn2pc::MAX_UNKNOWN + 1).await;
+    let mut handles = time_out_writes(&mut cluster, &client, limits.max_unknown + 1).await;
     handles.sort_by_key(|handle| handle.id);
     for node in MAJORITY {
         cluster.start(node).await;
@@ -364,7 +364,7 @@ async fn unknown_outcome_can_be_queried_after_outage() {
         cluster.start(node).await;
     }
     let has_new_id =
-        async || store.open_request().await.is_ok_and(|id| id.client != handle.id.client);
+        async || store.open_request().await.is_ok_and(|open| open.id().client != handle.id.client);
     wait_until("a new id", has_new_id).await;
     client.resolve(&handle).await.expect("the groups are back");
     client.drain().await;

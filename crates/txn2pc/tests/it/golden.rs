@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use paxosrsm::{StateMachine, conformance};
-use shardkv::{ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, TransferCursor, WrongGroup};
+use shardkv::{
+    ClientId, ClosedRequests, ConfigNum, Gid, MigratorCommand, SeqNum, TransferCursor, WrongGroup,
+};
 use sim::Golden;
 use table::{Timestamp, Write};
 use testkit::{add_messages, b, direct::pending_migrations};
@@ -93,7 +95,9 @@ fn statuses() -> Vec<TxnStatus> {
 fn items() -> Vec<VotesItem> {
     let participants = vec![ShardId(1), ShardId(300)];
     let finished = |outcome| TxnRecord::finished(outcome, participants.clone());
-    let client = |record| VotesItem::Session((ClientId::lowest(300), SeqNum(2), record));
+    let client = |record| {
+        VotesItem::Session((ClientId::lowest(300), ClosedRequests::below(SeqNum(2)), record))
+    };
     let intent = Intent {
         participants: participants.clone(),
         start_ts: StartTimestamp(300),

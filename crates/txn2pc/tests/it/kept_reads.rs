@@ -3,12 +3,12 @@
 use paxosrsm::StateMachine;
 use table::MAX_VALUE;
 use testkit::b;
-use txn2pc::{MAX_KEPT_READ_BYTES, Op, OpResult, Participant, RequestOutcome, Response};
+use txn2pc::{Op, OpResult, Participant, RequestOutcome, Response};
 
 use crate::fixture::{Harness, append, body, exec, exec_command, expire_below, id, value};
 
 /// Returns a store in which these clients have used up the budget of shard 0, in this order.
-fn full_budget(clients: [u64; MAX_KEPT_READ_BYTES / MAX_VALUE]) -> Harness {
+fn full_budget(clients: [u64; txn2pc::Limits::DEFAULT.max_kept_read_bytes / MAX_VALUE]) -> Harness {
     let mut harness = Harness::new(2, &[1, 2]);
     exec(harness.group(1), id(99, 1), append("0 large", &"v".repeat(MAX_VALUE)));
     assert_eq!(clients.map(|client| reply_has_value(harness.group(1), client)), [true; 4]);
@@ -52,7 +52,7 @@ fn closed_and_expired_requests_free_their_share() {
 #[test]
 fn shrink_discards_the_oldest_values() {
     let mut harness = full_budget([3, 1, 4, 2]);
-    let (group, half) = (harness.group(1), MAX_KEPT_READ_BYTES as u64 / 2);
+    let (group, half) = (harness.group(1), txn2pc::Limits::DEFAULT.max_kept_read_bytes as u64 / 2);
     group.apply(group.shrink_command(half).expect("too much is kept"));
     assert_eq!((group.take_freed_bytes(), group.shrink_command(half)), (half, None));
     assert_eq!(

@@ -114,7 +114,7 @@ async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
         };
         let take_turns = async |seed| {
             let mut client = cluster.txn_client(seed);
-            client.clock = counting_clock;
+            client.clock = Some(counting_clock);
             for _ in 0..TURNS {
                 client.run(&take_turn).await?;
             }

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, future::join_all};
 use paxosrsm::StateMachine;
-use shardkv::{ClientId, Gid};
+use shardkv::{
+    ClientId, Gid,
+    task::{Input, Task},
+};
 use shardmaster::{Change, Scheme};
 use testkit::{
     Layer, TestCluster, b,
@@ -13,9 +16,9 @@ use testkit::{
 };
 use tokio::time::{Instant, sleep};
 use txn2pc::{
-    AckAt, Coordinator, Error, FINISH_TIMEOUT, GlobalTxnStatus, Op, OutgoingRequest, Query,
-    QueryResult, RecoveryManager, RequestDriver, RequestResult, ShardId, ShardRequest,
-    StartTimestamp, StuckTxn, TxnHandle, TxnId, TxnStatus,
+    AckAt, Coordinator, Error, GlobalTxnStatus, Op, OutgoingRequest, Query, QueryResult,
+    RecoveryManager, RequestResult, ShardId, ShardRequest, StartTimestamp, StuckTxn, TxnHandle,
+    TxnId, TxnStatus,
 };
 
 use crate::{
@@ -34,7 +37,7 @@ fn run_txn(harness: &mut Harness, client: u64, keys: [&str; 2], count: usize) {
         Coordinator::new(id(client, 1), StartTimestamp(1), body, map, AckAt::Votes);
     let mut requests = coordinator.start(&|shards| harness.group_by_owner(shards));
     for _ in 0..count {
-        let OutgoingRequest { request_id, request, .. } = requests.remove(0);
+        let OutgoingRequest { id: request_id, request, .. } = requests.remove(0);
         let result = harness.route(request);
         requests.extend(
             coordinator.on_result(request_id, result, &|shards| harness.group_by_owner(shards)),
@@ -45,24 +48,28 @@ fn run_txn(harness: &mut Harness, client: u64, keys: [&str; 2], count: usize) {
 /// Runs the recovery of a group for ten scans, and reports its prepared transactions as stuck.
 /// Requests for the shard `away` time out.
 fn recover(harness: &mut Harness, gid: u32, away: Option<ShardId>) {
-    let mut manager = RecoveryManager::new(Gid(gid));
+    let mut manager = RecoveryManager::new(Gid(gid), txn2pc::Limits::DEFAULT);
+    manager.is_leader = true;
     for _ in 0..10 {
-        let mut requests = manager.tick(manager.deadline(), true);
+        let now = manager.deadline().expect("a next scan");
         for id in harness.group(gid).prepared() {
             let stuck = StuckTxn { id, participants: vec![ShardId(0), AWAY], should_fence: true };
-            requests.extend(manager.on_stuck(stuck, &|shards| harness.group_by_owner(shards)));
+            manager.report(stuck);
         }
+        let mut requests = manager.step(now, Input::Wake, &|shards| harness.group_by_owner(shards));
         for sent in 0.. {
             assert!(sent < 1000, "recovery keeps retrying");
-            let Some(OutgoingRequest { request_id, request, .. }) = requests.pop() else { break };
+            let Some(OutgoingRequest { id: request_id, request, .. }) = requests.pop() else {
+                break;
+            };
             let result = match request {
                 ShardRequest::GroupQuery(..) => deliver(harness.group(gid), request),
                 _ if away == Some(shards_of(&request)[0]) => RequestResult::Timeout,
                 _ => harness.route(request),
             };
-            requests.extend(
-                manager.on_result(request_id, result, &|shards| harness.group_by_owner(shards)),
-            );
+            requests.extend(manager.step(now, Input::Reply(request_id, result), &|shards| {
+                harness.group_by_owner(shards)
+            }));
         }
     }
 }
@@ -117,7 +124,7 @@ async fn coordinators_end_while_group_is_away() {
     for result in join_all((0..10).map(|_| write())).await {
         assert!(matches!(result, Err(Error::OutcomeUnknown(_))), "{result:?}");
     }
-    sleep(FINISH_TIMEOUT).await;
+    sleep(txn2pc::Limits::DEFAULT.finish_timeout).await;
     let started = Instant::now();
     client.drain().await;
     assert_eq!(started.elapsed(), Duration::ZERO, "coordinators are still running");
@@ -136,7 +143,7 @@ async fn transaction_is_found_at_group_that_has_left() {
     master.join(Gid(2), group).await.expect("join");
     master.leave(Gid(1)).await.expect("leave");
     let client = cluster.txn_client(1);
-    let previous = client.shardkv().open_request().await.expect("an id");
+    let previous = client.shardkv().open_request().await.expect("an id").id();
     client.txn(on_each_key(&["x", "k"], Op::Put(b("v")))).await.expect("a commit");
     let id = TxnId { seq: shardkv::SeqNum(previous.seq.0 + 1), ..previous };
     let status = client.status(&TxnHandle { id, participants: Vec::new() }).await;
@@ -184,14 +191,13 @@ async fn new_client_waits_for_shardmaster_until_its_timeout() {
     assert_eq!(started.elapsed().as_secs(), client.timeout.as_secs());
 }
 
-/// An id that stays open makes the shards keep all later outcomes of its client.
 #[tokio::test]
 async fn transaction_dropped_before_first_group_leaves_no_id_open() {
     let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[]).await;
     let client = cluster.txn_client(1);
-    let before = client.shardkv().open_request().await.expect("an id");
+    let before = client.shardkv().open_request().await.expect("an id").id();
     assert_eq!(client.txn(on_each_key(&["k"], Op::Delete)).now_or_never(), None);
-    let after = client.shardkv().open_request().await.expect("an id");
+    let after = client.shardkv().open_request().await.expect("an id").id();
     assert_eq!(after.seq.0, before.seq.0 + 1, "the dropped transaction took an id");
     cluster.stop_all().await;
 }

@@ -7,7 +7,11 @@ use testkit::{
     simulation::{
         random_runs::{run, run_seeds, with_drift},
         replacements,
-        shard::{Params, params::random_plan, random_run::run_transactions},
+        shard::{
+            Params,
+            params::random_plan,
+            random_run::{run_outage, run_transactions},
+        },
         sim_cluster::scenario,
         slow_hardware::{self, group_params, workload},
     },
@@ -25,12 +29,43 @@ const PROBES: &[&str] = &[
     "plain write met a lock",
     "plain get met a lock",
     "client expired",
+    "transaction refused for space",
+    "limit of a chunk reached",
+    "limit of waiting calls reached",
     "shard returned to an earlier owner",
 ];
 
 #[test]
 fn transactions_survive_faults() {
     run_seeds(150, run_transactions, PROBES);
+}
+
+/// The limits and timeouts that the outages must reach, and what their clients must have done.
+const OUTAGE_PROBES: &[&str] = &[
+    "limit of records reached",
+    "limit of kept reads reached",
+    "limit of resolvers reached",
+    "limit of unfinished transactions reached",
+    "limit of unknown outcomes reached",
+    "caller got no outcome in time",
+    "coordinator gave up",
+    "recovery timed out",
+    "request of a migrator failed",
+    "client id not renewed in time",
+    "client expired",
+    "200 requests under one client id",
+    "future of a transaction dropped",
+    "transaction refused for its size",
+    "write succeeded during an outage",
+];
+
+#[test]
+fn transactions_survive_outages_that_outlast_every_timeout() {
+    let runs = run_seeds(20, run_outage, OUTAGE_PROBES);
+    for label in OUTAGE_PROBES.iter().filter(|_| !sim::is_replay()) {
+        let is_reached = runs.iter().any(|(probes, _)| probes.count(label) > 0);
+        sim::assert_choice(is_reached, &format!("some run counts `{label}`"));
+    }
 }
 
 #[test]

@@ -13,8 +13,8 @@ use shardkv::Gid;
 use shardmaster::Change;
 use testkit::direct::{describe_request, describe_result, shards_of};
 use txn2pc::{
-    AckAt, Command, Coordinator, MiniTransaction, Op, Outcome, OutgoingRequest, RequestDriver,
-    Resolver, ShardId, ShardRequest, StartTimestamp, TxnId,
+    AckAt, Command, Coordinator, MiniTransaction, Op, Outcome, OutgoingRequest, Resolver, ShardId,
+    ShardRequest, StartTimestamp, TxnId,
 };
 
 use crate::fixture::{Harness, expire, id};
@@ -84,7 +84,7 @@ impl ScriptRunner {
         if requests.is_empty() {
             return Ok(false);
         }
-        let OutgoingRequest { request_id, request, .. } = requests.remove(0);
+        let OutgoingRequest { id: request_id, request, .. } = requests.remove(0);
         assert!(request_id.0 < 100, "{name} never stops sending requests");
         let owner = self.harness.master.latest().owner(shards_of(&request)[0]);
         let prefix = format!("{name} to {owner}: {}", describe_request(&request));

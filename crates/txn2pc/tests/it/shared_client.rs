@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, future::join_all};
-use shardkv::{MAX_RECORDS, MAX_WAITING_CALLS};
 use testkit::b;
 use tokio::sync::Notify;
 use txn2pc::{Op, StartTimestamp, Version, wall_clock};
@@ -38,8 +37,9 @@ async fn commit_overtakes_requests_that_wait_for_it() {
     let client = cluster.txn_client(1);
     let holder = client.begin();
     holder.get_for_update("x").await.expect("the lock");
-    // These reads are polled only once, so they keep all `MAX_WAITING_CALLS` permits.
-    let others = Vec::from_iter((0..2 * MAX_WAITING_CALLS).map(|_| client.begin()));
+    // These reads are polled only once, so they keep all `shardkv::Limits::DEFAULT.max_waiting_calls` permits.
+    let others =
+        Vec::from_iter((0..2 * shardkv::Limits::DEFAULT.max_waiting_calls).map(|_| client.begin()));
     let mut waiting = Vec::from_iter(others.iter().map(|txn| txn.get_for_update("x").boxed()));
     for read in &mut waiting {
         assert!(tokio::task::unconstrained(read).now_or_never().is_none());
@@ -57,11 +57,14 @@ async fn open_transaction_does_not_stop_others() {
     let client = cluster.txn_client(1);
     let open = client.begin();
     open.get_for_update("k").await.expect("the lock");
-    for _ in 0..=MAX_RECORDS / BATCH {
+    for _ in 0..=shardkv::Limits::DEFAULT.max_records / BATCH {
         let appends = (0..BATCH).map(|_| client.txn(on_each_key(&["x"], Op::Append(b(".")))));
         assert_eq!(join_all(appends).await.into_iter().find_map(Result::err), None);
     }
-    assert_eq!(open.get("x").await.expect("a read").expect("a value").len(), MAX_RECORDS + BATCH);
+    assert_eq!(
+        open.get("x").await.expect("a read").expect("a value").len(),
+        shardkv::Limits::DEFAULT.max_records + BATCH
+    );
     open.put("k", "late");
     open.commit().await.expect("the open transaction keeps its id");
     cluster.stop_all().await;
@@ -73,7 +76,7 @@ async fn slow_client_adopts_the_time_of_the_leader() {
     let mut cluster = start_cluster().await;
     for is_locking in [false, true] {
         let mut client = cluster.txn_client(1);
-        client.clock = || StartTimestamp(wall_clock().0 - HOUR_MICROS);
+        client.clock = Some(|| StartTimestamp(wall_clock().0 - HOUR_MICROS));
         // A new leader accepts any timestamp until it has read its clock, hence the repetition.
         let is_corrected = async || {
             let txn = client.begin();
@@ -100,7 +103,7 @@ async fn wounded_transaction_runs_again_without_a_failed_commit() {
     let client = cluster.txn_client(1);
     let older = client.begin();
     older.get_for_update("x").await.expect("the lock");
-    let first_id = client.shardkv().open_request().await.expect("an id");
+    let first_id = client.shardkv().open_request().await.expect("an id").id();
     let has_locked = &Notify::new();
     let younger = client.run(|txn| async move {
         let read = txn.get_for_update("k").await?;
@@ -118,7 +121,7 @@ async fn wounded_transaction_runs_again_without_a_failed_commit() {
         older.commit().await
     };
     tokio::try_join!(younger, wound).expect("both commit");
-    let next_id = client.shardkv().open_request().await.expect("an id");
+    let next_id = client.shardkv().open_request().await.expect("an id").id();
     assert_eq!(next_id.seq.0, first_id.seq.0 + 2, "a failed commit uses up an id");
     assert_eq!(client.begin().get("x").await, Ok(Some(b("older"))));
     cluster.stop_all().await;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use paxosrsm::StateMachine;
-use shardkv::{ConfigNum, Gid, MAX_RECORDS, WrongGroup};
+use shardkv::{ConfigNum, Gid, WrongGroup};
 use shardmaster::Scheme;
 use table::{MAX_KEY, MAX_VALUE};
 use testkit::b;
@@ -227,7 +227,7 @@ fn multi_shard_request_is_atomic_and_deduplicated() {
 #[test]
 fn full_session_refuses_new_requests() {
     let mut group = group_with_all_shards(4);
-    let limit = MAX_RECORDS as u64;
+    let limit = shardkv::Limits::DEFAULT.max_records as u64;
     for seq in 1..=limit {
         assert!(is_committed(exec(&mut group, id(1, seq), append("1k", "x"))));
     }
@@ -235,7 +235,10 @@ fn full_session_refuses_new_requests() {
     assert!(is_committed(exec(&mut group, id(1, 1), append("1k", "x"))), "a duplicate is answered");
     assert!(is_committed(exec(&mut group, id(2, 1), append("1k", "x"))), "the limit is per client");
     assert!(is_committed(group.apply(exec_command(id(1, limit + 1), 2, append("1k", "x")))));
-    assert_eq!(value(&group, "1k").map(|value| value.len()), Some(MAX_RECORDS + 2));
+    assert_eq!(
+        value(&group, "1k").map(|value| value.len()),
+        Some(shardkv::Limits::DEFAULT.max_records + 2)
+    );
 }
 
 #[test]
@@ -251,6 +254,12 @@ fn invalid_command_is_refused_and_changes_nothing() {
         exec_command(id(0, 1), 1, get()),
         exec_command(id(1, 0), 0, get()),
         exec_command(id(1, 1), 2, get()),
+        Command::Fence {
+            id: id(1, 1),
+            first_incomplete: shardkv::SeqNum(2),
+            shard: ShardId(1),
+            participants: vec![ShardId(1)],
+        },
         exec_command(id(1, 1), 1, MiniTransaction::default()),
         exec_command(id(1, 1), 1, MiniTransaction { compares, ..get() }),
         exec_command(id(1, 1), 1, MiniTransaction::single(long(MAX_KEY + 1), Op::Get)),
@@ -403,20 +412,30 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
 #[test]
 fn full_session_still_accepts_fence_and_oldest_request() {
     let mut group = group_with_all_shards(4);
-    let full = 2 + MAX_RECORDS as u64;
+    let full = 2 + shardkv::Limits::DEFAULT.max_records as u64;
     let later = |seq| exec_command(id(1, seq), 1, MiniTransaction::single(b("0k"), Op::Get));
     for seq in 3..=full {
         assert!(matches!(group.apply(later(seq)), Response::Outcome(_)));
     }
     assert_eq!(group.apply(later(full + 1)), Response::SessionFull);
     let participants = vec![ShardId(0), ShardId(2)];
-    let fence = Command::Fence {
+    let fence = |first_incomplete| Command::Fence {
         id: id(1, 2),
-        first_incomplete: shardkv::SeqNum(0),
+        first_incomplete: shardkv::SeqNum(first_incomplete),
         shard: ShardId(0),
-        participants,
+        participants: participants.clone(),
     };
-    assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
+    // Neither of these may make the session grow without a bound.
+    assert_eq!(group.apply(fence(1)), Response::SessionFull, "its own client must make room");
+    let abort = Decision {
+        id: id(1, 2),
+        shard: ShardId(0),
+        commit: false,
+        participants: participants.clone(),
+    };
+    let decide = Command::Decide { decisions: vec![abort], can_wait: false };
+    assert_eq!(group.apply(decide), Response::TxnStatus(vec![TxnStatus::Absent]));
+    assert_eq!(group.apply(fence(0)), Response::TxnStatus(vec![TxnStatus::Aborted]));
     let put = [("0w", Op::Put(b("x")))];
     let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);
     assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "the oldest request is accepted");

@@ -1,6 +1,6 @@
 //! The rules by which one shard votes and applies a decision.
 
-use shardkv::{MAX_RECORDS, SeqNum};
+use shardkv::SeqNum;
 use table::Write;
 use testkit::b;
 use txn2pc::{
@@ -94,9 +94,10 @@ fn fence_records_a_no_vote_only_if_the_transaction_is_absent() {
 }
 
 #[test]
-fn fence_fails_if_the_session_has_no_room_for_an_abort() {
-    let (mut votes, mut seqs) = (Votes::default(), 1..4 * MAX_RECORDS as u64);
-    assert!(seqs.any(|seq| votes.fence(id(1, seq), SHARDS, LIVE) == TxnStatus::Absent));
+fn fence_succeeds_however_many_records_the_client_has() {
+    let (mut votes, mut seqs) =
+        (Votes::default(), 1..4 * shardkv::Limits::DEFAULT.max_records as u64);
+    assert!(seqs.all(|seq| votes.fence(id(1, seq), SHARDS, LIVE) == TxnStatus::Aborted));
 }
 
 #[test]

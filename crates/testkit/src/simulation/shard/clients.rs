@@ -1,79 +1,83 @@
-//! Simulated clients of the sharded store, which run the real clerk.
+//! The clients of the sharded store, and their plain operations: gets and writes of one key.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use futures_util::{future::BoxFuture, stream::FuturesUnordered};
 use histcheck::{Completion, Invocation};
-use paxosrsm::{
-    ClientRequest, Codec,
-    clerk::{Attempt, AttemptResult},
-    sessions,
-};
 use protocol::NodeId;
-use shardkv::{Clerk, Get, MAX_MAP_WAIT, PendingRequest, Request, Step, WriteRequest};
-use shardmaster::{Command, Query, QueryResult};
+use shardkv::{Environment, Error, Limits};
 
-use super::{
-    Callback, Io, ShardedStore,
-    network::{command, query},
-    node::idempotent,
-};
+use super::{Io, ShardedStore, process::Process};
 use crate::simulation::{
     history::OperationResult,
     kv::clients::{get_result, to_command, write_result},
 };
 
-/// A client of the sharded store.
-pub struct Client {
-    pub clerk: Clerk,
+/// The timeout of an operation that the run must finish, however long the faults last.
+pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The time after which an impatient client gives up on a plain operation.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A process with a client of the sharded store.
+pub(super) struct Client {
+    pub shardkv: shardkv::Client,
+    /// Shares the session of `shardkv`.
+    #[cfg(feature = "txn2pc")]
+    pub txn2pc: txn2pc::Client,
+    pub process: Arc<Process>,
+    pub futures: FuturesUnordered<BoxFuture<'static, ()>>,
     /// The node on which the client runs, if any.
     pub node: Option<NodeId>,
     pub is_dead: bool,
-    is_fetching_map: bool,
-    is_registering: bool,
-    /// The calls that wait for a map or a client id from the shardmaster.
-    parked: Vec<Callback<()>>,
-    /// Whether a timer is set that resumes all parked calls.
-    is_resume_scheduled: bool,
     /// The request ids of the client's attempts.
     pub sent: Vec<u64>,
 }
 
-pub(super) type Condition = Box<dyn Fn(&ShardedStore, &mut Io) -> bool>;
-
-/// One request of a client, over all its attempts.
-pub(super) struct Call<R: Request> {
-    pub client: usize,
-    pub request: PendingRequest<R>,
-    /// Evaluated before each attempt.
-    pub should_give_up: Condition,
-    /// Receives the last step: a final one, or the one at which the client gave up.
-    pub callback: Callback<Step<R::Reply>>,
-}
-
-impl<R: Request + 'static> Call<R> {
-    /// Returns the code that continues the call with the clerk's map and id of that moment.
-    fn into_continuation(mut self) -> Callback<()> {
-        Box::new(move |store, io, ()| {
-            let step = store.clients[self.client].clerk.step(&mut self.request);
-            store.advance_call(io, self, step, Duration::ZERO);
-        })
-    }
-}
-
 impl ShardedStore {
-    /// Adds a client. If it runs on a `node`, that node's partitions apply to it.
+    /// Adds a client. If it runs on a `node`, that node's partitions and pauses apply to it.
     pub fn add_client(&mut self, node: Option<NodeId>) -> usize {
+        self.add_client_with(node, self.params.limits.shardkv, self.params.epoch)
+    }
+
+    /// Adds a client whose clock may be slow, and which may not notice that its id gets old.
+    pub(super) fn add_random_client(&mut self) -> usize {
+        let mut limits = self.params.limits.shardkv;
+        if self.rng.chance(self.params.expiring_client_rate) {
+            limits.id_lifetime = Limits::DEFAULT.id_lifetime;
+        }
+        let lag = Duration::from_secs(self.rng.chance(100).into());
+        self.add_client_with(None, limits, self.params.epoch.saturating_sub(lag))
+    }
+
+    fn add_client_with(&mut self, node: Option<NodeId>, limits: Limits, epoch: Duration) -> usize {
+        let (index, seed) = (self.clients.len(), self.rng.next_u64());
+        let process = self.executor.process(index, node, epoch);
+        let shardkv = shardkv::Client::in_environment(process.clone(), limits, seed);
         self.clients.push(Client {
-            clerk: Clerk::new(self.rng.next_u64()),
+            #[cfg(feature = "txn2pc")]
+            txn2pc: txn2pc::Client::wrap(shardkv.clone(), self.params.limits.txn2pc, seed),
+            shardkv,
+            process,
+            futures: FuturesUnordered::new(),
             node,
             is_dead: false,
-            is_fetching_map: false,
-            is_registering: false,
-            parked: Vec::new(),
-            is_resume_scheduled: false,
             sent: Vec::new(),
         });
-        self.clients.len() - 1
+        index
+    }
+
+    /// Runs `future` in the process of `client`, and then `callback` with its result.
+    pub(super) fn spawn<T: Send + 'static>(
+        &self,
+        client: usize,
+        future: impl Future<Output = T> + Send + 'static,
+        callback: impl FnOnce(&mut Self, &mut Io, T) + Send + 'static,
+    ) {
+        let process = Arc::clone(&self.clients[client].process);
+        self.clients[client].process.spawn(Box::pin(async move {
+            let result = future.await;
+            process.post(|store, io| callback(store, io, result));
+        }));
     }
 
     /// Kills a client and returns how many of its requests were dropped.
@@ -82,6 +86,7 @@ impl ShardedStore {
     pub fn kill_client(&mut self, client: usize, is_lost: impl Fn(usize) -> bool) -> usize {
         let state = &mut self.clients[client];
         state.is_dead = true;
+        state.futures.clear();
         state.sent.retain(|request_id| self.pending.callbacks.contains_key(request_id));
         let unanswered = state.sent.iter().enumerate();
         unanswered
@@ -89,105 +94,6 @@ impl ShardedStore {
                 is_lost(*index) && self.pending.in_transit.remove(*request_id)
             })
             .count()
-    }
-
-    /// Continues `call` with `step`. If the step sends a request, `pause` is added to its delay.
-    pub(super) fn advance_call<R: Request + 'static>(
-        &mut self,
-        io: &mut Io,
-        mut call: Call<R>,
-        step: Step<R::Reply>,
-        pause: Duration,
-    ) {
-        let client = call.client;
-        match step {
-            _ if self.clients[client].is_dead => {}
-            Step::Done(_) | Step::Split | Step::OutcomeUnknown | Step::Refused(_) => {
-                (call.callback)(self, io, step)
-            }
-            _ if (call.should_give_up)(self, io) => {
-                self.clients[client].clerk.abandon(&mut call.request);
-                (call.callback)(self, io, step);
-            }
-            Step::Send(send) => {
-                let shardkv::Attempt { bytes, is_command, membership, .. } = send;
-                let request = ClientRequest { bytes, is_command, membership: Some(membership) };
-                let attempt = Attempt { to: send.to, delay: pause + send.delay, request };
-                let callback: Callback<_> = Box::new(move |store, io, result| {
-                    if let AttemptResult::Members(_) = result {
-                        store.probes.hit("client learned new members");
-                    }
-                    let step = store.clients[client].clerk.on_result(&mut call.request, result);
-                    store.advance_call(io, call, step, Duration::ZERO);
-                });
-                let request_id = self.send(io, self.clients[client].node, attempt, callback);
-                self.clients[client].sent.push(request_id);
-            }
-            Step::FetchMap(known_config, pause) => {
-                self.probes.add("client used a stale shard map", (known_config.0 > 0).into());
-                self.clients[client].parked.push(call.into_continuation());
-                self.fetch_map(io, client, pause);
-                let state = &mut self.clients[client];
-                if state.clerk.map().is_some() && !state.is_resume_scheduled {
-                    state.is_resume_scheduled = true;
-                    self.schedule(io, pause + MAX_MAP_WAIT, move |store, io| {
-                        store.clients[client].is_resume_scheduled = false;
-                        store.resume(io, client);
-                    });
-                }
-            }
-            // Another call has obtained a new id in the meantime.
-            Step::Register(old) if self.clients[client].clerk.client_id() != old => {
-                call.into_continuation()(self, io, ())
-            }
-            Step::Register(old) => {
-                self.probes.add("client expired", old.is_some().into());
-                self.clients[client].parked.push(call.into_continuation());
-                self.register_client(io, client);
-            }
-        }
-    }
-
-    /// Continues the parked calls of `client`.
-    fn resume(&mut self, io: &mut Io, client: usize) {
-        for continuation in std::mem::take(&mut self.clients[client].parked) {
-            continuation(self, io, ());
-        }
-    }
-
-    pub(super) fn fetch_map(&mut self, io: &mut Io, client: usize, pause: Duration) {
-        if std::mem::replace(&mut self.clients[client].is_fetching_map, true) {
-            return;
-        }
-        let client_request = query(Query::Map(None).to_bytes());
-        self.schedule(io, pause, move |store, io| {
-            store.call_master(io, client_request, move |store, io, reply| {
-                let state = &mut store.clients[client];
-                state.is_fetching_map = false;
-                if let Some(QueryResult::Map(map)) = reply.as_ref().and_then(Codec::decode) {
-                    state.clerk.update_map(map);
-                }
-                store.resume(io, client);
-            });
-        });
-    }
-
-    /// Gets a new id for `client`.
-    pub fn register_client(&mut self, io: &mut Io, client: usize) {
-        if std::mem::replace(&mut self.clients[client].is_registering, true) {
-            return;
-        }
-        let client_request = command(idempotent(Command::Register { nonce: 0 }));
-        self.call_master(io, client_request, move |store, io, reply| {
-            let state = &mut store.clients[client];
-            state.is_registering = false;
-            let response = reply.as_ref().and_then(Codec::decode);
-            if let Some(sessions::Response::Done(shardmaster::Response::Registered(id))) = response
-            {
-                state.clerk.set_client_id(id);
-            }
-            store.resume(io, client);
-        });
     }
 
     /// Adds a stream of sequential operations to `client`. The history records each stream as a
@@ -200,65 +106,58 @@ impl ShardedStore {
     /// Begins the next operation of a stream, if it has one.
     pub fn begin_operation(&mut self, io: &mut Io, stream: usize) {
         let Some(action) = self.workload.begin(stream, io.now, &mut io.rng) else { return };
-        let should_give_up = Box::new(move |store: &Self, io: &mut Io| {
-            store.workload.is_overdue(stream, io.now, Duration::from_millis(200))
-                && io.rng.chance(store.params.workload.abandon_rate)
-        });
-        let callback: Callback<OperationResult> = Box::new(move |store, io, result| {
+        let index = self.stream_clients[stream];
+        let mut client = self.clients[index].shardkv.clone();
+        // An impatient caller either sets a timeout, or drops the future.
+        let is_impatient =
+            io.now < self.fault_phase_end && io.rng.chance(self.params.workload.abandon_rate);
+        let should_drop = is_impatient && io.rng.chance(500);
+        client.timeout = if is_impatient && !should_drop { SHORT_TIMEOUT } else { NO_TIMEOUT };
+        let operation = async move {
+            let operation = run_plain(&client, action);
+            match should_drop {
+                true => client.environment().timeout(SHORT_TIMEOUT, operation).await,
+                false => Some(operation.await),
+            }
+        };
+        self.spawn(index, operation, move |store, io, result| {
+            store.probes.add("client gave up", result.is_none().into());
+            let result = result.unwrap_or(Ok((Completion::Unknown, None)));
+            let result = result.unwrap_or_else(|error| (store.completion_of(&error), None));
             store.workload.history.end(stream, io.now.0, result);
             store.schedule_within(io, store.params.workload.max_think_time, move |store, io| {
                 store.begin_operation(io, stream)
             });
         });
-        self.begin_plain(io, (self.stream_clients[stream], should_give_up), action, callback);
     }
 
-    /// Begins a plain operation: a get or a write of one key, outside any transaction.
-    pub(super) fn begin_plain(
-        &mut self,
-        io: &mut Io,
-        caller: (usize, Condition),
-        action: Invocation,
-        callback: Callback<OperationResult>,
-    ) {
-        if let Invocation::Get { key } = action {
-            let decode = |result| match result {
-                shardkv::QueryResult::Value(found) => get_result(found),
-                other => panic!("a get is answered with {other:?}"),
-            };
-            return self.submit_plain(io, caller, Get(key.into()), decode, callback);
+    /// Returns what the error of a plain operation says about its effect.
+    pub(super) fn completion_of(&mut self, error: &Error) -> Completion {
+        match error {
+            Error::OutcomeUnknown => {
+                self.probes.hit("outcome unknown");
+                Completion::Unknown
+            }
+            // A real connection delivers each attempt at most once. Here, a replica can refuse an
+            // attempt and then apply its duplicate.
+            Error::Unreachable(_) if self.has_duplicates => Completion::Unknown,
+            Error::Unreachable(_) | Error::TooLarge => Completion::Fail,
+            Error::NoSpace(_) => {
+                self.probes.hit("write refused for space");
+                Completion::Fail
+            }
+            other => panic!("an operation has failed with {other:?}"),
         }
-        let request = WriteRequest::new(to_command(action.clone()));
-        let decode = move |response| match response {
-            shardkv::Response::Done(response) => write_result(&action, response),
-            other => panic!("{action:?} is answered with {other:?}"),
-        };
-        self.submit_plain(io, caller, request, decode, callback);
     }
+}
 
-    /// Submits a request for one key, whose reply `decode` turns into a result for a history.
-    pub(super) fn submit_plain<R: Request + 'static>(
-        &mut self,
-        io: &mut Io,
-        (client, should_give_up): (usize, Condition),
-        request: R,
-        decode: impl FnOnce(R::Reply) -> OperationResult + 'static,
-        on_result: Callback<OperationResult>,
-    ) {
-        let callback: Callback<Step<R::Reply>> = Box::new(move |store, io, step| {
-            let result = match step {
-                Step::Done(reply) => decode(reply),
-                Step::Refused(_) => (Completion::Fail, None),
-                step => {
-                    let gave_up = !matches!(step, Step::OutcomeUnknown);
-                    store.probes.hit(if gave_up { "client gave up" } else { "outcome unknown" });
-                    (Completion::Unknown, None)
-                }
-            };
-            on_result(store, io, result);
-        });
-        let (request, step) = self.clients[client].clerk.submit(request);
-        let call = Call { client, request, should_give_up, callback };
-        self.advance_call(io, call, step, Duration::ZERO);
-    }
+/// Runs a plain operation, and returns its result for a history.
+pub(super) async fn run_plain(
+    client: &shardkv::Client,
+    action: Invocation,
+) -> Result<OperationResult, Error> {
+    Ok(match action {
+        Invocation::Get { key } => get_result(client.get(key.into()).await?),
+        _ => write_result(&action, client.write(to_command(action.clone())).await?),
+    })
 }

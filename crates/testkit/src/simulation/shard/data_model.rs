@@ -11,24 +11,21 @@
 mod backups;
 mod watchers;
 
-use std::{collections::BTreeMap, rc::Rc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use datastore::{Query, QueryResult, Response, ShardQuery, Store};
+use datastore::{Client, Query, Store};
 use histcheck::{Completion, ReturnValue, StepKind, TxnStep};
 use paxosrsm::{ClientRequest, Codec, message};
 use protocol::{NodeId, Time};
-use shardkv::{Request, ShardId, Step};
 use sim::{CheckResult, ClusterView};
-use table::{Entry, Expiry, KeyRange, Scan, Timestamp};
-use txn2pc::{AckAt, MiniTransaction, Op, StartTimestamp};
+use table::{Entry, Expiry, KeyRange, Scan};
+use txn2pc::{MiniTransaction, Op};
 
 use super::{
-    Callback, Extension, Io, Node, ShardedStore, clients::Call, transactions::workload::parse_list,
+    Extension, Io, Node, ShardedStore, clients::NO_TIMEOUT, transactions::workload::parse_list,
 };
 
-/// The Unix time at which a run begins.
-const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 /// How often each replica is told the time.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest pause of a client between two listings, backups or deadlines.
@@ -46,10 +43,6 @@ pub(super) struct DataModel {
     running: usize,
 }
 
-fn wall_time(now: Time) -> Timestamp {
-    Timestamp(0).plus(EPOCH + now.since(Time::ZERO))
-}
-
 pub(super) struct Datastore;
 
 impl Extension for Datastore {
@@ -59,14 +52,15 @@ impl Extension for Datastore {
         }
         store.tell_time(io);
         store.data_model.running = 5;
-        store.start_watcher(io, KeyRange::default());
-        store.schedule_within(io, Duration::from_secs(1), |store, io| {
-            store.start_watcher(io, KeyRange::prefix("l"))
+        store.start_watcher(KeyRange::default());
+        store.schedule_within(io, Duration::from_secs(1), |store, _| {
+            store.start_watcher(KeyRange::prefix("l"))
         });
         let (lister, leaser) = (store.add_client(None), store.add_client(None));
         store.list_repeatedly(io, lister);
         store.set_deadlines(io, leaser);
-        store.back_up_repeatedly(io);
+        let client = store.add_client(None);
+        store.back_up_repeatedly(io, client);
     }
 
     fn timeout(&self, request: &ClientRequest, usual: Duration) -> Duration {
@@ -100,41 +94,20 @@ impl Extension for Datastore {
     }
 }
 
-/// A reply from a group that may serve only some of the shards that it was asked about.
-trait PartialReply {
-    fn unserved(&self, asked: Vec<ShardId>) -> Vec<ShardId>;
-}
-
-impl PartialReply for QueryResult {
-    fn unserved(&self, asked: Vec<ShardId>) -> Vec<ShardId> {
-        match self {
-            Self::Page(_, moved) => moved.clone(),
-            Self::Changes(changes) => changes.moved.clone(),
-            _ => asked,
-        }
-    }
-}
-
-impl PartialReply for Response {
-    fn unserved(&self, mut asked: Vec<ShardId>) -> Vec<ShardId> {
-        if let Self::Clocks(clocks) = self {
-            asked.retain(|shard| clocks.iter().all(|(served, _)| served != shard));
-        }
-        asked
-    }
-}
-
 impl ShardedStore {
     /// Tells each running replica of a group the time. The third one's clock is an hour ahead.
     fn tell_time(&mut self, io: &mut Io) {
-        for node in Vec::from_iter(self.migrators.keys().copied()) {
-            if self.hosts.remaining_pause(node, io.now).is_none() {
-                let error = Duration::from_secs(if node.0 % 10 == 3 { 3600 } else { 0 });
-                let reading = message::Request::WallClock(EPOCH + io.now.since(Time::ZERO) + error);
-                io.request(Duration::ZERO, node, self.pending.next_id(), reading);
-            }
+        for node in Vec::from_iter(self.replicas.keys().copied()) {
+            let error = Duration::from_secs(if node.0 % 10 == 3 { 3600 } else { 0 });
+            let reading = self.params.epoch + io.now.since(Time::ZERO) + error;
+            self.tell(io, node, message::Request::WallClock(reading));
         }
         self.schedule(io, CLOCK_INTERVAL, Self::tell_time);
+    }
+
+    fn datastore_client(&self, client: usize, timeout: Duration) -> Client {
+        let txn2pc = self.clients[client].txn2pc.clone();
+        Client::wrap(txn2pc, self.params.limits.datastore).with_timeout(timeout)
     }
 
     /// Calls `next` after a pause, or ends the client after the fault phase.
@@ -147,9 +120,6 @@ impl ShardedStore {
 
     /// Creates, renews or extends one or two leases in a transaction.
     fn set_deadlines(&mut self, io: &mut Io, client: usize) {
-        if !self.prepare_client(io, client) {
-            return self.repeat(io, move |store, io| store.set_deadlines(io, client));
-        }
         let mut ops = Vec::new();
         for _ in 0..=io.rng.below(2) {
             let key = Bytes::from(format!("lease {}", io.rng.below(LEASES)));
@@ -158,60 +128,24 @@ impl ShardedStore {
             let ttl = io.rng.between(Duration::from_millis(5), Duration::from_millis(400));
             ops.push((key, Op::Expire(Expiry::In(ttl))));
         }
-        let (start, txn) =
-            (StartTimestamp(io.now.0 / 1000), MiniTransaction { compares: vec![], ops });
-        let callback: Callback<_> = Box::new(move |store, io, outcome| {
-            if let txn2pc::Outcome::ClientExpired | txn2pc::Outcome::Forgotten = outcome {
-                store.register_client(io, client);
-            }
+        let caller = self.clients[client].txn2pc.clone();
+        let txn = async move { caller.txn(MiniTransaction { compares: vec![], ops }).await };
+        self.spawn(client, txn, move |store, io, _| {
             store.repeat(io, move |store, io| store.set_deadlines(io, client));
         });
-        self.begin_txn(io, client, (start, txn, Some(AckAt::Votes)), callback);
     }
 
     fn list_repeatedly(&mut self, io: &mut Io, client: usize) {
         let (began, limit) = (io.now, 1 + io.rng.below(6) as usize);
-        let callback: Callback<Entries> = Box::new(move |store, io, entries| {
+        let scan = Scan { limit, ..Scan::new(KeyRange::prefix("list ")) };
+        let listing = list(self.datastore_client(client, NO_TIMEOUT), scan);
+        self.spawn(client, listing, move |store, io, entries| {
             store.probes.hit("keys listed");
             for read in store.list_reads(&entries) {
                 store.record_reads(vec![read], began, io.now);
             }
             store.repeat(io, move |store, io| store.list_repeatedly(io, client));
         });
-        let scan = Scan { limit, ..Scan::new(KeyRange::prefix("list ")) };
-        self.list(io, client, (scan, Entries::new()), callback);
-    }
-
-    /// Adds the pages of `scan` to `listed`.
-    fn list(
-        &mut self,
-        io: &mut Io,
-        client: usize,
-        (mut scan, mut listed): (Scan, Entries),
-        callback: Callback<Entries>,
-    ) {
-        let asked = scan.clone();
-        let request = Rc::new(move |shards: Vec<_>| {
-            ShardQuery(shards.clone(), Query::Scan(shards, asked.clone()))
-        });
-        let on_replies: Callback<Vec<QueryResult>> = Box::new(move |store, io, replies| {
-            let page = scan.merge(Vec::from_iter(replies.into_iter().map(|reply| match reply {
-                QueryResult::Page(page, _) => page,
-                other => panic!("a scan is answered with {other:?}"),
-            })));
-            for (key, entry) in page.entries {
-                assert!(listed.keys().next_back() < Some(&key), "listing: {key:?} is out of order");
-                listed.insert(key, entry);
-            }
-            let Some(next) = page.next else { return callback(store, io, listed) };
-            scan.range.start = next;
-            store.list(io, client, (scan, listed), callback);
-        });
-        self.ask_owners(io, client, request, (vec![self.all_shards()], Vec::new()), on_replies);
-    }
-
-    fn all_shards(&self) -> Vec<ShardId> {
-        (0..self.params.shards).map(ShardId).collect()
     }
 
     /// Returns a read of each list of the transactions.
@@ -229,48 +163,18 @@ impl ShardedStore {
         operation.return_time = Some(ended.0);
         operation.outcome = Completion::Ok(ReturnValue::Done);
     }
+}
 
-    /// Sends `request` for each of `sets`, and for what remains of them, until all shards are served.
-    fn ask_owners<R: Request<Reply: PartialReply> + 'static>(
-        &mut self,
-        io: &mut Io,
-        client: usize,
-        request: Rc<dyn Fn(Vec<ShardId>) -> R>,
-        (mut sets, mut replies): (Vec<Vec<ShardId>>, Vec<R::Reply>),
-        callback: Callback<Vec<R::Reply>>,
-    ) {
-        let Some(set) = sets.pop() else { return callback(self, io, replies) };
-        let first = request(set.clone());
-        let on_reply: Callback<Option<R::Reply>> = Box::new(move |store, io, reply| {
-            let unserved = match &reply {
-                Some(reply) => reply.unserved(set),
-                None => set,
-            };
-            sets.extend(store.clients[client].clerk.group_by_owner(&unserved));
-            replies.extend(reply);
-            store.schedule_within(io, Duration::from_millis(1), move |store, io| {
-                store.ask_owners(io, client, request, (sets, replies), callback)
-            });
-        });
-        self.request(io, client, first, on_reply);
-    }
-
-    /// Retries `request` until it is answered. The reply is `None` if its shards are in several groups.
-    fn request<R: Request + 'static>(
-        &mut self,
-        io: &mut Io,
-        client: usize,
-        request: R,
-        on_reply: Callback<Option<R::Reply>>,
-    ) {
-        let (request, step) = self.clients[client].clerk.submit(request);
-        let callback: Callback<_> = Box::new(|store, io, step| match step {
-            Step::Done(reply) => on_reply(store, io, Some(reply)),
-            Step::Split => on_reply(store, io, None),
-            Step::Refused(reason) => panic!("a request is refused: {reason:?}"),
-            _ => panic!("a request that is safe to repeat has an unknown outcome"),
-        });
-        let call = Call { client, request, should_give_up: Box::new(|_, _| false), callback };
-        self.advance_call(io, call, step, Duration::ZERO);
+/// Returns all pages of `scan`.
+async fn list(client: Client, mut scan: Scan) -> Entries {
+    let mut listed = Entries::new();
+    loop {
+        let page = client.scan(scan.clone()).await.expect("listing: a page");
+        for (key, entry) in page.entries {
+            assert!(listed.keys().next_back() < Some(&key), "listing: {key:?} is out of order");
+            listed.insert(key, entry);
+        }
+        let Some(next) = page.next else { return listed };
+        scan.range.start = next;
     }
 }

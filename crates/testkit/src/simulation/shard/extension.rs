@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use paxosrsm::ClientRequest;
 use protocol::NodeId;
+use shardkv::server::ReplicaContext;
 use sim::{CheckResult, ClusterView, World};
 
 use super::{Io, Node, ShardedStore};
@@ -20,15 +21,13 @@ pub(super) trait Extension {
     fn poll(&self, store: &mut ShardedStore, io: &mut Io) {}
 
     /// Starts the background tasks of a group's replica.
-    fn on_replica_start(&self, store: &mut ShardedStore, node: NodeId) {}
-
-    /// Lets the background tasks of a group's replica do what is due.
-    fn poll_replica(&self, store: &mut ShardedStore, io: &mut Io, node: NodeId) {}
+    fn on_replica_start(&self, store: &mut ShardedStore, node: NodeId, context: &ReplicaContext) {}
 
     /// Handles a notification from the scheduler of `node`.
-    fn on_notification(&self, store: &mut ShardedStore, io: &mut Io, node: NodeId, bytes: &Bytes) {}
+    fn on_notification(&self, store: &mut ShardedStore, node: NodeId, bytes: &Bytes) {}
 
-    fn on_crash(&self, store: &mut ShardedStore, node: NodeId) {}
+    /// Notes that `client` sends `request` to a group.
+    fn on_send(&self, store: &mut ShardedStore, client: usize, request: &ClientRequest) {}
 
     /// Notes that `core` has replaced another leader.
     fn on_new_leader(&self, store: &mut ShardedStore, core: &Node) {}

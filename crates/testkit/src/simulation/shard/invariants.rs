@@ -193,6 +193,12 @@ impl MigrationChecker {
         }
     }
 
+    /// Returns whether the most advanced replica of this group serves `shard`.
+    #[cfg(feature = "txn2pc")]
+    pub(crate) fn is_serving(&self, gid: Gid, shard: ShardId) -> bool {
+        self.groups.get(&gid).is_some_and(|shards| shards.serving.contains(&shard))
+    }
+
     /// Returns whether a shard is migrating to this group.
     pub(crate) fn is_receiving(&self, gid: Gid) -> bool {
         self.groups.get(&gid).is_some_and(|shards| !shards.incoming.is_empty())

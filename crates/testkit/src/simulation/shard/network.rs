@@ -14,12 +14,12 @@ use paxosrsm::{
     clerk::{Attempt, AttemptResult, NextStep},
     message::{Reply, Request},
 };
-use protocol::{Gid, NodeId, Time};
+use protocol::{NodeId, Time};
 use sim::Fault;
 
 use super::{Callback, Io, ShardedStore};
 
-/// How long a client tries to reach the shardmaster.
+/// How long an administrator tries to reach the shardmaster.
 pub const SHARDMASTER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A straggler, a badly delayed request, takes `MIN_STRAGGLER_LATENCY * 2^n` for a random `n` below
@@ -76,6 +76,7 @@ impl ShardedStore {
     ) -> u64 {
         let request_id = self.pending.next_id();
         self.pending.callbacks.insert(request_id, callback);
+        self.probe_limits(&attempt.request);
         self.pending.in_transit.insert(request_id);
         self.pending.senders.extend(from.map(|node| (request_id, node)));
         let mut timeout = attempt.delay + self.params.workload.timeout;
@@ -131,7 +132,13 @@ impl ShardedStore {
     }
 
     /// Completes an attempt with `result` after `delay`, unless it has completed by then.
-    fn complete(&mut self, io: &mut Io, delay: Duration, request_id: u64, result: AttemptResult) {
+    pub fn complete(
+        &mut self,
+        io: &mut Io,
+        delay: Duration,
+        request_id: u64,
+        result: AttemptResult,
+    ) {
         self.schedule(io, delay, move |store, io| {
             if let Some(callback) = store.pending.callbacks.remove(&request_id) {
                 store.pending.senders.remove(&request_id);
@@ -162,18 +169,6 @@ impl ShardedStore {
                 NextStep::OutcomeUnknown | NextStep::Error(_) => callback(store, io, (clerk, None)),
             });
         self.send(io, from, attempt, on_result);
-    }
-
-    /// Sends an idempotent request to the shardmaster, and retries until [`SHARDMASTER_TIMEOUT`].
-    ///
-    /// The caller knows the present replicas, which real connections find by polling.
-    pub fn call_master(
-        &mut self,
-        io: &mut Io,
-        request: ClientRequest,
-        callback: impl FnOnce(&mut Self, &mut Io, Option<Bytes>) + 'static,
-    ) {
-        self.call(io, (None, self.members(Gid::NONE)), request, SHARDMASTER_TIMEOUT, callback);
     }
 
     /// Sends an idempotent request to the replicas `to`, and retries until `timeout`.

@@ -10,19 +10,19 @@ use paxosrsm::{Codec, LazySnapshot, Raw, Sessions, SnapshotReader, StateMachine,
 use protocol::{Gid, NodeId};
 use shardmaster::ShardMaster;
 
-use crate::{GroupMachine, Layer};
+use crate::{GroupMachine, Layer, StoreLimits};
 use group::Observed;
 pub use group::{AnyGroup, Owned, Retired, Transfers};
 
 /// Creates the state machine of one layer, empty or from a snapshot.
 struct Factory {
-    new: fn(Gid) -> Box<dyn AnyGroup>,
+    new: fn(Gid, &StoreLimits) -> Box<dyn AnyGroup>,
     read_snapshot: fn(&mut SnapshotReader<'_>) -> Option<Box<dyn AnyGroup>>,
 }
 
 const fn factory<M: GroupMachine>() -> Factory {
     Factory {
-        new: |gid| Observed::boxed(M::new(gid)),
+        new: |gid, limits| Observed::boxed(M::limited(gid, limits)),
         read_snapshot: |input| M::read_snapshot(input).map(Observed::boxed),
     }
 }
@@ -47,8 +47,8 @@ pub enum Machine {
 }
 
 impl Machine {
-    pub fn new_group(layer: Layer, gid: Gid) -> Self {
-        Self::Group(layer as u8, (FACTORIES[layer as usize].new)(gid))
+    pub fn new_group(layer: Layer, gid: Gid, limits: &StoreLimits) -> Self {
+        Self::Group(layer as u8, (FACTORIES[layer as usize].new)(gid, limits))
     }
 
     pub fn master(&self) -> Option<&ShardMaster> {
@@ -86,8 +86,7 @@ fn query<M: StateMachine>(machine: &M, bytes: &Bytes) -> Raw {
     Raw(machine.query(decoded).to_bytes())
 }
 
-// The methods for space and stale reads keep their defaults: this simulation has no full disk, and
-// sends no such query.
+// The methods for memory keep their defaults, because these nodes have no memory limit.
 impl StateMachine for Machine {
     type Command = Raw;
     type Response = Raw;
@@ -117,6 +116,16 @@ impl StateMachine for Machine {
             Self::Master(master) => query(&**master, &bytes),
             Self::Group(_, group) => group.query(&bytes),
         }
+    }
+
+    fn needs_space(&self, Raw(bytes): &Raw) -> bool {
+        self.group().is_some_and(|group| group.needs_space(bytes))
+    }
+
+    /// Neither machine has a query with the same bytes as a stale read of the other.
+    fn allows_stale_read(bytes: &Bytes) -> bool {
+        Sessions::<ShardMaster>::allows_stale_read(bytes)
+            || <shardkv::Group>::allows_stale_read(bytes)
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -1,14 +1,14 @@
 //! The parameters and the random fault plan of a run of the sharded store.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
-use protocol::{Gid, NodeId, Rng};
+use protocol::{Gid, NodeId, Rng, Time};
 use shardmaster::Scheme;
 use sim::{Fault, FaultPlan};
 
 use super::node::replicas;
 use crate::{
-    Layer,
+    Layer, StoreLimits,
     simulation::{group::GroupParams, workload::WorkloadParams},
 };
 
@@ -29,16 +29,35 @@ pub struct Params {
     pub change_interval: Option<Duration>,
     /// Whether all groups join at the start and stay, so that only single shards move.
     pub has_fixed_groups: bool,
-    /// The interval of the shardmaster's clock, whose ticks make client ids expire.
-    pub tick_interval: Duration,
+    pub limits: StoreLimits,
+    /// The time since 1970 at which the run begins. If it is zero, the replicas are not told the time.
+    pub epoch: Duration,
+    /// A group, and the period in which its replicas have no space.
+    pub full_disks: Option<(Gid, Range<Time>)>,
+    pub outage: Option<Outage>,
     /// The share of clients that let their id expire instead of renewing it, per mille.
     pub expiring_client_rate: u64,
-    /// The number of clients that run random transactions. A client runs one transaction at a time.
+    /// The number of clients that run random transactions.
     /// If there are any, the other random clients of `txn2pc` and `datastore` run beside them.
     pub txn_clients: usize,
     /// The share of transactions during which the client crashes, per mille.
     pub txn_crash_rate: u64,
 }
+
+/// A long period in which all replicas of some groups are down.
+#[derive(Clone, Debug)]
+pub struct Outage {
+    /// The groups, with `Gid::NONE` for the shardmaster.
+    pub groups: Vec<Gid>,
+    pub period: Range<Time>,
+    /// Whether the nodes are paused, so that calls time out. Otherwise they crash, and calls are refused.
+    pub is_silent: bool,
+    /// Whether the run has no other fault, so that the remaining groups must serve without a gap.
+    pub is_only_fault: bool,
+}
+
+/// The shortest life of a client id: the shardmaster's clock then ticks every 5 ms.
+const SHORT_ID_LIFETIME: Duration = Duration::from_millis(900);
 
 impl Params {
     /// Returns the defaults: `shardkv`, with scripted clients only.
@@ -53,7 +72,10 @@ impl Params {
             streams_per_client: 1,
             change_interval: None,
             has_fixed_groups: false,
-            tick_interval: shardmaster::server::TICK_INTERVAL,
+            limits: StoreLimits::DEFAULT,
+            epoch: Duration::ZERO,
+            full_disks: None,
+            outage: None,
             expiring_client_rate: 0,
             txn_clients: 0,
             txn_crash_rate: 0,
@@ -66,16 +88,42 @@ impl Params {
         let mut rng = Rng::new(seed).fork(0x7_AD_E5);
         let mut params = Self { layer: Layer::Txn2pc, ..Self::from_seed(seed) };
         params.workload.clients = rng.below(3) as usize;
-        params.streams_per_client = 1;
-        params.txn_clients = 2 + rng.below(5) as usize;
+        params.txn_clients = (2 + rng.below(5) as usize).div_ceil(params.streams_per_client);
         params.txn_crash_rate = [0, 20, 100][rng.below(3) as usize];
         params
+    }
+
+    /// Draws random parameters with transactions, and an outage that outlasts every timeout.
+    #[cfg(feature = "txn2pc")]
+    pub fn with_outage(seed: u64) -> Self {
+        let mut rng = Rng::new(seed).fork(0x0_07A6E);
+        let mut params = Self { has_fixed_groups: true, ..Self::with_transactions(seed) };
+        (params.workload.clients, params.txn_clients) = (1, 2);
+        (params.shards, params.streams_per_client) =
+            (3 + rng.below(4) as u16, 2 + rng.below(3) as usize);
+        params.workload.max_think_time = Duration::from_millis(30);
+        params.limits.shrink(&mut rng, 1000);
+        let groups = [&[1][..], &[1], &[0, 1], &[0, 1], &[0], &[1, 2]][rng.below(6) as usize];
+        // The longest timeout that is not drawn is the 4 s after which a leader fences any transaction.
+        let start =
+            Time::ZERO.plus(rng.between(Duration::from_millis(900), Duration::from_millis(1100)));
+        let period = start..start.plus(Duration::from_millis(4500));
+        let (is_silent, is_only_fault) = (rng.chance(300), rng.chance(500));
+        if is_only_fault {
+            (params.workload.loss, params.expiring_client_rate, params.full_disks) = (0, 0, None);
+            params.change_interval = Some(Duration::from_secs(1 << 30));
+            // Calls that wait for locked keys delay the calls behind them.
+            params.limits.shardkv.max_waiting_calls = shardkv::Limits::DEFAULT.max_waiting_calls;
+        }
+        let groups = groups.iter().copied().map(Gid).collect();
+        Self { outage: Some(Outage { groups, period, is_silent, is_only_fault }), ..params }
     }
 
     /// Draws random parameters with transactions, listings, watches, backups and keys that expire.
     #[cfg(feature = "datastore")]
     pub fn with_data_model(seed: u64) -> Self {
-        Self { layer: Layer::Datastore, ..Self::with_transactions(seed) }
+        let epoch = Duration::from_secs(1_800_000_000);
+        Self { layer: Layer::Datastore, epoch, ..Self::with_transactions(seed) }
     }
 
     /// Draws random parameters for `shardkv` alone.
@@ -100,8 +148,13 @@ impl Params {
         params.workload.abandon_rate = [0, 0, 100, 500][rng.below(4) as usize];
         params.change_interval = Some(Duration::from_millis(20 << rng.below(6)));
         if rng.chance(300) {
-            params.tick_interval = Duration::from_millis(4);
+            params.limits.shardkv.id_lifetime = SHORT_ID_LIFETIME;
             params.expiring_client_rate = 500;
+        }
+        params.limits.shrink(&mut rng, 500);
+        if rng.chance(200) {
+            let start = Time::ZERO.plus(rng.between(Duration::ZERO, FAULT_PHASE / 2));
+            params.full_disks = Some((Gid(2), start..start.plus(FAULT_PHASE / 2)));
         }
         params
     }
@@ -133,9 +186,14 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
         0 => nodes.clone(),
         _ => params.members(Gid(rng.below(u64::from(params.groups) + 1) as u32)),
     };
-    let mut plan = FaultPlan::random(seed, &targets, FAULT_PHASE);
-    if params.expiring_client_rate > 0 {
-        plan.profile.duplication = 0; // Client expiry assumes no duplicates; see `kv::random_run`.
+    let mut plan = match &params.outage {
+        Some(outage) => outage_plan(seed, params, outage, &targets),
+        None => FaultPlan::random(seed, &targets, FAULT_PHASE),
+    };
+    // A client that is told of its expiry or of a full disk assumes that the attempt had no duplicate;
+    // see `kv::random_run`.
+    if params.limits.shardkv.id_lifetime == SHORT_ID_LIFETIME || params.full_disks.is_some() {
+        plan.profile.duplication = 0;
     }
     for (_, fault) in &mut plan.faults {
         // A partition isolates every node that it does not list, so add the untargeted nodes.
@@ -147,5 +205,31 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
             }
         }
     }
+    plan
+}
+
+/// Returns a plan with `outage`, and perhaps with random faults at `targets`.
+fn outage_plan(seed: u64, params: &Params, outage: &Outage, targets: &[NodeId]) -> FaultPlan {
+    let Range { start, end } = outage.period;
+    let duration = end.since(Time::ZERO) + Duration::from_millis(500);
+    let mut plan = match outage.is_only_fault {
+        true => FaultPlan::fault_free(seed, duration),
+        false => FaultPlan::random(seed, targets, duration),
+    };
+    // A random restart must not end the outage.
+    let nodes = Vec::from_iter(outage.groups.iter().flat_map(|gid| params.members(*gid)));
+    plan.faults.retain(|(at, fault)| {
+        !outage.period.contains(at)
+            || !matches!(fault, Fault::Restart(node) if nodes.contains(node))
+    });
+    for node in nodes {
+        let fault = if outage.is_silent {
+            Fault::Pause(node, end.since(start))
+        } else {
+            Fault::Crash(node)
+        };
+        plan.faults.extend([(start, fault), (end, Fault::Restart(node))]);
+    }
+    plan.faults.sort_by_key(|(at, _)| *at);
     plan
 }

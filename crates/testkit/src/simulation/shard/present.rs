@@ -263,6 +263,7 @@ fn lacks_shard(command: &Label) -> String {
 
 fn command_label(command: &Command) -> Label {
     match command {
+        Command::Close(_) => other(&format!("{command:?}")),
         Command::Write(write) => request(command_text(&write.op), rules::OWNER),
         Command::Migrator(MigratorCommand::Reconfigure(map)) => {
             request(map.num.to_string(), rules::ADOPT_CONFIG)

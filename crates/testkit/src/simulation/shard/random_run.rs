@@ -16,6 +16,13 @@ pub fn run_transactions(seed: u64) -> RunSummary {
     run(&params, random_plan(seed, &params))
 }
 
+/// Runs `txn2pc` through a long outage of whole groups.
+#[cfg(feature = "txn2pc")]
+pub fn run_outage(seed: u64) -> RunSummary {
+    let params = Params::with_outage(seed);
+    run(&params, random_plan(seed, &params))
+}
+
 /// Runs `datastore`: transactions beside listings, watches, backups and keys that expire.
 #[cfg(feature = "datastore")]
 pub fn run_data_model(seed: u64) -> RunSummary {

@@ -55,7 +55,12 @@ impl ShardedCluster {
 
     /// Starts a cluster whose groups have all joined and installed ten shards, round-robin.
     pub fn with_joined_groups(layer: Layer, groups: u32, seed: u64, loss: u64) -> Self {
-        let mut params = Params { layer, ..Params::new(groups, 3, 10) };
+        Self::joined(Params { layer, ..Params::new(groups, 3, 10) }, seed, loss)
+    }
+
+    /// Like [`with_joined_groups`](Self::with_joined_groups), for any parameters with ten shards.
+    pub fn joined(mut params: Params, seed: u64, loss: u64) -> Self {
+        let groups = params.groups;
         let mut plan = reliable_plan(seed);
         params.scheme = Scheme::FirstByte;
         params.workload.loss = loss;

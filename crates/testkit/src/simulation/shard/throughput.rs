@@ -3,16 +3,16 @@
 //! The workload is that of `synod bench txn`. Each node has one CPU and one link; clients have
 //! neither limit. `examples/scale.rs` is the command line.
 
-use std::{rc::Rc, time::Duration};
+use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use serde_json::Value;
 use sim::{CpuCosts, Hardware};
 pub use testbed::TxnMix;
 use testbed::{Latencies, TxnKeys};
-use txn2pc::{AbortReason, AckAt, MiniTransaction, Op, Outcome, StartTimestamp};
+use txn2pc::{MiniTransaction, Op, TxnId};
 
-use super::{Callback, Io, Params, ShardedStore, node::gid_of, script::ShardedCluster};
+use super::{Io, Params, ShardedStore, clients::NO_TIMEOUT, node::gid_of, script::ShardedCluster};
 use crate::{Layer, simulation::sim_cluster::reliable_plan};
 
 /// The CPU time of a node's work, measured with a release build on an AMD EPYC.
@@ -42,8 +42,6 @@ const SHARDS: u16 = 256;
 /// Longer than any wait, so that no request is sent twice. A real client tries another server after
 /// a second, which costs it far less of its rate than simulated retries do.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first and the highest limit of the real client's random pause after a conflict.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(64));
 
 /// The settings of one measurement. Its times are virtual.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +61,7 @@ pub struct Benchmark {
 pub struct Measurement {
     keys: Rc<TxnKeys>,
     latencies: Vec<Duration>,
-    attempts: u64,
+    pub(super) attempts: BTreeSet<TxnId>,
 }
 
 impl Benchmark {
@@ -76,7 +74,11 @@ impl Benchmark {
         let mut cluster = self.start_cluster();
         let keys = TxnKeys::new(self.mix, KEY_PREFIX.into(), &cluster.map());
         let keys = Rc::new(keys.expect("keys in as many groups as a transaction spans"));
-        let fresh = || Measurement { keys: Rc::clone(&keys), latencies: Vec::new(), attempts: 0 };
+        let fresh = || Measurement {
+            keys: Rc::clone(&keys),
+            latencies: Vec::new(),
+            attempts: BTreeSet::new(),
+        };
         cluster.world.system.is_unchecked = true;
         cluster.world.system.measurement = Some(fresh());
         // Clients share clerks, so that a short warm-up suffices to find the leaders of all groups.
@@ -97,7 +99,7 @@ impl Benchmark {
         let mut report = Latencies::new(latencies).to_json();
         report["per_second"] = (commits / seconds).into();
         report["per_second_per_group"] = (commits / seconds / f64::from(self.groups)).into();
-        report["attempts_per_commit"] = (attempts as f64 / commits).into();
+        report["attempts_per_commit"] = (attempts.len() as f64 / commits).into();
         report["hottest_group_percent"] = keys.hottest_group_percent().into();
         // The busiest CPU of the shardmaster and of each group.
         let mut cpus = vec![0.0_f64; 1 + self.groups as usize];
@@ -146,46 +148,18 @@ impl Benchmark {
 impl ShardedStore {
     /// Begins the next transaction of a closed loop.
     fn begin_measured_txn(&mut self, io: &mut Io, client: usize) {
-        if !self.prepare_client(io, client) {
-            return self.schedule_within(io, BACKOFF.0, move |store, io| {
-                store.begin_measured_txn(io, client)
-            });
-        }
         let Some(measurement) = &self.measurement else { return };
         let put = |key| (key, Op::Put(Bytes::from_static(&[b'v'; VALUE_BYTES])));
         let ops = measurement.keys.draw(&mut io.rng).into_iter().map(put).collect();
         let txn = MiniTransaction { compares: Vec::new(), ops };
-        self.attempt_measured_txn(io, client, (io.now, txn), BACKOFF.0);
-    }
-
-    fn attempt_measured_txn(
-        &mut self,
-        io: &mut Io,
-        client: usize,
-        (began, txn): (protocol::Time, MiniTransaction),
-        backoff: Duration,
-    ) {
-        let attempt = (StartTimestamp(began.0 / 1000), txn.clone(), Some(AckAt::Votes));
-        let callback: Callback<Outcome> = Box::new(move |store, io, outcome| {
-            let Some(measurement) = &mut store.measurement else { return };
-            measurement.attempts += 1;
-            match outcome {
-                Outcome::Committed(_) => {
-                    measurement.latencies.push(io.now.since(began));
-                    // The clerk first closes this transaction and sends its decisions.
-                    store.schedule(io, Duration::ZERO, move |store, io| {
-                        store.begin_measured_txn(io, client)
-                    });
-                }
-                Outcome::Aborted(AbortReason::Conflict(_) | AbortReason::Preempted) => {
-                    let next = (backoff * 2).min(BACKOFF.1);
-                    store.schedule_within(io, backoff, move |store, io| {
-                        store.attempt_measured_txn(io, client, (began, txn), next)
-                    });
-                }
-                other => panic!("a transaction ended with {other:?}"),
+        let (began, caller) =
+            (io.now, self.clients[client].txn2pc.clone().with_timeout(NO_TIMEOUT));
+        self.spawn(client, async move { caller.txn(txn).await }, move |store, io, result| {
+            result.expect("a commit");
+            if let Some(measurement) = &mut store.measurement {
+                measurement.latencies.push(io.now.since(began));
             }
+            store.begin_measured_txn(io, client);
         });
-        self.begin_txn(io, client, attempt, callback);
     }
 }

@@ -1,24 +1,28 @@
 //! What `txn2pc` adds to the simulation: coordinators, and a recovery manager at each replica.
 //!
-//! The invariants of the clients' history are in `workload.rs`. One more is checked after every
-//! event:
+//! The invariants of the clients' history are in `workload.rs` and `fresh_keys.rs`. One more is checked
+//! after every event:
 //!
 //! - **Isolation:** a key does not change while a prepared transaction has it locked.
 
-mod clients;
+mod fresh_keys;
 mod plain;
 pub mod script;
 pub(super) mod workload;
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use histcheck::{StepKind, TxnStep, TxnVerdict, check_serializable};
-use paxosrsm::Codec;
+use paxosrsm::{ClientRequest, Slot};
 use protocol::{Gid, NodeId};
+use shardkv::{ClientId, SeqNum, server::ReplicaContext};
 use sim::{CheckResult, ClusterView, World};
 use table::Version;
-use txn2pc::{GroupByOwner, OutgoingRequest, Participant, RecoveryManager, StuckTxn, TxnId};
+use tokio::sync::mpsc;
+use txn2pc::{
+    Command, OpResult, Participant, RequestOutcome, TxnId, TxnRecord, server::run_recovery,
+};
 
 use super::{
     Extension, Io, Node, ShardedStore,
@@ -26,7 +30,9 @@ use super::{
     node::{Machine, gid_of},
 };
 use crate::simulation::{code_probes::CodeProbes, history::count_acknowledged};
-use clients::Handler;
+
+/// The number of notifications that wait for a recovery manager. Further ones are dropped.
+const MAX_NOTIFICATIONS: usize = 1024;
 
 /// The state of the transactions' clients, background tasks and checks.
 #[derive(Default)]
@@ -35,8 +41,13 @@ pub struct Transactions {
     pub(super) workload: workload::TxnWorkload,
     /// The running operation of the client in `plain.rs`.
     pub(super) pending_plain: Option<TxnStep>,
-    /// The recovery manager of each running replica of a group, and its client.
-    recovery: BTreeMap<NodeId, (RecoveryManager, usize)>,
+    fresh_writes: Vec<fresh_keys::FreshWrite>,
+    /// The input of the recovery manager of each replica of a group.
+    notifications: BTreeMap<NodeId, mpsc::Sender<Bytes>>,
+    /// The first sequence number that was seen under each client id.
+    first_seqs: BTreeMap<ClientId, SeqNum>,
+    /// The end of the applied log when the locks of each replica were last checked.
+    checked: BTreeMap<NodeId, Slot>,
     /// The group at which each lock was first seen, and the version that its key had.
     locks: BTreeMap<(TxnId, Bytes), (Gid, Option<Version>)>,
 }
@@ -61,11 +72,10 @@ pub(super) struct Txn2pc;
 impl Extension for Txn2pc {
     fn start(&self, store: &mut ShardedStore, io: &mut Io) {
         for _ in 0..store.params.txn_clients {
-            let client = store.add_client(None);
-            store.schedule_txn(io, client, None);
+            store.start_txn_client(io);
         }
         if store.params.txn_clients > 0 {
-            let client = store.add_client(None);
+            let client = store.add_random_client();
             store.schedule_plain(io, client);
         }
     }
@@ -74,24 +84,30 @@ impl Extension for Txn2pc {
         store.begin_scripted_txns(io);
     }
 
-    fn on_replica_start(&self, store: &mut ShardedStore, node: NodeId) {
-        let client = store.add_client(Some(node));
-        store.txns.recovery.insert(node, (RecoveryManager::new(gid_of(node)), client));
+    fn on_replica_start(&self, store: &mut ShardedStore, node: NodeId, context: &ReplicaContext) {
+        let (sender, notifications) = mpsc::channel(MAX_NOTIFICATIONS);
+        store.txns.notifications.insert(node, sender);
+        let recovery = run_recovery(context.clone(), notifications, store.params.limits.txn2pc);
+        context.client.environment().spawn(recovery);
     }
 
-    fn poll_replica(&self, store: &mut ShardedStore, io: &mut Io, node: NodeId) {
-        let (now, is_leader) = (io.now, store.leaders.contains(&node));
-        store.run_recovery_manager(io, node, |manager, _| manager.tick(now, is_leader));
+    fn on_notification(&self, store: &mut ShardedStore, node: NodeId, bytes: &Bytes) {
+        let _ = store.txns.notifications[&node].try_send(bytes.clone());
     }
 
-    fn on_notification(&self, store: &mut ShardedStore, io: &mut Io, node: NodeId, bytes: &Bytes) {
-        let stuck = StuckTxn::decode(bytes).expect("a stuck transaction");
-        store.run_recovery_manager(io, node, |manager, by_owner| manager.on_stuck(stuck, by_owner));
-    }
-
-    fn on_crash(&self, store: &mut ShardedStore, node: NodeId) {
-        if let Some((_, client)) = store.txns.recovery.remove(&node) {
-            store.kill_client(client, |_| false);
+    fn on_send(&self, store: &mut ShardedStore, client: usize, request: &ClientRequest) {
+        if request.is_command
+            && let Some(Command::Exec { id, .. } | Command::Prepare { id, .. }) =
+                shardkv::layer::decode(txn2pc::LAYER, &request.bytes)
+        {
+            store.txns.scripted.note_id(client, id);
+            if id.seq.0 >= store.txns.first_seqs.entry(id.client).or_insert(id.seq).0 + 200 {
+                store.probes.hit("200 requests under one client id");
+            }
+            #[cfg(feature = "full")]
+            if let Some(measurement) = &mut store.measurement {
+                measurement.attempts.insert(id);
+            }
         }
     }
 
@@ -102,11 +118,14 @@ impl Extension for Txn2pc {
     }
 
     fn pending_work(&self, store: &ShardedStore) -> Vec<String> {
-        let txns = store.txns.workload.pending.iter().map(|txn| format!("transaction {txn:?}"));
+        let txns = store.txns.workload.streams.iter().map(|txn| format!("transaction {txn:?}"));
         txns.chain(store.txns.pending_plain.iter().map(|step| format!("plain {step:?}"))).collect()
     }
 
     fn check(&self, store: &mut ShardedStore, node: NodeId, core: &Node) -> CheckResult {
+        if store.txns.checked.insert(node, core.applied()) == Some(core.applied()) {
+            return Ok(());
+        }
         for (_, shard) in participant(core).iter().flat_map(|it| it.group().served_shards()) {
             for (id, intent) in &shard.attachment.intents {
                 for key in intent.writes.iter().map(|(key, _)| key).chain(&intent.reads) {
@@ -120,7 +139,7 @@ impl Extension for Txn2pc {
 
     fn check_quiescent(&self, store: &ShardedStore, view: &ClusterView<'_, Node>) -> CheckResult {
         let Transactions { workload, pending_plain, .. } = &store.txns;
-        if workload.finished_clients < store.params.txn_clients || pending_plain.is_some() {
+        if !workload.streams.is_empty() || pending_plain.is_some() {
             return Err("transactions are still pending".into());
         }
         for (node, core) in view.cores() {
@@ -132,6 +151,7 @@ impl Extension for Txn2pc {
     }
 
     fn verify(&self, world: &World<ShardedStore>, probes: &mut CodeProbes) {
+        fresh_keys::verify(world);
         let txns = &world.system.txns.workload;
         if let Err(reason) = txns.check_counter(&final_value(world, b"counter")) {
             panic!("{reason}");
@@ -144,6 +164,9 @@ impl Extension for Txn2pc {
             }
         }
         probes.add("acknowledged", count_acknowledged(&txns.history) + txns.committed);
+        if world.view().cores().filter_map(|(_, core)| participant(core)).any(has_discarded_reads) {
+            probes.hit("limit of kept reads reached");
+        }
     }
 }
 
@@ -173,26 +196,15 @@ impl ShardedStore {
         }
         Ok(())
     }
+}
 
-    /// Calls `step` on the recovery manager of `node`, and sends the requests that result.
-    fn run_recovery_manager(
-        &mut self,
-        io: &mut Io,
-        node: NodeId,
-        step: impl FnOnce(&mut RecoveryManager, GroupByOwner<'_>) -> Vec<OutgoingRequest>,
-    ) {
-        let Some(&mut (ref mut manager, client)) = self.txns.recovery.get_mut(&node) else {
-            return;
-        };
-        let requests = step(manager, &|shards| self.clients[client].clerk.group_by_owner(shards));
-        let handler: Handler = Rc::new(move |store, _, request_id, result| {
-            let (manager, _) = store.txns.recovery.get_mut(&node).expect("the node is up");
-            let clerk = &store.clients[client].clerk;
-            let requests = manager.on_result(request_id, result, &|it| clerk.group_by_owner(it));
-            let resolved = std::mem::take(&mut manager.resolved);
-            store.probes.add("transaction resolved by recovery", resolved);
-            requests
-        });
-        self.send_all(io, client, requests, &handler);
-    }
+fn has_discarded_reads(participant: &Participant) -> bool {
+    let shards = participant.group().served_shards();
+    let sessions = shards.flat_map(|(_, shard)| shard.attachment.records.sessions().iter());
+    sessions.flat_map(|(_, session)| session.records()).any(|(_, record)| match record {
+        TxnRecord::Finished { outcome: RequestOutcome::Committed(results), .. } => {
+            results.contains(&OpResult::Discarded)
+        }
+        _ => false,
+    })
 }

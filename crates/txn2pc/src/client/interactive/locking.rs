@@ -6,12 +6,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use tokio::time::Instant;
 
 use super::{Inner, PREEMPTED, Txn, TxnState, is_unchanged, read_set::read_size};
 use crate::{
     Error, Query, QueryResult, ShardId, ShardReply, ShardRequest, TxnId,
-    client::{lock, spawn},
+    client::{UnusedId, lock},
 };
 
 /// A locking read that takes longer than this has probably waited for its lock. On a network with
@@ -37,23 +36,18 @@ impl Txn {
         shards: &[ShardId],
         keys: &[Bytes],
     ) -> Result<ShardReply, Error> {
-        let client = &self.inner.client;
-        let existing = self.state().id;
-        let opened = match existing {
-            Some(id) => id,
-            None => client.store.open_request().await?,
-        };
+        let (client, inner) = (&self.inner.client, &self.inner);
+        let has_id = self.state().id.is_some();
+        let opened = if has_id { None } else { Some(UnusedId::open(&client.store).await?) };
         let id = {
+            // Meanwhile, the transaction may have ended, or a concurrent read may have set its id.
             let mut state = self.state();
-            let id = if state.is_finished { None } else { Some(*state.id.get_or_insert(opened)) };
+            if !state.is_finished && state.id.is_none() {
+                state.id = opened;
+            }
             state.locked_shards.extend(shards);
-            id
+            state.id().ok_or(PREEMPTED)?
         };
-        if existing.is_none() && id != Some(opened) {
-            // A concurrent read set the id, or the transaction ended.
-            client.store.close_request(opened);
-        }
-        let (id, inner) = (id.ok_or(PREEMPTED)?, &self.inner);
         let read = || {
             let query = Query::ReadForUpdate(id, inner.start(), keys.to_vec());
             inner.request(ShardRequest::Query(shards.to_vec(), query))
@@ -81,10 +75,10 @@ impl Inner {
             let (id, keys) = {
                 let mut state = lock(&self.state);
                 let has_waited = std::mem::take(&mut state.has_waited_with_locks);
-                let Some(id) = state.id.filter(|_| has_waited) else { return Ok(false) };
+                let Some(id) = state.id().filter(|_| has_waited) else { return Ok(false) };
                 (id, Vec::from_iter(state.locked_keys.clone()))
             };
-            let (groups, sent_at) = (self.keys_by_group(&keys).await?, Instant::now());
+            let (groups, sent_at) = (self.keys_by_group(&keys).await?, self.client.now());
             let relock_in_group = async |(shards, keys): (Vec<ShardId>, Vec<Bytes>)| {
                 let query = Query::ReadForUpdate(id, self.start(), keys.clone());
                 match self.request(ShardRequest::Query(shards, query)).await {
@@ -97,7 +91,7 @@ impl Inner {
             };
             let fresh = join_all(groups.into_iter().map(relock_in_group)).await;
             let (mut state, mut has_changed) = (lock(&self.state), false);
-            state.has_waited_with_locks = sent_at.elapsed() > LOCK_WAIT_THRESHOLD;
+            state.has_waited_with_locks = self.client.now().since(sent_at) > LOCK_WAIT_THRESHOLD;
             for (key, fresh) in fresh.into_iter().flatten() {
                 if let Some(read) =
                     state.read_set.get_mut(&key).filter(|it| !is_unchanged(it, &fresh))
@@ -109,24 +103,20 @@ impl Inner {
         })
     }
 
-    /// Spawns a task that releases the locks taken by [`Txn::get_for_update`]. It does not close
-    /// the id, which a coordinator may still need.
+    /// Spawns a task that releases the locks taken by [`Txn::get_for_update`].
     pub(super) fn release_locks(&self, id: Option<TxnId>, locked_shards: BTreeSet<ShardId>) {
         let Some(id) = id else { return };
         let (client, start) = (self.client.clone(), self.start());
-        if tokio::runtime::Handle::try_current().is_err() {
-            return; // The locks expire with their lease.
-        }
-        spawn(Box::pin(async move {
-            for shards in client.store.group_by_owner(&Vec::from_iter(locked_shards)) {
-                // An empty key list releases the locks in the whole group. If that fails, they expire
-                // with their lease.
-                let request = ShardRequest::Query(
-                    vec![shards[0]],
-                    Query::ReadForUpdate(id, start, Vec::new()),
-                );
-                let _ = client.request(request).await;
-            }
+        self.client.environment().spawn(Box::pin(async move {
+            // An empty key list releases the locks in the whole group. If that fails, they expire with
+            // their lease.
+            let release = |shards: Vec<ShardId>| {
+                let query = Query::ReadForUpdate(id, start, Vec::new());
+                client.request(ShardRequest::Query(vec![shards[0]], query))
+            };
+            // All groups are asked at once, so that a silent group delays no other.
+            let groups = client.store.group_by_owner(&Vec::from_iter(locked_shards));
+            join_all(groups.into_iter().map(release)).await;
         }));
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
-use tokio::time::Instant;
 
 use super::{PREEMPTED, Txn, TxnState, check_read_size, is_unchanged};
 use crate::{
@@ -78,7 +77,7 @@ impl Txn {
         keys: Vec<Bytes>,
         kind: ReadKind,
     ) -> Result<(), Error> {
-        let sent_at = Instant::now();
+        let sent_at = self.inner.client.now();
         let reply = match kind {
             ReadKind::Locking => self.request_for_update(&shards, &keys).await?,
             _ => self.inner.request(ShardRequest::Query(shards, Query::Read(keys.clone()))).await?,
@@ -88,7 +87,7 @@ impl Txn {
                 let mut state = self.state();
                 keys.iter().zip(reads).try_for_each(|(key, read)| state.record(key, read, kind))?;
                 if kind == ReadKind::Locking {
-                    state.note_locks(keys, sent_at.elapsed());
+                    state.note_locks(keys, self.inner.client.now().since(sent_at));
                 }
                 Ok(())
             }

@@ -19,6 +19,7 @@ pub trait AnyGroup: Debug + Send {
     fn apply(&mut self, command: &Bytes) -> Raw;
     fn cached_response(&self, command: &Bytes) -> Option<Raw>;
     fn query(&self, query: &Bytes) -> Raw;
+    fn needs_space(&self, command: &Bytes) -> bool;
     fn take_freed_bytes(&mut self) -> u64;
     fn snapshot(&self) -> LazySnapshot;
 
@@ -121,6 +122,10 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
 
     fn query(&self, bytes: &Bytes) -> Raw {
         query(&self.machine, bytes)
+    }
+
+    fn needs_space(&self, bytes: &Bytes) -> bool {
+        Codec::decode(bytes).is_some_and(|command| self.machine.needs_space(&command))
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

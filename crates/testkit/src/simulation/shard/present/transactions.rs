@@ -117,14 +117,14 @@ impl LayerPresenter for Txn2pc {
     /// Describes the latest scripted transaction of `client`.
     fn activity(&self, store: &ShardedStore, client: usize) -> Option<(String, bool)> {
         let txns = &store.txns.scripted;
-        let (id, (_, body, handle)) = txns.begun.iter().rfind(|(_, begun)| begun.0 == client)?;
+        let (id, (_, body, txn)) = txns.begun.iter().rfind(|(_, begun)| begun.0 == client)?;
         let result = match txns.outcomes.get(id) {
             None => "",
             Some(Outcome::Committed(_)) => ": committed",
             Some(Outcome::Aborted(_)) => ": aborted",
             Some(_) => ": outcome unknown",
         };
-        Some((format!("T{} {}{result}", handle.id, body_text(body)), result.is_empty()))
+        Some((format!("T{txn} {}{result}", body_text(body)), result.is_empty()))
     }
 }
 

@@ -7,12 +7,12 @@
 use bytes::Bytes;
 use histcheck::{Completion, Invocation, ReturnValue, StepKind, TxnStep};
 use serde_json::json;
-use txn2pc::{RequestOutcome, Response, ShardReply, ShardRequest, StartTimestamp};
+use txn2pc::OpResult;
 
 use super::workload::{list_txn, parse_list, reads_of};
-use crate::simulation::{
-    history::OperationResult,
-    shard::{Callback, Io, ShardedStore, clients::Condition},
+use crate::simulation::shard::{
+    Io, ShardedStore,
+    clients::{NO_TIMEOUT, run_plain},
 };
 
 impl ShardedStore {
@@ -37,7 +37,16 @@ impl ShardedStore {
         };
         self.txns.workload.invoke(vec![step.clone()], io.now);
         self.txns.pending_plain = Some(step.clone());
-        let callback: Callback<OperationResult> = Box::new(move |store, io, (mut outcome, _)| {
+        let caller = self.clients[client].txn2pc.clone().with_timeout(NO_TIMEOUT);
+        let is_update = io.rng.chance(200);
+        let operation = async move {
+            match is_update {
+                true => update(&caller, step).await,
+                false => run_plain(caller.shardkv(), action).await.map(|(outcome, _)| outcome),
+            }
+        };
+        self.spawn(client, operation, move |store, io, result| {
+            let mut outcome = result.unwrap_or_else(|error| store.completion_of(&error));
             let step = store.txns.pending_plain.take().expect("a pending operation");
             let operation = &mut store.txns.workload.history[index];
             if let Completion::Ok(ReturnValue::Value(found)) = outcome {
@@ -49,21 +58,18 @@ impl ShardedStore {
             operation.outcome = outcome;
             store.schedule_plain(io, client);
         });
-        let caller: (_, Condition) = (client, Box::new(|_, _| false));
-        if io.rng.chance(200) {
-            let request = ShardRequest::one_key(list_txn(&[step]), StartTimestamp(io.now.0 / 1000));
-            self.submit_plain(io, caller, request, one_key_result, callback);
-        } else {
-            self.begin_plain(io, caller, action, callback);
-        }
     }
 }
 
-fn one_key_result(reply: ShardReply) -> OperationResult {
-    let ShardReply::Response(Response::Outcome(outcome)) = reply else {
-        panic!("a transaction on one key is answered with {reply:?}")
-    };
-    let RequestOutcome::Committed(results) = outcome else { return (Completion::Fail, None) };
-    let read = reads_of(results).next().map(|read| ReturnValue::Value(read.value.map(Vec::from)));
-    (Completion::Ok(read.unwrap_or(ReturnValue::Done)), None)
+/// Runs `step` as a transaction on one key.
+async fn update(client: &txn2pc::Client, step: TxnStep) -> Result<Completion, shardkv::Error> {
+    let (key, op) = list_txn(&[step]).ops.remove(0);
+    Ok(match client.update(key, Vec::new(), vec![op]).await? {
+        Ok(results) if results != [OpResult::Discarded] => {
+            let read =
+                reads_of(results).next().map(|it| ReturnValue::Value(it.value.map(Vec::from)));
+            Completion::Ok(read.unwrap_or(ReturnValue::Done))
+        }
+        _ => Completion::Fail,
+    })
 }

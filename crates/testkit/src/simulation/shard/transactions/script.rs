@@ -1,7 +1,4 @@
 //! Helpers for scripted scenarios with transactions.
-//!
-//! A snapshot read is a read-only transaction without locks or votes, so its `ack_at` (the point at
-//! which a commit is acknowledged) is `None`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,11 +6,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use txn2pc::{AckAt, Compare, MiniTransaction, Op, Outcome, StartTimestamp, TxnHandle};
+use txn2pc::{AbortReason, Compare, Error, MiniTransaction, Op, OpResult, Outcome, TxnId};
 
 use super::workload::reads_of;
 use crate::simulation::{
-    shard::{Callback, Io, ShardedStore},
+    shard::{Io, ShardedStore, clients::NO_TIMEOUT},
     sim_cluster::SimCluster,
 };
 
@@ -74,32 +71,46 @@ pub fn committed_reads(outcome: &Outcome) -> Vec<Value> {
 #[derive(Default)]
 pub struct ScriptedTxns {
     last_id: u64,
-    /// The transactions that have not begun, as arguments of `ShardedStore::begin_txn`.
-    queued: BTreeMap<u64, (usize, StartTimestamp, MiniTransaction, Option<AckAt>)>,
-    /// The client, the body and the handle of each transaction that has begun.
-    pub begun: BTreeMap<u64, (usize, MiniTransaction, TxnHandle)>,
+    /// The client and the body of each transaction that has not begun, and whether it is a snapshot read.
+    queued: BTreeMap<u64, (usize, MiniTransaction, bool)>,
+    /// The client, the body and the id of each transaction that has begun.
+    pub begun: BTreeMap<u64, (usize, MiniTransaction, TxnId)>,
     pub outcomes: BTreeMap<u64, Outcome>,
+}
+
+impl ScriptedTxns {
+    /// Notes the id under which `client` sends its latest transaction.
+    pub(super) fn note_id(&mut self, client: usize, id: TxnId) {
+        if let Some((.., known)) = self.begun.values_mut().rfind(|begun| begun.0 == client) {
+            *known = id;
+        }
+    }
 }
 
 impl ShardedStore {
     pub fn begin_scripted_txns(&mut self, io: &mut Io) {
-        for (id, (client, start_ts, txn, ack_at)) in self.txns.scripted.queued.clone() {
-            if !self.prepare_client(io, client) {
-                continue;
-            }
-            self.txns.scripted.queued.remove(&id);
-            let locking_read = (client, start_ts, txn.clone(), Some(AckAt::Votes));
-            let callback: Callback<Outcome> = Box::new(move |store, _, outcome| {
-                // Like the real client, retry a contended snapshot read as a transaction.
-                if ack_at.is_none() && matches!(outcome, Outcome::Aborted(_)) {
-                    store.txns.scripted.queued.insert(id, locking_read);
-                } else {
-                    store.txns.scripted.outcomes.insert(id, outcome);
+        for (id, (index, txn, is_read)) in std::mem::take(&mut self.txns.scripted.queued) {
+            let mut client = self.clients[index].txn2pc.clone();
+            client.timeout = NO_TIMEOUT;
+            self.txns.scripted.begun.insert(id, (index, txn.clone(), TxnId::NONE));
+            let run = async move {
+                if !is_read {
+                    return client.txn_once(txn).await;
                 }
+                let reads = client.get_many(txn.keys().cloned().collect()).await?;
+                Ok(reads.into_iter().map(OpResult::Read).collect())
+            };
+            self.spawn(index, run, move |store, _, result| {
+                let outcome = match result {
+                    Ok(results) => Outcome::Committed(results),
+                    Err(Error::Aborted(reason)) => Outcome::Aborted(reason),
+                    Err(Error::OutcomeUnknown(_) | Error::Forgotten(_)) => Outcome::Forgotten,
+                    Err(_) => Outcome::Aborted(AbortReason::Preempted),
+                };
+                store.txns.scripted.outcomes.insert(id, outcome);
             });
-            let handle = self.begin_txn(io, client, (start_ts, txn.clone(), ack_at), callback);
-            self.txns.scripted.begun.extend(handle.map(|handle| (id, (client, txn, handle))));
         }
+        self.run_processes(io);
     }
 }
 
@@ -108,15 +119,29 @@ impl SimCluster<ShardedStore> {
         (0..count).map(|_| self.world.system.add_client(None)).collect()
     }
 
-    fn enqueue_txn(&mut self, client: usize, txn: MiniTransaction, ack_at: Option<AckAt>) -> u64 {
-        let (now, txns) = (self.world.now(), &mut self.world.system.txns.scripted);
+    /// Runs `script` in the process of `client`, with its client for transactions, and returns the result.
+    pub fn run_async<F>(
+        &mut self,
+        client: usize,
+        script: impl FnOnce(txn2pc::Client) -> F,
+    ) -> F::Output
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let (sender, mut result) = tokio::sync::oneshot::channel();
+        let future = script(self.world.system.clients[client].txn2pc.clone());
+        self.world.system.spawn(client, future, |_, _, output| _ = sender.send(output));
+        self.world.with_io(ShardedStore::run_processes);
+        self.wait_until(sim::WATCHDOG_TIMEOUT, "the script to end", |_| !result.is_empty());
+        result.try_recv().expect("the script has ended")
+    }
+
+    fn enqueue_txn(&mut self, client: usize, txn: MiniTransaction, is_read: bool) -> u64 {
+        let txns = &mut self.world.system.txns.scripted;
         let writes = txn.ops.iter().filter(|(_, op)| *op != Op::Get);
         self.world.system.shared_keys.extend(writes.map(|(key, _)| key.clone()));
         txns.last_id += 1;
-        txns.queued.insert(
-            txns.last_id,
-            (client, StartTimestamp(now.0 / 1000 + txns.last_id), txn, ack_at),
-        );
+        txns.queued.insert(txns.last_id, (client, txn, is_read));
         txns.last_id
     }
 
@@ -126,13 +151,13 @@ impl SimCluster<ShardedStore> {
 
     /// Submits a transaction without waiting for it, and returns its id.
     pub fn submit_txn(&mut self, client: usize, txn: MiniTransaction) -> u64 {
-        self.enqueue_txn(client, txn, Some(AckAt::Votes))
+        self.enqueue_txn(client, txn, false)
     }
 
     /// Submits a snapshot read without waiting for it, and returns its id.
     pub fn submit_snapshot_read(&mut self, client: usize, keys: &[&str]) -> u64 {
         let gets: Vec<_> = keys.iter().map(|key| (*key, Op::Get)).collect();
-        self.enqueue_txn(client, txn_of(&gets), None)
+        self.enqueue_txn(client, txn_of(&gets), true)
     }
 
     pub fn has_outcome(&self, id: u64) -> bool {
@@ -163,9 +188,7 @@ impl SimCluster<ShardedStore> {
             let id = self.submit_txn(client, txn.clone());
             self.wait_for_outcomes(&[id], WAIT_TIMEOUT);
             match self.outcome(id) {
-                Some(Outcome::Aborted(
-                    txn2pc::AbortReason::Conflict(_) | txn2pc::AbortReason::Preempted,
-                )) => {}
+                Some(Outcome::Aborted(AbortReason::Conflict(_) | AbortReason::Preempted)) => {}
                 Some(outcome) => return outcome,
                 None => panic!("the transaction has no outcome"),
             }

@@ -1,0 +1,101 @@
+//! Runs a [`BackupDriver`] as a task: a round ends only when every group has answered or timed out.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use protocol::Time;
+use shardkv::{
+    Gid,
+    task::{Call, GroupByOwner, Input, PendingCalls, Task},
+};
+
+use super::{BackupDriver, BackupError, BackupRequest};
+use crate::{BackupReply, Entry, Error};
+
+/// The keys that a round has read, or `None` after the last round.
+pub(crate) type RoundResult = Result<Option<Vec<(Bytes, Entry)>>, BackupError>;
+
+/// The rounds of one attempt at a backup. A round begins once the previous round's result is taken.
+pub(crate) struct Rounds {
+    pub(crate) driver: BackupDriver,
+    pending: PendingCalls<Gid>,
+    replies: BTreeMap<Gid, BackupReply>,
+    /// Set once a group has refused a request for the client's role.
+    denied: Option<net::Denied>,
+    /// The keys of the latest round, until they are taken.
+    page: Option<Vec<(Bytes, Entry)>>,
+    /// How the attempt has ended. The remaining calls then only free the groups' images.
+    end: Option<Result<(), BackupError>>,
+}
+
+impl Rounds {
+    pub(crate) fn new(driver: BackupDriver) -> Self {
+        let (pending, replies, denied, page, end) = Default::default();
+        Self { driver, pending, replies, denied, page, end }
+    }
+
+    /// Returns the result of the current round, or `None` while that round is running.
+    pub(crate) fn take_result(&mut self) -> Option<RoundResult> {
+        match &self.end {
+            Some(end) if self.pending.is_empty() => Some(end.clone().map(|()| None)),
+            _ => self.page.take().map(|page| Ok(Some(page))),
+        }
+    }
+
+    fn on_round_end(&mut self) -> Vec<(Gid, BackupRequest)> {
+        match self.driver.on_replies(std::mem::take(&mut self.replies)) {
+            Ok(page) => {
+                self.page = Some(page);
+                Vec::new()
+            }
+            Err(failure) => self.end(Err(self.denied.map_or(failure.into(), BackupError::Denied))),
+        }
+    }
+
+    fn end(&mut self, result: Result<(), BackupError>) -> Vec<(Gid, BackupRequest)> {
+        self.end = Some(result);
+        self.driver.end_requests()
+    }
+}
+
+impl Task for Rounds {
+    type Request = (Gid, BackupRequest);
+    type Reply = Result<BackupReply, Error>;
+
+    fn step(
+        &mut self,
+        _: Time,
+        input: Input<Self::Reply>,
+        _: GroupByOwner<'_>,
+    ) -> Vec<Call<Self::Request>> {
+        let requests = match input {
+            Input::Wake => match self.driver.requests() {
+                requests if !requests.is_empty() => requests,
+                _ if self.driver.summary().is_some() => self.end(Ok(())),
+                // There is no group to ask.
+                _ => self.on_round_end(),
+            },
+            Input::Reply(id, reply) => {
+                let gid = self.pending.take(id).expect("each call has one reply");
+                match reply {
+                    Ok(reply) => _ = self.replies.insert(gid, reply),
+                    Err(Error::Denied(denied)) => self.denied = Some(denied),
+                    Err(_) => {}
+                }
+                if !self.pending.is_empty() || self.end.is_some() {
+                    return Vec::new();
+                }
+                self.on_round_end()
+            }
+        };
+        requests.into_iter().map(|it| self.pending.issue(it.0, Duration::ZERO, it)).collect()
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        (self.pending.is_empty() && self.page.is_none() && self.end.is_none()).then_some(Time::ZERO)
+    }
+
+    fn is_finished(&self) -> bool {
+        self.end.is_some() && self.pending.is_empty()
+    }
+}

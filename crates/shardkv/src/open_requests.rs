@@ -1,0 +1,104 @@
+//! The ids of a client's unfinished requests. Does no I/O.
+//!
+//! A shard may forget a request as soon as the client has *closed* its id, so closing an id too early
+//! loses data. Each open id therefore has one owner, the holder of its [`OpenRequest`], and closing
+//! consumes that value.
+
+#![deny(clippy::disallowed_methods)]
+
+use std::collections::BTreeSet;
+
+use paxosrsm::{ClientId, SeqNum};
+
+use crate::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId};
+
+/// The right to close one request id. It cannot be copied.
+///
+/// Dropping it is safe: the id stays open, and the shards keep the records of this one request until
+/// its client id expires.
+///
+/// Code that has given the value away cannot close the id:
+///
+/// ```compile_fail,E0382
+/// fn close_early(clerk: &mut shardkv::Clerk, hand_over: fn(shardkv::OpenRequest)) {
+///     let open = clerk.open_request().unwrap();
+///     hand_over(open);
+///     clerk.close_request(open);
+/// }
+/// ```
+#[derive(Debug, PartialEq, Eq)]
+pub struct OpenRequest(RequestId);
+
+impl OpenRequest {
+    /// Returns the id, for use in messages.
+    #[must_use]
+    pub fn id(&self) -> RequestId {
+        self.0
+    }
+}
+
+/// A client's unfinished requests, including those under its earlier client ids.
+#[derive(Debug, Default)]
+pub struct OpenRequests {
+    client: Option<ClientId>,
+    last_seq: SeqNum,
+    ids: BTreeSet<RequestId>,
+}
+
+impl OpenRequests {
+    /// Opens the next id, or returns `None` if there is no client id yet.
+    pub(crate) fn open(&mut self) -> Option<OpenRequest> {
+        let client = self.client?;
+        self.last_seq.0 += 1;
+        let id = RequestId { client, seq: self.last_seq };
+        self.ids.insert(id);
+        Some(OpenRequest(id))
+    }
+
+    pub(crate) fn close(&mut self, OpenRequest(id): OpenRequest) {
+        self.ids.remove(&id);
+    }
+
+    /// Returns whether this client has opened `id`, and has not closed it.
+    #[must_use]
+    pub fn contains(&self, id: RequestId) -> bool {
+        self.ids.contains(&id)
+    }
+
+    /// Returns the lowest open sequence number under the client id of `id`.
+    ///
+    /// If `id` is not open here, it may belong to another client, of whose requests this client knows
+    /// nothing. The result is then 0, which closes no request.
+    #[must_use]
+    pub fn first_incomplete(&self, id: RequestId) -> SeqNum {
+        self.under(id.client).next().filter(|_| self.contains(id)).unwrap_or_default()
+    }
+
+    /// Returns all closed requests of `client`, which must have an open one.
+    pub(crate) fn closed(&self, client: ClientId) -> ClosedRequests {
+        let mut open = self.under(client);
+        let except = open.by_ref().take(MAX_OPEN_REQUESTS).collect();
+        // If the list is too short for all open requests, nothing above its end counts as closed.
+        let below = open.next().unwrap_or(SeqNum(self.last_seq.0 + 1));
+        ClosedRequests { below, except }
+    }
+
+    /// Returns the open sequence numbers under one client id, in order.
+    fn under(&self, client: ClientId) -> impl Iterator<Item = SeqNum> {
+        let ids = self.ids.range(RequestId { client, seq: SeqNum(0) }..);
+        ids.take_while(move |id| id.client == client).map(|id| id.seq)
+    }
+
+    pub(crate) fn client_id(&self) -> Option<ClientId> {
+        self.client
+    }
+
+    pub(crate) fn set_client_id(&mut self, client: ClientId) {
+        self.client = Some(client);
+        // The ids of dropped `OpenRequest`s must not pile up for ever. Removing all ids of an earlier
+        // client id closes none of them: its remaining requests now carry a `first_incomplete` of 0.
+        if self.ids.len() > MAX_OPEN_REQUESTS {
+            self.ids.retain(|id| id.client == client);
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Runs each [`Attempt`] to its end in the background, and bounds the number of those that cannot end.
+//!
+//! This file has the only two places that close a transaction's id: before any vote is requested
+//! ([`UnusedId`]), and after the attempt has given the id back.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use futures_util::future::{BoxFuture, try_join_all};
+use protocol::Time;
+use shardkv::{OpenRequest, ShardId};
+use tokio::sync::{oneshot, watch};
+
+use super::{Client, Error, lock};
+use crate::{
+    Coordinator, Outcome, Query, ShardRequest, TxnId,
+    commit::{attempt::Attempt, recovery::RETRY_DELAY},
+};
+
+/// The longest time that [`Client::drain`] waits.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An open id under which no shard has been asked to vote. Dropping it closes the id.
+pub(super) struct UnusedId {
+    store: shardkv::Client,
+    /// `None` once an attempt has taken the id over.
+    open: Option<OpenRequest>,
+}
+
+impl UnusedId {
+    pub(super) async fn open(store: &shardkv::Client) -> Result<Self, Error> {
+        Ok(Self { open: Some(store.open_request().await?), store: store.clone() })
+    }
+
+    pub(super) fn id(&self) -> TxnId {
+        self.open.as_ref().expect("the id is unused").id()
+    }
+
+    fn into_open(mut self) -> OpenRequest {
+        self.open.take().expect("the id is unused")
+    }
+}
+
+impl Drop for UnusedId {
+    fn drop(&mut self) {
+        if let Some(open) = self.open.take() {
+            self.store.close_request(open);
+        }
+    }
+}
+
+/// What a client keeps of its transactions after they have returned to their callers.
+#[derive(Default)]
+pub(super) struct Unfinished {
+    /// The number of running coordinators.
+    coordinators: watch::Sender<usize>,
+    /// The number that [`max_unfinished`](crate::Limits::max_unfinished) bounds.
+    count: AtomicUsize,
+    /// Makes the attempts whose coordinators have given up run one at a time, in turn.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// The finished transactions whose callers got [`Error::OutcomeUnknown`].
+    unknown: Mutex<BTreeMap<TxnId, OpenRequest>>,
+}
+
+impl Client {
+    /// Refuses a new transaction if too many are unfinished and one of its `shards` does not answer.
+    pub(super) async fn admit(&self, shards: &[ShardId], deadline: Time) -> Result<(), Error> {
+        let count = self.shared.unfinished.count.load(Relaxed);
+        if count < self.shared.limits.max_unfinished {
+            return Ok(());
+        }
+        // This query never waits for a lock, and only the group that serves the shard answers it.
+        let ask = |&shard| {
+            let query = Query::TxnStatus(TxnId::NONE, shard);
+            self.request_alone(ShardRequest::Query(vec![shard], query))
+        };
+        let replies = try_join_all(Vec::from_iter(shards.iter().map(ask)));
+        if let Some(Ok(_)) = self.environment().timeout_at(deadline, replies).await {
+            return Ok(());
+        }
+        self.environment().trace("limit of unfinished transactions reached");
+        let cause = format!(
+            ": a group of this transaction does not answer, and {count} earlier transactions are \
+             unfinished; try again when the group is back"
+        );
+        Err(shardkv::Error::Unreachable(cause).into())
+    }
+
+    /// Starts `coordinator`, which goes on even if the caller stops waiting. The result is the outcome,
+    /// or `None` if it is still unknown shortly after `deadline`.
+    pub(super) fn start_attempt(
+        &self,
+        id: UnusedId,
+        coordinator: Coordinator,
+        deadline: Time,
+    ) -> oneshot::Receiver<Option<Outcome>> {
+        let (txn, (caller, outcome)) = (id.id(), oneshot::channel());
+        let attempt = Attempt::new(id.into_open(), coordinator, deadline, self.shared.limits);
+        self.shared.unfinished.coordinators.send_modify(|count| *count += 1);
+        self.environment().spawn(Box::pin(self.clone().run_attempt(txn, attempt, caller)));
+        outcome
+    }
+
+    async fn run_attempt(
+        self,
+        id: TxnId,
+        attempt: Attempt,
+        caller: oneshot::Sender<Option<Outcome>>,
+    ) {
+        let (mut runner, unfinished) = (self.runner(attempt), &self.shared.unfinished);
+        while runner.task.is_caller_waiting() {
+            runner.step().await;
+        }
+        let is_unknown = runner.task.outcome().is_none();
+        unfinished.count.fetch_add(1, Relaxed);
+        let _ = caller.send(runner.task.outcome().cloned());
+        runner.finish().await;
+        let ended = runner.task.into_id();
+        if is_unknown || ended.is_err() {
+            // The id stays open for long, so the shards discard this client's later records only when a
+            // session is full. A new client id saves that memory, but nothing depends on getting one.
+            let store = self.store.clone();
+            let renewal = async move { _ = store.replace_id(id.client).await };
+            self.environment().spawn(Box::pin(renewal));
+        }
+        match ended {
+            Ok(open) => self.on_finished(open, is_unknown),
+            Err(attempt) => self.environment().spawn(self.finish_later(attempt, is_unknown)),
+        }
+        unfinished.coordinators.send_modify(|count| *count -= 1);
+    }
+
+    /// Repeats an attempt whose coordinator has given up, until it finishes or the client is dropped.
+    ///
+    /// The groups' recovery managers release the transaction's locks. This only serves to close its id.
+    fn finish_later(&self, mut attempt: Box<Attempt>, is_unknown: bool) -> BoxFuture<'static, ()> {
+        self.environment().trace("coordinator gave up");
+        let (mut store, shared) = (self.store.clone(), Arc::downgrade(&self.shared));
+        store.timeout = self.shared.limits.recovery_timeout;
+        let turn = Arc::clone(&self.shared.unfinished.turn);
+        Box::pin(async move {
+            loop {
+                let _turn = turn.lock().await;
+                let Some(shared) = shared.upgrade() else { return };
+                let client = Self::from_parts(store.clone(), shared);
+                let mut runner = client.runner(*attempt);
+                runner.finish().await;
+                match runner.task.into_id() {
+                    Ok(open) => return client.on_finished(open, is_unknown),
+                    Err(next) => attempt = next,
+                }
+                store.environment().sleep(RETRY_DELAY).await;
+            }
+        })
+    }
+
+    /// Closes the id of a finished transaction, unless its caller may still ask for the outcome.
+    fn on_finished(&self, open: OpenRequest, is_unknown: bool) {
+        self.shared.unfinished.count.fetch_sub(1, Relaxed);
+        if !is_unknown {
+            return self.store.close_request(open);
+        }
+        let mut unknown = lock(&self.shared.unfinished.unknown);
+        unknown.insert(open.id(), open);
+        if unknown.len() > self.shared.limits.max_unknown
+            && let Some((_, oldest)) = unknown.pop_first()
+        {
+            self.environment().trace("limit of unknown outcomes reached");
+            self.store.close_request(oldest);
+        }
+    }
+
+    /// Waits up to five seconds for all decisions to reach their participants. Call this before
+    /// exiting, so that no locks are left for recovery to release.
+    pub async fn drain(&self) {
+        let mut coordinators = self.shared.unfinished.coordinators.subscribe();
+        let ended = async { _ = coordinators.wait_for(|count| *count == 0).await };
+        // After the timeout, the groups' recovery managers resolve what is left.
+        self.environment().timeout(DRAIN_TIMEOUT, ended).await;
+    }
+}

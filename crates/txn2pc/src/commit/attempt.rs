@@ -1,0 +1,178 @@
+//! The life of a transaction's id: it stays open until every participant has the decision. Does no I/O.
+//!
+//! A shard forgets a transaction once the client has closed its id. Suppose that shard 1 has applied a
+//! commit and forgotten it, while shard 2 was down. Shard 2 returns with its yes vote, finds no record
+//! at shard 1, and aborts its half. So an [`Attempt`] owns the id, and gives it back only when no shard
+//! can have such a question any more.
+//!
+//! ```text
+//!           deadline            abort_grace             finish_timeout
+//!   Voting ─────────▶ Aborting ────────────▶ Finishing ───────────────▶ GivenUp
+//!     └── outcome ───────┴── outcome ───────────▲ ▲                        │
+//!                                                 └── later, a resolver ───┘
+//! ```
+
+use protocol::Time;
+use shardkv::{
+    OpenRequest, ShardId,
+    task::{GroupByOwner, Input, Task},
+};
+
+use super::recovery::RETRY_DELAY;
+use crate::{
+    Coordinator, GlobalTxnStatus, Limits, Outcome, OutgoingRequest, RequestResult, Resolver,
+    ShardRequest,
+};
+
+/// One attempt at a transaction, from its first request until its id may be closed.
+pub(crate) struct Attempt {
+    open: OpenRequest,
+    participants: Vec<ShardId>,
+    driver: Driver,
+    stage: Stage,
+    /// The caller's deadline.
+    deadline: Time,
+    limits: Limits,
+}
+
+enum Driver {
+    Coordinator(Box<Coordinator>),
+    /// Replaces a coordinator that has given up. It holds no keys or values.
+    Resolver(Resolver),
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Stage {
+    New,
+    Voting,
+    /// The deadline has passed, and the coordinator fences the shards that have not voted.
+    Aborting,
+    /// The caller no longer waits. The driver goes on until this time.
+    Finishing(Time),
+    GivenUp,
+}
+
+impl Attempt {
+    /// Takes over the id of the transaction that `coordinator` is about to start.
+    pub(crate) fn new(
+        open: OpenRequest,
+        coordinator: Coordinator,
+        deadline: Time,
+        limits: Limits,
+    ) -> Self {
+        assert_eq!(open.id(), coordinator.id(), "the coordinator uses another id");
+        let participants = coordinator.participants().to_vec();
+        let driver = Driver::Coordinator(Box::new(coordinator));
+        Self { open, participants, driver, stage: Stage::New, deadline, limits }
+    }
+
+    /// Returns the id if it may be closed. Otherwise returns an attempt that must be run again later.
+    pub(crate) fn into_id(self) -> Result<OpenRequest, Box<Self>> {
+        if self.is_decided_everywhere() {
+            return Ok(self.open);
+        }
+        let (id, participants) = (self.open.id(), self.participants.clone());
+        let (should_fence, log_first) = (true, false);
+        // The shard whose vote has decided may be the one that is down, so a known decision is kept.
+        let resolver = match self.is_committed() {
+            Some(commit) => Resolver::decided(id, participants, commit, log_first),
+            None => Resolver::new(id, participants, should_fence),
+        };
+        Err(Box::new(Self { driver: Driver::Resolver(resolver), stage: Stage::New, ..self }))
+    }
+
+    fn is_decided_everywhere(&self) -> bool {
+        match &self.driver {
+            Driver::Coordinator(coordinator) => coordinator.is_finished(),
+            Driver::Resolver(resolver) => {
+                resolver.is_finished() && resolver.status() != Some(GlobalTxnStatus::Undecided)
+            }
+        }
+    }
+
+    /// Returns the decision, if it is known.
+    fn is_committed(&self) -> Option<bool> {
+        match &self.driver {
+            Driver::Coordinator(coordinator) => match coordinator.outcome()? {
+                Outcome::Committed(_) => Some(true),
+                Outcome::Aborted(_) | Outcome::ClientExpired => Some(false),
+                Outcome::Forgotten => None,
+            },
+            Driver::Resolver(resolver) => match resolver.status()? {
+                GlobalTxnStatus::Committed => Some(true),
+                GlobalTxnStatus::Aborted => Some(false),
+                GlobalTxnStatus::Undecided | GlobalTxnStatus::Forgotten => None,
+            },
+        }
+    }
+
+    /// Returns whether the outcome is not known yet, and the caller still has time to wait for it.
+    pub(crate) fn is_caller_waiting(&self) -> bool {
+        matches!(self.stage, Stage::New | Stage::Voting | Stage::Aborting)
+    }
+
+    /// Returns the outcome, if the coordinator knows it.
+    pub(crate) fn outcome(&self) -> Option<&Outcome> {
+        match &self.driver {
+            Driver::Coordinator(coordinator) => coordinator.outcome(),
+            Driver::Resolver(_) => None,
+        }
+    }
+
+    fn on_wake(&mut self, now: Time, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        let finishing = |from: Time| Stage::Finishing(from.plus(self.limits.finish_timeout));
+        let (stage, requests) = match (self.stage, &mut self.driver) {
+            (Stage::New, Driver::Coordinator(it)) => (Stage::Voting, it.start(by_owner)),
+            (Stage::New, Driver::Resolver(it)) => (finishing(now), it.start(by_owner)),
+            (Stage::Voting, Driver::Coordinator(it)) => (Stage::Aborting, it.on_deadline(by_owner)),
+            (Stage::Aborting, _) => (finishing(self.deadline), Vec::new()),
+            _ => (Stage::GivenUp, Vec::new()),
+        };
+        self.stage = stage;
+        requests
+    }
+}
+
+impl Task for Attempt {
+    type Request = ShardRequest;
+    type Reply = RequestResult;
+
+    fn step(
+        &mut self,
+        now: Time,
+        input: Input<RequestResult>,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        let Input::Reply(id, result) = input else { return self.on_wake(now, by_owner) };
+        let has_failed = result == RequestResult::Timeout;
+        let mut requests = match &mut self.driver {
+            Driver::Coordinator(coordinator) => coordinator.on_result(id, result, by_owner),
+            Driver::Resolver(resolver) => resolver.on_result(id, result, by_owner),
+        };
+        if self.is_caller_waiting() && self.outcome().is_some() {
+            self.stage = Stage::Finishing(now.plus(self.limits.finish_timeout));
+        }
+        // A request can also fail at once, and repeating it without a pause would then occupy the thread.
+        if has_failed {
+            requests.iter_mut().for_each(|request| request.delay = RETRY_DELAY);
+        }
+        requests
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        match self.stage {
+            Stage::Voting => Some(self.deadline),
+            Stage::Aborting => Some(self.deadline.plus(self.limits.abort_grace)),
+            Stage::Finishing(until) => Some(until),
+            Stage::New | Stage::GivenUp => None,
+        }
+    }
+
+    fn is_finished(&self) -> bool {
+        match &self.driver {
+            _ if self.stage == Stage::GivenUp => true,
+            Driver::Coordinator(coordinator) => coordinator.is_finished(),
+            Driver::Resolver(resolver) => resolver.is_finished(),
+        }
+    }
+}
