@@ -147,13 +147,16 @@ fn large_value() -> Bytes {
 }
 
 /// Each client times out at a different step of its write: connecting, registering or sending.
+///
+/// Clients begin at random replicas and need different numbers of round trips, so the timeouts lie close
+/// together. Otherwise all of them could miss the one round trip in which the outcome is unknown.
 #[tokio::test(start_paused = true)]
 async fn not_applied_is_true_whenever_the_time_ends() {
     let latency = SECOND / 50;
     for kind in [Kind::Kv, Kind::Pb, Kind::Shard, Kind::Txn, Kind::Lock] {
         let store = Store::start(kind).await;
         let write = async |step: u32| {
-            let (name, timeout) = (format!("client-{step}"), latency * step * 3 / 4);
+            let (name, timeout) = (format!("client-{step}"), latency * step / 4);
             let mut client = store.client(&name, timeout).await;
             store.faults.delay(&name, SERVERS, latency);
             store.faults.delay(SERVERS, &name, latency);
@@ -164,7 +167,7 @@ async fn not_applied_is_true_whenever_the_time_ends() {
             });
             (name, result.map_or_else(|error| error.exit, |()| Exit::Ok), client)
         };
-        let outcomes = join_all((0..32).map(&write)).await;
+        let outcomes = join_all((0..96).map(&write)).await;
         store.faults.clear();
         sleep(SECOND).await;
         let mut observer = store.client("observer", Duration::MAX).await;
