@@ -233,13 +233,18 @@ impl<R: Clone> ShardSessions<R> {
     }
 
     /// Returns the sessions as items for the shard's new owner, without the first `skip`.
+    ///
+    /// A session's first item has its closed requests, and usually its first record. But an item must fit
+    /// into one command, which a large record nearly fills. So a list of open requests travels alone.
     pub fn items(&self, skip: usize) -> impl Iterator<Item = SessionItem<R>> {
-        let indexes = self.iter().flat_map(|(client, session)| {
-            (0..session.records.len().max(1)).map(move |index| (client, session, index))
+        let parts = self.iter().flat_map(|(client, Session { closed, records })| {
+            let mut records = records.iter();
+            let first = if closed.except.is_empty() { records.next() } else { None };
+            let others = records.map(move |record| (client, None, Some(record)));
+            std::iter::once((client, Some(closed), first)).chain(others)
         });
-        indexes.skip(skip).map(|(client, session, index)| {
-            let closed = if index == 0 { session.closed.clone() } else { Default::default() };
-            (client, closed, session.records.get(index).cloned())
+        parts.skip(skip).map(|(client, closed, record)| {
+            (client, closed.cloned().unwrap_or_default(), record.cloned())
         })
     }
 

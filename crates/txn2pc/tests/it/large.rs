@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use paxosrsm::{StateMachine, consensus::MAX_COMMAND_BYTES};
 use protocol::codec;
-use shardkv::Attachment;
+use shardkv::{Attachment, CloseRequest, ClosedRequests, MAX_OPEN_REQUESTS, SeqNum};
 use table::{MAX_VALUE, Timestamp};
 use testkit::{Layer, Parts, TestCluster, b};
 use txn2pc::{
@@ -145,4 +145,22 @@ fn largest_records_and_intents_fit_into_an_install() {
     assert!(matches!(response, Response::Votes(votes) if matches!(votes[0].1, Vote::Yes(_))));
     let mut items = group.group().serving(ShardId(0)).unwrap().attachment.items(0);
     assert!(items.all(|item| codec::size(&item) + 1024 < MAX_COMMAND_BYTES as u64));
+}
+
+#[test]
+fn longest_list_of_open_requests_and_a_large_record_each_fit_into_an_install() {
+    let mut harness = Harness::new(1, &[1]);
+    let (group, read) = (harness.group(1), id(1, 1));
+    exec(group, id(2, 1), on_each(&[b("k")], &[Op::Put(vec![0; MAX_VALUE].into())]));
+    exec(group, read, on_each(&[b("k")], &[Op::Get]));
+    // Sequence numbers of this size have the longest encoding.
+    let others = (1..MAX_OPEN_REQUESTS as u64).map(|number| SeqNum((1 << 60) + number));
+    let except = [read.seq].into_iter().chain(others).collect();
+    let closed = ClosedRequests { below: SeqNum(1 << 61), except };
+    let close = CloseRequest { client: read.client, closed, shards: vec![ShardId(0)] };
+    group.apply(shardkv::Command::Close(close).into());
+    let items = group.group().serving(ShardId(0)).unwrap().attachment.items(0);
+    let sizes = Vec::from_iter(items.map(|item| codec::size(&item) as usize));
+    assert!(sizes.iter().sum::<usize>() > MAX_COMMAND_BYTES, "both are stored: {sizes:?}");
+    assert!(sizes.iter().all(|size| size + 1024 < MAX_COMMAND_BYTES), "{sizes:?}");
 }
