@@ -12,7 +12,7 @@ use testkit::{
         sim_cluster::scenario,
     },
 };
-use txn2pc::{Error, GlobalTxnStatus, Limits, Op, Outcome};
+use txn2pc::{Error, GlobalTxnStatus, Limits, Op, Outcome, TxnHandle};
 
 use super::{basics::expected_values, faults::poll_until};
 use crate::fixture::on_each_key;
@@ -61,6 +61,35 @@ fn commit_is_kept_for_a_silent_group_while_its_client_goes_on_writing() {
         cluster.world.system.kill_client(client, |_| true);
         DOWN.into_iter().for_each(|gid| cluster.start_group(gid));
         assert_eq!(cluster.snapshot_read(reader, &["2", "4"]), expected_values(&["new", "new"]));
+    });
+}
+
+/// Group 1 cannot decide the transaction without group 3. Only the client knows that both voted yes.
+#[test]
+fn client_delivers_a_commit_to_a_group_that_returns_after_the_coordinator_gave_up() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, reader]) = start(seed, Limits::DEFAULT);
+        commit_without_decision(&mut cluster, client, &["2", "4"]);
+        [0, 1, 3].into_iter().for_each(|gid| cluster.stop_group(gid));
+        cluster.run_for(2 * Limits::DEFAULT.finish_timeout);
+        cluster.start_group(1);
+        assert_eq!(cluster.snapshot_read(reader, &["2"]), expected_values(&["new"]));
+    });
+}
+
+#[test]
+fn transaction_is_found_by_its_id_without_the_shardmaster() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, other]) = start(seed, Limits::DEFAULT);
+        DOWN.into_iter().for_each(|gid| cluster.stop_group(gid));
+        let Err(Error::OutcomeUnknown(handle)) = write(&mut cluster, client, &["2", "4"]) else {
+            panic!("a transaction of a silent group has no outcome")
+        };
+        cluster.start_group(3);
+        cluster.run_for(Duration::from_secs(3));
+        let only_id = TxnHandle { participants: Vec::new(), ..handle };
+        let status = cluster.run_async(other, async move |it| it.status(&only_id).await);
+        assert_eq!(status, Ok(Some(GlobalTxnStatus::Aborted)));
     });
 }
 
