@@ -59,8 +59,7 @@ impl Extension for Datastore {
         let (lister, leaser) = (store.add_client(None), store.add_client(None));
         store.list_repeatedly(io, lister);
         store.set_deadlines(io, leaser);
-        let client = store.add_client(None);
-        store.back_up_repeatedly(io, client);
+        store.back_up_repeatedly(io);
     }
 
     fn timeout(&self, request: &ClientRequest, usual: Duration) -> Duration {

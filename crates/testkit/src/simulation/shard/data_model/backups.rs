@@ -39,7 +39,11 @@ impl ShardedStore {
     }
 
     /// Begins a backup. Some are dropped halfway, so that the leaders must end them.
-    pub(super) fn back_up_repeatedly(&mut self, io: &mut Io, client: usize) {
+    ///
+    /// Each backup has a new client, as `synod backup` does. That client must search for the leaders, so
+    /// its requests reach the groups at different times.
+    pub(super) fn back_up_repeatedly(&mut self, io: &mut Io) {
+        let client = self.add_client(None);
         let (began, caller) = (io.now, self.datastore_client(client, REQUEST_TIMEOUT));
         let is_impatient = io.now < self.fault_phase_end && io.rng.chance(200);
         let patience = match is_impatient {
@@ -50,13 +54,12 @@ impl ShardedStore {
             caller.shardkv().environment().timeout(patience, download(&caller)).await
         };
         self.spawn(client, backup, move |store, io, result| {
-            let next = move |store: &mut Self, io: &mut Io| store.back_up_repeatedly(io, client);
             let Some(Ok(entries)) = result else {
                 store.probes.hit("backup failed");
-                return store.schedule_within(io, MAX_PAUSE, next);
+                return store.schedule_within(io, MAX_PAUSE, Self::back_up_repeatedly);
             };
             store.check_backup(&entries, began, io.now);
-            store.repeat(io, next);
+            store.repeat(io, Self::back_up_repeatedly);
         });
     }
 
