@@ -71,7 +71,11 @@ impl Client {
     }
 
     /// Returns the shards that can hold a key of `range`: all, or the one of its hash tag.
-    async fn shards_of_range(&self, range: &KeyRange) -> Result<Vec<ShardId>, Error> {
+    ///
+    /// # Errors
+    ///
+    /// If a bound of the range is too long, or the client has no shard map and cannot get one.
+    pub async fn shards_of_range(&self, range: &KeyRange) -> Result<Vec<ShardId>, Error> {
         if !range.is_within_limits() {
             return Err(Error::TooLarge);
         }

@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     metrics::{Metrics, Protocol},
     mutex::lock,
+    outages::Outages,
 };
 use semaphore::FairSemaphore;
 pub(crate) use semaphore::{Busy, MAX_WAIT, Permit};
@@ -109,6 +110,7 @@ pub(crate) struct Budget {
     store: FairSemaphore,
     scripts: FairSemaphore,
     turn: tokio::sync::Mutex<()>,
+    pub(crate) outages: Outages,
 }
 
 impl Budget {
@@ -116,7 +118,7 @@ impl Budget {
         let table = Mutex::new(Table::new(limits, metrics));
         let store = FairSemaphore::new(limits.store_permits, "requests");
         let scripts = FairSemaphore::new(limits.scripts, "scripts");
-        Self { table, store, scripts, turn: <_>::default() }
+        Self { table, store, scripts, turn: <_>::default(), outages: <_>::default() }
     }
 
     /// Opens the account of a new connection. The caller must [close](Account::close) it.
@@ -205,6 +207,11 @@ impl Account {
     pub(crate) async fn store_permit(&self, reads: usize, bytes: usize) -> Result<Permit, Busy> {
         let count = (1 + bytes / PERMIT_BYTES).max(READ_PERMITS * reads.min(MAX_COUNTED_READS));
         self.budget.store.acquire(self.user(), count).await
+    }
+
+    /// Returns the groups that are down. A request that needs one must not wait with a permit.
+    pub(crate) fn outages(&self) -> &Outages {
+        &self.budget.outages
     }
 
     /// Waits until a script may take a thread.

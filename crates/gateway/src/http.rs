@@ -97,7 +97,7 @@ impl Server {
 
     /// Answers the requests of one connection until it ends.
     pub(crate) async fn serve(
-        self: Arc<Self>,
+        &self,
         stream: Connection,
         endpoints: Endpoints,
         account: Arc<Account>,

@@ -7,8 +7,10 @@
 //!
 //! - **Strictly serializable.** Each command, `MULTI` block, script and HTTP transaction takes effect
 //!   at one moment, across shards. Listing and flushing do not, even in a script.
-//! - **In order.** The commands of a Redis connection take effect in the order sent, also after a
-//!   timeout.
+//! - **In order.** The commands of a Redis connection take effect in the order sent. A write that has
+//!   timed out keeps its order with the later commands on the same keys.
+//! - **An outage takes only its own keys.** Requests for a group that is down are soon refused at once,
+//!   and then delay no request for another group.
 //! - **Explicit outcomes.** An error says whether the request may have been applied.
 //! - **Bounded.** All connections share one budget of memory, and scripts have limits of their own.
 //!
@@ -23,7 +25,7 @@
 //!
 //! # Where to start reading
 //!
-//! `server.rs` accepts connections, and `budget.rs` limits them.
+//! `server.rs` accepts connections, and `budget.rs` limits them. `outages.rs` finds the groups that are down.
 //! For Redis, `redis/command.rs` parses a command, `redis/keyspace.rs`
 //! gives it its meaning, and `redis/executor.rs` runs it in a transaction. `http.rs` has the routes
 //! of the HTTP API, and `monitor.rs` those for operators. The manuals are `docs/reference/redis.md`,
@@ -34,6 +36,7 @@ mod http;
 mod metrics;
 pub mod monitor;
 mod mutex;
+mod outages;
 mod redis;
 mod server;
 mod shared;
@@ -41,5 +44,5 @@ pub mod users;
 
 pub use budget::Limits;
 pub use monitor::Monitor;
-pub use server::{Config, Gateway};
+pub use server::{Config, Gateway, InProcess};
 pub use shared::Store;

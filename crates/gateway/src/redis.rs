@@ -48,7 +48,7 @@ impl Server {
 
     /// Serves one connection until it ends.
     pub(crate) async fn serve(
-        self: Arc<Self>,
+        &self,
         stream: Connection,
         endpoints: Endpoints,
         account: Arc<Account>,

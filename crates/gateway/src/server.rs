@@ -1,6 +1,12 @@
 //! The gateway's thread: accepts connections, and ends them in order.
 
-use std::{io, net::TcpListener, sync::Arc, thread, time::Duration};
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    sync::Arc,
+    thread,
+    time::Duration,
+};
 
 use net::{
     Connection,
@@ -46,6 +52,8 @@ const TLS_HANDSHAKE: u8 = 22;
 const MAX_PLAIN_BYTES: usize = 4096;
 /// How long running requests may take after the shutdown has begun.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+/// The unread bytes that a connection of [`InProcess`] takes in each direction.
+const PIPE_BYTES: usize = 64 << 10;
 
 /// The options of a [`Gateway`].
 pub struct Config {
@@ -92,19 +100,16 @@ impl Gateway {
             tokio::net::TcpListener::from_std(listener)
         };
         let (redis, http) = (redis.map(register).transpose()?, http.map(register).transpose()?);
-        let shutdown = CancellationToken::new();
-        let metrics = Arc::<Metrics>::default();
-        let budget = Arc::new(Budget::new(limits, Arc::clone(&metrics)));
-        let shared = Shared { store, users, metrics, budget, shutdown: shutdown.clone() };
-        let acceptor = Acceptor { shared: Arc::new(shared), certificates, tasks: <_>::default() };
+        let (servers, shutdown) = Servers::start(store, users, limits, monitor);
+        let acceptor = Acceptor { servers, certificates, tasks: <_>::default() };
         let (sender, stopped) = oneshot::channel();
         thread::Builder::new().name("gateway".into()).spawn(move || {
-            runtime.block_on(acceptor.run(redis, http, monitor));
+            runtime.block_on(acceptor.run(redis, http));
             // A script may still be running.
             runtime.shutdown_background();
             drop(sender);
         })?;
-        Ok(Self { shutdown: shutdown.drop_guard(), stopped })
+        Ok(Self { shutdown, stopped })
     }
 
     /// Stops accepting, answers the running requests for up to 5 s, and closes all connections.
@@ -114,8 +119,90 @@ impl Gateway {
     }
 }
 
-struct Acceptor {
+/// A gateway without sockets and without a thread, as a simulation in virtual time needs it. It runs on the
+/// current runtime, which must have only one thread. Dropping it begins the shutdown.
+pub struct InProcess {
+    servers: Arc<Servers>,
+    _shutdown: DropGuard,
+}
+
+impl InProcess {
+    /// Starts a gateway. The arguments are those of a [`Config`].
+    #[must_use]
+    pub fn start(store: Store, users: Users, limits: Limits, monitor: Arc<dyn Monitor>) -> Self {
+        let (servers, _shutdown) = Servers::start(Some(store), users, limits, monitor);
+        Self { servers, _shutdown }
+    }
+
+    /// Returns the client's end of a new connection to the Redis server.
+    pub async fn connect_redis(&self) -> Connection {
+        self.connect(Protocol::Redis).await
+    }
+
+    /// Returns the client's end of a new connection to the HTTP server.
+    pub async fn connect_http(&self) -> Connection {
+        self.connect(Protocol::Http).await
+    }
+
+    async fn connect(&self, protocol: Protocol) -> Connection {
+        let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let (client_end, server_end) = tokio::io::duplex(PIPE_BYTES);
+        let servers = Arc::clone(&self.servers);
+        let account = servers.shared.budget.open(protocol, addr).await;
+        tokio::spawn(async move {
+            let endpoints = Endpoints { peer: addr, local: addr };
+            servers.serve(protocol, Box::new(server_end), endpoints, Arc::clone(&account)).await;
+            account.close();
+        });
+        Box::new(client_end)
+    }
+}
+
+/// The Redis and the HTTP server of a gateway.
+struct Servers {
     shared: Arc<Shared>,
+    redis: redis::Server,
+    http: http::Server,
+}
+
+impl Servers {
+    /// Starts the servers on the current runtime. Dropping the guard begins their shutdown.
+    fn start(
+        store: Option<Store>,
+        users: Users,
+        limits: Limits,
+        monitor: Arc<dyn Monitor>,
+    ) -> (Arc<Self>, DropGuard) {
+        let (shutdown, metrics) = (CancellationToken::new(), Arc::<Metrics>::default());
+        let budget = Arc::new(Budget::new(limits, Arc::clone(&metrics)));
+        let shared = Arc::new(Shared { store, users, metrics, budget, shutdown: shutdown.clone() });
+        let redis = redis::Server::new(Arc::clone(&shared));
+        let http = http::Server::new(Arc::clone(&shared), monitor);
+        let servers = Arc::new(Self { shared: Arc::clone(&shared), redis, http });
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
+            let outages = shared.budget.outages.follow(shared.store.as_ref());
+            tokio::join!(shared.users.follow_file(), outages);
+        }));
+        (servers, shutdown.drop_guard())
+    }
+
+    /// Serves one connection until it ends or is evicted.
+    async fn serve(
+        &self,
+        protocol: Protocol,
+        stream: Connection,
+        endpoints: Endpoints,
+        account: Arc<Account>,
+    ) {
+        match protocol {
+            Protocol::Redis => self.redis.serve(stream, endpoints, account).await,
+            Protocol::Http => self.http.serve(stream, endpoints, account).await,
+        }
+    }
+}
+
+struct Acceptor {
+    servers: Arc<Servers>,
     certificates: Option<Arc<Certificates>>,
     tasks: TaskTracker,
 }
@@ -125,47 +212,31 @@ impl Acceptor {
         self,
         redis: Option<tokio::net::TcpListener>,
         http: Option<tokio::net::TcpListener>,
-        monitor: Arc<dyn Monitor>,
     ) {
-        let shared = &self.shared;
-        let redis_server = Arc::new(redis::Server::new(Arc::clone(shared)));
-        let http_server = Arc::new(http::Server::new(Arc::clone(shared), monitor));
-        let serve_redis =
-            move |stream, ends, account| Arc::clone(&redis_server).serve(stream, ends, account);
-        let serve_http =
-            move |stream, ends, account| Arc::clone(&http_server).serve(stream, ends, account);
         let serve = async {
-            tokio::join!(
-                self.accept(redis, Protocol::Redis, serve_redis),
-                self.accept(http, Protocol::Http, serve_http),
-                shared.users.follow_file(),
-            )
+            tokio::join!(self.accept(redis, Protocol::Redis), self.accept(http, Protocol::Http))
         };
-        shared.shutdown.run_until_cancelled(serve).await;
+        self.servers.shared.shutdown.run_until_cancelled(serve).await;
         self.tasks.close();
         let _ = timeout(SHUTDOWN_GRACE, self.tasks.wait()).await;
     }
 
-    /// Runs `serve` in a task for each connection of `listener`. It must end at an eviction.
-    async fn accept<F: Future<Output = ()> + Send + 'static>(
-        &self,
-        listener: Option<tokio::net::TcpListener>,
-        protocol: Protocol,
-        serve: impl Fn(Connection, Endpoints, Arc<Account>) -> F + Clone + Send + 'static,
-    ) {
+    /// Serves each connection of `listener` in a task.
+    async fn accept(&self, listener: Option<tokio::net::TcpListener>, protocol: Protocol) {
         let Some(listener) = listener else { return };
         loop {
             let Ok((stream, peer)) = listener.accept().await else {
                 sleep(MIN_ACCEPT_BACKOFF).await;
                 continue;
             };
-            let account = self.shared.budget.open(protocol, peer).await;
+            let servers = Arc::clone(&self.servers);
+            let account = servers.shared.budget.open(protocol, peer).await;
             let open = open(stream, protocol, self.certificates.clone());
             let open = Box::pin(timeout(HANDSHAKE_TIMEOUT, open));
-            let (counted, serve) = (self.shared.metrics.connection(protocol), serve.clone());
+            let counted = servers.shared.metrics.connection(protocol);
             self.tasks.spawn(async move {
                 if let Some(Ok(Ok((stream, endpoints)))) = account.until_evicted(open).await {
-                    serve(stream, endpoints, Arc::clone(&account)).await;
+                    servers.serve(protocol, stream, endpoints, Arc::clone(&account)).await;
                 }
                 account.close();
                 drop(counted);

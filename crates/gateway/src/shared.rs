@@ -48,13 +48,18 @@ impl Store {
 
     /// Returns the client. After an error, nothing has been sent.
     pub(crate) async fn client(&self) -> Result<&cluster::Client, cluster::Error> {
-        if let Some(client) = self.client.get() {
+        if let Some(client) = self.connected_client() {
             return Ok(client);
         }
         // Callers do not wait for each other, or the last one would wait for the sum of all timeouts.
         let connect = cluster::Client::connect_over(Arc::clone(&self.network), &self.addrs);
         let client = Box::pin(connect).await?;
         Ok(self.client.get_or_init(|| async { client }).await)
+    }
+
+    /// Returns the client, if an earlier request has connected it.
+    pub(crate) fn connected_client(&self) -> Option<&cluster::Client> {
+        self.client.get()
     }
 }
 

@@ -119,7 +119,7 @@ impl MiniTransaction {
     }
 
     /// Returns the keys of the compares, then those of the operations, including duplicates.
-    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> + Clone {
         let compares = self.compares.iter().map(|(key, _)| key);
         compares.chain(self.ops.iter().map(|(key, _)| key))
     }

@@ -33,6 +33,7 @@ pub(super) async fn get(
     let (key, []) = (input::path_argument(&uri), input::query(&uri, [])?);
     caller.check(Role::Read, &key)?;
     let _permit = caller.account.store_permit(1, key.len()).await?;
+    caller.account.outages().check_keys([&key])?;
     let read = caller.client().await?.transactions().get_many(vec![key.clone()]).await?.pop();
     let Some(ReadResult { value: Some(value), version, deadline }) = read else {
         return Err(Error::new(StatusCode::NOT_FOUND, "the key does not exist"));
@@ -102,6 +103,7 @@ async fn write(
     let permit = caller.account.store_permit(0, ops.iter().map(Op::size).sum()).await?;
     // The user may have been restricted while the body arrived.
     caller.check(Role::Write, &key)?;
+    caller.account.outages().check_keys([&key])?;
     let update = async move { client.update(key, compares, ops).await };
     permit.run(update).await?.map_err(precondition_failed)
 }
@@ -147,7 +149,9 @@ pub(super) async fn list(
     }
     let scan = Scan { range, limit: limit as usize, projection };
     let _permit = caller.account.store_permit(scan.limit, 0).await?;
-    let page = timeout(LIST_TIMEOUT, read_page(caller.client().await?, scan)).await;
+    let client = caller.client().await?;
+    caller.account.outages().check_shards(&client.store().shards_of_range(&scan.range).await?)?;
+    let page = timeout(LIST_TIMEOUT, read_page(client, scan)).await;
     let page = page.map_err(|_| Error::unavailable("the keys stay locked: try again"))??;
     let next = page.next.and(page.entries.last()).map(|(last, _)| {
         let [prefix, after] = [&prefix, last].map(|key| percent_encode(key, NON_ALPHANUMERIC));

@@ -150,6 +150,7 @@ pub(super) async fn run(
     for (key, op) in &body.ops {
         caller.check(if op.is_read_only() { Role::Read } else { Role::Write }, key)?;
     }
+    caller.account.outages().check_keys(body.keys())?;
     let keys = Vec::from_iter(body.ops.iter().map(|(key, _)| key.clone()));
     let client = caller.client().await?.transactions().clone();
     let results = permit.run(async move { client.txn(body).await }).await?;
@@ -199,6 +200,8 @@ pub(super) async fn outcome(
     // The caller would take a 503, "not applied", for the outcome.
     let client = caller.client().await.map_err(|_| Error::unknown(&handle))?.transactions();
     let _permit = caller.account.store_permit(0, 0).await.map_err(|_| Error::unknown(&handle))?;
+    let outages = caller.account.outages();
+    outages.check_shards(&handle.participants).map_err(|_| Error::unknown(&handle))?;
     let status = match should_resolve {
         true => client.resolve_if_known(&handle).await,
         false => client.status(&handle).await,

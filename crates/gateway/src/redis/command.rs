@@ -122,12 +122,20 @@ impl Command {
     /// Returns the keys on which the reply or the writes depend.
     pub(super) fn reads(&self) -> Vec<Bytes> {
         match self {
-            Self::Constant(_) | Self::Time | Self::MSet { if_absent: false, .. } => Vec::new(),
-            Self::Set(
+            Self::MSet { if_absent: false, .. }
+            | Self::Set(
                 _,
                 _,
                 Set { must_exist: None, expiry: Some(_), reply: SetReply::OkOrNil },
             ) => Vec::new(),
+            _ => self.keys(),
+        }
+    }
+
+    /// Returns the keys that the command reads or writes.
+    pub(super) fn keys(&self) -> Vec<Bytes> {
+        match self {
+            Self::Constant(_) | Self::Time => Vec::new(),
             Self::MGet(keys) | Self::Exists(keys) | Self::Del(keys) => keys.clone(),
             Self::MSet { pairs, .. } => pairs.iter().map(|(key, _)| key.clone()).collect(),
             Self::Rename { from, to, .. } | Self::Copy { from, to, .. } => {

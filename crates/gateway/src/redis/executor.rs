@@ -1,10 +1,12 @@
 //! Runs a connection's commands in the store, in their order, and reports what became of them.
 //!
-//! After a timeout, a write may still take effect. It is therefore resolved before the connection's
-//! next command, which it could otherwise overtake.
+//! After a timeout, a write may still take effect, and could then overtake a later command. So the
+//! connection resolves that write before its next command on one of the same keys. Commands on other keys
+//! go on: if `SET a 1` times out because the group of `a` is down, `SET b 2` succeeds in another group.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
+use bytes::Bytes;
 use datastore::Timestamp;
 use txn2pc::{
     AbortReason, Client, Compare, Error, MAX_OPERATIONS, MiniTransaction, OpResult, TxnHandle,
@@ -13,33 +15,52 @@ use txn2pc::{
 use super::{
     client::Context,
     direct::Batch,
-    queue::{Failure, Job, Step, is_refused_for_content},
+    queue::{Block, Failure, Job, Step, is_refused_for_content},
     reply::{MAX_REPLY_BYTES, Reply, err},
+    request::ARGUMENT_MEMORY,
 };
-use crate::budget::{Account, KEY_OVERHEAD};
+use crate::budget::{Account, Charge, KEY_OVERHEAD};
 
 /// The access of one connection to the store. Its errors are replies.
 pub(super) struct Executor {
     context: Arc<Context>,
     pub(super) account: Arc<Account>,
-    /// The last write, if its outcome is unknown.
-    unresolved: Option<TxnHandle>,
+    /// The writes whose outcomes are unknown. The gateway's budget of memory bounds them.
+    unresolved: Vec<UnknownWrite>,
+}
+
+/// A transaction that has timed out, with the keys that its commands name.
+struct UnknownWrite {
+    handle: TxnHandle,
+    keys: BTreeSet<Bytes>,
+    _charge: Charge,
 }
 
 impl Executor {
     pub(super) fn new(context: Arc<Context>, account: Arc<Account>) -> Self {
-        Self { context, account, unresolved: None }
+        Self { context, account, unresolved: Vec::new() }
     }
 
     /// Runs the first blocks of `job`, and at least one, as one transaction. Returns for each what
     /// `EXEC` would reply: an array, an error, or nil if a watched key has changed.
-    pub(super) async fn run(&mut self, job: Job) -> Vec<Reply> {
+    pub(super) async fn run(&mut self, mut job: Job) -> Vec<Reply> {
+        if self.account.outages().is_any() || !self.unresolved.is_empty() {
+            // A block that may be refused runs alone, or the rest of its pipeline would fail with it.
+            let count = job.blocks.iter().take_while(|block| self.can_run_now(block)).count();
+            job.blocks.truncate(count.max(1));
+        }
         let count = job.blocks.len();
         let result = match self.run_in_direct_form(&job).await.transpose() {
             Some(result) => result,
             None => Box::pin(self.run_in_general_form(job)).await,
         };
         result.unwrap_or_else(|error| vec![error; count])
+    }
+
+    /// Returns whether `block` needs neither a group that is down nor the outcome of an earlier write.
+    fn can_run_now(&self, block: &Block) -> bool {
+        let keys = Vec::from_iter(block.iter().flat_map(Step::keys));
+        self.check_groups(keys.iter()).is_ok() && self.unresolved_write_of(keys.iter()).is_none()
     }
 
     /// Returns `None` if the job needs the general form, and nothing is applied.
@@ -67,11 +88,14 @@ impl Executor {
     }
 
     async fn run_in_general_form(&mut self, job: Job) -> Result<Vec<Reply>, Reply> {
+        let keys = job.blocks.iter().flatten().flat_map(Step::keys);
+        let keys = Vec::from_iter(keys.chain(job.watched.keys().cloned()));
+        self.admit(keys.iter()).await?;
         let client = self.client().await?;
         let outcomes = self.context.queues.run(job, Arc::clone(&self.account), client).await;
         let reply = |outcome| match outcome {
             Ok(reply) => reply,
-            Err(Failure::Store(error)) => self.write_failure(error),
+            Err(Failure::Store(error)) => self.write_failure(error, keys.iter()),
             Err(Failure::Busy(busy)) => busy.into(),
         };
         Ok(outcomes.into_iter().map(reply).collect())
@@ -85,11 +109,14 @@ impl Executor {
         if body.keys().next().is_none() {
             return Ok(Some(Vec::new()));
         }
+        self.admit(body.keys()).await?;
         let client = self.client().await?;
         let keys = body.keys().map(|key| key.len() + KEY_OVERHEAD);
         let bytes = keys.chain(body.ops.iter().map(|(_, op)| op.size())).sum();
         let reads = body.ops.iter().filter(|(_, op)| op.is_read_only()).count();
         let permit = self.account.store_permit(reads, bytes).await?;
+        // The outage may have been noticed during the wait for the permit.
+        self.check_groups(body.keys())?;
         let is_read = body.compares.is_empty() && reads == body.ops.len();
         let result = if is_read {
             let reads = client.get_many(body.keys().cloned().collect()).await;
@@ -102,42 +129,87 @@ impl Executor {
             Ok(results) => Ok(Some(results)),
             Err(error) if is_refused_for_content(&error) => Ok(None),
             Err(error) if is_read => Err(not_applied(error)),
-            Err(error) => Err(self.write_failure(error)),
+            Err(error) => Err(self.write_failure(error, body.keys())),
         }
     }
 
     /// Returns the group's time if the replies of `batch` depend on it, and otherwise 0.
-    async fn time_for(&mut self, batch: &Batch, results: &[OpResult]) -> Result<Timestamp, Reply> {
+    async fn time_for(&self, batch: &Batch, results: &[OpResult]) -> Result<Timestamp, Reply> {
         let Some(key) = batch.time_needed(results) else { return Ok(Timestamp(0)) };
         let size = |result: &OpResult| Some(result.clone().into_read()?.value?.len());
         let _charge = self.account.charge(results.iter().filter_map(size).sum());
         self.client().await?.time(key).await.map_err(|error| not_applied(error.into()))
     }
 
-    /// Returns the client, once no earlier write of the connection can take effect any more.
-    pub(super) async fn store(&mut self) -> Result<&datastore::Client, Reply> {
+    /// Returns once no earlier write of the connection can change `keys` any more. Fails at once if one
+    /// of them needs a group that is down.
+    async fn admit(&mut self, keys: impl Iterator<Item = &Bytes> + Clone) -> Result<(), Reply> {
+        self.check_groups(keys.clone())?;
+        while let Some(index) = self.unresolved_write_of(keys.clone()) {
+            Box::pin(self.resolve(index)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns once no earlier write of the connection can take effect any more, as a listing needs.
+    pub(super) async fn resolve_all(&mut self) -> Result<(), Reply> {
+        let keys = Vec::from_iter(self.unresolved.iter().flat_map(|write| &write.keys).cloned());
+        self.admit(keys.iter()).await?;
+        // The scripts that have declared no keys are left.
+        while !self.unresolved.is_empty() {
+            self.resolve(0).await?;
+        }
+        Ok(())
+    }
+
+    fn check_groups<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Result<(), Reply> {
+        self.account.outages().check_keys(keys).map_err(|error| not_applied(error.into()))
+    }
+
+    /// Returns the index of an unresolved write that has one of `keys`.
+    fn unresolved_write_of<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a Bytes> + Clone,
+    ) -> Option<usize> {
+        self.unresolved.iter().position(|write| keys.clone().any(|key| write.keys.contains(key)))
+    }
+
+    /// Commits or aborts the unresolved write with this index.
+    async fn resolve(&mut self, index: usize) -> Result<(), Reply> {
+        let handle = &self.unresolved[index].handle;
+        let cause = format!("the outcome of the earlier transaction {handle} is still unknown");
+        self.client().await?.resolve(handle).await.map_err(|_| try_again(&cause))?;
+        self.unresolved.remove(index);
+        Ok(())
+    }
+
+    /// Returns the store's client.
+    pub(super) async fn store(&self) -> Result<&datastore::Client, Reply> {
         let store =
             self.context.shared.store.as_ref().ok_or_else(|| err("this server has no store"))?;
         let client = store.client().await.map_err(|error| try_again(&error.to_string()))?;
-        if let Some(handle) = &self.unresolved {
-            let cause = format!("the outcome of the earlier transaction {handle} is still unknown");
-            client.transactions().resolve(handle).await.map_err(|_| try_again(&cause))?;
-            self.unresolved = None;
-        }
         Ok(client.store())
     }
 
     /// Like [`store`](Self::store), for transactions.
-    pub(super) async fn client(&mut self) -> Result<Client, Reply> {
+    async fn client(&self) -> Result<Client, Reply> {
         Ok(self.store().await?.txn2pc().clone())
     }
 
-    fn write_failure(&mut self, error: Error) -> Reply {
+    /// Returns the reply to a failed write of `keys`, and remembers the write if it may still take effect.
+    fn write_failure<'a>(&mut self, error: Error, keys: impl Iterator<Item = &'a Bytes>) -> Reply {
         let (Error::OutcomeUnknown(handle) | Error::Forgotten(handle)) = error else {
             return not_applied(error);
         };
         let cause = format!("no answer before the timeout; transaction {handle}");
-        self.unresolved = Some(handle);
+        // All blocks of a transaction fail with the same handle.
+        if self.unresolved.last().is_none_or(|last| last.handle != handle) {
+            // The keys are copied, so that they do not keep their requests in memory.
+            let keys = BTreeSet::from_iter(keys.map(|key| Bytes::copy_from_slice(key)));
+            let bytes: usize = keys.iter().map(|key| key.len() + ARGUMENT_MEMORY).sum();
+            let _charge = self.account.charge(size_of::<UnknownWrite>() + bytes);
+            self.unresolved.push(UnknownWrite { handle, keys, _charge });
+        }
         Reply::Error(format!("UNKNOWN may have been applied: {cause}"))
     }
 }

@@ -302,6 +302,14 @@ pub(super) fn is_refused_for_content(error: &Error) -> bool {
 }
 
 impl Step {
+    /// Returns the keys that the step is known to read or write.
+    pub(super) fn keys(&self) -> Vec<Bytes> {
+        match self {
+            Self::Command(command) => command.keys(),
+            Self::Script(call) => call.declared_keys(),
+        }
+    }
+
     /// Returns the keys that the step is known to read.
     fn reads(&self) -> Vec<Bytes> {
         match self {

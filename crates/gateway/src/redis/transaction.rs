@@ -32,13 +32,15 @@ pub(super) struct Transaction {
     pub(super) has_listed: bool,
     /// The keys of the latest listing. A script that reads some will probably read the next ones.
     listed: BTreeSet<Bytes>,
+    account: Arc<Account>,
     charge: Charge,
 }
 
 impl Transaction {
     pub(super) fn new(txn: Txn, account: &Arc<Account>) -> Self {
         let ((keyspace, listed), charge) = (Default::default(), account.charge(0));
-        Self { txn, keyspace, read_bytes: 0, reply_bytes: 0, has_listed: false, listed, charge }
+        let (account, read_bytes, reply_bytes) = (Arc::clone(account), 0, 0);
+        Self { txn, keyspace, read_bytes, reply_bytes, has_listed: false, listed, account, charge }
     }
 
     /// Executes `command`.
@@ -82,6 +84,8 @@ impl Transaction {
         if missing.is_empty() {
             return Ok(());
         }
+        // A script may read keys that it has not declared, and holds a thread while it waits for them.
+        self.account.outages().check_keys(&missing)?;
         let reads =
             self.txn.get_many_stored(missing.iter().cloned().collect(), should_lock).await?;
         for (key, read) in missing.into_iter().zip(reads) {
