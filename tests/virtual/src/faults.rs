@@ -41,15 +41,19 @@ const CALLS_BEFORE_OUTAGE: usize = 12;
 
 impl World {
     /// Stops all nodes of one set for a long time, while `client` is in the middle of transactions.
+    /// The users of a gateway must go on meanwhile.
     pub async fn long_outage(&self, client: &Client) {
-        let victims = self.machines_of(Some(self.random_set()));
+        let set = self.random_set();
+        let (victims, mut users) = (self.machines_of(Some(set)), self.gateway_users(set).await);
         let outage = self.pick(&[Outage::PowerCut, Outage::Pause, Outage::Isolation]);
         let time = self.rng().between(LONG_OUTAGE.0, LONG_OUTAGE.1);
         let fault = async {
             self.wait_up_to(100).await;
-            join_all(victims.iter().map(|machine| self.outage(machine, outage, sleep(time)))).await;
+            let outages = victims.iter().map(|machine| self.outage(machine, outage, sleep(time)));
+            tokio::join!(biased; join_all(outages), users.check_outage(time));
         };
         tokio::join!(self.workload.run_concurrently(client, CALLS_BEFORE_OUTAGE), fault);
+        users.check_both_groups_serve().await;
     }
 
     /// Lets one random fault last for `time`.

@@ -8,6 +8,7 @@
 mod acts;
 mod checks;
 mod faults;
+mod gateway_users;
 mod operator;
 mod run;
 mod workload;

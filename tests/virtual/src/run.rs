@@ -108,6 +108,7 @@ async fn run_episodes(seed: u64) {
         && world.machines().iter().any(|it| it.set() > Some(FIRST_SET));
     if has_long_outage {
         tell("last episode: a long outage");
+        world.check_order_after_timeout().await;
         world.long_outage(&remote.client).await;
         end_episode(&world, &mut remote).await;
     }
