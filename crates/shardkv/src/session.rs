@@ -174,8 +174,8 @@ pub struct ShardSessions<R> {
     clients: ClientMap<Session<R>>,
 }
 
-/// A part of a migrating session: its client, its closed requests if this is the first part, and one
-/// record if it has any.
+/// A part of a migrating session: its client, its closed requests if this is the first part, and at most
+/// one record.
 pub type SessionItem<R> = (ClientId, ClosedRequests, Option<(SeqNum, R)>);
 
 impl<R> Default for ShardSessions<R> {
@@ -235,7 +235,8 @@ impl<R: Clone> ShardSessions<R> {
     /// Returns the sessions as items for the shard's new owner, without the first `skip`.
     ///
     /// A session's first item has its closed requests, and usually its first record. But an item must fit
-    /// into one command, which a large record nearly fills. So a list of open requests travels alone.
+    /// into one command, which a large record nearly fills. So if [`ClosedRequests::except`] lists any
+    /// request, the first item has no record.
     pub fn items(&self, skip: usize) -> impl Iterator<Item = SessionItem<R>> {
         let parts = self.iter().flat_map(|(client, Session { closed, records })| {
             let mut records = records.iter();
