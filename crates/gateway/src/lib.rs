@@ -7,8 +7,8 @@
 //!
 //! - **Strictly serializable.** Each command, `MULTI` block, script and HTTP transaction takes effect
 //!   at one moment, across shards. Listing and flushing do not, even in a script.
-//! - **In order.** The commands of a Redis connection take effect in the order sent. A write that has
-//!   timed out keeps its order with the later commands on the same keys.
+//! - **In order.** The commands of a Redis connection take effect in the order sent, also after a
+//!   timeout. While a write waits for a group that is down, that holds only for commands that name its keys.
 //! - **An outage takes only its own keys.** Requests for a group that is down are soon refused at once,
 //!   and then delay no request for another group.
 //! - **Explicit outcomes.** An error says whether the request may have been applied.

@@ -23,8 +23,8 @@ use crate::{Store, mutex::lock};
 
 /// How often the gateway asks each group whether it works.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time without an answer after which a group counts as down. A failover takes less. With
-/// [`CHECK_INTERVAL`] it makes up a request's timeout, so the outage is known when the first request fails.
+/// The time without an answer after which a group counts as down. A failover takes less. An outage is thus
+/// known after at most 1 s + 4 s, which is when the first request for that group times out.
 const DOWN_AFTER: Duration = Duration::from_secs(4);
 
 /// What a gateway knows of the groups that are down.
@@ -41,7 +41,7 @@ struct Outage {
 
 impl Outages {
     /// Returns whether any request would be refused.
-    pub(crate) fn is_any(&self) -> bool {
+    pub(crate) fn is_a_group_down(&self) -> bool {
         lock(&self.0).is_some()
     }
 
@@ -154,6 +154,7 @@ async fn ask(client: &Client, groups: &BTreeSet<Gid>, query: Query) -> BTreeMap<
 /// Fails if a request has to wait for a group.
 fn refuse(awaited: Option<&Gid>) -> Result<(), Error> {
     let Some(gid) = awaited else { return Ok(()) };
+    // The text is appended to the error's own message.
     Err(Error::Unreachable(format!(
         ": the request needs {gid}, which does not answer; see `synod status`, and try again when \
          the group is back"

@@ -93,14 +93,18 @@ impl GatewayUsers {
         let (start, Self { gateway, redis, down, up }) = (Instant::now(), self);
         let end = start + time - REPLY_TIME;
         let check = async {
-            let reply = call(redis, &format!("MSET {down} 2 {up}a 2\r\n"), 1).await;
+            // The key that this pipeline only reads must stay readable.
+            let pipeline = format!("MSET {down} 2 {up}a 2\r\nGET {up}c\r\n");
+            let reply = call(redis, &pipeline, 2).await;
             assert!(reply.starts_with("-UNKNOWN"), "a write to a silent group gets {reply}");
             sleep_until(start + SETTLE_TIME).await;
             let mut http = gateway.connect_http().await;
             while Instant::now() < end {
-                let pipeline = format!("SET {up}b 1\r\nSET {down}b 1\r\nINCR {up}b\r\n");
-                let reply = call_in_time(redis, &pipeline, 3).await;
-                let is_right = reply.starts_with("+OK\r\n-TRYAGAIN") && reply.ends_with(":2\r\n");
+                let pipeline =
+                    format!("SET {up}b 1\r\nSET {down}b 1\r\nINCR {up}b\r\nEXISTS {up}c\r\n");
+                let reply = call_in_time(redis, &pipeline, 4).await;
+                let is_right =
+                    reply.starts_with("+OK\r\n-TRYAGAIN") && reply.ends_with(":2\r\n:0\r\n");
                 assert!(is_right, "availability: a pipeline over both groups gets {reply}");
                 let put = http_request(&format!("PUT /v1/kv/{up}b"), "1");
                 let reply = call_in_time(&mut http, &put, 1).await;

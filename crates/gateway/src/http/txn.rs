@@ -200,8 +200,6 @@ pub(super) async fn outcome(
     // The caller would take a 503, "not applied", for the outcome.
     let client = caller.client().await.map_err(|_| Error::unknown(&handle))?.transactions();
     let _permit = caller.account.store_permit(0, 0).await.map_err(|_| Error::unknown(&handle))?;
-    let outages = caller.account.outages();
-    outages.check_shards(&handle.participants).map_err(|_| Error::unknown(&handle))?;
     let status = match should_resolve {
         true => client.resolve_if_known(&handle).await,
         false => client.status(&handle).await,

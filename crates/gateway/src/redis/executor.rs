@@ -1,8 +1,10 @@
 //! Runs a connection's commands in the store, in their order, and reports what became of them.
 //!
 //! After a timeout, a write may still take effect, and could then overtake a later command. So the
-//! connection resolves that write before its next command on one of the same keys. Commands on other keys
-//! go on: if `SET a 1` times out because the group of `a` is down, `SET b 2` succeeds in another group.
+//! connection resolves that write before its next command.
+//!
+//! A write that needs a group which is down cannot be resolved. Then only the commands on its keys are
+//! refused: after `SET a 1` has timed out in group 1, `SET b 2` still succeeds in group 2.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -29,11 +31,21 @@ pub(super) struct Executor {
     unresolved: Vec<UnknownWrite>,
 }
 
-/// A transaction that has timed out, with the keys that its commands name.
+/// A transaction that has timed out, with the keys that it may write. Of a script, these are its `KEYS`.
 struct UnknownWrite {
     handle: TxnHandle,
     keys: BTreeSet<Bytes>,
     _charge: Charge,
+}
+
+impl UnknownWrite {
+    /// Returns the reply to a later command, which this write could overtake.
+    fn refusal(&self) -> Reply {
+        try_again(&format!(
+            "the outcome of the earlier transaction {} is still unknown",
+            self.handle
+        ))
+    }
 }
 
 impl Executor {
@@ -44,9 +56,10 @@ impl Executor {
     /// Runs the first blocks of `job`, and at least one, as one transaction. Returns for each what
     /// `EXEC` would reply: an array, an error, or nil if a watched key has changed.
     pub(super) async fn run(&mut self, mut job: Job) -> Vec<Reply> {
-        if self.account.outages().is_any() || !self.unresolved.is_empty() {
+        if self.account.outages().is_a_group_down() || !self.unresolved.is_empty() {
             // A block that may be refused runs alone, or the rest of its pipeline would fail with it.
-            let count = job.blocks.iter().take_while(|block| self.can_run_now(block)).count();
+            let keys = job.blocks.iter().map(|it| Vec::from_iter(it.iter().flat_map(Step::keys)));
+            let count = keys.take_while(|keys| self.check_keys(keys.iter()).is_ok()).count();
             job.blocks.truncate(count.max(1));
         }
         let count = job.blocks.len();
@@ -55,12 +68,6 @@ impl Executor {
             None => Box::pin(self.run_in_general_form(job)).await,
         };
         result.unwrap_or_else(|error| vec![error; count])
-    }
-
-    /// Returns whether `block` needs neither a group that is down nor the outcome of an earlier write.
-    fn can_run_now(&self, block: &Block) -> bool {
-        let keys = Vec::from_iter(block.iter().flat_map(Step::keys));
-        self.check_groups(keys.iter()).is_ok() && self.unresolved_write_of(keys.iter()).is_none()
     }
 
     /// Returns `None` if the job needs the general form, and nothing is applied.
@@ -88,14 +95,16 @@ impl Executor {
     }
 
     async fn run_in_general_form(&mut self, job: Job) -> Result<Vec<Reply>, Reply> {
-        let keys = job.blocks.iter().flatten().flat_map(Step::keys);
-        let keys = Vec::from_iter(keys.chain(job.watched.keys().cloned()));
-        self.admit(keys.iter()).await?;
         let client = self.client().await?;
+        let keys = Vec::from_iter(job.blocks.iter().flatten().flat_map(Step::keys));
+        self.check_keys(keys.iter().chain(job.watched.keys()))?;
+        let writes_of = |block: &Block| Vec::from_iter(block.iter().flat_map(Step::writes));
+        let mut writes = Vec::from_iter(job.blocks.iter().map(writes_of));
         let outcomes = self.context.queues.run(job, Arc::clone(&self.account), client).await;
+        writes.truncate(outcomes.len());
         let reply = |outcome| match outcome {
             Ok(reply) => reply,
-            Err(Failure::Store(error)) => self.write_failure(error, keys.iter()),
+            Err(Failure::Store(error)) => self.write_failure(error, writes.iter().flatten()),
             Err(Failure::Busy(busy)) => busy.into(),
         };
         Ok(outcomes.into_iter().map(reply).collect())
@@ -109,14 +118,14 @@ impl Executor {
         if body.keys().next().is_none() {
             return Ok(Some(Vec::new()));
         }
-        self.admit(body.keys()).await?;
         let client = self.client().await?;
+        self.check_keys(body.keys())?;
         let keys = body.keys().map(|key| key.len() + KEY_OVERHEAD);
         let bytes = keys.chain(body.ops.iter().map(|(_, op)| op.size())).sum();
         let reads = body.ops.iter().filter(|(_, op)| op.is_read_only()).count();
         let permit = self.account.store_permit(reads, bytes).await?;
         // The outage may have been noticed during the wait for the permit.
-        self.check_groups(body.keys())?;
+        self.check_keys(body.keys())?;
         let is_read = body.compares.is_empty() && reads == body.ops.len();
         let result = if is_read {
             let reads = client.get_many(body.keys().cloned().collect()).await;
@@ -129,70 +138,45 @@ impl Executor {
             Ok(results) => Ok(Some(results)),
             Err(error) if is_refused_for_content(&error) => Ok(None),
             Err(error) if is_read => Err(not_applied(error)),
-            Err(error) => Err(self.write_failure(error, body.keys())),
+            Err(error) => {
+                let writes = body.ops.iter().filter(|(_, op)| !op.is_read_only());
+                Err(self.write_failure(error, writes.map(|(key, _)| key)))
+            }
         }
     }
 
     /// Returns the group's time if the replies of `batch` depend on it, and otherwise 0.
-    async fn time_for(&self, batch: &Batch, results: &[OpResult]) -> Result<Timestamp, Reply> {
+    async fn time_for(&mut self, batch: &Batch, results: &[OpResult]) -> Result<Timestamp, Reply> {
         let Some(key) = batch.time_needed(results) else { return Ok(Timestamp(0)) };
         let size = |result: &OpResult| Some(result.clone().into_read()?.value?.len());
         let _charge = self.account.charge(results.iter().filter_map(size).sum());
         self.client().await?.time(key).await.map_err(|error| not_applied(error.into()))
     }
 
-    /// Returns once no earlier write of the connection can change `keys` any more. Fails at once if one
-    /// of them needs a group that is down.
-    async fn admit(&mut self, keys: impl Iterator<Item = &Bytes> + Clone) -> Result<(), Reply> {
-        self.check_groups(keys.clone())?;
-        while let Some(index) = self.unresolved_write_of(keys.clone()) {
-            Box::pin(self.resolve(index)).await?;
-        }
-        Ok(())
+    /// Fails if one of `keys` needs a group that is down, or if an unresolved write may change it.
+    fn check_keys<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) -> Result<(), Reply> {
+        self.account.outages().check_keys(keys.clone()).map_err(|it| not_applied(it.into()))?;
+        let conflicts = |write: &&UnknownWrite| keys.clone().any(|key| write.keys.contains(key));
+        self.unresolved.iter().find(conflicts).map_or(Ok(()), |write| Err(write.refusal()))
     }
 
-    /// Returns once no earlier write of the connection can take effect any more, as a listing needs.
-    pub(super) async fn resolve_all(&mut self) -> Result<(), Reply> {
-        let keys = Vec::from_iter(self.unresolved.iter().flat_map(|write| &write.keys).cloned());
-        self.admit(keys.iter()).await?;
-        // The scripts that have declared no keys are left.
-        while !self.unresolved.is_empty() {
-            self.resolve(0).await?;
-        }
-        Ok(())
-    }
-
-    fn check_groups<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Result<(), Reply> {
-        self.account.outages().check_keys(keys).map_err(|error| not_applied(error.into()))
-    }
-
-    /// Returns the index of an unresolved write that has one of `keys`.
-    fn unresolved_write_of<'a>(
-        &self,
-        keys: impl Iterator<Item = &'a Bytes> + Clone,
-    ) -> Option<usize> {
-        self.unresolved.iter().position(|write| keys.clone().any(|key| write.keys.contains(key)))
-    }
-
-    /// Commits or aborts the unresolved write with this index.
-    async fn resolve(&mut self, index: usize) -> Result<(), Reply> {
-        let handle = &self.unresolved[index].handle;
-        let cause = format!("the outcome of the earlier transaction {handle} is still unknown");
-        self.client().await?.resolve(handle).await.map_err(|_| try_again(&cause))?;
-        self.unresolved.remove(index);
-        Ok(())
-    }
-
-    /// Returns the store's client.
-    pub(super) async fn store(&self) -> Result<&datastore::Client, Reply> {
+    /// Returns the client, after resolving each earlier write that does not need a group which is down.
+    pub(super) async fn store(&mut self) -> Result<&datastore::Client, Reply> {
         let store =
             self.context.shared.store.as_ref().ok_or_else(|| err("this server has no store"))?;
         let client = store.client().await.map_err(|error| try_again(&error.to_string()))?;
+        let outages = self.account.outages();
+        let can_resolve = |it: &UnknownWrite| outages.check_shards(&it.handle.participants).is_ok();
+        while let Some(index) = self.unresolved.iter().position(can_resolve) {
+            let write = &self.unresolved[index];
+            client.transactions().resolve(&write.handle).await.map_err(|_| write.refusal())?;
+            self.unresolved.remove(index);
+        }
         Ok(client.store())
     }
 
     /// Like [`store`](Self::store), for transactions.
-    async fn client(&self) -> Result<Client, Reply> {
+    async fn client(&mut self) -> Result<Client, Reply> {
         Ok(self.store().await?.txn2pc().clone())
     }
 

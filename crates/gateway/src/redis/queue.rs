@@ -232,6 +232,9 @@ impl Queue {
             true => Scripts::on_thread(account, || futures_executor::block_on(work)).await??,
             false => work.await?,
         };
+        // A script may have written keys that it has not declared.
+        let written = transaction.keyspace.changes().map(|(key, _)| key);
+        account.outages().check_keys(written).map_err(Error::from)?;
         let permit = match transaction.size() {
             (_, ..=SMALL_COMMIT_BYTES) => None,
             (keys, bytes) => Some(account.store_permit(0, bytes + keys * KEY_OVERHEAD).await?),
@@ -307,6 +310,14 @@ impl Step {
         match self {
             Self::Command(command) => command.keys(),
             Self::Script(call) => call.declared_keys(),
+        }
+    }
+
+    /// Returns those of its [`keys`](Self::keys) that the step may write.
+    pub(super) fn writes(&self) -> Vec<Bytes> {
+        match self {
+            Self::Command(Command::Read(..) | Command::MGet(_) | Command::Exists(_)) => Vec::new(),
+            _ => self.keys(),
         }
     }
 

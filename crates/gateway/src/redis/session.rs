@@ -378,7 +378,6 @@ impl Session {
         args: &[Bytes],
         user: Arc<Permissions>,
     ) -> Result<Reply, Reply> {
-        self.executor.resolve_all().await?;
         let listing = self.listing(user).await?;
         match (name, &args[1..]) {
             ("flushdb" | "flushall", [mode]) if !matches!(&*option(mode), "sync" | "async") => {
