@@ -408,13 +408,13 @@ impl Client {
         Box::pin(async move {
             let deadline = self.deadline();
             loop {
-                let map = self.latest_map().await?;
-                if map.is_sharding_fixed() {
-                    return Ok(map.into());
-                }
-                if self.environment().now() >= deadline {
-                    let cause = ": no group has joined yet".to_owned();
-                    return Err(Error::Unreachable(cause));
+                let error = match self.latest_map().await {
+                    Ok(map) if map.is_sharding_fixed() => return Ok(map.into()),
+                    Ok(_) => Error::Unreachable(": no group has joined yet".to_owned()),
+                    Err(error) => error,
+                };
+                if self.environment().now() >= deadline || self.is_misconfigured() {
+                    return Err(error);
                 }
                 self.environment().sleep(clerk::MAX_BACKOFF).await;
             }

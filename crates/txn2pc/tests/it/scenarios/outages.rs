@@ -123,6 +123,23 @@ fn at_the_limit_of_unfinished_transactions_only_those_of_the_silent_group_are_re
     });
 }
 
+#[test]
+fn client_with_a_map_from_before_the_first_group_waits_for_the_shardmaster() {
+    scenario(1, |seed| {
+        let params = Params { layer: Layer::Txn2pc, ..Params::new(3, 3, 10) };
+        let mut cluster = ShardedCluster::with_params(params, seed);
+        let client = cluster.add_txn_clients(1)[0];
+        cluster.run_async(client, async |it| it.shardkv().latest_map().await).unwrap();
+        cluster.join(&[1]);
+        cluster.stop_group(0);
+        let txn = cluster.submit_txn(client, on_each_key(&["2"], Op::Put(b("new"))));
+        cluster.run_for(3 * shardkv::Limits::DEFAULT.master_timeout);
+        cluster.start_group(0);
+        cluster.wait_for_outcomes(&[txn], Duration::from_secs(10));
+        assert!(matches!(cluster.outcome(txn), Some(Outcome::Committed(_))));
+    });
+}
+
 /// The leaders have never asked the shardmaster for a map, and their only resolvers wait for group 3.
 #[test]
 fn transactions_of_a_silent_group_do_not_delay_the_resolution_of_others() {
