@@ -60,13 +60,13 @@ impl Outages {
         refuse(shards.iter().find_map(|shard| outage.shards.get(shard)))
     }
 
-    /// Keeps asking the groups of `store`, once a request has connected it. Never returns.
-    pub(crate) async fn follow(&self, store: Option<&Store>) {
+    /// Keeps asking the groups of `store`, once it is connected. Never returns.
+    pub(crate) async fn follow(&self, store: &Store) {
         let mut checks = interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             checks.tick().await;
-            let Some(client) = store.and_then(Store::connected_client) else { continue };
+            let Some(client) = store.connected_client() else { continue };
             let client = client.transactions().clone().with_timeout(DOWN_AFTER);
             let outage = Outage::find(&client).await;
             *lock(&self.0) = outage;
@@ -156,7 +156,7 @@ fn refuse(awaited: Option<&Gid>) -> Result<(), Error> {
     let Some(gid) = awaited else { return Ok(()) };
     // The text is appended to the error's own message.
     Err(Error::Unreachable(format!(
-        ": the request needs {gid}, which does not answer; see `synod status`, and try again when \
-         the group is back"
+        ": {gid} is down, and a key of this request is in that group or stays locked until it is \
+         back; see `synod status`"
     )))
 }

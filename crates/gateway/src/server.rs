@@ -180,8 +180,11 @@ impl Servers {
         let http = http::Server::new(Arc::clone(&shared), monitor);
         let servers = Arc::new(Self { shared: Arc::clone(&shared), redis, http });
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
-            let outages = shared.budget.outages.follow(shared.store.as_ref());
-            tokio::join!(shared.users.follow_file(), outages);
+            let follow_store = async {
+                let Some(store) = &shared.store else { return };
+                tokio::join!(store.keep_client_ready(), shared.budget.outages.follow(store));
+            };
+            tokio::join!(shared.users.follow_file(), follow_store);
         }));
         (servers, shutdown.drop_guard())
     }

@@ -6,7 +6,7 @@ use net::Network;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     sync::OnceCell,
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +20,8 @@ use crate::{
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The bytes that are discarded at a time.
 const LINGER_READ_BYTES: usize = 4 << 10;
+/// How often a gateway fetches the shard map, and checks that its client has an id.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the Redis and the HTTP server have in common.
 pub(crate) struct Shared {
@@ -32,8 +34,8 @@ pub(crate) struct Shared {
     pub(crate) shutdown: CancellationToken,
 }
 
-/// The cluster whose keys a gateway serves. It is connected on first use, so a gateway can start
-/// before its cluster.
+/// The cluster whose keys a gateway serves. A gateway can start before its cluster, and connects once
+/// the cluster answers.
 pub struct Store {
     network: Arc<dyn Network>,
     addrs: String,
@@ -57,7 +59,26 @@ impl Store {
         Ok(self.client.get_or_init(|| async { client }).await)
     }
 
-    /// Returns the client, if an earlier request has connected it.
+    /// Connects the client, and keeps it supplied with an id and the current shard map. Never returns.
+    ///
+    /// Both come from the shardmaster. Without them, a gateway that was idle when the shardmaster failed
+    /// could serve no group, just when the users of the failed nodes turn to it.
+    pub(crate) async fn keep_client_ready(&self) {
+        loop {
+            // After an error, the next round or the next request tries again.
+            if let Ok(client) = self.client().await {
+                let client = client.store().shardkv();
+                if client.latest_map().await.is_ok()
+                    && let Ok(unused) = client.open_request().await
+                {
+                    client.close_request(unused);
+                }
+            }
+            sleep(REFRESH_INTERVAL).await;
+        }
+    }
+
+    /// Returns the client, if it is connected.
     pub(crate) fn connected_client(&self) -> Option<&cluster::Client> {
         self.client.get()
     }

@@ -22,11 +22,15 @@ const SETTLE_TIME: Duration = Duration::from_secs(12);
 const REPLY_TIME: Duration = Duration::from_secs(1);
 /// The time in which the gateway must serve a group that works, at the start and after the outage.
 const RECOVERY_TIME: Duration = Duration::from_secs(15);
+/// The time that a gateway gets to connect to a healthy store.
+const START_TIME: Duration = Duration::from_secs(1);
 /// The pause between two requests of a user.
 const PAUSE: Duration = Duration::from_millis(300);
 
 pub struct GatewayUsers {
     gateway: InProcess,
+    /// A second gateway, which gets its first request during the outage.
+    idle: InProcess,
     /// A Redis connection that lasts through the outage.
     redis: Connection,
     /// A key of the group that fails, and one of another group. Each is a hash tag, so that all keys
@@ -66,7 +70,7 @@ impl World {
         }
     }
 
-    /// Starts a gateway and connects to it, before the outage of `victim`.
+    /// Starts two gateways and connects to one, before the outage of `victim`.
     pub async fn gateway_users(&self, victim: Gid) -> GatewayUsers {
         let map = self.shardmaster().await.map(None).await.expect("the store is healthy");
         let [down, up] = [true, false].map(|is_down| {
@@ -75,9 +79,11 @@ impl World {
                 tags.find(|tag| (map.owner(map.shard_of(tag.as_bytes())) == victim) == is_down);
             tag.expect("each group has shards")
         });
-        let gateway = self.start_gateway("gateway");
-        let mut users = GatewayUsers { redis: gateway.connect_redis().await, gateway, down, up };
+        let (gateway, idle) = (self.start_gateway("gateway"), self.start_gateway("idle"));
+        let mut users =
+            GatewayUsers { redis: gateway.connect_redis().await, gateway, idle, down, up };
         users.check_both_groups_serve().await;
+        sleep(START_TIME).await;
         users
     }
 }
@@ -90,7 +96,7 @@ impl GatewayUsers {
 
     /// Requires that an outage, which has just begun and lasts for `time`, takes only its own keys.
     pub async fn check_outage(&mut self, time: Duration) {
-        let (start, Self { gateway, redis, down, up }) = (Instant::now(), self);
+        let (start, Self { gateway, idle, redis, down, up }) = (Instant::now(), self);
         let end = start + time - REPLY_TIME;
         let check = async {
             // The key that this pipeline only reads must stay readable.
@@ -98,6 +104,9 @@ impl GatewayUsers {
             let reply = call(redis, &pipeline, 2).await;
             assert!(reply.starts_with("-UNKNOWN"), "a write to a silent group gets {reply}");
             sleep_until(start + SETTLE_TIME).await;
+            let write = format!("SET {up}d 1\r\n");
+            let reply = call(&mut idle.connect_redis().await, &write, 1).await;
+            assert_eq!(reply, "+OK\r\n", "availability: a gateway that was idle does not serve");
             let mut http = gateway.connect_http().await;
             while Instant::now() < end {
                 let pipeline =
