@@ -159,8 +159,9 @@ impl World {
         tell(&format!("{} start without their volumes", names(&late)));
         let volumes = join_all(late.iter().map(|it| it.swap_volume(self.empty_volume()))).await;
         late.iter().for_each(|machine| self.start(machine));
-        sleep(Duration::from_secs(3)).await;
-        self.wait_up_to(3000).await;
+        // Empty nodes that nobody calls found a cluster after 3.5 s.
+        sleep(Duration::from_millis(4500)).await;
+        self.wait_up_to(1500).await;
         tell(&format!("the operator mounts the volumes of {}", names(&late)));
         join_all(late.iter().zip(volumes).map(|(it, volume)| it.swap_volume(volume))).await;
         for machine in &late {

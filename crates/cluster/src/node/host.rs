@@ -29,6 +29,9 @@ use crate::{
 
 /// The time between two rounds of the search for the others.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest time from the last poll of a node to its first search. Empty nodes rely on it: they
+/// found a new cluster if no search reaches them.
+pub(super) const MAX_TIME_TO_SEARCH: Duration = MAX_SILENCE.saturating_add(SEARCH_INTERVAL);
 
 pub(super) struct Host {
     pub(super) config: Config,

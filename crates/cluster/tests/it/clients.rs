@@ -160,6 +160,7 @@ async fn operator_never_sees_the_empty_registry_of_a_cluster_that_is_being_found
         let mut admin = Admin::connect(&network, &[addr(1)], time_limit).await.ok()?;
         Some(admin.overview().await.registry.version)
     };
-    let versions = futures_util::future::join_all((0..3000).step_by(5).map(look)).await;
+    // The nodes found their cluster after 3.5 s.
+    let versions = futures_util::future::join_all((1500..4500).step_by(5).map(look)).await;
     assert_ne!(versions.into_iter().flatten().min().unwrap(), 0);
 }

@@ -51,6 +51,29 @@ async fn two_empty_nodes_wait_for_the_survivor_and_found_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nodes_that_restart_empty_at_once_wait_until_a_survivor_calls() {
+    // The survivor calls last if it was polled just before the restart. The offsets cover one round.
+    for offset in (0..500).step_by(100).map(Duration::from_millis) {
+        let mut simulation = Simulation::with(4, 1).await;
+        sleep(offset).await;
+        for machine in 1..=3 {
+            simulation.kill(machine).await;
+        }
+        simulation.storages.retain(|machine, _| *machine == 4);
+        for machine in 1..=3 {
+            simulation.start(machine).await;
+        }
+        // The survivor is far away: its call, which needs five round trips, takes most of a second.
+        for listed in ["db1", "db2", "db3"] {
+            simulation.faults.delay("db4", listed, Duration::from_millis(150));
+        }
+        sleep(Duration::from_secs(10)).await;
+        let files = simulation.storages[&1].disk("").unwrap().list().unwrap();
+        assert!(files.is_empty(), "a second cluster was founded ({offset:?}): {files:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn group_serves_after_a_power_failure_before_the_registry_is_back() {
     let mut simulation = Simulation::with(6, 2).await;
     let view = simulation.wait_for_layout(6, 2).await;
