@@ -26,8 +26,8 @@ const RETRY_INTERVAL: (Duration, Duration) =
 /// The time until a waiting node first says for whom, and between two such lines.
 const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
 
-/// How long an empty node listens for a call from an existing cluster before it founds one: the time
-/// until a node that has lost its leader begins to search, and the time that its connection may take.
+/// How long an empty node listens for a call from an existing cluster before it founds one.
+/// A node that has lost its leader must have time to begin its search, and then to connect.
 const FOUNDING_DELAY: Duration = MAX_TIME_TO_SEARCH.saturating_add(CONNECT_TIMEOUT);
 /// How long such a call keeps the nodes from founding.
 const CALLER_LIFETIME: Duration = Duration::from_secs(5);
