@@ -24,7 +24,9 @@ use crate::{
 const RETRY_INTERVAL: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(500));
 /// The time until a waiting node first says for whom, and between two such lines.
-const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
+/// The first line comes after the delay of an ordinary founding, which is no cause for a warning.
+const REPORT_INTERVAL: (Duration, Duration) =
+    (FOUNDING_DELAY.saturating_add(Duration::from_secs(1)), Duration::from_secs(10));
 
 /// How long an empty node listens for a call from an existing cluster before it founds one.
 /// A node that has lost its leader must have time to begin its search, and then to connect.

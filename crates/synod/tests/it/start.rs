@@ -1,6 +1,13 @@
 //! `synod start` and `synod node`: the commands that reach a cluster, and the mistakes of starting.
 
-use std::{collections::BTreeMap, fs, net::TcpListener, path::PathBuf, process::Output};
+use std::{
+    collections::BTreeMap,
+    fs,
+    net::TcpListener,
+    path::PathBuf,
+    process::Output,
+    time::{Duration, Instant},
+};
 
 use protocol::NodeId;
 use rustix::process::Signal;
@@ -304,9 +311,12 @@ fn wrong_flags_name_the_fix_and_leave_no_directory() {
 #[test]
 fn new_node_and_its_clients_say_for_whom_it_waits() {
     let mut cluster = Machines::unstarted(2);
+    let started = Instant::now();
     cluster.start_unready(1);
     let missing = format!("waits for {}", cluster.addr(2));
     cluster.running.get_mut(&1).unwrap().wait_for_output(&missing);
+    // An ordinary founding takes 3.5 s, and the other nodes notice it within 0.5 s.
+    assert!(started.elapsed() > Duration::from_secs(4), "every first start would log the warning");
     for line in ["get k", "node list", "lock list"] {
         let output = cluster.run(&format!("{line} --timeout 500ms"));
         assert_fails(&output, EXIT_ENVIRONMENT, "waits for the nodes of --join");
