@@ -11,7 +11,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -29,6 +29,9 @@ use crate::{
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 static OPEN_FILE_LIMIT: AtomicUsize = AtomicUsize::new(usize::MAX);
+
+/// Whether a server has warned that the limit is low. The servers of a process share the limit.
+static HAS_WARNED_OF_LIMIT: AtomicBool = AtomicBool::new(false);
 
 /// Raises the soft limit of this process to 65,536 open files, as far as the system allows, and
 /// returns the resulting limit.
@@ -101,7 +104,7 @@ impl Admission {
         let handshakes = eighth.min(MAX_HANDSHAKES);
         let clients = (4 * eighth).min(max_connections);
         let nodes = (3 * eighth).min(max_connections);
-        if clients < max_connections {
+        if clients < max_connections && !HAS_WARNED_OF_LIMIT.swap(true, Relaxed) {
             tracing::warn!(
                 "the limit of {files} open files allows only {clients} clients; raise it with \
                  ulimit -n"

@@ -16,7 +16,7 @@ use testbed::Topology;
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, NODES, SYNOD, TIMEOUT, TestCluster, assert_fails,
-    assert_ok, program, run, signal, wait_until,
+    assert_ok, program, run, signal, tempdir, wait_until,
 };
 
 /// The limit of open files for the nodes of these tests.
@@ -52,6 +52,16 @@ async fn idle_clients(store: &TestCluster, node: NodeId) -> Vec<Connection> {
         clients.push(stream);
     }
     clients
+}
+
+#[test]
+fn node_warns_once_of_a_low_limit_of_open_files() {
+    let dir = tempdir();
+    let mut command = program("sh");
+    command.args(["-c", "ulimit -n 256 && exec \"$0\" start --listen 127.0.0.1:0", SYNOD]);
+    let mut node = BackgroundProcess::start(command.current_dir(&dir));
+    node.wait_for_output("the store is ready");
+    assert_eq!(node.output().matches("256 open files").count(), 1, "{}", node.output());
 }
 
 #[tokio::test]
