@@ -28,7 +28,7 @@ const DISK_ID_FILE: &str = "disk-id";
 const MAGIC: &[u8] = b"SYNODNOD";
 /// The format version of a node's file, and so of its whole directory.
 pub const FORMAT_VERSION: u32 = 1;
-/// The size of a log segment of the groups that hold no keys. It keeps the first start short.
+/// The full size of a log segment of the groups that hold no keys. It keeps their disk reserve small.
 const SMALL_SEGMENT_BYTES: u64 = 2 << 20;
 
 /// A directory with subdirectories. [`Directory`] is the real one; a simulation brings its own.

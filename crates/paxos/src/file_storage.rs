@@ -17,7 +17,7 @@ use crate::{Storage, StoredRecord};
 ///
 /// A crash or power loss drops only an unfinished write, whose votes were not sent. If the disk has
 /// damaged a finished write, `open` fails. If another program removes or replaces a file, the node
-/// stops. The log has a writer thread, and preallocates and reuses segments of 32 MiB.
+/// stops. The log has a writer thread, and preallocates and reuses segments of up to 32 MiB.
 ///
 /// For other options, or for several groups that share one log and its syncs, open a
 /// [`wal::NodeStorage`] and convert it with `into`.

@@ -69,8 +69,8 @@ pub(crate) fn tolerate(difference: &str) -> bool {
 /// Returns the directory for test data: `/dev/shm` if it has enough space, but a real disk in a
 /// soak round.
 ///
-/// Each new node preallocates and syncs 64 MiB, which on a disk stalls the nodes of all other
-/// tests. Data in `/dev/shm` survives SIGKILL just as it does on a disk.
+/// On a disk, the syncs of one test stall the nodes of all others. Data in `/dev/shm`
+/// survives SIGKILL just as it does on a disk.
 #[must_use]
 pub fn scratch_dir() -> PathBuf {
     let free = rustix::fs::statvfs("/dev/shm").map_or(0, |fs| fs.f_bavail * fs.f_frsize);

@@ -1,7 +1,6 @@
 //! Options and limits of the log.
 
 use crate::OpenError;
-use crate::format::{MAX_RECORD_LEN, RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 
 /// Idle time, in milliseconds, after which the writer logs the *durable mark*, which tells recovery
 /// that the last batch was synced.
@@ -26,6 +25,9 @@ pub struct Config {
     /// Segment file size in bytes, including the header. A segment is extended for a larger record.
     /// Default: 32 MiB.
     pub segment_bytes: u64,
+    /// Size in bytes of the two segments that a new log has. Further ones double in size, and
+    /// `segment_bytes` limits them all. So a log with few records takes little space. Default: 1 MiB.
+    pub first_segment_bytes: u64,
     /// Number of segments above which the writer frees the oldest one by copying its live
     /// (untruncated) records. The log exceeds this number only while at least half of its bytes are
     /// live. When disk space is low, the limit is 2. Default: 16.
@@ -40,7 +42,13 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
-        Self { segment_bytes: 32 << 20, max_segments: 16, pool_segments: 4, inline: false }
+        Self {
+            segment_bytes: 32 << 20,
+            first_segment_bytes: 1 << 20,
+            max_segments: 16,
+            pool_segments: 4,
+            inline: false,
+        }
     }
 }
 
@@ -57,12 +65,16 @@ impl Config {
     ///
     /// [`OpenError::Config`], naming the option and its range.
     pub fn validate(&self) -> Result<(), OpenError> {
-        if !(MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&self.segment_bytes) {
-            return Err(OpenError::Config(format!(
-                "segment_bytes is {}, but must be between {MIN_SEGMENT_BYTES} and \
-                 {MAX_SEGMENT_BYTES}",
-                self.segment_bytes
-            )));
+        for (name, bytes) in [
+            ("segment_bytes", self.segment_bytes),
+            ("first_segment_bytes", self.first_segment_bytes),
+        ] {
+            if !(MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&bytes) {
+                return Err(OpenError::Config(format!(
+                    "{name} is {bytes}, but must be between {MIN_SEGMENT_BYTES} and \
+                     {MAX_SEGMENT_BYTES}"
+                )));
+            }
         }
         if self.max_segments < 2 {
             return Err(OpenError::Config("max_segments must be at least 2".to_owned()));
@@ -70,10 +82,8 @@ impl Config {
         Ok(())
     }
 
-    /// Returns the segment size needed for a record. `frame_len` includes the record's header and
-    /// padding.
-    pub(crate) fn segment_len_for(&self, frame_len: usize) -> u64 {
-        debug_assert!(frame_len <= MAX_RECORD_LEN + RECORD_HEADER_LEN + 8);
-        self.segment_bytes.max((SEGMENT_HEADER_LEN + frame_len) as u64)
+    /// Returns the allowed segment size that is closest to `wanted` bytes.
+    pub(crate) fn segment_len(&self, wanted: u64) -> u64 {
+        wanted.max(self.first_segment_bytes).min(self.segment_bytes)
     }
 }

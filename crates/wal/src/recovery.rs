@@ -56,7 +56,8 @@ pub(crate) fn create_first_segment(
     identity: &DiskIdentity,
     config: &Config,
 ) -> io::Result<()> {
-    let FreeSegment { number, len, file } = create_segment(disk, 1, config.segment_bytes)?;
+    let FreeSegment { number, len, file } =
+        create_segment(disk, 1, config.segment_len(config.first_segment_bytes))?;
     let header = SegmentHeader {
         disk: identity.disk,
         node: identity.node,
@@ -125,13 +126,16 @@ fn resume_in_new_segment(
         });
     }
     let mut replaced = segments.pop_back().expect("a log has a segment");
+    // The copy is no larger than the original, so that restarts do not make a small log grow.
+    let copied_len = (SEGMENT_HEADER_LEN + scan.last_frames.len()) as u64;
+    let segment_len = config.segment_len(replaced.len).max(copied_len);
     let mut writer = Writer {
         shared: Arc::new(Shared::default()),
         config: *config,
         identity: *identity,
         streams: scan.streams.iter().map(stream_state).collect(),
         segments,
-        pool: SegmentPool::new(disk.clone(), *config, number + 1)?,
+        pool: SegmentPool::new(disk.clone(), *config, number, segment_len)?,
         offset: SEGMENT_HEADER_LEN,
         buffer: Vec::new(),
         position: first_position - 1,
@@ -142,8 +146,6 @@ fn resume_in_new_segment(
         is_space_low: false,
         recent_batches: Vec::new(),
     };
-    let segment_len =
-        config.segment_bytes.max((SEGMENT_HEADER_LEN + scan.last_frames.len()) as u64);
     let FreeSegment { len, file, .. } = create_segment(&**disk, number, segment_len)?;
     // The new header supersedes the old segment, so the copy must be synced before the header is
     // written.

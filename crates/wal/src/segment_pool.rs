@@ -2,7 +2,7 @@
 //!
 //! A background thread fills each new file with zeros and syncs it and its directory entry. The
 //! writer therefore rarely waits for a file, and does not run out of space in the middle of a
-//! write.
+//! write. The files of a new log begin small and double in size.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -62,6 +62,8 @@ pub(crate) struct SegmentPool {
     /// Number of segments requested from the preallocator and not yet received.
     in_progress: usize,
     next_number: u64,
+    /// Size in bytes of the segment that the writer uses.
+    current_len: u64,
     /// `None` with [`Config::inline`], where jobs run synchronously.
     preallocator: Option<Preallocator>,
 }
@@ -76,20 +78,38 @@ struct Preallocator {
 }
 
 impl SegmentPool {
-    /// Creates an empty pool that numbers its segments from `next_number`.
-    pub(crate) fn new(disk: Arc<dyn Disk>, config: Config, next_number: u64) -> io::Result<Self> {
+    /// Creates an empty pool for a writer whose segment has this `number` and `current_len` bytes.
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        config: Config,
+        number: u64,
+        current_len: u64,
+    ) -> io::Result<Self> {
         let preallocator =
             if config.inline { None } else { Some(Preallocator::start(disk.clone())?) };
-        Ok(Self { disk, config, ready: VecDeque::new(), in_progress: 0, next_number, preallocator })
+        Ok(Self {
+            disk,
+            config,
+            ready: VecDeque::new(),
+            in_progress: 0,
+            next_number: number + 1,
+            current_len,
+            preallocator,
+        })
     }
 
     /// Requests a new segment unless one is ready or in progress.
     pub(crate) fn replenish(&mut self) {
         self.collect_results();
         if self.len() == 0 {
-            let (number, len) = (self.allocate_number(), self.config.segment_bytes);
+            let (number, len) = (self.allocate_number(), self.next_len());
             self.submit(Job::Create { number, len });
         }
+    }
+
+    /// Returns the size in bytes that a new segment gets.
+    pub(crate) fn next_len(&self) -> u64 {
+        self.config.segment_len(2 * self.current_len)
     }
 
     /// Returns the number of segments that are ready or in progress.
@@ -116,6 +136,7 @@ impl SegmentPool {
             segment.file.sync()?;
             segment.len = len;
         }
+        self.current_len = segment.len;
         Ok(segment)
     }
 
@@ -141,13 +162,16 @@ impl SegmentPool {
         self.ready.retain(Result::is_ok);
     }
 
-    /// Recycles a segment that is no longer needed, or removes it if the pool is full or the
-    /// segment has an unusual size. While disk space is low, the pool keeps only one segment.
+    /// Recycles a segment that is no longer needed. Removes it instead if the pool is full, or if it
+    /// is oversized or smaller than the current one.
+    ///
+    /// The pool keeps only one segment while disk space is low, and while the segments still grow.
     pub(crate) fn release(&mut self, old: LiveSegment, is_space_low: bool) {
         let LiveSegment { number: old_number, len, file, .. } = old;
-        let capacity = if is_space_low { 1 } else { self.config.pool_segments };
+        let is_growing = len < self.config.segment_bytes;
+        let capacity = if is_space_low || is_growing { 1 } else { self.config.pool_segments };
         self.collect_results();
-        if self.len() < capacity && len == self.config.segment_bytes {
+        if self.len() < capacity && len == self.config.segment_len(self.current_len) {
             let segment = FreeSegment { number: self.allocate_number(), len, file };
             self.submit(Job::Recycle { old_number, segment });
         } else {

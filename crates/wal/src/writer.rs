@@ -303,9 +303,9 @@ impl Writer {
     /// Starts a new segment with space for at least `frame_len` bytes. Its header is synced after
     /// all earlier records and before any later one.
     fn rotate(&mut self, frame_len: usize) -> io::Result<()> {
-        debug_assert!(self.buffer.is_empty(), "flush before rotating");
+        assert!(self.buffer.is_empty(), "flush before rotating");
         let FreeSegment { number, len, file } =
-            self.pool.take(self.config.segment_len_for(frame_len))?;
+            self.pool.take((SEGMENT_HEADER_LEN + frame_len) as u64)?;
         let header = self.segment_header(number, len, self.position + 1, self.prev_checksum);
         file.write_at(0, &header.encode())?;
         file.sync()?;
@@ -407,7 +407,7 @@ impl Writer {
         let live_bytes = self.segments.iter().map(|live| live.len).sum();
         let unwritten_bytes = self.current().len - self.offset as u64;
         self.shared.set_space(Space::new(&usage, segment_bytes, live_bytes, unwritten_bytes));
-        if usage.free_bytes >= segment_bytes {
+        if usage.free_bytes >= self.pool.next_len() {
             self.pool.replenish();
         }
     }

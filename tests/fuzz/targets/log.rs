@@ -15,8 +15,13 @@ use wal::{
 };
 
 const ME: NodeId = NodeId(1);
-const CONFIG: Config =
-    Config { segment_bytes: MIN_SEGMENT_BYTES, max_segments: 4, pool_segments: 0, inline: true };
+const CONFIG: Config = Config {
+    segment_bytes: MIN_SEGMENT_BYTES,
+    first_segment_bytes: MIN_SEGMENT_BYTES,
+    max_segments: 4,
+    pool_segments: 0,
+    inline: true,
+};
 /// The part of a segment's header that is in the input: its fields, and the bounds of two streams.
 const SHORT_HEADER_LEN: usize = 160;
 

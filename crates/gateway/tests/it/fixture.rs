@@ -21,7 +21,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The open files that the clusters of [`CLUSTER_SLOTS`] need together.
 const MIN_OPEN_FILES: usize = 1024;
 
-/// Limits the clusters that run at once, since each takes about 200 open files and 230 MB of disk.
+/// Limits the clusters that run at once under `cargo test`, since each takes about 200 open files.
 static CLUSTER_SLOTS: Semaphore = Semaphore::const_new(4);
 
 /// Waits for `event`, and fails the test after [`TIMEOUT`].

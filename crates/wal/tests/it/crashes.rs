@@ -8,8 +8,8 @@ use protocol::{Log, Lsn, Rng};
 use sim::event;
 use wal::await_durable;
 use wal::read_records;
+use wal::{Config, FileLog, OpenError, RecoveredStream, SimDisk, StreamId, Wal};
 use wal::{DiskFault, DiskOp, FaultKind};
-use wal::{FileLog, OpenError, RecoveredStream, SimDisk, StreamId, Wal};
 
 use super::{open_sim, tiny_config, try_open_sim};
 use Step::{AppendLarge, AppendSmall, Reopen, Rotate, Submit, Truncate};
@@ -108,6 +108,7 @@ impl Drop for Crashes {
 /// A log with two streams, and its model.
 #[derive(Default)]
 struct Workload {
+    config: Config,
     disk: SimDisk,
     wal: Option<Wal>,
     logs: Vec<FileLog>,
@@ -118,9 +119,13 @@ struct Workload {
 
 impl Workload {
     fn new() -> Self {
+        Self::with_config(tiny_config())
+    }
+
+    fn with_config(config: Config) -> Self {
         sim::begin_run();
-        let mut workload = Self::default();
-        drop(open_sim(&workload.disk, tiny_config()));
+        let mut workload = Self { config, ..Self::default() };
+        drop(open_sim(&workload.disk, config));
         workload.reopen();
         workload
     }
@@ -128,7 +133,7 @@ impl Workload {
     fn reopen(&mut self) {
         event!("the process starts, and opens the log");
         (self.wal, self.logs, self.queued) = Default::default();
-        let (wal, recovered) = opened(try_open_sim(&self.disk, tiny_config()));
+        let (wal, recovered) = opened(try_open_sim(&self.disk, self.config));
         assert_matches_models(&recovered, &self.models);
         for (id, model) in (0..).map(StreamId).zip(&mut self.models) {
             // Recovered records must survive from now on, and lost ones must not reappear.
@@ -211,7 +216,7 @@ impl Workload {
                 assert_matches_models(&opened(read_records(image)), models);
                 images += 1;
                 if rng.below(16) == 0 {
-                    images += crash_during_recovery(crashes, image, models, rng);
+                    images += crash_during_recovery(crashes, image, self.config, models, rng);
                 }
             },
         );
@@ -223,11 +228,12 @@ impl Workload {
 fn crash_during_recovery(
     crashes: &mut Crashes,
     image: &SimDisk,
+    config: Config,
     models: &[Model],
     rng: &mut Rng,
 ) -> u64 {
     image.start_trace();
-    let (_wal, recovered) = opened(try_open_sim(image, tiny_config()));
+    let (_wal, recovered) = opened(try_open_sim(image, config));
     assert_matches_models(&recovered, models);
     let mut images = 0;
     crashes.check_each(image, 1, 2, rng, |_, second_image, is_last| {
@@ -272,6 +278,18 @@ fn rotation_recycling_and_compaction_survive_every_crash() {
         }
         let segments = workload.wal.unwrap().stats().segments;
         assert!(segments <= 4, "the idle stream's record was not copied forward");
+    });
+}
+
+/// A segment that is smaller than the current one is removed instead of recycled.
+#[test]
+fn growing_segments_survive_every_crash() {
+    let config = Config { first_segment_bytes: 12 << 10, segment_bytes: 96 << 10, ..tiny_config() };
+    sim::seeds(1, |seed| {
+        let (mut workload, mut rng) = (Workload::with_config(config), Rng::new(seed));
+        for step in [AppendLarge, Submit, Reopen, Rotate, Rotate, Truncate(1)].repeat(4) {
+            workload.crash_during(step, 6, &mut rng);
+        }
     });
 }
 

@@ -27,16 +27,46 @@ fn briefly_full_disk_does_not_fail_log_later() {
 }
 
 #[test]
-fn restart_needs_no_free_space() {
+fn segments_double_up_to_their_full_size_but_not_by_restarts() {
     let disk = SimDisk::new();
-    drop(open_sim(&disk, Config::small()));
-    // Shrink the disk to the size of its files. `usage` works only once a quota is set.
-    disk.set_quota(Some(0));
-    disk.set_quota(Some(disk.usage().unwrap().files.iter().map(|(_, len)| len).sum()));
-    for lsn in 1..=20 {
-        let (wal, _) = open_sim(&disk, Config::small());
-        write(&mut wal.stream(StreamId(0)), lsn);
-        assert_eq!(wal.stats().live_bytes, 900 * lsn);
+    disk.set_quota(Some(1 << 30));
+    let config = Config {
+        first_segment_bytes: 256 << 10,
+        segment_bytes: 1 << 20,
+        inline: true,
+        ..Config::default()
+    };
+    let sizes_kib = || {
+        let mut files = disk.usage().unwrap().files;
+        files.retain(|(name, _)| name.starts_with("wal-"));
+        files.sort();
+        Vec::from_iter(files.iter().map(|(_, len)| len >> 10))
+    };
+    for _ in 0..3 {
+        drop(open_sim(&disk, config));
+        assert_eq!(sizes_kib(), [256, 256]);
+    }
+    let (wal, _) = open_sim(&disk, config);
+    let mut log = wal.stream(StreamId(0));
+    (0..150).for_each(|_| _ = log.append(&[7; 10_000]));
+    write(&mut log, 151);
+    assert_eq!(sizes_kib(), [256, 256, 512, 1024, 1024]);
+}
+
+#[test]
+fn restart_needs_no_free_space() {
+    // With the default options, the segments have not reached their full size.
+    for config in [Config::small(), Config { inline: true, ..Config::default() }] {
+        let disk = SimDisk::new();
+        drop(open_sim(&disk, config));
+        // Shrink the disk to the size of its files. `usage` works only once a quota is set.
+        disk.set_quota(Some(0));
+        disk.set_quota(Some(disk.usage().unwrap().files.iter().map(|(_, len)| len).sum()));
+        for lsn in 1..=20 {
+            let (wal, _) = open_sim(&disk, config);
+            write(&mut wal.stream(StreamId(0)), lsn);
+            assert_eq!(wal.stats().live_bytes, 900 * lsn);
+        }
     }
 }
 
