@@ -4,7 +4,6 @@ use std::{fs, process::Stdio};
 
 use datastore::{MAX_KEY, MAX_VALUE};
 use serde_json::Value;
-use testbed::Topology;
 
 use crate::{
     harness::{
@@ -41,8 +40,7 @@ fn backup_is_restored_into_stores_of_other_kinds_and_sizes() {
     let mut old = start_two_groups();
     let count = fill(&old);
     let (expected, _) = contents(&old);
-    let one_node = || TestCluster::launch(Topology::Start(1));
-    for start in [TestCluster::store, one_node, start_two_groups] {
+    for start in [TestCluster::store, TestCluster::one_node, start_two_groups] {
         assert_eq!(old.run_json("backup saved")["keys"], count);
         let lost_version: u64 = old.run_ok("put later 1").parse().unwrap();
         let new = start();
@@ -57,7 +55,7 @@ fn backup_is_restored_into_stores_of_other_kinds_and_sizes() {
 
 #[test]
 fn existing_file_or_keys_need_force() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     store.run_ok("put k old");
     let saved = store.run_json("backup saved");
     assert_eq!(store.run_json("check backup saved"), saved);
@@ -73,7 +71,7 @@ fn existing_file_or_keys_need_force() {
 
 #[test]
 fn backup_is_piped_into_restore() {
-    let (old, new) = (TestCluster::store(), TestCluster::store());
+    let (old, new) = (TestCluster::one_node(), TestCluster::one_node());
     fill(&old);
     let mut backup = old.command("backup -").stdout(Stdio::piped()).spawn().unwrap();
     assert_ok(&new.command("restore -").stdin(backup.stdout.take().unwrap()).output().unwrap());
@@ -97,7 +95,7 @@ fn key_that_expires_after_the_backup_is_not_restored() {
 
 #[test]
 fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     fill(&store);
     let intact = store.run("backup -").stdout;
     let end = intact.len();
@@ -118,7 +116,7 @@ fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
         (flipped(0), EXIT_ENVIRONMENT, "is not a backup"),
         (b"k\tv\n".to_vec(), EXIT_ENVIRONMENT, "is not a backup"),
     ];
-    let new = TestCluster::store();
+    let new = TestCluster::one_node();
     let version: u64 = new.run_ok("put k v").parse().unwrap();
     for (bytes, exit, message) in cut.into_iter().chain(damaged).chain(others) {
         fs::write(new.dir.path().join("bad"), &bytes).unwrap();
@@ -131,7 +129,7 @@ fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
 
 #[test]
 fn load_refuses_a_backup() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     store.run_ok("backup saved");
     assert_fails(&store.run("load saved"), crate::harness::EXIT_USAGE, "synod restore");
 }

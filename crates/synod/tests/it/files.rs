@@ -73,7 +73,7 @@ fn data_is_readable_by_its_owner_alone() {
     store.run_ok("put password secret");
     crate::snapshots::take_snapshot(&store, NODES[0]);
     store.kill(NODES[0]).unwrap();
-    let mut cluster = TestCluster::launch(Topology::Start(1));
+    let mut cluster = TestCluster::one_node();
     cluster.run_ok("put password secret");
     cluster.kill(NODES[0]).unwrap();
     for dir in [store.data_dir(NODES[0]), cluster.data_dir(NODES[0])] {

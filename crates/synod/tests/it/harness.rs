@@ -240,6 +240,11 @@ impl TestCluster {
         Self::launch(Topology::Start(3))
     }
 
+    /// Launches one node of `synod start`, which is enough to test most commands.
+    pub(crate) fn one_node() -> Self {
+        Self::launch(Topology::Start(1))
+    }
+
     /// Launches three nodes of `synod serve kvpaxos`.
     pub(crate) fn kv() -> Self {
         Self::launch(Topology::Kv)

@@ -8,7 +8,7 @@ use crate::harness::{
 
 #[test]
 fn set_and_del_are_put_and_delete() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     store.run_ok("set a 1");
     assert_ok(&store.run_with_stdin("shell", "set b 2\nset c 3\ndel a\n"));
     store.run_ok("del b");
@@ -17,7 +17,7 @@ fn set_and_del_are_put_and_delete() {
 
 #[test]
 fn every_key_can_be_read_and_deleted() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     // The keys are the byte 255, the bytes 0 and 255, the empty key, and `-x`.
     let lines = ["/w==", "AP8=", "", "LXg="]
         .map(|key| format!(r#"{{"key": {{"b64": "{key}"}}, "value": "v"}}"#));
@@ -34,7 +34,7 @@ fn every_key_can_be_read_and_deleted() {
 
 #[test]
 fn keys_are_counted_sorted_and_deleted_by_prefix() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     // A soak run needs more than one batch of deletions.
     let count = if sim::is_soak() { 110_000 } else { 100 };
     let lines: String = (0..count).rev().map(|n| format!("user/{n:06}\t{n}\n")).collect();
@@ -49,7 +49,7 @@ fn keys_are_counted_sorted_and_deleted_by_prefix() {
 
 #[test]
 fn values_are_exact_in_files_and_escaped_on_terminals() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     let value = b"a\tb\n\x1b[2J\xFF";
     assert_ok(&store.run_with_stdin("put k -", value));
     assert_eq!(store.run("get k --to -").stdout, value);
@@ -68,7 +68,7 @@ fn unwritable_output_does_not_report_write_as_not_applied() {
     if lacks_linux("/dev/full") {
         return;
     }
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     let full = fs::File::options().write(true).open("/dev/full").unwrap();
     let output = store.command("append k v").stdout(full).output().unwrap();
     assert_fails(&output, EXIT_UNKNOWN, "cannot write to standard output");

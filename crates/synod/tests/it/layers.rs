@@ -31,7 +31,7 @@ fn assert_lacks_expiry_watches_and_backups(store: &TestCluster, layer: &str) {
     assert_fails(&load, EXIT_USAGE, "does not support expiry");
     assert_lacks(store, layer, "watches", &["watch"]);
     let saved = store.dir.path().join("saved");
-    TestCluster::launch(Topology::Start(1)).run_ok(&format!("backup {saved:?}"));
+    TestCluster::one_node().run_ok(&format!("backup {saved:?}"));
     assert_lacks(store, layer, "backups", &["backup other", "restore saved"]);
     assert_fails(&store.run("get k"), EXIT_NOT_FOUND, "key not found");
 }

@@ -65,7 +65,7 @@ fn failed_load_reports_cause_and_can_be_repeated() {
 
 #[test]
 fn scan_output_round_trips_through_load() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     store.run_ok("mset 'a\tb' 'one\ntwo' ü -");
     assert_ok(&store.run_with_stdin("put raw -", b"\0\xFF\t\x80"));
     assert!(stderr(&store.run("scan")).contains("use -o json"));
@@ -81,7 +81,7 @@ fn scan_output_round_trips_through_load() {
 
 #[test]
 fn byte_order_mark_and_uniform_carriage_returns_are_removed() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     let loaded = store.run_with_stdin("load -", "\u{FEFF}a\t1\r\n\r\nb\t2\r\nc\t3");
     assert_ok(&loaded);
     assert!(

@@ -20,7 +20,7 @@ const WRITERS: [(&str, &str); 3] = [
 ];
 
 fn store_with_history() -> TestCluster {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     store.run_ok("put k secret");
     let history = r#"{"id":1,"client":1,"call":1,"return":2,"op":"put","key":"a","value":"x","outcome":"ok"}
 {"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":"x"}"#;

@@ -55,7 +55,7 @@ fn script_stops_at_first_failure() {
 
 #[test]
 fn script_runs_client_commands_with_settings_of_shell() {
-    let (store, other) = (TestCluster::store(), TestCluster::store());
+    let (store, other) = (TestCluster::store(), TestCluster::one_node());
     fs::write(store.dir.path().join("pairs"), "a\t1\n").unwrap();
     let line = format!("shell -o json --addr {}", store.addr(NODES[0]));
     let script = format!(
@@ -98,7 +98,7 @@ fn ctrl_c_ends_locked_command_and_shell_goes_on() {
 
 #[test]
 fn quoted_values_arrive_unchanged() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     let mut shell = BackgroundProcess::start(&mut store.command("shell -o json"));
     // Guards against quadratic parsing, which would take minutes for this many lines.
     let long = "\n".repeat(8000);
@@ -116,7 +116,7 @@ fn quoted_values_arrive_unchanged() {
 
 #[test]
 fn prompt_has_completion_and_history_and_survives_errors() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     let history = store.dir.path().join("state/history");
     // Keystrokes and the output they must produce. \x03 is Ctrl-C, and \x04 is Ctrl-D.
     let first_session = [
@@ -157,7 +157,7 @@ fn prompt_has_completion_and_history_and_survives_errors() {
 
 #[test]
 fn ctrl_c_interrupts_command_but_not_shell() {
-    let mut store = TestCluster::store();
+    let mut store = TestCluster::one_node();
     let line = format!("shell --addr {}", store.client_addr());
     let Some(mut shell) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
     shell.wait_for_output("synod> ");

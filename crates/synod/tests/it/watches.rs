@@ -103,7 +103,7 @@ fn cluster_prints_each_change_and_resumes() {
 
 #[test]
 fn initial_listing_is_not_repeated_by_changes() {
-    let store = TestCluster::store();
+    let store = TestCluster::one_node();
     // The first page fills the pipe, so the second is listed only after the writes below.
     let value = "v".repeat(datastore::MAX_PAGE_BYTES);
     assert_ok(&store.run_with_stdin("load -", format!("a\t{value}\nb\t1\nc\t1\n")));
@@ -133,7 +133,7 @@ fn watch_goes_on_after_an_outage() {
 
 #[test]
 fn foreign_invalid_or_discarded_position_is_refused_and_kept() {
-    let (store, other) = (TestCluster::store(), TestCluster::store());
+    let (store, other) = (TestCluster::one_node(), TestCluster::one_node());
     let path = store.dir.path().join("saved");
     store.run_ok("watch --position saved --count 0");
     let saved = fs::read(&path).unwrap();
