@@ -1,4 +1,4 @@
-# .ci/run on Linux, the two commands of the README on macOS, and an audit of the dependencies.
+# .ci/run on Linux, the demo and all tests on macOS, and an audit of the dependencies.
 name: CI
 
 on:
@@ -36,8 +36,8 @@ jobs:
         with:
           toolchain: ${{ env.RUST_VERSION }}
       - uses: Swatinem/rust-cache@v2
-      - run: cargo run -- demo --no-shell
-      - run: cargo xtask test-all
+      - run: cargo xtask demo --no-shell
+      - run: cargo xtask test-all --long
 
   dependencies:
     runs-on: ubuntu-latest

@@ -11,6 +11,7 @@ mod lint;
 mod mutants;
 mod outline;
 mod package;
+mod parallel;
 mod process;
 mod programs;
 mod quotes;
@@ -22,13 +23,15 @@ mod tree;
 
 use std::{
     fs,
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::ExitCode,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use process::{cargo, run_inherited};
+use process::{cargo, run_inherited, stdout};
+use serde_json::Value;
 
 /// The layers in the order of study, each after those that it depends on.
 const LAYERS: [&str; 10] = [
@@ -44,20 +47,22 @@ const LAYERS: [&str; 10] = [
     "pbservice",
 ];
 
+/// The package in `xtask/features`, which says what it is for.
+const SHARED_FEATURES: &str = "shared-features";
+
 /// Development commands of Synod.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 enum Command {
+    /// Run `synod demo`, from a build that the tests use too.
+    #[command(disable_help_flag = true)]
+    Demo(Arguments),
     /// Write a layer yourself: list the exercises, or set one up.
     Exercise(exercise::Options),
     /// Run the tests of one layer, simplest first, then those above. The last line is the verdict.
     Test(test_layer::Options),
-    /// Build and run all tests. Ends with a row for each layer, and the verdict.
-    TestAll {
-        /// Run only the test programs that have changed since they last passed.
-        #[arg(long)]
-        changed: bool,
-    },
+    /// Run the tests of the layers, then those of all other crates. Ends with the verdict.
+    TestAll(test_all::Options),
     /// Check the formatting, and run `tidy`, clippy and rustdoc.
     Lint,
     /// Check crate dependencies, file lengths, imports, links, quotes, exercises and doc comments.
@@ -143,6 +148,29 @@ impl Workspace {
         Ok(files)
     }
 
+    /// Returns what `cargo metadata` says of the workspace's own packages.
+    fn metadata(&self) -> Result<Value> {
+        let arguments = ["metadata", "--format-version", "1", "--no-deps"];
+        Ok(serde_json::from_str(&stdout(cargo(&self.root).args(arguments))?)?)
+    }
+
+    /// Returns a cargo command that shares the builds of its dependencies with all others from here.
+    fn cargo(&self, subcommand: &str) -> std::process::Command {
+        let mut command = cargo(&self.root);
+        command.args([subcommand, "--package", SHARED_FEATURES, "--target-dir"]).arg(&self.target);
+        command
+    }
+
+    /// Builds the binary `name` as the tests do, and replaces this process with it.
+    fn exec(&self, name: &str, arguments: &[String]) -> Result<bool> {
+        let mut build = self.cargo("build");
+        build.args(["--package", name, "--bin", name]);
+        ensure!(run_inherited(&mut build)?, "{name} does not compile");
+        let path = self.target.join("debug").join(name);
+        let error = std::process::Command::new(&path).args(arguments).exec();
+        Err(error).context(format!("cannot run {}", path.display()))
+    }
+
     /// Runs a command of the optimized binary.
     fn synod(&self, command: &str, arguments: &[String]) -> Result<bool> {
         let mut run = cargo(&self.root);
@@ -167,9 +195,12 @@ fn run(command: Command) -> Result<bool> {
     let workspace = Workspace::find()?;
     process::raise_open_file_limit();
     match command {
+        Command::Demo(rest) => {
+            workspace.exec("synod", &[vec!["demo".into()], rest.arguments].concat())
+        }
         Command::Exercise(options) => exercise::run(&workspace, &options).map(|()| true),
         Command::Test(options) => test_layer::run(&workspace, &options),
-        Command::TestAll { changed } => test_all::run(&workspace, changed),
+        Command::TestAll(options) => test_all::run(&workspace, &options),
         Command::Lint => lint::run(&workspace),
         Command::Tidy => tidy::run(&workspace),
         Command::Book => book::run(&workspace).map(|()| true),
@@ -181,11 +212,7 @@ fn run(command: Command) -> Result<bool> {
         Command::Replay(options) => replay::run(&workspace, &options),
         Command::Lab(rest) => lab::run(&workspace, &rest.arguments),
         Command::Mutants(options) => mutants::run(&workspace, &options),
-        Command::Virtual(rest) => {
-            let mut run = cargo(&workspace.root);
-            run.args(["run", "--quiet", "--package", "synod-virtual", "--"]);
-            run_inherited(run.args(&rest.arguments))
-        }
+        Command::Virtual(rest) => workspace.exec("synod-virtual", &rest.arguments),
         Command::Bench(rest) => bench::run(&workspace, &rest.arguments),
         Command::Chaos(rest) => workspace.synod("chaos", &rest.arguments),
     }

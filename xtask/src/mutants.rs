@@ -7,10 +7,10 @@ mod entry;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs::{self, Permissions},
+    os::unix::fs::PermissionsExt,
     path::PathBuf,
     process::Command,
-    sync::atomic::{AtomicUsize, Ordering},
-    thread,
     time::Duration,
 };
 
@@ -22,7 +22,8 @@ use serde_json::{Value, json};
 use crate::{
     Workspace,
     failure::TestRun,
-    process::{ProcessOutput, cargo, run_inherited, run_with_timeout},
+    parallel,
+    process::{ProcessOutput, run_inherited, run_with_timeout},
     programs::{self, Program},
     tree::{Tree, read_tree, write_tree},
 };
@@ -30,8 +31,8 @@ use crate::{
 /// The timeout of one test. A test that hangs has not caught its mutant.
 const TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// The number of tests that run at once.
-const PARALLEL_TESTS: usize = 2;
+/// The script through which cargo compiles the mutated crates. A mutant may cause any warning.
+const RUSTC_WRAPPER: &str = "#!/bin/sh\nexec \"$@\" --cap-lints=allow\n";
 
 /// How many lines of a test's output are shown. The reason is at the end.
 const SHOWN_LINES: usize = 60;
@@ -74,7 +75,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     } else if !selected.is_empty() {
         selected.extend(&further);
         let programs = build(workspace, &mutated, &selected)?;
-        passed = count_caught(&programs, &selected);
+        passed = count_caught(&programs, &selected)?;
         if options.name.is_some() && passed == selected.len() {
             let Mutant { name, caught_by, .. } = selected[0];
             let program = find_program(&programs, selected[0])?;
@@ -130,7 +131,8 @@ pub(crate) fn build_lab(workspace: &Workspace) -> Result<(PathBuf, Value)> {
     };
     let mutants = all.iter().filter_map(describe).collect();
     let mut build = cargo_in_copy(workspace, &entry::apply(tree, &all)?, "build")?;
-    ensure!(run_inherited(build.args(["--package", LAB_PACKAGE]))?, "the lab does not compile");
+    build.args(["--package", LAB_PACKAGE, "--bin", LAB_PACKAGE]);
+    ensure!(run_inherited(&mut build)?, "the lab does not compile");
     Ok((workspace.target.join("mutants/target/debug").join(LAB_PACKAGE), mutants))
 }
 
@@ -145,43 +147,50 @@ fn build(workspace: &Workspace, tree: &Tree, mutants: &[&Mutant]) -> Result<Vec<
 
 /// Writes the mutated tree below `target`, and returns a cargo command that runs there.
 fn cargo_in_copy(workspace: &Workspace, tree: &Tree, subcommand: &str) -> Result<Command> {
-    let copy = workspace.target.join("mutants/tree");
-    write_tree(&copy, tree).with_context(|| format!("cannot write {}", copy.display()))?;
-    let mut command = cargo(&copy);
-    // A shared build folder would mix up the two trees, whose packages have the same names.
-    command.arg(subcommand).arg("--target-dir").arg(workspace.target.join("mutants/target"));
-    command.args(["--config", "build.rustflags = ['--cap-lints=allow']"]);
+    let [root, target, wrapper] =
+        ["tree", "target", "rustc-wrapper"].map(|name| workspace.target.join("mutants").join(name));
+    write_tree(&root, tree).with_context(|| format!("cannot write {}", root.display()))?;
+    fs::write(&wrapper, RUSTC_WRAPPER)?;
+    fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
+    // Both trees keep their intermediate files in one folder, and so share the crates from the
+    // registry. Their own crates have the same names, but are not mixed up: cargo hashes the path of
+    // the wrapper into their file names, and puts the binaries of the copy into its own `target`.
+    let mut command = Workspace { root, target }.cargo(subcommand);
+    command.env("CARGO_BUILD_BUILD_DIR", &workspace.target).env("RUSTC_WORKSPACE_WRAPPER", wrapper);
     Ok(command)
 }
 
 /// Runs each test once without a mutant and once with each of its mutants, and prints the verdicts.
-fn count_caught(programs: &[Program], mutants: &[&Mutant]) -> usize {
+fn count_caught(programs: &[Program], mutants: &[&Mutant]) -> Result<usize> {
     let mut by_test = BTreeMap::<_, Vec<&Mutant>>::new();
     for mutant in mutants {
         by_test.entry((&mutant.package, &mutant.caught_by)).or_default().push(mutant);
     }
     let groups = Vec::from_iter(by_test.into_values());
-    let (next, caught) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let work = || {
-        while let Some(group) = groups.get(next.fetch_add(1, Ordering::Relaxed)) {
-            if let Err(error) = check_passes(programs, group[0]) {
-                let names = Vec::from_iter(group.iter().map(|mutant| &*mutant.name));
-                println!("FAILED  {}: {error:#}", names.join(", "));
-                continue;
-            }
-            for mutant in group {
-                match check_fails(programs, mutant) {
-                    Ok(output) => {
-                        print_catch(mutant, &output);
-                        caught.fetch_add(1, Ordering::Relaxed);
-                    }
-                    Err(error) => println!("FAILED  {}: {error:#}", mutant.name),
+    let count_in_group = |group: &Vec<&Mutant>| {
+        if let Err(error) = check_passes(programs, group[0]) {
+            let names = Vec::from_iter(group.iter().map(|mutant| &*mutant.name));
+            println!("FAILED  {}: {error:#}", names.join(", "));
+            return 0;
+        }
+        let mut caught = 0;
+        for mutant in group {
+            match check_fails(programs, mutant) {
+                Ok(output) => {
+                    print_catch(mutant, &output);
+                    caught += 1;
                 }
+                Err(error) => println!("FAILED  {}: {error:#}", mutant.name),
             }
         }
+        caught
     };
-    thread::scope(|scope| (0..PARALLEL_TESTS).for_each(|_| drop(scope.spawn(work))));
-    caught.into_inner()
+    let mut total = 0;
+    parallel::in_order(&groups, parallel::cores(), count_in_group, |_, caught| {
+        total += caught;
+        Ok(())
+    })?;
+    Ok(total)
 }
 
 fn find_program<'a>(programs: &'a [Program], mutant: &Mutant) -> Result<&'a Program> {

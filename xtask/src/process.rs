@@ -41,12 +41,17 @@ pub(crate) fn is_interrupted() -> bool {
     IS_INTERRUPTED.load(Relaxed)
 }
 
-/// Raises the limit of open files that children inherit, as far as the system allows. The tests of
-/// one program share it.
+/// Raises the limit of open files that children inherit, as far as the system allows.
 pub(crate) fn raise_open_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current = current.map(|it| it.max(OPEN_FILES).min(maximum.unwrap_or(u64::MAX)));
     let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
+}
+
+/// Returns the number of files that this process may open.
+pub(crate) fn open_file_limit() -> usize {
+    let limit = getrlimit(Resource::Nofile).current;
+    limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)
 }
 
 /// Returns a command that runs cargo in `root`.

@@ -13,11 +13,14 @@ use serde_json::Value;
 
 use crate::{
     Workspace, outline,
-    process::{cargo, isolated, run_with_timeout, stdout},
+    process::{isolated, run_with_timeout, stdout},
 };
 
-/// Marks the names of tests that measure real time. They run alone, after all others.
+/// Marks the names of tests that measure real time. They run alone.
 pub(crate) const TIMING_PREFIX: &str = "timing_";
+
+/// The reason in `#[ignore = "long"]`, which leaves a test to `test-all --long`.
+pub(crate) const LONG: &str = "long";
 
 /// The timeout of one test program in `soak`.
 const TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
@@ -51,7 +54,7 @@ impl Program {
     }
 
     pub(crate) fn has_test(&self, test: &str) -> Result<bool> {
-        Ok(self.count(&[test, "--exact", "--include-ignored"])? > 0)
+        Ok(!self.list(&[test, "--exact", "--include-ignored"])?.is_empty())
     }
 
     /// Returns the repository, or the copy of it, from which the program was built.
@@ -70,17 +73,23 @@ impl Program {
         let list = stdout(self.command().arg("--list").args(filter))?;
         Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
     }
+}
 
-    /// Counts the tests that `filter` selects.
-    pub(crate) fn count(&self, filter: &[&str]) -> Result<usize> {
-        Ok(self.list(filter)?.len())
-    }
+/// Returns the packages that have a test program with their default features.
+pub(crate) fn packages_with_tests(workspace: &Workspace) -> Result<Vec<String>> {
+    let metadata = workspace.metadata()?;
+    let is_tested =
+        |target: &Value| target["test"] == true && target["required-features"].is_null();
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    let tested =
+        packages.filter(|it| it["targets"].as_array().into_iter().flatten().any(is_tested));
+    Ok(tested.filter_map(|package| package["name"].as_str()).map(str::to_owned).collect())
 }
 
 /// Builds all test programs. Cargo's progress goes to standard error.
 pub(crate) fn build(workspace: &Workspace) -> Result<Vec<Program>> {
-    let mut build = cargo(&workspace.root);
-    build.args(["test", "--workspace"]);
+    let mut build = workspace.cargo("test");
+    build.arg("--workspace");
     build_with(build, true)
 }
 
@@ -90,8 +99,7 @@ pub(crate) fn build_packages(
     packages: &[&str],
     shows_warnings: bool,
 ) -> Result<Vec<Program>> {
-    let mut build = cargo(&workspace.root);
-    build.arg("test").arg("--target-dir").arg(&workspace.target);
+    let mut build = workspace.cargo("test");
     build.args(packages.iter().flat_map(|package| ["--package", package]));
     build_with(build, shows_warnings)
 }

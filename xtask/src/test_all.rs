@@ -1,161 +1,236 @@
-//! `cargo xtask test-all`: builds all tests, and runs them from the lowest layer upwards.
+//! `cargo xtask test-all`: builds and tests the ten layers, and only then all other crates.
+//!
+//! Each test has a process of its own. So it has the whole limit of open files to itself, its time is
+//! known, and the cores need not wait for the last test of each crate.
 
+mod stamps;
 mod verdict;
 
 use std::{
-    fs::{self, File},
-    path::{Path, PathBuf},
-    process::Command,
+    env,
     sync::{
-        OnceLock,
         atomic::{AtomicUsize, Ordering::Relaxed},
+        mpsc::{self, RecvTimeoutError},
     },
     thread,
     time::{Duration, Instant, SystemTime},
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use verdict::Row;
 
 use crate::{
-    LAYERS, Workspace,
-    process::{cargo, isolate, run_with_timeout},
-    programs::{self, Program, TIMING_PREFIX},
+    LAYERS, Workspace, parallel,
+    process::{ProcessOutput, catch_interrupt, is_interrupted, isolate, run_with_timeout},
+    programs::{self, LONG, Program, TIMING_PREFIX},
 };
 
-/// The timeout of one test program.
+/// The timeout of one test.
 const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// How many lines of a failed program's output are shown. The reason is at the end.
+/// The time between two lines that count the finished tests.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
+
+/// How many lines of a failed test's output are shown. The reason is at the end.
 const SHOWN_LINES: usize = 200;
 
 /// The packages that follow the layers: what lies below them, and the store above. Then come the tools.
 const STORE: [&str; 7] = ["protocol", "net", "table", "datastore", "cluster", "gateway", "synod"];
 
-/// The number of packages that are tested at once. The second fills the time in which the first waits.
-const PARALLEL_PACKAGES: usize = 2;
+/// The name of the row for the examples in the docs of all crates.
+const DOCTESTS: &str = "doctests";
 
-/// The test program that mostly waits for child processes.
-const IO_BOUND_PROGRAM: &str = "synod";
+/// The number of tests that run at once on each core, unless `RUST_TEST_THREADS` gives a total. Tests
+/// of real servers wait most of the time.
+const TESTS_PER_CORE: usize = 3;
 
-/// The number of tests that run at once in the program that waits for child processes. With more,
-/// their nodes keep each other from running for seconds on two cores.
-const IO_BOUND_THREADS: &str = "5";
+/// The arguments of `cargo xtask test-all`.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct Options {
+    /// Run the long scenarios too: rolling restarts, chaos, growing under load, the browser.
+    #[arg(long)]
+    long: bool,
+    /// Run only the test programs that have changed since they last passed.
+    #[arg(long, conflicts_with = "long")]
+    changed: bool,
+}
+
+/// What runs in one process.
+struct Job<'a> {
+    /// The index of the row that gets the result.
+    row: usize,
+    /// `None` for the doctests, which cargo runs.
+    program: Option<&'a Program>,
+    name: String,
+}
 
 /// Runs all tests, even after a failure. Returns false if one has failed.
-pub(crate) fn run(workspace: &Workspace, skips_unchanged: bool) -> Result<bool> {
+pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
+    catch_interrupt()?;
     let started = Instant::now();
-    println!("building the tests");
-    let mut programs = programs::build(workspace)?;
-    let (built_at, build_time) = (SystemTime::now(), started.elapsed());
-    programs.sort_by_key(|program| {
-        let place = LAYERS.iter().chain(&STORE).position(|name| *name == program.name);
-        (place.unwrap_or(usize::MAX), program.name.clone(), !program.is_library)
-    });
-    let packages = Vec::from_iter(programs.chunk_by(|a, b| a.name == b.name));
-    let is_skipped = |it: &Program| skips_unchanged && is_unchanged(workspace, it).unwrap_or(false);
-
-    for program in programs.iter().filter(|program| !is_skipped(program)) {
-        // An interrupted run must not leave the stamp of a program that has failed.
-        let _ = fs::remove_file(stamp(workspace, program));
-    }
-
-    let mut rows = in_order(&packages, |package| {
-        let mut row = Row::new(&package[0].name);
-        for program in package {
-            match is_skipped(program) {
-                true => row.skip("unchanged since they passed", program.count(&[]).unwrap_or(0)),
-                false => run_into(&mut row, test_command(program, ["--skip", TIMING_PREFIX])),
-            }
-        }
-        row
-    });
-    println!("running the tests that measure time, one by one, and the examples in the docs");
-    fs::create_dir_all(stamps(workspace))?;
-    for (package, row) in packages.iter().zip(&mut rows) {
-        for program in package.iter().filter(|program| !is_skipped(program)) {
-            run_into(row, test_command(program, [TIMING_PREFIX, "--test-threads=1"]));
-            if row.has_passed() {
-                File::create(stamp(workspace, program))?.set_modified(built_at)?;
-            }
-        }
-    }
-    let mut doctests = isolate(cargo(&workspace.root));
-    doctests.args(["test", "--workspace", "--doc", "--no-fail-fast"]);
-    run_into(rows.push_mut(Row::new("doctests")), doctests);
-
-    let (build, total) = (build_time.as_secs(), started.elapsed().as_secs());
-    println!("took {total} s, of which {build} s to build\n");
+    let rows = test_workspace(workspace, options)?;
+    println!("\n{}", verdict::slowest(&rows));
+    println!("The verdict, after {} s:", started.elapsed().as_secs());
     print!("{}", verdict::table(&rows, LAYERS.len()));
     Ok(rows.iter().all(Row::has_passed))
 }
 
-/// Tests several packages at once, and prints each result as soon as those before it are known.
-fn in_order(packages: &[&[Program]], test: impl Fn(&[Program]) -> Row + Sync) -> Vec<Row> {
-    let (rows, next) =
-        (Vec::from_iter(packages.iter().map(|_| OnceLock::new())), AtomicUsize::new(0));
-    let work = || {
-        while let Some((package, row)) = packages.iter().zip(&rows).nth(next.fetch_add(1, Relaxed))
-        {
-            row.get_or_init(|| test(package));
-        }
-    };
-    thread::scope(|scope| {
-        (0..PARALLEL_PACKAGES).for_each(|_| drop(scope.spawn(work)));
-        for (index, row) in rows.iter().map(OnceLock::wait).enumerate() {
-            let result = if row.has_passed() { "ok    " } else { "FAILED" };
-            println!("{result} {:>2}/{}  {}", index + 1, rows.len(), row.name);
-        }
+fn test_workspace(workspace: &Workspace, options: &Options) -> Result<Vec<Row>> {
+    let packages = programs::packages_with_tests(workspace)?;
+    let mut names = Vec::from_iter(packages.iter().map(String::as_str).chain([DOCTESTS]));
+    names.sort_by_key(|name| {
+        let place = LAYERS.iter().chain(&STORE).position(|known| known == name);
+        (place.unwrap_or(usize::MAX), *name)
     });
-    rows.into_iter().filter_map(OnceLock::into_inner).collect()
+    let mut rows = Vec::from_iter(names.into_iter().map(Row::new));
+    let layer_count = rows.partition_point(|row| LAYERS.contains(&&*row.name));
+    let (layers, others) = rows.split_at_mut(layer_count);
+    for (title, rows) in [("the layers", layers), ("the other crates", others)] {
+        println!("\nBuilding the tests of {title}");
+        let programs = build(workspace, rows)?;
+        println!("\nTesting {title}");
+        test_programs(workspace, options, &programs, rows)?;
+    }
+    Ok(rows)
 }
 
-fn test_command(program: &Program, filter: [&str; 2]) -> Command {
-    let mut command = program.command();
-    command.args(filter).envs(
-        (program.name == IO_BOUND_PROGRAM).then_some(("RUST_TEST_THREADS", IO_BOUND_THREADS)),
-    );
-    command
+/// Builds the test programs for `rows`, and fails the rows of those that do not compile.
+fn build(workspace: &Workspace, rows: &mut [Row]) -> Result<Vec<Program>> {
+    let rows = Vec::from_iter(rows.iter_mut().filter(|row| row.name != DOCTESTS));
+    let packages = Vec::from_iter(rows.iter().map(|row| &*row.name));
+    if let Ok(programs) = programs::build_packages(workspace, &packages, true) {
+        return Ok(programs);
+    }
+    // Alone, a package builds only what lies below it, so it may still get its verdict.
+    let mut programs = Vec::new();
+    for row in rows {
+        ensure!(!is_interrupted(), "interrupted");
+        println!("Building the tests of {} alone", row.name);
+        match programs::build_packages(workspace, &[&row.name], false) {
+            Ok(built) => programs.extend(built),
+            Err(error) => row.fail(format!("{error:#}")),
+        }
+    }
+    Ok(programs)
 }
 
-/// Runs a test program, and adds its results to `row`. After a failure, shows the end of its output.
-fn run_into(row: &mut Row, mut command: Command) {
-    let result = match run_with_timeout(command.env_remove("RUST_TEST_NOCAPTURE"), TIMEOUT) {
-        Ok(result) => result,
+/// Runs the tests of `programs`, and prints each row as soon as it and those before it are complete.
+fn test_programs(
+    workspace: &Workspace,
+    options: &Options,
+    programs: &[Program],
+    rows: &mut [Row],
+) -> Result<()> {
+    let built_at = SystemTime::now();
+    let jobs = list_jobs(workspace, options, programs, rows)?;
+    let (timing, others): (Vec<_>, Vec<_>) =
+        jobs.iter().partition(|job| job.name.contains(TIMING_PREFIX));
+    let threads = env::var("RUST_TEST_THREADS").ok().and_then(|text| text.parse().ok());
+    let threads = threads.unwrap_or(TESTS_PER_CORE * parallel::cores());
+
+    print!("{}", verdict::header());
+    let finished = AtomicUsize::new(0);
+    let work = |job: &&Job<'_>| {
+        let output = run_job(workspace, options, job);
+        finished.fetch_add(1, Relaxed);
+        output
+    };
+    let mut printed = 0;
+    let mut report = |job: &&Job<'_>, output: Result<ProcessOutput>| {
+        ensure!(!is_interrupted(), "interrupted");
+        add_result(&mut rows[job.row], job, output);
+        for row in rows.iter().skip(printed).take_while(|row| row.pending == 0) {
+            print!("{row}");
+            printed += 1;
+        }
+        Ok(())
+    };
+    with_progress(&finished, jobs.len(), || {
+        // A test that measures time needs the machine to itself.
+        parallel::in_order(&timing, 1, work, &mut report)?;
+        parallel::in_order(&others, threads, work, &mut report)
+    })?;
+    // If there was no job, nothing has been printed yet.
+    rows[printed..].iter().for_each(|row| print!("{row}"));
+
+    for program in programs {
+        if rows.iter().any(|row| row.name == program.package && row.has_passed()) {
+            stamps::write(workspace, program, built_at)?;
+        }
+    }
+    Ok(())
+}
+
+/// Lists the jobs in the order of `rows`, and counts them there as pending.
+fn list_jobs<'a>(
+    workspace: &Workspace,
+    options: &Options,
+    programs: &'a [Program],
+    rows: &mut [Row],
+) -> Result<Vec<Job<'a>>> {
+    let mut jobs = Vec::new();
+    for (index, row) in rows.iter_mut().enumerate() {
+        let job = |program, name| Job { row: index, program, name };
+        if row.name == DOCTESTS {
+            jobs.push(job(None, "the examples in all docs".to_owned()));
+        }
+        for program in Vec::from_iter(programs.iter().filter(|it| it.package == row.name)) {
+            let names = program.list(&[])?;
+            if options.changed && stamps::is_unchanged(workspace, program).unwrap_or(false) {
+                row.skip("unchanged since they passed", names.len());
+            } else {
+                // An interrupted run must not leave the stamp of a program that has failed.
+                stamps::remove(workspace, program);
+                jobs.extend(names.into_iter().map(|name| job(Some(program), name)));
+            }
+        }
+    }
+    jobs.iter().for_each(|job| rows[job.row].pending += 1);
+    Ok(jobs)
+}
+
+fn run_job(workspace: &Workspace, options: &Options, job: &Job<'_>) -> Result<ProcessOutput> {
+    let (mut command, arguments) = match job.program {
+        Some(program) => (program.command(), vec![&*job.name, "--exact"]),
+        None => (isolate(workspace.cargo("test")), vec!["--workspace", "--doc", "--no-fail-fast"]),
+    };
+    command.args(arguments).env_remove("RUST_TEST_NOCAPTURE");
+    let output = run_with_timeout(&mut command, TIMEOUT)?;
+    // A test program tells why it ignores a test only when it is asked to run it.
+    if options.long && output.stdout.contains(&format!("{} ... ignored, {LONG}\n", job.name)) {
+        return run_with_timeout(command.arg("--ignored"), TIMEOUT);
+    }
+    Ok(output)
+}
+
+/// Adds the result of `job` to its row. After a failure, shows the end of its output.
+fn add_result(row: &mut Row, job: &Job<'_>, output: Result<ProcessOutput>) {
+    row.pending -= 1;
+    let output = match output {
+        Ok(output) => output,
         Err(error) => return row.fail(format!("{error:#}")),
     };
-    row.add(&result);
-    if !result.succeeded() {
-        let output = result.combined();
+    row.add(&job.name, &output);
+    if !output.succeeded() {
+        let output = output.combined();
         let lines = Vec::from_iter(output.lines().filter(|line| !line.ends_with(" ... ok")));
         eprintln!("    {}", lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n    "));
     }
 }
 
-fn stamps(workspace: &Workspace) -> PathBuf {
-    workspace.target.join("test-all")
+/// Calls `run`, and says meanwhile how many of `total` tests have finished.
+fn with_progress<T>(finished: &AtomicUsize, total: usize, run: impl FnOnce() -> T) -> T {
+    thread::scope(|scope| {
+        // Dropping the sender ends the thread.
+        let (_sender, receiver) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while receiver.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                eprintln!("  ({} of {total} tests have finished)", finished.load(Relaxed));
+            }
+        });
+        run()
+    })
 }
 
-/// Returns the file whose modification time is that of the last build that passed all tests of `program`.
-fn stamp(workspace: &Workspace, program: &Program) -> PathBuf {
-    stamps(workspace).join(program.path.file_name().unwrap_or_default())
-}
-
-/// Whether the program, its package and the pages that tests read are older than its stamp.
-fn is_unchanged(workspace: &Workspace, program: &Program) -> Result<bool> {
-    let pages = last_modified(&workspace.root.join("README.md"))?
-        .max(last_modified(&workspace.root.join("docs"))?);
-    Ok(last_modified(&program.path)?.max(last_modified(&program.folder)?).max(pages)
-        < last_modified(&stamp(workspace, program))?)
-}
-
-/// Returns the latest modification time of a file or of anything in a folder.
-fn last_modified(path: &Path) -> Result<SystemTime> {
-    let mut changed = fs::metadata(path)?.modified()?;
-    if path.is_dir() {
-        for entry in fs::read_dir(path)? {
-            changed = changed.max(last_modified(&entry?.path())?);
-        }
-    }
-    Ok(changed)
-}
+#[cfg(test)]
+mod tests;

@@ -7,11 +7,7 @@ mod report;
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
-        mpsc,
-    },
-    thread,
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
     time::Duration,
 };
 
@@ -22,7 +18,8 @@ use serde_json::Value;
 use crate::{
     LAYERS, Workspace, exercise,
     failure::{DIFFERS, TestRun, has_passed},
-    process::{ProcessOutput, cargo, catch_interrupt, is_interrupted, run_until, stdout},
+    parallel,
+    process::{ProcessOutput, catch_interrupt, is_interrupted, run_until},
     programs::{self, Program, TIMING_PREFIX},
 };
 
@@ -122,9 +119,7 @@ fn judge_layer(workspace: &Workspace, options: &Options) -> Result<Report> {
         }
         Ok(!report.has_failed() && !is_interrupted())
     };
-    let mut metadata = cargo(&workspace.root);
-    metadata.args(["metadata", "--format-version", "1", "--no-deps"]);
-    let metadata = serde_json::from_str(&stdout(&mut metadata)?)?;
+    let metadata = workspace.metadata()?;
     let blocked =
         unwritten.iter().flat_map(|it| [vec![*it], packages_above(it, &metadata)].concat());
     let (blocked, all_above) = (Vec::from_iter(blocked), packages_above(layer, &metadata));
@@ -160,59 +155,41 @@ fn packages_above<'a>(layer: &'a str, metadata: &'a Value) -> Vec<&'a str> {
 
 /// Runs `tests` on all cores and reports them in order.
 fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Result<()> {
-    let next = AtomicUsize::new(0);
-    let (senders, receivers): (Vec<_>, Vec<_>) = tests.iter().map(|_| mpsc::channel()).unzip();
     let skip = |test: &Test<'_>| test.is_skipped.store(true, SeqCst);
-    let work = || {
-        while let index = next.fetch_add(1, SeqCst)
-            && let Some(test) = tests.get(index)
-        {
-            let is_skipped = || test.is_skipped.load(SeqCst) || is_interrupted();
-            let factor = if test.program.package == options.layer { 1 } else { TIMEOUT_FACTOR };
-            let must_stop = |elapsed| elapsed / factor >= options.timeout || is_skipped();
-            let mut command = TestRun::new(test.program, &test.name).command();
-            let output = (!is_skipped()).then(|| run_until(&mut command, must_stop));
-            if senders[index].send(output.filter(|_| !is_skipped()).transpose()).is_err() {
-                return;
+    let work = |test: &Test<'_>| {
+        let is_skipped = || test.is_skipped.load(SeqCst) || is_interrupted();
+        let factor = if test.program.package == options.layer { 1 } else { TIMEOUT_FACTOR };
+        let must_stop = |elapsed| elapsed / factor >= options.timeout || is_skipped();
+        let mut command = TestRun::new(test.program, &test.name).command();
+        let output = (!is_skipped()).then(|| run_until(&mut command, must_stop));
+        output.filter(|_| !is_skipped()).transpose()
+    };
+    parallel::in_order(tests, parallel::cores(), work, |test, output| {
+        let run = TestRun::new(test.program, &test.name);
+        let outcome = match output? {
+            None => Outcome::NotRun,
+            Some(output) if let Some(outcome) = unless_failed(&output) => outcome,
+            Some(ProcessOutput { status: Some(_), .. })
+                if let Some(what) = test.stage.strip_prefix(CHOICES) =>
+            {
+                Outcome::Differs { differences: [what.to_owned()].into() }
             }
-        }
-    };
-    let report_all = || {
-        for (test, receiver) in tests.iter().zip(receivers) {
-            let run = TestRun::new(test.program, &test.name);
-            let outcome = match receiver.recv()?? {
-                None => Outcome::NotRun,
-                Some(output) if let Some(outcome) = unless_failed(&output) => outcome,
-                Some(ProcessOutput { status: Some(_), .. })
-                    if let Some(what) = test.stage.strip_prefix(CHOICES) =>
-                {
-                    Outcome::Differs { differences: [what.to_owned()].into() }
+            Some(output) => {
+                let is_first = !report.has_failed();
+                let failure = if is_first { run.explain(&output)? } else { run.describe(&output) };
+                // The other tests of the stage would probably hang too.
+                let may_hang = |it: &Test<'_>| output.status.is_none() && it.stage == test.stage;
+                let must_stop = options.fail_fast && !failure.has_passed_again;
+                tests.iter().filter(|it| must_stop || may_hang(it)).for_each(skip);
+                if is_interrupted() {
+                    Outcome::NotRun
+                } else {
+                    Outcome::Failed(failure.shortened())
                 }
-                Some(output) => {
-                    let is_first = !report.has_failed();
-                    let failure =
-                        if is_first { run.explain(&output)? } else { run.describe(&output) };
-                    // The other tests of the stage would probably hang too.
-                    let may_hang =
-                        |it: &Test<'_>| output.status.is_none() && it.stage == test.stage;
-                    let must_stop = options.fail_fast && !failure.has_passed_again;
-                    tests.iter().filter(|it| must_stop || may_hang(it)).for_each(skip);
-                    if is_interrupted() {
-                        Outcome::NotRun
-                    } else {
-                        Outcome::Failed(failure.shortened())
-                    }
-                }
-            };
-            report.add(&test.program.package, &test.stage, &test.name, outcome);
-        }
+            }
+        };
+        report.add(&test.program.package, &test.stage, &test.name, outcome);
         Ok(())
-    };
-    thread::scope(|scope| {
-        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(work);
-        }
-        report_all()
     })
 }
 

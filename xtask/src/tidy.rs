@@ -1,5 +1,6 @@
 //! `cargo xtask tidy`: checks of the repository that neither the compiler nor clippy makes.
 
+mod features;
 mod imports;
 mod prose;
 mod test_builds;
@@ -9,11 +10,7 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::{
-    Workspace, exercise,
-    process::{cargo, stdout},
-    quotes,
-};
+use crate::{Workspace, exercise, programs::LONG, quotes, test_layer::judged_crates};
 
 /// The longest Rust file, in lines.
 const MAX_LINES: usize = 800;
@@ -54,11 +51,11 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     findings.extend(stale_scripts(&files));
     findings.extend(uncompiled_snippets(&files));
     findings.extend(unreachable_tests(&files));
-    let mut cargo = cargo(&workspace.root);
-    let metadata = stdout(cargo.args(["metadata", "--format-version", "1", "--no-deps"]))?;
+    findings.extend(long_tests_of_verdicts(&files));
     let page = fs::read_to_string(workspace.root.join(ARCHITECTURE)).context(ARCHITECTURE)?;
-    findings.extend(undeclared_dependencies(&page, &serde_json::from_str(&metadata)?));
+    findings.extend(undeclared_dependencies(&page, &workspace.metadata()?));
     findings.extend(test_builds::check(&workspace.root, &page)?);
+    findings.extend(features::check(&workspace.root)?);
     findings.iter().for_each(|finding| println!("{finding}"));
     Ok(findings.is_empty())
 }
@@ -131,6 +128,18 @@ fn unreachable_tests(files: &Files) -> Vec<String> {
         .collect()
 }
 
+/// Finds long tests in the packages that `cargo xtask test LAYER` runs, which would leave them out.
+fn long_tests_of_verdicts(files: &Files) -> Vec<String> {
+    let folders = judged_crates().into_iter().map(|name| format!("crates/{name}/"));
+    let folders = Vec::from_iter(folders.chain(["tests/".to_owned()]));
+    let long = text_after(files, ".rs", &format!("#[ignore = {LONG:?}]")).into_iter();
+    long.filter(|(path, _)| folders.iter().any(|folder| path.starts_with(folder)))
+        .map(|(path, _)| {
+            format!("{path}: a layer's verdict would skip a long test; use virtual time")
+        })
+        .collect()
+}
+
 /// Whether a text names an absolute path below `folder`. Addresses on the web do not count.
 fn mentions_path(text: &str, folder: &str) -> bool {
     text.match_indices(folder).any(|(start, _)| {
@@ -200,6 +209,14 @@ mod tests {
 
     const TABLE: &str = "| crate | may depend on |\n|---|---|\n| `a`, `b` | nothing of ours |\n\
                          | `c` | `a` |\n| `d` | all |\n";
+
+    #[test]
+    fn long_test_is_found_only_where_a_verdict_would_skip_it() {
+        let count = |path: &str| {
+            long_tests_of_verdicts(&[(path.into(), "#[ignore = \"long\"]".into())]).len()
+        };
+        assert_eq!(["crates/wal/a.rs", "tests/a.rs", "crates/synod/a.rs"].map(count), [1, 1, 0]);
+    }
 
     #[test]
     fn undeclared_dependency_is_found() {

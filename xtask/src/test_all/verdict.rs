@@ -1,19 +1,25 @@
 //! The results of `cargo xtask test-all`, and the table with which it ends.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
-use crate::process::ProcessOutput;
+use crate::{process::ProcessOutput, programs::LONG};
+
+/// The number of tests that the verdict names as its slowest.
+const SLOWEST_TESTS: usize = 10;
 
 /// The results of one package.
 #[derive(Debug, Default)]
 pub(super) struct Row {
     pub(super) name: String,
+    /// The number of results that are still missing.
+    pub(super) pending: usize,
     passed: usize,
     /// The names of the failed tests, or what has happened to their program.
     failed: Vec<String>,
     /// The number of skipped tests for each reason.
     skipped: BTreeMap<String, usize>,
-    elapsed: Duration,
+    /// The running time and the name of each test.
+    times: Vec<(Duration, String)>,
 }
 
 impl Row {
@@ -33,8 +39,13 @@ impl Row {
         *self.skipped.entry(reason.to_owned()).or_default() += count;
     }
 
-    /// Adds the results of one run of a test program.
-    pub(super) fn add(&mut self, output: &ProcessOutput) {
+    /// Returns the numbers of passed, failed and skipped tests.
+    pub(super) fn counts(&self) -> [usize; 3] {
+        [self.passed, self.failed.len(), self.skipped.values().sum()]
+    }
+
+    /// Adds the results of the process that has run the test `name`, or all doctests.
+    pub(super) fn add(&mut self, name: &str, output: &ProcessOutput) {
         // The harness takes a test for passed that calls `sim::report_skipped` and returns.
         let reports = output.stderr.lines().filter_map(|line| line.strip_prefix("skipped: "));
         let reasons = BTreeMap::from_iter(reports.filter_map(|line| line.split_once(": ")));
@@ -53,34 +64,60 @@ impl Row {
                 _ => {}
             }
         }
-        // A test that exits its process with status 0 would hide all tests after it.
+        // A test that exits its process with status 0 has not passed.
         let is_complete = output.succeeded() && output.stdout.contains("test result: ");
         if !is_complete && self.failed.len() == earlier_failures {
             let end = output.status.map_or("timeout".to_owned(), |status| status.to_string());
-            self.fail(format!("the test program has ended early ({end})"));
+            self.fail(format!("{name} (ended early: {end})"));
         }
-        self.elapsed += output.elapsed;
+        self.times.push((output.elapsed, name.to_owned()));
     }
+}
+
+impl fmt::Display for Row {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [passed, failed, skipped] = self.counts();
+        let seconds = self.times.iter().map(|(time, _)| time).sum::<Duration>().as_secs_f64();
+        let cells = format!("{:13}{passed:8}{failed:8}{skipped:9}{seconds:9.1}", self.name);
+        let failures = self.failed.iter().map(|test| format!("  FAILED: {test}"));
+        let reasons = self.skipped.iter().map(|(why, count)| format!("  {count} skipped: {why}"));
+        let indent = format!("\n{}", " ".repeat(cells.len()));
+        writeln!(f, "{cells}{}", Vec::from_iter(failures.chain(reasons)).join(&indent))
+    }
+}
+
+pub(super) fn header() -> String {
+    format!("{:13}  passed  failed  skipped  seconds\n", "")
 }
 
 /// Formats `rows`, of which the first `layers` are set apart. The last line has the totals.
 pub(super) fn table(rows: &[Row], layers: usize) -> String {
-    let mut text = format!("{:12}  passed  failed  skipped  seconds\n", "");
+    let mut text = header();
     let mut totals = [0; 3];
     for (index, row) in rows.iter().enumerate() {
-        let counts @ [passed, failed, skipped] =
-            [row.passed, row.failed.len(), row.skipped.values().sum()];
-        totals.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
-        let (name, seconds) = (&row.name, row.elapsed.as_secs_f64());
-        let cells = format!("{name:12}{passed:8}{failed:8}{skipped:9}{seconds:9.1}");
-        let failures = row.failed.iter().map(|test| format!("  FAILED: {test}"));
-        let reasons = row.skipped.iter().map(|(why, count)| format!("  {count} skipped: {why}"));
-        let indent = format!("\n{}", " ".repeat(cells.len()));
-        let notes = Vec::from_iter(failures.chain(reasons)).join(&indent);
-        text += &format!("{}{cells}{notes}\n", if index == layers { "\n" } else { "" });
+        totals.iter_mut().zip(row.counts()).for_each(|(total, count)| *total += count);
+        text += &format!("{}{row}", if index == layers { "\n" } else { "" });
+    }
+    let long: usize = rows.iter().filter_map(|row| row.skipped.get(LONG)).sum();
+    if long > 0 {
+        text += &format!("\nTo run the {long} long tests too: cargo xtask test-all --long");
     }
     let [passed, failed, skipped] = totals;
     format!("{text}\n{passed} passed, {failed} failed, {skipped} skipped\n")
+}
+
+/// Lists the slowest tests of all `rows`.
+pub(super) fn slowest(rows: &[Row]) -> String {
+    let mut tests = Vec::new();
+    for row in rows {
+        tests.extend(row.times.iter().map(|(time, test)| (time, &row.name, test)));
+    }
+    tests.sort();
+    let mut text = "The slowest tests, which shared the cores with others:\n".to_owned();
+    for (time, package, test) in tests.iter().rev().take(SLOWEST_TESTS) {
+        text += &format!("{:6.1} s  {package:13}  {test}\n", time.as_secs_f64());
+    }
+    text
 }
 
 #[cfg(test)]
@@ -92,7 +129,10 @@ mod tests {
     fn row(name: &str, code: Option<i32>, stdout: &str, stderr: &str) -> Row {
         let status = code.map(|code| ExitStatus::from_raw(code << 8));
         let (mut row, elapsed) = (Row::new(name), Duration::from_secs(2));
-        row.add(&ProcessOutput { status, stdout: stdout.into(), stderr: stderr.into(), elapsed });
+        row.add(
+            "a",
+            &ProcessOutput { status, stdout: stdout.into(), stderr: stderr.into(), elapsed },
+        );
         row
     }
 
@@ -103,15 +143,28 @@ mod tests {
             row("low", Some(0), low, "skipped: m::b: no curl\n"),
             row("tool", Some(101), "test d ... FAILED\nfailures:\ntest e ... ok\nfailures:\n", ""),
         ];
-        let expected = "              passed  failed  skipped  seconds
-low                1       0        2      2.0  1 skipped: long
-                                                1 skipped: no curl
+        let expected = "               passed  failed  skipped  seconds
+low                 1       0        2      2.0  1 skipped: long
+                                                 1 skipped: no curl
 
-tool               0       1        0      2.0  FAILED: d
+tool                0       1        0      2.0  FAILED: d
 
+To run the 1 long tests too: cargo xtask test-all --long
 1 passed, 1 failed, 2 skipped
 ";
         assert_eq!(table(&rows, 1), expected);
+    }
+
+    #[test]
+    fn slowest_tests_of_all_rows_are_named() {
+        let mut rows = ["even", "odd"].map(Row::new);
+        for secs in 0..=20 {
+            rows[secs as usize % 2].times.push((Duration::from_secs(secs), format!("t{secs}")));
+        }
+        let text = slowest(&rows);
+        let lines = Vec::from_iter(text.lines().skip(1));
+        assert_eq!(lines[..2], ["  20.0 s  even           t20", "  19.0 s  odd            t19"]);
+        assert_eq!(lines.len(), SLOWEST_TESTS);
     }
 
     #[test]

@@ -204,9 +204,9 @@ impl fmt::Display for Report {
 /// Returns the command of a demo whose store uses `layer`.
 fn demo(layer: &str) -> &'static str {
     match layer {
-        "viewservice" | "pbservice" => "cargo run -- demo --store pb",
-        "kvpaxos" => "cargo run -- demo --store kv",
-        _ => "cargo run -- demo",
+        "viewservice" | "pbservice" => "cargo xtask demo --store pb",
+        "kvpaxos" => "cargo xtask demo --store kv",
+        _ => "cargo xtask demo",
     }
 }
 

@@ -23,7 +23,7 @@ fn check_folder(folder: &str) -> Vec<(Vec<Frame>, Script)> {
     scripts.into_iter().map(|it| (check_script(&format!("{folder}/{}.txt", it.name)), it)).collect()
 }
 
-/// The guided runs, which are executed once for all tests.
+/// The guided runs, which are executed once for all tests of a process.
 static GUIDED: LazyLock<Vec<(Vec<Frame>, Script)>> = LazyLock::new(|| check_folder("runs"));
 
 #[test]
@@ -82,7 +82,7 @@ fn each_rule_names_a_file_that_exists() {
 
 /// Returns a node as the page gets it, at the first question of a guided run.
 fn node_at_question(run: &str, id: u16) -> Value {
-    let (frames, _) = GUIDED.iter().find(|(_, script)| script.name == run).unwrap();
+    let frames = check_script(&format!("runs/{run}.txt"));
     let asks = |frame: &&Frame| frame.guide.as_ref().is_some_and(|it| !it.choices.is_empty());
     json!(frames.iter().find(asks).unwrap().observation.nodes.iter().find(|node| node.id.0 == id))
 }

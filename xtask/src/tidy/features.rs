@@ -1,0 +1,77 @@
+//! Checks that all builds of `cargo xtask` give a dependency the same features, and a release none
+//! that is meant for tests. `xtask/features/src/lib.rs` says why.
+
+use std::{collections::BTreeSet, path::Path};
+
+use anyhow::Result;
+
+use crate::{
+    SHARED_FEATURES,
+    process::{cargo, stdout},
+    test_layer::judged_crates,
+};
+
+/// The features that a release binary must not have.
+const TEST_FEATURES: [&str; 2] = ["testing", "test-util"];
+
+/// The name and version of each crate in a build, and its features. A crate that macros use too may
+/// appear twice.
+type Build = BTreeSet<(String, String)>;
+
+pub(super) fn check(root: &Path) -> Result<BTreeSet<String>> {
+    let all = resolve(root, "--workspace")?;
+    // Cargo builds xtask before that can select a further package.
+    let mut findings =
+        differences(&resolve(root, "--edges no-dev --package xtask")?, &all, "xtask");
+    let demo = "--edges no-dev --package synod".to_owned();
+    for (name, features) in resolve(root, &demo)? {
+        if features.split(',').any(|feature| TEST_FEATURES.contains(&feature)) {
+            findings.insert(format!("a release binary has a test feature of {name}: {features}"));
+        }
+    }
+    for selection in judged_crates().iter().map(|name| format!("--package {name}")).chain([demo]) {
+        let build = resolve(root, &format!("{selection} --package {SHARED_FEATURES}"))?;
+        findings.extend(differences(&build, &all, "xtask/features"));
+    }
+    Ok(findings)
+}
+
+fn resolve(root: &Path, selection: &str) -> Result<Build> {
+    let mut tree = cargo(root);
+    tree.args(["tree", "--color", "never", "--prefix", "none", "--format", "{p}|{f}"])
+        .args(selection.split(' '));
+    Ok(parse(&stdout(&mut tree)?))
+}
+
+fn parse(tree: &str) -> Build {
+    let crates = tree.lines().filter_map(|line| line.trim_end_matches(" (*)").split_once('|'));
+    // The features of testkit differ on purpose: they leave out the layers above the tested one.
+    let crates = crates.filter(|(name, _)| !name.starts_with("testkit "));
+    crates.map(|(name, features)| (name.to_owned(), features.to_owned())).collect()
+}
+
+/// Describes the crates that have other features in `build` than in `all`.
+fn differences(build: &Build, all: &Build, folder: &str) -> BTreeSet<String> {
+    let describe = |(name, features): &(String, String)| {
+        let wanted = all.iter().filter(|(other, _)| other == name).map(|(_, wanted)| &**wanted);
+        let wanted = Vec::from_iter(wanted).join("] or [");
+        format!(
+            "{name} is built twice, with [{features}] and with [{wanted}]; \
+             add the missing features to {folder}/Cargo.toml"
+        )
+    };
+    build.difference(all).map(describe).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn crate_with_fewer_features_than_in_the_workspace_is_found() {
+        let all = parse("a v1|x,y\nb v1|x\nc v1|\ntestkit v1|full\n");
+        let found = differences(&parse("a v1|x\nb v1|x (*)\n\ntestkit v1|\n"), &all, "xtask");
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found.first().unwrap().starts_with("a v1 is built twice, with [x] and with [x,y]"));
+    }
+}
