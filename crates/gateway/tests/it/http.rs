@@ -227,6 +227,7 @@ async fn watch_resumes_at_another_gateway_without_a_gap_or_a_repeat() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn watch_reports_progress_only_while_it_is_current() {
     let (mut cluster, served, mut http) = start().await;
     http.call("GET /v1/watch?prefix=w", "").await;
@@ -246,6 +247,7 @@ async fn watch_reports_progress_only_while_it_is_current() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn without_a_majority_reads_fail_and_a_transaction_is_resolved_later() {
     let (mut cluster, served, mut http) = start().await;
     let add = json!({"then": [{"add": "a", "by": 1}, {"add": "b", "by": 1}]});

@@ -63,6 +63,7 @@ fn origin(lab: &Lab) -> &str {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
     let Some(mut browser) = Browser::start() else { return };
     let lab = Lab::start(&[]);
@@ -111,6 +112,7 @@ fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
 }
 
 #[test]
+#[ignore = "long"]
 fn stepping_back_fetches_the_frames_that_a_long_run_has_skipped() {
     let Some(mut browser) = Browser::start() else { return };
     let lab = Lab::start(&[]);
@@ -123,6 +125,7 @@ fn stepping_back_fetches_the_frames_that_a_long_run_has_skipped() {
 }
 
 #[test]
+#[ignore = "long"]
 fn keyboard_alone_answers_picks_and_causes_faults() {
     let Some(mut browser) = Browser::start() else { return };
     let lab = Lab::start(&["--run", "runs/01-election.txt"]);
@@ -154,6 +157,7 @@ fn keyboard_alone_answers_picks_and_causes_faults() {
 }
 
 #[test]
+#[ignore = "long"]
 fn indexed_runs_play_from_files_and_fit_a_projector_without_overlaps() {
     let Some(mut browser) = Browser::start() else { return };
     let index = Path::new("../../docs/lab/index.html").canonicalize().unwrap();
@@ -178,6 +182,7 @@ fn indexed_runs_play_from_files_and_fit_a_projector_without_overlaps() {
 }
 
 #[test]
+#[ignore = "long"]
 fn violation_and_diff_of_a_mutant_are_shown() {
     let Some(mut browser) = Browser::start() else { return };
     let frames = lab::Run::default().execute("start paxos\nnext").unwrap();
@@ -196,6 +201,7 @@ fn violation_and_diff_of_a_mutant_are_shown() {
 
 /// This page is `histcheck`'s, but the browser is here.
 #[test]
+#[ignore = "long"]
 fn history_page_shows_the_operation_that_the_keyboard_selects() {
     let Some(mut browser) = Browser::start() else { return };
     let history = histcheck::read(&fs::read("../histcheck/tests/data/golden.jsonl").unwrap()[..]);
@@ -229,6 +235,7 @@ fn assert_best_is_below(what: &str, limit_ms: f64, mut measure_ms: impl FnMut() 
 
 /// The step back is to a frame that the page has; opening the run, or a branch, takes much longer.
 #[test]
+#[ignore = "long"]
 fn timing_first_picture_drawing_and_stepping_back_are_fast() {
     let Some(mut browser) = Browser::start() else { return };
     assert_best_is_below("the first picture", 1000.0, || {

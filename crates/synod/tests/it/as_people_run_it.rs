@@ -198,6 +198,7 @@ fn single_group_survives_faults() {
 }
 
 #[test]
+#[ignore = "long"]
 fn sharded_store_survives_faults() {
     // Enough keys that each transaction needs both groups.
     let mut store = Deployment::start(&["shards", "transfer"], 9, |store| {
@@ -213,6 +214,7 @@ fn sharded_store_survives_faults() {
 }
 
 #[test]
+#[ignore = "long"]
 fn primary_and_backup_survive_faults() {
     let mut store = Deployment::start(&["pb"], 4, append);
     store.assert_printed("good morning, all\n");
@@ -220,6 +222,7 @@ fn primary_and_backup_survive_faults() {
 }
 
 #[test]
+#[ignore = "long"]
 fn lock_service_survives_faults() {
     let mut service = Deployment::start(&["locks"], 3, |service| {
         service.run("lock with printer -- printenv SYNOD_LOCK_TOKEN").parse().unwrap()

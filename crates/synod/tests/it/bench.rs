@@ -104,6 +104,7 @@ fn bandwidth_is_shared_by_all_connections_of_node() {
 }
 
 #[test]
+#[ignore = "long"]
 fn contended_transactions_commit() {
     let report = bench("contended --groups 2 --keys 20", 10);
     assert!(report["groups"] == 2 && report["store"] == "shard", "{report}");

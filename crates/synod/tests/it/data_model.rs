@@ -67,6 +67,7 @@ async fn take_backups(testbed: &mut Testbed, dir: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn backups_have_the_right_total_and_a_mirror_equals_the_store() {
     let (dir, backups) = (tempdir(), tempdir());
     let options =

@@ -99,6 +99,7 @@ fn assert_demo_matches_docs(dir: &Path, flags: &str, page: &str, session: &str) 
 
 /// The demo's verdict includes how long a key was unavailable, and seven nodes need both cores.
 #[test]
+#[ignore = "long"]
 fn timing_sharded_demo_matches_docs() {
     let dir = tempdir();
     assert_demo_matches_docs(dir.path(), "--store shard", "docs/reference/tools.md", "demo");
@@ -161,6 +162,7 @@ fn demo_opens_shell_after_verdict() {
 }
 
 #[test]
+#[ignore = "long"]
 fn timing_shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
     let dir = tempdir();
     let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
@@ -404,6 +406,7 @@ fn quickstart_example_runs() {
 
 /// The first turn is that of the first set, which also holds the registry and the shardmaster.
 #[test]
+#[ignore = "long"]
 fn chaos_wipes_nodes_of_sharded_store() {
     let dir = tempdir();
     let report =

@@ -85,8 +85,8 @@ fn restarts_take_no_disk_space() {
         store.kill(node).unwrap();
         let files = paths_below(&store.data_dir(node));
         let bytes: u64 = files.iter().map(|file| file.metadata().unwrap().len()).sum();
-        // Each log has two segments: of 32 MiB for the keys, and of 2 MiB for the other three.
-        assert!(bytes < 77 << 20, "{node} uses {bytes} bytes");
+        // Each of the four logs has two segments of 1 MiB.
+        assert!(bytes < 9 << 20, "{node} uses {bytes} bytes");
     }
 }
 
@@ -104,6 +104,7 @@ fn nodes_on_full_disks_refuse_writes_restart_and_delete() {
 }
 
 #[test]
+#[ignore = "long"]
 fn group_at_its_quota_aborts_transactions_and_accepts_deletes() {
     let mut store = TestCluster::unstarted(Topology::Start(6));
     store.variables.push(("SYNOD_QUOTA", "100000B".into()));

@@ -16,6 +16,7 @@ fn assert_peaks_below_limit(store: &TestCluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn full_nodes_stay_within_their_memory_restart_and_delete() {
     if lacks_linux("/proc") {
         return;

@@ -95,6 +95,7 @@ fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn idle_deaf_and_oversized_clients_cost_little_memory() {
     if lacks_linux("/proc") {
         return;

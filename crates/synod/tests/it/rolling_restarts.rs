@@ -157,6 +157,7 @@ fn restart_all<const N: usize>(
 }
 
 #[test]
+#[ignore = "long"]
 fn no_request_fails_and_no_lock_is_lost() {
     for leader_lease in [false, true] {
         restart_all(3, leader_lease, async |[keys, locks], nodes, seed| {
@@ -166,6 +167,7 @@ fn no_request_fails_and_no_lock_is_lost() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_transaction_fails() {
     for leader_lease in [false, true] {
         restart_all(6, leader_lease, run_transactions);

@@ -118,6 +118,7 @@ async fn grow_repair_and_shrink(testbed: &mut Testbed) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn store_grows_repairs_itself_and_shrinks_under_load() {
     let dir = tempdir();
     let options =

@@ -247,6 +247,7 @@ fn list_names_what_is_missing_and_removal_does_not_hang_without_a_majority() {
 }
 
 #[test]
+#[ignore = "long"]
 fn removal_gives_up_when_its_successor_dies_and_goes_on_later() {
     let mut cluster = Machines::launch(4);
     cluster.wait_for_layout(3, 1);

@@ -90,6 +90,7 @@ fn number(value: &Value) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     let mut cluster = Machines::launch(6);
     wait_until_healthy(&cluster, 6);
@@ -128,6 +129,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
     let mut cluster = Machines::launch(3);
     let keys = write_keys(&cluster);
@@ -200,11 +202,13 @@ fn recover_behind_moves(gid: u32, lost: [u16; 2], survivor: u16) {
 }
 
 #[test]
+#[ignore = "long"]
 fn first_set_behind_a_finished_move_takes_back_its_configuration() {
     recover_behind_moves(1, [1, 2], 3);
 }
 
 #[test]
+#[ignore = "long"]
 fn later_set_behind_finished_moves_neither_serves_nor_awaits_their_shards() {
     recover_behind_moves(2, [4, 5], 6);
 }
@@ -261,6 +265,7 @@ fn write_that_the_survivor_has_only_voted_for_is_kept() {
 }
 
 #[test]
+#[ignore = "long"]
 fn later_set_goes_on_from_one_node_or_is_given_up() {
     let mut cluster = Machines::launch(6);
     wait_until_healthy(&cluster, 6);

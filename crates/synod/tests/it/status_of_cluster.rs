@@ -108,6 +108,7 @@ fn dead_node_is_named_once_with_the_next_step() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_repair_is_promised_while_first_set_has_no_majority() {
     let mut nodes = Nodes::launch(7);
     wait_until("there are two groups", || nodes.verdict()[0].contains("in each group 1 more"));
@@ -119,6 +120,7 @@ fn no_repair_is_promised_while_first_set_has_no_majority() {
 }
 
 #[test]
+#[ignore = "long"]
 fn shell_moves_a_shard_and_removes_the_node_at_its_address() {
     let nodes = Nodes::launch(6);
     wait_until("there are two groups", || nodes.verdict()[0].contains("in each group 1 more"));

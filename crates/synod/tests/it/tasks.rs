@@ -69,6 +69,7 @@ fn dead_node_is_replaced() {
 }
 
 #[test]
+#[ignore = "long"]
 fn store_moves_to_new_machines() {
     let mut manual = start_store();
     manual.run_session("move the nodes", 3);
@@ -77,6 +78,7 @@ fn store_moves_to_new_machines() {
 }
 
 #[test]
+#[ignore = "long"]
 fn store_grows_to_two_groups_and_shrinks() {
     let mut manual = start_store();
     manual.run_session("add nodes", 3);

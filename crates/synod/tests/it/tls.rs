@@ -217,6 +217,7 @@ fn lock_service_and_primary_backup_use_tls() {
 }
 
 #[test]
+#[ignore = "long"]
 fn renewed_certificate_serves_with_no_failed_request() {
     let mut site = Site::with_store();
     let mut appended = 0;

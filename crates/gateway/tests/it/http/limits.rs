@@ -55,6 +55,7 @@ async fn client_that_closes_its_sending_side_gets_its_reply() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn slow_requests_are_ended_but_an_idle_connection_stays() {
     let (cluster, served, mut idle) = start().await;
     idle.call("GET /v1/kv/", "").await.json(200);

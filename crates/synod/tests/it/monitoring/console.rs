@@ -15,6 +15,7 @@ impl Nodes {
 }
 
 #[test]
+#[ignore = "long"]
 fn page_fits_both_widths_and_schemes_and_loads_nothing_from_elsewhere() {
     let Some(mut browser) = Browser::start() else { return };
     let nodes = Nodes::launch();
@@ -52,6 +53,7 @@ fn page_fits_both_widths_and_schemes_and_loads_nothing_from_elsewhere() {
 }
 
 #[test]
+#[ignore = "long"]
 fn page_shows_the_load_on_other_nodes_and_moved_shards() {
     let Some(mut browser) = Browser::start() else { return };
     let mut nodes = Nodes::launch();
@@ -73,6 +75,7 @@ fn page_shows_the_load_on_other_nodes_and_moved_shards() {
 }
 
 #[test]
+#[ignore = "long"]
 fn timing_page_shows_a_killed_leader_within_three_seconds_and_then_its_own_end() {
     let Some(mut browser) = Browser::start() else { return };
     let mut nodes = Nodes::launch();

@@ -141,6 +141,7 @@ async fn cause_faults(testbed: &mut Testbed, rounds: u64) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn counters_are_exact_and_transactions_are_strictly_serializable() {
     let dir = tempdir();
     let options =

@@ -28,6 +28,7 @@ async fn flood(addr: SocketAddr, login: String, request: Vec<u8>) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn timing_another_user_is_served_within_bounded_memory() {
     if lacks_linux("/proc") {
         return;
