@@ -8,7 +8,7 @@ use ::cluster::{
     planner::{Severity, findings, plan},
     registry::{FIRST_SET, Registry},
 };
-use net::{Network, TcpNetwork};
+use net::{Network, NodeAddrs, TcpNetwork};
 use paxosrsm::{Codec, RetryingClient, consensus::Role};
 use pbservice::ServerRole;
 use protocol::NodeId;
@@ -93,7 +93,19 @@ pub async fn start(
         return Ok(format!("group 1, the shardmaster and the locks run on {first}"));
     }
     let seed = 0;
-    Ok(match &connect(nodes, seed) {
+    let connections = connect(nodes, seed);
+    let members = (1..=groups).map(Gid).map(|gid| (gid, nodes.members(gid))).collect();
+    // A group is founded only by all of its nodes, so after an exit there is nothing to wait for.
+    unless_node_exits(nodes, Box::pin(set_up(&connections, members, shards))).await
+}
+
+/// Waits until a store of `synod serve` is available, and joins `groups` if it is sharded.
+async fn set_up(
+    connections: &Connections,
+    groups: BTreeMap<Gid, NodeAddrs>,
+    shards: Option<u16>,
+) -> Result<String, Error> {
+    Ok(match connections {
         Connections::Kv(group) => format!("node {} leads", wait_for_leader(group, None).await?.0),
         Connections::Pb(store) => wait_for_healthy_view(store, None).await?.to_string(),
         Connections::Shard(store) => {
@@ -103,12 +115,28 @@ pub async fn start(
                 master_client(store).change(change).await?;
             }
             let mut joining = BTreeMap::new();
-            for gid in (1..=groups).map(Gid) {
-                joining.insert(gid, store.identify(gid, nodes.members(gid).0, TIMEOUT).await?);
+            for (gid, members) in groups {
+                joining.insert(gid, store.identify(gid, members.0, TIMEOUT).await?);
             }
             describe_shard_counts(&reconfigure(store, Change::Join(joining)).await?)
         }
     })
+}
+
+fn check_alive(nodes: &mut Processes) -> Result<(), Error> {
+    nodes.running().into_iter().try_for_each(|node| nodes.check_alive(node))
+}
+
+/// Waits for `work`, but fails as soon as a node has exited by itself.
+async fn unless_node_exits<T>(
+    nodes: &mut Processes,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let exit = wait_for("an exit", async || check_alive(nodes).err());
+    tokio::select! {
+        result = work => result,
+        Ok(error) = exit => Err(error),
+    }
 }
 
 /// Waits until the registry's leader sees `event`, and [renames](Processes::follow) the nodes.
@@ -120,14 +148,8 @@ pub async fn observe(
 ) -> Result<Overview, Error> {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
     let addrs = Vec::from_iter(nodes.running().into_iter().map(|node| nodes.addr(node).clone()));
-    let check_alive = |nodes: &mut Processes| {
-        nodes.running().into_iter().try_for_each(|it| nodes.check_alive(it))
-    };
-    let exit = wait_for("an exit", async || check_alive(nodes).err());
-    let mut admin = tokio::select! {
-        admin = Admin::connect(&network, &addrs, TIMEOUT) => admin.map_err(check_failed)?,
-        Ok(error) = exit => return Err(error),
-    };
+    let connect = async { Admin::connect(&network, &addrs, TIMEOUT).await.map_err(check_failed) };
+    let mut admin = unless_node_exits(nodes, connect).await?;
     let mut last_findings = Vec::new();
     let poll = async || {
         if let Err(error) = check_alive(nodes) {
