@@ -48,7 +48,7 @@ fn segments_double_up_to_their_full_size_but_not_by_restarts() {
     }
     let (wal, _) = open_sim(&disk, config);
     let mut log = wal.stream(StreamId(0));
-    (0..150).for_each(|_| _ = log.append(&[7; 10_000]));
+    (0..150).for_each(|_| log.append(&[7; 10_000]));
     write(&mut log, 151);
     assert_eq!(sizes_kib(), [256, 256, 512, 1024, 1024]);
 }
