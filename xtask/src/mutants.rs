@@ -7,8 +7,6 @@ mod entry;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, Permissions},
-    os::unix::fs::PermissionsExt,
     path::PathBuf,
     process::Command,
     time::Duration,
@@ -25,14 +23,11 @@ use crate::{
     parallel,
     process::{ProcessOutput, run_inherited, run_with_timeout},
     programs::{self, Program},
-    tree::{Tree, read_tree, write_tree},
+    tree::{Tree, read_tree, text, write_tree},
 };
 
 /// The timeout of one test. A test that hangs has not caught its mutant.
 const TIMEOUT: Duration = Duration::from_secs(10 * 60);
-
-/// The script through which cargo compiles the mutated crates. A mutant may cause any warning.
-const RUSTC_WRAPPER: &str = "#!/bin/sh\nexec \"$@\" --cap-lints=allow\n";
 
 /// How many lines of a test's output are shown. The reason is at the end.
 const SHOWN_LINES: usize = 60;
@@ -147,16 +142,19 @@ fn build(workspace: &Workspace, tree: &Tree, mutants: &[&Mutant]) -> Result<Vec<
 
 /// Writes the mutated tree below `target`, and returns a cargo command that runs there.
 fn cargo_in_copy(workspace: &Workspace, tree: &Tree, subcommand: &str) -> Result<Command> {
-    let [root, target, wrapper] =
-        ["tree", "target", "rustc-wrapper"].map(|name| workspace.target.join("mutants").join(name));
-    write_tree(&root, tree).with_context(|| format!("cannot write {}", root.display()))?;
-    fs::write(&wrapper, RUSTC_WRAPPER)?;
-    fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
+    let [root, target] = ["tree", "target"].map(|name| workspace.target.join("mutants").join(name));
+    // A mutant may cause any warning.
+    let manifest = text(tree, "Cargo.toml")?
+        .replace("[workspace.lints.rust]", "[workspace.lints.rust]\nwarnings = 'allow'");
+    let mut tree = tree.clone();
+    tree.insert("Cargo.toml".to_owned(), manifest.into_bytes());
+    write_tree(&root, &tree).with_context(|| format!("cannot write {}", root.display()))?;
     // Both trees keep their intermediate files in one folder, and so share the crates from the
-    // registry. Their own crates have the same names, but are not mixed up: cargo hashes the path of
-    // the wrapper into their file names, and puts the binaries of the copy into its own `target`.
+    // registry. Their own crates have the same names, but are not mixed up: cargo hashes the name of
+    // a wrapper into their file names, and puts the binaries of the copy into its own `target`. The
+    // wrapper `env` only starts the compiler.
     let mut command = Workspace { root, target }.cargo(subcommand);
-    command.env("CARGO_BUILD_BUILD_DIR", &workspace.target).env("RUSTC_WORKSPACE_WRAPPER", wrapper);
+    command.env("CARGO_BUILD_BUILD_DIR", &workspace.target).env("RUSTC_WORKSPACE_WRAPPER", "env");
     Ok(command)
 }
 
