@@ -9,7 +9,7 @@ use anyhow::Result;
 
 use crate::process::open_file_limit;
 
-/// The most jobs that run at once. A model check can take a gigabyte of memory.
+/// The most jobs that run at once. It bounds their memory on a machine with many cores.
 const MAX_THREADS: usize = 32;
 
 /// The open files that are set aside for each job. Starting a child process takes seven.

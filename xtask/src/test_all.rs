@@ -42,7 +42,7 @@ const DOCTESTS: &str = "doctests";
 
 /// The number of tests that run at once on each core, unless `RUST_TEST_THREADS` gives a total. Tests
 /// of real servers wait most of the time.
-const TESTS_PER_CORE: usize = 3;
+const TESTS_PER_CORE: usize = 4;
 
 /// The arguments of `cargo xtask test-all`.
 #[derive(Debug, Default, clap::Args)]
@@ -122,7 +122,10 @@ fn test_programs(
     rows: &mut [Row],
 ) -> Result<()> {
     let built_at = SystemTime::now();
-    let jobs = list_jobs(workspace, options, programs, rows)?;
+    let mut jobs = list_jobs(workspace, options, programs, rows)?;
+    // The tools have a few long simulations. They begin first, and use the cores while the store's
+    // tests wait for their servers.
+    jobs.sort_by_key(|job| STORE.contains(&&*rows[job.row].name));
     let (timing, others): (Vec<_>, Vec<_>) =
         jobs.iter().partition(|job| job.name.contains(TIMING_PREFIX));
     let threads = env::var("RUST_TEST_THREADS").ok().and_then(|text| text.parse().ok());
