@@ -46,6 +46,12 @@ impl Node {
         config.validate()?;
         let listener = config.network.listen(&config.listen).await;
         let listener = listener.map_err(OpenError::listen(&config.listen))?;
+        Self::spawn(config, listener)
+    }
+
+    /// This is not part of [`start`](Self::start), because an async function is compiled again in each
+    /// crate that awaits it, and the whole node would be compiled with it.
+    fn spawn(config: Config, listener: Box<dyn Listener>) -> Result<Self, NodeError> {
         let addr = listener.addr();
         entry::check_addresses(&config, &addr)?;
         let (dir, file) = DataDir::open(Arc::clone(&config.storage))?;

@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use futures_util::future::BoxFuture;
 use net::{Addr, MemoryNetwork, Network, RunningNode};
 use protocol::{Gid, Lsn, NodeId};
 use wal::{Disk, DiskIdentity, MemoryLog, NodeStorage, OpenError, RealDisk};
@@ -164,7 +165,13 @@ impl Parts {
         })
     }
 
-    pub(super) async fn open(&self, launch: Launch) -> Opened<Server> {
+    /// Starts a server. The box keeps the servers' code in this crate: the body of an async function
+    /// is compiled again in each crate that awaits it.
+    pub(super) fn open(&self, launch: Launch) -> BoxFuture<'_, Opened<Server>> {
+        Box::pin(self.open_service(launch))
+    }
+
+    async fn open_service(&self, launch: Launch) -> Opened<Server> {
         match launch.service {
             #[cfg(feature = "pbservice")]
             Service::Views => {
