@@ -54,6 +54,19 @@ fn segments_double_up_to_their_full_size_but_not_by_restarts() {
 }
 
 #[test]
+fn segment_size_out_of_range_is_refused_by_name() {
+    for bytes in [0, u64::MAX] {
+        for (name, config) in [
+            ("segment_bytes", Config { segment_bytes: bytes, ..Config::default() }),
+            ("first_segment_bytes", Config { first_segment_bytes: bytes, ..Config::default() }),
+        ] {
+            let error = config.validate().unwrap_err().to_string();
+            assert!(error.contains(&format!("{name} is {bytes}, but must be between")), "{error}");
+        }
+    }
+}
+
+#[test]
 fn restart_needs_no_free_space() {
     // With the default options, the segments have not reached their full size.
     for config in [Config::small(), Config { inline: true, ..Config::default() }] {
