@@ -39,9 +39,9 @@ impl Nodes {
         let mut node = BackgroundProcess::start(command(&line).current_dir(&self.dir));
         node.wait_for_output("is listening on");
         self.running.insert(id, node);
-        wait_until("the node is listed", || {
-            stdout(&self.status("")).contains(self.addr(id).as_str())
-        });
+        // A new node is listed before the registry's leader has heard from it.
+        let is_up = |row: &str| row.contains(self.addr(id).as_str()) && row.contains(" up ");
+        wait_until("the node is up", || stdout(&self.status("")).lines().any(is_up));
     }
 
     fn status(&self, flags: &str) -> Output {
