@@ -48,7 +48,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
             _ => explain(&run)?,
         });
     }
-    ensure!(!results.is_empty(), "there is no test {test}; give the name that the failure printed");
+    ensure!(!results.is_empty(), "there is no test {test}; give its full name, as MODULE::NAME");
     Ok(!results.contains(&false))
 }
 

@@ -70,7 +70,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     let started = Instant::now();
     let rows = test_workspace(workspace, options)?;
     println!("\n{}", verdict::slowest(&rows));
-    println!("The verdict, after {} s:", started.elapsed().as_secs());
+    println!(
+        "The verdict, after {} s (a row sums the seconds of its tests):",
+        started.elapsed().as_secs()
+    );
     print!("{}", verdict::table(&rows, LAYERS.len()));
     Ok(rows.iter().all(Row::has_passed))
 }
@@ -218,6 +221,9 @@ fn add_result(row: &mut Row, job: &Job<'_>, output: Result<ProcessOutput>) {
         let output = output.combined();
         let lines = Vec::from_iter(output.lines().filter(|line| !line.ends_with(" ... ok")));
         eprintln!("    {}", lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n    "));
+        if job.program.is_some() {
+            eprintln!("    Replay it: cargo xtask replay -p {} {}", row.name, job.name);
+        }
     }
 }
 
