@@ -49,8 +49,8 @@ impl Node {
         Self::spawn(config, listener)
     }
 
-    /// This is not part of [`start`](Self::start), because an async function is compiled again in each
-    /// crate that awaits it, and the whole node would be compiled with it.
+    /// Starts the node's task. An async function such as [`start`](Self::start) is compiled again in
+    /// each crate that awaits it, so this plain one keeps the node's code in this crate.
     fn spawn(config: Config, listener: Box<dyn Listener>) -> Result<Self, NodeError> {
         let addr = listener.addr();
         entry::check_addresses(&config, &addr)?;
