@@ -158,7 +158,10 @@ fn node_is_healthy_throughout_and_ready_only_with_a_majority() {
     let reasons = GROUPS.map(|group| format!("group {group}: the replica reaches no leader\n"));
     nodes.wait_for(1, "/ready", 503, &reasons.concat());
     assert_eq!(nodes.get(1, "/health"), (200, "ok\n".to_owned()));
-    assert_eq!(nodes.metric(1, "synod_server_has_leader{group=\"1\"}"), Some(0.0));
+    // `/ready` calls the leader, whereas the replica gives it up only after an election timeout.
+    wait_until("the replica has no leader", || {
+        nodes.metric(1, "synod_server_has_leader{group=\"1\"}") == Some(0.0)
+    });
     nodes.wait_for(1, "/v1/status", 200, "not serving: 1 of 3");
 
     nodes.start(2);
