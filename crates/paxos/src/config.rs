@@ -37,6 +37,12 @@ pub struct Config {
     /// This node's own entry goes into the membership when it founds or joins the group. An entry that
     /// differs from that of the last start overrides the membership's, until that member is moved.
     pub addresses: BTreeMap<NodeId, String>,
+    /// Whether all [`addresses`](Self::addresses) override the membership's, even those that are the
+    /// same as at the last start. Default: `false`.
+    ///
+    /// Set it if the program looks the addresses up before each start. Otherwise the node takes an
+    /// address to which a moved member has returned for an outdated entry.
+    pub are_addresses_current: bool,
     /// A description of the initial state. Founders with different ones do not form a group. Default:
     /// empty.
     pub origin: String,
@@ -122,6 +128,7 @@ impl Config {
             me,
             members: members.into_iter().collect(),
             addresses: BTreeMap::new(),
+            are_addresses_current: false,
             origin: String::new(),
             mode: Mode::Append,
             request_timeout: Duration::from_secs(5),

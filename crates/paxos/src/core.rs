@@ -376,6 +376,9 @@ impl Paxos {
             }
             None
         }));
+        if config.are_addresses_current {
+            addresses.note_again(&config, &membership);
+        }
         known_votes.ask_voters(&membership, config.me);
         let mut contacts = Contacts::default();
         contacts.get_mut(config.me).membership = Some(membership.number);

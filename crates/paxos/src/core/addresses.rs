@@ -41,6 +41,15 @@ impl Addresses {
             .collect()
     }
 
+    /// Makes the addresses of `config` newer than every `Move` up to `membership`.
+    pub(super) fn note_again(&mut self, config: &Config, membership: &Membership) {
+        for (node, (_, number)) in &mut self.0 {
+            if config.addresses.contains_key(node) {
+                *number = membership.number;
+            }
+        }
+    }
+
     /// Returns the address that counts for `node`, which must be a member.
     pub(super) fn get<'a>(&'a self, node: NodeId, membership: &'a Membership) -> &'a str {
         let member = membership.member(node).expect("the node is a member");

@@ -209,6 +209,22 @@ fn newer_of_the_configured_and_the_moved_address_counts() {
 }
 
 #[test]
+fn current_address_overrides_an_earlier_move_but_not_a_later_one() {
+    let (mut group, [leader, follower, _]) = Group::elect(|config| {
+        with_addresses(config);
+        config.are_addresses_current = true;
+    });
+    let configured = format!("old:{leader}");
+    for moved in ["first", "second"] {
+        group.change(leader, MembershipChange::Move(id(leader), moved.into())).unwrap();
+        assert_eq!(group.node(follower).address(id(leader)), Some(moved));
+        group.restart(follower, 0);
+        group.run(1000);
+        assert_eq!(group.node(follower).address(id(leader)), Some(configured.as_str()));
+    }
+}
+
+#[test]
 fn survivor_goes_on_alone_and_stops_the_old_majority_when_it_returns() {
     let (mut group, [leader, survivor, other]) = Group::elect(|_| {});
     group.commit(leader, &["a"]);
