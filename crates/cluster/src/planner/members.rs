@@ -76,12 +76,15 @@ fn correct_address(
     group: GroupId,
     leader: &LeaderReport,
 ) -> Option<MembershipChange> {
+    let is_reached = |node| !leader.peers.iter().any(|it| it.node == node && it.lag.is_none());
     let members = leader.membership.members().filter(|(node, _)| has_moved(view, leader, *node));
     let moves = members.map(|(node, _)| {
         let change = MembershipChange::Move(node, view.registry.nodes[&node].address.clone());
-        let is_unreached = leader.peers.iter().any(|peer| peer.node == node && peer.lag.is_none());
-        let is_taken = leader.membership.apply(&change).is_err();
-        ((is_taken, is_unreached == is_taken), change)
+        let holder = match leader.membership.apply(&change) {
+            Err(ChangeError::AddressInUse(holder)) => Some(holder),
+            _ => None,
+        };
+        ((holder.is_some(), is_reached(holder.unwrap_or(node))), change)
     });
     // A free address goes first. The majority may need the members that the leader reaches, so an
     // unreached one is the first to get a free address, and the one to give its address up in a swap.

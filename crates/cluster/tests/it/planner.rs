@@ -2,9 +2,10 @@
 
 use cluster::{
     overview::{Contacts, MAX_SILENCE},
-    planner::{FORM_AFTER, RemovalRefusal, Severity, findings},
+    planner::{FORM_AFTER, RemovalRefusal, Severity, Step, findings, plan},
     registry::{Change, FIRST_SET, GroupId},
 };
+use paxos::MembershipChange;
 use paxosrsm::memory::MemoryUse;
 use protocol::{Gid, NodeId};
 
@@ -274,6 +275,28 @@ fn repair_gets_past_addresses_that_have_changed_hands() {
         model.join("");
         model.settle();
         assert_eq!(findings(&model.observe()), [], "{:?}", model.groups[&GROUP_1]);
+    }
+}
+
+/// The leader would refuse to take the address of a member that its majority needs.
+#[test]
+fn unreached_member_gives_its_address_up_when_three_have_rotated() {
+    let mut model = Model::settled(3, "---");
+    let before = model.registry.nodes.clone();
+    for (node, next) in [(1, 2), (2, 3), (3, 1)] {
+        let address = before[&NodeId(next)].address.clone();
+        model.change(Change::Move(NodeId(node), address, String::new()));
+    }
+    for index in 0..2 {
+        let mut view = model.observe();
+        let leader = view.groups.get_mut(&GROUP_1).unwrap().leader.as_mut().unwrap();
+        leader.peers[index].lag = None;
+        let unreached = leader.peers[index].node;
+        let change = plan(&view).into_iter().find_map(|step| match step {
+            Step::Members { group: GROUP_1, change, .. } => Some(change),
+            _ => None,
+        });
+        assert_eq!(change, Some(MembershipChange::Move(unreached, String::new())));
     }
 }
 
