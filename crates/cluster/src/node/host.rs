@@ -100,6 +100,12 @@ impl Host {
         moved.chain([(self.id, self.address.clone())]).collect()
     }
 
+    /// Returns the registry's addresses of the nodes that a search has found elsewhere.
+    fn vacated_addresses(&self) -> Vec<String> {
+        let state = self.state();
+        state.moved.values().filter(|(old, new)| old != new).map(|(old, _)| old.clone()).collect()
+    }
+
     /// Returns the registry with the addresses at which the nodes were last found. Use it only to
     /// reach them.
     pub(super) fn address_book(&self) -> Registry {
@@ -120,14 +126,17 @@ impl Host {
         }
     }
 
-    /// Looks for the others while no leader polls this node, and keeps its entry up to date.
-    /// Returns only if the options lead to another cluster.
+    /// Looks for the others while no leader polls this node or a move is not registered.
+    /// Keeps this node's entry up to date. Returns only if the options lead to another cluster.
     pub(super) async fn search(&self) -> NodeError {
         loop {
             // A shorter gap may be a slow round of the leader, which searches would slow down further.
             let is_polled = self.state().polled_at.is_some_and(|at| at.elapsed() < MAX_SILENCE);
             // A node that has moved may be polled by a leader whose new address it does not know.
-            if !is_polled || self.correction(&self.registry.borrow()).is_some() {
+            let has_moved = self.correction(&self.registry.borrow()).is_some();
+            // The registry will not tell of another node that returns before it has registered a move.
+            let vacated = self.vacated_addresses();
+            if !is_polled || has_moved || !vacated.is_empty() {
                 let book = self.address_book();
                 let sets = [Some(FIRST_SET), book.set_of(self.id)].into_iter().flatten();
                 let nodes = sets
@@ -135,6 +144,7 @@ impl Host {
                     .filter_map(|node| book.nodes.get(&node));
                 let mut addrs = std::mem::take(&mut self.state().candidates);
                 addrs.extend(nodes.map(|entry| entry.address.clone()));
+                addrs.extend(vacated);
                 addrs.extend(self.config.join.iter().map(Addr::to_string));
                 let answers = describe_all(&self.config.network, &addrs, Some(&self.address)).await;
                 if let Err(error) = self.learn(&answers) {

@@ -138,8 +138,8 @@ impl Replicas {
 
     /// Stops the replicas that cannot learn of new addresses by themselves. They start again with them.
     async fn stop_stranded(&mut self) -> Result<(), NodeError> {
-        let book = self.host.address_book();
         for group in Vec::from_iter(self.running.keys().copied()) {
+            let book = self.host.address_book();
             let Replica { server, book: old } = &self.running[&group];
             let is_new = |node: NodeId, known: Option<&String>| {
                 let [now, before] =
@@ -156,14 +156,7 @@ impl Replicas {
                     false => first_set.all(is_unknown),
                 }
             });
-            // A group with a leader changes the addresses in its membership.
-            let status = self.host.connections.status(&book, group, self.file.id).await;
-            let has_lost_peers = status.is_some_and(|it| it.consensus.leader.is_none()) && {
-                let members = self.host.connections.group(&book, group).members(self.file.id).await;
-                members
-                    .is_ok_and(|it| it.addrs.iter().any(|(node, addr)| is_new(*node, Some(addr))))
-            };
-            if has_lost_shardmaster || has_lost_peers {
+            if has_lost_shardmaster || has_lost_peers(&self.host, &book, group).await {
                 tracing::info!("restarts its replica of {group}, because other nodes have moved");
                 self.stop(group).await?;
             }
@@ -187,6 +180,27 @@ impl Replicas {
     }
 }
 
+/// Returns whether the replica calls a member at another address than `book` has, and no `Move` will
+/// correct that. It is not so after a restart with `book`, so one restart is enough.
+async fn has_lost_peers(host: &Host, book: &Registry, group: GroupId) -> bool {
+    let Ok(used) = host.connections.group(book, group).members(host.id).await else { return false };
+    let mut moved = addrs_of(book, group.set());
+    moved.retain(|node, addr| used.addrs.get(node).is_some_and(|used| used != addr.as_str()));
+    if moved.is_empty() {
+        return false;
+    }
+    let Some(status) = host.connections.status(book, group, host.id).await else { return false };
+    // A `Move` that came between the two calls may have corrected the address.
+    let Some(membership) = status.consensus.membership.filter(|it| it.number == used.number) else {
+        return false;
+    };
+    // A `Move` needs a leader, and none is planned for an address that the membership has already.
+    status.consensus.leader.is_none()
+        || membership.members().any(|(node, member)| {
+            moved.get(&node).is_some_and(|addr| addr.as_str() == member.address)
+        })
+}
+
 /// Waits until a replica is removed from its group or fails. Returns `None` if there is none.
 async fn next_end(running: &mut BTreeMap<GroupId, Replica>) -> Option<(GroupId, io::Result<()>)> {
     let mut ends = FuturesUnordered::new();
@@ -203,6 +217,7 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
     let mut engine =
         if is_founder { paxos::Config::new(me, [me]) } else { paxos::Config::join(me) };
     engine.leader_lease = options.leader_lease;
+    engine.are_addresses_current = true;
     let (name, peer_service) = services(group);
     let mut addrs = addrs_of(&book, group.set());
     addrs.insert(me, Addr::from(host.address.as_str()));

@@ -266,12 +266,7 @@ async fn node_starts_although_its_own_file_cannot_be_written() {
 async fn swap_disks_and_back(mut simulation: Simulation) {
     let ids = [simulation.id(2).await, simulation.id(3).await];
     for expected in [[ids[1], ids[0]], ids] {
-        simulation.kill(2).await;
-        simulation.kill(3).await;
-        let disks = [2, 3].map(|machine| simulation.storages[&machine].clone());
-        simulation.storages.extend([3, 2].into_iter().zip(disks));
-        simulation.start(2).await;
-        simulation.start(3).await;
+        simulation.move_disks(&[(3, 2), (2, 3)]).await;
         // The groups are complete again before the nodes have registered their new addresses.
         sleep(Duration::from_secs(10)).await;
         let view = simulation.wait_for_layout(3, 1).await;
@@ -286,6 +281,51 @@ async fn swap_disks_and_back(mut simulation: Simulation) {
 #[tokio::test(start_paused = true)]
 async fn two_nodes_swap_their_addresses() {
     swap_disks_and_back(Simulation::with(3, 1).await).await;
+}
+
+/// Machine 1 starts its replicas twice with `db3` as the address of the same node. In between, the
+/// groups have moved that node to `db2`.
+#[tokio::test(start_paused = true)]
+async fn node_is_reached_after_it_returns_to_an_earlier_address() {
+    let mut simulation = Simulation::with(3, 1).await;
+    for step in [(2, 4), (1, 1), (3, 2), (4, 3)] {
+        simulation.move_disks(&[step]).await;
+        sleep(Duration::from_secs(2)).await;
+        simulation.wait_for_layout(3, 1).await;
+    }
+    simulation.faults.cut("db1", "db2");
+    simulation.faults.cut("db1", "db3");
+    simulation.move_disks(&[(3, 2), (2, 3)]).await;
+    sleep(Duration::from_secs(5)).await;
+    // Machine 1 learns of the swap, and restarts its replicas of the groups that machine 2 leads.
+    simulation.faults.heal("db1", "db3");
+    sleep(Duration::from_secs(10)).await;
+    simulation.kill(2).await;
+    sleep(Duration::from_secs(10)).await;
+    let view = simulation.admin().await.overview().await;
+    for group in GroupId::of_set(Gid(1)) {
+        assert!(view.leader(group).is_some(), "{group} has no leader");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_is_reached_after_it_leaves_an_address_that_it_could_not_register() {
+    let mut simulation = Simulation::with(3, 1).await;
+    simulation.start(4).await;
+    simulation.wait_for_layout(4, 1).await;
+    // The registry has no leader, so only their searches tell the others of `db5`.
+    for (from, to) in [("db1", "db2"), ("db2", "db3"), ("db3", "db1")] {
+        simulation.faults.cut(from, to);
+    }
+    sleep(Duration::from_secs(3)).await;
+    simulation.move_disks(&[(4, 5)]).await;
+    sleep(Duration::from_secs(10)).await;
+    simulation.kill(5).await;
+    simulation.faults.clear();
+    sleep(Duration::from_secs(3)).await;
+    simulation.move_disks(&[(5, 4)]).await;
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(simulation.wait_for_layout(4, 1).await.spares().count(), 1);
 }
 
 #[tokio::test(start_paused = true)]

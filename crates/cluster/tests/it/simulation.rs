@@ -189,6 +189,19 @@ impl Simulation {
         self.start(machine).await;
     }
 
+    /// Stops the first machine of each pair, and then starts its disk in the second.
+    pub async fn move_disks(&mut self, moves: &[(u16, u16)]) {
+        let mut disks = Vec::new();
+        for (from, to) in moves {
+            self.kill(*from).await;
+            disks.push((*to, self.storages.remove(from).unwrap()));
+        }
+        for (machine, disk) in disks {
+            self.storages.insert(machine, disk);
+            self.start(machine).await;
+        }
+    }
+
     /// Waits until a node stops by itself.
     pub async fn exit(&mut self, machine: u16) -> Result<(), NodeError> {
         timeout(TIMEOUT, self.nodes.remove(&machine).unwrap().wait()).await.expect("the node stops")
