@@ -10,6 +10,7 @@ impl Paxos {
     pub(super) fn broadcast_heartbeat(&mut self, now: Time, fx: &mut Fx) {
         let heartbeat = self.next_heartbeat(self.config.leader_lease.then_some(now));
         for (node, peer) in &mut self.replication.peers {
+            peer.has_extra_heartbeat = false;
             let mut heartbeat = heartbeat.clone();
             peer.limit_watermark(now, &self.config, &mut heartbeat.watermark);
             fx.send_immediately(*node, self.contacts.stamp(&self.membership, *node, heartbeat));

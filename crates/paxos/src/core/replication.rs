@@ -78,6 +78,8 @@ pub(super) struct Progress {
     /// Set when an `Accept` call fails. The peer gets only heartbeats until it reports a healthy
     /// disk, because further values would pile up in its memory while its disk is stalled.
     pub(super) is_paused: bool,
+    /// Whether a failed `Accept` has caused a heartbeat since the last one to all peers.
+    pub(super) has_extra_heartbeat: bool,
 }
 
 impl Paxos {
@@ -200,7 +202,11 @@ impl Paxos {
         let Some(peer) = self.replication.peers.get_mut(&to) else { return };
         if peer.in_flight.remove(&call).is_some() {
             peer.sent_below = Slot(0);
-            if !std::mem::replace(&mut peer.is_paused, true) {
+            let was_paused = std::mem::replace(&mut peer.is_paused, true);
+            // The reply resumes replication. Without a limit, the two messages would alternate at
+            // the speed of the network for as long as only the connection for values is down.
+            if !was_paused && !peer.has_extra_heartbeat {
+                peer.has_extra_heartbeat = true;
                 let heartbeat = self.next_heartbeat(None);
                 self.send(to, heartbeat, fx);
             }

@@ -124,3 +124,25 @@ fn heartbeat_does_not_announce_a_large_value_in_transit() {
         assert_eq!(announced(&node, N3), Some(2));
     }
 }
+
+/// Heartbeats and values have separate connections, of which only one may be down.
+#[test]
+fn failed_accepts_cause_one_extra_heartbeat_between_two_regular_ones() {
+    let mut node = Harness::new(Mode::Append);
+    let leader = node.become_leader(Vec::new());
+    node.append(1);
+    let heartbeats_after_failure = |node: &mut Harness| {
+        let before = node.recipients(is_heartbeat).len();
+        node.fail_call(N2, is_accept);
+        node.recipients(is_heartbeat).len() - before
+    };
+    for _ in 0..2 {
+        assert_eq!(heartbeats_after_failure(&mut node), 1);
+        node.reply(N2, is_heartbeat, heartbeat_reply(leader, 0));
+        assert_eq!(heartbeats_after_failure(&mut node), 0);
+        node.driver.sent.clear();
+        node.wake(config(Mode::Append).heartbeat_interval);
+        node.reply(N2, is_heartbeat, heartbeat_reply(leader, 0));
+        assert_eq!(node.recipients(is_accept), [N2]);
+    }
+}
