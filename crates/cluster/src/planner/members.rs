@@ -78,18 +78,18 @@ fn correct_address(
 ) -> Option<MembershipChange> {
     let is_reached = |node| !leader.peers.iter().any(|it| it.node == node && it.lag.is_none());
     let members = leader.membership.members().filter(|(node, _)| has_moved(view, leader, *node));
-    let moves = members.map(|(node, _)| {
+    let moves = members.filter_map(|(node, _)| {
         let change = MembershipChange::Move(node, view.registry.nodes[&node].address.clone());
         let holder = match leader.membership.apply(&change) {
             Err(ChangeError::AddressInUse(holder)) => Some(holder),
             _ => None,
         };
-        ((holder.is_some(), is_reached(holder.unwrap_or(node))), change)
+        let rank = (holder.is_some(), is_reached(holder.unwrap_or(node)));
+        Some((rank, claim_address(view, group, leader, change)?))
     });
     // A free address goes first. The majority may need the members that the leader reaches, so an
     // unreached one is the first to get a free address, and the one to give its address up in a swap.
-    let (_, change) = moves.min_by_key(|(rank, _)| *rank)?;
-    claim_address(view, group, leader, change)
+    moves.min_by_key(|(rank, _)| *rank).map(|(_, change)| change)
 }
 
 fn has_moved(view: &Overview, leader: &LeaderReport, node: NodeId) -> bool {

@@ -301,6 +301,21 @@ fn unreached_member_gives_its_address_up_when_three_have_rotated() {
 }
 
 #[test]
+fn swap_does_not_wait_for_a_move_to_the_address_of_a_dead_member() {
+    let mut model = Model::settled(5, "-----");
+    let before = model.registry.nodes.clone();
+    model.down.insert(NodeId(4));
+    for (node, other) in [(1, 4), (2, 3), (3, 2)] {
+        let address = before[&NodeId(other)].address.clone();
+        model.change(Change::Move(NodeId(node), address, String::new()));
+    }
+    model.run(4 * ROUND);
+    let view = model.observe();
+    let member = view.leader(GROUP_1).unwrap().membership.member(NodeId(2)).unwrap();
+    assert_eq!(member.address, before[&NodeId(3)].address);
+}
+
+#[test]
 fn nodes_of_a_lost_group_are_retired_before_it_is_dropped() {
     let mut model = Model::settled(3, "------");
     model.down.extend([4, 5].map(NodeId));
