@@ -196,8 +196,8 @@ impl Paxos {
         matches!(&self.role, Role::Leader(leader) if slot < leader.adopted_end())
     }
 
-    /// Pauses replication to `to` after a failed `Accept`, and sends a heartbeat to learn whether
-    /// that peer's disk is healthy.
+    /// Pauses replication to `to` after a failed `Accept`. The first failure since the last
+    /// broadcast sends a heartbeat, to learn whether that peer's disk is healthy.
     pub(super) fn on_accept_failed(&mut self, to: NodeId, call: CallId, fx: &mut Fx) {
         let Some(peer) = self.replication.peers.get_mut(&to) else { return };
         if peer.in_flight.remove(&call).is_some() {
