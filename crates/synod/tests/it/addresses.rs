@@ -6,6 +6,7 @@ use protocol::{Gid, NodeId};
 use testbed::Topology;
 
 use crate::{
+    bench::assert_bench_ok,
     harness::{
         EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT, TestCluster, assert_fails,
         assert_not_serving, assert_ok, command, run,
@@ -24,13 +25,10 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
         assert_ok(&run(&format!("put k {addr} --addr {addr}")));
         assert_eq!(assert_ok(&run(&format!("get k --addr {addr}"))), addr.as_str());
     }
-    for (line, addr) in [
-        ("lock list", lock),
-        ("status --wait 1m", lock),
-        ("bench txn --duration 500ms --warmup 0s --clients 2 --keys 10", master),
-    ] {
-        assert_ok(&run(&format!("{line} --addr {addr}")));
+    for line in ["lock list", "status --wait 1m"] {
+        assert_ok(&run(&format!("{line} --addr {lock}")));
     }
+    assert_bench_ok(&format!("txn --clients 2 --keys 10 --addr {master}"), run);
     for (line, addr, cause) in [
         ("get k", lock, "this is a lock service"),
         ("get k", shard, "this is a shard node: give the shardmaster's address"),

@@ -1,23 +1,37 @@
 //! `synod bench`: every workload and flag. Times are only checked against lower bounds.
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, process::Output, time::Duration};
 
 use serde_json::{Value, json};
 use testbed::{Latencies, check_failed, measure};
 
 use crate::{
     demo::{assert_cleaned_up, assert_passed, run},
-    harness::{EXIT_USAGE, TestCluster, assert_fails, stderr, tempdir},
+    harness::{EXIT_USAGE, TestCluster, assert_fails, assert_ok, stderr, tempdir},
 };
+
+/// The durations in seconds to try in turn. On a busy machine, a short run may complete no request.
+const DURATIONS: [f64; 3] = [0.4, 2.0, 10.0];
+const TOO_SHORT: &str = "the run was too short";
+
+/// Asserts that `synod bench` succeeds against a running store. `run` executes a command line.
+#[track_caller]
+pub(crate) fn assert_bench_ok(arguments: &str, run: impl Fn(&str) -> Output) {
+    let output = DURATIONS
+        .iter()
+        .map(|seconds| run(&format!("bench {arguments} --duration {seconds}s --warmup 0s")))
+        .find(|output| !stderr(output).contains(TOO_SHORT));
+    assert_ok(&output.expect("the longest run completes a request"));
+}
 
 /// Returns the report of a short run. On a busy machine, retries with longer runs until one
 /// completes `min_ops` operations.
 fn bench(arguments: &str, min_ops: u64) -> Value {
-    for seconds in [0.4, 2.0, 10.0] {
+    for seconds in DURATIONS {
         let dir = tempdir();
         let flags = format!("--duration {seconds}s --warmup 0s --clients 4 --seed 1 -o json");
         let output = run(dir.path(), &format!("bench {arguments} {flags}"));
-        if stderr(&output).contains("the run was too short") {
+        if stderr(&output).contains(TOO_SHORT) {
             continue;
         }
         let report = assert_passed(&output);

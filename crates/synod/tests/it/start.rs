@@ -15,11 +15,14 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use testbed::{NodeAddrs, Topology, free_addresses};
 
-use crate::harness::{
-    BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED,
-    EXIT_STORAGE, EXIT_UNKNOWN, EXIT_USAGE, TestCluster, assert_fails, assert_ok, command,
-    exit_code, json_lines, lacks_linux, limit_file_size, signal, stderr, stdout, tempdir,
-    wait_until,
+use crate::{
+    bench::assert_bench_ok,
+    harness::{
+        BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED,
+        EXIT_STORAGE, EXIT_UNKNOWN, EXIT_USAGE, TestCluster, assert_fails, assert_ok, command,
+        exit_code, json_lines, lacks_linux, limit_file_size, signal, stderr, stdout, tempdir,
+        wait_until,
+    },
 };
 
 /// Machines that each have an address and a directory `data-N`. Their numbers are not node ids.
@@ -168,8 +171,8 @@ fn every_client_command_works_through_a_spare() {
     assert!(cluster.run_ok("shard groups").starts_with("1\t256\t"));
     wait_until("the list counts the keys", || cluster.node(1)["keys"] == 4);
     for workload in ["put", "bank", "lock"] {
-        let flags = "--clients 2 --duration 200ms --warmup 0s";
-        cluster.run_ok(&format!("bench {workload} {flags} --addr {}", cluster.addr(4)));
+        let arguments = format!("{workload} --clients 2 --addr {}", cluster.addr(4));
+        assert_bench_ok(&arguments, |line| cluster.run(line));
     }
     cluster.run_ok("backup file");
 }

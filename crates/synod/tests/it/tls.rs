@@ -17,11 +17,14 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use tempfile::TempDir;
 use testbed::{NodeAddrs, free_addresses};
 
-use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TIMEOUT, assert_fails,
-    assert_ok, command, stderr, tempdir, wait_until,
-};
 use crate::redis::{announced, client::Redis};
+use crate::{
+    bench::assert_bench_ok,
+    harness::{
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TIMEOUT, assert_fails,
+        assert_ok, command, stderr, tempdir, wait_until,
+    },
+};
 
 /// A directory with an authority `ca`, its certificates in `node`, `admin` and `client`, and nodes.
 struct Site {
@@ -141,7 +144,7 @@ fn client_uses_keys_and_locks_and_only_admin_operates() {
     site.run_ok("txn run 'put a 1' 'put z 2' --certs client");
     site.run_ok("lock with l --certs client -- true");
     assert_eq!(site.run_ok("get z --certs client"), "2");
-    site.run_ok(&format!("bench put --addr {} --duration 1s --certs client", site.addr(1)));
+    assert_bench_ok(&format!("put --addr {} --certs client", site.addr(1)), |line| site.run(line));
     site.assert_needs_admin("backup store.backup");
     site.assert_needs_admin("restore store.backup --force");
     site.spawn(&format!("{} --certs node", site.start_line(4)));
