@@ -40,8 +40,9 @@ pub struct Config {
     /// Whether all [`addresses`](Self::addresses) override the membership's, even those that are the
     /// same as at the last start. Default: `false`.
     ///
-    /// Set it if the program looks the addresses up before each start. Otherwise the node takes an
-    /// address to which a moved member has returned for an outdated entry.
+    /// Set it if the program looks the addresses up before each start. For example, a member is
+    /// configured at A, is moved to B, and returns to A. Without this option, a restarted node takes
+    /// its entry A to be outdated, and calls B.
     pub are_addresses_current: bool,
     /// A description of the initial state. Founders with different ones do not form a group. Default:
     /// empty.

@@ -181,7 +181,7 @@ impl Replicas {
 }
 
 /// Returns whether the replica calls a member at another address than `book` has, and no `Move` will
-/// correct that. It is not so after a restart with `book`, so one restart is enough.
+/// correct the address. A restarted replica takes its addresses from `book`.
 async fn has_lost_peers(host: &Host, book: &Registry, group: GroupId) -> bool {
     let Ok(used) = host.connections.group(book, group).members(host.id).await else { return false };
     let mut moved = addrs_of(book, group.set());

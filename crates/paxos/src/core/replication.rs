@@ -78,7 +78,7 @@ pub(super) struct Progress {
     /// Set when an `Accept` call fails. The peer gets only heartbeats until it reports a healthy
     /// disk, because further values would pile up in its memory while its disk is stalled.
     pub(super) is_paused: bool,
-    /// Whether a failed `Accept` has caused a heartbeat since the last one to all peers.
+    /// Whether a failed `Accept` has caused a heartbeat since the last broadcast of heartbeats.
     pub(super) has_extra_heartbeat: bool,
 }
 
