@@ -34,6 +34,8 @@ enum Kind {
     /// Runs no server.
     #[default]
     Caller,
+    /// Runs no server, and shares the cluster id of a node.
+    ClientOfNode,
     Founder,
     Server,
 }
@@ -42,7 +44,7 @@ enum Kind {
 struct Shared {
     node: Option<NodeId>,
     kind: Kind,
-    cluster: OnceLock<ClusterId>,
+    cluster: Arc<OnceLock<ClusterId>>,
     /// Cancelled once a server has its cluster id.
     is_new: CancellationToken,
     addrs: Mutex<BTreeMap<NodeId, Addr>>,
@@ -64,7 +66,15 @@ impl Identity {
     /// Creates the identity of a client that connects only to nodes of the given cluster.
     #[must_use]
     pub fn client_of(cluster: ClusterId) -> Self {
-        Self(Arc::new(Shared { cluster: cluster.into(), ..Shared::default() }))
+        Self(Arc::new(Shared { cluster: Arc::new(cluster.into()), ..Shared::default() }))
+    }
+
+    /// Returns the identity of a client that connects only to this node's cluster. While the node has no
+    /// cluster id yet, the client's connections wait for it.
+    #[must_use]
+    pub fn to_client(&self) -> Self {
+        let (cluster, is_new) = (Arc::clone(&self.0.cluster), self.0.is_new.clone());
+        Self(Arc::new(Shared { kind: Kind::ClientOfNode, cluster, is_new, ..Shared::default() }))
     }
 
     /// Like [`client`](Self::client), but may name a node id in the handshake.
@@ -183,8 +193,10 @@ impl Identity {
             // Only a founder accepts a connection without a cluster id, and only that of a peer.
             return self.0.node.map(drop).ok_or(HandshakeError::Malformed);
         };
-        if self.0.kind == Kind::Caller {
-            self.0.cluster.get_or_init(|| expected);
+        match self.0.kind {
+            Kind::Caller => _ = self.0.cluster.get_or_init(|| expected),
+            Kind::ClientOfNode => self.0.is_new.cancelled().await,
+            Kind::Founder | Kind::Server => {}
         }
         // This side may have learned its cluster since the `Hello` was sent.
         if self.cluster().is_none_or(|own| own == expected) {

@@ -130,10 +130,16 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
     /// Returns the same peers, with connections of their own.
     #[must_use]
     pub fn reopen(&self) -> Self {
-        let Shared { network, identity, service, limits, table, .. } = &*self.pool.shared;
+        self.reopen_as(self.identity().clone())
+    }
+
+    /// Like [`reopen`](Self::reopen), but the new connections present `identity`.
+    #[must_use]
+    pub fn reopen_as(&self, identity: Identity) -> Self {
+        let Shared { network, service, limits, table, .. } = &*self.pool.shared;
         let mut table = lock(table);
         let addrs = table.peers.iter().map(|(node, peer)| (*node, peer.addr.clone())).collect();
-        let (identity, service, seed) = (identity.clone(), service.clone(), table.rng.next_u64());
+        let (service, seed) = (service.clone(), table.rng.next_u64());
         let (limits, call_timeout) = (*limits, self.call_timeout);
         let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
         Self::new(Arc::clone(network), config)

@@ -213,7 +213,11 @@ impl<V> Connections<V> {
     /// wait for long do not hold up the others.
     #[must_use]
     pub fn reopen(&self) -> Self {
-        let peers = self.peers.reopen();
+        self.reopen_as(self.peers.identity().clone())
+    }
+
+    pub(crate) fn reopen_as(&self, identity: Identity) -> Self {
+        let peers = self.peers.reopen_as(identity);
         let directory =
             self.directory.as_ref().map(|directory| directory.reopen(peers.clone(), None));
         Self { peers, directory, ..self.clone() }

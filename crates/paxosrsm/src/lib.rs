@@ -32,7 +32,7 @@ mod tls;
 
 pub use net::{self, NodeAddrs};
 pub use paxos;
-pub use protocol::NodeId;
+pub use protocol::{ClusterId, NodeId};
 #[doc(inline)]
 pub use server::Builder;
 pub use service::{Client, Error, ReplaceError, Server, Service};

@@ -56,6 +56,15 @@ pub struct ClusterId(pub u64);
 
 crate::display_newtype!(ClusterId, "{:016x}");
 
+/// Reads the hexadecimal digits with which an id is displayed.
+impl FromStr for ClusterId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        u64::from_str_radix(text, 16).map(Self)
+    }
+}
+
 /// Monotonic time in nanoseconds. The driver chooses the origin, usually its own start.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,

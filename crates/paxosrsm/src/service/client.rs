@@ -10,8 +10,8 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use net::{CallError, ClientError, Network, NodeAddrs, Retries, TcpNetwork, limits};
-use protocol::{Gid, NodeId};
+use net::{CallError, ClientError, Identity, Network, NodeAddrs, Retries, TcpNetwork, limits};
+use protocol::{ClusterId, Gid, NodeId};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, timeout_at},
@@ -63,7 +63,8 @@ impl<S: Service> Client<S> {
     /// Creates a client of the group with these members, over TCP. It connects on first use.
     ///
     /// The list may be incomplete or out of date, as long as one of its members is up: the client asks
-    /// for the others every second.
+    /// for the others every second. It stays with the group of the first server that it reaches, unless it
+    /// is [given a cluster id](Self::with_cluster).
     #[must_use]
     pub fn new(members: NodeAddrs) -> Self {
         Self::with_network(Arc::new(TcpNetwork), members)
@@ -79,8 +80,20 @@ impl<S: Service> Client<S> {
     /// Like [`new`](Self::new), over existing connections. `seed` randomizes the retries.
     #[must_use]
     pub fn with_connections(connections: Connections<Sessions<S>>, seed: u64) -> Self {
+        Self::from_untyped(connections.untyped(), seed)
+    }
+
+    /// Returns a client that talks only to the group with this [id](crate::Server::cluster), also if a
+    /// node of another group has taken over one of the addresses.
+    #[must_use]
+    pub fn with_cluster(self, cluster: ClusterId) -> Self {
+        let connections = self.connections().reopen_as(Identity::client_of(cluster));
+        Self { timeout: self.timeout, ..Self::from_untyped(connections, net::random_nonce()) }
+    }
+
+    fn from_untyped(connections: Connections<()>, seed: u64) -> Self {
         let (permits, idle) = (Semaphore::new(MAX_REQUESTS), Mutex::new((Vec::new(), seed)));
-        let shared = Arc::new(Shared { connections: connections.untyped(), permits, idle });
+        let shared = Arc::new(Shared { connections, permits, idle });
         Self { shared, service: PhantomData, timeout: TIMEOUT }
     }
 

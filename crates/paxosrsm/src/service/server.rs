@@ -6,13 +6,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use net::{Addr, IdentityError, Network, NodeAddrs, Role};
-use protocol::NodeId;
+use net::{Addr, Identity, IdentityError, Network, NodeAddrs, Role};
+use protocol::{ClusterId, NodeId};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Client, Service};
 use crate::{
     ConsensusEngine,
+    client::Connections,
     client_service::RequestValidator,
     consensus::RequestError,
     server::{Builder, OpenError, ReplicaNode, open},
@@ -27,6 +28,7 @@ use crate::{
 pub struct Server<S, E: ConsensusEngine = paxos::Config> {
     node: ReplicaNode<E>,
     network: Arc<dyn Network>,
+    identity: Identity,
     members: NodeAddrs,
     client: OnceLock<Client<S>>,
 }
@@ -61,16 +63,31 @@ impl<E: ConsensusEngine> Builder<E> {
         }
         let replica = replicas.remove(0);
         let (node, network) = (node.with_handle(replica.handle), replica.network);
-        Ok(Server { node, network, members, client: OnceLock::new() })
+        Ok(Server { node, network, identity: replica.identity, members, client: OnceLock::new() })
     }
 }
 
 impl<S: Service, E: ConsensusEngine> Server<S, E> {
-    /// Returns a client of the group. All calls return clones of one client.
+    /// Returns a client of the group, which never talks to a node of another group. All calls return
+    /// clones of one client.
     #[must_use]
     pub fn client(&self) -> Client<S> {
-        let connect = || Client::with_network(Arc::clone(&self.network), self.members.clone());
+        let connect = || {
+            let (network, identity) = (Arc::clone(&self.network), self.identity.to_client());
+            let (addrs, seed) = (self.members.0.clone(), net::random_nonce());
+            Client::with_connections(
+                Connections::with_identity(network, identity, addrs, seed),
+                seed,
+            )
+        };
         self.client.get_or_init(connect).clone()
+    }
+
+    /// Returns the id that tells this group from all others, for [`Client::with_cluster`]. It never
+    /// changes. A new node has none until it has founded or reached its group.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.identity.cluster()
     }
 
     /// Returns the address on which the server listens.

@@ -21,6 +21,7 @@ mod flawed_state_machines;
 
 // Real servers
 mod mistakes;
+mod other_group;
 mod server;
 mod service;
 

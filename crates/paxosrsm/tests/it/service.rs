@@ -40,7 +40,7 @@ impl Service for Tally {
 
 /// The network and the disks of a group that the nodes 1 to 3 found.
 pub(super) struct Group {
-    network: Arc<dyn Network>,
+    pub(super) network: Arc<dyn Network>,
     disks: BTreeMap<u16, SimDisk>,
 }
 
