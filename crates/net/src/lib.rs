@@ -80,6 +80,7 @@ mod driver;
 mod fault_injection;
 pub mod handshake;
 mod identity;
+mod keepalive;
 pub mod limits;
 mod mutex;
 mod network;

@@ -21,6 +21,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     marker::PhantomData,
+    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
@@ -45,8 +46,9 @@ use crate::{
     codec::{ClientCodec, Decode, Incoming, Outgoing, REPLY_TOO_LARGE},
     context_until,
     handshake::HandshakeError,
+    keepalive::{Keepalive, Ping},
     limits::{
-        CONNECT_TIMEOUT, FLUSH_THRESHOLD, LONG_CALL_THRESHOLD, MAX_BACKOFF,
+        CONNECT_TIMEOUT, FLUSH_THRESHOLD, LONG_CALL_THRESHOLD, MAX_ATTEMPT_TIMEOUT, MAX_BACKOFF,
         MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF, OVERDUE_CONNECT_TIMEOUT, READ_BUFFER_SIZE,
     },
     mutex::lock,
@@ -75,6 +77,7 @@ pub struct PeersConfig<Q> {
 pub struct Peers<Q, R> {
     pool: Arc<ConnectionPool>,
     call_timeout: fn(&Q) -> Duration,
+    ping: Option<Ping>,
     reply: PhantomData<fn() -> R>,
 }
 
@@ -115,6 +118,8 @@ struct CallLimits {
     is_extended: bool,
     /// The end of the caller's whole operation, which may cut the call off before its `timeout`.
     give_up_at: Option<Instant>,
+    /// If set, `timeout` counts from the latest ping that the server has answered.
+    ping: Option<Ping>,
 }
 
 impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
@@ -124,7 +129,12 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
         let table = Mutex::new(PeerTable::new(addrs, seed));
         let decode = Incoming::decode::<R>;
         let shared = Arc::new(Shared { network, identity, service, limits, decode, table });
-        Self { pool: Arc::new(ConnectionPool { shared }), call_timeout, reply: PhantomData }
+        Self {
+            pool: Arc::new(ConnectionPool { shared }),
+            call_timeout,
+            ping: None,
+            reply: PhantomData,
+        }
     }
 
     /// Returns the same peers, with connections of their own.
@@ -155,7 +165,7 @@ impl PeerTable {
 
 impl<Q, R> Clone for Peers<Q, R> {
     fn clone(&self) -> Self {
-        Self { pool: Arc::clone(&self.pool), ..*self }
+        Self { pool: Arc::clone(&self.pool), ping: self.ping.clone(), ..*self }
     }
 }
 
@@ -174,12 +184,21 @@ impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for Peers<Q,
         request: Q,
     ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
         let timeout = (self.call_timeout)(&request);
-        let limits = CallLimits { timeout, is_extended: false, give_up_at: None };
+        let limits = CallLimits { timeout, is_extended: false, give_up_at: None, ping: None };
         self.pool.send(to, Outgoing::new(request), limits).map_ok(Incoming::downcast)
     }
 }
 
 impl<Q: Serialize + Send + 'static, R: 'static> Peers<Q, R> {
+    /// Lets an [attempt](Self::attempt) outlast its timeout while the server answers `ping`, up to
+    /// [`MAX_ATTEMPT_TIMEOUT`]. Such a server is only slow, and a retry would add to its work.
+    ///
+    /// The caller must leave one of the connection's requests in flight free for the ping.
+    #[must_use]
+    pub fn with_keepalive(self, ping: fn() -> Q) -> Self {
+        Self { ping: Some(Arc::new(move || Outgoing::new(ping()))), ..self }
+    }
+
     /// Makes one attempt of an operation, with the [`attempt_timeout`] for a request of `bytes`.
     ///
     /// # Errors
@@ -194,8 +213,8 @@ impl<Q: Serialize + Send + 'static, R: 'static> Peers<Q, R> {
     ) -> Result<R, CallError> {
         let base = (self.call_timeout)(&request);
         let timeout = attempt_timeout(base, bytes, retries.timeouts);
-        let give_up_at = Some(retries.deadline());
-        let limits = CallLimits { timeout, is_extended: timeout > base, give_up_at };
+        let (give_up_at, ping) = (Some(retries.deadline()), self.ping.clone());
+        let limits = CallLimits { timeout, is_extended: timeout > base, give_up_at, ping };
         let result = self.pool.send(to, Outgoing::new(request), limits).await;
         self.pool.record_attempt(to, result.as_ref().err(), retries);
         result.map(Incoming::downcast)
@@ -314,10 +333,20 @@ impl ConnectionPool {
             };
             let is_long = limits.is_extended || limits.timeout > LONG_CALL_THRESHOLD;
             let long_call = is_long.then(|| connection.start_long_call(sent_at));
+            let latest =
+                if limits.ping.is_some() { sent_at + MAX_ATTEMPT_TIMEOUT } else { deadline };
+            let context = context_until(latest.into_std() + lag);
+            let call = pin!(connection.client.call(context, request));
             // tarpc enforces the deadline only after it has sent the request, which never happens
             // if the peer has stopped reading.
-            let call = connection.client.call(context_until(deadline.into_std() + lag), request);
-            let result = timeout_at(end, call).await.unwrap_or(Err(RpcError::DeadlineExceeded));
+            let result = match &limits.ping {
+                None => timeout_at(end, call).await.ok(),
+                Some(ping) => {
+                    let end = limits.give_up_at.map_or(latest, |at| at.min(latest));
+                    connection.keepalive.wait(call, sent_at..end, limits.timeout, ping).await
+                }
+            };
+            let result = result.unwrap_or(Err(RpcError::DeadlineExceeded));
             drop(long_call);
             shared.on_call_result(to, &connection, sent_at, &limits, result)
         })
@@ -545,6 +574,7 @@ struct ClientConnection {
     silent_since: Mutex<Instant>,
     /// The start time of each unfinished [`LongCall`], in the order of sending.
     long_calls: Mutex<VecDeque<Instant>>,
+    keepalive: Keepalive,
     /// The task that owns the connection.
     dispatch: AbortOnDropHandle<()>,
 }
@@ -576,6 +606,7 @@ impl ClientConnection {
         // Each call reports the connection's error itself.
         let dispatch = AbortOnDropHandle::new(tokio::spawn(async { drop(dispatch.await) }));
         Self {
+            keepalive: Keepalive::new(client.clone()),
             client,
             has_replied: AtomicBool::new(false),
             consecutive_timeouts: AtomicU32::new(0),

@@ -1,0 +1,71 @@
+//! Tells a slow server from a dead one: a call that has waited for half its timeout sends a ping.
+
+use std::{
+    ops::Range,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tarpc::client::Channel;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    codec::{Incoming, Outgoing},
+    context_until,
+    limits::MAX_ATTEMPT_TIMEOUT,
+    mutex::lock,
+};
+
+/// Makes a request that a live server answers at once.
+pub(crate) type Ping = Arc<dyn Fn() -> Outgoing + Send + Sync>;
+
+/// The pings of one connection.
+pub(crate) struct Keepalive {
+    client: Channel<Outgoing, Incoming>,
+    /// The latest ping. All waiting calls share it, so it must outlive the call that has sent it.
+    ping: Mutex<Option<AbortOnDropHandle<()>>>,
+    answered_at: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Keepalive {
+    pub(crate) fn new(client: Channel<Outgoing, Incoming>) -> Self {
+        Self { client, ping: Mutex::default(), answered_at: Arc::default() }
+    }
+
+    /// Waits for `call`. Gives up once no ping was answered for `timeout`, or at the end of `period`.
+    pub(crate) async fn wait<T>(
+        &self,
+        mut call: impl Future<Output = T> + Unpin,
+        period: Range<Instant>,
+        timeout: Duration,
+        ping: &Ping,
+    ) -> Option<T> {
+        let mut heard_at = period.start;
+        loop {
+            if let Ok(reply) = timeout_at(period.end.min(heard_at + timeout / 2), &mut call).await {
+                return Some(reply);
+            }
+            self.send(ping);
+            if let Ok(reply) = timeout_at(period.end.min(heard_at + timeout), &mut call).await {
+                return Some(reply);
+            }
+            heard_at = lock(&self.answered_at).filter(|at| heard_at < *at && *at < period.end)?;
+        }
+    }
+
+    /// Sends a ping, unless one is in flight.
+    fn send(&self, ping: &Ping) {
+        let mut latest = lock(&self.ping);
+        if latest.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+            let (client, answered_at) = (self.client.clone(), Arc::clone(&self.answered_at));
+            let context = context_until(std::time::Instant::now() + MAX_ATTEMPT_TIMEOUT);
+            let request = ping();
+            *latest = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+                if client.call(context, request).await.is_ok() {
+                    *lock(&answered_at) = Some(Instant::now());
+                }
+            })));
+        }
+    }
+}
