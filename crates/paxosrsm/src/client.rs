@@ -72,6 +72,11 @@ impl RetryingClient {
 }
 
 impl Connections<()> {
+    /// Lets an attempt wait as long as its replica answers; see [`Peers::with_keepalive`].
+    pub(crate) fn with_keepalive(self) -> Self {
+        Self { peers: self.peers.with_keepalive(|| (Gid::NONE, Request::Members)), ..self }
+    }
+
     /// Carries out the attempts of a clerk's request, until it ends or its time is up.
     pub(crate) async fn retry(
         &self,

@@ -7,6 +7,7 @@
 #![deny(clippy::disallowed_methods)]
 
 mod application;
+mod backlog;
 mod clock;
 mod divergence;
 mod download;
@@ -30,6 +31,7 @@ use crate::{
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
 };
+use backlog::{Backlog, Entry};
 use divergence::Comparison;
 use download::Downloader;
 use forwarding::Forwarded;
@@ -37,11 +39,8 @@ use reads::ReadQueue;
 use snapshots::SnapshotState;
 
 pub(crate) use application::{Application, TypedApplication};
+pub use backlog::Stopwatch;
 pub use clock::{GroupClock, MAX_CLOCK_OFFSET};
-
-/// The bytes that a command counts toward the next snapshot besides its length, because even an empty
-/// command makes the log grow.
-const COMMAND_OVERHEAD_BYTES: usize = 8;
 
 /// The options of a replica.
 #[derive(Clone, Debug)]
@@ -74,6 +73,10 @@ pub struct ReplicaCore<C, S: ?Sized> {
     /// The members for clients, or `None` until this replica has a membership.
     members: Option<Members>,
     application: Box<S>,
+    /// The next index that the consensus core outputs.
+    delivered: Slot,
+    /// The entries from `applied` to `delivered`. Empty, unless the state machine is slow.
+    backlog: Backlog,
     /// The next index to apply.
     applied: Slot,
     applied_hash: u64,
@@ -122,7 +125,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return fx.reply_immediately(responder, ClientReply::local(response));
         }
         if !request.is_command && self.application.allows_stale_read(&request.bytes) {
-            return self.run_query(responder, &request.bytes, fx);
+            return self.on_read_ready(now, responder, request.bytes, fx);
         }
         match self.consensus.leader() {
             _ if self.is_leader() => self.admit(now, responder, request, fx),
@@ -148,6 +151,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // Once committed, such a command would stop every replica.
         if is_command && !self.application.can_decode(&request.bytes) {
             return fx.reply_immediately(responder, RequestError::Malformed);
+        }
+        if self.is_overloaded(now) {
+            return fx.reply_immediately(responder, RequestError::Busy);
         }
         if is_command && let Err(error) = self.check_space(&request.bytes) {
             return fx.reply_immediately(responder, error);
@@ -199,7 +205,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     fn on_output(&mut self, now: Time, output: consensus::Output, fx: &mut Effects<Self>) {
         match output {
             consensus::Output::Committed { index, commands, responders } => {
-                self.apply(index, commands, responders, fx)
+                self.on_committed(now, (index, commands), responders, fx)
             }
             consensus::Output::ReadReady { responder, query } => {
                 self.on_read_ready(now, responder, query, fx)
@@ -225,37 +231,40 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Applies a committed entry, and replies to the clients that sent its commands to this
-    /// replica.
-    fn apply(
-        &mut self,
-        index: Slot,
-        commands: Vec<Bytes>,
-        responders: Vec<Responder>,
-        fx: &mut Effects<Self>,
-    ) {
-        let next = self.applied;
-        assert!(index == next, "order: consensus output entry {index}, but {next} is next");
-        self.applied = index.next();
-        self.applied_entries += 1;
-        self.applied_commands += commands.len() as u64;
-        let (mut responders, mut bytes) = (responders.into_iter(), 0);
-        for command in &commands {
-            bytes += command.len() + COMMAND_OVERHEAD_BYTES;
-            self.applied_hash = fingerprint(self.applied_hash, command);
-            let (responder, hash) = (responders.next(), &mut self.applied_hash);
-            match self.application.apply(responder, command, hash) {
+    /// Applies the next committed command, and replies if its client has sent it to this replica.
+    fn apply(&mut self, fx: &mut Effects<Self>) {
+        let (index, entry) = (self.applied, &mut self.backlog.entries[0]);
+        if let Some(command) = entry.commands.get(entry.position) {
+            let hash = entry.hash.get_or_insert(self.applied_hash);
+            *hash = fingerprint(*hash, command);
+            match self.application.apply(entry.responders.next(), command, hash) {
                 Ok(Some((to, response))) => fx.reply_immediately(to, ClientReply::local(response)),
                 Ok(None) => {}
                 // A newer program applies the command, so skipping it would let the replicas diverge.
                 Err(_) => return self.stop(Stop::Undecodable(index), fx),
             }
+            entry.position += 1;
         }
+        if let Some(entry) =
+            self.backlog.entries.pop_front_if(|it| it.position == it.commands.len())
+        {
+            self.on_entry_applied(entry, fx);
+        }
+    }
+
+    fn on_entry_applied(&mut self, entry: Entry, fx: &mut Effects<Self>) {
+        let (index, Entry { commands, hash, bytes, .. }) = (self.applied, entry);
+        self.backlog.bytes -= bytes;
+        self.applied = index.next();
+        self.applied_hash = hash.unwrap_or(self.applied_hash);
+        self.applied_entries += 1;
+        self.applied_commands += commands.len() as u64;
         self.application.on_batch_applied();
         fx.output_immediately(Output::Applied { index, commands, applied_hash: self.applied_hash });
         self.record_hashes();
         self.cancel_obsolete_download(fx);
         self.maybe_snapshot(bytes as u64, fx);
+        self.start_digest(fx);
     }
 
     fn stop(&mut self, reason: Stop, fx: &mut Effects<Self>) {
@@ -270,10 +279,11 @@ impl<C: Consensus, M: StateMachine> Replica<C, M> {
         Self::with_application(config, consensus, restored.map(TypedApplication::boxed))
     }
 
-    /// Returns the state machine, or `None` while a downloaded snapshot is being decoded.
+    /// Returns the state machine, or `None` while an entry is partly applied or a downloaded snapshot is
+    /// being decoded.
     #[must_use]
     pub fn machine(&self) -> Option<&M> {
-        self.application.machine.as_ref()
+        self.application.machine.as_ref().filter(|_| !self.backlog.is_within_entry())
     }
 }
 
@@ -290,6 +300,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             members: None,
             consensus,
             application,
+            delivered: applied,
+            backlog: Backlog::default(),
             applied,
             applied_hash,
             applied_entries: 0,
@@ -309,6 +321,20 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             leaders_seen: (None, 0),
             scheduled_due: None,
         }
+    }
+
+    /// Lets the replica pause a slow state machine, to send heartbeats. Without a stopwatch, it applies
+    /// each entry in the step in which it learns of the commit.
+    #[must_use]
+    pub fn with_stopwatch(mut self, stopwatch: impl Stopwatch + 'static) -> Self {
+        self.backlog.stopwatch = Some(Box::new(stopwatch));
+        self
+    }
+
+    /// Returns the next index that the consensus core outputs.
+    #[must_use]
+    pub fn delivered(&self) -> Slot {
+        self.delivered
     }
 
     /// Returns the consensus core.
@@ -475,7 +501,9 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                 // Release requests first, so that they join the batch that this wake-up proposes.
                 self.run_scheduled(now, fx);
                 self.step_consensus(now, Input::Wake, fx);
-                self.run_queued_reads(now, fx);
+                self.backlog.paused_until.take_if(|until| *until <= now);
+                self.read_queue.paused_until.take_if(|until| *until <= now);
+                self.run_backlog(now, fx);
                 return self.defer_scheduled(now, fx);
             }
         }
@@ -485,7 +513,8 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
     fn deadline(&self) -> Option<Time> {
         let deadlines = [
             self.consensus.deadline(),
-            self.read_queue.due,
+            self.backlog.paused_until,
+            self.read_queue.paused_until,
             self.application.deadline(),
             self.scheduled_due,
             self.forwards_due,

@@ -19,7 +19,10 @@ use net::{
     Server, drive, handshake::INFO_SERVICE, inbox, limits,
 };
 use protocol::{Core, Gid, NodeId, record};
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 pub use wal::OpenError;
 use wal::{
     ClusterFile, NodeStorage, SnapshotStore, StreamId, Wal,
@@ -291,7 +294,8 @@ impl<E: ConsensusEngine> Host<E> {
         let is_member = consensus.membership().is_some();
         let (decoder, executor) = (restored.machine.decoder(), storage.snapshot_executor);
         let has_threads = matches!(executor, SnapshotExecutor::Thread);
-        let core = ReplicaCore::with_application(self.config.clone(), consensus, restored);
+        let core = ReplicaCore::with_application(self.config.clone(), consensus, restored)
+            .with_stopwatch(Instant::now());
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
         let (stream, store) = (StreamId(group.0), Arc::clone(&snapshots));
         let (me, (membership_tx, membership)) = (self.me, watch::channel(None));

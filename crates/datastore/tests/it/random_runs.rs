@@ -1,6 +1,10 @@
 //! Runs whose sizes, workload and faults are drawn from the seed.
 
-use testkit::simulation::{random_runs::run_seeds, shard::random_run::run_data_model};
+use testkit::simulation::{
+    random_runs::{run, run_seeds},
+    shard::{Params, params::random_plan, random_run::run_data_model},
+    sim_cluster::scenario,
+};
 
 /// The states that half of all runs must reach, as labels of code probes.
 const COMMON_PROBES: &[&str] =
@@ -21,4 +25,13 @@ fn listings_watches_backups_and_expiry_survive_faults() {
         let reached = runs.iter().filter(|(probes, _)| probes.count(label) > 0).count();
         assert!(2 * reached >= runs.len(), "only {reached} runs: {label}");
     }
+}
+
+#[test]
+fn listings_watches_backups_and_expiry_survive_faults_with_a_slow_state_machine() {
+    scenario(6, |seed| {
+        let mut params = Params::with_data_model(seed);
+        params.group.slow_call_rate = 2 << (seed % 4);
+        run(&params, random_plan(seed, &params));
+    });
 }

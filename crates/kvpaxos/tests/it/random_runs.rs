@@ -75,3 +75,13 @@ fn kv_makes_progress_on_slow_hardware() {
         slow_hardware::run(&params, plan);
     });
 }
+
+#[test]
+fn kv_survives_faults_with_a_slow_state_machine() {
+    let run_slowly = |seed| {
+        let (mut params, plan) = setup(seed);
+        params.group.slow_call_rate = 4 << (seed % 5);
+        run(&params, plan)
+    };
+    run_seeds(30, run_slowly, &["entry waited for a slow state machine"]);
+}

@@ -11,9 +11,15 @@ use testkit::simulation::{
 
 #[test]
 fn locks_stay_exclusive_and_clients_finish_despite_faults() {
-    let runs = sim::seeds(20, |seed| {
+    let runs = sim::seeds(26, |seed| {
         let workload = WorkloadParams::random(&mut Rng::new(seed), 6, 4);
-        let group = GroupParams { snapshot_bytes: 2000, trailing_slots: 0, ..GroupParams::new(3) };
+        let slow_call_rate = if seed % 26 < 20 { 0 } else { 20 };
+        let group = GroupParams {
+            snapshot_bytes: 2000,
+            trailing_slots: 0,
+            slow_call_rate,
+            ..GroupParams::new(3)
+        };
         let params = Params { group, workload, lease: Duration::from_millis(400) };
         let plan = FaultPlan::random(seed, &params.nodes(), Duration::from_secs(3));
         random_runs::run(&params, plan).0

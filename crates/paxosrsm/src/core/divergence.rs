@@ -112,7 +112,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         differences.retain(|(peer, _), _| membership.member(*peer).is_some());
         let ([before_last, last], applied) = (*reported, self.applied);
         *reported = [last, applied];
-        if applied != last {
+        if applied != last && !self.backlog.is_within_entry() {
             // The replicas of a quiet group are at the same index.
             recent[0].state = self.application.checksum();
         }

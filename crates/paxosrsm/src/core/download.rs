@@ -69,9 +69,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         upto: Slot,
         fx: &mut Effects<Self>,
     ) {
-        if upto <= self.applied
+        if upto <= self.delivered
             || self.snapshots.paused_until.is_some()
-            || self.downloader.receiver.should_pass_over(from, self.applied)
+            || self.downloader.receiver.should_pass_over(from, self.delivered)
             || !self.downloader.receiver.on_offer(now, from, upto)
         {
             return self.consensus.on_snapshot_rejected();
@@ -151,7 +151,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Cancels the download if this replica has caught up from another peer's log in the meantime.
     pub(super) fn cancel_obsolete_download(&mut self, fx: &mut Effects<Self>) {
-        if self.downloader.receiver.current().is_some_and(|(_, upto)| upto <= self.applied)
+        if self.downloader.receiver.current().is_some_and(|(_, upto)| upto <= self.delivered)
             && !self.downloader.is_restoring()
         {
             self.downloader.receiver.finish();
@@ -167,11 +167,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         size: u64,
         fx: &mut Effects<Self>,
     ) {
-        if upto <= self.applied {
+        if upto <= self.delivered {
             self.downloader.finish();
             self.snapshots.on_durable(upto, size);
             return self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
         }
+        self.discard_backlog(fx);
         self.downloader.phase = Phase::Decoding;
         fx.output_immediately(Output::Job(Job::Decode(upto, self.application.take_machine())));
         self.consensus.pause();
@@ -184,7 +185,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.downloader.finish();
         self.snapshots.on_durable(upto, restored.size);
         self.application.set_machine(restored.machine);
-        (self.applied, self.applied_hash) = (upto, restored.applied_hash);
+        (self.delivered, self.applied, self.applied_hash) = (upto, upto, restored.applied_hash);
         self.comparison = Comparison::new(restored.applied_hash);
         self.space.on_snapshot_installed();
         fx.output_immediately(Output::SnapshotInstalled(upto));
@@ -192,5 +193,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.application.tick(now);
         self.check_leadership(now, fx);
         self.with_consensus(now, fx, |core, fx| core.install(upto, fx));
+        self.start_digest(fx);
+        self.run_backlog(now, fx);
     }
 }

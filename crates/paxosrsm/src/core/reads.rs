@@ -1,40 +1,51 @@
-//! Evaluating queries, with a limit on the work of one step.
+//! Evaluating queries: each one waits until the state has all entries below its index.
+//!
+//! A query that waits for longer than that sees a later state, which is still linearizable.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use protocol::{Effects, Responder, Time};
 
-use super::{Application, ReplicaCore};
+use super::{Application, ReplicaCore, backlog::PAUSE};
 use crate::{
-    consensus::{Consensus, RequestError},
+    consensus::{Consensus, RequestError, Slot},
     message::ClientReply,
 };
 
-/// A step stops evaluating queries once their results total this many bytes.
+/// A step stops evaluating queries once their results total this many bytes. One confirmation of the
+/// leadership can release thousands of queries with megabytes of results each, which take long to send.
 const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
-/// The delay before queued reads continue, which lets other inputs run.
-const READ_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_QUEUED_READS: usize = 16_384;
 const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
 
-/// Queries for which leadership is confirmed, waiting to be evaluated.
-///
-/// One confirmation can release thousands of queries with megabytes of results each. Evaluating
-/// them in one step would delay heartbeats until followers start an election. A deferred query sees
-/// a later state, which is still linearizable.
+/// A query that has not been evaluated yet.
+#[derive(Debug)]
+pub(super) struct Read {
+    pub(super) responder: Responder,
+    pub(super) query: Bytes,
+}
+
+/// The queries that wait for entries, or for a later step.
 #[derive(Debug, Default)]
 pub(super) struct ReadQueue {
-    waiting: VecDeque<(Responder, Bytes)>,
+    /// Each read with its index and its time of arrival, ordered by index.
+    waiting: VecDeque<(Slot, Time, Read)>,
     waiting_bytes: usize,
     /// The size of the results produced in the current step.
     pub(super) result_bytes: usize,
-    /// The time at which queued reads continue.
-    pub(super) due: Option<Time>,
+    /// The time at which reads continue, after a step has reached its limit of results.
+    pub(super) paused_until: Option<Time>,
+}
+
+impl ReadQueue {
+    pub(super) fn first_arrival(&self) -> Option<Time> {
+        self.waiting.front().map(|(_, arrived_at, _)| *arrived_at)
+    }
 }
 
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
-    /// Evaluates a confirmed query, or queues it if this step has reached its byte limit.
+    /// Answers a client's query from all entries that the consensus core has delivered so far.
     pub(super) fn on_read_ready(
         &mut self,
         now: Time,
@@ -42,46 +53,54 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         query: Bytes,
         fx: &mut Effects<Self>,
     ) {
-        let queue = &mut self.read_queue;
-        if queue.waiting.is_empty() && queue.result_bytes < MAX_RESULT_BYTES_PER_STEP {
-            return self.run_query(responder, &query, fx);
-        }
-        let is_full = queue.waiting.len() >= MAX_QUEUED_READS
-            || queue.waiting_bytes + query.len() > MAX_QUEUED_READ_BYTES;
-        if is_full {
-            return fx.reply_immediately(responder, RequestError::Busy);
-        }
-        queue.waiting_bytes += query.len();
-        queue.waiting.push_back((responder, query));
-        queue.due.get_or_insert(now.plus(READ_INTERVAL));
+        self.read_at(now, self.delivered, Read { responder, query }, fx);
     }
 
-    /// Evaluates queued reads if they are due, up to the byte limit of one step.
-    pub(super) fn run_queued_reads(&mut self, now: Time, fx: &mut Effects<Self>) {
-        if self.read_queue.due.is_none_or(|due| due > now) {
-            return;
+    /// Evaluates a query once all entries below `index` are applied, which is usually at once.
+    pub(super) fn read_at(&mut self, now: Time, index: Slot, read: Read, fx: &mut Effects<Self>) {
+        let position = self.read_queue.waiting.partition_point(|(other, ..)| *other <= index);
+        if position == 0 && self.try_start_read(now, index) {
+            return self.in_slice(now, |replica| replica.run_query(read, fx));
         }
-        while self.read_queue.result_bytes < MAX_RESULT_BYTES_PER_STEP
-            && let Some((responder, query)) = self.read_queue.waiting.pop_front()
-        {
-            self.read_queue.waiting_bytes -= query.len();
-            self.run_query(responder, &query, fx);
+        let queue = &mut self.read_queue;
+        let is_full = queue.waiting.len() >= MAX_QUEUED_READS
+            || queue.waiting_bytes + read.query.len() > MAX_QUEUED_READ_BYTES;
+        if is_full {
+            return fx.reply_immediately(read.responder, RequestError::Busy);
         }
-        let has_more = !self.read_queue.waiting.is_empty();
-        self.read_queue.due = has_more.then(|| now.plus(READ_INTERVAL));
+        queue.waiting_bytes += read.query.len();
+        queue.waiting.insert(position, (index, now, read));
+    }
+
+    /// Removes the first queued read, if it can be evaluated now.
+    pub(super) fn take_ready_read(&mut self, now: Time) -> Option<Read> {
+        let &(index, ..) = self.read_queue.waiting.front()?;
+        if !self.try_start_read(now, index) {
+            return None;
+        }
+        let (.., read) = self.read_queue.waiting.pop_front()?;
+        self.read_queue.waiting_bytes -= read.query.len();
+        Some(read)
+    }
+
+    /// Returns whether a read with this index can be evaluated now. Pauses the reads if this step has
+    /// reached its limit of results.
+    fn try_start_read(&mut self, now: Time, index: Slot) -> bool {
+        if self.applied < index || self.backlog.is_within_entry() {
+            return false;
+        }
+        if self.read_queue.result_bytes >= MAX_RESULT_BYTES_PER_STEP {
+            self.read_queue.paused_until.get_or_insert(now.plus(PAUSE));
+        }
+        self.read_queue.paused_until.is_none() && self.backlog.paused_until.is_none()
     }
 
     /// Answers a query from the current state.
-    pub(super) fn run_query(
-        &mut self,
-        responder: Responder,
-        query: &Bytes,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn run_query(&mut self, read: Read, fx: &mut Effects<Self>) {
         if self.downloader.is_decoding() {
-            return fx.reply_immediately(responder, RequestError::NotLeader(None));
+            return fx.reply_immediately(read.responder, RequestError::NotLeader(None));
         }
-        match self.application.query(responder, query) {
+        match self.application.query(read.responder, &read.query) {
             Some((responder, Some(result))) => {
                 self.read_queue.result_bytes += result.len();
                 fx.reply_immediately(responder, ClientReply::local(result));

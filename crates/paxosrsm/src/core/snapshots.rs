@@ -49,6 +49,8 @@ pub(super) struct SnapshotState {
     pub(super) size: u64,
     /// The index of the snapshot being written.
     writing: Option<Slot>,
+    /// Whether a snapshot was asked for in the middle of an entry, and starts at its end.
+    is_postponed: bool,
     /// Bytes applied or freed since the latest snapshot started.
     changed_bytes: u64,
     /// Bytes freed since the latest snapshot started, which that snapshot may still contain.
@@ -63,8 +65,9 @@ pub(super) struct SnapshotState {
     /// Bytes applied since the start, and their number at the latest compaction.
     log_bytes: u64,
     compacted_bytes: u64,
-    /// The requests that wait for the hash being computed.
+    /// The requests that wait for a hash of the state, and whether the worker is computing it.
     digest_requests: Vec<Responder>,
+    is_hashing: bool,
     /// After a failure, no snapshot is written or downloaded until this time.
     pub(super) paused_until: Option<Time>,
     /// The pause after the next failure.
@@ -124,7 +127,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             // A pause must not let the log grow by more than the usual interval.
             self.snapshots.paused_until = None;
             self.start_snapshot(fx);
-        } else if self.has_unsaved_entries() {
+        } else if self.snapshots.is_postponed || self.has_unsaved_entries() {
             self.start_snapshot(fx);
         }
     }
@@ -165,11 +168,17 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Starts a snapshot, unless one is being written or installed, or has just failed.
     pub(super) fn start_snapshot(&mut self, fx: &mut Effects<Self>) {
+        // The last case is a download that was not installed, because the backlog has all its entries.
         if self.snapshots.writing.is_some()
             || self.snapshots.paused_until.is_some()
             || self.downloader.is_restoring()
             || self.has_missed_command
+            || self.applied < self.snapshots.durable
         {
+            return;
+        }
+        self.snapshots.is_postponed = self.backlog.is_within_entry();
+        if self.snapshots.is_postponed {
             return;
         }
         let upto = self.applied;
@@ -205,6 +214,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             JobResult::ChunkLoaded(id, chunk) => self.on_chunk_loaded(now, id, chunk, fx),
             JobResult::ChunkWritten(is_ok) => self.on_chunk_written(now, is_ok, fx),
             JobResult::Hashed(digest) => {
+                self.snapshots.is_hashing = false;
                 let requests = self.snapshots.digest_requests.drain(..);
                 requests.for_each(|request| fx.reply_immediately(request, digest));
             }
@@ -313,11 +323,18 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         {
             return fx.reply_immediately(responder, RequestError::Busy);
         }
-        if self.snapshots.digest_requests.is_empty() {
+        self.snapshots.digest_requests.push(responder);
+        self.start_digest(fx);
+    }
+
+    /// Starts the hash for which requests wait, unless an entry is partly applied.
+    pub(super) fn start_digest(&mut self, fx: &mut Effects<Self>) {
+        let SnapshotState { digest_requests, is_hashing, .. } = &mut self.snapshots;
+        if !digest_requests.is_empty() && !*is_hashing && !self.backlog.is_within_entry() {
+            *is_hashing = true;
             let job = Job::Hash(self.applied, self.application.snapshot());
             fx.output_immediately(Output::Job(job));
         }
-        self.snapshots.digest_requests.push(responder);
     }
 }
 

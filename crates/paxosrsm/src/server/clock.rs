@@ -1,12 +1,14 @@
-//! The task that tells a replica the wall-clock time.
+//! What a server tells a replica about time: the wall clock, and how long its state machine has run.
 
 use std::{
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use tokio::time::Instant;
+
 use super::ReplicaHandle;
-use crate::{ConsensusEngine, message::Request};
+use crate::{ConsensusEngine, core::Stopwatch, message::Request};
 
 /// How often a replica is told the time.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
@@ -20,5 +22,15 @@ pub async fn run_clock<E: ConsensusEngine>(handle: ReplicaHandle<E>, clock: Wall
     let reading = || Request::WallClock(clock().duration_since(UNIX_EPOCH).unwrap_or_default());
     while handle.request(None, reading()).await.is_ok() {
         tokio::time::sleep(CLOCK_INTERVAL).await;
+    }
+}
+
+impl Stopwatch for Instant {
+    fn restart(&mut self) {
+        *self = Self::now();
+    }
+
+    fn elapsed(&mut self) -> Duration {
+        Self::elapsed(self)
     }
 }

@@ -30,8 +30,8 @@ use crate::{
 
 /// The default of [`Client::timeout`].
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of requests that a client has in flight, which is that of its connections.
-const MAX_REQUESTS: usize = limits::MAX_CLIENT_IN_FLIGHT;
+/// The maximum number of requests that a client has in flight.
+pub(super) const MAX_REQUESTS: usize = limits::MAX_CLIENT_IN_FLIGHT;
 
 /// The error of a request. Only after [`OutcomeUnknown`](ClientError::OutcomeUnknown) may a command
 /// have been applied, or still be applied.
@@ -93,7 +93,7 @@ impl<S: Service> Client<S> {
 
     fn from_untyped(connections: Connections<()>, seed: u64) -> Self {
         let (permits, idle) = (Semaphore::new(MAX_REQUESTS), Mutex::new((Vec::new(), seed)));
-        let shared = Arc::new(Shared { connections, permits, idle });
+        let shared = Arc::new(Shared { connections: connections.with_keepalive(), permits, idle });
         Self { shared, service: PhantomData, timeout: TIMEOUT }
     }
 

@@ -6,11 +6,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use net::{Addr, Identity, IdentityError, Network, NodeAddrs, Role};
+use net::{Addr, ConnectionLimits, Identity, IdentityError, Network, NodeAddrs, Role};
 use protocol::{ClusterId, NodeId};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Client, Service};
+use super::{Client, Service, client::MAX_REQUESTS};
 use crate::{
     ConsensusEngine,
     client::Connections,
@@ -156,6 +156,9 @@ fn add_next_step(error: io::Error) -> io::Error {
 /// is idempotent.
 impl<S: Service> RequestValidator for Sessions<S> {
     const SERVICE: &'static str = S::NAME;
+    /// A client needs one more request for its pings.
+    const LIMITS: ConnectionLimits =
+        ConnectionLimits { max_in_flight: MAX_REQUESTS + 1, ..ConnectionLimits::CLIENT };
 
     fn validate_command(sender: Option<NodeId>, command: &Bytes) -> Result<(), RequestError> {
         match Command::decode(command).ok_or(RequestError::Malformed)? {

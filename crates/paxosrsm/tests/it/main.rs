@@ -7,6 +7,7 @@ mod sessions;
 mod clerk;
 
 // One replica
+mod backlog;
 mod clock;
 mod read_queue;
 mod replica;
@@ -24,6 +25,7 @@ mod mistakes;
 mod other_group;
 mod server;
 mod service;
+mod slow_service;
 
 // Recorded traces and byte formats
 mod golden;

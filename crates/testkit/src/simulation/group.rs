@@ -10,10 +10,11 @@ use std::time::Duration;
 use paxosrsm::{
     Consensus, ConsensusEngine, Replica, Restored, Slot, StateMachine,
     consensus::{Level, Role},
+    core::Stopwatch,
     message::{Output, Reply, Request},
     snapshot::{Job, JobResult},
 };
-use protocol::{Action, NodeId};
+use protocol::{Action, NodeId, Rng};
 use sim::{CheckResult, ClusterView, Io, Payload, Record};
 
 use crate::simulation::{
@@ -53,6 +54,8 @@ pub struct GroupParams {
     pub max_write_time: Duration,
     /// The share of snapshot writes that fail, per mille.
     pub write_failure_rate: u64,
+    /// The share of the state machine's calls that use up a time slice, per mille.
+    pub slow_call_rate: u64,
 }
 
 impl GroupParams {
@@ -72,7 +75,23 @@ impl GroupParams {
             chunk_bytes: paxosrsm::message::MAX_CHUNK_BYTES,
             max_write_time: Duration::from_millis(1),
             write_failure_rate: 0,
+            slow_call_rate: 0,
         }
+    }
+}
+
+/// Reports a random share of the state machine's calls as slow.
+#[derive(Debug)]
+struct RandomStopwatch {
+    rng: Rng,
+    rate: u64,
+}
+
+impl Stopwatch for RandomStopwatch {
+    fn restart(&mut self) {}
+
+    fn elapsed(&mut self) -> Duration {
+        Duration::from_millis(if self.rng.chance(self.rate) { 20 << self.rng.below(4) } else { 0 })
     }
 }
 
@@ -118,7 +137,8 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         let core = engine.recover(seed, restored.applied, records);
         let core = core.unwrap_or_else(|error| panic!("progress: {me} cannot restart: {error}"));
         let config = paxosrsm::Config { me, snapshot_bytes: self.params.snapshot_bytes };
-        Replica::new(config, core, restored)
+        let stopwatch = RandomStopwatch { rng: Rng::new(seed), rate: self.params.slow_call_rate };
+        Replica::new(config, core, restored).with_stopwatch(stopwatch)
     }
 
     pub fn on_start<M: StateMachine>(&mut self, node: NodeId, core: &Node<E, M>) {
@@ -241,7 +261,10 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
     ) -> Result<Option<NodeId>, String> {
         let Some(replica) = view.core(node) else { return Ok(None) };
         let (core, applied) = (replica.consensus(), replica.applied());
-        self.protocol.check_core((node, core), applied, view.durable(node), probes)?;
+        if applied < replica.delivered() {
+            probes.hit("entry waited for a slow state machine");
+        }
+        self.protocol.check_core((node, core), replica.delivered(), view.durable(node), probes)?;
         let status = core.status();
         self.checker.check((node, applied, status.floor), &self.params, &self.snapshots, probes)?;
         Ok(self.checker.track_leader(node, &status))
@@ -264,7 +287,8 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         let id = self.leader(view);
         let leader = id.and_then(|id| view.core(id)).ok_or("a group has no leader")?;
         let state = |core: &Node<E, M>| {
-            let machine = core.machine().ok_or("a replica is decoding a snapshot");
+            let machine =
+                core.machine().ok_or("a replica is applying an entry or decoding a snapshot");
             machine.map(|machine| (core.applied_hash(), machine.snapshot().into_bytes()))
         };
         for node in &self.members {
@@ -273,7 +297,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
                 return Err(format!("{node} has pending commands"));
             }
             let (applied, end) = (core.applied().0, self.checker.log.len() as u64);
-            if core.consensus().leader() != id || applied != end {
+            if core.consensus().leader() != id || applied != end || core.delivered().0 != end {
                 return Err(format!("{node} has {applied} of {end} entries, or follows no leader"));
             }
             self.checker.check_quiescent(*node, &self.params)?;

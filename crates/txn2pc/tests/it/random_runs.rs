@@ -102,3 +102,12 @@ fn shards_and_transactions_make_progress_on_slow_hardware() {
         slow_hardware::run(&params, random_plan(seed, &params));
     });
 }
+
+#[test]
+fn transactions_survive_faults_with_a_slow_state_machine() {
+    scenario(10, |seed| {
+        let mut params = Params::with_transactions(seed);
+        params.group.slow_call_rate = 2 << (seed % 4);
+        run(&params, random_plan(seed, &params));
+    });
+}

@@ -40,11 +40,11 @@ pub trait Protocol<E: ConsensusEngine> {
         Ok(())
     }
 
-    /// Checks a core after an event. Its replica has applied the entries below `applied`.
+    /// Checks a core after an event. Its replica has received the entries below `received`.
     fn check_core(
         &mut self,
         (node, core): (NodeId, &CoreOf<E>),
-        applied: Slot,
+        received: Slot,
         durable: &[Record<CoreOf<E>>],
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -148,7 +148,7 @@ impl Protocol<paxos::Config> for CheckedPaxos {
     fn check_core(
         &mut self,
         (node, paxos): (NodeId, &Paxos),
-        applied: Slot,
+        received: Slot,
         durable: &[Record<Paxos>],
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -158,14 +158,14 @@ impl Protocol<paxos::Config> for CheckedPaxos {
             probes.add("value chosen by a second leader", recovered);
         }
         if self.pending_read.take_if(|target| *target == node).is_some()
-            && matches!(paxos.role(), Role::Leader(leader) if applied < leader.adopted_end())
+            && matches!(paxos.role(), Role::Leader(leader) if received < leader.adopted_end())
         {
             probes.hit("read arrived during leader recovery");
         }
         match paxos.delivered() {
-            delivered if delivered == applied => Ok(()),
+            delivered if delivered == received => Ok(()),
             delivered => Err(format!(
-                "apply order: {node} applied up to {applied}, but Paxos delivered up to {delivered}"
+                "apply order: {node} received up to {received}, but Paxos delivered up to {delivered}"
             )),
         }
     }

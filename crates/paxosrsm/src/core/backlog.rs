@@ -1,0 +1,139 @@
+//! Running the state machine in time slices, so that a slow one does not cost the leadership.
+//!
+//! Suppose that `apply` takes 10 ms, and an entry has 128 commands. A leader that applied them in one
+//! step would send no heartbeat for 1.28 s, and be replaced. So committed entries wait in a *backlog*.
+//! The replica applies commands and evaluates queries until [`TIME_SLICE`] is used up, and then handles
+//! only messages for a moment. A fast state machine empties the backlog in the step that has filled it.
+//!
+//! A slice can end in the middle of an entry. That state belongs to no index, so queries, snapshots and
+//! checksums wait for the end of the entry.
+
+use std::{collections::VecDeque, fmt, time::Duration, vec};
+
+use bytes::Bytes;
+use protocol::{Effects, Responder, Time};
+
+use super::{Application, ReplicaCore};
+use crate::consensus::{Consensus, RequestError, Slot};
+
+/// How long the state machine runs without a pause. The last call of a slice may exceed it.
+const TIME_SLICE: Duration = Duration::from_millis(20);
+/// The pause after a slice, in which the driver sends and receives messages.
+pub(super) const PAUSE: Duration = Duration::from_millis(1);
+/// While an entry or a query has waited for longer than this, the leader answers new requests with `Busy`.
+/// Otherwise it would fall ever further behind, with work whose clients have long given up.
+const MAX_DELAY: Duration = Duration::from_secs(2);
+/// A backlog of more bytes is applied without pauses. A follower cannot refuse entries, so this is how it
+/// slows down a leader that is faster. The log that a restart applies again is usually smaller.
+const MAX_BACKLOG_BYTES: usize = 128 << 20;
+/// The bytes that a command counts besides its length, because even an empty command makes the log grow.
+const COMMAND_OVERHEAD_BYTES: usize = 8;
+
+/// The driver's measurement of the time that the state machine takes, since a core reads no clock.
+///
+/// It decides only in which step a command is applied. A simulation makes the durations up.
+pub trait Stopwatch: fmt::Debug + Send {
+    /// Starts again at zero.
+    fn restart(&mut self);
+    /// Returns the time since the restart. The replica asks after each call of the state machine.
+    fn elapsed(&mut self) -> Duration;
+}
+
+/// A committed entry that is not completely applied.
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) commands: Vec<Bytes>,
+    /// The responders of the remaining commands, if this replica has proposed the entry.
+    pub(super) responders: vec::IntoIter<Responder>,
+    /// The number of commands that are applied.
+    pub(super) position: usize,
+    /// The hash chain up to `position`, once a command is applied.
+    pub(super) hash: Option<u64>,
+    pub(super) bytes: usize,
+    arrived_at: Time,
+}
+
+/// The entries that wait for the state machine, and the current time slice.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    pub(super) entries: VecDeque<Entry>,
+    pub(super) bytes: usize,
+    /// Without a stopwatch, a slice never ends.
+    pub(super) stopwatch: Option<Box<dyn Stopwatch>>,
+    /// The driver passes one `now` to a whole batch of inputs, so these steps share a slice.
+    slice_start: Option<Time>,
+    pub(super) paused_until: Option<Time>,
+}
+
+impl Backlog {
+    /// Returns whether the state has some commands of an entry, but not all.
+    pub(super) fn is_within_entry(&self) -> bool {
+        self.entries.front().is_some_and(|entry| entry.position > 0)
+    }
+}
+
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+    /// Adds the next committed entry to the backlog, and applies as much as the slice allows.
+    pub(super) fn on_committed(
+        &mut self,
+        now: Time,
+        (index, commands): (Slot, Vec<Bytes>),
+        responders: Vec<Responder>,
+        fx: &mut Effects<Self>,
+    ) {
+        let next = self.delivered;
+        assert!(index == next, "order: consensus output entry {index}, but {next} is next");
+        self.delivered = index.next();
+        let bytes = commands.iter().map(|command| command.len() + COMMAND_OVERHEAD_BYTES).sum();
+        let responders = responders.into_iter();
+        let entry = Entry { commands, responders, position: 0, hash: None, bytes, arrived_at: now };
+        self.backlog.bytes += bytes;
+        self.backlog.entries.push_back(entry);
+        self.run_backlog(now, fx);
+    }
+
+    /// Evaluates queries and applies commands, until none is left or the slice is used up.
+    pub(super) fn run_backlog(&mut self, now: Time, fx: &mut Effects<Self>) {
+        while !self.has_missed_command {
+            let Backlog { paused_until, bytes, .. } = self.backlog;
+            let may_apply = paused_until.is_none() || bytes > MAX_BACKLOG_BYTES;
+            if let Some(read) = self.take_ready_read(now) {
+                self.in_slice(now, |replica| replica.run_query(read, fx));
+            } else if may_apply && !self.backlog.entries.is_empty() {
+                self.in_slice(now, |replica| replica.apply(fx));
+            } else {
+                break;
+            }
+        }
+    }
+
+    /// Makes one call of the state machine, and starts a pause if the slice is then used up.
+    pub(super) fn in_slice(&mut self, now: Time, call: impl FnOnce(&mut Self)) {
+        if self.backlog.slice_start.replace(now) != Some(now)
+            && let Some(stopwatch) = &mut self.backlog.stopwatch
+        {
+            stopwatch.restart();
+        }
+        call(self);
+        if let Some(elapsed) = self.backlog.stopwatch.as_mut().map(|stopwatch| stopwatch.elapsed())
+            && elapsed >= TIME_SLICE
+        {
+            self.backlog.paused_until = Some(now.plus(elapsed + PAUSE));
+        }
+    }
+
+    /// Returns whether an entry or a query has waited for more than [`MAX_DELAY`].
+    pub(super) fn is_overloaded(&self, now: Time) -> bool {
+        let entry = self.backlog.entries.front().map(|entry| entry.arrived_at);
+        let mut arrivals = entry.into_iter().chain(self.read_queue.first_arrival());
+        arrivals.any(|arrived_at| now.since(arrived_at) > MAX_DELAY)
+    }
+
+    /// Drops the backlog, because a peer's snapshot includes its entries.
+    pub(super) fn discard_backlog(&mut self, fx: &mut Effects<Self>) {
+        self.backlog.bytes = 0;
+        for responder in self.backlog.entries.drain(..).flat_map(|entry| entry.responders) {
+            fx.reply_immediately(responder, RequestError::OutcomeUnknown);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! One replica whose state machine needs a whole time slice for each call.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use paxos::core::Paxos;
+use paxosrsm::{
+    Codec, Config, Replica, RequestError, Restored, Slot,
+    conformance::CommandRecorder,
+    core::Stopwatch,
+    message::{Output, Reply, Request},
+    snapshot::{Job, to_file},
+};
+use protocol::{DurableCore, Lsn, NodeId, Time};
+
+const ME: NodeId = NodeId(1);
+const CALL_TIME: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+struct SlowCalls;
+
+impl Stopwatch for SlowCalls {
+    fn restart(&mut self) {}
+
+    fn elapsed(&mut self) -> Duration {
+        CALL_TIME
+    }
+}
+
+type Node = sim::Driver<Replica<Paxos, CommandRecorder>>;
+
+/// Returns a leader that has applied the first command of an entry with `commands` commands.
+fn within_entry(commands: usize) -> Node {
+    let config = paxos::Config::new(ME, [ME]);
+    let paxos = Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config));
+    let state = Restored::initial(CommandRecorder::default());
+    let replica = Replica::new(Config::new(ME), paxos.unwrap(), state).with_stopwatch(SlowCalls);
+    let mut node = Node::new(DurableCore::new(ME, replica, Lsn(0)));
+    node.run_until(Time::ZERO.plus(Duration::from_secs(5)));
+    // A snapshot needs an entry.
+    node.submit(None, Request::command("first".into()));
+    run_for(&mut node, 2);
+    node.replies.clear();
+    for _ in 0..commands {
+        node.submit(None, Request::command("a".into()));
+    }
+    run_for(&mut node, 0);
+    assert_eq!(node.replies.drain(..).count(), 1);
+    node
+}
+
+fn run_for(node: &mut Node, calls: u32) {
+    node.run_until(node.now.plus(CALL_TIME * calls));
+}
+
+#[test]
+fn queries_snapshots_and_digests_see_only_whole_entries() {
+    let mut node = within_entry(5);
+    let before = node.core().applied();
+    let query = node.submit(None, Request::query(Bytes::new()));
+    node.submit(None, Request::Snapshot { covering: before });
+    node.submit(None, Request::Digest);
+    run_for(&mut node, 10);
+    assert!(
+        matches!(node.take_reply(query), Some(Reply::Done(it)) if it.bytes == 6_u64.to_bytes())
+    );
+    let Some(Output::Job(Job::Hash(index, _))) = node.outputs.pop() else { panic!("no digest") };
+    let Some(Output::Job(Job::Save { upto, payload, .. })) = node.outputs.pop() else {
+        panic!("no snapshot")
+    };
+    let saved = Restored::<CommandRecorder>::from_snapshot(&to_file(upto, payload)).unwrap();
+    assert_eq!((index, upto, saved.machine.0.len()), (before.next(), before.next(), 6));
+}
+
+#[test]
+fn leader_refuses_requests_while_it_is_two_seconds_behind() {
+    let mut node = within_entry(30);
+    let mut is_refused_after = |calls| {
+        run_for(&mut node, calls);
+        node.call(None, Request::command("b".into())) == Some(Reply::Error(RequestError::Busy))
+    };
+    assert_eq!([19, 2, 15].map(&mut is_refused_after), [false, true, false]);
+}
+
+#[test]
+fn backlog_beyond_128_mib_is_applied_without_a_pause() {
+    let (mut node, command) = (within_entry(2), Bytes::from(vec![0; 1 << 20]));
+    for _ in 0..130 {
+        node.submit(None, Request::command(command.clone()));
+        run_for(&mut node, 0);
+    }
+    assert_eq!(node.core().delivered().0 - node.core().applied().0, 127);
+}

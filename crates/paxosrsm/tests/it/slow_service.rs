@@ -1,0 +1,108 @@
+//! A service whose calls take long, on three servers in virtual time.
+
+use std::{cell::Cell, time::Duration};
+
+use futures_util::{FutureExt, future::join_all};
+use paxosrsm::{Client, NodeId, Service};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, advance, sleep};
+
+use super::service::{Group, leader};
+
+thread_local! {
+    /// The calls of `apply` and `query` on all replicas.
+    static CALLS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Blocks the thread in virtual time: `advance` moves the clock before it yields.
+fn work(duration: Duration) {
+    CALLS.set(CALLS.get() + 1);
+    advance(duration).now_or_never();
+}
+
+/// Takes 10 ms for a request. A command says whether it is idempotent.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Slow;
+
+impl Service for Slow {
+    type Command = bool;
+    type Response = ();
+    type Query = ();
+    type QueryResult = ();
+
+    fn apply(&mut self, _: bool) {
+        // The three replicas share a thread, so their times add up.
+        work(Duration::from_millis(10) / 3);
+    }
+
+    fn query(&self, (): ()) {
+        work(Duration::from_millis(10));
+    }
+
+    fn is_idempotent(is_idempotent: &bool) -> bool {
+        *is_idempotent
+    }
+}
+
+/// Keeps 128 requests in flight for a minute. Each must cost `calls` calls, and the leader must stay.
+async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Slow>)) {
+    let mut group = Group::new();
+    let _servers = group.start_all::<Slow>().await;
+    let clients = Vec::from_iter((0..clients).map(|_| group.client::<Slow>()));
+    clients[0].query(()).await.unwrap();
+    let (term, start) = (leader(&clients[0]).await.consensus.term, Instant::now());
+    CALLS.set(0);
+    let requests = Cell::new(0);
+    let repeat = async |client| {
+        while start.elapsed() < Duration::from_secs(60) {
+            request(client).await;
+            requests.set(requests.get() + 1);
+        }
+    };
+    join_all(clients.iter().cycle().take(128).map(repeat)).await;
+    let rate = requests.get() / start.elapsed().as_secs();
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(leader(&clients[0]).await.consensus.term, term, "there was an election");
+    assert_eq!(CALLS.get(), requests.get() * calls, "a request was executed again");
+    assert!(rate >= 70, "{rate} requests a second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_commands_keep_the_leader_and_run_once() {
+    for is_idempotent in [false, true] {
+        check_load(2, 3, async |client| client.submit(is_idempotent).await.unwrap()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_queries_keep_the_leader_and_run_once() {
+    for clients in [2, 128] {
+        check_load(clients, 1, async |client| client.query(()).await.unwrap()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_votes_while_it_catches_up() {
+    let mut group = Group::new();
+    let mut start =
+        async |id| group.builder(id).snapshot_bytes(u64::MAX).start(Slow).await.unwrap();
+    let mut servers = vec![start(1).await, start(2).await, start(3).await];
+    let client = servers[0].client();
+    client.query(()).await.unwrap();
+    let before = leader(&client).await;
+    servers.rotate_left(before.me.0.into());
+    let (lagging, other) = (servers.remove(0), servers.remove(0));
+    lagging.shutdown().await.unwrap();
+    for _ in 0..30 {
+        join_all((0..64).map(|_| client.submit(false).map(Result::unwrap))).await;
+    }
+    let id = before.me.0 % 3 + 1;
+    let _lagging = start(id).await;
+    sleep(Duration::from_secs(1)).await;
+    other.shutdown().await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    client.submit(false).await.unwrap();
+    let follower = client.status().await.remove(&NodeId(id)).unwrap().unwrap();
+    assert!((1..30 * 64).contains(&follower.commands), "it has {} commands", follower.commands);
+    assert_eq!(leader(&client).await.consensus.term, before.consensus.term);
+}
