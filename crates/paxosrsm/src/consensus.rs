@@ -31,7 +31,7 @@ pub use tracing::Level;
 /// - **Validity.** A command is committed at most once for each proposal, and never after an error
 ///   other than [`RequestError::OutcomeUnknown`].
 /// - **Linearizable reads.** A read is ready only after the core has output every entry that any
-///   member had returned to a client when the read began.
+///   member had output when the read began. That includes followers, which answer reads too.
 /// - **Progress.** While a majority is up and connected, it elects a leader and commits. Every
 ///   connected member catches up.
 /// - **Membership.** A core outputs its [`Membership`] before any entry. A new group gets its first

@@ -12,6 +12,7 @@ mod clock;
 mod divergence;
 mod download;
 mod forwarding;
+mod local_reads;
 mod membership;
 mod reads;
 mod scheduling;
@@ -27,7 +28,7 @@ use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time
 use crate::{
     Members,
     consensus::{self, Consensus, Level, MAX_COMMAND_BYTES, RequestError, Slot, Stop},
-    message::{ClientReply, ClientRequest, NodeStatus, Output, Reply, Request},
+    message::{ClientReply, ClientRequest, NodeStatus, Output, ReadIndex, Reply, Request},
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
 };
@@ -35,6 +36,7 @@ use backlog::{Backlog, Entry};
 use divergence::Comparison;
 use download::Downloader;
 use forwarding::Forwarded;
+use local_reads::LocalReads;
 use reads::ReadQueue;
 use snapshots::SnapshotState;
 
@@ -91,6 +93,7 @@ pub struct ReplicaCore<C, S: ?Sized> {
     /// The time at which to stop waiting for the replies of former leaders.
     forwards_due: Option<Time>,
     read_queue: ReadQueue,
+    local_reads: LocalReads,
     space: space::SpaceState,
     clock: GroupClock,
     is_disk_stalled: bool,
@@ -98,6 +101,9 @@ pub struct ReplicaCore<C, S: ?Sized> {
     has_missed_command: bool,
     /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
+    /// The leader in the latest [`Output::Leader`].
+    reported_leader: Option<NodeId>,
+    has_subscriber: bool,
     /// The latest leader, and how many there have been.
     leaders_seen: (Option<NodeId>, u64),
     /// The time at which to run the requests that `defer_scheduled` has postponed.
@@ -208,9 +214,13 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 self.on_committed(now, (index, commands), responders, fx)
             }
             consensus::Output::ReadReady { responder, query } => {
-                self.on_read_ready(now, responder, query, fx)
+                match self.local_reads.end_confirmation(&responder) {
+                    true => fx.reply_immediately(responder, ReadIndex(self.delivered)),
+                    false => self.on_read_ready(now, responder, query, fx),
+                }
             }
             consensus::Output::Failed { responder, error } => {
+                self.local_reads.end_confirmation(&responder);
                 fx.reply_immediately(responder, error)
             }
             consensus::Output::NeedSnapshot { from, upto } => {
@@ -235,6 +245,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     fn apply(&mut self, fx: &mut Effects<Self>) {
         let (index, entry) = (self.applied, &mut self.backlog.entries[0]);
         if let Some(command) = entry.commands.get(entry.position) {
+            let should_report =
+                self.has_subscriber && self.application.cached_response(command).is_none();
             let hash = entry.hash.get_or_insert(self.applied_hash);
             *hash = fingerprint(*hash, command);
             match self.application.apply(entry.responders.next(), command, hash) {
@@ -242,6 +254,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 Ok(None) => {}
                 // A newer program applies the command, so skipping it would let the replicas diverge.
                 Err(_) => return self.stop(Stop::Undecodable(index), fx),
+            }
+            if should_report {
+                let (command, response) = (command.clone(), self.application.last_response());
+                fx.output_immediately(Output::Executed { index, command, response });
             }
             entry.position += 1;
         }
@@ -313,11 +329,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             forwarded_bytes: 0,
             forwards_due: None,
             read_queue: ReadQueue::default(),
+            local_reads: LocalReads::default(),
             space: space::SpaceState::default(),
             clock: GroupClock::default(),
             is_disk_stalled: false,
             has_missed_command: false,
             was_leader: false,
+            reported_leader: None,
+            has_subscriber: false,
             leaders_seen: (None, 0),
             scheduled_due: None,
         }
@@ -366,48 +385,15 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             Request::Consensus(request) => {
                 self.step_consensus(now, Input::Request { responder, request }, fx)
             }
-            Request::Headroom(disk, memory) => {
-                self.on_headroom(now, disk, memory, fx);
-                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
-            }
-            Request::PeerHeadroom(headroom) => {
-                self.on_peer_headroom(&responder, headroom);
-                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
-            }
-            Request::WallClock(unix) => {
-                self.on_clock(now, (self.config.me, unix), fx);
-                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
-            }
-            Request::PeerClock(reading) => {
-                // A client cannot report one.
-                responder.peer().into_iter().for_each(|it| self.on_clock(now, (it, reading.0), fx));
-                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
-            }
-            Request::SendHashes => {
-                self.send_hashes(fx);
-                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
-            }
-            Request::PeerHashes(hashes) => {
-                responder.peer().into_iter().for_each(|it| self.on_peer_hashes(it, &hashes, fx));
-                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
-            }
             Request::Client(request) => self.on_client_request(now, responder, request, fx),
+            Request::LocalRead(query, consistency) => {
+                self.on_local_read(now, responder, (query, consistency), fx)
+            }
+            Request::GetReadIndex(_) => self.on_get_read_index(now, responder, fx),
             Request::ChangeMembership { expected, change } => {
                 self.change_membership(now, responder, (expected, change), fx)
             }
-            Request::TransferLeadership(to) => {
-                self.consensus.transfer_leadership(now, to);
-                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
-            }
-            Request::Resign => {
-                self.consensus.resign(now);
-                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
-            }
             Request::Chunk(request) => self.on_chunk_request(responder, request, fx),
-            Request::JobDone(result) => {
-                self.on_job_done(now, result, fx);
-                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
-            }
             Request::SnapshotDamaged(upto) => {
                 self.on_snapshot_damaged(upto, fx);
                 self.on_snapshot_request(responder, upto, fx);
@@ -422,6 +408,34 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 None => fx.reply_immediately(responder, RequestError::NotLeader(None)),
             },
             Request::Digest => self.on_digest_request(responder, fx),
+            notice => {
+                self.on_notice(now, responder.peer(), notice, fx);
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
+            }
+        }
+    }
+
+    /// Handles a request that has no result. `peer` is `None` for a client or this process.
+    fn on_notice(
+        &mut self,
+        now: Time,
+        peer: Option<NodeId>,
+        request: Request<C::Request>,
+        fx: &mut Effects<Self>,
+    ) {
+        match (request, peer) {
+            (Request::Headroom(disk, memory), _) => self.on_headroom(now, disk, memory, fx),
+            (Request::WallClock(unix), _) => self.on_clock(now, (self.config.me, unix), fx),
+            (Request::SendHashes, _) => self.send_hashes(fx),
+            (Request::TransferLeadership(to), _) => self.consensus.transfer_leadership(now, to),
+            (Request::Resign, _) => self.consensus.resign(now),
+            (Request::JobDone(result), _) => self.on_job_done(now, result, fx),
+            (Request::Subscribe, _) => self.has_subscriber = true,
+            (Request::PeerHeadroom(headroom), Some(peer)) => self.on_peer_headroom(peer, headroom),
+            (Request::PeerClock(reading), Some(peer)) => self.on_clock(now, (peer, reading.0), fx),
+            (Request::PeerHashes(hashes), Some(peer)) => self.on_peer_hashes(peer, &hashes, fx),
+            // A client has sent what only a peer can report.
+            _ => {}
         }
     }
 
@@ -446,6 +460,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             };
         }
         match peer_reply.split() {
+            (sender, reply) if self.local_reads.is_asking(sender.call()) => {
+                let index = if let Reply::ReadIndex(index) = reply { Some(index) } else { None };
+                self.on_read_index(now, index, fx)
+            }
             (sender, Reply::Consensus(reply)) => {
                 self.step_consensus(now, Input::Reply(sender.map(|()| reply)), fx)
             }
@@ -484,6 +502,8 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                         RequestError::NotLeader(None)
                     };
                     fx.reply_immediately(responder, error);
+                } else if self.local_reads.is_asking(call) {
+                    self.on_read_index(now, None, fx);
                 } else if !self.downloader.on_call_failed(call) {
                     self.step_consensus(now, Input::CallFailed { to, call }, fx);
                 }
@@ -504,9 +524,11 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                 self.backlog.paused_until.take_if(|until| *until <= now);
                 self.read_queue.paused_until.take_if(|until| *until <= now);
                 self.run_backlog(now, fx);
+                self.ask_for_read_index(fx);
                 return self.defer_scheduled(now, fx);
             }
         }
+        self.ask_for_read_index(fx);
         self.run_scheduled(now, fx);
     }
 

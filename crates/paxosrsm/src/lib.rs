@@ -2,8 +2,8 @@
 //!
 //! # Where to start reading
 //!
-//! To use the crate: [`Service`], [`Server`], [`Builder`] and [`Client`]. The modules are the parts
-//! below them. To study it: [`core`] for the replica, [`sessions`] for deduplication, and [`clerk`] for
+//! To use the crate: [`Service`], [`Server`], [`Builder`], [`Client`] and [`Local`]. The modules are the
+//! parts below them. To study it: [`core`] for the replica, [`sessions`] for deduplication, and [`clerk`] for
 //! the client's retries.
 
 pub mod clerk;
@@ -35,7 +35,9 @@ pub use paxos;
 pub use protocol::{ClusterId, NodeId};
 #[doc(inline)]
 pub use server::Builder;
-pub use service::{Client, Error, ReplaceError, Server, Service};
+pub use service::{
+    Client, Error, Local, ReadError, ReplaceError, Server, Service, Subscription, SubscriptionError,
+};
 #[cfg(feature = "tls")]
 pub use tls::tls;
 pub use wal;

@@ -57,6 +57,14 @@ pub enum Request<Q> {
     TransferLeadership(NodeId),
     /// Tells a member the hashes of the sender's latest entries.
     PeerHashes(PeerHashes),
+    /// Asks the leader for the index up to which a replica must apply before a linearizable read.
+    GetReadIndex(GetReadIndex),
+    /// Local: asks for the result of this encoded query on the replica's own state.
+    #[serde(skip)]
+    LocalRead(Bytes, Consistency),
+    /// Local: asks for an [`Output::Executed`] for each command from now on.
+    #[serde(skip)]
+    Subscribe,
     /// Local: it is time to send [`PeerHashes`].
     #[serde(skip)]
     SendHashes,
@@ -104,6 +112,36 @@ impl<Q> Request<Q> {
     pub fn query(bytes: Bytes) -> Self {
         Self::Client(ClientRequest { is_command: false, bytes, membership: None })
     }
+}
+
+/// How recent the state of a [`Request::LocalRead`] must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// It may be arbitrarily old.
+    Stale,
+    /// It has every command that was acknowledged before the read.
+    Linearizable,
+}
+
+/// The body of [`Request::GetReadIndex`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetReadIndex;
+impl Immediate for GetReadIndex {
+    const SAFE_BECAUSE: &'static str = "it depends on no record";
+}
+
+/// A linearizable read must see all entries below this index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadIndex(pub Slot);
+impl Immediate for ReadIndex {
+    const SAFE_BECAUSE: &'static str = "committed entries are already durable on a quorum";
+}
+
+/// The encoded result of a query, and the index of the first entry that the query has not seen.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalResult(pub Bytes, pub Slot);
+impl Immediate for LocalResult {
+    const SAFE_BECAUSE: &'static str = "committed entries are already durable on a quorum";
 }
 
 /// The bytes that a replica has left.
@@ -167,6 +205,11 @@ pub enum Reply<R> {
     Members(Members),
     /// The reply to [`Request::ChangeMembership`], once the change is complete.
     Membership(Arc<Membership>),
+    /// The reply to [`Request::GetReadIndex`].
+    ReadIndex(ReadIndex),
+    /// Local: the reply to [`Request::LocalRead`].
+    #[serde(skip)]
+    LocalResult(LocalResult),
 }
 
 /// The result of a successful [`ClientRequest`].
@@ -304,6 +347,18 @@ pub enum Output {
         /// The hash chain up to and including the entry.
         applied_hash: u64,
     },
+    /// A command was applied, and was no retry with a [cached](crate::StateMachine::cached_response)
+    /// response. Output only after a [`Request::Subscribe`].
+    Executed {
+        /// The index of the command's entry.
+        index: Slot,
+        /// The encoded command.
+        command: Bytes,
+        /// Its encoded response.
+        response: Bytes,
+    },
+    /// This replica now follows this leader, is the leader itself, or knows none.
+    Leader(Option<NodeId>),
     /// A snapshot downloaded from a peer has replaced this replica's state.
     SnapshotInstalled(Slot),
     /// See [`consensus::Output::Membership`](crate::consensus::Output::Membership).
@@ -340,6 +395,9 @@ impl_from!(
     Request::PeerHeadroom(PeerHeadroom),
     Request::PeerClock(PeerClock),
     Request::PeerHashes(PeerHashes),
+    Request::GetReadIndex(GetReadIndex),
+    Reply::ReadIndex(ReadIndex),
+    Reply::LocalResult(LocalResult),
     Reply::Done(ClientReply),
     Reply::Error(RequestError),
     Reply::Chunk(SnapshotFileChunk),

@@ -8,6 +8,7 @@ mod clock;
 mod engine;
 mod handover;
 mod members;
+pub(crate) mod publisher;
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -32,7 +33,7 @@ use wal::{
 use crate::{
     Restored,
     client_service::RequestValidator,
-    consensus::{Consensus, Level, RequestError, Stop, UndecodableCommand},
+    consensus::{Consensus, Level, RequestError, Slot, Stop, UndecodableCommand},
     core::{Application, Config, ReplicaCore, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
     notice::log_notice,
@@ -45,6 +46,7 @@ pub use clock::{WallClock, run_clock};
 pub use engine::{ConsensusEngine, RecoveredRecords};
 pub use members::MembershipWatch;
 use members::{AddressBook, StartingReplica, Startup};
+use publisher::{Cause, Publications, Publisher};
 
 /// The capacity of a replica's notification channel.
 const MAX_PENDING_NOTIFICATIONS: usize = 256;
@@ -142,6 +144,7 @@ pub struct RunningReplica<E: ConsensusEngine> {
     pub network: Arc<dyn Network>,
     /// A random seed that differs between replicas and between starts.
     pub seed: u64,
+    pub(crate) publications: Publications,
 }
 
 /// Recovers and starts the replicas of a state machine that schedules its requests or detects retries
@@ -304,7 +307,8 @@ impl<E: ConsensusEngine> Host<E> {
         let (jobs, worker) = worker.start(handle.clone());
         let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
         let (stop_tx, mut stop_rx) = mpsc::channel(1);
-        let book = Arc::clone(&self.book);
+        let (book, publisher) = (Arc::clone(&self.book), Publisher::default());
+        let publications = publisher.publications();
         let on_output = move |output: Output| match output {
             // Dropping is safe: the scheduler repeats its notifications.
             Output::Notification(notification) => drop(notification_tx.try_send(notification)),
@@ -315,7 +319,12 @@ impl<E: ConsensusEngine> Host<E> {
             }
             Output::Stopped(stop) => drop(stop_tx.try_send(stop)),
             Output::Job(job) => jobs.submit(job),
-            Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
+            Output::Leader(leader) => _ = publisher.leader.send_replace(leader),
+            Output::Executed { index, command, response } => {
+                publisher.publish(index, Cause::Command { command, response })
+            }
+            Output::SnapshotInstalled(upto) => publisher.publish(Slot(upto.0 - 1), Cause::Snapshot),
+            Output::Applied { .. } => {}
         };
         let transport = ReplicaTransport::<E> { group, connections: self.connections.clone() };
         let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
@@ -339,8 +348,16 @@ impl<E: ConsensusEngine> Host<E> {
             if has_threads { tokio::task::spawn_blocking(discard).await? } else { discard() }
         });
         let (identity, network) = (self.book.identity.clone(), Arc::clone(&self.network));
-        let replica =
-            RunningReplica { group, handle, notifications, membership, identity, network, seed };
+        let replica = RunningReplica {
+            group,
+            handle,
+            notifications,
+            membership,
+            identity,
+            network,
+            seed,
+            publications,
+        };
         Ok(RecoveredReplica { replica, is_member, driver, worker })
     }
 }

@@ -1,6 +1,7 @@
 //! The [`Service`] trait, with the [`Server`] that runs one and the [`Client`] that calls it.
 
 mod client;
+mod local;
 mod replace;
 mod server;
 
@@ -15,6 +16,7 @@ use crate::{
     state_machine::{Codec, CodecError, LazySnapshot, SnapshotReader, read_all, read_serde},
 };
 pub use client::{Client, Error};
+pub use local::{Local, ReadError, Subscription, SubscriptionError};
 pub use replace::ReplaceError;
 pub use server::Server;
 

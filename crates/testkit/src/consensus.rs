@@ -104,6 +104,7 @@ impl<E> fmt::Debug for Subject<E> {
 }
 
 fn random_faults<E: ConsensusEngine>(subject: Subject<E>, seed: u64) {
-    let (params, plan) = kv::random_run::setup_with(seed, Some(subject.params.group.replicas));
+    let (mut params, plan) = kv::random_run::setup_with(seed, Some(subject.params.group.replicas));
+    params.has_local_reads = seed % 4 == 3;
     random_runs::run(&Subject { params, ..subject }, random_runs::with_drift(plan));
 }

@@ -85,3 +85,15 @@ fn kv_survives_faults_with_a_slow_state_machine() {
     };
     run_seeds(30, run_slowly, &["entry waited for a slow state machine"]);
 }
+
+#[test]
+fn reads_on_followers_are_linearizable_despite_faults() {
+    let run_with_local_reads = |seed| {
+        let (mut params, plan) = setup(seed);
+        params.has_local_reads = true;
+        params.group.slow_call_rate = 20 * (seed % 2);
+        params.group.leader_lease = seed % 5 == 4;
+        run(&params, plan)
+    };
+    run_seeds(40, run_with_local_reads, &["read answered locally"]);
+}

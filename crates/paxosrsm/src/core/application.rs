@@ -38,6 +38,8 @@ pub trait Application {
         command: &Bytes,
         hash: &mut u64,
     ) -> Result<Option<(Responder, Bytes)>, CodecError>;
+    /// Returns the encoded response to the command that was applied last.
+    fn last_response(&self) -> Bytes;
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
     fn snapshot(&self) -> LazySnapshot;
     fn checksum(&self) -> Option<u64>;
@@ -126,6 +128,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         let done =
             responder.and_then(|to| self.scheduler.on_applied(machine, to, command, response));
         Ok(done.map(|(responder, response)| (responder, response.to_bytes())))
+    }
+
+    fn last_response(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.response)
     }
 
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion> {

@@ -10,20 +10,22 @@ use protocol::{Effects, Responder, Time};
 use super::{Application, ReplicaCore, backlog::PAUSE};
 use crate::{
     consensus::{Consensus, RequestError, Slot},
-    message::ClientReply,
+    message::{ClientReply, LocalResult},
 };
 
 /// A step stops evaluating queries once their results total this many bytes. One confirmation of the
 /// leadership can release thousands of queries with megabytes of results each, which take long to send.
 const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
-const MAX_QUEUED_READS: usize = 16_384;
-const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
+pub(super) const MAX_QUEUED_READS: usize = 16_384;
+pub(super) const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
 
 /// A query that has not been evaluated yet.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) responder: Responder,
     pub(super) query: Bytes,
+    /// Whether the read comes from this process, which also learns how far the state has got.
+    pub(super) is_local: bool,
 }
 
 /// The queries that wait for entries, or for a later step.
@@ -53,7 +55,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         query: Bytes,
         fx: &mut Effects<Self>,
     ) {
-        self.read_at(now, self.delivered, Read { responder, query }, fx);
+        self.read_at(now, self.delivered, Read { responder, query, is_local: false }, fx);
     }
 
     /// Evaluates a query once all entries below `index` are applied, which is usually at once.
@@ -103,7 +105,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         match self.application.query(read.responder, &read.query) {
             Some((responder, Some(result))) => {
                 self.read_queue.result_bytes += result.len();
-                fx.reply_immediately(responder, ClientReply::local(result));
+                match read.is_local {
+                    true => fx.reply_immediately(responder, LocalResult(result, self.applied)),
+                    false => fx.reply_immediately(responder, ClientReply::local(result)),
+                }
             }
             Some((responder, None)) => fx.reply_immediately(responder, RequestError::Malformed),
             None => {}

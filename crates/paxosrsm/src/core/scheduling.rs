@@ -22,7 +22,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
     pub(super) fn check_leadership(&mut self, now: Time, fx: &mut Effects<Self>) {
-        if let Some(leader) = self.consensus.leader()
+        let leader = self.consensus.leader();
+        if std::mem::replace(&mut self.reported_leader, leader) != leader {
+            fx.output_immediately(Output::Leader(leader));
+        }
+        if let Some(leader) = leader
             && self.leaders_seen.0.replace(leader) != Some(leader)
         {
             self.leaders_seen.1 += 1;
@@ -35,7 +39,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if self.was_leader {
             return self.application.on_leader_start();
         }
-        let leader = self.consensus.leader();
         for responder in self.application.on_leader_stop() {
             fx.reply_immediately(responder, RequestError::NotLeader(leader));
         }

@@ -211,8 +211,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         all.map(|(it, node)| (it.memory, node)).fold(*disk, Ord::min)
     }
 
-    /// Notes a follower's headroom. A client cannot report one.
-    pub(super) fn on_peer_headroom(&mut self, responder: &Responder, headroom: PeerHeadroom) {
-        self.space.peers.extend(responder.peer().map(|peer| (peer, (headroom, REPORT_INTERVALS))));
+    /// Notes a follower's headroom.
+    pub(super) fn on_peer_headroom(&mut self, peer: NodeId, headroom: PeerHeadroom) {
+        self.space.peers.insert(peer, (headroom, REPORT_INTERVALS));
     }
 }

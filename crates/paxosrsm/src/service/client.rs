@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The default of [`Client::timeout`].
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of requests that a client has in flight.
 pub(super) const MAX_REQUESTS: usize = limits::MAX_CLIENT_IN_FLIGHT;
 

@@ -10,7 +10,7 @@ use net::{Addr, ConnectionLimits, Identity, IdentityError, Network, NodeAddrs, R
 use protocol::{ClusterId, NodeId};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Client, Service, client::MAX_REQUESTS};
+use super::{Client, Local, Service, client::MAX_REQUESTS};
 use crate::{
     ConsensusEngine,
     client::Connections,
@@ -23,7 +23,7 @@ use crate::{
 
 /// A running replica of the service `S`. Its tasks run on the tokio runtime that has started it.
 ///
-/// Dropping it stops the replica as a crash would.
+/// Dropping it is a [`crash`](Self::crash) that does not wait until the directory and the address are free.
 #[must_use = "dropping a server stops it"]
 pub struct Server<S, E: ConsensusEngine = paxos::Config> {
     node: ReplicaNode<E>,
@@ -31,6 +31,7 @@ pub struct Server<S, E: ConsensusEngine = paxos::Config> {
     identity: Identity,
     members: NodeAddrs,
     client: OnceLock<Client<S>>,
+    local: Local<S, E>,
 }
 
 impl Server<()> {
@@ -62,8 +63,16 @@ impl<E: ConsensusEngine> Builder<E> {
             members.0.insert(me, node.addr.clone());
         }
         let replica = replicas.remove(0);
+        let local = Local::new(me, replica.handle.clone(), replica.publications);
         let (node, network) = (node.with_handle(replica.handle), replica.network);
-        Ok(Server { node, network, identity: replica.identity, members, client: OnceLock::new() })
+        Ok(Server {
+            node,
+            network,
+            identity: replica.identity,
+            members,
+            client: OnceLock::new(),
+            local,
+        })
     }
 }
 
@@ -81,6 +90,12 @@ impl<S: Service, E: ConsensusEngine> Server<S, E> {
             )
         };
         self.client.get_or_init(connect).clone()
+    }
+
+    /// Returns a handle that reads this replica's own state, and follows its leader and its commands.
+    #[must_use]
+    pub fn local(&self) -> Local<S, E> {
+        self.local.clone()
     }
 
     /// Returns the id that tells this group from all others, for [`Client::with_cluster`]. It never
@@ -126,6 +141,16 @@ impl<S: Service, E: ConsensusEngine> Server<S, E> {
     /// As [`wait`](Self::wait), unless that has returned the error.
     pub async fn shutdown(self) -> io::Result<()> {
         self.node.shutdown().await.map_err(add_next_step)
+    }
+
+    /// Stops as a killed process would: without a handover, and without replies to pending requests. The
+    /// directory and the address are then free, so a test can start the node again at once.
+    ///
+    /// # Errors
+    ///
+    /// As [`shutdown`](Self::shutdown).
+    pub async fn crash(self) -> io::Result<()> {
+        self.node.stop().await.map_err(add_next_step)
     }
 
     /// Returns the tasks and the replica's inbox, to run further tasks with the replica.

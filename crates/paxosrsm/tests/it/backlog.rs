@@ -8,7 +8,7 @@ use paxosrsm::{
     Codec, Config, Replica, RequestError, Restored, Slot,
     conformance::CommandRecorder,
     core::Stopwatch,
-    message::{Output, Reply, Request},
+    message::{Consistency, LocalResult, Output, Reply, Request},
     snapshot::{Job, to_file},
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
@@ -90,4 +90,30 @@ fn backlog_beyond_128_mib_is_applied_without_a_pause() {
         run_for(&mut node, 0);
     }
     assert_eq!(node.core().delivered().0 - node.core().applied().0, 127);
+}
+
+#[test]
+fn stale_read_waits_for_one_entry_and_not_for_the_whole_backlog() {
+    let mut node = within_entry(5);
+    node.call(None, Request::command("later".into()));
+    let read = node.submit(None, Request::LocalRead(Bytes::new(), Consistency::Stale));
+    let expected = LocalResult(6_u64.to_bytes(), node.core().applied().next());
+    run_for(&mut node, 10);
+    assert_eq!(node.take_reply(read), Some(expected.into()));
+}
+
+#[test]
+fn local_reads_beyond_the_limits_of_their_queues_are_refused() {
+    // The first linearizable read is in flight, and does not count.
+    for (consistency, in_flight) in [(Consistency::Stale, 0), (Consistency::Linearizable, 1)] {
+        for (bytes, limit) in [(0, 16_384), (1 << 20, 32)] {
+            let (mut node, query) = (within_entry(2), Bytes::from(vec![0; bytes]));
+            let mut last = 0;
+            for _ in 0..=limit + in_flight {
+                last = node.submit(None, Request::LocalRead(query.clone(), consistency));
+            }
+            assert_eq!(node.take_reply(last), Some(RequestError::Busy.into()));
+            assert!(node.replies.is_empty());
+        }
+    }
 }

@@ -177,6 +177,7 @@ fn replica_messages_match_golden_bytes() {
             applied: upto,
             recent: vec![EntryHashes { responses: 7, state: Some(8) }],
         }),
+        Request::GetReadIndex(paxosrsm::message::GetReadIndex),
     ];
     let (name_of, names) = sim::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
@@ -192,7 +193,10 @@ fn replica_messages_match_golden_bytes() {
         "peer clock" => Request::PeerClock(_),
         "transfer leadership" => Request::TransferLeadership(_),
         "peer hashes" => Request::PeerHashes(_),
+        "get read index" => Request::GetReadIndex(_),
         "local" => Request::Resign
+            | Request::LocalRead(..)
+            | Request::Subscribe
             | Request::SendHashes
             | Request::JobDone(_)
             | Request::Headroom(..)
@@ -226,8 +230,9 @@ fn add_replies(golden: &mut Golden, upto: Slot, bytes: Bytes) {
         }),
         Reply::Error(RequestError::Refused(ChangeError::Outdated { current: 3 })),
         Reply::Membership(membership()),
+        Reply::ReadIndex(paxosrsm::message::ReadIndex(upto)),
     ];
-    let variants = sim::variants!(Reply<u8>:
+    let (name_of, names) = sim::variants!(Reply<u8>:
         "consensus reply" => Reply::Consensus(_),
         "done" => Reply::Done(_),
         "not leader" => Reply::Error(RequestError::NotLeader(_)),
@@ -243,8 +248,10 @@ fn add_replies(golden: &mut Golden, upto: Slot, bytes: Bytes) {
         "membership" => Reply::Membership(_),
         "digest reply" => Reply::Digest(_),
         "members reply" => Reply::Members(_),
+        "read index" => Reply::ReadIndex(_),
+        "local" => Reply::LocalResult(_),
     );
-    golden.add_messages(&replies, variants);
+    golden.add_messages(&replies, (name_of, &names[..names.len() - 1]));
 }
 
 /// The hash is stored in snapshots and compared across program versions, so it must not change.

@@ -21,6 +21,7 @@ mod conformance;
 mod flawed_state_machines;
 
 // Real servers
+mod local;
 mod mistakes;
 mod other_group;
 mod server;

@@ -30,7 +30,9 @@ fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node<M> {
     let replica = Replica::new(config, single_node, Restored::initial(machine));
     let mut node = Driver::new(DurableCore::new(ME, replica, Lsn(0)));
     node.run_until(Time::ZERO);
-    node.outputs.retain(|output| !matches!(output, Output::Membership { .. } | Output::Notice(..)));
+    node.outputs.retain(|output| {
+        !matches!(output, Output::Membership { .. } | Output::Notice(..) | Output::Leader(_))
+    });
     node
 }
 
@@ -71,6 +73,18 @@ fn duplicate_request_is_answered_without_log_record() {
     assert!(matches!(first, Some(Reply::Done(_))));
     assert_eq!(node.call(None, Request::command(command)), first);
     assert_eq!(node.records.len(), 2);
+}
+
+#[test]
+fn command_that_is_logged_twice_is_reported_to_subscribers_once() {
+    let mut node = start(Sessions::new(CommandRecorder::default()), NO_SNAPSHOTS);
+    node.call(None, Request::command(Command::<u64>::Register { nonce: 0 }.to_bytes()));
+    node.call(None, Request::Subscribe);
+    let command = Command::Execute { client: ClientId::lowest(1), seq: SeqNum(1), command: 7u64 };
+    node.submit(None, Request::command(command.to_bytes()));
+    node.call(None, Request::command(command.to_bytes()));
+    node.outputs.retain(|output| matches!(output, Output::Executed { .. }));
+    assert_eq!((node.records.len(), node.outputs.len()), (3, 1));
 }
 
 #[test]

@@ -56,7 +56,7 @@ impl Harness {
                     self.snapshot = to_file(upto, payload);
                     format!("writes a snapshot of the entries below {}", upto.0)
                 }
-                Output::Membership { .. } | Output::Notice(..) => continue,
+                Output::Membership { .. } | Output::Notice(..) | Output::Leader(_) => continue,
                 other => format!("outputs {other:?}"),
             });
         }

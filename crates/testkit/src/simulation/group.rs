@@ -178,7 +178,10 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
                 return;
             }
             Output::Notice(Level::ERROR, text) => panic!("agreement: {node} reports that {text}"),
-            Output::Notification(_) | Output::Notice(..) => return,
+            Output::Notification(_)
+            | Output::Notice(..)
+            | Output::Leader(_)
+            | Output::Executed { .. } => return,
         };
         self.timers.schedule(io, delay, queue);
     }

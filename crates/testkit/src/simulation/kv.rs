@@ -14,7 +14,7 @@ use paxosrsm::{
     message::{Output, Request},
     sessions,
 };
-use protocol::{Action, Core, NodeId, Time};
+use protocol::{Action, Core, NodeId, Rng, Time};
 use sim::{
     CheckResult, ClusterView, FaultPlan, Io, Record, Reply, SystemUnderTest, World,
     observation::Presenter,
@@ -45,6 +45,8 @@ pub struct Params {
     pub max_sessions: usize,
     /// The share of clients that contact only one server, per mille.
     pub pinned_rate: u64,
+    /// Whether every other client reads at a random replica, as a program that embeds that replica does.
+    pub has_local_reads: bool,
 }
 
 impl Params {
@@ -55,6 +57,7 @@ impl Params {
             workload: WorkloadParams::SCRIPTED,
             max_sessions: 131_072,
             pinned_rate: 0,
+            has_local_reads: false,
         }
     }
 
@@ -106,6 +109,10 @@ impl<E: ConsensusEngine> KvStore<E> {
     fn add_client(&mut self, servers: Vec<NodeId>) -> usize {
         let nonce = self.clients.all.len() as u64;
         let clerk = Clerk::new(servers, self.clients.rng.next_u64(), nonce);
+        if self.params.has_local_reads && nonce.is_multiple_of(2) {
+            let (replicas, rng) = (self.params.nodes(), Rng::new(self.clients.rng.next_u64()));
+            return self.clients.add(Box::new(clients::LocalReader { clerk, replicas, rng }));
+        }
         self.clients.add(Box::new(clerk))
     }
 }

@@ -60,6 +60,7 @@ pub fn run_seeds(count: u64, run: fn(u64) -> CodeProbes, required_probes: &[&str
 
 pub fn run_kv(seed: u64) -> CodeProbes {
     let (mut params, _) = kv::random_run::setup_with(seed, Some([3, 3, 3, 5][seed as usize % 4]));
+    params.has_local_reads = seed % 3 == 2;
     // A client that knows a single server is lost with it. No session is evicted, so the plan may
     // duplicate messages.
     (params.pinned_rate, params.max_sessions) = (0, 131_072);

@@ -1,13 +1,16 @@
 //! Connects the clerk of the replicated store to the simulated clients.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use histcheck::{Completion, Invocation, ReturnValue};
 use kvpaxos::{Command, Expect, Query, QueryResult, Response};
 use paxosrsm::{
     Codec, Consensus, RequestError,
-    clerk::{Attempt, AttemptResult, NextStep},
-    message::Request,
+    clerk::{Attempt, AttemptResult, MIN_BACKOFF, NextStep},
+    message::{Consistency, LocalResult, Reply, Request},
 };
+use protocol::{NodeId, Rng};
 use table::Version;
 
 use super::Node;
@@ -57,6 +60,50 @@ impl<C: Consensus> Clerk<Node<C>> for paxosrsm::Clerk {
 
     fn give_up(&mut self) {
         self.abandon();
+    }
+}
+
+/// A client that writes through its clerk, and reads the state of any replica.
+pub(super) struct LocalReader {
+    pub(super) clerk: paxosrsm::Clerk,
+    pub(super) replicas: Vec<NodeId>,
+    pub(super) rng: Rng,
+}
+
+impl LocalReader {
+    fn read<C: Consensus>(&mut self, delay: Duration, key: &[u8]) -> Step<Node<C>> {
+        let replica = self.replicas[self.rng.below(self.replicas.len() as u64) as usize];
+        let query = Query::Get(key.to_vec().into()).to_bytes();
+        Step::Send(delay, replica, Request::LocalRead(query, Consistency::Linearizable))
+    }
+}
+
+impl<C: Consensus> Clerk<Node<C>> for LocalReader {
+    fn begin(&mut self, action: Invocation) -> Step<Node<C>> {
+        match action {
+            Invocation::Get { key } => self.read(Duration::ZERO, &key),
+            write => self.clerk.begin(write),
+        }
+    }
+
+    fn on_result(
+        &mut self,
+        action: &Invocation,
+        result: RpcResult<Node<C>>,
+        probes: &mut CodeProbes,
+    ) -> Step<Node<C>> {
+        match (action, result) {
+            (_, RpcResult::Reply(Reply::LocalResult(LocalResult(bytes, _)))) => {
+                probes.hit("read answered locally");
+                Step::End(decode(action, &bytes))
+            }
+            (Invocation::Get { key }, _) => self.read(MIN_BACKOFF, key),
+            (_, result) => Clerk::on_result(&mut self.clerk, action, result, probes),
+        }
+    }
+
+    fn give_up(&mut self) {
+        self.clerk.abandon();
     }
 }
 

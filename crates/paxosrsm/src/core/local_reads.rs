@@ -1,0 +1,138 @@
+//! Reads that this replica answers from its own state, whatever its role (Raft thesis, section 6.4).
+//!
+//! A linearizable one must see every command that was acknowledged before the read arrived:
+//!
+//! 1. *After* the read has arrived, the replica asks the leader for a *read index*.
+//! 2. The leader treats that request as a query, and so confirms its leadership. Instead of a result, it
+//!    returns the end of the entries that the query would have seen.
+//! 3. The replica answers once it has applied all entries below that index.
+//!
+//! Suppose that a write was acknowledged in entry 7, and a follower has applied only entries 0 to 5. The
+//! follower gets the read index 8, and waits for entries 6 and 7.
+//!
+//! One request for an index is in flight at a time. A read that arrives meanwhile waits for the next one:
+//! the leader may have chosen the coming index before that read arrived.
+
+use std::{collections::BTreeSet, mem};
+
+use bytes::Bytes;
+use protocol::{CallId, Effects, NodeId, Responder, Time};
+
+use super::{
+    Application, ReplicaCore,
+    reads::{MAX_QUEUED_READ_BYTES, MAX_QUEUED_READS, Read},
+};
+use crate::{
+    consensus::{ChangeError, Consensus, RequestError, Slot},
+    message::{Consistency, GetReadIndex, ReadIndex},
+};
+
+/// The linearizable reads that have no read index yet.
+#[derive(Debug, Default)]
+pub(super) struct LocalReads {
+    /// The reads that wait for the next request, and the size of their queries.
+    arrived: Vec<Read>,
+    arrived_bytes: usize,
+    /// The request in flight: the leader that was asked, the call, and its reads.
+    asking: Option<(NodeId, CallId, Vec<Read>)>,
+    /// At the leader: the requests for an index that the consensus core holds among the queries.
+    confirming: BTreeSet<(Option<NodeId>, Option<u64>)>,
+}
+
+impl LocalReads {
+    pub(super) fn is_asking(&self, call: CallId) -> bool {
+        self.asking.as_ref().is_some_and(|(_, asked, _)| *asked == call)
+    }
+
+    /// Notes that the consensus core has returned `responder`. Returns whether it asked for an index.
+    pub(super) fn end_confirmation(&mut self, responder: &Responder) -> bool {
+        self.confirming.remove(&(responder.peer(), responder.request_id()))
+    }
+}
+
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+    pub(super) fn on_local_read(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        (query, consistency): (Bytes, Consistency),
+        fx: &mut Effects<Self>,
+    ) {
+        let me = self.config.me;
+        if self.members.as_ref().is_none_or(|members| !members.addrs.contains_key(&me)) {
+            let error = RequestError::Refused(ChangeError::NoSuchMember(me));
+            return fx.reply_immediately(responder, error);
+        }
+        let (reads, read) = (&mut self.local_reads, Read { responder, query, is_local: true });
+        let is_full = reads.arrived.len() >= MAX_QUEUED_READS
+            || reads.arrived_bytes + read.query.len() > MAX_QUEUED_READ_BYTES;
+        match consistency {
+            Consistency::Stale => self.read_at(now, self.end_of_next_entry(), read, fx),
+            Consistency::Linearizable if is_full => {
+                fx.reply_immediately(read.responder, RequestError::Busy)
+            }
+            Consistency::Linearizable => {
+                reads.arrived_bytes += read.query.len();
+                reads.arrived.push(read);
+            }
+        }
+    }
+
+    /// Step 1, after each input: asks for the index of the reads that have arrived. A leader asks itself.
+    pub(super) fn ask_for_read_index(&mut self, fx: &mut Effects<Self>) {
+        let (reads, leader) = (&mut self.local_reads, self.consensus.leader());
+        // A former leader may never reply.
+        if let Some((.., unanswered)) = reads.asking.take_if(|(asked, ..)| Some(*asked) != leader) {
+            Self::fail_reads(unanswered, RequestError::NotLeader(leader), fx);
+        }
+        if reads.asking.is_some() || reads.arrived.is_empty() {
+            return;
+        }
+        reads.arrived_bytes = 0;
+        let arrived = mem::take(&mut reads.arrived);
+        match leader {
+            Some(to) => reads.asking = Some((to, fx.send_immediately(to, GetReadIndex), arrived)),
+            None => Self::fail_reads(arrived, RequestError::NotLeader(None), fx),
+        }
+    }
+
+    /// Step 2: starts a read without a query. `on_output` replies once that read is ready.
+    pub(super) fn on_get_read_index(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        fx: &mut Effects<Self>,
+    ) {
+        // Requests of this replica to itself have no id, so only one of them can be told from a query.
+        match self.local_reads.confirming.insert((responder.peer(), responder.request_id())) {
+            true => self.read(now, Bytes::new(), responder, fx),
+            false => fx.reply_immediately(responder, RequestError::Busy),
+        }
+    }
+
+    /// Step 3: lets the reads of the request in flight wait for their index.
+    pub(super) fn on_read_index(
+        &mut self,
+        now: Time,
+        reply: Option<ReadIndex>,
+        fx: &mut Effects<Self>,
+    ) {
+        let (.., reads) = self.local_reads.asking.take().expect("the caller has checked the call");
+        let Some(ReadIndex(index)) = reply else {
+            return Self::fail_reads(reads, RequestError::NotLeader(None), fx);
+        };
+        for read in reads {
+            self.read_at(now, index.max(self.end_of_next_entry()), read, fx);
+        }
+    }
+
+    /// Returns the lowest index for a new read. Reads that are ready run before the backlog, so a steady
+    /// stream of them must let one entry pass each time.
+    fn end_of_next_entry(&self) -> Slot {
+        self.delivered.min(self.applied.next())
+    }
+
+    fn fail_reads(reads: Vec<Read>, error: RequestError, fx: &mut Effects<Self>) {
+        reads.into_iter().for_each(|read| fx.reply_immediately(read.responder, error));
+    }
+}

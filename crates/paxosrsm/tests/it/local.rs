@@ -1,0 +1,143 @@
+//! A program uses the replica in its own process.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{FutureExt, future::join_all};
+use paxosrsm::{Client, NodeAddrs, NodeId, ReadError, Server, SubscriptionError};
+use tokio::{sync::Mutex, time::sleep};
+
+use super::service::{Group, Tally, leader};
+
+async fn submit_many(client: &Client<Tally>, count: u32) {
+    join_all((0..count).map(|_| client.submit(0).map(Result::unwrap))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_replica_reads_a_write_as_soon_as_it_is_acknowledged() {
+    let servers = Group::new().start_all::<Tally>().await;
+    for server in servers.values() {
+        let total = servers[&1].client().submit(0).await.unwrap();
+        assert_eq!(server.local().query(()).await, Ok(total));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn linearizable_read_outlasts_an_election_and_only_a_stale_one_needs_no_majority() {
+    let mut servers = Group::new().start_all::<Tally>().await;
+    let client = servers[&1].client();
+    client.submit(0).await.unwrap();
+    servers.remove(&leader(&client).await.me.0).unwrap().crash().await.unwrap();
+    let (_, last) = servers.pop_first().unwrap();
+    let local = last.local();
+    assert_eq!(local.query(()).await, Ok(1));
+    servers.pop_first().unwrap().1.crash().await.unwrap();
+    assert_eq!(local.query(()).await, Err(ReadError::NoLeader));
+    assert_eq!(local.query_stale(()).await, Ok(1));
+    last.crash().await.unwrap();
+    assert_eq!(local.query_stale(()).await, Err(ReadError::Stopped));
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_has_not_joined_refuses_to_read() {
+    for founder_or_joiner in [1, 4] {
+        let server = Group::new().start::<Tally>(founder_or_joiner).await;
+        assert_eq!(server.local().query_stale(()).await, Err(ReadError::NotJoined));
+        assert_eq!(server.local().query(()).await, Err(ReadError::NotJoined));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_runs_on_each_leader_until_that_stops_leading() {
+    let mut servers = Group::new().start_all::<Tally>().await;
+    let (client, runner) = (servers[&1].client(), Arc::new(Mutex::new(())));
+    let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
+    let tasks = Vec::from_iter(servers.iter().map(|(&id, server)| {
+        let (local, runner, started) = (server.local(), runner.clone(), started.clone());
+        tokio::spawn(async move {
+            let task = || async {
+                let _running = runner.try_lock().expect("the previous task has ended");
+                started.send(id).unwrap();
+                std::future::pending().await
+            };
+            local.while_leader(task).await
+        })
+    }));
+    client.submit(0).await.unwrap();
+    let first = starts.recv().await.unwrap();
+    assert_eq!(leader(&client).await.me.0, first);
+    servers.remove(&first).unwrap().crash().await.unwrap();
+    let second = starts.recv().await.unwrap();
+    assert_eq!(leader(&client).await.me.0, second);
+    servers.retain(|id, _| *id == second);
+    sleep(Duration::from_secs(3)).await;
+    assert!(runner.try_lock().is_ok(), "the task runs without a majority");
+    drop(servers);
+    join_all(tasks).await.into_iter().for_each(Result::unwrap);
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_continues_exactly_where_its_query_has_ended() {
+    let servers = Group::new().start_all::<Tally>().await;
+    let client = servers[&1].client();
+    let follow = async |server: &Server<Tally>| {
+        server.local().query(()).await.unwrap();
+        loop {
+            let (total, mut subscription) = server.local().subscribe(()).await.unwrap();
+            if total == 1000 {
+                return;
+            }
+            assert_eq!(subscription.next().await, Ok((0, total + 1)));
+        }
+    };
+    tokio::join!(submit_many(&client, 1000), join_all(servers.values().map(follow)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscriber_that_is_more_than_4096_commands_behind_is_told_so() {
+    let mut servers = Group::new().start_all::<Tally>().await;
+    let client = servers[&1].client();
+    submit_many(&client, 64).await;
+    let server = servers.remove(&leader(&client).await.me.0).unwrap();
+    let (_, mut slow) = server.local().subscribe(()).await.unwrap();
+    submit_many(&client, 1).await;
+    let (start, mut in_time) = server.local().subscribe(()).await.unwrap();
+    submit_many(&client, 4096).await;
+    server.crash().await.unwrap();
+    assert_eq!([slow.next().await, slow.next().await], [Err(SubscriptionError::Lagged); 2]);
+    for count in 1..=4096 {
+        assert_eq!(in_time.next().await, Ok((0, start + count)));
+    }
+    assert_eq!(in_time.next().await, Err(SubscriptionError::Stopped));
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscriber_learns_of_a_snapshot_and_can_go_on_after_it() {
+    let mut group = Group::new();
+    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    servers[&3].local().query(()).await.unwrap();
+    servers.remove(&3).unwrap().crash().await.unwrap();
+    for _ in 0..1500 {
+        client.submit(0).await.unwrap();
+    }
+    let server = group.start::<Tally>(3).await;
+    let (total, mut subscription) = server.local().subscribe(()).await.unwrap();
+    assert_eq!((total, subscription.next().await), (0, Err(SubscriptionError::StateReplaced)));
+    assert_eq!(server.local().query(()).await, Ok(1500));
+    let (_, mut subscription) = server.local().subscribe(()).await.unwrap();
+    client.submit(7).await.unwrap();
+    assert_eq!(subscription.next().await, Ok((7, 1501)));
+}
+
+#[tokio::test]
+async fn crashed_server_restarts_at_once_in_its_directory_and_at_its_address() {
+    let (dir, network) = (tempfile::tempdir().unwrap(), Group::new().network);
+    let mut handles = Vec::new();
+    for total in 1..=5 {
+        let builder = Server::builder(NodeId(1), NodeAddrs([(NodeId(1), "n1".into())].into()));
+        let builder = builder.network(network.clone()).data(dir.path());
+        let server = builder.start(Tally::default()).await.unwrap();
+        assert_eq!(server.client().submit(0).await, Ok(total));
+        handles.push((server.local(), server.client()));
+        server.crash().await.unwrap();
+    }
+}
