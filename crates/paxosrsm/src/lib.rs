@@ -36,7 +36,8 @@ pub use protocol::{ClusterId, NodeId};
 #[doc(inline)]
 pub use server::Builder;
 pub use service::{
-    Client, Error, Local, ReadError, ReplaceError, Server, Service, Subscription, SubscriptionError,
+    Client, Error, Local, MembershipError, ReadError, Server, Service, Subscription,
+    SubscriptionError,
 };
 #[cfg(feature = "tls")]
 pub use tls::tls;

@@ -2,7 +2,7 @@
 
 mod client;
 mod local;
-mod replace;
+mod membership;
 mod server;
 
 use std::{any::type_name, io};
@@ -17,7 +17,7 @@ use crate::{
 };
 pub use client::{Client, Error};
 pub use local::{Local, ReadError, Subscription, SubscriptionError};
-pub use replace::ReplaceError;
+pub use membership::MembershipError;
 pub use server::Server;
 
 /// The first byte of the default snapshot.

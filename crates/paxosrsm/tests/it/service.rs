@@ -11,7 +11,7 @@ use std::{
 use futures_util::{FutureExt, future::join_all};
 use net::{MemoryNetwork, Network};
 use paxosrsm::{
-    Builder, Client, Error, NodeAddrs, NodeId, ReplaceError, Server, Service,
+    Builder, Client, Error, MembershipError, NodeAddrs, NodeId, Server, Service,
     consensus::ChangeError, message::ReplicaStatus,
 };
 use serde::{Deserialize, Serialize};
@@ -173,7 +173,7 @@ async fn failed_replacement_names_its_cause() {
     let error = replace(3, 4, "n4").await.unwrap_err().to_string();
     assert!(error.contains("start n4 with `join`"), "{error}");
     let _new = group.start::<Tally>(4).await;
-    let unknown = ReplaceError::Refused(ChangeError::NoSuchMember(NodeId(9)));
+    let unknown = MembershipError::Refused(ChangeError::NoSuchMember(NodeId(9)));
     assert_eq!(replace(9, 4, "n4").await, Err(unknown));
     let error = replace(3, 2, "n4").await.unwrap_err().to_string();
     assert!(error.contains("is n4, not n2"), "{error}");

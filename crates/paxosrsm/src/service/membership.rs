@@ -19,7 +19,7 @@ const STEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason why [`Client::replace`] has not finished. Some of its steps may be done.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReplaceError {
+pub enum MembershipError {
     /// The replacement does not fit the group's members.
     #[error(transparent)]
     Refused(#[from] ChangeError),
@@ -48,7 +48,7 @@ impl<S: Service> Client<S> {
         old: NodeId,
         new: NodeId,
         addr: impl Into<Addr>,
-    ) -> Result<(), ReplaceError> {
+    ) -> Result<(), MembershipError> {
         // A wrong id or address must not misdirect the calls to the members.
         let [group, to_new] = [(); 2].map(|()| self.connections().reopen());
         to_new.set_addr(new, addr.into());
@@ -57,7 +57,7 @@ impl<S: Service> Client<S> {
             match take_step(&group, &to_new, (old, new)).await {
                 Ok(Step::Done) => return Ok(()),
                 Ok(_) => deadline = deadline_after(self.timeout),
-                Err(ReplaceError::Stalled(_)) if Instant::now() < deadline => {}
+                Err(MembershipError::Stalled(_)) if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
             }
             sleep(STEP_INTERVAL).await;
@@ -70,8 +70,8 @@ async fn take_step(
     group: &Connections<()>,
     to_new: &Connections<()>,
     (old, new): (NodeId, NodeId),
-) -> Result<Step, ReplaceError> {
-    use ReplaceError::Stalled;
+) -> Result<Step, MembershipError> {
+    use MembershipError::Stalled;
     let Some((leader, Status { membership: Some(membership), peers, .. })) = leader(group).await
     else {
         let causes = String::from_iter(group.connect_errors().iter().map(|it| format!("; {it}")));
@@ -90,7 +90,7 @@ async fn take_step(
                 Ok(Err(RequestError::Refused(error @ ChangeError::Unsupported))) => {
                     Err(error.into())
                 }
-                Err(CallError::Denied(denied)) => Err(ReplaceError::Denied(denied)),
+                Err(CallError::Denied(denied)) => Err(MembershipError::Denied(denied)),
                 Ok(Err(error)) => Err(Stalled(error.to_string())),
                 Err(error) => Err(Stalled(format!("the leader {leader} has failed ({error})"))),
             }
