@@ -74,13 +74,11 @@ impl Replacement {
         if membership.is_voter(self.new) {
             return Ok(if old.is_some() { Step::Change(remove) } else { Step::Done });
         }
-        let health = |node| peers.iter().find(|peer| peer.node == node);
-        if !health(self.new).is_some_and(has_caught_up) {
-            let lag = health(self.new).filter(|peer| answers(peer)).and_then(|peer| peer.lag);
-            return Ok(Step::Wait { lag });
+        if let Some(wait) = wait_for_learner(self.new, peers) {
+            return Ok(wait);
         }
         // The only member that is not among the leader's peers is the leader.
-        let is_old_dead = health(self.old).is_some_and(|peer| !answers(peer));
+        let is_old_dead = peers.iter().any(|peer| peer.node == self.old && !answers(peer));
         let is_full = membership.apply(&promote).is_err();
         Ok(Step::Change(if old.is_some() && (is_old_dead || is_full) { remove } else { promote }))
     }
@@ -96,6 +94,15 @@ impl Replacement {
             }
             result => result.map(|_| Step::Change(add)),
         }
+    }
+}
+
+/// Returns [`Step::Wait`], unless the leader's `peers` show that `learner` has caught up.
+#[must_use]
+pub fn wait_for_learner(learner: NodeId, peers: &[PeerHealth]) -> Option<Step> {
+    match peers.iter().find(|peer| peer.node == learner && answers(peer)) {
+        Some(peer) if has_caught_up(peer) => None,
+        peer => Some(Step::Wait { lag: peer.and_then(|peer| peer.lag) }),
     }
 }
 

@@ -50,6 +50,9 @@ pub enum SurvivorError {
     /// The replica is no member, as far as its own log knows.
     #[error("the group never had this directory, or has refused or removed it: use another")]
     NoMember,
+    /// This other member runs. It may have more commands or a majority, or be recovered already.
+    #[error("nothing was changed, because {0} is up: stop all members before a recovery")]
+    MemberIsUp(NodeId),
 }
 
 impl<M: StateMachine> Survivor<M> {

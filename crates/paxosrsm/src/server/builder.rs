@@ -6,11 +6,15 @@ use std::{
     sync::Arc,
 };
 
-use net::{Addr, Network, NodeAddrs, Parent, TcpNetwork};
+use net::{
+    Addr, Identity, Network, NodeAddrs, Parent, TcpNetwork,
+    handshake::{INFO_SERVICE, fetch_info},
+    limits::CONNECT_TIMEOUT,
+};
 use protocol::NodeId;
 use wal::{DiskIdentity, NodeStorage, OpenError, RealDisk};
 
-use crate::{core::Config, memory::MemoryLimit};
+use crate::{Service, Sessions, Survivor, SurvivorError, core::Config, memory::MemoryLimit};
 
 /// A function that creates the consensus engine of a node, given the founders of its group.
 type NewEngine<E> = Box<dyn Fn(NodeId, &[NodeId]) -> E + Send>;
@@ -51,6 +55,41 @@ impl Builder {
         let new_engine: NewEngine<_> = Box::new(|me, all| paxos::Config::new(me, all.to_vec()));
         Self { new_engine, is_joining: false, dir: None, storages: Vec::new(), options }
     }
+
+    /// Reads the directory of this stopped node, after its group has lost its majority for good.
+    /// [`Survivor::save`] then makes the node the only member, and it starts as usual.
+    ///
+    /// **Commands that were acknowledged without this node are lost.** The other members must never run
+    /// again. If several directories are left, save only the one that has [applied](Survivor::applied)
+    /// most. `initial` is as for [`start`](Self::start). The call blocks its thread while it applies the log.
+    ///
+    /// # Errors
+    ///
+    /// If another member answers, or if the directory is in use, damaged or not that of a member.
+    pub async fn recover<S: Service>(
+        self,
+        initial: S,
+    ) -> Result<Survivor<Sessions<S>>, SurvivorError> {
+        if self.dir.as_ref().is_some_and(|dir| !dir.exists()) {
+            return Err(SurvivorError::NoMember);
+        }
+        let (Options { config, network, .. }, mut groups) = self.finish().await?;
+        let (_, storage) = groups.remove(0);
+        let (cluster, hello) = (storage.cluster.id(), Identity::client().hello(INFO_SERVICE));
+        let survivor = Survivor::read(config.me, storage, Sessions::new(initial))?;
+        let others =
+            BTreeSet::from_iter(survivor.others().map(|(node, at)| (node, Addr::from(at))));
+        for (node, addr) in others {
+            let is_up = match fetch_info(&*network, &addr, &hello, CONNECT_TIMEOUT).await {
+                Ok(info) => info.node == node && info.cluster == cluster,
+                Err(error) => error.is_denied(),
+            };
+            if is_up {
+                return Err(SurvivorError::MemberIsUp(node));
+            }
+        }
+        Ok(survivor)
+    }
 }
 
 impl<E> Builder<E> {
@@ -67,7 +106,7 @@ impl<E> Builder<E> {
         self.storage(NodeStorage::in_memory(seed))
     }
 
-    /// Sets whether a new node waits for a running group to [add it](crate::Client::replace), instead
+    /// Sets whether a new node waits for a running group to [add it](crate::Client::add_voter), instead
     /// of founding one. Has no effect once the node is a member. Default: false.
     pub fn join(self, is_joining: bool) -> Self {
         Self { is_joining, ..self }
@@ -127,7 +166,10 @@ impl<E> Builder<E> {
         Builder { new_engine: Box::new(new_engine), is_joining, dir, storages, options }
     }
 
-    /// Names the RPC service between the replicas. Servers that share a port need different names.
+    /// Names the RPC service between the replicas. All nodes of a group need the same name.
+    ///
+    /// Two servers cannot listen on one TCP port. The name matters only with a [`network`](Self::network)
+    /// of your own that passes the connections of one port on by service.
     pub fn peer_service(mut self, name: &'static str) -> Self {
         self.options.peer_service = name;
         self

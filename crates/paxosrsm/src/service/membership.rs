@@ -1,60 +1,123 @@
-//! Replaces a member, by carrying out the steps of a [`Replacement`] at the leader.
+//! Adds, removes and replaces members, one change at a time.
+//!
+//! Each step follows from the leader's status alone, so an interrupted call can be repeated. The leader
+//! checks each change again, and refuses one that would cost the majority.
 
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use net::{Addr, CallError, deadline_after};
-use paxos::replace::{Replacement, Step};
+use paxos::replace::{self, Replacement, Step};
 use protocol::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::{Client, Service};
 use crate::{
     client::Connections,
-    consensus::{ChangeError, RequestError, Role, Status},
+    consensus::{
+        ChangeError, Member, Membership, MembershipChange, PeerHealth, RequestError, Role, Status,
+    },
 };
 
 /// The pause between two steps.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The reason why [`Client::replace`] has not finished. Some of its steps may be done.
+/// The reason why a change of the members has not finished. Some of its steps may be done.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// The replacement does not fit the group's members.
+    /// The change does not fit the group's members.
     #[error(transparent)]
     Refused(#[from] ChangeError),
     /// The client's certificate lacks the role of an administrator.
-    #[error("cannot replace the node: {0}")]
+    #[error("cannot change the members: {0}")]
     Denied(net::Denied),
     /// A step has failed for [`Client::timeout`], for this reason.
-    #[error("the replacement is not complete, and can be repeated: {0}")]
+    #[error("the change is not complete, and can be repeated: {0}")]
     Stalled(String),
 }
 
+/// What a call is to achieve for one node.
+#[derive(Clone, Copy)]
+enum Goal {
+    Learner,
+    Voter,
+    VoterInsteadOf(NodeId),
+    Removed,
+}
+
 impl<S: Service> Client<S> {
-    /// Makes the node `new` a member, and removes the member `old`, which may be up or down.
+    /// Makes the node `new` a voter, after it has caught up as a learner. It may be a learner already.
     ///
     /// First start `new` at `addr`, with an id that the group has never used, an empty directory and
-    /// [`join`](crate::Builder::join). If `old` is down, `new` may take its address. A majority must be
-    /// up, and keeps serving. While `new` answers the leader, the call waits for it to catch up, without
-    /// a time limit; the log of `new` shows its progress.
+    /// [`join`](crate::Builder::join). A majority must be up, and keeps serving. While `new` answers the
+    /// leader, the call waits for it to receive the state, without a time limit. For a node that is a
+    /// voter already, the call changes nothing.
     ///
     /// # Errors
     ///
     /// If the group refuses, or a step fails for [`timeout`](Self::timeout). The same call continues
-    /// a replacement that has failed or was interrupted.
+    /// a change that has failed or was interrupted.
+    pub async fn add_voter(
+        &self,
+        new: NodeId,
+        addr: impl Into<Addr>,
+    ) -> Result<(), MembershipError> {
+        self.change(new, Some(addr.into()), Goal::Voter).await
+    }
+
+    /// Like [`add_voter`](Self::add_voter), but `new` stays a learner: it applies all commands and
+    /// [answers reads](crate::Local), but neither votes nor leads. A voter stays a voter.
+    ///
+    /// # Errors
+    ///
+    /// As `add_voter`.
+    pub async fn add_learner(
+        &self,
+        new: NodeId,
+        addr: impl Into<Addr>,
+    ) -> Result<(), MembershipError> {
+        self.change(new, Some(addr.into()), Goal::Learner).await
+    }
+
+    /// Removes the voter or learner `old` for good. It may be down, or the leader. If it is up, it stops,
+    /// and its [`Server::wait`](crate::Server::wait) returns `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// As [`add_voter`](Self::add_voter). A majority of the remaining voters must be up too.
+    pub async fn remove(&self, old: NodeId) -> Result<(), MembershipError> {
+        self.change(old, None, Goal::Removed).await
+    }
+
+    /// [Adds](Self::add_voter) the voter `new` and [removes](Self::remove) the member `old`, in the order
+    /// that is safer for the majority. If `old` is down, `new` may take its address.
+    ///
+    /// # Errors
+    ///
+    /// As `add_voter`.
     pub async fn replace(
         &self,
         old: NodeId,
         new: NodeId,
         addr: impl Into<Addr>,
     ) -> Result<(), MembershipError> {
+        self.change(new, Some(addr.into()), Goal::VoterInsteadOf(old)).await
+    }
+
+    async fn change(
+        &self,
+        node: NodeId,
+        addr: Option<Addr>,
+        goal: Goal,
+    ) -> Result<(), MembershipError> {
         // A wrong id or address must not misdirect the calls to the members.
-        let [group, to_new] = [(); 2].map(|()| self.connections().reopen());
-        to_new.set_addr(new, addr.into());
+        let [group, to_node] = [(); 2].map(|()| self.connections().reopen());
+        if let Some(addr) = addr {
+            to_node.set_addr(node, addr);
+        }
         let mut deadline = deadline_after(self.timeout);
         loop {
-            match take_step(&group, &to_new, (old, new)).await {
+            match take_step(&group, &to_node, node, goal).await {
                 Ok(Step::Done) => return Ok(()),
                 Ok(_) => deadline = deadline_after(self.timeout),
                 Err(MembershipError::Stalled(_)) if Instant::now() < deadline => {}
@@ -68,8 +131,9 @@ impl<S: Service> Client<S> {
 /// Plans the next step, and carries it out.
 async fn take_step(
     group: &Connections<()>,
-    to_new: &Connections<()>,
-    (old, new): (NodeId, NodeId),
+    to_node: &Connections<()>,
+    node: NodeId,
+    goal: Goal,
 ) -> Result<Step, MembershipError> {
     use MembershipError::Stalled;
     let Some((leader, Status { membership: Some(membership), peers, .. })) = leader(group).await
@@ -77,15 +141,29 @@ async fn take_step(
         let causes = String::from_iter(group.connect_errors().iter().map(|it| format!("; {it}")));
         return Err(Stalled(format!("no leader answers, so start a majority{causes}")));
     };
-    let not_joining = |error| Stalled(format!("start {new} with `join` ({error})"));
-    let member = to_new.status(new).await.map_err(not_joining)?.replica.consensus.member;
-    let member = member.ok_or_else(|| Stalled(format!("{new} waits for its disk")))?;
-    let step = Replacement { old, new, member }.next_step(&membership, &peers)?;
+    let member = async {
+        let not_joining = |error| Stalled(format!("start {node} with `join` ({error})"));
+        let member = to_node.status(node).await.map_err(not_joining)?.replica.consensus.member;
+        member.ok_or_else(|| Stalled(format!("{node} waits for its disk")))
+    };
+    let step = match goal {
+        Goal::Removed if membership.is_retired(node) => Step::Done,
+        Goal::Removed => Step::Change(MembershipChange::Remove(node)),
+        Goal::VoterInsteadOf(old) => {
+            Replacement { old, new: node, member: member.await? }.next_step(&membership, &peers)?
+        }
+        Goal::Learner | Goal::Voter => {
+            plan_addition((node, member.await?), goal, &membership, &peers)?
+        }
+    };
     match step.clone() {
-        Step::Wait { lag: None } => Err(Stalled(format!("{new} does not answer the leader"))),
+        Step::Wait { lag: None } => Err(Stalled(format!("{node} does not answer the leader"))),
         Step::Wait { .. } | Step::Done => Ok(step),
         Step::Change(change) => {
+            // Waiting does not help a change that contradicts the membership.
+            membership.apply(&change)?;
             match group.change_membership(leader, membership.number, change).await {
+                Ok(Ok(_)) if matches!(goal, Goal::Removed) => Ok(Step::Done),
                 Ok(Ok(_)) => Ok(step),
                 Ok(Err(RequestError::Refused(error @ ChangeError::Unsupported))) => {
                     Err(error.into())
@@ -96,6 +174,24 @@ async fn take_step(
             }
         }
     }
+}
+
+/// Returns the next step that makes `new` a learner that has caught up and then, if asked for, a voter.
+fn plan_addition(
+    (new, member): (NodeId, Member),
+    goal: Goal,
+    membership: &Membership,
+    peers: &[PeerHealth],
+) -> Result<Step, ChangeError> {
+    Ok(match membership.member(new) {
+        None => Step::Change(MembershipChange::AddLearner(new, member)),
+        Some(known) if known.disk != member.disk => return Err(ChangeError::IdUsed(new)),
+        Some(_) if membership.is_voter(new) => Step::Done,
+        Some(_) => replace::wait_for_learner(new, peers).unwrap_or(match goal {
+            Goal::Learner => Step::Done,
+            _ => Step::Change(MembershipChange::Promote(new)),
+        }),
+    })
 }
 
 /// Returns the leader and its status. Also tells `group` the members, which may be new to it.

@@ -22,6 +22,7 @@ mod flawed_state_machines;
 
 // Real servers
 mod local;
+mod membership;
 mod mistakes;
 mod other_group;
 mod server;

@@ -1,0 +1,90 @@
+//! A group grows, shrinks and recovers through the calls of the README.
+
+use std::collections::BTreeMap;
+
+use paxosrsm::{
+    Client, MembershipError, NodeId, Server, consensus::ChangeError, survivor::SurvivorError,
+};
+
+use super::service::{Group, Tally, leader, members};
+
+/// Returns the numbers of voters and of learners.
+async fn size(client: &Client<Tally>) -> (usize, usize) {
+    client.query(()).await.unwrap();
+    let membership = leader(client).await.consensus.membership.unwrap();
+    (membership.voters.len(), membership.learners.len())
+}
+
+#[tokio::test(start_paused = true)]
+async fn group_grows_from_one_node_and_shrinks_by_its_leaders() {
+    let (mut group, mut servers) = (Group::new(), BTreeMap::new());
+    for id in 1..=3 {
+        let builder = Server::builder(NodeId(id), members([1, id])).join(id > 1);
+        let builder = builder.network(group.network.clone()).storage(group.storage(id));
+        let server = builder.start(Tally::default()).await.unwrap();
+        server.client().add_voter(NodeId(id), format!("n{id}")).await.unwrap();
+        assert_eq!(server.client().submit(0).await, Ok(id.into()));
+        assert_eq!(size(&server.client()).await, (id.into(), 0));
+        servers.insert(id, server);
+    }
+    let client = servers[&3].client();
+    for voters in [2, 1] {
+        let old = leader(&client).await.me;
+        for _ in 0..2 {
+            client.remove(old).await.unwrap();
+        }
+        servers.remove(&old.0).unwrap().wait().await.unwrap();
+        assert_eq!(size(&client).await, (voters, 0));
+    }
+    assert_eq!(client.remove(leader(&client).await.me).await, Err(ChangeError::LastVoter.into()));
+    assert_eq!(client.remove(NodeId(9)).await, Err(ChangeError::NoSuchMember(NodeId(9)).into()));
+    assert_eq!(client.query(()).await, Ok(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn learner_reads_the_latest_write_and_can_become_a_voter() {
+    let mut group = Group::new();
+    let (_servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let learner = group.start::<Tally>(4).await;
+    client.add_learner(NodeId(4), "n4").await.unwrap();
+    assert_eq!(size(&client).await, (3, 1));
+    client.submit(0).await.unwrap();
+    assert_eq!(learner.local().query(()).await, Ok(1));
+    client.add_voter(NodeId(4), "n4").await.unwrap();
+    assert_eq!(size(&client).await, (4, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn removal_that_would_cost_the_majority_names_the_dead_node() {
+    let mut group = Group::new();
+    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    client.submit(0).await.unwrap();
+    servers.remove(&3).unwrap().crash().await.unwrap();
+    tokio::time::sleep(client.timeout).await;
+    let result = client.remove(NodeId(2)).await;
+    assert!(
+        matches!(&result, Err(MembershipError::Stalled(why)) if why.contains("n3")),
+        "{result:?}"
+    );
+    client.remove(NodeId(3)).await.unwrap();
+    assert_eq!(size(&client).await, (2, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn survivor_recovers_once_the_others_are_down_and_grows_again() {
+    let mut group = Group::new();
+    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    client.submit(0).await.unwrap();
+    assert_eq!(servers[&1].local().query(()).await, Ok(1));
+    for id in [1, 2] {
+        servers.remove(&id).unwrap().crash().await.unwrap();
+    }
+    let refused = group.builder(1).recover(Tally::default()).await;
+    assert!(matches!(refused, Err(SurvivorError::MemberIsUp(NodeId(3)))));
+    servers.remove(&3).unwrap().crash().await.unwrap();
+    group.builder(1).recover(Tally::default()).await.unwrap().save().unwrap();
+    let (_survivor, new) = (group.start::<Tally>(1).await, group.start::<Tally>(4).await);
+    assert_eq!(client.submit(0).await, Ok(2));
+    client.add_voter(NodeId(4), "n4").await.unwrap();
+    assert_eq!((size(&client).await, new.local().query(()).await), ((2, 0), Ok(2)));
+}
