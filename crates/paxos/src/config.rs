@@ -49,6 +49,17 @@ pub struct Config {
     pub origin: String,
     /// The way values are assigned to slots. Default: `Append`.
     pub mode: Mode,
+    /// Whether this node may become the leader. Default: `true`.
+    ///
+    /// Turn it off for a tie-breaker, such as a small machine in a third site. The node still votes,
+    /// stores the log and supplies snapshots, but it never campaigns, and no leader hands over to it.
+    /// Give it the same timeouts as the others, because they ask it whether the leader has failed.
+    ///
+    /// In both modes, the group makes progress only while a voter that can lead reaches a majority.
+    /// The last such voter cannot be removed: it finds no successor, and answers `NotLeader`. A node
+    /// that cannot lead refuses to start as the only voter, and to
+    /// [become the only voter](crate::Node::force_membership). The option may change at each start.
+    pub can_lead: bool,
     /// The time after which a [`Node`](crate::Node) fails an unfinished request. Default: 5 s.
     pub request_timeout: Duration,
     /// The growth of the log, in bytes, after which a [`Node`](crate::Node) reports
@@ -132,6 +143,7 @@ impl Config {
             are_addresses_current: false,
             origin: String::new(),
             mode: Mode::Append,
+            can_lead: true,
             request_timeout: Duration::from_secs(5),
             compact_after: 64 << 20,
             seed: None,
@@ -264,6 +276,9 @@ pub enum ConfigError {
     /// healthy leader.
     #[error("election_timeout must be at least four times heartbeat_interval")]
     ElectionTimeoutTooShort,
+    /// This node is the only voter and [`Config::can_lead`] is off, so the group could have no leader.
+    #[error("the only voter of a group must lead: turn can_lead on until there is another voter")]
+    OnlyVoterCannotLead,
     /// The application's state is older than the start of the log, and the group has no other member
     /// that could supply the slots in between.
     #[error(

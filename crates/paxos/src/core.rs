@@ -387,6 +387,14 @@ impl Paxos {
         if delivered < floor && membership.members().count() == 1 {
             return Err(ConfigError::LogTruncated { floor, applied });
         }
+        let founding = joining::recover_founding(&config, seed, roster)?;
+        let is_only_voter = match membership.voters.is_empty() {
+            true => founding.roster().founders.len() == 1,
+            false => membership.voters.keys().eq([&config.me]),
+        };
+        if is_only_voter && !config.can_lead {
+            return Err(ConfigError::OnlyVoterCannotLead);
+        }
         Ok(Self {
             backlog: Backlog::recover(&acceptor, &learner, delivered),
             addresses,
@@ -396,7 +404,7 @@ impl Paxos {
             contacts,
             delivery: Delivery::new(delivered),
             election: Election::new(seed),
-            founding: joining::recover_founding(&config, seed, roster)?,
+            founding,
             instances: InstanceState::recover(&acceptor, &learner),
             known_votes,
             leases,

@@ -224,6 +224,7 @@
 //! | replace a member | [`server::Handle::replace`]; with a `Node`, the three changes above as [`replace::Replacement`] plans them |
 //! | change an address | [`Move`](MembershipChange::Move); your transport looks up [`Node::address`] |
 //! | shut a leader down | [`Node::resign`], then poll until another node leads |
+//! | keep a small voter from leading | turn its [`Config::can_lead`] off |
 //!
 //! **What does the new node start from?** From the state with which the founders started, and
 //! `applied` 0. **If that was a saved state, the new node needs it too**; nothing checks this. It then
@@ -245,7 +246,8 @@
 //!   leaders and network faults. Each proposal is committed at most once.
 //! - **Durability.** A committed command is durable on a majority of the voters.
 //! - **Linearizable reads.** A read sees every command that any node had applied when it started.
-//! - **Progress.** Commands are committed while most voters are up, connected and able to write.
+//! - **Progress.** Commands are committed while most voters are up, connected and able to write,
+//!   and one of those voters [can lead](Config::can_lead).
 //!
 //! # Assumptions
 //!

@@ -136,8 +136,8 @@ impl<S: Storage, C> Node<S, C> {
     /// Asks this leader to hand over to the voter `to`. Before a shutdown, use [`resign`](Self::resign).
     ///
     /// The leader finishes the commands that it has sent. Later ones fail with `NotLeader`. If `to`
-    /// is down or does not catch up within two election timeouts, the leader carries on. The call
-    /// has no effect on a follower, or if `to` is no voter.
+    /// is down, [cannot lead](Config::can_lead) or does not catch up within two election timeouts,
+    /// the leader carries on. The call has no effect on a follower, or if `to` is no voter.
     ///
     /// [`Event::LeaderChanged`] normally reports `None` first, then `to`. No event reports a failure:
     /// if [`leader`](Self::leader) is not `to` after five election timeouts, repeat the call on the
@@ -176,7 +176,8 @@ impl<S: Storage, C> Node<S, C> {
     /// members, and call this once. They get [`Error::Removed`] if they ever reach the new group.
     ///
     /// Returns `false` and does nothing if the node is no member, is installing a snapshot, or has a
-    /// state that ends before or after its log. Then pick another survivor or another state.
+    /// state that ends before or after its log. Then pick another survivor or another state. It also
+    /// returns `false` if [`Config::can_lead`] is off; restart the node with that option on.
     /// Otherwise the change is durable once the node reports itself as the leader.
     #[must_use]
     pub fn force_membership(&mut self) -> bool {

@@ -8,7 +8,8 @@
 //! a quorum replies and no reply names a healthy leader. A node that returns from a partition
 //! therefore does not depose the leader. A follower also waits while another node is campaigning.
 //! If its own log is far behind, it gives the other nodes time to campaign first. A learner
-//! finds its leader in the same way, but never campaigns.
+//! finds its leader in the same way, but never campaigns. Neither does a voter without
+//! [`Config::can_lead`].
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -244,7 +245,7 @@ impl Paxos {
     /// group campaigns immediately.
     pub(super) fn start_election_timer(&mut self, now: Time, fx: &mut Fx) {
         self.election.observe_ballot(self.acceptor.promised());
-        if self.is_only_voter() {
+        if self.is_only_voter() && self.config.can_lead {
             self.campaign(now, fx);
         } else {
             self.election.timeout_at = now.plus(self.election.jitter_millis(20, 150));
@@ -254,6 +255,7 @@ impl Paxos {
     /// Returns whether this node may become a candidate.
     pub(super) fn can_campaign(&self, now: Time) -> bool {
         self.is_voter()
+            && self.config.can_lead
             && !self.election.has_resigned
             && self.known_votes.can_vote_for(now, self.config.me)
     }

@@ -119,7 +119,7 @@ impl Paxos {
 
     pub(crate) fn can_force(&self) -> bool {
         let has_state = self.delivery.next >= self.learner.floor() && !self.delivery.is_paused;
-        self.is_member() && has_state && self.config.mode == Mode::Append
+        self.is_member() && has_state && self.config.can_lead && self.config.mode == Mode::Append
     }
 
     pub(super) fn has_membership(&self) -> bool {

@@ -81,6 +81,10 @@ impl Paxos {
         fx: &mut Fx,
     ) {
         let Some(transfer) = self.replication.transfer else { return };
+        if self.election.has_resigned && transfer.to == Some(from) && !reply.can_take_over {
+            // This leader is about to stop, and the named successor may never be able to lead.
+            return self.start_transfer(now, None);
+        }
         let lag = self.learner.committed().0.saturating_sub(reply.committed.0);
         if transfer.to.is_some_and(|to| to != from) || !reply.can_take_over || lag > CLOSE_LAG_SLOTS
         {

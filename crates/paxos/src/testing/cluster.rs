@@ -43,7 +43,7 @@ pub(super) fn run(
     report: &mut Coverage,
 ) {
     let mut rng = Rng::new(seed);
-    let replicas = random_configs(&mut rng).into_iter().map(Replica::new).collect();
+    let replicas = random_configs(seed, &mut rng).into_iter().map(Replica::new).collect();
     let mut world = World {
         now: Time::ZERO,
         rates: FaultRates {
@@ -96,7 +96,7 @@ pub(super) fn run(
 }
 
 /// Returns the configuration of each member. Small limits make rare paths common.
-fn random_configs(rng: &mut Rng) -> Vec<Config> {
+fn random_configs(seed: u64, rng: &mut Rng) -> Vec<Config> {
     let members = (1..=pick(rng, &[1, 2, 3, 3, 3, 3, 3, 4, 5, 5])).map(NodeId);
     let mut config = Config::new(NodeId(1), members.clone())
         .with_addresses(members.clone().map(|node| (node, node)));
@@ -113,6 +113,7 @@ fn random_configs(rng: &mut Rng) -> Vec<Config> {
     let lease_per_mille = pick(rng, &[0, 700, 1000]);
     let member = |me| Config {
         me,
+        can_lead: me != NodeId(2) || seed % 5 != 4,
         trailing_slots: pick(rng, &[0, 0, 3, 50]),
         leader_lease: rng.chance(lease_per_mille),
         ..config.clone()

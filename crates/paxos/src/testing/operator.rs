@@ -56,7 +56,10 @@ impl Operator {
         let follower = pick(&mut world.rng, &voters);
         let old = leader.filter(|_| world.rng.chance(200)).unwrap_or(follower);
         let new = NodeId(replicas.len() as u16 + 1);
+        let has_successor =
+            voters.iter().any(|it| *it != old && replicas[index(*it)].config().can_lead);
         let task = match (world.rng.below(8), voters.len()) {
+            (0, _) if !has_successor => Task::Add(new),
             (0, 2..) | (1, MAX_VOTERS..) => Task::Remove(old),
             (2, _) => Task::Replace { old, new, is_lost: false },
             (1, ..MAX_VOTERS) | (_, 1 | 2) => Task::Add(new),
@@ -76,7 +79,10 @@ impl Operator {
             }
             Task::Replace { .. } | Task::Add(_) => {}
         }
-        let config = Config { me: new, members: vec![], ..replicas[index(old)].config().clone() };
+        let mut config =
+            Config { me: new, members: vec![], ..replicas[index(old)].config().clone() };
+        // At most one voter cannot lead, so that the group survives the loss of any other voter.
+        config.can_lead |= matches!(task, Task::Add(_));
         replicas.push(Replica::new(config.with_addresses([(new, address)])));
     }
 

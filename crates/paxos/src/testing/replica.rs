@@ -267,6 +267,10 @@ impl Replica {
             has_own_disk || process.node.status().consensus.promised == Ballot::NONE,
             "lost storage: {id} votes with an empty disk"
         );
+        assert!(
+            self.config.can_lead || process.node.core().role().ballot().is_none(),
+            "{id} campaigns although `can_lead` is off"
+        );
         match result {
             Ok(()) => {}
             Err(Stop::Crash) => self.crash(world),

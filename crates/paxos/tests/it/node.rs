@@ -7,6 +7,7 @@ mod membership;
 mod messages;
 mod requests;
 mod snapshots;
+mod tie_breaker;
 mod turns;
 mod unreachable;
 

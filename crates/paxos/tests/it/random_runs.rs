@@ -39,6 +39,8 @@ fn new_cluster(seed: u64, mode: Mode) -> SimCluster {
             config.max_page_bytes = 40;
             config.stall_timeout = Duration::from_millis(8);
         };
+    } else if node_count > 1 && seed % 7 == 6 {
+        cluster.configure = |config| config.can_lead = config.me.0 % 2 == 0;
     }
     cluster
 }

@@ -9,7 +9,7 @@ const ADMIN: u32 = 99;
 
 impl Group {
     /// Starts a node that waits to be added, and returns the change that adds it.
-    fn join(&mut self) -> (usize, MembershipChange) {
+    pub(super) fn join(&mut self) -> (usize, MembershipChange) {
         let new = self.members.len();
         let member = self.open(new, MemoryStorage::default(), 0);
         self.members.push(member);
@@ -30,7 +30,11 @@ impl Group {
 
     /// Asks `leader` for a change, and returns the answer.
     #[track_caller]
-    fn change(&mut self, leader: usize, change: MembershipChange) -> Result<u64, RequestError> {
+    pub(super) fn change(
+        &mut self,
+        leader: usize,
+        change: MembershipChange,
+    ) -> Result<u64, RequestError> {
         let (expected, seen) = (self.membership(leader).number, self.members[leader].events.len());
         self.node(leader).change_membership(expected, change, ADMIN);
         self.run(300);
