@@ -47,6 +47,22 @@ pub struct Config {
     /// A description of the initial state. Founders with different ones do not form a group. Default:
     /// empty.
     pub origin: String,
+    /// Whether a majority of the [`members`](Self::members) is enough for the first start of the group.
+    /// The other founders catch up when they arrive. Default: `false`, which needs all members.
+    ///
+    /// **An emptied storage can then break agreement,** as in most Raft libraries. The founders do not
+    /// note each other's storage, so a founder that has lost its log looks like one that starts late.
+    /// For example, nodes 1 and 2 commit a command while node 3 is down. Node 1 stops, and node 2
+    /// returns with an empty storage. Nodes 2 and 3 can now commit another command at the same index.
+    /// Node 2 gets [`StorageLost`](crate::Error::StorageLost) only once it reaches a peer that knows of
+    /// a lost vote. So never start a founder again after it has lost its storage.
+    ///
+    /// Two groups with the same `members`, `mode` and [`origin`](Self::origin) also accept each
+    /// other's messages. Give each group an `origin` of its own.
+    ///
+    /// All founders must have the same value at their first start. Turning the option off afterwards
+    /// restores neither protection. A node that [joins](Self::join) ignores it.
+    pub can_found_with_majority: bool,
     /// The way values are assigned to slots. Default: `Append`.
     pub mode: Mode,
     /// Whether this node may become the leader. Default: `true`.
@@ -142,6 +158,7 @@ impl Config {
             addresses: BTreeMap::new(),
             are_addresses_current: false,
             origin: String::new(),
+            can_found_with_majority: false,
             mode: Mode::Append,
             can_lead: true,
             request_timeout: Duration::from_secs(5),
@@ -266,10 +283,12 @@ pub enum ConfigError {
          max_page_bytes must not exceed 1 MiB"
     )]
     BatchTooLarge,
-    /// This node is new, and the given peer has other `members`, or another `mode` or `origin`.
+    /// This node is new, and the given peer differs in `members`, `mode`, `origin` or
+    /// `can_found_with_majority`.
     #[error(
-        "{0} has other members or another mode than this new node: correct the configuration, and \
-         empty the storage of each new node whose configuration changes"
+        "{0} has other members or another mode than this new node, or differs in origin or \
+         can_found_with_majority: correct the configuration, and empty the storage of each new \
+         node whose configuration changes"
     )]
     PeerDiffers(NodeId),
     /// The election timeout is shorter than four heartbeat intervals, so followers would suspect a

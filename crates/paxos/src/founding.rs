@@ -11,6 +11,10 @@
 //! Every founder has the list before any votes, so one surviving disk keeps any number of empty ones
 //! from founding the group again. A node that *joins* an existing group only draws its disk id.
 //!
+//! With [`Config::can_found_with_majority`](crate::Config::can_found_with_majority), the founders
+//! give that protection up. They compute their disk ids from their configuration, so each founder has
+//! the list from the start, and step 2 needs only a majority.
+//!
 //! Nothing here is specific to Paxos: any [`Core`] can embed a [`Founding`].
 
 #![deny(clippy::disallowed_methods)]
@@ -22,7 +26,7 @@ use std::{
     time::Duration,
 };
 
-use protocol::{Core, Effects, NodeId, Responder, Time};
+use protocol::{Core, DiskId, Effects, NodeId, Responder, Rng, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::{Member, Membership};
@@ -133,7 +137,9 @@ impl Founding {
         if other.list.get(&own.node).is_some_and(|listed| listed.disk != own.member.disk) {
             return Some(Outcome::Refused(Refusal::ReplacedWhileFounding(from)));
         }
-        if own.founders.is_empty() || self.waiting_for().next().is_some() {
+        let minority = own.founders.len().saturating_sub(1) / 2;
+        let max_missing = if own.has_computed_disk() { minority } else { 0 };
+        if own.founders.is_empty() || self.waiting_for().count() > max_missing {
             return None;
         }
         if own.list.is_empty() {
@@ -146,12 +152,16 @@ impl Founding {
         Some(Outcome::Founded(Arc::new(Membership::founded(own.list.clone()))))
     }
 
-    /// A group is founded only after all founders have saved their lists. A node without that list
-    /// has a new disk, or a copy from before step 1.
+    /// A group is founded only once all founders have saved their lists, or can compute them. A node
+    /// without that list has a new disk, or a copy from before step 1.
     fn on_founded(&self, from: NodeId, membership: Arc<Membership>) -> Outcome {
         let Roster { node, list, .. } = &self.roster;
+        let listed = membership.member(*node).map(|member| member.disk);
         if !list.is_empty() && membership.group == Membership::founded(list.clone()).group {
             Outcome::Founded(membership)
+        } else if self.roster.has_computed_disk() || listed == Some(self.roster.computed_disk()) {
+            // A computed disk id depends only on the configuration, so the configurations differ.
+            Outcome::Refused(Refusal::Foreign(from))
         } else if membership.member(*node).is_some() || membership.is_retired(*node) {
             Outcome::Refused(Refusal::Replaced(from))
         } else {
@@ -212,13 +222,16 @@ impl Founding {
     }
 
     /// Starts with the `saved` roster. `configured` is that of a new node, with a random disk id and
-    /// no list. It replaces the settings of a founder that has not taken step 1.
+    /// no list, unless both are computed. It replaces the settings of a founder that has not taken
+    /// step 1.
     #[must_use]
     pub fn new(saved: Option<Roster>, configured: Roster) -> Self {
         let mut roster = configured;
         if let Some(saved) = &saved {
-            let member = Member::new(saved.member.disk, roster.member.address.clone());
             let is_fixed = saved.founders.is_empty() || !saved.list.is_empty();
+            let keeps_disk = is_fixed || !roster.has_computed_disk();
+            let disk = if keeps_disk { saved.member.disk } else { roster.member.disk };
+            let member = Member::new(disk, roster.member.address.clone());
             roster = Roster { member, ..if is_fixed { saved.clone() } else { roster } };
         }
         let is_saved = saved.as_ref() == Some(&roster);
@@ -245,6 +258,26 @@ impl Founding {
 }
 
 impl Roster {
+    /// Takes step 1 without seeing any founder, by giving all founders the computed disk id.
+    pub(crate) fn compute_list(&mut self, addresses: &BTreeMap<NodeId, String>) {
+        let disk = self.computed_disk();
+        let member = |node| Member::new(disk, addresses.get(node).cloned().unwrap_or_default());
+        self.list = self.founders.iter().map(|node| (*node, member(node))).collect();
+        self.member.disk = disk;
+    }
+
+    /// Returns a hash of the founders and the origin, so that groups that differ in either get
+    /// different identities. Logs hold the result, so the function must not change.
+    fn computed_disk(&self) -> DiskId {
+        let ids = self.founders.iter().map(|node| u64::from(node.0));
+        let words = ids.chain([u64::MAX]).chain(self.origin.bytes().map(u64::from));
+        DiskId(words.fold(0, |hash, word| Rng::new(hash ^ word).next_u64()))
+    }
+
+    fn has_computed_disk(&self) -> bool {
+        self.member.disk == self.computed_disk()
+    }
+
     /// Describes what keeps `other` from founding a group with this node.
     fn difference(&self, other: &Self) -> Option<String> {
         if other.founders.is_empty() {
@@ -253,6 +286,8 @@ impl Roster {
             Some("it has another list of members".to_owned())
         } else if other.origin != self.origin {
             Some(format!("it starts as `{}`, and this node as `{}`", other.origin, self.origin))
+        } else if other.has_computed_disk() != self.has_computed_disk() {
+            Some("it differs in the option `can_found_with_majority`".to_owned())
         } else {
             None
         }

@@ -14,8 +14,8 @@ use crate::{
 ///
 /// The loop is that of a `Node`: wait for input for at most [`timeout`](Self::timeout), pass in all
 /// of it, and call [`poll`](Self::poll) until it returns `None`. The first start of a group needs
-/// all members. The example `instances` has three nodes in memory, and `instances_tarpc` three
-/// processes with files.
+/// all members, unless [`Config::can_found_with_majority`] is on. The example `instances` has three
+/// nodes in memory, and `instances_tarpc` three processes with files.
 ///
 /// ```
 /// use paxos::{Config, Fate, Instances, MemoryStorage, NodeId, Slot};

@@ -205,7 +205,8 @@
 //! next vote could undo a committed command. The members note each other's storage at their first
 //! start, which therefore **needs all of them**. A node that returns with other storage, such as a
 //! new [`MemoryStorage`], gets [`Error::StorageLost`]. The others go on while they are a majority,
-//! and can [replace](#changing-the-members) it.
+//! and can [replace](#changing-the-members) it. With [`Config::can_found_with_majority`], a majority
+//! is enough for the first start, but an emptied storage can break agreement.
 //!
 //! # Changing the members
 //!
@@ -254,6 +255,7 @@
 //! - Nodes may crash but are not Byzantine. The transport neither alters nor forges messages.
 //! - A [`Storage`] keeps what it reported as durable. Never restore it from an older copy. The
 //!   peers usually notice that. If they do not, the nodes can diverge, which [`tracing`] may report.
+//! - With [`Config::can_found_with_majority`], no founder returns with an emptied storage.
 //! - Clocks never affect what is committed. They affect reads only with [`Config::leader_lease`].
 //!
 //! # Limits

@@ -78,8 +78,8 @@ impl<S: Storage, C> Node<S, C> {
     /// as usual and fetches a peer's snapshot or commands. See also [`Event::StateMissing`].
     ///
     /// The first start of a group needs all members, because each notes the storage of the others.
-    /// From then on a majority is enough. A node with [`Config::join`] waits until it is
-    /// [added](Self::change_membership).
+    /// From then on a majority is enough; see also [`Config::can_found_with_majority`]. A node with
+    /// [`Config::join`] waits until it is [added](Self::change_membership).
     ///
     /// # Errors
     ///

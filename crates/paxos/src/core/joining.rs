@@ -148,9 +148,13 @@ pub(super) fn recover_founding(
         saved.node != config.me
             || saved.origin.ends_with(EXPLICIT_ORIGIN) != (config.mode == Mode::Explicit)
     };
+    let mut configured = new_roster(config, disk);
+    if config.can_found_with_majority && !config.members.is_empty() {
+        configured.compute_list(&config.addresses);
+    }
     match saved.as_ref().is_some_and(is_foreign) {
         true => Err(ConfigError::WrongLog),
-        false => Ok(Founding::new(saved, new_roster(config, disk))),
+        false => Ok(Founding::new(saved, configured)),
     }
 }
 

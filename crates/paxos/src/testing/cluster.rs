@@ -43,7 +43,8 @@ pub(super) fn run(
     report: &mut Coverage,
 ) {
     let mut rng = Rng::new(seed);
-    let replicas = random_configs(seed, &mut rng).into_iter().map(Replica::new).collect();
+    let mut replicas: Vec<_> =
+        random_configs(seed, &mut rng).into_iter().map(Replica::new).collect();
     let mut world = World {
         now: Time::ZERO,
         rates: FaultRates {
@@ -68,6 +69,13 @@ pub(super) fn run(
         steps: Schedule::new(),
         cut_links: BTreeSet::new(),
     };
+    if replicas[0].config().can_found_with_majority {
+        // A minority of the founders starts late.
+        let majority = replicas.len() / 2 + 1;
+        for replica in &mut replicas[majority..] {
+            replica.pause_until(world.within(4000), &world);
+        }
+    }
     world.steps.insert(Time::ZERO, Step::SendRequests);
     let first_fault = world.within(1000);
     world.steps.insert(first_fault, Step::InjectFault);
@@ -110,6 +118,7 @@ fn random_configs(seed: u64, rng: &mut Rng) -> Vec<Config> {
     config.max_batch_commands = pick(rng, &[2, config.max_batch_commands]);
     config.max_queue_commands = pick(rng, &[8, config.max_queue_commands]);
     config.max_page_bytes = pick(rng, &[100, config.max_page_bytes]);
+    config.can_found_with_majority = seed % 7 == 6;
     let lease_per_mille = pick(rng, &[0, 700, 1000]);
     let member = |me| Config {
         me,
@@ -250,6 +259,7 @@ impl Cluster<'_> {
         // A peer can refuse an empty disk only if the group was founded, and it has its own disk. The
         // only founder would found a new group, and a node that is not added yet is simply new.
         let can_empty_disk = world.history.last_index() > 0
+            && !self.replicas[target].config().can_found_with_majority
             && self.replicas[target].config().members.len() != 1
             && world.checker.memberships().newest().is_some_and(|it| it.member(node).is_some())
             && self.replicas.iter().all(Replica::has_own_disk);

@@ -18,28 +18,41 @@ fn config(id: u16) -> Config {
 struct Group {
     running: BTreeMap<u16, Peer>,
     dir: TempDir,
+    config: fn(u16) -> Config,
+    /// The nodes that run, but reach only each other.
+    cut_off: Vec<u16>,
 }
 
 impl Group {
+    fn new(config: fn(u16) -> Config) -> Self {
+        Self { running: BTreeMap::new(), dir: TempDir::new().unwrap(), config, cut_off: Vec::new() }
+    }
+
+    fn connected(&self) -> impl Iterator<Item = &Peer> {
+        self.running.iter().filter(|(id, _)| !self.cut_off.contains(id)).map(|(_, node)| node)
+    }
+
     fn open(&mut self, id: u16) {
         let storage = FileStorage::open(self.dir.path().join(id.to_string()), NodeId(id)).unwrap();
-        self.running.insert(id, Instances::open(config(id), storage).unwrap());
+        self.running.insert(id, Instances::open((self.config)(id), storage).unwrap());
     }
 
     fn node(&mut self, id: u16) -> &mut Peer {
         self.running.get_mut(&id).unwrap()
     }
 
-    /// Passes messages between the running nodes until `condition` holds on each.
+    /// Passes messages between the running nodes until `condition` holds on each connected node.
     #[track_caller]
     fn run_until(&mut self, condition: &dyn Fn(&Peer) -> bool) {
         let started = Instant::now();
-        while !self.running.values().all(condition) {
+        while !self.connected().all(condition) {
             assert!(started.elapsed() < TEST_TIMEOUT, "timed out");
             std::thread::sleep(self.running.values().map(Peer::timeout).min().unwrap());
             for id in Vec::from_iter(self.running.keys().copied()) {
                 while let Some(message) = self.node(id).poll().unwrap() {
-                    if let Some(peer) = self.running.get_mut(&message.to().0) {
+                    if self.cut_off.contains(&id) == self.cut_off.contains(&message.to().0)
+                        && let Some(peer) = self.running.get_mut(&message.to().0)
+                    {
                         peer.receive(message);
                     }
                 }
@@ -47,11 +60,11 @@ impl Group {
         }
     }
 
-    /// Waits until all running nodes have decided `slot`, and returns the value they agree on.
+    /// Waits until all connected nodes have decided `slot`, and returns the value they agree on.
     #[track_caller]
     fn decided(&mut self, slot: u64) -> Bytes {
         self.run_until(&|node| node.status(Slot(slot)) != Fate::Pending);
-        let mut fates = Vec::from_iter(self.running.values().map(|node| node.status(Slot(slot))));
+        let mut fates = Vec::from_iter(self.connected().map(|node| node.status(Slot(slot))));
         fates.dedup();
         let [Fate::Decided(value)] = &fates[..] else { panic!("slot {slot}: {fates:?}") };
         value.clone()
@@ -60,7 +73,7 @@ impl Group {
 
 #[test]
 fn slots_are_decided_and_forgotten_across_restarts() {
-    let mut group = Group { running: BTreeMap::new(), dir: TempDir::new().unwrap() };
+    let mut group = Group::new(config);
     (1..=3).for_each(|id| group.open(id));
     assert_eq!((group.running[&1].min(), group.running[&1].max()), (Slot(0), None));
 
@@ -106,6 +119,36 @@ fn slots_are_decided_and_forgotten_across_restarts() {
     group.running.clear();
     group.open(1);
     assert_eq!((group.running[&1].min(), group.running[&1].max()), (Slot(9), Some(Slot(8))));
+}
+
+fn one_of_five(id: u16) -> Config {
+    Config { can_found_with_majority: true, ..Config::explicit(NodeId(id), (1..=5).map(NodeId)) }
+}
+
+#[test]
+fn three_of_five_founders_decide_before_the_others_start() {
+    let mut group = Group::new(one_of_five);
+    (2..=4).for_each(|id| group.open(id));
+    group.node(3).start(Slot(0), "early").unwrap();
+    assert_eq!(group.decided(0), "early");
+
+    [1, 5].into_iter().for_each(|id| group.open(id));
+    group.node(1).start(Slot(0), "late").unwrap();
+    assert_eq!(group.decided(0), "early");
+}
+
+#[test]
+fn three_of_five_founders_decide_while_the_others_are_cut_off() {
+    let mut group = Group { cut_off: vec![1, 2], ..Group::new(one_of_five) };
+    (1..=5).for_each(|id| group.open(id));
+    (0..2).for_each(|slot| group.node(1).start(Slot(slot), "minority").unwrap());
+    group.node(5).start(Slot(0), "majority").unwrap();
+    assert_eq!(group.decided(0), "majority");
+    assert_eq!(group.node(1).status(Slot(0)), Fate::Pending);
+
+    group.cut_off.clear();
+    assert_eq!(group.decided(0), "majority");
+    assert_eq!(group.decided(1), "minority");
 }
 
 #[test]

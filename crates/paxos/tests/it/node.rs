@@ -3,6 +3,7 @@
 mod catch_up;
 mod identity;
 mod lost_state;
+mod majority;
 mod membership;
 mod messages;
 mod requests;

@@ -362,3 +362,25 @@ fn start_names_the_cause_of_a_failure() {
         assert!(matches!(start(NodeId(1), &addrs, &memory).await, Err(StartError::Listen(..))));
     });
 }
+
+#[test]
+fn two_of_three_founders_serve_and_the_third_catches_up() {
+    run(async {
+        let (ids, addrs) = ([1, 2, 3].map(NodeId), free_addrs());
+        let start = async |id| {
+            let config = Config {
+                can_found_with_majority: true,
+                can_lead: id == ids[0],
+                election_timeout: ELECTION_TIMEOUT,
+                request_timeout: TEST_TIMEOUT,
+                ..Config::new(id, ids).with_addresses(ids.into_iter().zip(&addrs))
+            };
+            let (handle, events) = server::start(config, None, memory(id), 0).await.unwrap();
+            Server { id, handle, events }
+        };
+        let (mut leader, _follower) = (start(ids[0]).await, start(ids[1]).await);
+        leader.handle.propose("a", 1).unwrap();
+        leader.committed(b"a", Some(1)).await;
+        start(ids[2]).await.committed(b"a", None).await;
+    });
+}
