@@ -103,6 +103,19 @@
 //! event follows every command that the read must see. Reading your state at any other time may
 //! give a stale result, even on the leader.
 //!
+//! **How do I read on a follower or a learner?** Ask the leader only for an index, with a request of
+//! your own. Such a read is linearizable too (Raft thesis, section 6.4):
+//!
+//! 1. **After** the read has arrived, the replica sends your request to [`Node::leader`]. Reads that
+//!    are already waiting can share the request, but a later read needs a new request.
+//! 2. The leader calls [`Node::read`]. At [`Event::ReadReady`], it replies with the `index` of the
+//!    last command in its state. After [`Event::Failed`] or a timeout, the replica asks again.
+//! 3. The replica answers from its own state once that state has reached the index, through
+//!    [`Event::Committed`] or a snapshot. It may have reached the index already.
+//!
+//! For example, the leader replies with index 9 while the replica has applied index 7. The replica
+//! must wait, because the reader may already know that command 9 was acknowledged.
+//!
 //! **What do I do after [`RequestError::OutcomeUnknown`]?** The command may have been committed, or
 //! may be committed later, without its client. Propose it again only if your state recognizes a
 //! repeat, for example by a client id and a sequence number in the command. The example `retries`
@@ -263,7 +276,8 @@
 //! - A group has at most 15 voters and 4 learners. They change one at a time, and the group of
 //!   [`Instances`] never changes. Quorums are always majorities.
 //! - A command has at most 1 MiB. The log since the last [`Node::compact`] is also in memory.
-//! - Only the leader serves requests, so learners do not take reads off it.
+//! - Only the leader serves requests, so a [read on another node](#commands-and-reads) needs a message
+//!   of your own to the leader.
 //! - The crate needs Unix, and has not been used in production.
 //!
 //! # Compared with other libraries
@@ -278,7 +292,7 @@
 //! | leadership transfer | yes | a node can try to take over | yes | yes |
 //! | leader priorities | no | yes | no | yes |
 //! | reads under a leader lease | optional | no | optional | optional |
-//! | linearizable reads on followers | no | no | yes | yes |
+//! | linearizable reads on followers | the program asks the leader for an index | no | the program asks the leader for an index | yes |
 //! | storage interface | 2 required methods | 20 methods | 4 traits | 6 methods to read |
 //! | persist before send is ensured by | types | blocking storage calls | the library | the program |
 //! | a client's answer | comes with its command | the program searches the log | a future | the program keeps a map |

@@ -1,6 +1,7 @@
 //! Tests of `Node` and `RawNode`, through their public interface.
 
 mod catch_up;
+mod follower_reads;
 mod identity;
 mod lost_state;
 mod majority;
