@@ -278,7 +278,10 @@
 //! - A command has at most 1 MiB. The log since the last [`Node::compact`] is also in memory.
 //! - Only the leader serves requests, so a [read on another node](#commands-and-reads) needs a message
 //!   of your own to the leader.
-//! - The crate needs Unix, and has not been used in production.
+//! - There are no leader priorities. A voter either [can lead](Config::can_lead) or cannot.
+//! - The default feature `files` needs Unix. With `default-features = false` and your own [`Storage`],
+//!   the crate also compiles for Windows, where it has not been tested.
+//! - The crate has not been used in production.
 //!
 //! # Compared with other libraries
 //!
@@ -291,13 +294,15 @@
 //! | quorums other than majorities | no | yes | yes | a majority that spans zones |
 //! | leadership transfer | yes | a node can try to take over | yes | yes |
 //! | leader priorities | no | yes | no | yes |
+//! | a voter that never leads | optional | only a low priority | optional, but a transfer overrides it | only a low priority |
 //! | reads under a leader lease | optional | no | optional | optional |
 //! | linearizable reads on followers | the program asks the leader for an index | no | the program asks the leader for an index | yes |
 //! | storage interface | 2 required methods | 20 methods | 4 traits | 6 methods to read |
 //! | persist before send is ensured by | types | blocking storage calls | the library | the program |
 //! | a client's answer | comes with its command | the program searches the log | a future | the program keeps a map |
 //! | snapshots | streamed | in one message | by the program's transport | in one message |
-//! | member with an emptied disk | is refused | can vote | can vote | can vote |
+//! | the first start needs | all members, or optionally a majority | a quorum | a quorum | a majority |
+//! | member with an emptied disk | is refused; with that option, a founder can vote | can vote | can vote | can vote |
 //!
 //! # Where to read on
 //!
