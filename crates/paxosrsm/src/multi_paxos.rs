@@ -141,7 +141,8 @@ fn describe_role(ballot: Ballot, reason: RoleChangeReason) -> Output {
     Output::Notice(Level::INFO, text)
 }
 
-/// Refuses the options that only a `paxos::Node` reads, and a mode that has no log.
+/// Refuses the options that only a `paxos::Node` reads, a mode that has no log, and a founding that lets
+/// an emptied disk vote.
 fn check_options(config: &paxos::Config) -> Result<(), String> {
     let default = paxos::Config::join(config.me);
     let (option, next_step) = if config.compact_after != default.compact_after {
@@ -152,6 +153,8 @@ fn check_options(config: &paxos::Config) -> Result<(), String> {
         ("seed", "use `NodeStorage::seed`")
     } else if config.mode != default.mode {
         ("mode", "keep `Mode::Append`")
+    } else if config.can_found_with_majority {
+        ("can_found_with_majority", "start one node, and add the others with `Client::add_voter`")
     } else {
         return Ok(());
     };

@@ -88,3 +88,23 @@ async fn survivor_recovers_once_the_others_are_down_and_grows_again() {
     client.add_voter(NodeId(4), "n4").await.unwrap();
     assert_eq!((size(&client).await, new.local().query(()).await), ((2, 0), Ok(2)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn tie_breaker_never_leads_after_crashes_and_shutdowns() {
+    let mut group = Group::new();
+    let config =
+        |me, all: &[_]| paxos::Config { can_lead: false, ..paxos::Config::new(me, all.to_vec()) };
+    let _tie_breaker = group.builder(3).consensus(config).start(Tally::default()).await.unwrap();
+    let mut servers =
+        BTreeMap::from([(1, group.start::<Tally>(1).await), (2, group.start(2).await)]);
+    let client = group.client::<Tally>();
+    client.submit(0).await.unwrap();
+    for round in 0..16 {
+        let NodeId(old) = leader(&client).await.me;
+        let server = servers.remove(&old).expect("node 3 does not lead");
+        if round % 2 == 0 { server.crash().await } else { server.shutdown().await }.unwrap();
+        client.submit(0).await.unwrap();
+        servers.insert(old, group.start(old).await);
+        servers[&old].local().query(()).await.unwrap();
+    }
+}

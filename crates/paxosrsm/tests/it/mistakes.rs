@@ -81,6 +81,7 @@ async fn wrong_options_are_named() {
         (paxos::Config { compact_after: 1, ..default() }, "Builder::snapshot_bytes"),
         (paxos::Config { request_timeout: Duration::ZERO, ..default() }, "Client::timeout"),
         (paxos::Config { seed: Some(1), ..default() }, "Config::seed"),
+        (paxos::Config { can_found_with_majority: true, ..default() }, "Client::add_voter"),
         (paxos::Config::explicit(NodeId(1), [NodeId(1)]), "Config::mode"),
     ] {
         let builder = Group::new().builder(1).consensus(move |_, _| config.clone());
