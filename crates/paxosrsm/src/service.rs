@@ -26,6 +26,9 @@ const FORMAT_VERSION: u8 = 1;
 /// A state that a group of servers replicates. Implement [`apply`](Self::apply) and
 /// [`query`](Self::query); the other methods are for special needs.
 ///
+/// Keep channels and other handles out of the state: a `serde(skip)` field is lost whenever the replica
+/// reads a snapshot. To follow the commands, use [`Local::subscribe`].
+///
 /// Each of the four types is a serde type, or has a [`Codec`] of its own.
 pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// A request that may change the state. Commands go through the log.
@@ -47,8 +50,10 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// the process of every replica.
     fn apply(&mut self, command: Self::Command) -> Self::Response;
 
-    /// Evaluates a query at the leader. A panic aborts that process and, as the client retries, that of the
-    /// next leader.
+    /// Evaluates a query: at the leader for a [`Client`], and at the program's own replica for a [`Local`].
+    ///
+    /// A client repeats an unanswered query at each new leader. So a query that panics aborts one leader
+    /// after the other, and a query that outlasts the election timeout deposes one after the other.
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 
     /// Checks a command before it is sent, and again before it is logged.
@@ -85,6 +90,9 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
 
     /// Returns whether any replica may answer a query from its own state. Such a query needs no
     /// leader, and is not linearizable. Default: false.
+    ///
+    /// A [`Client`] sends the query to the server that it uses anyway, which is usually the leader. To
+    /// ask the replica in your own process, use [`Local::query_stale`], which takes any query.
     fn allows_stale_read(_query: &Self::Query) -> bool {
         false
     }

@@ -11,7 +11,7 @@ use net::{
 /// [`Client::with_network`](crate::Client::with_network). Needs the feature `tls`.
 ///
 /// `dir` holds the PEM files `ca.crt`, `ROLE.crt` and `ROLE.key`, which are read again when they change.
-/// A server has the role `node`, a caller of [`replace`](crate::Client::replace) `admin`, and any other
+/// A server has the role `node`, a client that changes the members `admin`, and any other
 /// `client`. A certificate has its role as a DNS name:
 ///
 /// ```sh
