@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use serde::Serialize;
 use tarpc::client::Channel;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -17,8 +18,22 @@ use crate::{
     mutex::lock,
 };
 
-/// Makes a request that a live server answers at once.
-pub(crate) type Ping = Arc<dyn Fn() -> Outgoing + Send + Sync>;
+/// A request that a live server answers at once.
+pub(crate) trait Ping: Send + Sync {
+    fn request(&self) -> Outgoing;
+    /// Returns whether the server that has sent `reply` is worth waiting for.
+    fn is_healthy(&self, reply: Incoming) -> bool;
+}
+
+impl<Q: Serialize + Send + 'static, R: 'static> Ping for (fn() -> Q, fn(R) -> bool) {
+    fn request(&self) -> Outgoing {
+        Outgoing::new(self.0())
+    }
+
+    fn is_healthy(&self, reply: Incoming) -> bool {
+        self.1(reply.downcast())
+    }
+}
 
 /// The pings of one connection.
 pub(crate) struct Keepalive {
@@ -39,7 +54,7 @@ impl Keepalive {
         mut call: impl Future<Output = T> + Unpin,
         period: Range<Instant>,
         timeout: Duration,
-        ping: &Ping,
+        ping: &Arc<dyn Ping>,
     ) -> Option<T> {
         let mut heard_at = period.start;
         loop {
@@ -55,14 +70,15 @@ impl Keepalive {
     }
 
     /// Sends a ping, unless one is in flight.
-    fn send(&self, ping: &Ping) {
+    fn send(&self, ping: &Arc<dyn Ping>) {
         let mut latest = lock(&self.ping);
         if latest.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
             let (client, answered_at) = (self.client.clone(), Arc::clone(&self.answered_at));
             let context = context_until(std::time::Instant::now() + MAX_ATTEMPT_TIMEOUT);
-            let request = ping();
+            let ping = Arc::clone(ping);
             *latest = Some(AbortOnDropHandle::new(tokio::spawn(async move {
-                if client.call(context, request).await.is_ok() {
+                let reply = client.call(context, ping.request()).await;
+                if reply.is_ok_and(|reply| ping.is_healthy(reply)) {
                     *lock(&answered_at) = Some(Instant::now());
                 }
             })));

@@ -77,7 +77,7 @@ pub struct PeersConfig<Q> {
 pub struct Peers<Q, R> {
     pool: Arc<ConnectionPool>,
     call_timeout: fn(&Q) -> Duration,
-    ping: Option<Ping>,
+    ping: Option<Arc<dyn Ping>>,
     reply: PhantomData<fn() -> R>,
 }
 
@@ -119,7 +119,7 @@ struct CallLimits {
     /// The end of the caller's whole operation, which may cut the call off before its `timeout`.
     give_up_at: Option<Instant>,
     /// If set, `timeout` counts from the latest ping that the server has answered.
-    ping: Option<Ping>,
+    ping: Option<Arc<dyn Ping>>,
 }
 
 impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
@@ -190,13 +190,13 @@ impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for Peers<Q,
 }
 
 impl<Q: Serialize + Send + 'static, R: 'static> Peers<Q, R> {
-    /// Lets an [attempt](Self::attempt) outlast its timeout while the server answers `ping`, up to
-    /// [`MAX_ATTEMPT_TIMEOUT`]. Such a server is only slow, and a retry would add to its work.
+    /// Lets an [attempt](Self::attempt) outlast its timeout while the server's reply to `ping` is healthy,
+    /// up to [`MAX_ATTEMPT_TIMEOUT`]. Such a server is only slow, and a retry would add to its work.
     ///
     /// The caller must leave one of the connection's requests in flight free for the ping.
     #[must_use]
-    pub fn with_keepalive(self, ping: fn() -> Q) -> Self {
-        Self { ping: Some(Arc::new(move || Outgoing::new(ping()))), ..self }
+    pub fn with_keepalive(self, ping: fn() -> Q, is_healthy: fn(R) -> bool) -> Self {
+        Self { ping: Some(Arc::new((ping, is_healthy))), ..self }
     }
 
     /// Makes one attempt of an operation, with the [`attempt_timeout`] for a request of `bytes`.

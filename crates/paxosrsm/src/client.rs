@@ -72,9 +72,14 @@ impl RetryingClient {
 }
 
 impl Connections<()> {
-    /// Lets an attempt wait as long as its replica answers; see [`Peers::with_keepalive`].
+    /// Lets an attempt wait as long as its replica answers and has a leader; see [`Peers::with_keepalive`].
     pub(crate) fn with_keepalive(self) -> Self {
-        Self { peers: self.peers.with_keepalive(|| (Gid::NONE, Request::Members)), ..self }
+        let has_leader =
+            |reply| matches!(reply, Reply::Status(it) if it.replica.consensus.leader.is_some());
+        Self {
+            peers: self.peers.with_keepalive(|| (Gid::NONE, Request::Status), has_leader),
+            ..self
+        }
     }
 
     /// Carries out the attempts of a clerk's request, until it ends or its time is up.

@@ -90,6 +90,15 @@ pub trait Consensus: Core<Output: TryInto<Output>> {
         Some(responder)
     }
 
+    /// Returns the [leader](Self::leader), unless this member has lost contact with it.
+    fn reachable_leader(&self) -> Option<NodeId> {
+        self.leader()
+    }
+
+    /// Reports, before each step, whether the replica needs long to apply the entries that were output.
+    /// Meanwhile the core should prefer another member as the next leader.
+    fn set_behind(&mut self, _is_behind: bool) {}
+
     /// Prepares a shutdown: the core should hand over its leadership, and not lead again.
     fn resign(&mut self, _now: Time) {}
 

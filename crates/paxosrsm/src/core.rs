@@ -131,7 +131,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return fx.reply_immediately(responder, ClientReply::local(response));
         }
         if !request.is_command && self.application.allows_stale_read(&request.bytes) {
-            return self.on_read_ready(now, responder, request.bytes, fx);
+            return match self.is_overloaded(now) {
+                // This error makes the client try another replica.
+                true => fx.reply_immediately(responder, RequestError::NotLeader(None)),
+                false => self.on_read_ready(now, responder, request.bytes, fx),
+            };
         }
         match self.consensus.leader() {
             _ if self.is_leader() => self.admit(now, responder, request, fx),
@@ -310,14 +314,15 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         restored: Restored<Box<S>>,
     ) -> Self {
         let Restored { machine: application, applied, applied_hash, size } = restored;
-        let snapshots = SnapshotState::new(applied, size, consensus.status().floor);
+        let consensus::Status { floor, committed, .. } = consensus.status();
+        let snapshots = SnapshotState::new(applied, size, floor);
         Self {
             config,
             members: None,
             consensus,
             application,
             delivered: applied,
-            backlog: Backlog::default(),
+            backlog: Backlog::new(committed),
             applied,
             applied_hash,
             applied_entries: 0,
@@ -489,6 +494,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
             return;
         }
         self.read_queue.result_bytes = 0;
+        self.consensus.set_behind(self.is_behind(now));
         self.application.tick(now);
         match input {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),

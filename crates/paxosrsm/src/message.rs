@@ -357,7 +357,7 @@ pub enum Output {
         /// Its encoded response.
         response: Bytes,
     },
-    /// This replica now follows this leader, is the leader itself, or knows none.
+    /// This replica now follows this leader, is the leader itself, or is in contact with none.
     Leader(Option<NodeId>),
     /// A snapshot downloaded from a peer has replaced this replica's state.
     SnapshotInstalled(Slot),

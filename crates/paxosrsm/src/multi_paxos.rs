@@ -78,6 +78,14 @@ impl Consensus for Paxos {
         None
     }
 
+    fn reachable_leader(&self) -> Option<NodeId> {
+        Self::reachable_leader(self)
+    }
+
+    fn set_behind(&mut self, is_behind: bool) {
+        Self::set_behind(self, is_behind);
+    }
+
     fn resign(&mut self, now: Time) {
         self.on_resign(now);
     }

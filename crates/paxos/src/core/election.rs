@@ -76,6 +76,8 @@ pub(super) struct Election {
     pub(super) is_disk_healthy: bool,
     /// See [`LocalRequest::Resign`](super::LocalRequest::Resign).
     pub(super) has_resigned: bool,
+    /// See [`Paxos::set_behind`].
+    pub(super) is_application_behind: bool,
     /// The number of campaigns since startup.
     pub(super) campaigns: u64,
     /// The number of ballots used or followed since there last was a healthy leader.
@@ -124,6 +126,7 @@ impl Election {
             pre_vote: None,
             is_disk_healthy: true,
             has_resigned: false,
+            is_application_behind: false,
             campaigns: 0,
             ballots_without_leader: 0,
             postponements: 0,
@@ -235,10 +238,17 @@ impl Paxos {
 
     /// Returns the last known leader, unless calls between it and this node fail in either direction.
     /// A follower that the leader cannot call gets no values, even if its own probes are answered.
-    pub(crate) fn reachable_leader(&self) -> Option<NodeId> {
+    #[must_use]
+    pub fn reachable_leader(&self) -> Option<NodeId> {
         let has_contact =
             !self.election.is_leader_suspected && self.election.last_heartbeat.is_some();
         self.leader().filter(|_| self.is_leader() || has_contact)
+    }
+
+    /// Notes whether the application needs long to apply what was delivered. As the leader it could answer
+    /// no request until then, so the node accepts no transfer, and lets the others campaign first.
+    pub fn set_behind(&mut self, is_behind: bool) {
+        self.election.is_application_behind = is_behind;
     }
 
     /// Gives an existing leader a short time to make contact after startup. The only voter of a
@@ -444,7 +454,8 @@ impl Paxos {
     }
 
     fn should_postpone_campaign(&self, required: Slot) -> bool {
-        let is_far_behind = self.next_needed() < required.max(self.learner.floor());
+        let is_far_behind = self.next_needed() < required.max(self.learner.floor())
+            || self.election.is_application_behind;
         is_far_behind && self.election.postponements < MAX_POSTPONEMENTS
     }
 

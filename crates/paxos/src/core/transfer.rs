@@ -108,6 +108,7 @@ impl Paxos {
             && self.can_campaign(now)
             && self.election.is_disk_healthy
             && !self.delivery.is_paused
+            && !self.election.is_application_behind
             && self.next_needed() >= self.learner.floor()
             && now >= self.leases.grants_end(Some(ballot))
     }

@@ -58,6 +58,8 @@ pub(super) struct Entry {
 pub(super) struct Backlog {
     pub(super) entries: VecDeque<Entry>,
     pub(super) bytes: usize,
+    /// The end of the entries that were known to be committed at the start.
+    recovered: Slot,
     /// Without a stopwatch, a slice never ends.
     pub(super) stopwatch: Option<Box<dyn Stopwatch>>,
     /// The driver passes one `now` to a whole batch of inputs, so these steps share a slice.
@@ -66,6 +68,10 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
+    pub(super) fn new(recovered: Slot) -> Self {
+        Self { recovered, ..Self::default() }
+    }
+
     /// Returns whether the state has some commands of an entry, but not all.
     pub(super) fn is_within_entry(&self) -> bool {
         self.entries.front().is_some_and(|entry| entry.position > 0)
@@ -122,11 +128,19 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Returns whether an entry or a query has waited for more than [`MAX_DELAY`].
+    /// Returns whether the replica still applies the log that it has recovered, or an entry has waited for
+    /// more than [`MAX_DELAY`].
+    pub(super) fn is_behind(&self, now: Time) -> bool {
+        self.backlog.entries.front().is_some_and(|entry| {
+            self.applied < self.backlog.recovered || now.since(entry.arrived_at) > MAX_DELAY
+        })
+    }
+
+    /// Returns whether a new request would wait too long, behind entries or queries.
     pub(super) fn is_overloaded(&self, now: Time) -> bool {
-        let entry = self.backlog.entries.front().map(|entry| entry.arrived_at);
-        let mut arrivals = entry.into_iter().chain(self.read_queue.first_arrival());
-        arrivals.any(|arrived_at| now.since(arrived_at) > MAX_DELAY)
+        let first_read = self.read_queue.first_arrival();
+        self.is_behind(now)
+            || first_read.is_some_and(|arrived_at| now.since(arrived_at) > MAX_DELAY)
     }
 
     /// Drops the backlog, because a peer's snapshot includes its entries.

@@ -22,9 +22,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
     pub(super) fn check_leadership(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let leader = self.consensus.leader();
-        if std::mem::replace(&mut self.reported_leader, leader) != leader {
-            fx.output_immediately(Output::Leader(leader));
+        let (leader, reachable) = (self.consensus.leader(), self.consensus.reachable_leader());
+        if std::mem::replace(&mut self.reported_leader, reachable) != reachable {
+            fx.output_immediately(Output::Leader(reachable));
         }
         if let Some(leader) = leader
             && self.leaders_seen.0.replace(leader) != Some(leader)

@@ -108,7 +108,9 @@ impl SpaceState {
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Estimates the size of the next snapshot, as if no command had overwritten a value.
     pub(super) fn state_bytes(&self) -> u64 {
-        self.snapshots.size + self.space.bytes_after(self.snapshots.durable())
+        self.snapshots.size
+            + self.space.bytes_after(self.snapshots.durable())
+            + self.backlog.bytes as u64
     }
 
     /// Charges a command to the leader's write budget. Commands that add no data always pass.
@@ -166,8 +168,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Counts as resident what must stay free because of a download or an old version of the state.
+    /// Counts as resident what must stay free because of a backlog, a download or an old version of the state.
     fn with_margins(&self, mut memory: MemoryUse) -> MemoryUse {
+        memory.resident_bytes += self.backlog.bytes as u64;
         // The peer applies the held log all at once, and a snapshot of its own may then keep the overwritten
         // values.
         memory.resident_bytes += self.snapshots.held_bytes();

@@ -48,7 +48,7 @@ pub enum ReadError {
         "this node has not joined its group: start the other founders, or let the group add it"
     )]
     NotJoined,
-    /// The last attempt within [`Local::timeout`] has found no leader.
+    /// There was no result within [`Local::timeout`], and the replica is in contact with no leader.
     #[error("this node reaches no leader: check that a majority is up and connected")]
     NoLeader,
     /// There was no result within [`Local::timeout`].
@@ -113,8 +113,8 @@ impl<S: Service, E: ConsensusEngine> Local<S, E> {
         Ok((result, Subscription { changes: Ok(changes), start, service: PhantomData }))
     }
 
-    /// Returns the leader that this replica knows, in a channel that tells of each change. Once the server
-    /// has stopped, the channel holds `None` and is closed.
+    /// Returns the leader with which this replica is in contact, in a channel that tells of changes. Once the
+    /// server has stopped, the channel holds `None` and is closed.
     #[must_use]
     pub fn leader(&self) -> watch::Receiver<Option<NodeId>> {
         let mut leader = self.publications.leader.clone();
@@ -146,33 +146,33 @@ impl<S: Service, E: ConsensusEngine> Local<S, E> {
     ) -> Result<(S::QueryResult, Slot), ReadError> {
         S::validate_query(&query).map_err(ReadError::Invalid)?;
         let (query, is_stale) = (query.to_bytes(), consistency == Consistency::Stale);
-        let mut cause = ReadError::TimedOut;
+        let mut has_joined = true;
         let attempts = async {
             loop {
                 let reply =
                     self.handle.request(None, Request::LocalRead(query.clone(), consistency));
-                cause = match reply.await.map_err(|_| ReadError::Stopped)? {
+                match reply.await.map_err(|_| ReadError::Stopped)? {
                     Reply::LocalResult(result) => return Ok(result),
                     Reply::Error(RequestError::Malformed) => {
                         return Err(CodecError(type_name::<S::Query>()).into());
                     }
-                    Reply::Error(RequestError::Refused(_)) if is_stale => {
-                        return Err(ReadError::NotJoined);
-                    }
-                    Reply::Error(RequestError::Refused(_)) => ReadError::NotJoined,
-                    Reply::Error(RequestError::NotLeader(_)) if !is_stale => ReadError::NoLeader,
-                    _ => ReadError::TimedOut,
-                };
+                    other => has_joined = !matches!(other, Reply::Error(RequestError::Refused(_))),
+                }
+                if is_stale && !has_joined {
+                    return Err(ReadError::NotJoined);
+                }
                 sleep(RETRY_INTERVAL).await;
             }
         };
         let reply = timeout_at(deadline_after(self.timeout), attempts).await;
-        let LocalResult(result, end) = reply.unwrap_or_else(|_| match cause {
-            ReadError::NotJoined | ReadError::NoLeader if self.leader().borrow().is_none() => {
-                Err(cause)
+        let LocalResult(result, end) = match reply {
+            Ok(reply) => reply?,
+            Err(_) if is_stale || self.leader().borrow().is_some() => {
+                return Err(ReadError::TimedOut);
             }
-            _ => Err(ReadError::TimedOut),
-        })?;
+            Err(_) if has_joined => return Err(ReadError::NoLeader),
+            Err(_) => return Err(ReadError::NotJoined),
+        };
         Ok((Codec::decode(&result).ok_or(CodecError(type_name::<S::QueryResult>()))?, end))
     }
 }

@@ -86,7 +86,7 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
     }
 
     /// Called when an admitted command was applied. Returns the response for the client, or `None`
-    /// if the request was queued again.
+    /// if the request was queued again. The replica may have stopped leading since the commit.
     fn on_applied(
         &mut self,
         machine: &M,

@@ -94,13 +94,14 @@ async fn tie_breaker_never_leads_after_crashes_and_shutdowns() {
     let mut group = Group::new();
     let config =
         |me, all: &[_]| paxos::Config { can_lead: false, ..paxos::Config::new(me, all.to_vec()) };
-    let _tie_breaker = group.builder(3).consensus(config).start(Tally::default()).await.unwrap();
+    let tie_breaker = group.builder(3).consensus(config).start(Tally::default()).await.unwrap();
     let mut servers =
         BTreeMap::from([(1, group.start::<Tally>(1).await), (2, group.start(2).await)]);
     let client = group.client::<Tally>();
     client.submit(0).await.unwrap();
     for round in 0..16 {
-        let NodeId(old) = leader(&client).await.me;
+        tie_breaker.local().query(()).await.unwrap();
+        let NodeId(old) = tie_breaker.local().leader().borrow().unwrap();
         let server = servers.remove(&old).expect("node 3 does not lead");
         if round % 2 == 0 { server.crash().await } else { server.shutdown().await }.unwrap();
         client.submit(0).await.unwrap();

@@ -1,6 +1,6 @@
 //! A service whose calls take long, on three servers in virtual time.
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
 use paxosrsm::{Client, NodeId, Service};
@@ -105,4 +105,29 @@ async fn follower_votes_while_it_catches_up() {
     let follower = client.status().await.remove(&NodeId(id)).unwrap().unwrap();
     assert!((1..30 * 64).contains(&follower.commands), "it has {} commands", follower.commands);
     assert_eq!(leader(&client).await.consensus.term, before.consensus.term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_that_applies_its_log_again_does_not_become_the_next_leader() {
+    let mut group = Group::new();
+    let mut start =
+        async |id| (id, group.builder(id).snapshot_bytes(u64::MAX).start(Slow).await.unwrap());
+    let mut servers = BTreeMap::from([start(1).await, start(2).await, start(3).await]);
+    let client = servers[&1].client();
+    for _ in 0..30 {
+        join_all((0..64).map(|_| client.submit(false).map(Result::unwrap))).await;
+    }
+    for round in 0..8 {
+        sleep(Duration::from_secs(15)).await;
+        let NodeId(old) = servers[&1].local().leader().borrow().unwrap();
+        let (restarted, current) = (old % 3 + 1, (old + 1) % 3 + 1);
+        servers.remove(&restarted).unwrap().crash().await.unwrap();
+        servers.extend([start(restarted).await]);
+        sleep(Duration::from_secs(1)).await;
+        let server = servers.remove(&old).unwrap();
+        if round < 4 { server.crash().await } else { server.shutdown().await }.unwrap();
+        client.submit(false).await.unwrap();
+        assert_eq!(*servers[&current].local().leader().borrow(), Some(NodeId(current)));
+        servers.extend([start(old).await]);
+    }
 }
