@@ -279,13 +279,14 @@ mod tests {
     #[test]
     fn sides_take_turns_and_the_table_shows_medians() -> Result<()> {
         let plan = plan("core --window 1 --size 8B,64B")?;
-        let mut rates = [2e6, 1e3, 4e3, 1e6, 3e6, 2e3].into_iter().cycle();
+        let mut rates = [2e6, 8e3, 1e3, 8e3, 4e3, 1e6, 2e3, 3e6, 8e3].into_iter().cycle();
         let mut run = |_: &[&str]| {
             Ok(json!({ "per_second": rates.next(), "messages_per_entry": 0.04, "version": "x 1" }))
         };
         let mut rows = plan.measure(&mut run)?;
         let table = report::table(&plan, &rows)?;
         let end = "| 64B | synod | 2.00 M | 0.0400 | 1000.00 (250.00-2000.00) |\n\
+                   |  | raft-rs | 8.00 k | 0.0400 | 4.00 (2.00-8.00) |\n\
                    |  | omnipaxos | 2.00 k | 0.0400 |  |";
         assert!(table.starts_with("With x 1. ") && table.ends_with(end), "{table}");
         rows[1]["synod"][2]["messages_per_entry"].take();

@@ -239,7 +239,11 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "core",
         program: Some(("core", "core")),
-        sides: &[("synod", "--side synod"), ("omnipaxos", "--side omnipaxos")],
+        sides: &[
+            ("synod", "--side synod"),
+            ("raft-rs", "--side raft-rs"),
+            ("omnipaxos", "--side omnipaxos"),
+        ],
         grids: &["--replicas 3 --window 1,100 --batch 1 --size 64B --duration 5s --rounds 3"],
         columns: &["per_second", "messages_per_entry"],
         ratios: RATE,

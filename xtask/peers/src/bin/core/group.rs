@@ -1,4 +1,4 @@
-//! The interface through which the harness drives both libraries.
+//! The interface through which the harness drives each library.
 
 /// The most entries that one group decides.
 const MAX_ENTRIES: usize = 200_000;
@@ -10,7 +10,7 @@ pub(crate) struct Params {
     pub(crate) replicas: usize,
     /// The number of entries that are proposed before messages are exchanged.
     pub(crate) window: usize,
-    /// The batch size of `omnipaxos`. Synod batches all queued entries.
+    /// The batch size of `omnipaxos`. Synod and raft-rs batch all queued entries.
     pub(crate) batch: usize,
     /// The size of one entry, in bytes.
     pub(crate) size: usize,

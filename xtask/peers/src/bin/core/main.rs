@@ -1,4 +1,4 @@
-//! Compares `paxos::RawNode` with `omnipaxos`: one thread, no network, no disk.
+//! Compares `paxos::RawNode` with `omnipaxos` and raft-rs: one thread, no network, no disk.
 //!
 //! The harness proposes a window of entries at the leader, delivers messages until none is in
 //! flight, and repeats. It measures the thread's CPU time, without elections. See
@@ -6,6 +6,7 @@
 
 mod group;
 mod omni;
+mod raft_rs;
 mod synod;
 
 use std::{
@@ -41,6 +42,7 @@ fn main() -> Result<()> {
     );
     let run = match &flag::<String>("--side")?[..] {
         "synod" => run::<synod::Replicas>,
+        "raft-rs" => run::<raft_rs::Replicas>,
         _ => run::<omni::Replicas>,
     };
     // The first group warms up caches and the allocator, so it runs to its full size.
