@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use net::{Addr, ClientError, Network};
+use net::{Addr, ClientError, Identity, Network};
 use paxosrsm::{Codec, RetryingClient};
 use protocol::NodeId;
 
@@ -29,7 +29,18 @@ impl Connections {
     /// use. `seed` randomizes the backoff.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, addrs: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
-        let identity = net::Identity::client();
+        Self::with_identity(network, Identity::client(), addrs, seed)
+    }
+
+    /// Like [`new`](Self::new), but presents `identity` in the handshake. With
+    /// [`Identity::client_of`], no request reaches another cluster.
+    #[must_use]
+    pub fn with_identity(
+        network: Arc<dyn Network>,
+        identity: Identity,
+        addrs: BTreeMap<NodeId, Addr>,
+        seed: u64,
+    ) -> Self {
         let calls = paxosrsm::Connections::with_identity(
             Arc::clone(&network),
             identity.clone(),

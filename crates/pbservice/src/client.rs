@@ -47,7 +47,18 @@ impl Connections {
     /// on first use.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, view_addr: Addr, seed: u64) -> Self {
-        let identity = Identity::client();
+        Self::with_identity(network, Identity::client(), view_addr, seed)
+    }
+
+    /// Like [`new`](Self::new), but presents `identity` in the handshake. With
+    /// [`Identity::client_of`], no request reaches another cluster.
+    #[must_use]
+    pub fn with_identity(
+        network: Arc<dyn Network>,
+        identity: Identity,
+        view_addr: Addr,
+        seed: u64,
+    ) -> Self {
         let service = PeersConfig {
             identity: identity.clone(),
             service: viewservice::server::SERVICE.to_owned(),

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvpaxos::{Command, Expect, Version};
-use net::{Addr, Network, Retries};
+use net::{Addr, Identity, Network, Retries};
 use paxosrsm::{ClientId, ClientRequest, clerk};
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{ConfigNum, GroupMembers, JoiningGroup, ShardId, ShardMap};
@@ -57,7 +57,18 @@ impl Connections {
     /// addresses come from the shard map.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, master: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
-        let identity = net::Identity::client();
+        Self::with_identity(network, Identity::client(), master, seed)
+    }
+
+    /// Like [`new`](Self::new), but presents `identity` in the handshake. With
+    /// [`Identity::client_of`], no request reaches another cluster.
+    #[must_use]
+    pub fn with_identity(
+        network: Arc<dyn Network>,
+        identity: Identity,
+        master: BTreeMap<NodeId, Addr>,
+        seed: u64,
+    ) -> Self {
         let groups = paxosrsm::Connections::with_identity(
             Arc::clone(&network),
             identity.clone(),

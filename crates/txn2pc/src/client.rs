@@ -100,7 +100,8 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// Creates connections to the store whose shardmaster replicas are `master`.
+    /// Creates connections to the store whose shardmaster replicas are `master`. To name the store's
+    /// cluster, convert the result of [`shardkv::Connections::with_identity`] with `into`.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, master: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
         shardkv::Connections::new(network, master, seed).into()

@@ -51,7 +51,14 @@ impl ViewClient {
     /// Creates a client of the view service at `addr`.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, addr: Addr) -> Self {
-        Self { peers: connect(network, Identity::client(), addr, 0) }
+        Self::with_identity(network, Identity::client(), addr)
+    }
+
+    /// Like [`new`](Self::new), but presents `identity` in the handshake. With
+    /// [`Identity::client_of`], no request reaches another cluster.
+    #[must_use]
+    pub fn with_identity(network: Arc<dyn Network>, identity: Identity, addr: Addr) -> Self {
+        Self { peers: connect(network, identity, addr, 0) }
     }
 
     /// Returns the current view.
