@@ -8,7 +8,7 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 use net::{Addr, CallError, Identity, Network, deadline_after};
-use protocol::NodeId;
+use protocol::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
@@ -44,7 +44,7 @@ pub(crate) async fn survey(
         let Some(newest) = newer.max_by_key(|copy| copy.version) else { break };
         known = newest;
     }
-    let connections = Connections::new(network, &Identity::client());
+    let connections = Connections::new(network, &Identity::client_of(known.cluster));
     connections.observe(&known, &known, &mut Contacts::default()).await
 }
 
@@ -69,7 +69,17 @@ impl Admin {
         addrs: &[Addr],
         timeout: Duration,
     ) -> Result<Self, AdminError> {
-        let registry = find_registry(network, addrs, timeout).await?;
+        Self::connect_to(network, addrs, None, timeout).await
+    }
+
+    /// Like [`connect`](Self::connect), but accepts only the nodes of `cluster`, if that is given.
+    pub async fn connect_to(
+        network: &Arc<dyn Network>,
+        addrs: &[Addr],
+        cluster: Option<ClusterId>,
+        timeout: Duration,
+    ) -> Result<Self, AdminError> {
+        let registry = find_registry(network, addrs, cluster, timeout).await?;
         let connections = Connections::new(network, &Identity::client_of(registry.cluster));
         let location = Location::new(addrs, &registry);
         Ok(Self { network: Arc::clone(network), location, connections, registry, timeout })

@@ -13,6 +13,7 @@ use datastore::{
 use futures_util::future::select_ok;
 use lockmgr::{OwnerOptions, Session};
 use net::{Addr, Network, TcpNetwork, random_nonce};
+use protocol::ClusterId;
 use shardkv::{GroupQuery, Query};
 use txn2pc::Txn;
 
@@ -83,8 +84,19 @@ impl Client {
 
     /// Like [`connect`](Self::connect), over another network than TCP.
     pub async fn connect_over(network: Arc<dyn Network>, addrs: &str) -> Result<Self, Error> {
+        Self::connect_to(network, addrs, None).await
+    }
+
+    /// Like [`connect_over`](Self::connect_over), but accepts only the nodes of `cluster`, if that is
+    /// given. Otherwise the client takes the cluster of the first node that answers.
+    pub async fn connect_to(
+        network: Arc<dyn Network>,
+        addrs: &str,
+        cluster: Option<ClusterId>,
+    ) -> Result<Self, Error> {
         let addrs = Vec::from_iter(addrs.split(',').map(|addr| Addr::from(addr.trim())));
-        let (location, seed) = (discover(&network, &addrs, DEFAULT_TIMEOUT).await?, random_nonce());
+        let (location, seed) =
+            (discover(&network, &addrs, cluster, DEFAULT_TIMEOUT).await?, random_nonce());
         let store = datastore::Client::new(location.store(&network, seed).into(), seed);
         let transactions = store.txn2pc().clone();
         let locks = location.locks(&network, seed);

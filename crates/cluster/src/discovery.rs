@@ -22,17 +22,19 @@ use crate::{
 /// The delay before asking again.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Finds the cluster of the first node of `addrs` that answers.
+/// Finds the cluster of the first node of `addrs` that answers. If `cluster` is given, the nodes of
+/// other clusters do not count.
 ///
 /// # Errors
 ///
-/// If no address of `addrs` leads to a node of a cluster within `timeout`.
+/// If no address of `addrs` leads to such a node within `timeout`.
 pub async fn discover(
     network: &Arc<dyn Network>,
     addrs: &[Addr],
+    cluster: Option<ClusterId>,
     timeout: Duration,
 ) -> Result<Location, AdminError> {
-    Ok(Location::new(addrs, &find_registry(network, addrs, timeout).await?))
+    Ok(Location::new(addrs, &find_registry(network, addrs, cluster, timeout).await?))
 }
 
 /// Where a cluster was found. Connections made from it find that cluster again while any of the given
@@ -48,6 +50,12 @@ impl Location {
     pub(crate) fn new(given: &[Addr], registry: &Registry) -> Self {
         let first_set = addrs_of(registry, FIRST_SET);
         Self { cluster: registry.cluster, given: given.to_vec(), first_set }
+    }
+
+    /// Returns the id of the cluster.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
     }
 
     /// Returns the nodes that served the shardmaster and the lock service when the cluster was found.
@@ -112,15 +120,17 @@ impl Location {
     }
 }
 
-/// Returns the registry of the first node that answers with one.
+/// Returns the registry of the first node that answers with one, and is of `cluster` if that is given.
 pub(crate) async fn find_registry(
     network: &Arc<dyn Network>,
     addrs: &[Addr],
+    cluster: Option<ClusterId>,
     timeout: Duration,
 ) -> Result<Registry, AdminError> {
     let deadline = deadline_after(timeout);
-    let mut attempts =
-        FuturesUnordered::from_iter(addrs.iter().map(|addr| ask_until(network, addr, deadline)));
+    let mut attempts = FuturesUnordered::from_iter(
+        addrs.iter().map(|addr| ask_until(network, addr, cluster, deadline)),
+    );
     let mut causes = Vec::new();
     while let Some(result) = attempts.next().await {
         match result {
@@ -134,6 +144,7 @@ pub(crate) async fn find_registry(
 async fn ask_until(
     network: &Arc<dyn Network>,
     addr: &Addr,
+    cluster: Option<ClusterId>,
     deadline: Instant,
 ) -> Result<Registry, String> {
     loop {
@@ -146,6 +157,11 @@ async fn ask_until(
         )
         .await
         {
+            Ok(Description { member: Some((_, registry)), .. })
+                if cluster.is_some_and(|id| id != registry.cluster) =>
+            {
+                format!("it belongs to another cluster, {}", registry.cluster)
+            }
             Ok(Description { member: Some((_, registry)), addresses, .. })
                 if !addrs_of(&registry, FIRST_SET).is_empty() =>
             {

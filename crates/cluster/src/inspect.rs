@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use net::{Addr, CallError, Identity, Network};
 use paxosrsm::{Codec, RetryingClient, message::NodeStatus};
-use protocol::{Gid, NodeId};
+use protocol::{ClusterId, Gid, NodeId};
 use shardkv::{Query, QueryResult, ShardId};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -42,17 +42,25 @@ const MAX_SURVEY_ROUNDS: usize = 4;
 /// An arbitrary seed for the retries of the clients.
 const SEED: u64 = 1;
 
-/// Inspects the cluster that any of `addrs` belongs to. If none answers, it is not serving.
-pub async fn cluster(network: &Arc<dyn Network>, addrs: &[Addr], time_limit: Duration) -> Report {
-    let view = match Admin::connect(network, addrs, time_limit).await {
+/// Inspects the cluster that any of `addrs` belongs to. If none answers, it is not serving. If
+/// `cluster` is given, the nodes of other clusters do not count.
+pub async fn cluster(
+    network: &Arc<dyn Network>,
+    addrs: &[Addr],
+    cluster: Option<ClusterId>,
+    time_limit: Duration,
+) -> Report {
+    let view = match Admin::connect_to(network, addrs, cluster, time_limit).await {
         Ok(mut admin) => admin.overview().await,
         Err(error) => return Report::unreachable(error),
     };
-    let (registry, connections) = (&view.registry, Connections::new(network, &Identity::client()));
+    let (registry, identity) = (&view.registry, Identity::client_of(view.registry.cluster));
+    let connections = Connections::new(network, &identity);
     let inspect = |id: GroupId, query| {
         inspect_group(id.gid(), connections.group(registry, id), query, time_limit)
     };
-    let store = shardkv::Connections::new(Arc::clone(network), addrs_of(registry, FIRST_SET), SEED);
+    let master = addrs_of(registry, FIRST_SET);
+    let store = shardkv::Connections::with_identity(Arc::clone(network), identity, master, SEED);
     let up = Vec::from_iter(registry.nodes.keys().copied().filter(|node| view.is_up(*node)));
     let (sharded, (registry_group, _), (locks, _), remarks, unreached, oldest) = tokio::join!(
         inspect_sharded(&store, time_limit),

@@ -87,6 +87,7 @@ pub use lockmgr;
 pub use message::SERVICE;
 pub use net;
 pub use node::Node;
+pub use protocol::ClusterId;
 pub use txn2pc::{self, Txn};
 
 /// What [`Client::watch`] takes and returns.

@@ -37,11 +37,11 @@ use net::{
 };
 use paxos::Membership;
 use paxosrsm::{Sessions, Slot, StateMachine, Survivor, SurvivorError};
-use protocol::{Gid, NodeId};
+use protocol::{ClusterId, Gid, NodeId};
 use shardmaster::ShardMaster;
 
 use crate::{
-    NodeError, RecoveryError,
+    Location, NodeError, RecoveryError,
     admin::survey,
     connections::addrs_of,
     discover,
@@ -140,7 +140,10 @@ impl StoppedNode {
             None => {
                 let first_set = Vec::from_iter(addrs_of(&view.registry, FIRST_SET).into_values());
                 let addrs = if addrs.is_empty() { &first_set } else { addrs };
-                vec![prepare_later_set(group, network, addrs, timeout).await?]
+                vec![
+                    prepare_later_set(group, network, addrs, file.registry.cluster, timeout)
+                        .await?,
+                ]
             }
         };
         Ok(Recovery { node: self, remarks })
@@ -219,14 +222,16 @@ fn open_directory(storage: Arc<dyn Storage>) -> Result<(DataDir, NodeFile, Gid),
     Ok((dir, file, set))
 }
 
-/// Lets a group catch up with the running shardmaster of the cluster at `addrs`.
+/// Lets a group catch up with the running shardmaster of `cluster`, which has a node at `addrs`.
 async fn prepare_later_set(
     group: &mut Survivor<Store>,
     network: &Arc<dyn Network>,
     addrs: &[Addr],
+    cluster: ClusterId,
     timeout: Duration,
 ) -> Result<String, RecoveryError> {
-    let location = discover(network, addrs, timeout).await.map_err(shards::no_master)?;
+    let location =
+        discover(network, addrs, Some(cluster), timeout).await.map_err(shards::no_master)?;
     let store = location.store(network, net::random_nonce());
     let mut master = shardmaster::Client::new(store.master().clone(), net::random_nonce());
     master.timeout = timeout;
@@ -255,7 +260,7 @@ impl Services {
 
         // The shardmaster may not know yet of every group that the registry lists.
         let seed = net::random_nonce();
-        let store = shardkv::Connections::new(Arc::clone(network), [].into(), seed);
+        let store = Location::new(&[], &registry).store(network, seed);
         let mut maps = vec![group.machine_mut().group().map().clone()];
         for &gid in registry.sets.keys().filter(|gid| **gid != FIRST_SET) {
             maps.extend(shards::adopted_maps(store.group_at(gid, addrs_of(&registry, gid))).await);

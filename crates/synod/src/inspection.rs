@@ -40,7 +40,7 @@ impl Inspection {
         let (network, should_retry) = (security::network(), false);
         let contact = endpoints.contact(time_limit, should_retry).await?;
         if contact.kind == NodeKind::Node {
-            return Ok(inspect::cluster(&network, &contact.given, time_limit).await.into());
+            return Ok(inspect::cluster(&network, &contact.given, None, time_limit).await.into());
         }
         let store_addr = StoreAddr::resolve(contact, Need::Any, time_limit).await?;
         if let StoreAddr::Locks { peers } = store_addr {

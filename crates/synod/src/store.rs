@@ -94,7 +94,7 @@ impl StoreAddr {
         let hint = match (kind, need) {
             (NodeKind::Node, _) => {
                 let network = security::network();
-                let location = cluster::discover(&network, &given, timeout).await?;
+                let location = cluster::discover(&network, &given, None, timeout).await?;
                 return Ok(Self::Cluster { location });
             }
             (NodeKind::Kv, Need::Any | Need::Keys) => return Ok(Self::Kv { peers: nodes }),

@@ -32,7 +32,7 @@ enum Step {
 
 impl World {
     pub async fn status(&self) -> Report {
-        inspect::cluster(&self.network, &self.addrs(), TIMEOUT).await
+        inspect::cluster(&self.network, &self.addrs(), None, TIMEOUT).await
     }
 
     /// Follows `status` until it says healthy, and has no change under way and no step to suggest.
@@ -148,7 +148,7 @@ impl World {
 
     pub async fn shardmaster(&self) -> shardmaster::Client {
         let location =
-            cluster::discover(&self.network, &self.addrs(), TIMEOUT).await.expect("a node");
+            cluster::discover(&self.network, &self.addrs(), None, TIMEOUT).await.expect("a node");
         let connections = location.store(&self.network, 1).master().clone();
         shardmaster::Client::new(connections, self.rng().next_u64())
     }

@@ -21,7 +21,10 @@ async fn prepare(simulation: &Simulation, machine: u16) -> Result<Recovery, Reco
 }
 
 async fn health(simulation: &Simulation) -> HealthLevel {
-    inspect::cluster(&simulation.network("operator"), &[1, 2, 3].map(addr), TIMEOUT).await.health.0
+    inspect::cluster(&simulation.network("operator"), &[1, 2, 3].map(addr), None, TIMEOUT)
+        .await
+        .health
+        .0
 }
 
 /// Recovers `survivor`, and starts all three machines, the others with empty disks.
@@ -186,4 +189,35 @@ async fn survivor_fetches_a_shard_that_had_left_and_was_about_to_return() {
     cluster.lose_majority().await;
     cluster.simulation.faults.clear();
     assert_eq!(cluster.recover().await.get(key).await.unwrap(), Some("new".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn survivor_takes_nothing_from_another_cluster_at_the_same_addresses() {
+    let mut own = Simulation::with(3, 1).await;
+    add_second_set(&mut own).await;
+    for machine in 1..=6 {
+        own.kill(machine).await;
+    }
+    let mut other = Simulation::with(3, 1).await;
+    add_second_set(&mut other).await;
+    // The survivors' directories are read on the network of the other cluster.
+    let prepare = async |machine| {
+        let node = StoppedNode::open(own.storages[&machine].clone())?;
+        node.prepare(&other.network("operator"), &[], Duration::from_secs(1)).await
+    };
+
+    let remarks = prepare(1).await.unwrap().remarks().join("\n");
+    let error = prepare(4).await.err().expect("its shardmaster is down");
+    let text = format!("{remarks}\n{error}");
+    for part in ["no other node answers", "these groups do not answer", "another cluster"] {
+        assert!(text.contains(part), "{text}");
+    }
+}
+
+/// Starts the machines 4 to 6 one by one, so that each node gets the number of its machine as its id.
+async fn add_second_set(simulation: &mut Simulation) {
+    for machine in 4..=6 {
+        simulation.start(machine).await;
+        simulation.wait_for_layout(machine.into(), usize::from(machine / 3)).await;
+    }
 }

@@ -223,7 +223,9 @@ impl Simulation {
     /// Returns the verdict and the findings of `synod status`.
     pub async fn status(&self) -> String {
         let time_limit = Duration::from_secs(3);
-        cluster::inspect::cluster(&self.network("admin"), &self.addrs(), time_limit).await.summary()
+        cluster::inspect::cluster(&self.network("admin"), &self.addrs(), None, time_limit)
+            .await
+            .summary()
     }
 
     /// Returns the id of the node that runs on a machine.

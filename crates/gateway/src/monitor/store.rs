@@ -104,7 +104,7 @@ impl Monitor for StoreMonitor {
 
     fn status(&self) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async {
-            let report = inspect::cluster(&self.network, &self.addrs, SURVEY_TIMEOUT).await;
+            let report = inspect::cluster(&self.network, &self.addrs, None, SURVEY_TIMEOUT).await;
             Ok(json::report(&report))
         })
     }
