@@ -236,9 +236,10 @@ impl Connections {
         }
         let address = |node| Some(book.nodes.get(&node)?.address.as_str());
         let Some(addr) = address(node) else { return Poll::Silent };
+        let is_newer = |(id, copy): &(NodeId, Registry)| copy.cluster == book.cluster && *id > node;
         // This call also keeps an empty node from founding a second cluster.
         match message::describe(&self.network, addr, me.and_then(address), CONNECT_TIMEOUT).await {
-            Ok(other) if other.member.as_ref().is_none_or(|(id, _)| *id > node) => Poll::Emptied,
+            Ok(other) if other.member.as_ref().is_none_or(is_newer) => Poll::Emptied,
             Err(Failure::Empty) => Poll::Emptied,
             _ => Poll::Silent,
         }

@@ -12,7 +12,7 @@ use net::{
     handshake::{INFO_SERVICE, fetch_info},
     limits::CONNECT_TIMEOUT,
 };
-use protocol::NodeId;
+use protocol::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -126,10 +126,11 @@ pub(crate) enum Failure {
     Other(String),
 }
 
-/// Sends one request to whichever node is at `addr`.
+/// Sends one request to the node at `addr`, which must belong to `cluster` if that is given.
 pub(crate) async fn ask(
     network: &Arc<dyn Network>,
     addr: &str,
+    cluster: Option<ClusterId>,
     request: Request,
     connect_timeout: Duration,
 ) -> Result<Reply, Failure> {
@@ -143,7 +144,8 @@ pub(crate) async fn ask(
         return Err(Failure::Other("it runs `synod serve`, not `synod start`".to_owned()));
     }
     // A server without a cluster id admits only callers that name a node.
-    let identity = Identity::caller(info.cluster.is_none().then_some(NO_ID));
+    let identity =
+        cluster.or(info.cluster).map_or_else(|| Identity::caller(Some(NO_ID)), Identity::client_of);
     match connect(network, identity, [(info.node, addr)].into()).call(info.node, request).await {
         Ok(Reply::Unavailable(reason)) => Err(Failure::Other(reason)),
         Err(CallError::Denied(denied)) => Err(Failure::Denied(denied.to_string())),
@@ -160,7 +162,8 @@ pub(crate) async fn describe(
     from: Option<&str>,
     connect_timeout: Duration,
 ) -> Result<Description, Failure> {
-    match ask(network, addr, Request::Describe(from.map(str::to_owned)), connect_timeout).await? {
+    let request = Request::Describe(from.map(str::to_owned));
+    match ask(network, addr, None, request, connect_timeout).await? {
         Reply::Description(description) => Ok(description),
         _ => Err(Failure::Other(CallError::UnexpectedReply.to_string())),
     }

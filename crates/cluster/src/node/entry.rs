@@ -239,10 +239,11 @@ async fn get_id(
                 return Ok(new_file(NodeId(1), entry, registry));
             }
             (Decision::Register(addrs), Some(entry)) => {
-                let members = answers.values().flatten().filter_map(|node| node.member.as_ref());
-                members.take(1).try_for_each(|(_, registry)| check_settings(config, registry))?;
+                let member = answers.values().flatten().find_map(|node| node.member.as_ref());
+                let (_, registry) = member.expect("`addrs` are those of members");
+                check_settings(config, registry)?;
                 dir.save_disk_id(me.disk)?;
-                match register(config, &addrs, entry).await? {
+                match register(config, &addrs, registry.cluster, entry).await? {
                     Ok(file) => return Ok(file),
                     Err(causes) => causes,
                 }
@@ -260,13 +261,13 @@ async fn get_id(
 async fn register(
     config: &Config,
     addrs: &[String],
+    cluster: ClusterId,
     entry: NodeEntry,
 ) -> Result<Result<NodeFile, String>, NodeError> {
     let mut causes = Vec::new();
     for addr in addrs {
-        match ask(&config.network, addr, Request::Register(entry.clone()), SLOW_CONNECT_TIMEOUT)
-            .await
-        {
+        let request = Request::Register(entry.clone());
+        match ask(&config.network, addr, Some(cluster), request, SLOW_CONNECT_TIMEOUT).await {
             Ok(Reply::Registered(registry)) => {
                 if let Some(id) = registry.node_with(entry.disk) {
                     return Ok(Ok(new_file(id, entry, registry)));

@@ -114,6 +114,7 @@ async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
 async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
     let mut simulation = Simulation::with(3, 1).await;
     let (used, unused) = (client_of(&simulation, 1).await, client_of(&simulation, 1).await);
+    let mut admin = simulation.admin().await;
     assert_works(&used).await;
     simulation.faults.isolate("client");
     for machine in 1..=3 {
@@ -129,6 +130,13 @@ async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
         client.get("key").await.unwrap_err();
         assert!(client.lock_session(LEASE).await.is_err());
     }
+    let connect = |id| Client::connect_to(simulation.network("client"), "db1:7001", Some(id));
+    assert!(connect(admin.registry().cluster).await.is_err());
+    assert_works(&connect(simulation.admin().await.registry().cluster).await.unwrap()).await;
+    // A higher id at the address of node 1 shows a lost disk only if it is of the same cluster.
+    simulation.move_disks(&[(1, 2), (2, 1)]).await;
+    simulation.wait_for_layout(3, 1).await;
+    assert_eq!(admin.overview().await.emptied, [].into());
 }
 
 #[tokio::test(start_paused = true)]
