@@ -9,7 +9,7 @@ use net::{
     handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
 };
 use paxosrsm::{Service, client_service::RequestValidator};
-use protocol::NodeId;
+use protocol::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -23,7 +23,7 @@ const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The addresses through which a client reaches a group.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Endpoints {
     /// The nodes to use: `1=db1:7001,2=db2:7001`.
     Nodes(NodeAddrs),
@@ -89,6 +89,8 @@ pub(crate) struct Contact {
     pub(crate) addr: Addr,
     pub(crate) node: NodeId,
     pub(crate) kind: NodeKind,
+    /// `None` while the cluster is being founded.
+    pub(crate) cluster: Option<ClusterId>,
     /// The nodes of its group: the given ones if they have ids, otherwise those that it names.
     pub(crate) nodes: NodeAddrs,
     /// All addresses that were given.
@@ -106,8 +108,10 @@ impl Endpoints {
 
     /// Asks the nodes what they run, and waits up to `time_limit` for the first reply. With
     /// `should_retry`, a node that refuses connections is asked again, since it may be starting.
+    /// Fails if the nodes belong to another cluster than `expected`.
     pub(crate) async fn contact(
         &self,
+        expected: Option<ClusterId>,
         time_limit: Duration,
         should_retry: bool,
     ) -> Result<Contact, CliError> {
@@ -126,8 +130,15 @@ impl Endpoints {
         let replies = join_all(others.into_iter().map(|addr| ask(addr, CLUSTER_CHECK_TIMEOUT)));
         let replies = replies.await.into_iter().filter_map(|(addr, info)| Some((addr, info.ok()?)));
         let node = info.node;
-        check_one_service(&Vec::from_iter([(&addr, info)].into_iter().chain(replies)))?;
-        Ok(Contact { addr, node, kind, nodes, given })
+        let replies = Vec::from_iter([(&addr, info)].into_iter().chain(replies));
+        check_one_service(&replies)?;
+        let found = replies.iter().find_map(|(_, info)| info.cluster);
+        if expected.zip(found).is_some_and(|(expected, found)| expected != found) {
+            let hint = "to use that cluster, restart this shell or gateway";
+            let message = format!("not applied: {addr} now leads to another cluster: {hint}");
+            return Err(CliError::new(Exit::Environment, message));
+        }
+        Ok(Contact { addr, node, kind, cluster: expected.or(found), nodes, given })
     }
 
     /// Fails if the given addresses lead to two services. Those that do not answer do not count.

@@ -4,6 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum, value_parser};
+use protocol::ClusterId;
 
 use crate::{endpoints::Endpoints, history_page::HtmlFlag};
 
@@ -32,6 +33,10 @@ pub(crate) enum StoreKind {
     Shard,
 }
 
+/// The variable in which `synod shell` gives its child processes its cluster id and its `--addr`,
+/// separated by a space.
+pub(crate) const SHELL_CLUSTER: &str = "SYNOD_SHELL_CLUSTER";
+
 /// The flags that every client command has.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ClientFlags {
@@ -49,6 +54,13 @@ impl ClientFlags {
     /// Returns `--addr`, or its default.
     pub(crate) fn endpoints(&self) -> Endpoints {
         self.addr.clone().unwrap_or_default()
+    }
+
+    /// Returns the cluster of the shell that runs this command, unless the command has another `--addr`.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        let text = std::env::var(SHELL_CLUSTER).ok()?;
+        let (id, _) = text.split_once(' ').filter(|(_, addr)| addr.parse().ok() == self.addr)?;
+        u64::from_str_radix(id, 16).ok().map(ClusterId)
     }
 }
 

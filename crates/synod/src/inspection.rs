@@ -6,6 +6,7 @@ use bytes::Bytes;
 use cluster::{health::Report, inspect};
 use gateway::monitor::json;
 use paxosrsm::Codec;
+use protocol::ClusterId;
 use testbed::Connections;
 
 use crate::{
@@ -27,25 +28,36 @@ pub(crate) struct Inspection {
 }
 
 impl Inspection {
-    /// Inspects the service at `endpoints`. Fails only if they cannot lead to a verdict.
-    pub(crate) async fn of(endpoints: &Endpoints, time_limit: Duration) -> Result<Self, CliError> {
-        Self::ask(endpoints, time_limit).await.or_else(|error| match error.exit {
+    /// Inspects the service at `endpoints`. Fails only if they cannot lead to a verdict. If
+    /// `cluster` is given, a service of another cluster counts as unreachable.
+    pub(crate) async fn of(
+        endpoints: &Endpoints,
+        cluster: Option<ClusterId>,
+        time_limit: Duration,
+    ) -> Result<Self, CliError> {
+        Self::ask(endpoints, cluster, time_limit).await.or_else(|error| match error.exit {
             Exit::Usage => Err(error),
             _ => Ok(Report::unreachable(error).into()),
         })
     }
 
-    async fn ask(endpoints: &Endpoints, time_limit: Duration) -> Result<Self, CliError> {
+    async fn ask(
+        endpoints: &Endpoints,
+        cluster: Option<ClusterId>,
+        time_limit: Duration,
+    ) -> Result<Self, CliError> {
         // A store that is down is a result, which only `--wait` delays.
         let (network, should_retry) = (security::network(), false);
-        let contact = endpoints.contact(time_limit, should_retry).await?;
+        let contact = endpoints.contact(cluster, time_limit, should_retry).await?;
         if contact.kind == NodeKind::Node {
-            return Ok(inspect::cluster(&network, &contact.given, None, time_limit).await.into());
+            let report = inspect::cluster(&network, &contact.given, contact.cluster, time_limit);
+            return Ok(report.await.into());
         }
         let store_addr = StoreAddr::resolve(contact, Need::Any, time_limit).await?;
-        if let StoreAddr::Locks { peers } = store_addr {
-            let group =
-                paxosrsm::Connections::<lockmgr::LockStateMachine>::new(network, peers.0, SEED);
+        if let StoreAddr::Locks { peers, identity } = store_addr {
+            let group = paxosrsm::Connections::<lockmgr::LockStateMachine>::with_identity(
+                network, identity, peers.0, SEED,
+            );
             return Ok(inspect::single_group(group, inspect::lock_query(), time_limit)
                 .await
                 .into());

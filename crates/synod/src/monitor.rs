@@ -103,7 +103,7 @@ impl Monitor for ServiceMonitor {
 
     fn status(&self) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async {
-            let inspection = Inspection::of(&self.endpoints, SURVEY_TIMEOUT).await;
+            let inspection = Inspection::of(&self.endpoints, None, SURVEY_TIMEOUT).await;
             inspection.map(|it| it.to_json()).map_err(|error| error.message)
         })
     }

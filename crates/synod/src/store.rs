@@ -6,7 +6,7 @@ use bytes::Bytes;
 use cluster::backup::Put;
 use datastore::{Entry, Expect, Expiry, KeyRange, Projection, Scan, Version};
 use futures_util::future::try_join_all;
-use net::{Addr, NodeAddrs};
+use net::{Addr, Identity, NodeAddrs};
 use paxosrsm::Codec;
 use protocol::NodeId;
 use testbed::Connections;
@@ -46,23 +46,30 @@ pub(crate) enum Need {
     Locks,
 }
 
-/// The kind and address of a store or lock service.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The kind and address of a store or lock service. All connections made from it reach the same
+/// cluster, even if an address passes to another cluster in between.
+#[derive(Clone)]
 pub(crate) enum StoreAddr {
     /// A single Paxos group.
     Kv {
         /// The replicas.
         peers: NodeAddrs,
+        /// The identity of all connections.
+        identity: Identity,
     },
     /// A primary/backup store.
     Pb {
         /// The address of the view service.
         view: Addr,
+        /// The identity of all connections.
+        identity: Identity,
     },
     /// A sharded store.
     Shard {
         /// The shardmaster's replicas.
         master: NodeAddrs,
+        /// The identity of all connections.
+        identity: Identity,
     },
     /// A cluster of `synod start`: a sharded store and a lock service.
     Cluster {
@@ -73,6 +80,8 @@ pub(crate) enum StoreAddr {
     Locks {
         /// The replicas.
         peers: NodeAddrs,
+        /// The identity of all connections.
+        identity: Identity,
     },
 }
 
@@ -80,7 +89,8 @@ impl StoreAddr {
     /// Finds out what runs at `--addr`. Waits up to `--timeout` for a node that is starting.
     pub(crate) async fn find(flags: &ClientFlags, need: Need) -> Result<Self, CliError> {
         let should_retry = true;
-        let contact = flags.endpoints().contact(flags.timeout, should_retry).await?;
+        let contact =
+            flags.endpoints().contact(flags.cluster(), flags.timeout, should_retry).await?;
         Self::resolve(contact, need, flags.timeout).await
     }
 
@@ -90,22 +100,29 @@ impl StoreAddr {
         need: Need,
         timeout: Duration,
     ) -> Result<Self, CliError> {
-        let Contact { addr, node, kind, nodes, given } = contact;
+        let Contact { addr, node, kind, cluster, nodes, given } = contact;
+        let identity = cluster.map_or_else(Identity::client, Identity::client_of);
         let hint = match (kind, need) {
             (NodeKind::Node, _) => {
                 let network = security::network();
-                let location = cluster::discover(&network, &given, None, timeout).await?;
+                let location = cluster::discover(&network, &given, cluster, timeout).await?;
                 return Ok(Self::Cluster { location });
             }
-            (NodeKind::Kv, Need::Any | Need::Keys) => return Ok(Self::Kv { peers: nodes }),
-            (NodeKind::ViewService, Need::Any | Need::Keys) => return Ok(Self::Pb { view: addr }),
-            (NodeKind::Locks, Need::Any | Need::Locks) => return Ok(Self::Locks { peers: nodes }),
+            (NodeKind::Kv, Need::Any | Need::Keys) => {
+                return Ok(Self::Kv { peers: nodes, identity });
+            }
+            (NodeKind::ViewService, Need::Any | Need::Keys) => {
+                return Ok(Self::Pb { view: addr, identity });
+            }
+            (NodeKind::Locks, Need::Any | Need::Locks) => {
+                return Ok(Self::Locks { peers: nodes, identity });
+            }
             (NodeKind::Shardmaster, Need::Any | Need::Shardmaster) => {
-                return Ok(Self::Shard { master: nodes });
+                return Ok(Self::Shard { master: nodes, identity });
             }
             (NodeKind::Shardmaster, Need::Keys) => {
-                check_has_group(&nodes, node, timeout).await?;
-                return Ok(Self::Shard { master: nodes });
+                check_has_group(&nodes, identity.clone(), node, timeout).await?;
+                return Ok(Self::Shard { master: nodes, identity });
             }
             (_, Need::Locks) => "give the address of a lock service",
             (NodeKind::ShardNode, _) => "give the shardmaster's address",
@@ -121,11 +138,14 @@ impl StoreAddr {
     pub(crate) fn connect(&self, seed: u64) -> Result<Connections, CliError> {
         let tcp = security::network();
         Ok(match self.clone() {
-            Self::Kv { peers } => Connections::Kv(kvpaxos::Connections::new(tcp, peers.0, seed)),
-            Self::Pb { view } => Connections::Pb(pbservice::Connections::new(tcp, view, seed)),
-            Self::Cluster { location } => Connections::Shard(location.store(&tcp, seed).into()),
-            Self::Shard { master } => {
-                Connections::Shard(txn2pc::Connections::new(tcp, master.0, seed))
+            Self::Kv { peers, identity } => {
+                Connections::Kv(kvpaxos::Connections::with_identity(tcp, identity, peers.0, seed))
+            }
+            Self::Pb { view, identity } => {
+                Connections::Pb(pbservice::Connections::with_identity(tcp, identity, view, seed))
+            }
+            Self::Cluster { .. } | Self::Shard { .. } => {
+                Connections::Shard(self.connect_shards(seed).into())
             }
             Self::Locks { .. } => {
                 return Err(CliError::usage(format!("this is a lock service: {HAS_NO_KEYS}")));
@@ -133,11 +153,21 @@ impl StoreAddr {
         })
     }
 
+    /// Creates connections to a store that was found for [`Need::Shardmaster`].
+    pub(crate) fn connect_shards(&self, seed: u64) -> shardkv::Connections {
+        let tcp = security::network();
+        match self {
+            Self::Cluster { location } => location.store(&tcp, seed),
+            _ => shardkv::Connections::with_identity(tcp, self.identity(), self.nodes().0, seed),
+        }
+    }
+
     /// Creates connections to a service that was found for [`Need::Locks`].
     pub(crate) fn connect_locks(&self, seed: u64) -> lockmgr::Connections {
+        let tcp = security::network();
         match self {
-            Self::Cluster { location } => location.locks(&security::network(), seed),
-            _ => lockmgr::Connections::new(security::network(), self.nodes().0, seed),
+            Self::Cluster { location } => location.locks(&tcp, seed),
+            _ => lockmgr::Connections::with_identity(tcp, self.identity(), self.nodes().0, seed),
         }
     }
 
@@ -163,12 +193,25 @@ impl StoreAddr {
         client
     }
 
+    /// Returns the identity that binds a client to the cluster of this service.
+    pub(crate) fn identity(&self) -> Identity {
+        match self {
+            Self::Kv { identity, .. }
+            | Self::Pb { identity, .. }
+            | Self::Shard { identity, .. }
+            | Self::Locks { identity, .. } => identity.clone(),
+            Self::Cluster { location } => Identity::client_of(location.cluster()),
+        }
+    }
+
     /// Returns the nodes that a client calls first.
     pub(crate) fn nodes(&self) -> NodeAddrs {
         match self.clone() {
-            Self::Kv { peers } | Self::Locks { peers } | Self::Shard { master: peers } => peers,
+            Self::Kv { peers, .. }
+            | Self::Locks { peers, .. }
+            | Self::Shard { master: peers, .. } => peers,
             Self::Cluster { location } => NodeAddrs(location.first_set().clone()),
-            Self::Pb { view } => NodeAddrs([(viewservice::SERVICE_NODE, view)].into()),
+            Self::Pb { view, .. } => NodeAddrs([(viewservice::SERVICE_NODE, view)].into()),
         }
     }
 }
@@ -179,11 +222,12 @@ impl StoreAddr {
 /// has no majority.
 async fn check_has_group(
     master: &NodeAddrs,
+    identity: Identity,
     node: NodeId,
     timeout: Duration,
 ) -> Result<(), CliError> {
-    let seed = std::process::id().into();
-    let master = shardmaster::Connections::new(security::network(), master.0.clone(), seed);
+    let (tcp, seed) = (security::network(), std::process::id().into());
+    let master = shardmaster::Connections::with_identity(tcp, identity, master.0.clone(), seed);
     let local = master.query_once(node, shardmaster::Query::LocalMap.to_bytes()).await;
     let local = local.ok().as_ref().and_then(Codec::decode);
     if !matches!(local, Some(shardmaster::QueryResult::Map(map)) if map.groups.is_empty()) {
@@ -205,7 +249,7 @@ impl fmt::Display for StoreAddr {
             Self::Pb { view, .. } => write!(f, "the view service at {view}"),
             Self::Shard { master, .. } => write!(f, "the shardmaster at {master}"),
             Self::Cluster { .. } => write!(f, "the cluster at {}", self.nodes()),
-            Self::Locks { peers } => write!(f, "the lock service at {peers}"),
+            Self::Locks { peers, .. } => write!(f, "the lock service at {peers}"),
         }
     }
 }

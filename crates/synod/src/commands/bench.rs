@@ -184,7 +184,8 @@ async fn run_workload(
     let client_numbers = 0..u64::from(flags.clients());
     if flags.workload == WorkloadKind::Lock {
         let mut clients = Vec::new();
-        let service = running.unwrap_or(StoreAddr::Locks { peers: endpoints });
+        let identity = net::Identity::client();
+        let service = running.unwrap_or(StoreAddr::Locks { peers: endpoints, identity });
         let connect = |seed| service.connect_locks(seed);
         let connections: Vec<_> = seeds.map(connect).collect();
         for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {

@@ -14,7 +14,7 @@ use cluster::{
     registry::{FIRST_SET, GroupId, Phase},
 };
 use futures_util::future::join_all;
-use net::{Addr, HostPort};
+use net::{Addr, HostPort, Identity};
 use protocol::{Gid, NodeId};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -113,7 +113,7 @@ pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError
 
 async fn connect(flags: &ClientFlags) -> Result<Admin, CliError> {
     let should_retry = true;
-    let contact = flags.endpoints().contact(flags.timeout, should_retry).await?;
+    let contact = flags.endpoints().contact(flags.cluster(), flags.timeout, should_retry).await?;
     if contact.kind != NodeKind::Node {
         let (addr, kind) = (contact.addr, contact.kind.name());
         return Err(CliError::usage(format!(
@@ -121,7 +121,8 @@ async fn connect(flags: &ClientFlags) -> Result<Admin, CliError> {
              them; `synod node` is for a cluster of `synod start`"
         )));
     }
-    Ok(Admin::connect(&security::network(), &contact.given, flags.timeout).await?)
+    Ok(Admin::connect_to(&security::network(), &contact.given, contact.cluster, flags.timeout)
+        .await?)
 }
 
 async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
@@ -201,8 +202,8 @@ fn state(view: &Overview, node: NodeId) -> &'static str {
 
 /// Returns the number of keys of each group that answers.
 async fn count_keys(view: &Overview) -> BTreeMap<Gid, u64> {
-    let store =
-        shardkv::Connections::new(security::network(), [].into(), std::process::id().into());
+    let (identity, seed) = (Identity::client_of(view.registry.cluster), std::process::id().into());
+    let store = shardkv::Connections::with_identity(security::network(), identity, [].into(), seed);
     let count = async |&gid: &Gid| {
         let leader = view.leader(GroupId::Shards(gid))?.node;
         let addr = Addr::from(view.registry.nodes.get(&leader)?.address.as_str());

@@ -28,7 +28,6 @@ use crate::{
     features::{layer_of_group, layer_of_store},
     flags::{ClientFlags, Format},
     output::{self, row},
-    security,
     store::{Need, StoreAddr},
 };
 
@@ -173,10 +172,7 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
     if let StoreAddr::Cluster { .. } = store_addr {
         flags.command.check_under_start()?;
     }
-    let store = match &store_addr {
-        StoreAddr::Cluster { location } => location.store(&security::network(), seed),
-        _ => shardkv::Connections::new(security::network(), store_addr.nodes().0, seed),
-    };
+    let store = store_addr.connect_shards(seed);
     let mut master = Client::new(store.master().clone(), seed);
     master.timeout = flags.client.timeout;
     let mut admin = Admin { store, master, format };

@@ -28,7 +28,7 @@ use crate::{
     commands::{kv, txn},
     endpoints::Endpoints,
     error::{CliError, Exit},
-    flags::{ClientFlags, Format},
+    flags::{ClientFlags, Format, SHELL_CLUSTER},
     line_editor::{LineEditor, add_line, split_commands},
     store::{Client, Need, StoreAddr},
     supervisor,
@@ -243,9 +243,11 @@ impl Shell {
     /// Runs `synod` with the shell's settings, which flags among `arguments` override.
     async fn run_program(&mut self, arguments: &[String]) -> Result<(), CliError> {
         let is_interactive = io::stdin().is_terminal();
+        let cluster = self.store_addr.identity().cluster();
         let mut child = supervisor::this_program()?
             .args(arguments)
             .env("SYNOD_ADDR", &self.addr)
+            .envs(cluster.map(|id| (SHELL_CLUSTER, format!("{id} {}", self.addr))))
             .env("SYNOD_TIMEOUT", humantime::format_duration(self.timeout).to_string())
             // The child must not read the rest of a script.
             .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() })

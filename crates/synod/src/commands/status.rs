@@ -33,9 +33,10 @@ pub(crate) struct StatusFlags {
 
 /// Repeats the inspection until its result is final or `--wait` has passed, and prints the last one.
 pub(crate) async fn run(flags: &StatusFlags, format: Format) -> Result<(), CliError> {
-    let start = Instant::now();
+    let (start, client) = (Instant::now(), &flags.client);
     loop {
-        let inspection = Inspection::of(&flags.client.endpoints(), flags.client.timeout).await?;
+        let inspection =
+            Inspection::of(&client.endpoints(), client.cluster(), client.timeout).await?;
         let report = &inspection.report;
         if (report.health.is_serving() && !report.is_changing) || start.elapsed() >= flags.wait {
             return print(&inspection, format, flags.verbose);

@@ -77,6 +77,27 @@ fn script_runs_client_commands_with_settings_of_shell() {
 }
 
 #[test]
+fn shell_does_not_write_to_another_cluster_at_its_addresses() {
+    let mut store = TestCluster::kv();
+    store.run_ok("put k old");
+    let mut shell = BackgroundProcess::start(&mut store.command("shell --keep-going"));
+    shell.send_input("get k\n");
+    shell.wait_for_output("old");
+    for node in NODES {
+        store.kill(node).unwrap();
+        fs::remove_dir_all(store.data_dir(node)).unwrap();
+    }
+    let store = store.started();
+    store.wait_for_status("healthy");
+    store.run_ok("put k new");
+    // The first command opens new connections, and the second runs in a child process.
+    shell.send_input("delete --prefix k\nput child 1 --timeout 30s\nquit\n");
+    let (_, output) = shell.wait_for_exit();
+    assert_eq!(store.run_ok("scan -o plain"), "k\tnew", "{output}");
+    assert_eq!(output.lines().filter(|it| it.contains("another cluster")).count(), 2, "{output}");
+}
+
+#[test]
 fn ctrl_c_ends_locked_command_and_shell_goes_on() {
     let service = TestCluster::launch(Topology::Locks);
     let line = format!("shell --addr {}", service.client_addr());
