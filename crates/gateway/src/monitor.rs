@@ -22,11 +22,12 @@ use bytes::Bytes;
 use cluster::probe::{CALL_TIMEOUT, client_obstacle};
 use futures_util::future::BoxFuture;
 use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
+use protocol::ClusterId;
 use serde_json::json;
 use tokio::time::timeout;
 
 pub use crate::metrics::{Labels, Samples};
-use crate::shared::Shared;
+use crate::shared::{Shared, Store};
 use cache::Cache;
 pub use metrics::{add_keys, add_storage};
 pub use store::{LocalNode, SURVEY_TIMEOUT, StoreMonitor};
@@ -63,7 +64,8 @@ pub trait Monitor: Send + Sync + 'static {
     fn metrics(&self) -> BoxFuture<'_, Samples>;
 
     /// Returns the lines of `synod status -o json`, or why this node cannot survey its cluster.
-    fn status(&self) -> BoxFuture<'_, Result<String, String>>;
+    /// `cluster` is the cluster whose keys the gateway serves, once that is known.
+    fn status(&self, cluster: Option<ClusterId>) -> BoxFuture<'_, Result<String, String>>;
 }
 
 struct Routes {
@@ -140,7 +142,8 @@ async fn metrics(State(routes): State<Arc<Routes>>) -> Response {
 
 async fn status(State(routes): State<Arc<Routes>>) -> Response {
     let monitor = Arc::clone(&routes.monitor);
-    match routes.status.get(async move { monitor.status().await.map(Bytes::from) }).await {
+    let cluster = routes.shared.store.as_ref().and_then(Store::cluster);
+    match routes.status.get(async move { monitor.status(cluster).await.map(Bytes::from) }).await {
         Ok(lines) => ([(header::CONTENT_TYPE, "application/x-ndjson")], lines).into_response(),
         Err(reason) => (StatusCode::NOT_FOUND, Json(json!({ "error": reason }))).into_response(),
     }

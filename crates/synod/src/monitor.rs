@@ -8,7 +8,7 @@ use gateway::{
 };
 use net::Addr;
 use pbservice::{NodeStatus, ServerRole};
-use protocol::NodeId;
+use protocol::{ClusterId, NodeId};
 
 use crate::{endpoints::Endpoints, inspection::Inspection, security};
 
@@ -101,9 +101,9 @@ impl Monitor for ServiceMonitor {
         })
     }
 
-    fn status(&self) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(async {
-            let inspection = Inspection::of(&self.endpoints, None, SURVEY_TIMEOUT).await;
+    fn status(&self, cluster: Option<ClusterId>) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async move {
+            let inspection = Inspection::of(&self.endpoints, cluster, SURVEY_TIMEOUT).await;
             inspection.map(|it| it.to_json()).map_err(|error| error.message)
         })
     }

@@ -16,7 +16,7 @@ use cluster::{
 };
 use futures_util::future::BoxFuture;
 use net::{Addr, Network, tls::Certificates};
-use protocol::{Histogram, NodeId};
+use protocol::{ClusterId, Histogram, NodeId};
 
 use super::{Monitor, Samples, json, metrics, process};
 
@@ -102,9 +102,10 @@ impl Monitor for StoreMonitor {
         })
     }
 
-    fn status(&self) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(async {
-            let report = inspect::cluster(&self.network, &self.addrs, None, SURVEY_TIMEOUT).await;
+    fn status(&self, cluster: Option<ClusterId>) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async move {
+            let report =
+                inspect::cluster(&self.network, &self.addrs, cluster, SURVEY_TIMEOUT).await;
             Ok(json::report(&report))
         })
     }

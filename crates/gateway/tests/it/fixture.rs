@@ -122,7 +122,7 @@ impl Monitor for Healthy {
         Box::pin(async { Samples::default() })
     }
 
-    fn status(&self) -> BoxFuture<'_, Result<String, String>> {
+    fn status(&self, _: Option<cluster::ClusterId>) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async { Ok("{}\n".into()) })
     }
 }
