@@ -10,6 +10,7 @@ mod driver;
 mod echo_service;
 mod golden;
 mod handshake;
+mod keepalive;
 mod malformed_input;
 mod networks;
 #[path = "../../examples/quickstart.rs"]

@@ -1,0 +1,38 @@
+//! How long an attempt with pings waits for a reply that never comes. Its own timeout is 200 ms.
+
+use std::time::Duration;
+
+use net::{CallError, MemoryNetwork, Retries, limits::MAX_ATTEMPT_TIMEOUT};
+use tokio::time::{Instant, sleep};
+
+use crate::echo_service::{EchoClient, Request, SERVER, connected};
+
+async fn time_to_give_up(peers: &EchoClient, limit: Duration) -> Duration {
+    let start = Instant::now();
+    let result = peers.attempt(SERVER, Request::Hang, 0, &mut Retries::new(limit)).await;
+    assert!(matches!(result, Err(CallError::TimedOut)), "{result:?}");
+    start.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempt_waits_up_to_its_limits_while_the_server_is_healthy() {
+    let (_faults, _server, peers) = connected(MemoryNetwork::new()).await;
+    let peers = peers.with_keepalive(|| Request::WhoAmI, |_| true);
+    assert_eq!(time_to_give_up(&peers, Duration::from_secs(5)).await.as_secs(), 5);
+    let longest = time_to_give_up(&peers, Duration::MAX).await;
+    assert!(longest.abs_diff(MAX_ATTEMPT_TIMEOUT) < Duration::from_secs(1), "{longest:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempt_gives_up_on_an_unhealthy_or_silent_server_within_its_timeout() {
+    let (faults, _server, peers) = connected(MemoryNetwork::new()).await;
+    let peers = peers.with_keepalive(|| Request::WhoAmI, |_| false);
+    assert_eq!(time_to_give_up(&peers, Duration::MAX).await.as_millis(), 200);
+    let peers = peers.with_keepalive(|| Request::WhoAmI, |_| true);
+    let cut_off = async {
+        sleep(Duration::from_secs(1)).await;
+        faults.isolate("n1");
+    };
+    let (time, ()) = tokio::join!(time_to_give_up(&peers, Duration::MAX), cut_off);
+    assert!((1000..=1200).contains(&time.as_millis()), "{time:?}");
+}
