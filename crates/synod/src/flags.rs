@@ -60,7 +60,7 @@ impl ClientFlags {
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         let text = std::env::var(SHELL_CLUSTER).ok()?;
         let (id, _) = text.split_once(' ').filter(|(_, addr)| addr.parse().ok() == self.addr)?;
-        u64::from_str_radix(id, 16).ok().map(ClusterId)
+        id.parse().ok()
     }
 }
 
