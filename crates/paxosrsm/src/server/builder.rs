@@ -70,8 +70,9 @@ impl Builder {
         self,
         initial: S,
     ) -> Result<Survivor<Sessions<S>>, SurvivorError> {
-        if self.dir.as_ref().is_some_and(|dir| !dir.exists()) {
-            return Err(SurvivorError::NoMember);
+        if let Some(dir) = self.dir.as_ref().filter(|dir| !dir.exists()) {
+            let text = format!("{} does not exist: name the survivor's directory", dir.display());
+            return Err(OpenError::Config(text).into());
         }
         let (Options { config, network, .. }, mut groups) = self.finish().await?;
         let (_, storage) = groups.remove(0);
@@ -96,6 +97,7 @@ impl<E> Builder<E> {
     /// Keeps the log and the snapshots in `dir`, which is created if necessary. Each node needs its own.
     ///
     /// A group refuses a member that returns with an empty directory, because it has forgotten its votes.
+    /// But a node whose members list only itself asks no group, and founds a new one.
     pub fn data(self, dir: impl Into<PathBuf>) -> Self {
         Self { dir: Some(dir.into()), ..self }
     }

@@ -45,7 +45,7 @@ pub struct Local<S, E: ConsensusEngine = paxos::Config> {
 pub enum ReadError {
     /// The node is no member yet, so its state is not the group's.
     #[error(
-        "this node has not joined its group: start the other founders, or let the group add it"
+        "this node has not joined its group yet: wait until all founders are up, or let the group add it"
     )]
     NotJoined,
     /// There was no result within [`Local::timeout`], and the replica is in contact with no leader.

@@ -142,13 +142,15 @@ async fn take_step(
         return Err(Stalled(format!("no leader answers, so start a majority{causes}")));
     };
     let member = async {
-        let not_joining = |error| Stalled(format!("start {node} with `join` ({error})"));
+        let not_joining =
+            |error| Stalled(format!("start {node} with `join`, or correct its address ({error})"));
         let member = to_node.status(node).await.map_err(not_joining)?.replica.consensus.member;
         member.ok_or_else(|| Stalled(format!("{node} waits for its disk")))
     };
     let step = match goal {
         Goal::Removed if membership.is_retired(node) => Step::Done,
         Goal::Removed => Step::Change(MembershipChange::Remove(node)),
+        _ if membership.is_retired(node) => return Err(ChangeError::IdUsed(node).into()),
         Goal::VoterInsteadOf(old) => {
             Replacement { old, new: node, member: member.await? }.next_step(&membership, &peers)?
         }
@@ -162,6 +164,7 @@ async fn take_step(
         Step::Change(change) => {
             // Waiting does not help a change that contradicts the membership.
             membership.apply(&change)?;
+            let is_removing_leader = change == MembershipChange::Remove(leader);
             match group.change_membership(leader, membership.number, change).await {
                 Ok(Ok(_)) if matches!(goal, Goal::Removed) => Ok(Step::Done),
                 Ok(Ok(_)) => Ok(step),
@@ -169,6 +172,12 @@ async fn take_step(
                     Err(error.into())
                 }
                 Err(CallError::Denied(denied)) => Err(MembershipError::Denied(denied)),
+                Ok(Err(
+                    RequestError::NotLeader(_) | RequestError::Refused(ChangeError::Pending),
+                )) if is_removing_leader => {
+                    let hint = "another voter must have caught up, and have `can_lead` on";
+                    Err(Stalled(format!("the leader {leader} finds no successor; {hint}")))
+                }
                 Ok(Err(error)) => Err(Stalled(error.to_string())),
                 Err(error) => Err(Stalled(format!("the leader {leader} has failed ({error})"))),
             }

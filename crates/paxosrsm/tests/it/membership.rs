@@ -1,10 +1,11 @@
 //! A group grows, shrinks and recovers through the calls of the README.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use paxosrsm::{
     Client, MembershipError, NodeId, Server, consensus::ChangeError, survivor::SurvivorError,
 };
+use tokio::time::{sleep, timeout};
 
 use super::service::{Group, Tally, leader, members};
 
@@ -35,6 +36,7 @@ async fn group_grows_from_one_node_and_shrinks_by_its_leaders() {
         }
         servers.remove(&old.0).unwrap().wait().await.unwrap();
         assert_eq!(size(&client).await, (voters, 0));
+        assert_eq!(client.add_voter(old, "n9").await, Err(ChangeError::IdUsed(old).into()));
     }
     assert_eq!(client.remove(leader(&client).await.me).await, Err(ChangeError::LastVoter.into()));
     assert_eq!(client.remove(NodeId(9)).await, Err(ChangeError::NoSuchMember(NodeId(9)).into()));
@@ -60,7 +62,7 @@ async fn removal_that_would_cost_the_majority_names_the_dead_node() {
     let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
     client.submit(0).await.unwrap();
     servers.remove(&3).unwrap().crash().await.unwrap();
-    tokio::time::sleep(client.timeout).await;
+    sleep(client.timeout).await;
     let result = client.remove(NodeId(2)).await;
     assert!(
         matches!(&result, Err(MembershipError::Stalled(why)) if why.contains("n3")),
@@ -108,4 +110,29 @@ async fn tie_breaker_never_leads_after_crashes_and_shutdowns() {
         servers.insert(old, group.start(old).await);
         servers[&old].local().query(()).await.unwrap();
     }
+    client.remove(NodeId(1)).await.unwrap();
+    let error = client.remove(NodeId(2)).await.unwrap_err().to_string();
+    assert!(error.contains("`can_lead`"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_node_restarts_with_join_and_is_then_refused_with_an_empty_directory() {
+    let mut group = Group::new();
+    let network = group.network.clone();
+    let start = async |id, other, storage| {
+        let builder = Server::builder(NodeId(id), members([id, other])).join(id != other);
+        builder.network(network.clone()).storage(storage).start(Tally::default()).await.unwrap()
+    };
+    let mut servers = Vec::new();
+    for id in 1..=3 {
+        servers.push(start(id, 1, group.storage(id)).await);
+        servers[0].client().add_voter(NodeId(id), format!("n{id}")).await.unwrap();
+    }
+    servers.remove(0).crash().await.unwrap();
+    let restarted = start(1, 2, group.storage(1)).await;
+    assert_eq!(restarted.local().query(()).await, Ok(0));
+    restarted.crash().await.unwrap();
+    let mut emptied = start(1, 2, Group::new().storage(1)).await;
+    let error = timeout(Duration::from_secs(60), emptied.wait()).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("must not vote"), "{error}");
 }
