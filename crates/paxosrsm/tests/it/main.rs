@@ -37,6 +37,7 @@ mod scripts;
 mod queue;
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
+mod web;
 
 #[test]
 fn quickstart_runs() {

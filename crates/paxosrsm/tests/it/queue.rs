@@ -20,14 +20,14 @@ use paxosrsm::Client;
 use tempfile::TempDir;
 
 /// Makes the test run as the example. Holds the example's arguments, one in each line.
-const ARGUMENTS: &str = "SYNOD_EXAMPLE";
+pub(super) const ARGUMENTS: &str = "SYNOD_EXAMPLE";
 const TEST: &str = "queue::each_job_is_kept_once_through_kills_a_lost_disk_and_a_restart";
 /// The limit for each wait, generous enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 const WRITERS: usize = 8;
 
 /// A process of the example, which is killed when it is dropped.
-struct Process(Child);
+pub(super) struct Process(pub(super) Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
@@ -81,7 +81,7 @@ impl Group {
     }
 }
 
-async fn until<T>(what: &str, mut find: impl AsyncFnMut() -> Option<T>) -> T {
+pub(super) async fn until<T>(what: &str, mut find: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = find().await {
