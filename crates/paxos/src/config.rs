@@ -60,6 +60,9 @@ pub struct Config {
     /// Two groups with the same `members`, `mode` and [`origin`](Self::origin) also accept each
     /// other's messages. Give each group an `origin` of its own.
     ///
+    /// A late founder asks only the other founders. So start it or remove it before the last of them is
+    /// replaced, or it waits for ever.
+    ///
     /// All founders must have the same value at their first start. Turning the option off afterwards
     /// restores neither protection. A node that [joins](Self::join) ignores it.
     pub can_found_with_majority: bool,

@@ -83,8 +83,8 @@ impl<S: Service> Client<S> {
         Self::from_untyped(connections.untyped(), seed)
     }
 
-    /// Returns a client that talks only to the group with this [id](crate::Server::cluster), also if a
-    /// node of another group has taken over one of the addresses.
+    /// Returns a client that talks only to the group with this [id](crate::Server::cluster). That also holds
+    /// if a node of another group has taken over one of the addresses.
     #[must_use]
     pub fn with_cluster(self, cluster: ClusterId) -> Self {
         let connections = self.connections().reopen_as(Identity::client_of(cluster));
