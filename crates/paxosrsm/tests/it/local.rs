@@ -13,15 +13,6 @@ async fn submit_many(client: &Client<Tally>, count: u32) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_replica_reads_a_write_as_soon_as_it_is_acknowledged() {
-    let servers = Group::new().start_all::<Tally>().await;
-    for server in servers.values() {
-        let total = servers[&1].client().submit(0).await.unwrap();
-        assert_eq!(server.local().query(()).await, Ok(total));
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn linearizable_read_outlasts_an_election_and_only_a_stale_one_needs_no_majority() {
     let mut servers = Group::new().start_all::<Tally>().await;
     let client = servers[&1].client();

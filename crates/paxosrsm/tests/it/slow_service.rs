@@ -3,7 +3,7 @@
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
-use paxosrsm::{Client, NodeId, Service};
+use paxosrsm::{Client, NodeId, ReadError, Service};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, advance, sleep};
 
@@ -82,7 +82,7 @@ async fn slow_queries_keep_the_leader_and_run_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn follower_votes_while_it_catches_up() {
+async fn follower_votes_while_it_catches_up_but_answers_only_stale_reads() {
     let mut group = Group::new();
     let mut start =
         async |id| group.builder(id).snapshot_bytes(u64::MAX).start(Slow).await.unwrap();
@@ -97,7 +97,7 @@ async fn follower_votes_while_it_catches_up() {
         join_all((0..64).map(|_| client.submit(false).map(Result::unwrap))).await;
     }
     let id = before.me.0 % 3 + 1;
-    let _lagging = start(id).await;
+    let lagging = start(id).await;
     sleep(Duration::from_secs(1)).await;
     other.shutdown().await.unwrap();
     sleep(Duration::from_secs(2)).await;
@@ -105,6 +105,12 @@ async fn follower_votes_while_it_catches_up() {
     let follower = client.status().await.remove(&NodeId(id)).unwrap().unwrap();
     assert!((1..30 * 64).contains(&follower.commands), "it has {} commands", follower.commands);
     assert_eq!(leader(&client).await.consensus.term, before.consensus.term);
+    let mut local = lagging.local();
+    local.timeout = Duration::from_secs(1);
+    assert_eq!(local.query(()).await, Err(ReadError::TimedOut));
+    assert_eq!(local.query_stale(()).await, Ok(()));
+    local.timeout = Duration::from_secs(60);
+    assert_eq!(local.query(()).await, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
