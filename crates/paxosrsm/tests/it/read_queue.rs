@@ -1,4 +1,4 @@
-//! Queries: the check of the leadership, and the limit on result bytes per step.
+//! Queries: the check of the leadership, the read index of a follower, and the limit on result bytes per step.
 
 use bytes::Bytes;
 use paxos::{Slot, core::Paxos};
@@ -6,11 +6,14 @@ use protocol::{DurableCore, Lsn, NodeId, Time};
 
 use paxosrsm::{
     Codec, Config, Replica, Restored,
-    message::{Reply, Request},
+    message::{Consistency, LocalResult, ReadIndex, Reply, Request},
     state_machine::StateMachine,
 };
 
-use super::flawed_state_machines::{NO_FLAW, WordList};
+use super::{
+    flawed_state_machines::{NO_FLAW, WordList},
+    snapshot_transfer::Follower,
+};
 
 const ME: NodeId = NodeId(1);
 const MIB: usize = 1 << 20;
@@ -57,4 +60,28 @@ fn large_query_results_are_spread_over_steps() {
         (1..=QUERIES).collect::<Vec<_>>(),
         "each query is answered once, in order"
     );
+}
+
+/// The leader has chosen index 1 for the first read, and acknowledges entry 1 before the second arrives.
+#[test]
+fn follower_reads_only_with_an_index_that_it_has_asked_for_after_the_read() {
+    let mut node = Follower::new();
+    node.answer_fetch(Slot(0), Slot(1));
+    let read = Request::LocalRead(Bytes::new(), Consistency::Linearizable);
+    let (first, second) = (node.0.submit(None, read.clone()), node.0.submit(None, read));
+    for index in [Slot(1), Slot(2)] {
+        let Some((leader, call, Request::GetReadIndex(_))) = node.0.sent.pop() else {
+            panic!("the follower has not asked for index {index}: {:?}", node.0.replies)
+        };
+        node.0.on_reply(leader, call, ReadIndex(index).into());
+        node.0.collect();
+        assert_eq!(node.0.take_reply(second), None, "the second read misses entry 1");
+    }
+    node.answer_fetch(Slot(0), Slot(2));
+    for (read, entries) in [(first, 1_u64), (second, 2)] {
+        assert_eq!(
+            node.0.take_reply(read),
+            Some(LocalResult(entries.to_bytes(), Slot(entries)).into())
+        );
+    }
 }

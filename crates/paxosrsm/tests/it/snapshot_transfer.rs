@@ -29,10 +29,10 @@ const COMMAND_BYTES: usize = 20_000;
 
 type ChunkCall = (NodeId, CallId, u64);
 
-struct Follower(Driver<Replica<Paxos, CommandRecorder>>);
+pub(super) struct Follower(pub(super) Driver<Replica<Paxos, CommandRecorder>>);
 
 impl Follower {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self::without_snapshot(Vec::new())
     }
 
@@ -68,7 +68,7 @@ impl Follower {
 
     /// Makes the replica send a `Fetch`, and answers as a peer whose log holds the slots
     /// `floor..end`.
-    fn answer_fetch(&mut self, floor: Slot, end: Slot) {
+    pub(super) fn answer_fetch(&mut self, floor: Slot, end: Slot) {
         let (peer, call, reply) = self.await_fetch(floor, end);
         self.reply(peer, call, reply);
     }
