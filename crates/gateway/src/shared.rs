@@ -40,25 +40,18 @@ pub(crate) struct Shared {
 pub struct Store {
     network: Arc<dyn Network>,
     addrs: String,
-    cluster: Option<ClusterId>,
     client: OnceCell<cluster::Client>,
 }
 
 impl Store {
     /// Names a cluster by some of its nodes, as `HOST:PORT,HOST:PORT,...`.
     pub fn new(network: Arc<dyn Network>, addrs: impl Into<String>) -> Self {
-        Self { network, addrs: addrs.into(), cluster: None, client: OnceCell::new() }
+        Self { network, addrs: addrs.into(), client: OnceCell::new() }
     }
 
-    /// Accepts only the nodes of `cluster`. By default, the first node that answers sets the cluster.
-    #[must_use]
-    pub fn with_cluster(self, cluster: ClusterId) -> Self {
-        Self { cluster: Some(cluster), ..self }
-    }
-
-    /// Returns the cluster id, if it was given or the client has connected.
+    /// Returns the cluster id, once the client has connected. The client stays with that cluster.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.cluster.or_else(|| self.connected_client()?.store().shardkv().cluster())
+        self.connected_client()?.store().shardkv().cluster()
     }
 
     /// Returns the client. After an error, nothing has been sent.
@@ -67,8 +60,7 @@ impl Store {
             return Ok(client);
         }
         // Callers do not wait for each other, or the last one would wait for the sum of all timeouts.
-        let connect =
-            cluster::Client::connect_to(Arc::clone(&self.network), &self.addrs, self.cluster);
+        let connect = cluster::Client::connect_over(Arc::clone(&self.network), &self.addrs);
         let client = Box::pin(connect).await?;
         Ok(self.client.get_or_init(|| async { client }).await)
     }
