@@ -129,6 +129,8 @@ impl From<SurvivorError> for RecoveryError {
     fn from(error: SurvivorError) -> Self {
         match error {
             SurvivorError::Open(error) => Self::Open(error.into()),
+            SurvivorError::MemberIsUp(node) => Self::MemberIsUp(node),
+            SurvivorError::Denied(..) => Self::Unreachable(error.to_string()),
             error => Self::refused(error),
         }
     }

@@ -29,14 +29,12 @@ use std::{
 
 use bytes::Bytes;
 use datastore::{Entry, Store};
-use futures_util::future::try_join_all;
 use lockmgr::LockStateMachine;
-use net::{
-    Addr, Identity, Network,
-    handshake::{INFO_SERVICE, fetch_info},
-};
+use net::{Addr, Identity, Network};
 use paxos::Membership;
-use paxosrsm::{Sessions, Slot, StateMachine, Survivor, SurvivorError};
+use paxosrsm::{
+    Sessions, Slot, StateMachine, Survivor, SurvivorError, survivor::check_others_are_down,
+};
 use protocol::{ClusterId, Gid, NodeId};
 use shardmaster::ShardMaster;
 
@@ -45,7 +43,6 @@ use crate::{
     admin::survey,
     connections::addrs_of,
     discover,
-    message::CALL_TIMEOUT,
     overview::Overview,
     registry::{FIRST_SET, GroupId, Registry},
     storage::{DataDir, NodeFile, Storage},
@@ -127,7 +124,8 @@ impl StoppedNode {
         addrs: &[Addr],
         timeout: Duration,
     ) -> Result<Recovery, RecoveryError> {
-        self.files.check_others_are_down(network).await?;
+        let cluster = self.files.file.registry.cluster;
+        check_others_are_down(&**network, Some(cluster), &self.files.others).await?;
         let mut view = self.survey(network, self.files.file.registry.clone(), addrs).await?;
         // The copies of the nodes are committed, so they win over a log with the same version.
         let logged = self.services.as_mut().map(|it| it.registry.machine_mut().service().clone());
@@ -140,10 +138,7 @@ impl StoppedNode {
             None => {
                 let first_set = Vec::from_iter(addrs_of(&view.registry, FIRST_SET).into_values());
                 let addrs = if addrs.is_empty() { &first_set } else { addrs };
-                vec![
-                    prepare_later_set(group, network, addrs, file.registry.cluster, timeout)
-                        .await?,
-                ]
+                vec![prepare_later_set(group, network, addrs, cluster, timeout).await?]
             }
         };
         Ok(Recovery { node: self, remarks })
@@ -332,23 +327,5 @@ impl Files {
         self.replicas.push(ReplicaSummary { group, applied, membership });
         self.others.extend(survivor.others().map(|(node, addr)| (node, addr.into())));
         Ok(survivor)
-    }
-
-    /// Fails if another member runs. It may have more data, a majority, or be recovered already.
-    async fn check_others_are_down(&self, network: &Arc<dyn Network>) -> Result<(), RecoveryError> {
-        let (hello, cluster) = (Identity::client().hello(INFO_SERVICE), self.file.registry.cluster);
-        let check_is_down = async |(node, addr): &(NodeId, Addr)| {
-            let reply = fetch_info(&**network, addr, &hello, CALL_TIMEOUT).await;
-            match reply {
-                Ok(info) if info.node == *node && info.cluster == Some(cluster) => {
-                    Err(RecoveryError::MemberIsUp(*node))
-                }
-                Err(error) if error.is_denied() => Err(RecoveryError::Unreachable(format!(
-                    "a member may be up at {addr}: {error}"
-                ))),
-                _ => Ok(()),
-            }
-        };
-        try_join_all(self.others.iter().map(check_is_down)).await.map(drop)
     }
 }

@@ -3,14 +3,24 @@
 //! The newest state that its files yield becomes a snapshot, with a [forced](Membership::forced)
 //! membership. What the group has acknowledged beyond that state is lost.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+};
 
+use futures_util::future::try_join_all;
+use net::{
+    Addr, Identity, Network,
+    handshake::{INFO_SERVICE, fetch_info},
+    limits::CONNECT_TIMEOUT,
+};
 use paxos::{
     Ballot, Membership,
     agreement::{self, Record},
     core::NodeRecord,
 };
-use protocol::{Lsn, NodeId, record};
+use protocol::{ClusterId, Lsn, NodeId, record};
 use wal::{NodeStorage, OpenError, SnapshotId, StreamId};
 
 use crate::{
@@ -53,6 +63,9 @@ pub enum SurvivorError {
     /// This other member runs. It may have more commands or a majority, or be recovered already.
     #[error("nothing was changed, because {0} is up: stop all members before a recovery")]
     MemberIsUp(NodeId),
+    /// A server at a member's address does not accept the certificate, and so does not say who it is.
+    #[error("a member may be up at {0}: {1}")]
+    Denied(Addr, String),
 }
 
 impl<M: StateMachine> Survivor<M> {
@@ -170,4 +183,32 @@ impl<M: StateMachine> Survivor<M> {
         self.last_record.0 += 1;
         wal::await_durable(&mut self.storage.log, self.last_record).map(drop)
     }
+}
+
+/// Asks at each address whether one of the [other members](Survivor::others) of `cluster` runs there.
+///
+/// This catches a mistake, and proves nothing: a member that is cut off is silent too.
+///
+/// # Errors
+///
+/// [`MemberIsUp`](SurvivorError::MemberIsUp) or [`Denied`](SurvivorError::Denied).
+pub async fn check_others_are_down(
+    network: &dyn Network,
+    cluster: Option<ClusterId>,
+    others: &BTreeSet<(NodeId, Addr)>,
+) -> Result<(), SurvivorError> {
+    let hello = Identity::client().hello(INFO_SERVICE);
+    let check_is_down = async |node, addr: Addr| {
+        let reply = fetch_info(network, &addr, &hello, CONNECT_TIMEOUT).await;
+        match reply {
+            Ok(info) if info.node == node && info.cluster == cluster => {
+                Err(SurvivorError::MemberIsUp(node))
+            }
+            Err(error) if error.is_denied() => Err(SurvivorError::Denied(addr, error.to_string())),
+            _ => Ok(()),
+        }
+    };
+    try_join_all(others.iter().map(|(node, addr)| check_is_down(*node, addr.clone())))
+        .await
+        .map(drop)
 }

@@ -6,15 +6,14 @@ use std::{
     sync::Arc,
 };
 
-use net::{
-    Addr, Identity, Network, NodeAddrs, Parent, TcpNetwork,
-    handshake::{INFO_SERVICE, fetch_info},
-    limits::CONNECT_TIMEOUT,
-};
+use net::{Addr, Network, NodeAddrs, Parent, TcpNetwork};
 use protocol::NodeId;
 use wal::{DiskIdentity, NodeStorage, OpenError, RealDisk};
 
-use crate::{Service, Sessions, Survivor, SurvivorError, core::Config, memory::MemoryLimit};
+use crate::{
+    Service, Sessions, Survivor, SurvivorError, core::Config, memory::MemoryLimit,
+    survivor::check_others_are_down,
+};
 
 /// A function that creates the consensus engine of a node, given the founders of its group.
 type NewEngine<E> = Box<dyn Fn(NodeId, &[NodeId]) -> E + Send>;
@@ -76,19 +75,10 @@ impl Builder {
         }
         let (Options { config, network, .. }, mut groups) = self.finish().await?;
         let (_, storage) = groups.remove(0);
-        let (cluster, hello) = (storage.cluster.id(), Identity::client().hello(INFO_SERVICE));
+        let cluster = storage.cluster.id();
         let survivor = Survivor::read(config.me, storage, Sessions::new(initial))?;
-        let others =
-            BTreeSet::from_iter(survivor.others().map(|(node, at)| (node, Addr::from(at))));
-        for (node, addr) in others {
-            let is_up = match fetch_info(&*network, &addr, &hello, CONNECT_TIMEOUT).await {
-                Ok(info) => info.node == node && info.cluster == cluster,
-                Err(error) => error.is_denied(),
-            };
-            if is_up {
-                return Err(SurvivorError::MemberIsUp(node));
-            }
-        }
+        let others = survivor.others().map(|(node, addr)| (node, addr.into())).collect();
+        check_others_are_down(&*network, cluster, &others).await?;
         Ok(survivor)
     }
 }
