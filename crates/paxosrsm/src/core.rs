@@ -249,8 +249,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     fn apply(&mut self, fx: &mut Effects<Self>) {
         let (index, entry) = (self.applied, &mut self.backlog.entries[0]);
         if let Some(command) = entry.commands.get(entry.position) {
+            // A retry has a cached response, and subscribers have seen its first attempt.
             let should_report =
                 self.has_subscriber && self.application.cached_response(command).is_none();
+            // `applied_hash` belongs to the index `applied`, so it changes only at the end of the entry.
             let hash = entry.hash.get_or_insert(self.applied_hash);
             *hash = fingerprint(*hash, command);
             match self.application.apply(entry.responders.next(), command, hash) {
@@ -413,15 +415,15 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 None => fx.reply_immediately(responder, RequestError::NotLeader(None)),
             },
             Request::Digest => self.on_digest_request(responder, fx),
-            notice => {
-                self.on_notice(now, responder.peer(), notice, fx);
+            other => {
+                self.on_request_without_result(now, responder.peer(), other, fx);
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
         }
     }
 
-    /// Handles a request that has no result. `peer` is `None` for a client or this process.
-    fn on_notice(
+    /// Handles a request whose reply is empty. `peer` is `None` for a client or this process.
+    fn on_request_without_result(
         &mut self,
         now: Time,
         peer: Option<NodeId>,
