@@ -8,6 +8,7 @@ mod flawed_consensus;
 // Real servers
 mod combinations;
 mod full_disks;
+mod other_cluster;
 
 // The simulated benchmark
 mod throughput;

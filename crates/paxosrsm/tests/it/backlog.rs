@@ -8,6 +8,7 @@ use paxosrsm::{
     Codec, Config, Replica, RequestError, Restored, Slot,
     conformance::CommandRecorder,
     core::Stopwatch,
+    memory::MemoryUse,
     message::{Consistency, LocalResult, Output, Reply, Request},
     snapshot::{Job, to_file},
 };
@@ -90,6 +91,20 @@ fn backlog_beyond_128_mib_is_applied_without_a_pause() {
         run_for(&mut node, 0);
     }
     assert_eq!(node.core().delivered().0 - node.core().applied().0, 127);
+}
+
+#[test]
+fn backlog_counts_toward_the_size_of_the_state_and_the_used_memory() {
+    let mut node = within_entry(2);
+    node.call(None, Request::command(vec![0; 900_000].into()));
+    let Some(Reply::Status(status)) = node.call(None, Request::Status) else { panic!("no status") };
+    assert!(status.replica.state_bytes >= 900_000, "{status:?}");
+
+    let (limit_bytes, data_limit_bytes) = (1_000_000, 500_000);
+    let memory = MemoryUse { resident_bytes: 0, limit_bytes, data_bytes: 0, data_limit_bytes };
+    node.call(None, Request::Headroom(u64::MAX, Some(memory)));
+    let reply = node.call(None, Request::command("b".into()));
+    assert_eq!(reply, Some(RequestError::NoSpace(ME).into()));
 }
 
 #[test]

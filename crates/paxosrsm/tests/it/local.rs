@@ -3,10 +3,20 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
-use paxosrsm::{Client, NodeAddrs, NodeId, ReadError, Server, SubscriptionError};
-use tokio::{sync::Mutex, time::sleep};
+use paxosrsm::{Client, NodeAddrs, NodeId, ReadError, Server, Subscription, SubscriptionError};
+use tokio::{
+    sync::Mutex,
+    time::{sleep, timeout},
+};
 
 use super::service::{Group, Tally, leader};
+
+/// The limit for each wait, in virtual time.
+const WAIT: Duration = Duration::from_secs(60);
+
+async fn next(subscription: &mut Subscription<Tally>) -> Result<(u32, u32), SubscriptionError> {
+    timeout(WAIT, subscription.next()).await.expect("the subscriber gets a command or an error")
+}
 
 async fn submit_many(client: &Client<Tally>, count: u32) {
     join_all((0..count).map(|_| client.submit(0).map(Result::unwrap))).await;
@@ -54,10 +64,10 @@ async fn task_runs_on_each_leader_until_that_stops_leading() {
         })
     }));
     client.submit(0).await.unwrap();
-    let first = starts.recv().await.unwrap();
+    let first = timeout(WAIT, starts.recv()).await.unwrap().unwrap();
     assert_eq!(leader(&client).await.me.0, first);
     servers.remove(&first).unwrap().crash().await.unwrap();
-    let second = starts.recv().await.unwrap();
+    let second = timeout(WAIT, starts.recv()).await.unwrap().unwrap();
     assert_eq!(leader(&client).await.me.0, second);
     servers.retain(|id, _| *id == second);
     sleep(Duration::from_secs(3)).await;
@@ -77,7 +87,7 @@ async fn subscription_continues_exactly_where_its_query_has_ended() {
             if total == 1000 {
                 return;
             }
-            assert_eq!(subscription.next().await, Ok((0, total + 1)));
+            assert_eq!(next(&mut subscription).await, Ok((0, total + 1)));
         }
     };
     tokio::join!(submit_many(&client, 1000), join_all(servers.values().map(follow)));
@@ -94,11 +104,11 @@ async fn subscriber_that_is_more_than_4096_commands_behind_is_told_so() {
     let (start, mut in_time) = server.local().subscribe(()).await.unwrap();
     submit_many(&client, 4096).await;
     server.crash().await.unwrap();
-    assert_eq!([slow.next().await, slow.next().await], [Err(SubscriptionError::Lagged); 2]);
+    assert_eq!([next(&mut slow).await, next(&mut slow).await], [Err(SubscriptionError::Lagged); 2]);
     for count in 1..=4096 {
-        assert_eq!(in_time.next().await, Ok((0, start + count)));
+        assert_eq!(next(&mut in_time).await, Ok((0, start + count)));
     }
-    assert_eq!(in_time.next().await, Err(SubscriptionError::Stopped));
+    assert_eq!(next(&mut in_time).await, Err(SubscriptionError::Stopped));
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,11 +122,11 @@ async fn subscriber_learns_of_a_snapshot_and_can_go_on_after_it() {
     }
     let server = group.start::<Tally>(3).await;
     let (total, mut subscription) = server.local().subscribe(()).await.unwrap();
-    assert_eq!((total, subscription.next().await), (0, Err(SubscriptionError::StateReplaced)));
+    assert_eq!((total, next(&mut subscription).await), (0, Err(SubscriptionError::StateReplaced)));
     assert_eq!(server.local().query(()).await, Ok(1500));
     let (_, mut subscription) = server.local().subscribe(()).await.unwrap();
     client.submit(7).await.unwrap();
-    assert_eq!(subscription.next().await, Ok((7, 1501)));
+    assert_eq!(next(&mut subscription).await, Ok((7, 1501)));
 }
 
 #[tokio::test]
