@@ -96,7 +96,8 @@ fn backlog_beyond_128_mib_is_applied_without_a_pause() {
 #[test]
 fn backlog_counts_toward_the_size_of_the_state_and_the_used_memory() {
     let mut node = within_entry(2);
-    node.call(None, Request::command(vec![0; 900_000].into()));
+    node.submit(None, Request::command(vec![0; 900_000].into()));
+    run_for(&mut node, 0);
     let Some(Reply::Status(status)) = node.call(None, Request::Status) else { panic!("no status") };
     assert!(status.replica.state_bytes >= 900_000, "{status:?}");
 
@@ -110,7 +111,8 @@ fn backlog_counts_toward_the_size_of_the_state_and_the_used_memory() {
 #[test]
 fn stale_read_waits_for_one_entry_and_not_for_the_whole_backlog() {
     let mut node = within_entry(5);
-    node.call(None, Request::command("later".into()));
+    node.submit(None, Request::command("later".into()));
+    run_for(&mut node, 0);
     let read = node.submit(None, Request::LocalRead(Bytes::new(), Consistency::Stale));
     let expected = LocalResult(6_u64.to_bytes(), node.core().applied().next());
     run_for(&mut node, 10);

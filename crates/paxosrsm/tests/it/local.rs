@@ -77,23 +77,6 @@ async fn task_runs_on_each_leader_until_that_stops_leading() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn subscription_continues_exactly_where_its_query_has_ended() {
-    let servers = Group::new().start_all::<Tally>().await;
-    let client = servers[&1].client();
-    let follow = async |server: &Server<Tally>| {
-        server.local().query(()).await.unwrap();
-        loop {
-            let (total, mut subscription) = server.local().subscribe(()).await.unwrap();
-            if total == 1000 {
-                return;
-            }
-            assert_eq!(next(&mut subscription).await, Ok((0, total + 1)));
-        }
-    };
-    tokio::join!(submit_many(&client, 1000), join_all(servers.values().map(follow)));
-}
-
-#[tokio::test(start_paused = true)]
 async fn subscriber_that_is_more_than_4096_commands_behind_is_told_so() {
     let mut servers = Group::new().start_all::<Tally>().await;
     let client = servers[&1].client();

@@ -5,7 +5,7 @@ use std::{cell::Cell, collections::BTreeMap, time::Duration};
 use futures_util::{FutureExt, future::join_all};
 use paxosrsm::{Client, NodeId, ReadError, Service};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, advance, sleep};
+use tokio::time::{Instant, advance, sleep, timeout};
 
 use super::service::{Group, leader};
 
@@ -20,23 +20,26 @@ fn work(duration: Duration) {
     advance(duration).now_or_never();
 }
 
-/// Takes 10 ms for a request. A command says whether it is idempotent.
+/// Counts its commands, and takes 10 ms for a request. A command says whether it is idempotent.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Slow;
+struct Slow(u32);
 
 impl Service for Slow {
     type Command = bool;
-    type Response = ();
+    type Response = u32;
     type Query = ();
-    type QueryResult = ();
+    type QueryResult = u32;
 
-    fn apply(&mut self, _: bool) {
+    fn apply(&mut self, _: bool) -> u32 {
         // The three replicas share a thread, so their times add up.
         work(Duration::from_millis(10) / 3);
+        self.0 += 1;
+        self.0
     }
 
-    fn query(&self, (): ()) {
+    fn query(&self, (): ()) -> u32 {
         work(Duration::from_millis(10));
+        self.0
     }
 
     fn is_idempotent(is_idempotent: &bool) -> bool {
@@ -45,7 +48,7 @@ impl Service for Slow {
 }
 
 /// Keeps 128 requests in flight for a minute. Each must cost `calls` calls, and the leader must stay.
-async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Slow>)) {
+async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Slow>) -> u32) {
     let mut group = Group::new();
     let _servers = group.start_all::<Slow>().await;
     let clients = Vec::from_iter((0..clients).map(|_| group.client::<Slow>()));
@@ -85,7 +88,7 @@ async fn slow_queries_keep_the_leader_and_run_once() {
 async fn follower_votes_while_it_catches_up_but_answers_only_stale_reads() {
     let mut group = Group::new();
     let mut start =
-        async |id| group.builder(id).snapshot_bytes(u64::MAX).start(Slow).await.unwrap();
+        async |id| group.builder(id).snapshot_bytes(u64::MAX).start(Slow(0)).await.unwrap();
     let mut servers = vec![start(1).await, start(2).await, start(3).await];
     let client = servers[0].client();
     client.query(()).await.unwrap();
@@ -108,16 +111,16 @@ async fn follower_votes_while_it_catches_up_but_answers_only_stale_reads() {
     let mut local = lagging.local();
     local.timeout = Duration::from_secs(1);
     assert_eq!(local.query(()).await, Err(ReadError::TimedOut));
-    assert_eq!(local.query_stale(()).await, Ok(()));
+    assert!(local.query_stale(()).await.unwrap() < 30 * 64);
     local.timeout = Duration::from_secs(60);
-    assert_eq!(local.query(()).await, Ok(()));
+    assert_eq!(local.query(()).await, Ok(30 * 64 + 1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn replica_that_applies_its_log_again_does_not_become_the_next_leader() {
     let mut group = Group::new();
     let mut start =
-        async |id| (id, group.builder(id).snapshot_bytes(u64::MAX).start(Slow).await.unwrap());
+        async |id| (id, group.builder(id).snapshot_bytes(u64::MAX).start(Slow(0)).await.unwrap());
     let mut servers = BTreeMap::from([start(1).await, start(2).await, start(3).await]);
     let client = servers[&1].client();
     for _ in 0..30 {
@@ -135,5 +138,26 @@ async fn replica_that_applies_its_log_again_does_not_become_the_next_leader() {
         client.submit(false).await.unwrap();
         assert_eq!(*servers[&current].local().leader().borrow(), Some(NodeId(current)));
         servers.extend([start(old).await]);
+    }
+}
+
+/// A subscriber arrives in the middle of an entry, so its query sees commands that were published to it.
+#[tokio::test(start_paused = true)]
+async fn subscription_continues_exactly_where_its_query_has_ended() {
+    let servers = Group::new().start_all::<Slow>().await;
+    let client = servers[&1].client();
+    client.query(()).await.unwrap();
+    let write = async |_| loop {
+        client.submit(false).await.unwrap();
+    };
+    let follow = async {
+        for server in servers.values().cycle().take(12) {
+            let (count, mut subscription) = server.local().subscribe(()).await.unwrap();
+            assert_eq!(subscription.next().await, Ok((false, count + 1)));
+        }
+    };
+    tokio::select! {
+        _ = join_all((0..64).map(write)) => unreachable!("the writers never end"),
+        result = timeout(Duration::from_secs(60), follow) => result.unwrap(),
     }
 }

@@ -11,6 +11,7 @@ use std::{
     net::TcpStream,
     path::Path,
     process::{Command, Stdio},
+    time::Instant,
 };
 
 use paxosrsm::Client;
@@ -45,7 +46,11 @@ fn request(node: &Node, request: &str) -> impl Iterator<Item = String> {
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     write!(stream, "{request} HTTP/1.0\r\n\r\n").unwrap();
     // A stream without changes sends keep-alive lines for ever.
-    BufReader::new(stream).lines().map(Result::unwrap).take(40)
+    let deadline = Instant::now() + TIMEOUT;
+    BufReader::new(stream)
+        .lines()
+        .map(Result::unwrap)
+        .take_while(move |_| Instant::now() < deadline)
 }
 
 #[tokio::main(flavor = "current_thread")]
