@@ -14,6 +14,8 @@ use paxosrsm::{
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
 
+use super::snapshot_transfer::Follower;
+
 const ME: NodeId = NodeId(1);
 const CALL_TIME: Duration = Duration::from_millis(100);
 
@@ -95,17 +97,18 @@ fn backlog_beyond_128_mib_is_applied_without_a_pause() {
 
 #[test]
 fn backlog_counts_toward_the_size_of_the_state_and_the_used_memory() {
-    let mut node = within_entry(2);
-    node.submit(None, Request::command(vec![0; 900_000].into()));
-    run_for(&mut node, 0);
+    let mut follower = Follower::start(Follower::recover(Vec::new()).with_stopwatch(SlowCalls));
+    // Each entry has 20 kB. One is applied, and ten wait.
+    follower.answer_fetch(Slot(0), Slot(11));
+    let Follower(mut node) = follower;
     let Some(Reply::Status(status)) = node.call(None, Request::Status) else { panic!("no status") };
-    assert!(status.replica.state_bytes >= 900_000, "{status:?}");
+    assert_eq!(status.replica.state_bytes / 1000, 220);
 
-    let (limit_bytes, data_limit_bytes) = (1_000_000, 500_000);
+    let (limit_bytes, data_limit_bytes) = (1_000_000, u64::MAX);
     let memory = MemoryUse { resident_bytes: 0, limit_bytes, data_bytes: 0, data_limit_bytes };
     node.call(None, Request::Headroom(u64::MAX, Some(memory)));
-    let reply = node.call(None, Request::command("b".into()));
-    assert_eq!(reply, Some(RequestError::NoSpace(ME).into()));
+    let Some((.., Request::PeerHeadroom(headroom))) = node.sent.pop() else { panic!("no report") };
+    assert_eq!((memory.resident_limit_bytes() - headroom.memory) / 1000, 200);
 }
 
 #[test]

@@ -37,13 +37,22 @@ impl Follower {
     }
 
     fn without_snapshot(records: Vec<paxos::core::NodeRecord>) -> Self {
+        Self::start(Self::recover(records))
+    }
+
+    pub(super) fn recover(
+        records: Vec<paxos::core::NodeRecord>,
+    ) -> Replica<Paxos, CommandRecorder> {
         let mut config = paxos::Config::new(ME, vec![ME, LEADER, OTHER]);
         config.trailing_slots = 0;
         let founded = paxos::testing::founded(&config).map(|(_, record)| record);
         let log = (1..).map(Lsn).zip(founded.chain(records));
         let paxos = Paxos::recover(config.clone(), 1, Slot(0), log).unwrap();
         let state = Restored::initial(CommandRecorder::default());
-        let replica = Replica::new(Config::new(ME), paxos, state);
+        Replica::new(Config::new(ME), paxos, state)
+    }
+
+    pub(super) fn start(replica: Replica<Paxos, CommandRecorder>) -> Self {
         let mut follower = Self(Driver::new(DurableCore::new(ME, replica, Lsn(0))));
         follower.wait(0);
         // A replica follows no leader until its peers have answered its first probes.
