@@ -40,7 +40,8 @@ pub enum Error {
          or replace it by a node with a new id"
     )]
     StorageLost,
-    /// This node was removed from its group, which no longer needs its storage.
+    /// This node was removed from its group, which no longer needs its storage. But after a
+    /// [forced membership](crate::Node::force_membership), the storage may have commands that the group has lost.
     #[error("this node was removed from its group: stop it, and do not use its id again")]
     Removed,
 }

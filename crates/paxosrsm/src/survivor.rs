@@ -135,6 +135,7 @@ impl<M: StateMachine> Survivor<M> {
     }
 
     /// Returns the first slot that the state lacks. Of several survivors, the highest loses least.
+    /// Compare them before any [`save`](Self::save), which raises the slot.
     pub fn applied(&self) -> Slot {
         self.state.applied
     }

@@ -127,7 +127,10 @@ pub enum OpenError {
     #[error("the cluster file cannot be saved: {0}")]
     ClusterFile(io::Error),
     /// Each of the node's groups has removed it.
-    #[error("this node was removed from its group, and its data directory is no longer needed")]
+    #[error(
+        "this node was removed from its group, and its data directory is no longer needed, unless \
+         the group was recovered without it"
+    )]
     Removed,
     /// The server's address is in use or is not local.
     #[error("cannot listen on {addr}: {reason}")]

@@ -65,6 +65,7 @@ impl Builder {
     /// # Errors
     ///
     /// If another member answers, or if the directory is in use, damaged or not that of a member.
+    /// A member that is paused or cut off does not answer, so success does not prove that the others are down.
     pub async fn recover<S: Service>(
         self,
         initial: S,

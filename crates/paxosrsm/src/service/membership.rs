@@ -84,7 +84,8 @@ impl<S: Service> Client<S> {
     ///
     /// # Errors
     ///
-    /// As [`add_voter`](Self::add_voter). A majority of the remaining voters must be up too.
+    /// As [`add_voter`](Self::add_voter). A majority of the present voters must be up, and also a majority
+    /// of those that remain.
     pub async fn remove(&self, old: NodeId) -> Result<(), MembershipError> {
         self.change(old, None, Goal::Removed).await
     }

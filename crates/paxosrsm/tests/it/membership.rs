@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use paxosrsm::{
-    Client, MembershipError, NodeId, Server, consensus::ChangeError, survivor::SurvivorError,
+    Client, MembershipError, NodeId, Server, Service, Sessions, Survivor, consensus::ChangeError,
+    survivor::SurvivorError,
 };
 use tokio::time::{sleep, timeout};
 
@@ -135,4 +136,26 @@ async fn first_node_restarts_with_join_and_is_then_refused_with_an_empty_directo
     let mut emptied = start(1, 2, Group::new().storage(1)).await;
     let error = timeout(Duration::from_secs(60), emptied.wait()).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("must not vote"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_returns_after_a_recovery_stops_and_keeps_the_lost_commands() {
+    let mut group = Group::new();
+    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    servers[&1].local().query(()).await.unwrap();
+    servers.remove(&1).unwrap().crash().await.unwrap();
+    client.submit(0).await.unwrap();
+    for server in servers.into_values() {
+        server.crash().await.unwrap();
+    }
+    group.builder(1).recover(Tally::default()).await.unwrap().save().unwrap();
+    let (survivor, mut returned) = (group.start::<Tally>(1).await, group.start::<Tally>(2).await);
+    timeout(Duration::from_secs(60), returned.wait()).await.unwrap().unwrap();
+    drop(returned);
+    assert_eq!(survivor.local().query(()).await, Ok(0));
+
+    let kept = Survivor::read_state(NodeId(2), group.storage(2), Sessions::new(Tally::default()));
+    assert_eq!(kept.unwrap().service().query(()), 1);
+    let error = group.builder(2).start(Tally::default()).await.err().unwrap().to_string();
+    assert!(error.contains("unless the group was recovered"), "{error}");
 }
