@@ -56,7 +56,7 @@ fn client<S: Service>(connections: paxosrsm::Connections<Sessions<S>>) -> Client
 
 impl Connections {
     pub(crate) fn new(network: &Arc<dyn Network>, identity: &Identity) -> Self {
-        fn connect<V: paxosrsm::client_service::RequestValidator>(
+        fn connect<V: paxosrsm::StateMachine>(
             network: &Arc<dyn Network>,
             identity: &Identity,
         ) -> paxosrsm::Connections<V> {

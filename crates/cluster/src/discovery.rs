@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use net::{Addr, Identity, Network, deadline_after, limits::CONNECT_TIMEOUT};
-use paxosrsm::{Lookup, client_service::RequestValidator};
+use paxosrsm::{Lookup, StateMachine};
 use protocol::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -79,7 +79,7 @@ impl Location {
     }
 
     /// Returns connections to a service of the first set.
-    fn connect<V: RequestValidator>(
+    fn connect<V: StateMachine>(
         &self,
         network: &Arc<dyn Network>,
         seed: u64,

@@ -10,7 +10,7 @@ use net::{
     Addr, Identity, Network,
     handshake::{INFO_SERVICE, fetch_info},
 };
-use paxosrsm::{Sessions, client_service::RequestValidator, message::NodeStatus};
+use paxosrsm::{Sessions, StateMachine, message::NodeStatus};
 use protocol::{Gid, NodeId};
 
 use crate::{
@@ -138,7 +138,7 @@ impl Probe {
         }
     }
 
-    fn add<V: RequestValidator>(
+    fn add<V: StateMachine>(
         &mut self,
         network: &Arc<dyn Network>,
         addr: &Addr,

@@ -17,7 +17,7 @@ use net::{
     handshake::read_hello,
     limits::{HANDSHAKE_TIMEOUT, MAX_HANDSHAKES, MIN_ACCEPT_BACKOFF},
 };
-use paxosrsm::{Service, client_service::RequestValidator};
+use paxosrsm::{Service, StateMachine};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -35,7 +35,7 @@ pub(crate) struct Router {
 /// Returns the services of a group for clients and for peers. Its server listens under the first.
 pub(crate) fn services(group: GroupId) -> (&'static str, &'static str) {
     match group {
-        GroupId::Shards(_) => (shardkv::Group::SERVICE, "shards-replica"),
+        GroupId::Shards(_) => (<shardkv::Group>::SERVICE, "shards-replica"),
         GroupId::Registry => (Registry::NAME, "registry-replica"),
         GroupId::Shardmaster => (shardmaster::ShardMaster::NAME, "master-replica"),
         GroupId::Locks => (lockmgr::LockStateMachine::SERVICE, "lock-replica"),

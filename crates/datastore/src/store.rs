@@ -11,8 +11,13 @@ mod scan;
 pub(crate) mod scheduler;
 pub(crate) mod watch;
 
-use bytes::Bytes;
-use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
+use net::{Caller, ConnectionLimits, Role};
+use paxosrsm::{
+    LazySnapshot,
+    RequestError::{Malformed, TooLarge},
+    SnapshotReader, StateMachine, read_serde,
+    state_machine::InvalidRequest,
+};
 use serde::{Deserialize, Serialize};
 use shardkv::{Gid, Group, MigratorCommand, ShardId};
 use table::{Table, Timestamp};
@@ -33,12 +38,16 @@ pub struct Store {
     pub(crate) backup: backup::BackupState,
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl StateMachine for Store {
     type Command = Command;
     type Response = Response;
     type Query = Query;
     type QueryResult = QueryResult;
     type Scheduler = StoreScheduler;
+
+    const SERVICE: &'static str = Participant::SERVICE;
+    const LIMITS: ConnectionLimits = Participant::LIMITS;
 
     fn apply(&mut self, command: Command) -> Response {
         let response = match command {
@@ -72,12 +81,37 @@ impl StateMachine for Store {
         }
     }
 
-    fn cached_response(&self, command: &Bytes) -> Option<Response> {
+    /// Clients may list and watch, and administrators may back up and restore. The other commands come
+    /// only from the leader itself.
+    fn validate_command(caller: Caller, command: &Command) -> Result<(), InvalidRequest> {
+        match command {
+            Command::StartWatch(_) => {}
+            Command::SkipVersions(..) | Command::Backup(_) => caller.require(Role::Admin)?,
+            Command::Tick(_) | Command::DeleteDue(_) | Command::Shrink(_) => {
+                caller.require(Role::Node)?;
+                return Err(Malformed.into());
+            }
+            Command::Txn2pc(command) => Participant::validate_command(caller, command)?,
+        }
+        if command.is_within_limits() { Ok(()) } else { Err(TooLarge.into()) }
+    }
+
+    fn validate_query(caller: Caller, query: &Query) -> Result<(), InvalidRequest> {
+        match query {
+            Query::Scan(..) | Query::Changes(_) => {}
+            Query::Backup(_) => caller.require(Role::Admin)?,
+            Query::Txn2pc(query) => Participant::validate_query(caller, query)?,
+        }
+        if query.is_within_limits() { Ok(()) } else { Err(TooLarge.into()) }
+    }
+
+    fn cached_response(&self, command: &Command) -> Option<Response> {
+        let Command::Txn2pc(command) = command else { return None };
         self.participant.cached_response(command).map(Response::Txn2pc)
     }
 
-    fn allows_stale_read(query: &Bytes) -> bool {
-        Participant::allows_stale_read(query)
+    fn allows_stale_read(query: &Query) -> bool {
+        matches!(query, Query::Txn2pc(query) if Participant::allows_stale_read(query))
     }
 
     fn needs_space(&self, command: &Command) -> bool {
@@ -85,9 +119,13 @@ impl StateMachine for Store {
     }
 
     fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
-        let is_too_large = self.history_bytes() as u64 > max_bytes
-            || self.participant.shrink_command(max_bytes).is_some();
-        (is_too_large && !self.is_paused()).then_some(Command::Shrink(max_bytes))
+        let own = (self.history_bytes() as u64 > max_bytes).then_some(Command::Shrink(max_bytes));
+        let lower = || self.participant.shrink_command(max_bytes).map(Command::Txn2pc);
+        own.or_else(lower).filter(|_| !self.is_paused())
+    }
+
+    fn checksum(&self) -> Option<u64> {
+        self.participant.checksum()
     }
 
     fn take_freed_bytes(&mut self) -> u64 {
@@ -99,7 +137,7 @@ impl StateMachine for Store {
     }
 
     fn keeps_old_version(&self) -> bool {
-        self.backup.phase != backup::BackupPhase::Ended
+        self.backup.phase != backup::BackupPhase::Ended || self.participant.keeps_old_version()
     }
 
     fn snapshot(&self) -> LazySnapshot {

@@ -71,16 +71,15 @@ impl Command {
             Self::Delete(key) => key.len() <= MAX_KEY,
             Self::Cas(key, Expect::Value(old), value) => {
                 // The overhead is two tags and three lengths.
-                let size = 14 + key.len() + old.len() + value.len();
-                is_valid_pair(key, value) && old.len() <= MAX_VALUE && size <= MAX_COMMAND
+                is_valid_pair(key, value)
+                    && old.len() <= MAX_VALUE
+                    && 14 + self.size() <= MAX_COMMAND
             }
             Self::Cas(key, _, value) => is_valid_pair(key, value),
             Self::PutMany(pairs) => {
                 // Each pair has two lengths (8 bytes), after a tag and a count (9 bytes).
-                let size: usize =
-                    pairs.iter().map(|(key, value)| 8 + key.len() + value.len()).sum();
                 (1..=MAX_KEYS_PER_CALL).contains(&pairs.len())
-                    && 9 + size <= MAX_COMMAND
+                    && 9 + 8 * pairs.len() + self.size() <= MAX_COMMAND
                     && pairs.iter().all(|(key, value)| is_valid_pair(key, value))
             }
         }
@@ -94,6 +93,19 @@ impl Command {
                 Some(key)
             }
             Self::PutMany(_) => None,
+        }
+    }
+
+    /// Returns the total size of the command's keys and values, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Cas(key, Expect::Value(old), value) => key.len() + old.len() + value.len(),
+            Self::Put(key, value) | Self::Append(key, value) | Self::Cas(key, _, value) => {
+                key.len() + value.len()
+            }
+            Self::Delete(key) => key.len(),
+            Self::PutMany(pairs) => pairs.iter().map(|(key, value)| key.len() + value.len()).sum(),
         }
     }
 

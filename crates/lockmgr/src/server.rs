@@ -2,48 +2,19 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use net::ConnectionLimits;
 use paxosrsm::{
-    Builder, Codec, ConsensusEngine, RequestError,
-    client_service::RequestValidator,
+    Builder, Codec, ConsensusEngine,
     message::{Reply, Request},
     server::{self, OpenError, ReplicaHandle, ReplicaNode, RunningReplica},
 };
-use protocol::NodeId;
 
 use crate::{
-    CancelReason, Command, LockStateMachine, OwnerOptions, Policy,
-    message::{LockServiceReply, LogEntry, Query},
+    LockStateMachine, Policy,
+    message::{LockServiceReply, LogEntry},
 };
 
 /// The maximum number of the leader's own entries that are submitted concurrently.
 const MAX_PROPOSALS: usize = 256;
-
-impl RequestValidator for LockStateMachine {
-    const SERVICE: &'static str = "lock";
-    /// Many sessions may share a connection, each with a long poll.
-    const LIMITS: ConnectionLimits =
-        ConnectionLimits { max_in_flight: 1_024, ..ConnectionLimits::CLIENT };
-
-    /// Clients cannot expire sessions, or create owners that never expire.
-    fn validate_command(_: Option<NodeId>, entry: &Bytes) -> Result<(), RequestError> {
-        let Some(LogEntry::Client(command)) = LogEntry::decode(entry) else {
-            return Err(RequestError::Malformed);
-        };
-        match command {
-            Command::Open { options: OwnerOptions { lease: Some(_), .. }, .. }
-            | Command::Acquire(_)
-            | Command::Release(_)
-            | Command::Cancel { reason: CancelReason::Requested, .. }
-            | Command::Close(_) => command.validate().map_err(|_| RequestError::Malformed),
-            _ => Err(RequestError::Malformed),
-        }
-    }
-
-    fn validate_query(_: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
-        Query::decode(query).map(drop).ok_or(RequestError::Malformed)
-    }
-}
 
 /// Recovers and starts this node's replica. The service keeps the `policy` of its first leader.
 ///

@@ -4,11 +4,15 @@
 
 mod leader;
 
-use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
+use net::{Caller, ConnectionLimits};
+use paxosrsm::{
+    LazySnapshot, RequestError::Malformed, SnapshotReader, StateMachine, read_serde,
+    state_machine::InvalidRequest,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Command, LockEvent, Policy, Refusal, Reply, TableState,
+    CancelReason, Command, LockEvent, OwnerOptions, Policy, Refusal, Reply, TableState,
     message::{LockServiceReply, LogEntry, Query},
 };
 pub use leader::LockScheduler;
@@ -85,6 +89,11 @@ impl StateMachine for LockStateMachine {
     type QueryResult = LockServiceReply;
     type Scheduler = LockScheduler;
 
+    const SERVICE: &'static str = "lock";
+    /// Many sessions may share a connection, each with a long poll.
+    const LIMITS: ConnectionLimits =
+        ConnectionLimits { max_in_flight: 1_024, ..ConnectionLimits::CLIENT };
+
     fn apply(&mut self, entry: LogEntry) -> Response {
         self.applied = self.applied.wrapping_add(1);
         let mut applied = Vec::new();
@@ -115,6 +124,19 @@ impl StateMachine for LockStateMachine {
             }
         };
         Response { reply, applied }
+    }
+
+    /// Clients cannot expire sessions, or create owners that never expire.
+    fn validate_command(_: Caller, entry: &LogEntry) -> Result<(), InvalidRequest> {
+        let LogEntry::Client(command) = entry else { return Err(Malformed.into()) };
+        match command {
+            Command::Open { options: OwnerOptions { lease: Some(_), .. }, .. }
+            | Command::Acquire(_)
+            | Command::Release(_)
+            | Command::Cancel { reason: CancelReason::Requested, .. }
+            | Command::Close(_) => command.validate().map_err(|_| Malformed.into()),
+            _ => Err(Malformed.into()),
+        }
     }
 
     fn needs_space(&self, command: &LogEntry) -> bool {

@@ -109,7 +109,7 @@ pub use network::{
 pub use peers::{
     ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig, PerClassTransport,
 };
-pub use role::{Denied, Role};
+pub use role::{Caller, Denied, Role};
 pub use rpc::{
     CallError, ClientError, ConnectError, Retries, attempt_timeout, context_until, deadline_after,
     no_such_group, random_nonce,

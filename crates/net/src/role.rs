@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// What a caller may do. Each role includes the earlier ones.
@@ -46,6 +47,26 @@ impl fmt::Display for Role {
             Self::Admin => "admin",
             Self::Node => "node",
         })
+    }
+}
+
+/// The other side of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Caller {
+    /// The id that a node has named in the handshake, or `None` for a client.
+    pub node: Option<NodeId>,
+    /// What the caller may do.
+    pub role: Role,
+}
+
+impl Caller {
+    /// Checks that the caller has `role` or a higher one.
+    ///
+    /// # Errors
+    ///
+    /// If the caller's role is lower.
+    pub fn require(self, role: Role) -> Result<(), Denied> {
+        if self.role < role { Err(Denied(role)) } else { Ok(()) }
     }
 }
 

@@ -32,7 +32,8 @@ use tracing::field::display;
 
 use self::transport::ServerTransport;
 use crate::{
-    Connection, ConnectionLimits, Counters, Denied, Identity, Inbox, Listener, Role, RunningNode,
+    Caller, Connection, ConnectionLimits, Counters, Denied, Identity, Inbox, Listener, Role,
+    RunningNode,
     admission::{Admission, Permit, Pool, WarningLimiter},
     codec::{Decode, FrameError, Handler, Incoming, ServerCodec},
     handshake::{self, ConnectionRefusal, HandshakeError, Hello, NodeInfo},
@@ -252,13 +253,6 @@ impl Server {
     }
 }
 
-/// The other side of a connection.
-#[derive(Clone, Copy)]
-struct Caller {
-    node: Option<NodeId>,
-    role: Role,
-}
-
 type HandlerFn = dyn Fn(Caller, Incoming) -> Handler + Send + Sync;
 type AdmitFn = dyn Fn(&Hello) -> Result<(), ConnectionRefusal> + Send + Sync;
 
@@ -282,7 +276,11 @@ impl RpcService {
         F: Future<Output = Result<R, ServerError>> + Send + 'static,
         H: Fn(Option<NodeId>, Q) -> F + Send + Sync + 'static,
     {
-        Self::with_roles(limits, |_| Role::Client, handle)
+        Self::with_roles(
+            limits,
+            |_| Role::Client,
+            move |caller, request| handle(caller.node, request),
+        )
     }
 
     /// Like [`from_fn`](Self::from_fn), but a request needs the role that `role_for` returns. Other
@@ -296,14 +294,13 @@ impl RpcService {
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
         F: Future<Output = Result<R, ServerError>> + Send + 'static,
-        H: Fn(Option<NodeId>, Q) -> F + Send + Sync + 'static,
+        H: Fn(Caller, Q) -> F + Send + Sync + 'static,
     {
-        let handler = Arc::new(move |Caller { node, role }, request: Incoming| {
+        let handler = Arc::new(move |caller: Caller, request: Incoming| {
             let request = request.downcast();
-            // `role_for` may have to decode a command, which a trusted network should not pay for.
-            match (role < Role::Node).then(|| role_for(&request)) {
-                Some(needed) if role < needed => deny(needed),
-                _ => Handler::new(handle(node, request)),
+            match caller.require(role_for(&request)) {
+                Ok(()) => Handler::new(handle(caller, request)),
+                Err(denied) => deny(denied),
             }
         });
         let decode = Incoming::decode::<Q>;
@@ -345,9 +342,14 @@ impl RpcService {
     }
 }
 
-fn deny(needed: Role) -> Handler {
-    let error = ServerError::new(io::ErrorKind::PermissionDenied, Denied(needed).to_string());
-    Handler::new(std::future::ready(Err::<(), _>(error)))
+impl From<Denied> for ServerError {
+    fn from(denied: Denied) -> Self {
+        Self::new(io::ErrorKind::PermissionDenied, denied.to_string())
+    }
+}
+
+fn deny(denied: Denied) -> Handler {
+    Handler::new(std::future::ready(Err::<(), _>(denied.into())))
 }
 
 /// Serves the requests of one connection until it ends.

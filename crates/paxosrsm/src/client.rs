@@ -14,9 +14,8 @@ use protocol::{Gid, NodeId};
 use tokio::sync::watch;
 
 use crate::{
-    Members,
+    Members, StateMachine,
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
-    client_service::RequestValidator,
     consensus::{Level, RequestError, Slot},
     message::{ClientRequest, Never, NodeStatus, Reply, Request},
     notice::log_notice,
@@ -148,7 +147,7 @@ fn call(
 /// They follow the group's membership, unless they come from [`to_group`](Self::to_group). Create
 /// them inside a runtime, so that they also do so while no request is sent.
 ///
-/// `V` is the [`RequestValidator`] that names the service.
+/// `V` is the [`StateMachine`] that names the service.
 pub struct Connections<V> {
     peers: Peers<ServiceRequest, ServiceReply>,
     group: Gid,
@@ -165,7 +164,7 @@ impl<V> Clone for Connections<V> {
     }
 }
 
-impl<V: RequestValidator> Connections<V> {
+impl<V: StateMachine> Connections<V> {
     /// Creates connections to `addrs`, each of which is established on first use.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, addrs: BTreeMap<NodeId, Addr>, seed: u64) -> Self {

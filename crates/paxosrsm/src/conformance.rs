@@ -94,7 +94,8 @@ fn restored_machine_behaves_like_original<M: StateMachine>(
         let mut original = initial();
         apply_all(&mut original, before);
         let bytes = snapshot(&original);
-        let mut restored = M::restore(&bytes).expect("the snapshot is valid");
+        let mut restored =
+            crate::state_machine::restore::<M>(&bytes).expect("the snapshot is valid");
         assert_eq!(snapshot(&restored), bytes, "restored after {cut} commands: snapshots differ");
         let expected = query_all(&original, queries);
         assert_eq!(
@@ -153,7 +154,7 @@ fn truncated_snapshot_is_not_taken_as_complete<M: StateMachine>(
     let complete = snapshot(&machine);
     for cut in 0..complete.len() {
         // A prefix may be a valid snapshot of another state, but not of the same state.
-        if let Some(truncated) = M::restore(&complete.slice(..cut)) {
+        if let Some(truncated) = crate::state_machine::restore::<M>(&complete.slice(..cut)) {
             assert_ne!(
                 snapshot(&truncated),
                 complete,

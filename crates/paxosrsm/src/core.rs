@@ -23,6 +23,7 @@ mod status;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use net::Caller;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
@@ -32,6 +33,7 @@ use crate::{
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
 };
+use application::Decoded;
 use backlog::{Backlog, Entry};
 use divergence::Comparison;
 use download::Downloader;
@@ -103,7 +105,6 @@ pub struct ReplicaCore<C, S: ?Sized> {
     was_leader: bool,
     /// The leader in the latest [`Output::Leader`].
     reported_leader: Option<NodeId>,
-    has_subscriber: bool,
     /// The latest leader, and how many there have been.
     leaders_seen: (Option<NodeId>, u64),
     /// The time at which to run the requests that `defer_scheduled` has postponed.
@@ -112,25 +113,27 @@ pub struct ReplicaCore<C, S: ?Sized> {
 
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Handles a command or query. A follower forwards it to the leader, unless it comes from a
-    /// peer and so was forwarded already.
+    /// peer and so was forwarded already. Only a request with a `caller` has yet to be validated.
     fn on_client_request(
         &mut self,
         now: Time,
         responder: Responder,
-        mut request: ClientRequest,
+        (caller, mut request): (Option<Caller>, ClientRequest),
         fx: &mut Effects<Self>,
     ) {
+        let decoded = match self.application.decode(caller, &request) {
+            Ok(decoded) => decoded,
+            Err(invalid) => return fx.reply_immediately(responder, invalid),
+        };
         if let (Some(known), Some(members)) = (request.membership.take(), &self.members)
             && members.is_newer_than(known)
         {
             return fx.reply_immediately(responder, members.clone());
         }
-        if request.is_command
-            && let Some(response) = self.application.cached_response(&request.bytes)
-        {
+        if let Some(response) = decoded.cached_response {
             return fx.reply_immediately(responder, ClientReply::local(response));
         }
-        if !request.is_command && self.application.allows_stale_read(&request.bytes) {
+        if decoded.allows_stale_read {
             return match self.is_overloaded(now) {
                 // This error makes the client try another replica.
                 true => fx.reply_immediately(responder, RequestError::NotLeader(None)),
@@ -138,7 +141,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             };
         }
         match self.consensus.leader() {
-            _ if self.is_leader() => self.admit(now, responder, request, fx),
+            _ if self.is_leader() => self.admit(now, responder, (request, decoded), fx),
             Some(leader) if leader != self.config.me && responder.peer().is_none() => {
                 self.forward(leader, responder, request, fx)
             }
@@ -154,18 +157,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         responder: Responder,
-        request: ClientRequest,
+        (request, decoded): (ClientRequest, Decoded),
         fx: &mut Effects<Self>,
     ) {
         let is_command = request.is_command;
-        // Once committed, such a command would stop every replica.
-        if is_command && !self.application.can_decode(&request.bytes) {
-            return fx.reply_immediately(responder, RequestError::Malformed);
-        }
         if self.is_overloaded(now) {
             return fx.reply_immediately(responder, RequestError::Busy);
         }
-        if is_command && let Err(error) = self.check_space(&request.bytes) {
+        if is_command && let Err(error) = self.check_space(request.bytes.len(), &decoded) {
             return fx.reply_immediately(responder, error);
         }
         match self.application.admit(responder, request) {
@@ -249,9 +248,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     fn apply(&mut self, fx: &mut Effects<Self>) {
         let (index, entry) = (self.applied, &mut self.backlog.entries[0]);
         if let Some(command) = entry.commands.get(entry.position) {
-            // A retry has a cached response, and subscribers have seen its first attempt.
-            let should_report =
-                self.has_subscriber && self.application.cached_response(command).is_none();
             // `applied_hash` belongs to the index `applied`, so it changes only at the end of the entry.
             let hash = entry.hash.get_or_insert(self.applied_hash);
             *hash = fingerprint(*hash, command);
@@ -261,8 +257,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 // A newer program applies the command, so skipping it would let the replicas diverge.
                 Err(_) => return self.stop(Stop::Undecodable(index), fx),
             }
-            if should_report {
-                let (command, response) = (command.clone(), self.application.last_response());
+            if let Some(response) = self.application.take_executed() {
+                let command = command.clone();
                 fx.output_immediately(Output::Executed { index, command, response });
             }
             entry.position += 1;
@@ -343,7 +339,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             has_missed_command: false,
             was_leader: false,
             reported_leader: None,
-            has_subscriber: false,
             leaders_seen: (None, 0),
             scheduled_due: None,
         }
@@ -392,7 +387,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             Request::Consensus(request) => {
                 self.step_consensus(now, Input::Request { responder, request }, fx)
             }
-            Request::Client(request) => self.on_client_request(now, responder, request, fx),
+            Request::Client(request) => self.on_client_request(now, responder, (None, request), fx),
+            Request::Unvalidated(caller, request) => {
+                self.on_client_request(now, responder, (Some(caller), request), fx)
+            }
             Request::LocalRead(query, consistency) => {
                 self.on_local_read(now, responder, (query, consistency), fx)
             }
@@ -437,7 +435,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             (Request::TransferLeadership(to), _) => self.consensus.transfer_leadership(now, to),
             (Request::Resign, _) => self.consensus.resign(now),
             (Request::JobDone(result), _) => self.on_job_done(now, result, fx),
-            (Request::Subscribe, _) => self.has_subscriber = true,
+            (Request::Subscribe, _) => self.application.subscribe(),
             (Request::PeerHeadroom(headroom), Some(peer)) => self.on_peer_headroom(peer, headroom),
             (Request::PeerClock(reading), Some(peer)) => self.on_clock(now, (peer, reading.0), fx),
             (Request::PeerHashes(hashes), Some(peer)) => self.on_peer_hashes(peer, &hashes, fx),

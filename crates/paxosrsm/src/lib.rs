@@ -8,7 +8,6 @@
 
 pub mod clerk;
 pub mod client;
-pub mod client_service;
 #[cfg(feature = "testing")]
 pub mod conformance;
 pub mod consensus;

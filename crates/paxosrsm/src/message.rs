@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use net::{Caller, Denied};
 use protocol::{Histogram, Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,7 @@ use crate::{
     consensus::{Level, Membership, MembershipChange, RequestError, Slot, Status, Stop},
     memory::MemoryUse,
     snapshot::{ChunkRequest, Digest, Job, JobResult},
+    state_machine::InvalidRequest,
 };
 
 pub use crate::members::Members;
@@ -59,6 +61,10 @@ pub enum Request<Q> {
     PeerHashes(PeerHashes),
     /// Asks the leader for the index up to which a replica must apply before a linearizable read.
     GetReadIndex(GetReadIndex),
+    /// Local: a [`Client`](Self::Client) request that has arrived from this caller, and has yet to be
+    /// [validated](crate::StateMachine::validate_command).
+    #[serde(skip)]
+    Unvalidated(Caller, ClientRequest),
     /// Local: asks for the result of this encoded query on the replica's own state.
     #[serde(skip)]
     LocalRead(Bytes, Consistency),
@@ -210,6 +216,22 @@ pub enum Reply<R> {
     /// Local: the reply to [`Request::LocalRead`].
     #[serde(skip)]
     LocalResult(LocalResult),
+    /// Local: the caller of a [`Request::Unvalidated`] lacks a role.
+    #[serde(skip)]
+    Denied(Denied),
+}
+
+impl Immediate for InvalidRequest {
+    const SAFE_BECAUSE: &'static str = "an error makes no claim about durable state";
+}
+
+impl<R> From<InvalidRequest> for Reply<R> {
+    fn from(invalid: InvalidRequest) -> Self {
+        match invalid {
+            InvalidRequest::Denied(denied) => Self::Denied(denied),
+            InvalidRequest::Refused(error) => Self::Error(error),
+        }
+    }
 }
 
 /// The result of a successful [`ClientRequest`].

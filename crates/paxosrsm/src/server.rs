@@ -26,13 +26,12 @@ use tokio::{
 };
 pub use wal::OpenError;
 use wal::{
-    ClusterFile, NodeStorage, SnapshotStore, StreamId, Wal,
+    ClusterFile, NodeStorage, SnapshotStore, StreamId,
     storage::{SnapshotExecutor, discard_if_removed},
 };
 
 use crate::{
     Restored,
-    client_service::RequestValidator,
     consensus::{Consensus, Level, RequestError, Slot, Stop, UndecodableCommand},
     core::{Application, Config, ReplicaCore, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
@@ -159,12 +158,12 @@ pub struct RunningReplica<E: ConsensusEngine> {
 /// # Errors
 ///
 /// As for [`Builder::start`]. No replica is started in that case.
-pub async fn open<E: ConsensusEngine, M: StateMachine + RequestValidator>(
+pub async fn open<E: ConsensusEngine, M: StateMachine>(
     builder: Builder<E>,
     initial: impl Fn(Gid) -> M,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let (options, groups) = builder.finish().await?;
-    let mut setup = NodeSetup { groups: Vec::new(), options, mount: clients::mount::<E, M> };
+    let mut setup = NodeSetup { groups: Vec::new(), options, service: (M::SERVICE, M::LIMITS) };
     for (engine, storage) in groups {
         if storage.cluster.is_removed(storage.group) {
             continue;
@@ -186,13 +185,13 @@ pub(crate) type StartFuture<E> =
 pub struct NodeSetup<E: ConsensusEngine> {
     groups: Vec<(E, NodeStorage, Restored<BoxedApplication>)>,
     options: Options,
-    /// Adds the service for clients.
-    mount: fn(Server, &ReplicaHandles<E>, Option<Arc<Wal>>) -> Server,
+    /// The name and the limits of the service for clients.
+    service: (&'static str, ConnectionLimits),
 }
 
 /// Runs the part of [`open`] that does not depend on the type of the state machine.
 pub(crate) async fn start<E: ConsensusEngine>(
-    NodeSetup { groups, options, mount }: NodeSetup<E>,
+    NodeSetup { groups, options, service }: NodeSetup<E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let Options { config, members, network, listen, peer_service, mut parent, memory } = options;
     let (engine, first, _) = groups.first().ok_or(OpenError::Removed)?;
@@ -243,7 +242,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
     let server = Server::new(identity).mount_per_class(peer_service, serve_peers::<E>(&handles));
-    let mut node = mount(server, &handles, log).start(listener);
+    let mut node = clients::mount::<E>(server, service, &handles, log).start(listener);
     handles.values().for_each(|handle| node.tasks.spawn(compare_hashes::<E>(handle.clone())));
     node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
     let Host { network, book, .. } = host;

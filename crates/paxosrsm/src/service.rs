@@ -15,6 +15,7 @@ use crate::{
     consensus::RequestError,
     state_machine::{Codec, CodecError, LazySnapshot, SnapshotReader, read_all, read_serde},
 };
+pub(crate) use client::MAX_REQUESTS;
 pub use client::{Client, Error};
 pub use local::{Local, ReadError, Subscription, SubscriptionError};
 pub use membership::MembershipError;
@@ -56,7 +57,7 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// after the other, and a query that outlasts the election timeout deposes one after the other.
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 
-    /// Checks a command before it is sent, and again before it is logged.
+    /// Checks a command before it is sent, and again before it is logged. Like `apply`, it must not panic.
     ///
     /// `sender` is `None` unless the client was given [the identity of a
     /// node](crate::client::Connections::with_identity).

@@ -11,14 +11,16 @@ use std::{any::type_name, fmt, io};
 
 use bytes::Bytes;
 use hashlink::LruCache;
+use net::{Caller, ConnectionLimits};
 use protocol::{SeqNum, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::service::Service;
 use crate::state_machine::{
-    Codec, CodecError, LazySnapshot, Raw, Reader, SnapshotReader, StateMachine, checksum,
-    put_bytes, read_serde,
+    Codec, CodecError, InvalidRequest, LazySnapshot, Reader, SnapshotReader, StateMachine,
+    checksum, put_bytes, read_serde,
 };
+use crate::{consensus::RequestError, service::MAX_REQUESTS};
 
 /// The default capacity of the session table.
 pub const MAX_SESSIONS: usize = 131_072;
@@ -204,6 +206,11 @@ impl<S: Service> StateMachine for Sessions<S> {
     type QueryResult = S::QueryResult;
     type Scheduler = ();
 
+    const SERVICE: &'static str = S::NAME;
+    /// A client needs one more request for its pings.
+    const LIMITS: ConnectionLimits =
+        ConnectionLimits { max_in_flight: MAX_REQUESTS + 1, ..ConnectionLimits::CLIENT };
+
     fn apply(&mut self, command: Self::Command) -> Self::Response {
         match command {
             Command::Register { nonce } => Response::Registered(self.register(nonce)),
@@ -216,16 +223,30 @@ impl<S: Service> StateMachine for Sessions<S> {
     ///
     /// Only this replica sees the lookup, so it must [keep](LruCache::peek) the eviction order. It may
     /// also lag behind the log, so a missing session proves nothing.
-    fn cached_response(&self, command: &Bytes) -> Option<Self::Response> {
-        let Command::Execute { client, seq, .. } = Command::<Raw>::decode(command)? else {
-            return None;
-        };
+    fn cached_response(&self, command: &Self::Command) -> Option<Self::Response> {
+        let Command::Execute { client, seq, .. } = *command else { return None };
         let session = self.sessions.peek(&client).filter(|session| session.is_duplicate(seq))?;
         session.response.clone().map(Response::Done)
     }
 
-    fn allows_stale_read(query: &Bytes) -> bool {
-        S::Query::decode(query).is_some_and(|query| S::allows_stale_read(&query))
+    /// A command needs a session, unless it is idempotent.
+    fn validate_command(caller: Caller, command: &Self::Command) -> Result<(), InvalidRequest> {
+        let (Command::Execute { command: inner, .. } | Command::Idempotent(inner)) = command else {
+            return Ok(());
+        };
+        caller.require(S::role_for(inner))?;
+        if matches!(command, Command::Idempotent(_)) && !S::is_idempotent(inner) {
+            return Err(RequestError::Malformed.into());
+        }
+        Ok(S::validate_command(caller.node, inner)?)
+    }
+
+    fn validate_query(_: Caller, query: &S::Query) -> Result<(), InvalidRequest> {
+        Ok(S::validate_query(query)?)
+    }
+
+    fn allows_stale_read(query: &S::Query) -> bool {
+        S::allows_stale_read(query)
     }
 
     fn needs_space(&self, command: &Self::Command) -> bool {

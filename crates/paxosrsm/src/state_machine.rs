@@ -5,12 +5,14 @@ mod scheduler;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use net::{Caller, ConnectionLimits, Denied};
 use protocol::codec;
 pub use protocol::codec::read;
 use serde::{Serialize, de::DeserializeOwned};
 pub use wal::snapshots::SnapshotReader;
 use wal::snapshots::WritePayload;
 
+use crate::consensus::RequestError;
 pub use scheduler::{Scheduled, Scheduler};
 
 /// A value with a binary encoding. Every serde type has one: that of bincode.
@@ -94,6 +96,9 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 ///
 /// [`Sessions`](crate::sessions::Sessions) makes one of a [`Service`](crate::Service). Implement this
 /// trait only to schedule requests or to detect retries in another way.
+///
+/// A state machine that wraps another one must pass every method on, because a default would hide that
+/// of the inner machine. Mark its `impl` with `#[deny(clippy::missing_trait_methods)]`.
 pub trait StateMachine: Sized + Send + 'static {
     /// A request that may change the state. Commands go through the log.
     type Command: Codec;
@@ -106,19 +111,40 @@ pub trait StateMachine: Sized + Send + 'static {
     /// The leader's [`Scheduler`] for conflicting requests, or `()` to admit all requests at once.
     type Scheduler: Scheduler<Self>;
 
+    /// The name of the RPC service, which clients send in the handshake.
+    const SERVICE: &'static str = "service";
+    /// The limits of one client's connection.
+    const LIMITS: ConnectionLimits = ConnectionLimits::CLIENT;
+
     /// Applies a committed command. An invalid command must produce a response, not a panic.
     fn apply(&mut self, command: Self::Command) -> Self::Response;
 
-    /// Returns the response to this encoded command if it was applied before. The replica then
-    /// replies without proposing the command again.
-    fn cached_response(&self, _command: &Bytes) -> Option<Self::Response> {
+    /// Evaluates a query on the current state.
+    fn query(&self, query: Self::Query) -> Self::QueryResult;
+
+    /// Checks that `caller` may send this command, and that the command is within its limits.
+    ///
+    /// The replica that receives a command from the network checks it, before it is forwarded or
+    /// logged. The commands of the node's own tasks are not checked.
+    fn validate_command(_caller: Caller, _command: &Self::Command) -> Result<(), InvalidRequest> {
+        Ok(())
+    }
+
+    /// Checks a query, as [`validate_command`](Self::validate_command) checks a command.
+    fn validate_query(_caller: Caller, _query: &Self::Query) -> Result<(), InvalidRequest> {
+        Ok(())
+    }
+
+    /// Returns the response to this command if it was applied before. The replica then replies without
+    /// proposing the command again.
+    fn cached_response(&self, _command: &Self::Command) -> Option<Self::Response> {
         None
     }
 
-    /// Returns whether any replica may answer this encoded query from its own state, without a
-    /// leader. Such a query is not linearizable.
+    /// Returns whether any replica may answer this query from its own state, without a leader. Such a
+    /// query is not linearizable.
     #[must_use]
-    fn allows_stale_read(_query: &Bytes) -> bool {
+    fn allows_stale_read(_query: &Self::Query) -> bool {
         false
     }
 
@@ -127,9 +153,6 @@ pub trait StateMachine: Sized + Send + 'static {
     fn needs_space(&self, _command: &Self::Command) -> bool {
         false
     }
-
-    /// Evaluates a query on the current state.
-    fn query(&self, query: Self::Query) -> Self::QueryResult;
 
     /// Captures the current state, to be serialized later on another thread.
     ///
@@ -174,11 +197,22 @@ pub trait StateMachine: Sized + Send + 'static {
 
     /// Reads what [`snapshot`](Self::snapshot) wrote. Returns `None` if the input is invalid.
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self>;
+}
 
-    /// Like [`read_snapshot`](Self::read_snapshot), but from memory. Rejects trailing bytes.
-    fn restore(snapshot: &Bytes) -> Option<Self> {
-        read_all(snapshot, Self::read_snapshot)
-    }
+/// The reason why a request has failed its [validation](StateMachine::validate_command).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(transparent)]
+pub enum InvalidRequest {
+    /// The caller lacks a role.
+    Denied(#[from] Denied),
+    /// The request is [`Malformed`](RequestError::Malformed) or [`TooLarge`](RequestError::TooLarge).
+    Refused(#[from] RequestError),
+}
+
+/// Like [`StateMachine::read_snapshot`], but from memory. Rejects trailing bytes.
+#[must_use]
+pub fn restore<M: StateMachine>(snapshot: &Bytes) -> Option<M> {
+    read_all(snapshot, M::read_snapshot)
 }
 
 /// Reads a snapshot from memory with `read`. Rejects trailing bytes.

@@ -286,11 +286,6 @@ impl Command {
     pub fn is_write(bytes: &[u8]) -> bool {
         bytes.starts_with(&[LAYER, WRITE])
     }
-
-    /// Returns whether `bytes` encode a command of a migrator, without decoding them.
-    pub(crate) fn is_of_migrator(bytes: &[u8]) -> bool {
-        bytes.starts_with(&[LAYER, MIGRATOR])
-    }
 }
 
 impl Codec for Command {

@@ -9,10 +9,9 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use net::{Addr, Role, RunningNode};
+use net::{Addr, RunningNode};
 use paxosrsm::{
-    Builder, ClientRequest, Codec, ConsensusEngine, Members, RequestError, Service, StateMachine,
-    client_service::RequestValidator,
+    Builder, ClientRequest, ConsensusEngine, Members, Service, StateMachine,
     message::{Reply, Request},
     server::{OpenError, ReplicaHandle, RunningReplica, WallClock, into_result, run_clock},
 };
@@ -21,9 +20,7 @@ use shardmaster::ShardMaster;
 use tokio::sync::{mpsc, watch};
 
 pub use crate::background::{LocalReplica, ReplicaContext};
-use crate::{
-    Client, Command, Connections, Group, MigratorCommand, Query, limits::MAX_CALLS_PER_CONNECTION,
-};
+use crate::{Client, Connections, Group};
 
 /// A replica's [notifications](paxosrsm::message::Output::Notification). They end when it stops.
 pub type Notifications = mpsc::Receiver<Bytes>;
@@ -69,7 +66,7 @@ pub async fn open<E: ConsensusEngine>(
 /// # Errors
 ///
 /// As for [`open`].
-pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine + RequestValidator>(
+pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
     builder: Builder<E>,
     options: NodeOptions,
     new_state: fn(Gid) -> M,
@@ -99,47 +96,6 @@ pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine + RequestValidator
         contexts.push((context, notifications));
     }
     Ok((node.with_handle(master_members), contexts))
-}
-
-/// Clients may write and read keys. Other nodes may also copy and freeze a shard. The rest comes from
-/// the local migrator, which bypasses this service.
-impl RequestValidator for Group {
-    const SERVICE: &'static str = "shards";
-
-    const LIMITS: net::ConnectionLimits = net::ConnectionLimits {
-        max_in_flight: MAX_CALLS_PER_CONNECTION,
-        ..net::ConnectionLimits::CLIENT
-    };
-
-    fn validate_command(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
-        match Command::decode(bytes).ok_or(RequestError::Malformed)? {
-            Command::Write(request) => request.key().map(drop).ok_or(RequestError::TooLarge),
-            Command::Close(request) => {
-                let has_distinct_shards = request.shards.is_sorted_by(|a, b| a < b);
-                let is_valid = has_distinct_shards && request.closed.is_valid();
-                is_valid.then_some(()).ok_or(RequestError::Malformed)
-            }
-            Command::Migrator(MigratorCommand::Freeze { .. }) if node.is_some() => Ok(()),
-            Command::Migrator(_) => Err(RequestError::Malformed),
-        }
-    }
-
-    fn role_for_command(bytes: &Bytes) -> Role {
-        // A command of a higher layer is refused as malformed, whoever sends it.
-        if Command::is_of_migrator(bytes) { Role::Node } else { Role::Client }
-    }
-
-    fn validate_query(node: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
-        match Query::decode(query).ok_or(RequestError::Malformed)? {
-            Query::Get(_)
-            | Query::Overview
-            | Query::LocalMap
-            | Query::LocalStats
-            | Query::TopLayer => Ok(()),
-            Query::Chunk { .. } if node.is_some() => Ok(()),
-            Query::Chunk { .. } | Query::PendingMigrations => Err(RequestError::Malformed),
-        }
-    }
 }
 
 /// A replica in this process.

@@ -2,12 +2,17 @@
 
 #![deny(clippy::disallowed_methods)]
 
-use bytes::Bytes;
-use paxosrsm::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};
+use net::{Caller, ConnectionLimits, Role};
+use paxosrsm::{
+    LazySnapshot,
+    RequestError::{Malformed, TooLarge},
+    SnapshotReader, StateMachine, read_serde,
+    state_machine::InvalidRequest,
+};
 
 use crate::{
     Attachment, Command, Group, MigratorCommand, Query, QueryResult, Response, TransferCursor,
-    WriteRequest,
+    limits::MAX_CALLS_PER_CONNECTION,
 };
 
 /// The format version, stored in the first byte of a snapshot.
@@ -20,6 +25,10 @@ impl<A: Attachment> StateMachine for Group<A> {
     type QueryResult = QueryResult;
     type Scheduler = ();
 
+    const SERVICE: &'static str = "shards";
+    const LIMITS: ConnectionLimits =
+        ConnectionLimits { max_in_flight: MAX_CALLS_PER_CONNECTION, ..ConnectionLimits::CLIENT };
+
     fn apply(&mut self, command: Command) -> Response {
         match command {
             Command::Write(request) => self.write(request, |_, _| true),
@@ -28,13 +37,54 @@ impl<A: Attachment> StateMachine for Group<A> {
         }
     }
 
+    fn query(&self, query: Query) -> QueryResult {
+        match query {
+            Query::Get(key) => self.get(&key),
+            Query::Chunk { shard, config, from } => self.transfer_chunk(shard, config, from),
+            Query::PendingMigrations => {
+                QueryResult::PendingMigrations(Box::new(self.pending_migrations()))
+            }
+            Query::Overview => QueryResult::Overview(self.overview()),
+            Query::LocalMap => QueryResult::Map(Box::new(self.map().clone())),
+            Query::LocalStats => QueryResult::Stats(self.stats()),
+            Query::TopLayer => QueryResult::TopLayer(self.top_layer),
+        }
+    }
+
+    /// Clients may write keys, and other nodes may also freeze a shard. The other commands come only from
+    /// the node's own migrator.
+    fn validate_command(caller: Caller, command: &Command) -> Result<(), InvalidRequest> {
+        let is_valid = match command {
+            Command::Write(request) => return request.key().map(drop).ok_or(TooLarge.into()),
+            Command::Close(request) => {
+                request.shards.is_sorted_by(|a, b| a < b) && request.closed.is_valid()
+            }
+            Command::Migrator(command) => {
+                caller.require(Role::Node)?;
+                caller.node.is_some() && matches!(command, MigratorCommand::Freeze { .. })
+            }
+        };
+        if is_valid { Ok(()) } else { Err(Malformed.into()) }
+    }
+
+    fn validate_query(caller: Caller, query: &Query) -> Result<(), InvalidRequest> {
+        match query {
+            Query::Get(_) | Query::Overview | Query::TopLayer => Ok(()),
+            Query::LocalMap | Query::LocalStats => Ok(()),
+            Query::Chunk { .. } if caller.node.is_some() => Ok(()),
+            Query::Chunk { .. } | Query::PendingMigrations => Err(Malformed.into()),
+        }
+    }
+
     /// Keeps the retries of a large write from filling the log. Small ones are not looked up: logging
     /// their rare retries costs less than a second search for every request.
-    fn cached_response(&self, command: &Bytes) -> Option<Response> {
-        if command.len() <= net::limits::LARGE_FRAME {
-            return None;
+    fn cached_response(&self, command: &Command) -> Option<Response> {
+        match command {
+            Command::Write(request) if request.op.size() > net::limits::LARGE_FRAME => {
+                self.recorded_response(request).cloned().map(Response::Done)
+            }
+            _ => None,
         }
-        self.recorded_response(&WriteRequest::decode(command)?).cloned().map(Response::Done)
     }
 
     fn needs_space(&self, command: &Command) -> bool {
@@ -69,24 +119,8 @@ impl<A: Attachment> StateMachine for Group<A> {
         }
     }
 
-    fn query(&self, query: Query) -> QueryResult {
-        match query {
-            Query::Get(key) => self.get(&key),
-            Query::Chunk { shard, config, from } => self.transfer_chunk(shard, config, from),
-            Query::PendingMigrations => {
-                QueryResult::PendingMigrations(Box::new(self.pending_migrations()))
-            }
-            Query::Overview => QueryResult::Overview(self.overview()),
-            Query::LocalMap => QueryResult::Map(Box::new(self.map().clone())),
-            Query::LocalStats => QueryResult::Stats(self.stats()),
-            Query::TopLayer => QueryResult::TopLayer(self.top_layer),
-        }
-    }
-
-    fn allows_stale_read(query: &Bytes) -> bool {
-        // A layer and a tag are all that these have, so no key is decoded here.
-        query.len() == 2
-            && matches!(Query::decode(query), Some(Query::LocalMap | Query::LocalStats))
+    fn allows_stale_read(query: &Query) -> bool {
+        matches!(query, Query::LocalMap | Query::LocalStats)
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -8,7 +8,7 @@ use net::{
     Addr, HostPort, Identity, NodeAddrs,
     handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
 };
-use paxosrsm::{Service, client_service::RequestValidator};
+use paxosrsm::{Service, StateMachine};
 use protocol::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -68,7 +68,7 @@ impl NodeKind {
         (Self::Node, cluster::SERVICE, "a node of `synod start`"),
         (Self::Kv, kvpaxos::Store::NAME, "a store with one group"),
         (Self::Shardmaster, shardmaster::ShardMaster::NAME, "a shardmaster"),
-        (Self::ShardNode, shardkv::Group::SERVICE, "a shard node"),
+        (Self::ShardNode, <shardkv::Group>::SERVICE, "a shard node"),
         (Self::Locks, lockmgr::LockStateMachine::SERVICE, "a lock service"),
         (Self::ViewService, viewservice::server::SERVICE, "a view service"),
         (Self::PbServer, pbservice::server::SERVICE, "a pb server"),

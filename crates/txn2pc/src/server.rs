@@ -1,22 +1,13 @@
 //! Runs a node whose groups are [`Participant`]s, with a [`RecoveryManager`] for each replica.
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use net::{ConnectionLimits, Role};
-use paxosrsm::{
-    Builder, Codec, ConsensusEngine, RequestError, StateMachine, client_service::RequestValidator,
-    server::OpenError,
-};
-use protocol::NodeId;
+use paxosrsm::{Builder, Codec, ConsensusEngine, StateMachine, server::OpenError};
 use shardkv::{
-    Gid, Group, layer,
+    Gid,
     server::{Node, NodeOptions, Notifications, ReplicaContext},
 };
 
-use crate::{
-    Client, Command, LAYER, Limits, MAX_OPERATIONS, Participant, Query, RecoveryManager, StuckTxn,
-    command::CommandKind,
-};
+use crate::{Client, Limits, Participant, RecoveryManager, StuckTxn};
 
 /// Starts this node's replica of each group.
 ///
@@ -36,7 +27,7 @@ pub async fn open<E: ConsensusEngine>(
 /// # Errors
 ///
 /// As for [`open`].
-pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine + RequestValidator>(
+pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
     builder: Builder<E>,
     options: NodeOptions,
     new_state: fn(Gid) -> M,
@@ -77,39 +68,4 @@ pub fn run_recovery(
             }
         }
     })
-}
-
-/// Clients may coordinate and resolve transactions. Only nodes clean up after expired clients.
-impl RequestValidator for Participant {
-    const SERVICE: &'static str = Group::SERVICE;
-    const LIMITS: ConnectionLimits = Group::LIMITS;
-
-    fn validate_command(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
-        match layer::decode(LAYER, bytes) {
-            None => Group::validate_command(node, bytes),
-            Some(Command::Shrink(_)) => Err(RequestError::Malformed),
-            Some(command) => command.is_within_limits().then_some(()).ok_or(RequestError::TooLarge),
-        }
-    }
-
-    fn role_for_command(bytes: &Bytes) -> Role {
-        use CommandKind::{Decide, Exec, Fence, Forget, Prepare, Shardkv, Shrink};
-        match Command::peek(bytes) {
-            Some(Exec | Prepare | Decide | Fence) => Role::Client,
-            Some(Forget | Shrink) => Role::Node,
-            Some(Shardkv) | None => Group::role_for_command(bytes),
-        }
-    }
-
-    fn validate_query(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
-        let keys = match layer::decode(LAYER, bytes) {
-            None | Some(Query::Shardkv(_)) => return Group::validate_query(node, bytes),
-            Some(Query::Read(keys) | Query::ReadForUpdate(_, _, keys)) => keys.len(),
-            Some(Query::Validate(expected)) => expected.len(),
-            Some(Query::OrphanedTxns(_)) => return node.map(drop).ok_or(RequestError::Malformed),
-            Some(Query::TxnStatus(..) | Query::Participants(_) | Query::Time(_)) => 0,
-            Some(Query::PreparedTxns | Query::OldestPrepared) => 0,
-        };
-        if keys > MAX_OPERATIONS { Err(RequestError::TooLarge) } else { Ok(()) }
-    }
 }

@@ -7,12 +7,18 @@
 #![deny(clippy::disallowed_methods)]
 
 use bytes::Bytes;
-use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
+use net::{Caller, ConnectionLimits, Role};
+use paxosrsm::{
+    LazySnapshot,
+    RequestError::{Malformed, TooLarge},
+    SnapshotReader, StateMachine, read_serde,
+    state_machine::InvalidRequest,
+};
 use shardkv::{Gid, Group, Shard, WriteRequest};
 
 use crate::{
-    Command, LAYER, Limits, Op, Participant, Query, QueryResult, Response, TxnId, TxnScheduler,
-    Votes, command::QueryKind,
+    Command, LAYER, Limits, MAX_OPERATIONS, Op, Participant, Query, QueryResult, Response, TxnId,
+    TxnScheduler, Votes,
 };
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
@@ -39,12 +45,16 @@ impl Participant {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl StateMachine for Participant {
     type Command = Command;
     type Response = Response;
     type Query = Query;
     type QueryResult = QueryResult;
     type Scheduler = TxnScheduler;
+
+    const SERVICE: &'static str = Group::<Votes>::SERVICE;
+    const LIMITS: ConnectionLimits = Group::<Votes>::LIMITS;
 
     fn apply(&mut self, command: Command) -> Response {
         match command {
@@ -93,13 +103,46 @@ impl StateMachine for Participant {
         }
     }
 
-    fn cached_response(&self, command: &Bytes) -> Option<Response> {
-        self.recorded_outcome(command).or_else(|| Some(self.group.cached_response(command)?.into()))
+    /// Clients may coordinate and resolve transactions. Only nodes clean up after expired clients.
+    fn validate_command(caller: Caller, command: &Command) -> Result<(), InvalidRequest> {
+        match command {
+            Command::Exec { .. } | Command::Prepare { .. } => {}
+            Command::Decide { .. } | Command::Fence { .. } => {}
+            Command::Forget(_) => caller.require(Role::Node)?,
+            Command::Shrink(_) => {
+                caller.require(Role::Node)?;
+                return Err(Malformed.into());
+            }
+            Command::Shardkv(command) => Group::<Votes>::validate_command(caller, command)?,
+        }
+        if command.is_within_limits() { Ok(()) } else { Err(TooLarge.into()) }
     }
 
-    fn allows_stale_read(query: &Bytes) -> bool {
-        Query::peek(query) == Some(QueryKind::OldestPrepared)
-            || Group::<Votes>::allows_stale_read(query)
+    fn validate_query(caller: Caller, query: &Query) -> Result<(), InvalidRequest> {
+        let keys = match query {
+            Query::Read(keys) | Query::ReadForUpdate(_, _, keys) => keys.len(),
+            Query::Validate(expected) => expected.len(),
+            Query::TxnStatus(..) | Query::Participants(_) | Query::Time(_) => 0,
+            Query::PreparedTxns | Query::OldestPrepared => 0,
+            Query::OrphanedTxns(_) => return caller.node.map(drop).ok_or(Malformed.into()),
+            Query::Shardkv(query) => return Group::<Votes>::validate_query(caller, query),
+        };
+        if keys <= MAX_OPERATIONS { Ok(()) } else { Err(TooLarge.into()) }
+    }
+
+    fn cached_response(&self, command: &Command) -> Option<Response> {
+        match command {
+            Command::Exec { id, body, .. } => self.recorded_outcome(*id, body),
+            Command::Shardkv(command) => self.group.cached_response(command).map(Response::Shardkv),
+            _ => None,
+        }
+    }
+
+    fn allows_stale_read(query: &Query) -> bool {
+        match query {
+            Query::Shardkv(query) => Group::<Votes>::allows_stale_read(query),
+            query => matches!(query, Query::OldestPrepared),
+        }
     }
 
     fn needs_space(&self, command: &Command) -> bool {
@@ -122,7 +165,16 @@ impl StateMachine for Participant {
     }
 
     fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
-        self.cap(read_bytes, max_bytes).map(|_| Command::Shrink(max_bytes))
+        let own = self.cap(read_bytes, max_bytes).map(|_| Command::Shrink(max_bytes));
+        own.or_else(|| self.group.shrink_command(max_bytes).map(Command::Shardkv))
+    }
+
+    fn checksum(&self) -> Option<u64> {
+        self.group.checksum()
+    }
+
+    fn keeps_old_version(&self) -> bool {
+        self.group.keeps_old_version()
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -1,5 +1,5 @@
 //! The first byte selects a state machine. Each part of the rest is sent to its replica as a command
-//! and as a query, if the validator admits it. The state must then survive a snapshot.
+//! and as a query. The state must then survive a snapshot.
 
 #![no_main]
 
@@ -10,8 +10,8 @@ use cluster::registry::Registry;
 use fuzz::{SEPARATOR, golden, round_trip};
 use paxosrsm::{
     Codec, Config, Raw, Replica, Restored, Service, Sessions, SingleNode, Slot, StateMachine,
-    client_service::RequestValidator,
-    message::{Output, Request},
+    
+    message::{ClientRequest, Output, Request},
     sessions,
 };
 use protocol::{Action, DurableCore, Lsn, NodeId, Time};
@@ -58,23 +58,23 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     }
 });
 
-fn run<M: StateMachine + RequestValidator>(machine: M, parts: &[&[u8]]) {
+fn run<M: StateMachine>(machine: M, parts: &[&[u8]]) {
     let consensus = SingleNode::recover(ME, Slot(0), []).unwrap();
     let replica = Replica::new(Config::new(ME), consensus, Restored::initial(machine));
     let (mut replica, mut now) = (DurableCore::new(ME, replica, Lsn(0)), Time::ZERO);
     replica.wake(now);
     for part in parts {
         let bytes = Bytes::copy_from_slice(part);
-        let mut requests = Vec::new();
-        _ = (M::role_for_command(&bytes), M::role_for_query(&bytes));
         _ = (round_trip::<M::Command>(&bytes), round_trip::<M::Query>(&bytes));
-        if M::validate_query(Some(ME), &bytes).is_ok() {
-            requests.push(Request::query(bytes.clone()));
-        }
+        let mut requests = Vec::from([false, true].map(|is_command| {
+            let caller = net::Caller { node: Some(ME), role: net::Role::Node };
+            let request = ClientRequest { is_command, bytes: bytes.clone(), membership: None };
+            Request::Unvalidated(caller, request)
+        }));
         // A chunk of a shard comes from another group, and is validated when it is applied.
         let is_chunk = M::SERVICE == <shardkv::Group>::SERVICE
             && matches!(Codec::decode(&bytes), Some(shardkv::Command::Migrator(Install { .. })));
-        if is_chunk || M::validate_command(Some(ME), &bytes).is_ok() {
+        if is_chunk {
             requests.push(Request::command(bytes));
         }
         now = now.plus(INTERVAL);
@@ -133,10 +133,10 @@ fn service<S: Service + Sync>(requests: Vec<Vec<u8>>, service: S) -> (Run, Vec<V
 /// Returns the old and the new owner of a migrating shard, from the snapshots of the first layer.
 fn groups<M>(layers: &[&str]) -> impl Iterator<Item = (Run, Vec<Vec<u8>>)>
 where
-    M: StateMachine + RequestValidator + Clone + Sync,
+    M: StateMachine + Clone + Sync,
 {
     golden(layers[0], " owner").into_iter().map(|snapshot| {
-        let group = M::restore(&snapshot.into()).unwrap();
+        let group = paxosrsm::state_machine::restore::<M>(&snapshot.into()).unwrap();
         let run: Run = Box::new(move |parts| run(group.clone(), parts));
         (run, layers.iter().flat_map(|layer| golden(layer, "")).collect())
     })

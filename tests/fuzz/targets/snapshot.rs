@@ -49,7 +49,7 @@ fn read_file(file: &[u8]) {
 }
 
 fn restore<M: StateMachine>(input: &Bytes) {
-    M::restore(input).inspect(fuzz::snapshot_round_trip);
+    paxosrsm::state_machine::restore::<M>(input).inspect(fuzz::snapshot_round_trip);
 }
 
 fn init() {

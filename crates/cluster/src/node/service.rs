@@ -16,14 +16,13 @@ use crate::{
 
 pub(super) fn start(host: &Arc<Host>) -> RunningNode {
     let shared = Arc::clone(host);
-    let service = RpcService::with_roles(
-        ConnectionLimits::CLIENT,
-        Request::role,
-        move |caller, request| {
+    let service =
+        RpcService::with_roles(ConnectionLimits::CLIENT, Request::role, move |caller, request| {
             let host = Arc::clone(&shared);
-            async move { Ok(serve(&host, caller, request).await.unwrap_or_else(Reply::Unavailable)) }
-        },
-    );
+            async move {
+                Ok(serve(&host, caller.node, request).await.unwrap_or_else(Reply::Unavailable))
+            }
+        });
     Server::new(host.identity.clone()).mount(SERVICE, service).start(host.router.listener(SERVICE))
 }
 

@@ -19,7 +19,7 @@ use net::{
     Identity,
     handshake::{VersionRange, fetch_info},
 };
-use paxosrsm::{Codec, Connections, client_service::RequestValidator, sessions::Sessions};
+use paxosrsm::{Codec, Connections, StateMachine, sessions::Sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{OpenRequests, Request, Route, Verdict, WriteRequest};
 use tokio::time::{sleep, timeout};
@@ -240,7 +240,7 @@ async fn take_snapshots(simulation: &Simulation, registry: &Registry) {
     }
 }
 
-fn connect<V: RequestValidator>(
+fn connect<V: StateMachine>(
     simulation: &Simulation,
     registry: &Registry,
     identity: Identity,

@@ -15,8 +15,7 @@ use datastore::{
 use futures_util::future::try_join_all;
 use net::{MemoryNetwork, Network};
 use paxosrsm::{
-    Codec, Connections, NodeAddrs, RetryingClient, Server, StateMachine,
-    client_service::RequestValidator, message::Request,
+    Codec, Connections, NodeAddrs, RetryingClient, Server, StateMachine, message::Request,
 };
 use protocol::{Gid, NodeId};
 use shardkv::ShardId;
@@ -40,7 +39,7 @@ async fn connect(cluster: &TestCluster, gid: u32) -> Connections<shardkv::Group>
     cluster.shard_connections(2).group(Gid(gid), &map)
 }
 
-async fn leader(group: Connections<impl RequestValidator>) -> NodeId {
+async fn leader(group: Connections<impl StateMachine>) -> NodeId {
     let status = group.status(group.servers()[0]).await.expect("a status");
     status.replica.consensus.leader.expect("a leader")
 }

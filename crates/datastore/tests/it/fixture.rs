@@ -89,7 +89,8 @@ pub fn outcome(outcome: RequestOutcome) -> Response {
 
 /// Returns the state of a replica that starts from a snapshot of `group`.
 pub fn restarted(group: &Store) -> Store {
-    Store::restore(&group.snapshot().into_bytes().into()).expect("its own snapshot")
+    paxosrsm::state_machine::restore::<Store>(&group.snapshot().into_bytes().into())
+        .expect("its own snapshot")
 }
 
 /// The only replica of a group, with its scheduler.

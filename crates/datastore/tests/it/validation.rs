@@ -1,24 +1,54 @@
 //! The requests that a server accepts, and the roles that they need.
 
+use bytes::Bytes;
 use datastore::{
-    BackupCommand, BackupId, BackupQuery, Command, KeyRange, MAX_KEY, Query, Response, Scan, Store,
+    BackupCommand, BackupId, BackupQuery, Command, KeyRange, MAX_KEY, Query, Response, Scan,
     Timestamp, Version, watch::ChangesQuery,
 };
-use net::Role;
+use net::{Caller, Denied, Role};
 use paxosrsm::{
-    Codec,
+    ClientRequest, Codec,
     RequestError::{Malformed, TooLarge},
     StateMachine,
-    client_service::RequestValidator,
+    message::{Reply, Request},
+    state_machine::InvalidRequest,
 };
 use protocol::NodeId;
 use shardkv::{ConfigNum, ShardId};
 use shardmaster::MAX_SHARDS;
 use testkit::b;
 
-use crate::fixture::{Harness, decide, freeze, write};
+use crate::fixture::{Harness, Leader, decide, freeze, write};
 
-const PEER: Option<NodeId> = Some(NodeId(1));
+const PEER: Caller = Caller { node: Some(NodeId(1)), role: Role::Node };
+/// A client on a network without TLS.
+const CLIENT: Caller = Caller { node: None, role: Role::Node };
+
+/// Sends a request to a leader. Checks that an invalid one takes no log entry.
+fn send(caller: Caller, is_command: bool, bytes: &Bytes) -> Result<(), InvalidRequest> {
+    let mut leader = Leader::new(Harness::new(1, &[1]).group(1));
+    let request = ClientRequest { is_command, bytes: bytes.clone(), membership: None };
+    let invalid = match leader.0.call(None, Request::Unvalidated(caller, request)) {
+        Some(Reply::Denied(denied)) => denied.into(),
+        Some(Reply::Error(error)) => error.into(),
+        _ => return Ok(()),
+    };
+    assert_eq!(leader.0.core().applied().0, 0);
+    Err(invalid)
+}
+
+fn send_command(caller: Caller, bytes: &Bytes) -> Result<(), InvalidRequest> {
+    send(caller, true, bytes)
+}
+
+fn send_query(caller: Caller, bytes: &Bytes) -> Result<(), InvalidRequest> {
+    send(caller, false, bytes)
+}
+
+/// Returns each role, with its result for a request that needs the role `needed`.
+fn results(needed: Role) -> [(Role, Result<(), InvalidRequest>); 3] {
+    Role::ALL.map(|role| (role, if role < needed { Err(Denied(needed).into()) } else { Ok(()) }))
+}
 
 fn shards(count: u16) -> Vec<ShardId> {
     (0..count).map(ShardId).collect()
@@ -42,8 +72,10 @@ fn command_of_each_layer_needs_its_role() {
         (Command::SkipVersions(shards(1), Version(9)), Role::Admin),
         (Command::Backup(BackupCommand::End(BackupId::default())), Role::Admin),
     ] {
-        assert_eq!(Store::role_for_command(&command.to_bytes()), role, "{command:?}");
-        assert_eq!(Store::validate_command(PEER, &command.to_bytes()), Ok(()), "{command:?}");
+        for (role, result) in results(role) {
+            let caller = Caller { role, ..PEER };
+            assert_eq!(send_command(caller, &command.to_bytes()), result, "{command:?}");
+        }
     }
 }
 
@@ -57,8 +89,10 @@ fn only_the_queries_of_a_backup_need_an_administrator() {
         (changes, Role::Client),
         (Query::Backup(BackupQuery::Inventory), Role::Admin),
     ] {
-        assert_eq!(Store::role_for_query(&query.to_bytes()), role, "{query:?}");
-        assert_eq!(Store::validate_query(None, &query.to_bytes()), Ok(()), "{query:?}");
+        for (role, result) in results(role) {
+            let caller = Caller { role, ..CLIENT };
+            assert_eq!(send_query(caller, &query.to_bytes()), result, "{query:?}");
+        }
     }
 }
 
@@ -70,17 +104,17 @@ fn not_even_a_node_may_send_the_commands_of_the_leader() {
         Command::Shrink(0),
         txn2pc::Command::Shrink(0).into(),
     ] {
-        assert_eq!(Store::validate_command(PEER, &command.to_bytes()), Err(Malformed));
+        assert_eq!(send_command(PEER, &command.to_bytes()), Err(Malformed.into()));
     }
 }
 
 #[test]
 fn lower_layers_check_their_own_requests() {
     let long_key = write(1, kvpaxos::Command::Delete(vec![0; MAX_KEY + 1].into()));
-    assert_eq!(Store::validate_command(None, &long_key.to_bytes()), Err(TooLarge));
-    assert_eq!(Store::validate_command(None, &freeze(ConfigNum(1)).to_bytes()), Err(Malformed));
+    assert_eq!(send_command(CLIENT, &long_key.to_bytes()), Err(TooLarge.into()));
+    assert_eq!(send_command(CLIENT, &freeze(ConfigNum(1)).to_bytes()), Err(Malformed.into()));
     let orphans = txn2pc::Query::OrphanedTxns(None).to_bytes();
-    assert_eq!(Store::validate_query(None, &orphans), Err(Malformed));
+    assert_eq!(send_query(CLIENT, &orphans), Err(Malformed.into()));
 }
 
 #[test]
@@ -91,12 +125,12 @@ fn requests_beyond_the_limits_are_refused() {
         Command::SkipVersions(shards(0), Version(9)),
         Command::SkipVersions(shards(1), Version::SKIP_LIMIT),
     ] {
-        assert_eq!(Store::validate_command(None, &command.to_bytes()), Err(TooLarge));
+        assert_eq!(send_command(CLIENT, &command.to_bytes()), Err(TooLarge.into()));
         assert_eq!(Harness::new(1, &[1]).group(1).apply(command), Response::Refused);
     }
     for (count, prefix_bytes) in [(0, 1), (MAX_SHARDS + 1, 1), (1, 2 * MAX_KEY)] {
         for query in range_queries(count, KeyRange::prefix(vec![0; prefix_bytes])) {
-            assert_eq!(Store::validate_query(None, &query.to_bytes()), Err(TooLarge));
+            assert_eq!(send_query(CLIENT, &query.to_bytes()), Err(TooLarge.into()));
         }
     }
 }
@@ -105,11 +139,11 @@ fn requests_beyond_the_limits_are_refused() {
 fn truncated_requests_are_malformed() {
     let command = Command::SkipVersions(shards(2), Version(300)).to_bytes();
     for cut in 0..command.len() {
-        assert_eq!(Store::validate_command(PEER, &command.slice(..cut)), Err(Malformed));
+        assert_eq!(send_command(PEER, &command.slice(..cut)), Err(Malformed.into()));
     }
     for query in range_queries(2, KeyRange::prefix("k")).map(|query| query.to_bytes()) {
         for cut in 0..query.len() {
-            assert_eq!(Store::validate_query(PEER, &query.slice(..cut)), Err(Malformed));
+            assert_eq!(send_query(PEER, &query.slice(..cut)), Err(Malformed.into()));
         }
     }
 }

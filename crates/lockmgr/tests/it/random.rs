@@ -46,7 +46,11 @@ fn corrupt_snapshot_never_panics() {
         for offset in 0..snapshot.len() {
             let mut corrupt = snapshot.clone();
             corrupt[offset] ^= run.pick(&[1, 2, 3]);
-            let Some(mut machine) = LockStateMachine::restore(&corrupt.into()) else { continue };
+            let Some(mut machine) =
+                paxosrsm::state_machine::restore::<LockStateMachine>(&corrupt.into())
+            else {
+                continue;
+            };
             for entry in &entries {
                 machine.apply(entry.clone());
             }
@@ -289,8 +293,10 @@ impl Run {
 
     fn restart(&mut self) {
         event!("the table restarts from a snapshot");
-        let restored = LockStateMachine::restore(&self.machine.snapshot().into_bytes().into())
-            .expect("a snapshot");
+        let restored = paxosrsm::state_machine::restore::<LockStateMachine>(
+            &self.machine.snapshot().into_bytes().into(),
+        )
+        .expect("a snapshot");
         assert!(
             restored == self.machine,
             "lock outcomes: the restored table differs; it derives `locks`, and has nothing in `freed`"

@@ -13,8 +13,7 @@ use lockmgr::{
     OwnerOptions, Policy, Refusal, Session, StartTimestamp, Token,
 };
 use paxosrsm::{
-    Codec,
-    client_service::RequestValidator,
+    StateMachine,
     message::{ReplicaStatus, Reply, Request},
     paxos,
     server::ReplicaHandle,
@@ -365,10 +364,10 @@ fn clients_cannot_submit_leader_entries_or_invalid_commands() {
     ];
     let leader_entries =
         [LogEntry::NewEpoch(Policy::Detect), LogEntry::Timeouts { epoch: 1, commands: vec![] }];
+    let caller = net::Caller { node: None, role: net::Role::Node };
     for entry in commands.map(LogEntry::Client).iter().chain(&leader_entries) {
-        assert!(LockStateMachine::validate_command(None, &entry.to_bytes()).is_err(), "{entry:?}");
+        assert!(LockStateMachine::validate_command(caller, entry).is_err(), "{entry:?}");
     }
-    assert!(LockStateMachine::validate_query(None, &"garbage".into()).is_err());
 }
 
 /// Clients with short leases compete for one lock while replicas and clients are cut off.

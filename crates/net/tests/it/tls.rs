@@ -134,7 +134,7 @@ async fn each_role_includes_the_lower_ones() {
         Request::Zeros(index) => Role::ALL[*index],
         _ => Role::Client,
     };
-    let handle = |peer, _| std::future::ready(Ok(Reply::PeerId(peer)));
+    let handle = |caller: net::Caller, _| std::future::ready(Ok(Reply::PeerId(caller.node)));
     let service = RpcService::with_roles(ConnectionLimits::CLIENT, role_for, handle);
     let identity = Identity::fixed(ClusterId(echo_service::CLUSTER), echo_service::SERVER);
     let server = Server::new(identity).mount("echo", service);

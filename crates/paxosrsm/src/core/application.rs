@@ -3,16 +3,21 @@
 //! Servers use it as a trait object, so the replica and its driver are compiled once for all state
 //! machines.
 
-use std::{any::type_name, time::Duration};
+use std::{
+    any::{Any, type_name},
+    time::Duration,
+};
 
 use bytes::Bytes;
+use net::Caller;
 use protocol::{Responder, Time};
 
 use crate::{
     ClientRequest, Codec, LazySnapshot, Scheduled, Scheduler, StateMachine,
+    consensus::RequestError,
     snapshot::Restored,
     snapshot::{AnyMachine, Decoder},
-    state_machine::{CodecError, fingerprint},
+    state_machine::{CodecError, InvalidRequest, fingerprint},
 };
 
 const NO_MACHINE: &str = "the state machine is not used while a snapshot is decoded";
@@ -20,13 +25,24 @@ const NO_MACHINE: &str = "the state machine is not used while a snapshot is deco
 /// A responder and its encoded result, which is `None` if the query could not be decoded.
 pub(super) type Completion = (Responder, Option<Bytes>);
 
+/// A decoded command or query, and what the state machine has said about it.
+pub struct Decoded {
+    /// The command or query. Only the [`Application`] knows its type.
+    value: Box<dyn Any>,
+    pub(super) cached_response: Option<Bytes>,
+    pub(super) allows_stale_read: bool,
+}
+
 /// A type-erased [`StateMachine`] and its [`Scheduler`]. See those traits for the methods that are
 /// not documented here.
 pub trait Application {
-    fn cached_response(&self, command: &Bytes) -> Option<Bytes>;
-    fn allows_stale_read(&self, query: &Bytes) -> bool;
-    fn can_decode(&self, command: &Bytes) -> bool;
-    fn needs_space(&self, command: &Bytes) -> bool;
+    /// Decodes a request that has just arrived, and validates it if it has a caller.
+    fn decode(
+        &self,
+        caller: Option<Caller>,
+        request: &ClientRequest,
+    ) -> Result<Decoded, InvalidRequest>;
+    fn needs_space(&self, command: &Decoded) -> bool;
     /// Returns the request if it can enter consensus now, or `None` if the scheduler queued it.
     fn admit(&mut self, responder: Responder, request: ClientRequest)
     -> Option<(Responder, Bytes)>;
@@ -38,8 +54,10 @@ pub trait Application {
         command: &Bytes,
         hash: &mut u64,
     ) -> Result<Option<(Responder, Bytes)>, CodecError>;
-    /// Returns the encoded response to the command that was applied last.
-    fn last_response(&self) -> Bytes;
+    /// Makes [`take_executed`](Self::take_executed) return responses from now on.
+    fn subscribe(&mut self);
+    /// Returns the encoded response to the command that was applied last, unless that was a retry.
+    fn take_executed(&mut self) -> Option<Bytes>;
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
     fn snapshot(&self) -> LazySnapshot;
     fn checksum(&self) -> Option<u64>;
@@ -71,6 +89,8 @@ pub struct TypedApplication<M: StateMachine> {
     scheduler: M::Scheduler,
     /// A reused buffer for the encoding of the latest response.
     response: Vec<u8>,
+    has_subscriber: bool,
+    executed: Option<Bytes>,
 }
 
 impl<M: StateMachine> TypedApplication<M> {
@@ -79,26 +99,36 @@ impl<M: StateMachine> TypedApplication<M> {
             machine: Some(machine),
             scheduler: M::Scheduler::default(),
             response: Vec::new(),
+            has_subscriber: false,
+            executed: None,
         })
     }
 }
 
 impl<M: StateMachine> Application for TypedApplication<M> {
-    fn cached_response(&self, command: &Bytes) -> Option<Bytes> {
-        Some(self.machine.as_ref()?.cached_response(command)?.to_bytes())
+    fn decode(
+        &self,
+        caller: Option<Caller>,
+        request: &ClientRequest,
+    ) -> Result<Decoded, InvalidRequest> {
+        if request.is_command {
+            // Once committed, a command that cannot be decoded would stop every replica.
+            let command = M::Command::decode(&request.bytes).ok_or(RequestError::Malformed)?;
+            caller.map_or(Ok(()), |caller| M::validate_command(caller, &command))?;
+            let cached = self.machine.as_ref().and_then(|it| it.cached_response(&command));
+            let cached_response = cached.map(|response| response.to_bytes());
+            Ok(Decoded { value: Box::new(command), cached_response, allows_stale_read: false })
+        } else {
+            let query = M::Query::decode(&request.bytes).ok_or(RequestError::Malformed)?;
+            caller.map_or(Ok(()), |caller| M::validate_query(caller, &query))?;
+            let allows_stale_read = M::allows_stale_read(&query);
+            Ok(Decoded { value: Box::new(query), cached_response: None, allows_stale_read })
+        }
     }
 
-    fn allows_stale_read(&self, query: &Bytes) -> bool {
-        M::allows_stale_read(query)
-    }
-
-    fn can_decode(&self, command: &Bytes) -> bool {
-        M::Command::decode(command).is_some()
-    }
-
-    fn needs_space(&self, command: &Bytes) -> bool {
+    fn needs_space(&self, command: &Decoded) -> bool {
         let machine = self.machine.as_ref().expect(NO_MACHINE);
-        M::Command::decode(command).is_some_and(|command| machine.needs_space(&command))
+        command.value.downcast_ref().is_some_and(|command| machine.needs_space(command))
     }
 
     fn admit(
@@ -121,17 +151,24 @@ impl<M: StateMachine> Application for TypedApplication<M> {
     ) -> Result<Option<(Responder, Bytes)>, CodecError> {
         let decoded = M::Command::decode(command).ok_or(CodecError(type_name::<M::Command>()))?;
         let machine = self.machine.as_mut().expect(NO_MACHINE);
+        // A retry has a cached response, and subscribers have seen its first attempt.
+        let should_report = self.has_subscriber && machine.cached_response(&decoded).is_none();
         let response = machine.apply(decoded);
         self.response.clear();
         response.encode(&mut self.response);
         *hash = fingerprint(*hash, &self.response);
+        self.executed = should_report.then(|| Bytes::copy_from_slice(&self.response));
         let done =
             responder.and_then(|to| self.scheduler.on_applied(machine, to, command, response));
         Ok(done.map(|(responder, response)| (responder, response.to_bytes())))
     }
 
-    fn last_response(&self) -> Bytes {
-        Bytes::copy_from_slice(&self.response)
+    fn subscribe(&mut self) {
+        self.has_subscriber = true;
+    }
+
+    fn take_executed(&mut self) -> Option<Bytes> {
+        self.executed.take()
     }
 
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion> {

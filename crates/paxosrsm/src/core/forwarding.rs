@@ -54,7 +54,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         for (_, Forwarded { responder, query, bytes, .. }) in Vec::from_iter(old) {
             self.forwarded_bytes -= bytes;
             match query {
-                Some(query) => self.on_client_request(now, responder, query, fx),
+                Some(query) => self.on_client_request(now, responder, (None, query), fx),
                 None => fx.reply_immediately(responder, RequestError::OutcomeUnknown),
             }
         }

@@ -11,11 +11,10 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use protocol::{Effects, NodeId, Responder, Time};
 use wal::space::{GRACE_INTERVALS, WriteBudget};
 
-use super::{Application, ReplicaCore};
+use super::{Application, Decoded, ReplicaCore};
 use crate::{
     consensus::{Consensus, RequestError, Slot},
     memory::MemoryUse,
@@ -114,9 +113,13 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Charges a command to the leader's write budget. Commands that add no data always pass.
-    pub(super) fn check_space(&mut self, command: &Bytes) -> Result<(), RequestError> {
+    pub(super) fn check_space(
+        &mut self,
+        size: usize,
+        command: &Decoded,
+    ) -> Result<(), RequestError> {
         let (budget, node) = (&mut self.space.budget, self.space.limiting_node);
-        if budget.try_spend(command.len()) || !self.application.needs_space(command) {
+        if budget.try_spend(size) || !self.application.needs_space(command) {
             return Ok(());
         }
         Err(if budget.is_full() { RequestError::NoSpace(node) } else { RequestError::Busy })

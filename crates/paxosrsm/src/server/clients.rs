@@ -10,12 +10,10 @@ use std::{
     },
 };
 
-use net::{Counters, Role, RpcService, Server};
-use protocol::NodeId;
+use net::{Caller, ConnectionLimits, Counters, Denied, Role, RpcService, Server};
 
 use crate::{
     ConsensusEngine,
-    client_service::RequestValidator,
     consensus::RequestError,
     message::{NodeStatus, ReplicaStatus, Reply, Request},
     server::{ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles},
@@ -23,10 +21,10 @@ use crate::{
 };
 use meter::Meter;
 
-fn role_for<E: ConsensusEngine, V: RequestValidator>((_, request): &GroupRequest<E>) -> Role {
+fn role_for<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Role {
     match request {
-        Request::Client(command) if command.is_command => V::role_for_command(&command.bytes),
-        Request::Client(query) => V::role_for_query(&query.bytes),
+        // The replica decodes the command or query, and may then require a higher role.
+        Request::Client(_) => Role::Client,
         Request::Status | Request::Members => Role::Client,
         Request::ChangeMembership { .. } => Role::Admin,
         Request::Snapshot { .. } | Request::Chunk(_) | Request::Digest => Role::Admin,
@@ -35,8 +33,9 @@ fn role_for<E: ConsensusEngine, V: RequestValidator>((_, request): &GroupRequest
 }
 
 /// Adds the client service for the replicas in `handles` to `server`. `log` is used for statistics.
-pub(super) fn mount<E: ConsensusEngine, V: RequestValidator>(
+pub(super) fn mount<E: ConsensusEngine>(
     server: Server,
+    (name, limits): (&'static str, ConnectionLimits),
     handles: &ReplicaHandles<E>,
     log: Option<Arc<Wal>>,
 ) -> Server {
@@ -44,14 +43,14 @@ pub(super) fn mount<E: ConsensusEngine, V: RequestValidator>(
     let service = ClientService { log, counters, invalid_requests: AtomicU64::new(0) };
     let replicas = handles.iter().map(|(group, it)| (*group, (it.clone(), Meter::new())));
     let shared = Arc::new((BTreeMap::from_iter(replicas), service));
-    let rpc = RpcService::with_roles(V::LIMITS, role_for::<E, V>, move |node, (group, request)| {
+    let rpc = RpcService::with_roles(limits, role_for::<E>, move |caller, (group, request)| {
         let shared = Arc::clone(&shared);
         async move {
             let (handles, service) = &*shared;
-            Ok(service.on_request::<E, V>(node, handles.get(&group), request).await)
+            Ok(service.on_request::<E>(caller, handles.get(&group), request).await?)
         }
     });
-    server.mount(V::SERVICE, rpc)
+    server.mount(name, rpc)
 }
 
 /// The node-wide statistics that the service adds to a replica's status.
@@ -62,44 +61,48 @@ struct ClientService {
 }
 
 impl ClientService {
-    /// Validates a request and passes it to the replica of its group.
+    /// Passes a request to the replica of its group.
     ///
     /// The reply is never [`Reply::Consensus`], so clients can decode it without knowing the
     /// consensus protocol.
-    async fn on_request<E: ConsensusEngine, V: RequestValidator>(
+    async fn on_request<E: ConsensusEngine>(
         &self,
-        node: Option<NodeId>,
+        caller: Caller,
         replica: Option<&(ReplicaHandle<E>, Meter)>,
         request: Request<ConsensusRequest<E>>,
-    ) -> Reply<ConsensusReply<E>> {
-        let is_command = matches!(&request, Request::Client(request) if request.is_command);
-        let validation = match &request {
-            Request::Client(command) if is_command => V::validate_command(node, &command.bytes),
-            Request::Client(query) => V::validate_query(node, &query.bytes),
-            Request::Consensus(_) => Err(RequestError::Malformed),
-            _ => Ok(()),
-        };
-        if let Err(error) = validation {
-            self.invalid_requests.fetch_add(1, Relaxed);
-            return Reply::Error(error);
-        }
+    ) -> Result<Reply<ConsensusReply<E>>, Denied> {
         // `NotLeader(None)` makes the client try another server.
         let Some((handle, meter)) = replica else {
-            return Reply::Error(RequestError::NotLeader(None));
+            return Ok(Reply::Error(RequestError::NotLeader(None)));
         };
+        let is_command = matches!(&request, Request::Client(request) if request.is_command);
         let has_effect = is_command || matches!(request, Request::ChangeMembership { .. });
-        let measurement = node.is_none().then(|| meter.begin(is_command));
-        match handle.request(None, request).await {
+        let measurement = caller.node.is_none().then(|| meter.begin(is_command));
+        let request = match request {
+            Request::Client(request) => Request::Unvalidated(caller, request),
+            Request::Consensus(_) => return Ok(self.refuse(RequestError::Malformed)),
+            request => request,
+        };
+        Ok(match handle.request(None, request).await {
             Ok(Reply::Status(it)) => Reply::Status(Box::new(self.status(it.replica, meter))),
             Ok(reply @ Reply::Done(_)) => {
                 measurement.into_iter().for_each(meter::Measurement::succeed);
                 reply
             }
+            Ok(Reply::Denied(denied)) => return Err(denied),
+            Ok(Reply::Error(error @ (RequestError::Malformed | RequestError::TooLarge))) => {
+                self.refuse(error)
+            }
             Ok(reply) => reply,
             // The replica has stopped, possibly after proposing the command.
             Err(_) if has_effect => Reply::Error(RequestError::OutcomeUnknown),
             Err(_) => Reply::Error(RequestError::NotLeader(None)),
-        }
+        })
+    }
+
+    fn refuse<R>(&self, error: RequestError) -> Reply<R> {
+        self.invalid_requests.fetch_add(1, Relaxed);
+        Reply::Error(error)
     }
 
     fn status(&self, replica: ReplicaStatus, meter: &Meter) -> NodeStatus {

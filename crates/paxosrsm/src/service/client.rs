@@ -31,7 +31,7 @@ use crate::{
 /// The default of [`Client::timeout`].
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of requests that a client has in flight.
-pub(super) const MAX_REQUESTS: usize = limits::MAX_CLIENT_IN_FLIGHT;
+pub(crate) const MAX_REQUESTS: usize = limits::MAX_CLIENT_IN_FLIGHT;
 
 /// The error of a request. Only after [`OutcomeUnknown`](ClientError::OutcomeUnknown) may a command
 /// have been applied, or still be applied.

@@ -5,20 +5,16 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use bytes::Bytes;
-use net::{Addr, ConnectionLimits, Identity, IdentityError, Network, NodeAddrs, Role};
+use net::{Addr, Identity, IdentityError, Network, NodeAddrs};
 use protocol::{ClusterId, NodeId};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Client, Local, Service, client::MAX_REQUESTS};
+use super::{Client, Local, Service};
 use crate::{
     ConsensusEngine,
     client::Connections,
-    client_service::RequestValidator,
-    consensus::RequestError,
     server::{Builder, OpenError, ReplicaNode, open},
-    sessions::{Command, Sessions},
-    state_machine::Codec,
+    sessions::Sessions,
 };
 
 /// A running replica of the service `S`. Its tasks run on the tokio runtime that has started it.
@@ -175,38 +171,4 @@ fn add_next_step(error: io::Error) -> io::Error {
         }
     };
     io::Error::other(format!("{error}: {step}"))
-}
-
-/// Admits the requests that decode and that the service accepts. A command needs a session, unless it
-/// is idempotent.
-impl<S: Service> RequestValidator for Sessions<S> {
-    const SERVICE: &'static str = S::NAME;
-    /// A client needs one more request for its pings.
-    const LIMITS: ConnectionLimits =
-        ConnectionLimits { max_in_flight: MAX_REQUESTS + 1, ..ConnectionLimits::CLIENT };
-
-    fn validate_command(sender: Option<NodeId>, command: &Bytes) -> Result<(), RequestError> {
-        match Command::decode(command).ok_or(RequestError::Malformed)? {
-            Command::Register { .. } => Ok(()),
-            Command::Idempotent(command) if !S::is_idempotent(&command) => {
-                Err(RequestError::Malformed)
-            }
-            Command::Execute { command, .. } | Command::Idempotent(command) => {
-                S::validate_command(sender, &command)
-            }
-        }
-    }
-
-    fn validate_query(_: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
-        S::validate_query(&Codec::decode(query).ok_or(RequestError::Malformed)?)
-    }
-
-    fn role_for_command(command: &Bytes) -> Role {
-        match Command::decode(command) {
-            Some(Command::Execute { command, .. } | Command::Idempotent(command)) => {
-                S::role_for(&command)
-            }
-            Some(Command::Register { .. }) | None => Role::Client,
-        }
-    }
 }

@@ -81,8 +81,10 @@ fn stored_formats_match_golden_bytes() {
     let (client, seq) = (ClientId::lowest(1), SeqNum(1));
     sessions.apply(Command::Execute { client, seq, command: Raw(Bytes::from("hi")) });
     let snapshot = sessions.snapshot().into_bytes();
-    let restored = Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot.clone()))
-        .expect("a valid snapshot");
+    let restored = paxosrsm::state_machine::restore::<Sessions<CommandRecorder>>(&Bytes::from(
+        snapshot.clone(),
+    ))
+    .expect("a valid snapshot");
     assert_eq!(restored.snapshot().into_bytes(), snapshot);
     golden.add("sessions", &snapshot);
     golden.section("snapshot file: header, format version, applied hash, state machine");
@@ -195,7 +197,7 @@ fn replica_messages_match_golden_bytes() {
         "peer hashes" => Request::PeerHashes(_),
         "get read index" => Request::GetReadIndex(_),
         "local" => Request::Resign
-            | Request::LocalRead(..)
+            | Request::Unvalidated(..) | Request::LocalRead(..)
             | Request::Subscribe
             | Request::SendHashes
             | Request::JobDone(_)
@@ -249,7 +251,7 @@ fn add_replies(golden: &mut Golden, upto: Slot, bytes: Bytes) {
         "digest reply" => Reply::Digest(_),
         "members reply" => Reply::Members(_),
         "read index" => Reply::ReadIndex(_),
-        "local" => Reply::LocalResult(_),
+        "local" => Reply::LocalResult(_) | Reply::Denied(_),
     );
     golden.add_messages(&replies, (name_of, &names[..names.len() - 1]));
 }
@@ -281,7 +283,7 @@ fn decoding_random_bytes_never_panics() {
             assert_eq!(response.to_bytes(), random_bytes);
         }
         // A checksum protects snapshots, but `restore` must still tolerate any input.
-        drop(Sessions::<CommandRecorder>::restore(&random_bytes));
+        drop(paxosrsm::state_machine::restore::<Sessions<CommandRecorder>>(&random_bytes));
         drop(protocol::record::decode::<SingleNodeRecord>(&random_bytes));
     });
 }
@@ -295,7 +297,7 @@ fn count_beyond_end_of_input_is_rejected() {
         let table = [next_client_id, capacity, session_count].map(u64::to_le_bytes).concat();
         let mut snapshot = paxosrsm::LazySnapshot::from_serde(2, Bytes::from(table)).into_bytes();
         snapshot.extend(CommandRecorder::default().snapshot().into_bytes());
-        Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot))
+        paxosrsm::state_machine::restore::<Sessions<CommandRecorder>>(&Bytes::from(snapshot))
     };
     assert!(restore(0).is_some(), "the snapshot is valid apart from its count");
     assert!(restore(usize::MAX as u64).is_none());

@@ -30,7 +30,7 @@ fn execute(
 #[track_caller]
 fn snapshot_and_restore(sessions: &Sessions<CommandRecorder>) -> Sessions<CommandRecorder> {
     let snapshot = Bytes::from(sessions.snapshot().into_bytes());
-    StateMachine::restore(&snapshot)
+    paxosrsm::state_machine::restore(&snapshot)
         .expect("a restore needs ids below `next_client_id`, and each session's last response")
 }
 
@@ -91,7 +91,7 @@ fn only_a_retry_is_answered_before_it_is_logged() {
     execute(&mut sessions, client, 2, "a");
     let cached = |client, seq| {
         let command = Command::Execute { client, seq: SeqNum(seq), command: Raw("a".into()) };
-        sessions.cached_response(&command.to_bytes())
+        sessions.cached_response(&command)
     };
     assert_eq!(cached(client, 2), Some(Response::Done(1)));
     assert_eq!(cached(client, 3), None, "a new command");
@@ -181,7 +181,7 @@ fn eviction_is_identical_on_all_replicas() {
                 }
             };
             // Only one replica looks up cached responses, some for commands that are never logged.
-            let cached = first.cached_response(&command.to_bytes());
+            let cached = first.cached_response(&command);
             sim::event!("replica 1 looks up {command:?}: {cached:?}");
             if rng.chance(800) {
                 let (response, other) = (first.apply(command.clone()), second.apply(command));

@@ -8,7 +8,7 @@ use sim::Golden;
 use table::{Change, Entry, Table, Timestamp, Write};
 
 use shardkv::{
-    CloseRequest, ClosedRequests, Command, ConfigNum, Gid, Group, GroupOverview, GroupStats,
+    CloseRequest, ClosedRequests, Command, ConfigNum, Gid, GroupOverview, GroupStats,
     IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult, Response, ShardId,
     TransferChunk, TransferCursor, TransferItem, Version, WrongGroup,
 };
@@ -249,7 +249,10 @@ fn encodings_match_golden_bytes() {
     {
         group.take_freed_bytes();
         let snapshot = group.snapshot().into_bytes();
-        assert_eq!(Group::restore(&Bytes::from(snapshot.clone())).as_ref(), Some(&*group));
+        assert_eq!(
+            paxosrsm::state_machine::restore(&Bytes::from(snapshot.clone())).as_ref(),
+            Some(&*group)
+        );
         golden.add(name, &snapshot);
     }
     golden.finish();

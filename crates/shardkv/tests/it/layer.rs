@@ -112,7 +112,8 @@ fn attachment_moves_with_its_shard() {
         let chunk = next_chunk(&old, &new);
         assert_eq!(install(&mut new, chunk), Response::Ok);
         for group in [&mut old, &mut new] {
-            *group = Group::restore(&group.snapshot().into_bytes().into()).expect("a snapshot");
+            *group = paxosrsm::state_machine::restore(&group.snapshot().into_bytes().into())
+                .expect("a snapshot");
         }
         new.is_serving(SHARD)
     });

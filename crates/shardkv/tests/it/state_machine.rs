@@ -189,12 +189,11 @@ fn applied_write_counts_as_load() {
 fn retry_of_a_large_request_is_answered_without_the_log() {
     let mut group = group_with_all_shards(4);
     let command = write_command(id(1, 1), 1, append("1k", &"v".repeat(MAX_VALUE)));
-    let bytes = paxosrsm::Codec::to_bytes(&command);
-    assert_eq!(group.cached_response(&bytes), None);
-    assert_eq!(group.apply(command), written(1));
-    assert_eq!(group.cached_response(&bytes), Some(written(1)));
+    assert_eq!(group.cached_response(&command), None);
+    assert_eq!(group.apply(command.clone()), written(1));
+    assert_eq!(group.cached_response(&command), Some(written(1)));
     for other in [group_with_even_shards(), Group::new(Gid(2))] {
-        assert_eq!(other.cached_response(&bytes), None);
+        assert_eq!(other.cached_response(&command), None);
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use paxosrsm::{Codec, Service, client_service::RequestValidator, sessions};
+use paxosrsm::{Service, StateMachine, sessions};
 use protocol::{Gid, NodeId};
 
 use crate::fixture::{
@@ -392,8 +392,9 @@ fn repeated_join_updates_only_addresses() {
 
 /// Returns whether a server accepts the command without a session.
 fn is_accepted(sender: Option<NodeId>, command: Command) -> bool {
-    let bytes = sessions::Command::Idempotent(command).to_bytes();
-    sessions::Sessions::<ShardMaster>::validate_command(sender, &bytes).is_ok()
+    let caller = net::Caller { node: sender, role: net::Role::Node };
+    let command = sessions::Command::Idempotent(command);
+    sessions::Sessions::<ShardMaster>::validate_command(caller, &command).is_ok()
 }
 
 /// Without a session, a delayed `on` could undo a later `off`.

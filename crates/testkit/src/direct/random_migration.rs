@@ -55,7 +55,8 @@ pub fn random_migration<M: GroupMachine>(
             event!("both groups restart from a snapshot");
             for group in harness.groups.values_mut() {
                 let snapshot = Bytes::from(group.snapshot().into_bytes());
-                *group = M::restore(&snapshot).expect("a valid snapshot");
+                *group =
+                    paxosrsm::state_machine::restore::<M>(&snapshot).expect("a valid snapshot");
             }
         }
         if harness.group(2).group().is_serving(ShardId(0)) {

@@ -248,7 +248,9 @@ impl<M: GroupMachine> World<M> {
 
     fn crash(&mut self, group: usize) {
         let snapshot = Rc::make_mut(&mut self.groups[group]).snapshot().into_bytes();
-        self.groups[group] = Rc::new(M::restore(&snapshot.into()).expect("its own snapshot"));
+        self.groups[group] = Rc::new(
+            paxosrsm::state_machine::restore::<M>(&snapshot.into()).expect("its own snapshot"),
+        );
         for sender in [Sender::Coordinator, Sender::Resolver] {
             for index in (0..self.pending(sender).len()).rev() {
                 if self

@@ -1,13 +1,12 @@
 //! Executes a transaction whose keys are all in one group: in one command, and at most once.
 
 use bytes::Bytes;
-use paxosrsm::Codec;
 use shardkv::{Map, SeqNum, ShardId};
 use table::Timestamp;
 
 use crate::{
-    Command, MAX_PARTICIPANTS, MiniTransaction, OpResult, Participant, Plan, RequestOutcome,
-    Response, TxnId, TxnRecord, command::CommandKind, plan,
+    MAX_PARTICIPANTS, MiniTransaction, OpResult, Participant, Plan, RequestOutcome, Response,
+    TxnId, TxnRecord, plan,
 };
 
 impl Participant {
@@ -57,19 +56,16 @@ impl Participant {
 
     /// Returns the outcome of a large `Exec` that was already applied, so that a retry does not
     /// fill the log again. Small commands are not looked up: logging their rare retries costs less
-    /// than decoding every request twice.
-    pub(crate) fn recorded_outcome(&self, command: &Bytes) -> Option<Response> {
-        if command.len() <= net::limits::LARGE_FRAME
-            || Command::peek(command) != Some(CommandKind::Exec)
-        {
+    /// than a second search for every request.
+    pub(crate) fn recorded_outcome(&self, id: TxnId, body: &MiniTransaction) -> Option<Response> {
+        if protocol::codec::size(body) <= net::limits::LARGE_FRAME as u64 {
             return None;
         }
-        let Command::Exec { id, body, .. } = Command::decode(command)? else { return None };
         let shards = self.group.map().shards_of_keys(body.keys());
         if self.group.wrong_group(&shards).is_some() || self.group.is_expired(id.client) {
             return None;
         }
-        let response = self.recorded_response(id, &body, &shards)?;
+        let response = self.recorded_response(id, body, &shards)?;
         matches!(response, Response::Outcome(_)).then_some(response)
     }
 

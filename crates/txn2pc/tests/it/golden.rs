@@ -311,7 +311,11 @@ fn encodings_match_golden_bytes() {
     {
         group.take_freed_bytes();
         let snapshot = group.snapshot().into_bytes();
-        assert_eq!(Participant::restore(&Bytes::from(snapshot.clone())).as_ref(), Some(&*group));
+        assert_eq!(
+            paxosrsm::state_machine::restore::<Participant>(&Bytes::from(snapshot.clone()))
+                .as_ref(),
+            Some(&*group)
+        );
         golden.add(name, &snapshot);
     }
     golden.finish();

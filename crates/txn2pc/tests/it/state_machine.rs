@@ -78,12 +78,11 @@ fn retry_of_a_large_request_is_answered_without_the_log() {
         (write_command(id(1, 1), "1k", &large), write_done(1)),
     ] {
         let mut group = group_with_all_shards(4);
-        let bytes = paxosrsm::Codec::to_bytes(&command);
-        assert_eq!(group.cached_response(&bytes), None);
-        assert_eq!(group.apply(command), response);
-        assert_eq!(group.cached_response(&bytes), Some(response));
+        assert_eq!(group.cached_response(&command), None);
+        assert_eq!(group.apply(command.clone()), response);
+        assert_eq!(group.cached_response(&command), Some(response));
         for other in [group_with_even_shards(), Participant::new(Gid(2))] {
-            assert_eq!(other.cached_response(&bytes), None);
+            assert_eq!(other.cached_response(&command), None);
         }
     }
 }

@@ -78,7 +78,7 @@ fn apply<M: StateMachine>(machine: &mut M, bytes: &Bytes) -> Raw {
 }
 
 fn cached_response<M: StateMachine>(machine: &M, bytes: &Bytes) -> Option<Raw> {
-    Some(Raw(machine.cached_response(bytes)?.to_bytes()))
+    Some(Raw(machine.cached_response(&Codec::decode(bytes)?)?.to_bytes()))
 }
 
 fn query<M: StateMachine>(machine: &M, bytes: &Bytes) -> Raw {
@@ -104,7 +104,7 @@ impl StateMachine for Machine {
         }
     }
 
-    fn cached_response(&self, bytes: &Bytes) -> Option<Raw> {
+    fn cached_response(&self, Raw(bytes): &Raw) -> Option<Raw> {
         match self {
             Self::Master(master) => cached_response(&**master, bytes),
             Self::Group(_, group) => group.cached_response(bytes),
@@ -123,9 +123,9 @@ impl StateMachine for Machine {
     }
 
     /// Neither machine has a query with the same bytes as a stale read of the other.
-    fn allows_stale_read(bytes: &Bytes) -> bool {
-        Sessions::<ShardMaster>::allows_stale_read(bytes)
-            || <shardkv::Group>::allows_stale_read(bytes)
+    fn allows_stale_read(Raw(bytes): &Raw) -> bool {
+        Codec::decode(bytes).is_some_and(|it| Sessions::<ShardMaster>::allows_stale_read(&it))
+            || Codec::decode(bytes).is_some_and(|it| <shardkv::Group>::allows_stale_read(&it))
     }
 
     fn take_freed_bytes(&mut self) -> u64 {
