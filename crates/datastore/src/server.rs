@@ -1,7 +1,11 @@
 //! Runs a node whose groups are [`Store`]s.
 
+use std::collections::BTreeMap;
+
+use net::Addr;
 use paxosrsm::{Builder, ConsensusEngine, server::OpenError};
-use shardkv::server::{Node, NodeOptions};
+use protocol::NodeId;
+use shardkv::server::Node;
 
 use crate::Store;
 
@@ -12,7 +16,7 @@ use crate::Store;
 /// As for [`shardkv::server::open`].
 pub async fn open<E: ConsensusEngine>(
     builder: Builder<E>,
-    options: NodeOptions,
+    master: BTreeMap<NodeId, Addr>,
 ) -> Result<Node, OpenError> {
-    txn2pc::server::open_wrapped(builder, options, Store::new).await
+    txn2pc::server::open_wrapped(builder, master, Store::new).await
 }

@@ -48,6 +48,7 @@ impl StateMachine for Store {
 
     const SERVICE: &'static str = Participant::SERVICE;
     const LIMITS: ConnectionLimits = Participant::LIMITS;
+    const NEEDS_GROUP_TIME: bool = true;
 
     fn apply(&mut self, command: Command) -> Response {
         let response = match command {

@@ -2,7 +2,7 @@
 //!
 //! A request enters at `on_client_request`, which passes it to the consensus core. A command
 //! continues in `apply` once it is committed, and a query in `on_read_ready` once leadership is
-//! confirmed. At the leader, a [`Scheduler`](crate::Scheduler) may queue a request first.
+//! confirmed. At the leader, a [`Scheduler`](crate::scheduler::Scheduler) may queue a request first.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -20,7 +20,7 @@ mod snapshots;
 mod space;
 mod status;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use net::Caller;
@@ -30,6 +30,7 @@ use crate::{
     Members,
     consensus::{self, Consensus, Level, MAX_COMMAND_BYTES, RequestError, Slot, Stop},
     message::{ClientReply, ClientRequest, NodeStatus, Output, ReadIndex, Reply, Request},
+    scheduler::{Action, Pending},
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
 };
@@ -98,6 +99,8 @@ pub struct ReplicaCore<C, S: ?Sized> {
     local_reads: LocalReads,
     space: space::SpaceState,
     clock: GroupClock,
+    /// The group's Unix time at [`Time::ZERO`], while it has a time.
+    group_epoch: Option<Duration>,
     is_disk_stalled: bool,
     /// Whether the state lacks a committed command. The replica then ignores all inputs.
     has_missed_command: bool,
@@ -107,8 +110,9 @@ pub struct ReplicaCore<C, S: ?Sized> {
     reported_leader: Option<NodeId>,
     /// The latest leader, and how many there have been.
     leaders_seen: (Option<NodeId>, u64),
-    /// The time at which to run the requests that `defer_scheduled` has postponed.
-    scheduled_due: Option<Time>,
+    /// The output of the scheduler's latest step. The buffer is reused.
+    actions: Vec<Action>,
+    scheduled: scheduling::Scheduled,
 }
 
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
@@ -152,7 +156,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Passes a request to the consensus core of this leader, unless the scheduler queues it.
+    /// Passes a request to this leader's scheduler, which releases it to `propose` or `read`.
     fn admit(
         &mut self,
         now: Time,
@@ -160,18 +164,16 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         (request, decoded): (ClientRequest, Decoded),
         fx: &mut Effects<Self>,
     ) {
-        let is_command = request.is_command;
         if self.is_overloaded(now) {
             return fx.reply_immediately(responder, RequestError::Busy);
         }
-        if is_command && let Err(error) = self.check_space(request.bytes.len(), &decoded) {
+        if request.is_command
+            && let Err(error) = self.check_space(request.bytes.len(), &decoded)
+        {
             return fx.reply_immediately(responder, error);
         }
-        match self.application.admit(responder, request) {
-            Some((responder, command)) if is_command => self.propose(now, command, responder, fx),
-            Some((responder, query)) => self.read(now, query, responder, fx),
-            None => {}
-        }
+        self.application.admit(Pending::new(responder, request.bytes), decoded, &mut self.actions);
+        self.run_actions(now, fx);
     }
 
     fn propose(&mut self, now: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>) {
@@ -245,23 +247,23 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Applies the next committed command, and replies if its client has sent it to this replica.
-    fn apply(&mut self, fx: &mut Effects<Self>) {
+    fn apply(&mut self, now: Time, fx: &mut Effects<Self>) {
         let (index, entry) = (self.applied, &mut self.backlog.entries[0]);
         if let Some(command) = entry.commands.get(entry.position) {
             // `applied_hash` belongs to the index `applied`, so it changes only at the end of the entry.
             let hash = entry.hash.get_or_insert(self.applied_hash);
             *hash = fingerprint(*hash, command);
-            match self.application.apply(entry.responders.next(), command, hash) {
-                Ok(Some((to, response))) => fx.reply_immediately(to, ClientReply::local(response)),
-                Ok(None) => {}
+            let responder = entry.responders.next();
+            if self.application.apply(responder, command, hash, &mut self.actions).is_err() {
                 // A newer program applies the command, so skipping it would let the replicas diverge.
-                Err(_) => return self.stop(Stop::Undecodable(index), fx),
+                return self.stop(Stop::Undecodable(index), fx);
             }
             if let Some(response) = self.application.take_executed() {
                 let command = command.clone();
                 fx.output_immediately(Output::Executed { index, command, response });
             }
             entry.position += 1;
+            self.run_actions(now, fx);
         }
         if let Some(entry) =
             self.backlog.entries.pop_front_if(|it| it.position == it.commands.len())
@@ -277,7 +279,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.applied_hash = hash.unwrap_or(self.applied_hash);
         self.applied_entries += 1;
         self.applied_commands += commands.len() as u64;
-        self.application.on_batch_applied();
+        self.application.on_entry_applied(&mut self.actions);
         fx.output_immediately(Output::Applied { index, commands, applied_hash: self.applied_hash });
         self.record_hashes();
         self.cancel_obsolete_download(fx);
@@ -335,12 +337,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             local_reads: LocalReads::default(),
             space: space::SpaceState::default(),
             clock: GroupClock::default(),
+            group_epoch: None,
             is_disk_stalled: false,
             has_missed_command: false,
             was_leader: false,
             reported_leader: None,
             leaders_seen: (None, 0),
-            scheduled_due: None,
+            actions: Vec::new(),
+            scheduled: scheduling::Scheduled::default(),
         }
     }
 
@@ -495,7 +499,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
         }
         self.read_queue.result_bytes = 0;
         self.consensus.set_behind(self.is_behind(now));
-        self.application.tick(now);
+        self.wake_scheduler(now, fx);
         match input {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
             Input::Reply(peer_reply) => self.on_reply(now, peer_reply, fx),
@@ -544,7 +548,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
             self.backlog.paused_until,
             self.read_queue.paused_until,
             self.application.deadline(),
-            self.scheduled_due,
+            self.scheduled.due,
             self.forwards_due,
             self.snapshots.deadline(),
         ];

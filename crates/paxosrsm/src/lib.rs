@@ -17,6 +17,7 @@ pub mod memory;
 pub mod message;
 mod multi_paxos;
 mod notice;
+pub mod scheduler;
 pub mod server;
 mod service;
 pub mod sessions;
@@ -56,9 +57,7 @@ pub use {
     sessions::{ClientId, Sessions},
     single_node::{SingleNode, SingleNodeEngine},
     snapshot::Restored,
-    state_machine::{
-        Codec, LazySnapshot, Raw, Scheduled, Scheduler, SnapshotReader, StateMachine, read_serde,
-    },
+    state_machine::{Codec, LazySnapshot, Raw, SnapshotReader, StateMachine, read_serde},
     survivor::{Survivor, SurvivorError},
     wal::storage,
 };

@@ -299,7 +299,7 @@ pub struct ReplicaStatus {
     pub is_full: bool,
     /// The number of times since the process started that this replica took up another leader.
     pub leader_changes: u64,
-    /// The members' clocks, if the servers [run the clock](crate::server::run_clock).
+    /// The members' clocks, if the state machine [needs the time](crate::StateMachine::NEEDS_GROUP_TIME).
     pub clocks: Option<ClockStatus>,
 }
 

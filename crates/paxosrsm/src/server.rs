@@ -41,7 +41,7 @@ use crate::{
 };
 pub use builder::Builder;
 use builder::Options;
-pub use clock::{WallClock, run_clock};
+pub use clock::WallClock;
 pub use engine::{ConsensusEngine, RecoveredRecords};
 pub use members::MembershipWatch;
 use members::{AddressBook, StartingReplica, Startup};
@@ -162,7 +162,8 @@ pub async fn open<E: ConsensusEngine, M: StateMachine>(
     builder: Builder<E>,
     initial: impl Fn(Gid) -> M,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let (options, groups) = builder.finish().await?;
+    let (mut options, groups) = builder.finish().await?;
+    options.clock = options.clock.filter(|_| M::NEEDS_GROUP_TIME);
     let mut setup = NodeSetup { groups: Vec::new(), options, service: (M::SERVICE, M::LIMITS) };
     for (engine, storage) in groups {
         if storage.cluster.is_removed(storage.group) {
@@ -193,7 +194,8 @@ pub struct NodeSetup<E: ConsensusEngine> {
 pub(crate) async fn start<E: ConsensusEngine>(
     NodeSetup { groups, options, service }: NodeSetup<E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let Options { config, members, network, listen, peer_service, mut parent, memory } = options;
+    let Options { config, members, network, listen, peer_service, mut parent, memory, clock } =
+        options;
     let (engine, first, _) = groups.first().ok_or(OpenError::Removed)?;
     let (me, mut addrs, seed, log) = (config.me, members.0, first.seed, first.wal.clone());
     let file = Arc::clone(&first.cluster);
@@ -243,7 +245,12 @@ pub(crate) async fn start<E: ConsensusEngine>(
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
     let server = Server::new(identity).mount_per_class(peer_service, serve_peers::<E>(&handles));
     let mut node = clients::mount::<E>(server, service, &handles, log).start(listener);
-    handles.values().for_each(|handle| node.tasks.spawn(compare_hashes::<E>(handle.clone())));
+    for handle in handles.values() {
+        node.tasks.spawn(compare_hashes::<E>(handle.clone()));
+        if let Some(clock) = &clock {
+            node.tasks.spawn(clock::run_clock::<E>(handle.clone(), Arc::clone(clock)));
+        }
+    }
     node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
     let Host { network, book, .. } = host;
     let startup = Startup { network, book, file, parent, replicas: starting };

@@ -1,7 +1,5 @@
 //! The [`StateMachine`] trait, which a replica runs, and the encoding of commands and snapshots.
 
-mod scheduler;
-
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -12,8 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub use wal::snapshots::SnapshotReader;
 use wal::snapshots::WritePayload;
 
-use crate::consensus::RequestError;
-pub use scheduler::{Scheduled, Scheduler};
+use crate::{consensus::RequestError, scheduler::Scheduler};
 
 /// A value with a binary encoding. Every serde type has one: that of bincode.
 ///
@@ -115,6 +112,9 @@ pub trait StateMachine: Sized + Send + 'static {
     const SERVICE: &'static str = "service";
     /// The limits of one client's connection.
     const LIMITS: ConnectionLimits = ConnectionLimits::CLIENT;
+    /// Whether the scheduler needs the [group's time](crate::scheduler::Now::group). The replicas then
+    /// exchange the readings of their clocks, four times a second.
+    const NEEDS_GROUP_TIME: bool = false;
 
     /// Applies a committed command. An invalid command must produce a response, not a panic.
     fn apply(&mut self, command: Self::Command) -> Self::Response;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{NodeAddrs, Server, storage::NodeStorage};
 use protocol::{Gid, NodeId};
-use shardkv::{Client, Connections, server::NodeOptions};
+use shardkv::{Client, Connections};
 use shardmaster::{Scheme, ShardMaster};
 
 const SHARDS: u16 = 8;
@@ -33,8 +33,8 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for gid in [1_u16, 2] {
         let storage =
             NodeStorage { group: Gid(u32::from(gid)), ..NodeStorage::in_memory(u64::from(gid)) };
-        let (builder, options) = (builder(10 * gid).storage(storage), NodeOptions::new(address(1)));
-        nodes.insert(gid, shardkv::server::open(builder, options).await?);
+        let (builder, master) = (builder(10 * gid).storage(storage), address(1));
+        nodes.insert(gid, shardkv::server::open(builder, master).await?);
     }
     let mut admin = shardmaster::Client::new(connections.master().clone(), SEED);
     admin.join(Gid(1), connections.identify(Gid(1), address(10), TIMEOUT).await?).await?;

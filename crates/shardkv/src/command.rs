@@ -280,14 +280,6 @@ const WRITE: u8 = 0;
 const MIGRATOR: u8 = 1;
 const CLOSE: u8 = 2;
 
-impl Command {
-    /// Returns whether `bytes` encode a write, without decoding them.
-    #[must_use]
-    pub fn is_write(bytes: &[u8]) -> bool {
-        bytes.starts_with(&[LAYER, WRITE])
-    }
-}
-
 impl Codec for Command {
     fn encode(&self, buf: &mut Vec<u8>) {
         match self {

@@ -138,6 +138,12 @@ impl<A: Attachment> Group<A> {
         self.max_records
     }
 
+    /// Returns the number of the highest [layer](crate::layer) that the group runs.
+    #[must_use]
+    pub fn top_layer(&self) -> u8 {
+        self.top_layer
+    }
+
     /// Returns the group's id.
     #[must_use]
     pub fn gid(&self) -> Gid {

@@ -1,6 +1,8 @@
 //! How a higher layer builds on this one, which does not know it.
 //!
-//! - Its state machine wraps a [`Group`](crate::Group), and passes this layer's requests down.
+//! - Its state machine wraps a [`Group`](crate::Group), and passes this layer's requests down. Its
+//!   scheduler [does the same](paxosrsm::scheduler::Event::pass_down) with events. Its snapshot has the
+//!   group's serde encoding.
 //! - Its state of each shard is an [`Attachment`], which moves with the shard.
 //! - Its requests implement [`Request`](crate::Request), so that the clerk routes and repeats them.
 //!
@@ -10,8 +12,6 @@
 
 use std::fmt::Debug;
 
-use bytes::Bytes;
-use paxosrsm::Codec;
 use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::ExpiredClients;
 
@@ -61,19 +61,13 @@ impl Attachment for () {
     fn expire_clients(&mut self, _: ExpiredClients) {}
 }
 
-/// Decodes `bytes` if they are a message of `layer`.
-#[must_use]
-pub fn decode<T: Codec>(layer: u8, bytes: &Bytes) -> Option<T> {
-    bytes.starts_with(&[layer]).then(|| T::decode(bytes))?
-}
-
-/// Implements [`Codec`] for an enum of a layer's requests or replies.
+/// Implements [`Codec`](paxosrsm::Codec) for an enum of a layer's requests or replies.
 ///
 /// The enum needs `#[serde(remote = "Self")]`. Serde then derives functions instead of its traits,
 /// which would give the enum the default encoding.
 ///
 /// A wrapper also names the variant that holds the lower layer's enum. That variant must be the last,
-/// and have `#[serde(skip)]`. It keeps the lower layer's encoding, and gets a `From`.
+/// and have `#[serde(skip)]`. It keeps the lower layer's encoding, and gets `From` and `TryFrom`.
 #[macro_export]
 macro_rules! impl_layer_codec {
     ($layer:expr, $type:ty $(, $variant:ident($lower:ty))?) => {
@@ -102,6 +96,15 @@ macro_rules! impl_layer_codec {
         $(impl From<$lower> for $type {
             fn from(lower: $lower) -> Self {
                 Self::$variant(lower)
+            }
+        }
+
+        impl TryFrom<$type> for $lower {
+            type Error = $type;
+
+            fn try_from(message: $type) -> Result<Self, $type> {
+                type Message = $type;
+                if let Message::$variant(lower) = message { Ok(lower) } else { Err(message) }
             }
         })?
     };

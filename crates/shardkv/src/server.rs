@@ -1,11 +1,7 @@
-//! Runs a node that hosts replicas of one or more groups. Each replica has two background tasks: a
-//! [migrator](crate::migrator) moves shards, and a timer tells the replica the wall-clock time.
+//! Runs a node that hosts replicas of one or more groups. Beside each replica, a
+//! [migrator](crate::migrator) moves shards.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -13,7 +9,7 @@ use net::{Addr, RunningNode};
 use paxosrsm::{
     Builder, ClientRequest, ConsensusEngine, Members, Service, StateMachine,
     message::{Reply, Request},
-    server::{OpenError, ReplicaHandle, RunningReplica, WallClock, into_result, run_clock},
+    server::{OpenError, ReplicaHandle, RunningReplica, into_result},
 };
 use protocol::{Gid, NodeId};
 use shardmaster::ShardMaster;
@@ -25,39 +21,25 @@ use crate::{Client, Connections, Group};
 /// A replica's [notifications](paxosrsm::message::Output::Notification). They end when it stops.
 pub type Notifications = mpsc::Receiver<Bytes>;
 
-/// What a node needs beside the options of its [`Builder`].
-pub struct NodeOptions {
-    /// The shardmaster's replicas. At its first start, the node waits until one of them answers,
-    /// and adopts its cluster id.
-    pub master: BTreeMap<NodeId, Addr>,
-    /// The node's wall clock. Only higher layers use the [time](paxosrsm::GroupClock) of a group.
-    pub clock: WallClock,
-}
-
-impl NodeOptions {
-    /// Returns the options of a node with the system's clock.
-    #[must_use]
-    pub fn new(master: BTreeMap<NodeId, Addr>) -> Self {
-        Self { master, clock: Arc::new(SystemTime::now) }
-    }
-}
-
 /// A running node.
 ///
 /// Its handle has the shardmaster's members, which the node follows. Save them when they
-/// change: at the next start, [`NodeOptions::master`] must list at least one that still exists.
+/// change: at the next start, `master` must list at least one that still exists.
 pub type Node = RunningNode<watch::Receiver<Members>>;
 
 /// Starts this node's replica of each group for which `builder` has a [storage](Builder::storage).
+///
+/// `master` has the shardmaster's replicas. At its first start, the node waits until one of them answers,
+/// and adopts its cluster id.
 ///
 /// # Errors
 ///
 /// If a replica cannot be recovered or the address cannot be bound.
 pub async fn open<E: ConsensusEngine>(
     builder: Builder<E>,
-    options: NodeOptions,
+    master: BTreeMap<NodeId, Addr>,
 ) -> Result<Node, OpenError> {
-    Ok(open_wrapped(builder, options, Group::new).await?.0)
+    Ok(open_wrapped(builder, master, Group::new).await?.0)
 }
 
 /// Like [`open`], for a state machine that [wraps](crate::layer) a [`Group`]. Also returns what that
@@ -68,10 +50,9 @@ pub async fn open<E: ConsensusEngine>(
 /// As for [`open`].
 pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
     builder: Builder<E>,
-    options: NodeOptions,
+    master: BTreeMap<NodeId, Addr>,
     new_state: fn(Gid) -> M,
 ) -> Result<(Node, Vec<(ReplicaContext, Notifications)>), OpenError> {
-    let NodeOptions { master, clock } = options;
     let builder = builder.parent(net::Parent { service: ShardMaster::NAME, addrs: master.clone() });
     let (mut node, replicas) = paxosrsm::server::open(builder, new_state).await?;
     let first = &replicas[0];
@@ -88,7 +69,6 @@ pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
         paxosrsm::Connections::<Group>::with_identity(network, identity, BTreeMap::new(), seed);
     let mut contexts = Vec::new();
     for RunningReplica { group: gid, handle, notifications, seed, .. } in replicas {
-        node.tasks.spawn(run_clock::<E>(handle.clone(), Arc::clone(&clock)));
         let connections = Connections::from_parts(other_groups.clone(), master.clone());
         let (client, replica) = (Client::new(connections, seed), Arc::new(Local::<E>(handle)));
         let context = ReplicaContext::new(gid, client, replica);

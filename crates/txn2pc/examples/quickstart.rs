@@ -14,7 +14,6 @@ use std::{
 use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{NodeAddrs, Server, storage::NodeStorage};
 use protocol::{Gid, NodeId};
-use shardkv::server::NodeOptions;
 use shardmaster::{Change, Scheme, ShardMaster};
 use txn2pc::{Client, Connections, MiniTransaction, Op, Txn};
 
@@ -36,8 +35,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for gid in [1_u16, 2] {
         let storage =
             NodeStorage { group: Gid(u32::from(gid)), ..NodeStorage::in_memory(u64::from(gid)) };
-        let (builder, options) = (builder(10 * gid).storage(storage), NodeOptions::new(address(1)));
-        nodes.push(txn2pc::server::open(builder, options).await?);
+        let (builder, master) = (builder(10 * gid).storage(storage), address(1));
+        nodes.push(txn2pc::server::open(builder, master).await?);
         let group =
             connections.shardkv().identify(Gid(u32::from(gid)), address(10 * gid), TIMEOUT).await?;
         groups.insert(Gid(u32::from(gid)), group);

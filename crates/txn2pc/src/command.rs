@@ -7,10 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use lockmgr::StartTimestamp;
 use paxosrsm::{Codec, SeqNum};
-use protocol::codec;
 use serde::{Deserialize, Serialize};
 use shardkv::{ShardId, WrongGroup, impl_layer_codec};
-use strum::EnumDiscriminants;
 use table::{Timestamp, Version};
 
 use crate::{
@@ -24,14 +22,12 @@ pub const LAYER: u8 = shardkv::LAYER + 1;
 pub const MAX_DECISIONS: usize = 256;
 
 /// A change to a group's state.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
-#[strum_discriminants(name(CommandKind), vis(pub(crate)), derive(Deserialize))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub enum Command {
     /// Executes a transaction whose keys are all in this group.
     Exec {
         /// The leader's time, if the body sets a deadline; see [`MiniTransaction::time_placeholder`].
-        /// It comes first, so that the leader need not decode other commands.
         leader_time: Option<Timestamp>,
         /// The request id, the same in every retry.
         id: TxnId,
@@ -130,31 +126,6 @@ pub struct StuckTxn {
 }
 
 impl Command {
-    /// Returns the variant of this layer that `bytes` encode, without decoding its fields.
-    pub(crate) fn peek(bytes: &[u8]) -> Option<CommandKind> {
-        codec::decode_prefix(&mut bytes.strip_prefix(&[LAYER])?).ok()
-    }
-
-    /// Decodes `bytes` only if they are a transaction that waits for the leader's time.
-    #[must_use]
-    pub fn decode_if_needs_time(bytes: &Bytes) -> Option<Self> {
-        let rest = &mut bytes.strip_prefix(&[LAYER])?;
-        let has_time_field =
-            matches!(codec::decode_prefix(rest), Ok(CommandKind::Exec | CommandKind::Prepare));
-        let leader_time: Option<Timestamp> =
-            has_time_field.then(|| codec::decode_prefix(rest).ok())??;
-        leader_time.and_then(|_| Self::decode(bytes))
-    }
-
-    /// Sets the leader's time in a transaction.
-    #[must_use]
-    pub fn with_leader_time(mut self, time: Timestamp) -> Self {
-        if let Self::Exec { leader_time, .. } | Self::Prepare { leader_time, .. } = &mut self {
-            *leader_time = Some(time);
-        }
-        self
-    }
-
     /// Returns whether the command's ids, participant list and sizes are valid.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
@@ -224,8 +195,7 @@ pub enum Response {
 }
 
 /// A read-only request to a group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
-#[strum_discriminants(name(QueryKind), vis(pub(crate)), derive(Deserialize))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub enum Query {
     /// Reads these keys atomically.
@@ -285,7 +255,7 @@ pub enum QueryResult {
     ClockBehind(StartTimestamp),
     /// The transaction, its shards, and for how long it has been prepared under this leader.
     OldestPrepared(Option<(TxnId, Vec<ShardId>, Duration)>),
-    /// The group's time, if it has one. A higher layer fills it in.
+    /// The group's time, if it has one. The leader's scheduler fills it in.
     Time(Option<Timestamp>),
     /// The result of a query of `shardkv`.
     #[serde(skip)]
@@ -310,19 +280,21 @@ pub struct PreparedTxn {
 }
 
 impl Query {
-    /// Returns the variant of this layer that `bytes` encode, without decoding its fields.
-    pub(crate) fn peek(bytes: &[u8]) -> Option<QueryKind> {
-        codec::decode_prefix(&mut bytes.strip_prefix(&[LAYER])?).ok()
+    /// Returns the keys that the query reads.
+    #[must_use]
+    pub fn keys(&self) -> Vec<&Bytes> {
+        match self {
+            Self::Read(keys) | Self::ReadForUpdate(_, _, keys) => keys.iter().collect(),
+            Self::Validate(expected) => expected.iter().map(|(key, ..)| key).collect(),
+            Self::Shardkv(shardkv::Query::Get(key)) => vec![key],
+            _ => Vec::new(),
+        }
     }
 
     /// Returns whether the query reads several keys, which overlapping transactions could keep
     /// locked indefinitely.
     pub(crate) fn can_starve(&self) -> bool {
-        match self {
-            Self::Read(keys) => keys.len() > 1,
-            Self::Validate(expected) => expected.len() > 1,
-            _ => false,
-        }
+        matches!(self, Self::Read(_) | Self::Validate(_)) && self.keys().len() > 1
     }
 }
 

@@ -38,7 +38,7 @@
 //!
 //! Each key has one version, so there are no historical reads. There are no range operations.
 //! Interactive transactions are optimistic and can fail validation at commit. Setting a deadline
-//! aborts with [`AbortReason::NoTime`] unless a higher layer gives commands the time.
+//! aborts with [`AbortReason::NoTime`] unless there is a higher layer, which deletes expired keys.
 //!
 //! # Where to start reading
 //!

@@ -1,10 +1,14 @@
 //! Runs a node whose groups are [`Participant`]s, with a [`RecoveryManager`] for each replica.
 
+use std::collections::BTreeMap;
+
 use futures_util::future::BoxFuture;
+use net::Addr;
 use paxosrsm::{Builder, Codec, ConsensusEngine, StateMachine, server::OpenError};
+use protocol::NodeId;
 use shardkv::{
     Gid,
-    server::{Node, NodeOptions, Notifications, ReplicaContext},
+    server::{Node, Notifications, ReplicaContext},
 };
 
 use crate::{Client, Limits, Participant, RecoveryManager, StuckTxn};
@@ -16,9 +20,9 @@ use crate::{Client, Limits, Participant, RecoveryManager, StuckTxn};
 /// As for [`shardkv::server::open`].
 pub async fn open<E: ConsensusEngine>(
     builder: Builder<E>,
-    options: NodeOptions,
+    master: BTreeMap<NodeId, Addr>,
 ) -> Result<Node, OpenError> {
-    open_wrapped(builder, options, Participant::new).await
+    open_wrapped(builder, master, Participant::new).await
 }
 
 /// Like [`open`], for a state machine that wraps a [`Participant`] and passes on the notifications of
@@ -29,10 +33,10 @@ pub async fn open<E: ConsensusEngine>(
 /// As for [`open`].
 pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
     builder: Builder<E>,
-    options: NodeOptions,
+    master: BTreeMap<NodeId, Addr>,
     new_state: fn(Gid) -> M,
 ) -> Result<Node, OpenError> {
-    let (mut node, replicas) = shardkv::server::open_wrapped(builder, options, new_state).await?;
+    let (mut node, replicas) = shardkv::server::open_wrapped(builder, master, new_state).await?;
     for (context, notifications) in replicas {
         node.tasks.spawn(run_recovery(context, notifications, Limits::DEFAULT));
     }

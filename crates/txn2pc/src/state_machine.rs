@@ -55,6 +55,7 @@ impl StateMachine for Participant {
 
     const SERVICE: &'static str = Group::<Votes>::SERVICE;
     const LIMITS: ConnectionLimits = Group::<Votes>::LIMITS;
+    const NEEDS_GROUP_TIME: bool = true;
 
     fn apply(&mut self, command: Command) -> Response {
         match command {
@@ -93,11 +94,12 @@ impl StateMachine for Participant {
             Query::Participants(id) => QueryResult::Participants(self.participants(id)),
             Query::OrphanedTxns(after) => QueryResult::OrphanedTxns(self.orphaned_txns(after)),
             Query::PreparedTxns => QueryResult::PreparedTxns(self.prepared_txns()),
+            // The replicated state has no clock, so the leader's scheduler fills these two in.
             Query::Time(shard) => self
                 .group
                 .wrong_group(&[shard])
                 .map_or(QueryResult::Time(None), QueryResult::WrongGroup),
-            Query::OldestPrepared => QueryResult::OldestPrepared(self.oldest_prepared()),
+            Query::OldestPrepared => QueryResult::OldestPrepared(None),
             Query::Shardkv(shardkv::Query::Get(key)) => self.get(key),
             Query::Shardkv(query) => self.group.query(query).into(),
         }

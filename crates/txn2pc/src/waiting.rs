@@ -1,574 +1,328 @@
-//! Leader-side queueing of requests that conflict with a prepared transaction.
+//! The leader holds a request whose key is locked by a prepared transaction, until that one is decided.
 //!
-//! Without a queue, such a request would be rejected and retried, and each retry would cost a log
-//! entry on every replica.
+//! The state machine never waits: it answers `Blocked`, or votes no. If clients simply tried again, each
+//! attempt would cost a log entry on every replica, and an unlucky client could starve. So the leader's
+//! [scheduler](paxosrsm::scheduler) keeps a copy of the locks in memory, with a queue for each key.
 //!
 //! ```text
-//!   put a              `a` is unlocked: proposed at once
-//!   T1: prepare a, b   proposed; T1 locks `a` and `b`
-//!   put b              queued
-//!   T2: prepare b      queued
-//!   T1: decide         proposed; the queued requests follow it into the log, oldest first
+//!   T1: prepare b   `on_command`: T1 gets the lock on `b`, and the prepare is proposed
+//!   put b           `on_command`: the put waits in the queue, and takes no log entry
+//!   T1: decide      the decision is proposed, and T1's lock is released
+//!                   the put gets the lock, and `start` proposes it behind the decision
+//!                   `on_applied`: both are applied in that order, and their clients get the replies
 //! ```
 //!
-//! # Deadlocks
+//! A request that has waited for [`QUEUE_TIMEOUT`] gets `Busy`, and its client sends it again.
 //!
-//! A request asks for all its locks at once, so requests cannot deadlock within a group. Across
-//! groups they can. The scheduler therefore reports a prepared transaction that blocks others as a
-//! [`StuckTxn`] to the [`RecoveryManager`](crate::RecoveryManager). If the waiter is older, the
-//! blocker is aborted unless it is already prepared everywhere (wound-wait).
-//! `plain_writes.rs` gives an age to the writes of `shardkv`, which carry none.
+//! Safety does not depend on anything here. The state machine checks its own, replicated locks
+//! (`commit/locks.rs`), so a mistake of the scheduler costs only a retry.
 //!
-//! # Reads
+//! # The parts
 //!
-//! A read takes no lock. A blocked read is evaluated again as soon as the blocker's decision is
-//! applied, before the next command can lock the key. This is linearizable: leadership was
-//! confirmed before the first evaluation, and every later state is committed too.
+//! This file passes each event to three parts, which do not call each other:
 //!
-//! A multi-key read may never find all its keys unlocked. It then returns [`QueryResult::Blocked`],
-//! and the client repeats it as a transaction, which queues with the writers.
+//! 1. `lock_queue.rs`: commands wait for locks, the oldest first.
+//! 2. `blocked_reads.rs`: reads take no lock, and wait for a decision.
+//! 3. `stuck.rs`: a prepared transaction that waits too long is reported. This breaks **deadlocks**.
 //!
-//! A read for update does take locks: see `locking_reads.rs`.
-//!
-//! # Leader changes
-//!
-//! Safety does not depend on the scheduler, because the state machine checks its own replicated
-//! locks. The queue is kept in memory, and a new leader rebuilds the lock table from the prepared
-//! transactions.
+//! A first reading can skip the rest. `sweep.rs` repairs the copy of the locks, for example at a new
+//! leader. `timestamps.rs` has all uses of the group's time, `reports.rs` answers operators, and
+//! `hot_keys/` only makes contended keys faster.
 
-mod decisions;
+mod blocked_reads;
+mod hot_keys;
 mod lock_queue;
-mod locking_reads;
-mod plain_writes;
+mod reports;
+mod stuck;
+mod sweep;
+mod timestamps;
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    time::Duration,
+use std::{mem, time::Duration};
+
+use paxosrsm::{
+    Codec, StateMachine,
+    scheduler::{Action, Event, Now, Pending, Scheduler},
 };
+use protocol::Time;
+use shardkv::{Group, ShardId};
 
-use bytes::Bytes;
-use lockmgr::{LockMode, LockRequestId, LockSpec, Policy, StartTimestamp, Table};
-use paxosrsm::{Codec, Scheduled, Scheduler, StateMachine};
-use protocol::{Responder, Time};
-use shardkv::{Map, ShardId, WriteRequest};
+use crate::{AbortReason, Command, Participant, Query, QueryResult, Response, TxnId, Vote, Votes};
+use blocked_reads::BlockedReads;
+use hot_keys::{Decisions, ProposedWrites};
+use lock_queue::{Kind, LockQueue, Waiter};
+use stuck::StuckDetector;
+use timestamps::Timestamps;
 
-use crate::{
-    AbortReason, Command, LAYER, Participant, Query, QueryResult, Response, StuckTxn, TxnId,
-    TxnStart, Vote,
-    command::{CommandKind, QueryKind},
-};
-use decisions::Deciding;
-use lock_queue::{lock_owner, lock_specs, merge_specs};
-use locking_reads::ProposedWrite;
-
-/// How long a request stays queued before the client is told to retry. Shorter than the client's
+/// How long the leader holds a request before the client is told to retry. Shorter than the client's
 /// timeout for one attempt.
 pub const QUEUE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long after a prepare the leader first checks whether the transaction blocks other requests.
-const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// The minimum age at which a prepared transaction is considered abandoned. Most are decided within
-/// a few milliseconds.
-const ABANDON_TIMEOUT: Duration = Duration::from_millis(300);
-/// The upper limit of the abandon timeout, which grows with the time since a transaction's first
-/// attempt. With a fixed timeout, a prepare that is slow to reach another group would be fenced in
-/// every attempt. Half of this limit applies while the transaction blocks a request.
-const MAX_ABANDON_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long an idle client keeps the locks of a [`Query::ReadForUpdate`].
-const LOCK_LEASE: Duration = Duration::from_secs(3);
-/// The longest interval between two checks of a transaction that blocks a request.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The longest interval between two checks of a transaction that blocks no request. After an
-/// outage of another group, the transaction can stay prepared for this long.
-const MAX_IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// A proposed command that has had no effect for this long is considered refused or lost.
+/// A proposed command that has had no effect for this long is considered lost. A scheduler gets no event
+/// for a proposal that fails.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(100);
-/// How often the leader looks for prepared transactions that arrived with a migrated shard.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-/// The maximum number of queued requests that [`Query::PreparedTxns`] lists as waiters. The same
-/// limit applies to blocked reads.
-const MAX_LISTED_WAITERS: usize = 64;
-/// The maximum number of blocked reads.
-const MAX_READERS: usize = 16_384;
-/// The maximum total size of queued requests and blocked reads.
-const MAX_QUEUED_BYTES: usize = 32 << 20;
-/// The bytes that a queued request counts for each of its locks. This also bounds the work of a step
-/// that grants the whole queue.
-const QUEUED_LOCK_BYTES: usize = 512;
-/// The maximum number of transactions whose decisions one multi-key read waits for in turn.
-const MAX_AWAITED_DECISIONS: u32 = 4;
-/// The maximum bytes of read results produced by one decision. Further reads are rescheduled.
-const MAX_REPLY_BYTES: usize = 4 << 20;
-/// How far the timestamp of a new transaction may be behind the leader's clock on arrival.
-const MAX_CLOCK_LAG: Duration = Duration::from_millis(250);
-
-/// The kind of a queued request, which determines how long it holds its locks.
-#[derive(Debug)]
-enum RequestKind {
-    /// An `Exec` or a plain write. Releases its locks when it is proposed: the log orders the next
-    /// request after it.
-    Write,
-    /// Holds its locks until the decision. Carries the participants and the start timestamp.
-    Prepare(Vec<ShardId>, StartTimestamp),
-    /// Holds its locks until the client commits, releases them, or exceeds [`LOCK_LEASE`].
-    ReadForUpdate,
-}
-
-#[derive(Debug)]
-struct QueuedRequest {
-    id: TxnId,
-    responder: Responder,
-    bytes: Bytes,
-    specs: Vec<LockSpec>,
-    kind: RequestKind,
-}
-
-/// A read that waits for the decision of a prepared transaction, or for a proposed write.
-#[derive(Debug)]
-struct BlockedRead {
-    responder: Responder,
-    query: Bytes,
-    blocker: TxnId,
-    deadline: Time,
-    /// The number of decisions it has waited for so far.
-    decisions: u32,
-}
-
-/// A transaction whose prepare has been proposed or applied in this group.
-#[derive(Debug)]
-struct TrackedTxn {
-    participants: Vec<ShardId>,
-    start_ts: StartTimestamp,
-    since: Time,
-    /// The age at which the transaction is considered abandoned even if it blocks no request.
-    abandon_timeout: Duration,
-    check_interval: Duration,
-    next_check: Time,
-}
 
 /// The [`Scheduler`] of a [`Participant`]. It queues conflicting requests by key, oldest first.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct TxnScheduler {
-    now: Time,
-    /// The wall-clock time at [`Time::ZERO`]. Zero until it is known.
-    epoch: Duration,
-    table: Table,
-    last_request: u32,
-    queued: Map<LockRequestId, QueuedRequest>,
-    queued_bytes: usize,
-    queued_by_txn: Map<TxnId, LockRequestId>,
-    /// The start of each plain write that had to wait, and the time until which a retry keeps it.
-    write_starts: Map<TxnId, (StartTimestamp, Time)>,
-    /// The start of the latest request for locks.
-    last_start: StartTimestamp,
-    prepared: Map<TxnId, TrackedTxn>,
-    /// When to check each prepared transaction for being stuck.
-    checks: BTreeSet<(Time, TxnId)>,
-    /// Transactions whose decision has arrived but is not yet applied. They do not block requests
-    /// that are proposed after the decision.
-    deciding: Map<TxnId, Deciding>,
+    queue: LockQueue,
+    reads: BlockedReads,
+    stuck: StuckDetector,
     /// `None` unless this replica is the leader.
     next_sweep: Option<Time>,
-    /// The `Decide` commands to propose. They go before all of `ready`.
-    decisions: VecDeque<Scheduled>,
-    /// While set, `decisions` wait for another command.
-    delayed_until: Option<Time>,
-    /// In the order of their proposal.
-    proposed_writes: VecDeque<ProposedWrite>,
-    proposed_bytes: usize,
-    /// Sorted by deadline.
-    readers: VecDeque<BlockedRead>,
-    /// The reads of a higher layer that no longer wait.
-    woken: VecDeque<(Responder, Bytes)>,
-    ready: VecDeque<Scheduled>,
-    notifications: VecDeque<StuckTxn>,
+    timestamps: Timestamps,
+    // These two belong to `hot_keys/`.
+    decisions: Decisions,
+    proposed: ProposedWrites,
+    /// The scheduler of the layer below.
+    lower: <Group<Votes> as StateMachine>::Scheduler,
 }
 
-impl Default for TxnScheduler {
-    fn default() -> Self {
-        Self {
-            now: Time::ZERO,
-            epoch: Duration::ZERO,
-            table: Table::without_tokens(Policy::WoundWait),
-            last_request: 0,
-            queued: Map::default(),
-            queued_bytes: 0,
-            queued_by_txn: Map::default(),
-            write_starts: Map::default(),
-            last_start: StartTimestamp(0),
-            prepared: Map::default(),
-            checks: BTreeSet::new(),
-            deciding: Map::default(),
-            next_sweep: None,
-            decisions: VecDeque::new(),
-            delayed_until: None,
-            proposed_writes: VecDeque::new(),
-            proposed_bytes: 0,
-            readers: VecDeque::new(),
-            woken: VecDeque::new(),
-            ready: VecDeque::new(),
-            notifications: VecDeque::new(),
-        }
-    }
+/// The arguments of one step, apart from its event.
+pub(crate) struct Context<'a> {
+    now: Now,
+    participant: &'a Participant,
+    out: &'a mut Vec<Action>,
 }
 
 impl Scheduler<Participant> for TxnScheduler {
-    fn tick(&mut self, now: Time, participant: &Participant) {
-        self.now = now;
-        if self.delayed_until.is_some_and(|due| due <= now) {
-            self.stop_delaying_decisions();
+    fn step(
+        &mut self,
+        now: Now,
+        participant: &Participant,
+        event: Event<Participant>,
+        out: &mut Vec<Action>,
+    ) {
+        let cx = &mut Context { now, participant, out };
+        // These events concern every layer, so they also go on to the next `match`.
+        match &event {
+            Event::Wake => self.on_wake(cx),
+            Event::Leading(true) => self.on_leader_start(cx),
+            Event::Leading(false) => self.on_leader_stop(cx),
+            Event::Skipped(request) => self.on_write_applied(cx, request),
+            _ => {}
         }
-        if self.next_sweep.is_some_and(|due| due <= now) {
-            self.sweep(participant);
+        match event {
+            Event::Command(request, command) => self.on_command(cx, request, command),
+            Event::Applied(request, response) => self.on_applied(cx, request, response),
+            Event::Query(request, Query::ReadForUpdate(id, start, keys)) => {
+                self.on_locking_read(cx, request, id, start, &keys)
+            }
+            Event::Evaluated(request, result) => self.on_evaluated(cx, request, result),
+            event => self.pass_down(cx, event),
         }
-        while let Some((due, id)) = self.checks.first().copied()
-            && due <= now
-        {
-            self.checks.pop_first();
-            self.check_if_stuck(participant, id, due);
+        // Any event may have requested or released locks.
+        while let Some(waiter) = self.queue.next_granted(cx) {
+            if let Kind::Prepare(participants) = &waiter.kind {
+                self.stuck.track(now, waiter.id, participants.clone(), waiter.start.timestamp);
+            }
+            self.start(cx, waiter);
         }
-        if self.table.deadline().is_some_and(|due| due <= now) {
-            self.step_table(None);
-        }
-        self.expire_readers();
+        self.decisions.propose_if_due(cx);
     }
 
     fn deadline(&self) -> Option<Time> {
-        let check = self.checks.first().map(|(due, _)| *due);
-        let reader = self.readers.front().map(|reader| reader.deadline);
-        let deadlines = check.into_iter().chain(reader).chain(self.delayed_until);
-        deadlines.chain(self.table.deadline()).chain(self.next_sweep).min()
-    }
-
-    fn set_clock(&mut self, epoch: Option<Duration>) {
-        self.epoch = epoch.unwrap_or_default();
-    }
-
-    fn on_leader_start(&mut self, participant: &Participant) {
-        self.sweep(participant);
-    }
-
-    fn on_leader_stop(&mut self) -> Vec<Responder> {
-        let (now, epoch, last_request) = (self.now, self.epoch, self.last_request);
-        let old = std::mem::replace(self, Self { now, epoch, last_request, ..Self::default() });
-        let queued = old.queued.into_values().map(|request| request.responder);
-        let readers = old.readers.into_iter().map(|reader| reader.responder);
-        let ready = old.ready.into_iter().chain(old.decisions).map(Scheduled::into_responder);
-        let woken = old.woken.into_iter().map(|(responder, _)| responder);
-        queued.chain(readers).chain(woken).chain(ready).collect()
-    }
-
-    fn on_command(
-        &mut self,
-        participant: &Participant,
-        responder: Responder,
-        command: Bytes,
-    ) -> Option<(Responder, Bytes)> {
-        let (responder, command) = self.admit_command(participant, responder, command)?;
-        if self.decisions.is_empty() {
-            return Some((responder, command));
-        }
-        // The decisions may have released this command's keys, so they must precede it.
-        self.stop_delaying_decisions();
-        self.ready.push_front(Scheduled::Propose(responder, command));
-        None
-    }
-
-    fn on_applied(
-        &mut self,
-        participant: &Participant,
-        responder: Responder,
-        command: &Bytes,
-        response: Response,
-    ) -> Option<(Responder, Response)> {
-        if is_write(command) {
-            self.on_write_applied(participant, command);
-        }
-        match &response {
-            Response::Blocked(blocker) => {
-                self.on_blocked_by(participant, *blocker);
-                let is_still_blocked = self.is_still_prepared(participant, *blocker);
-                let (responder, command) =
-                    self.admit_command(participant, responder, command.clone())?;
-                match is_still_blocked {
-                    // The command was not queued, because the lock table does not know the blocker.
-                    // Proposing it again would fail too, so let the client retry.
-                    true => self.reject(responder),
-                    false => self.schedule_proposal(responder, command),
-                }
-                return None;
-            }
-            Response::Votes(votes) => {
-                if !votes.iter().any(|(_, vote)| matches!(vote, Vote::Yes(_)))
-                    && let Some(Command::Prepare { id, .. }) = Command::decode(command)
-                {
-                    self.release(id);
-                }
-                for (_, vote) in votes {
-                    if let Vote::No(AbortReason::Conflict(blocker)) = vote {
-                        self.on_blocked_by(participant, *blocker);
-                    }
-                }
-            }
-            Response::TxnStatus(_) => {
-                if let Some(Command::Decide { decisions, .. }) = Command::decode(command) {
-                    decisions.iter().for_each(|decision| self.on_decided(participant, decision.id));
-                }
-            }
-            _ => {}
-        }
-        Some((responder, response))
-    }
-
-    fn on_query(
-        &mut self,
-        _: &Participant,
-        responder: Responder,
-        query: Bytes,
-    ) -> Option<(Responder, Bytes)> {
-        if Query::peek(&query) != Some(QueryKind::ReadForUpdate) {
-            return Some((responder, query));
-        }
-        match Query::decode(&query) {
-            Some(Query::ReadForUpdate(id, start, keys)) if !keys.is_empty() => {
-                let specs = merge_specs(keys.iter().map(|key| (key, LockMode::X)));
-                let kind = RequestKind::ReadForUpdate;
-                let (responder, query) =
-                    self.admit_or_queue(id, start, kind, specs.clone(), responder, query)?;
-                self.read_after_writes(&specs, responder, query);
-                None
-            }
-            Some(Query::ReadForUpdate(id, ..)) if !self.prepared.contains_key(&id) => {
-                self.release(id);
-                Some((responder, query))
-            }
-            _ => Some((responder, query)),
-        }
-    }
-
-    fn on_query_result(
-        &mut self,
-        participant: &Participant,
-        responder: Responder,
-        query: &Bytes,
-        result: QueryResult,
-    ) -> Option<(Responder, QueryResult)> {
-        match result {
-            QueryResult::Blocked(blocker) => {
-                if let Some(result) = self.pass_on_value(participant, query, blocker) {
-                    return Some((responder, result));
-                }
-                self.hold_read(participant, blocker, responder, query.clone());
-                None
-            }
-            QueryResult::PreparedTxns(mut txns) => {
-                let edges = self.wait_edges();
-                for txn in &mut txns {
-                    txn.waiters = edges
-                        .iter()
-                        .filter(|(holder, _)| *holder == txn.id)
-                        .map(|(_, waiter)| *waiter)
-                        .collect();
-                }
-                Some((responder, QueryResult::PreparedTxns(txns)))
-            }
-            QueryResult::OldestPrepared(Some(_)) => {
-                Some((responder, QueryResult::OldestPrepared(self.oldest_prepared(participant))))
-            }
-            result => Some((responder, result)),
-        }
-    }
-
-    fn has_scheduled(&self) -> bool {
-        !self.ready.is_empty() || (self.delayed_until.is_none() && !self.decisions.is_empty())
-    }
-
-    fn next_scheduled(&mut self) -> Option<Scheduled> {
-        let decide = self.decisions.pop_front_if(|_| self.delayed_until.is_none());
-        decide.or_else(|| self.ready.pop_front())
-    }
-
-    fn next_notification(&mut self) -> Option<Bytes> {
-        self.notifications.pop_front().map(|stuck| stuck.to_bytes())
+        let parts = [self.queue.deadline(), self.reads.deadline(), self.stuck.deadline()];
+        let lower = Scheduler::<Group<Votes>>::deadline(&self.lower);
+        parts.into_iter().chain([self.next_sweep, self.decisions.deadline(), lower]).flatten().min()
     }
 }
 
 impl TxnScheduler {
-    /// Returns the command if it can be proposed now; otherwise queues or answers it.
-    fn admit_command(
-        &mut self,
-        participant: &Participant,
-        responder: Responder,
-        command: Bytes,
-    ) -> Option<(Responder, Bytes)> {
-        // Neither an uncontended write nor a large `Install` is decoded here.
-        if is_write(&command) && self.is_idle() {
-            self.on_write_proposed(&command);
-            return Some((responder, command));
-        }
-        if let Some(write) = WriteRequest::decode(&command)
-            && participant.group.recorded_response(&write).is_none()
-        {
-            return self.admit_plain_write(&write, responder, command);
-        }
-        match shardkv::layer::decode(LAYER, &command) {
-            Some(Command::Exec { id, body, start, .. }) if !participant.has_record(id, &body) => {
-                let kind = RequestKind::Write;
-                self.admit_or_queue(id, start, kind, lock_specs(&body), responder, command)
-            }
-            Some(Command::Prepare { id, body, participants, start, .. })
-                if !self.prepared.contains_key(&id) && !participant.has_record(id, &body) =>
-            {
-                let kind = RequestKind::Prepare(participants, start.timestamp);
-                self.admit_or_queue(id, start, kind, lock_specs(&body), responder, command)
-            }
-            Some(Command::Decide { decisions, can_wait }) => {
-                self.on_decide(participant, (&decisions, can_wait), responder, command);
-                None
-            }
-            Some(Command::Fence { id, .. }) if !self.prepared.contains_key(&id) => {
-                self.release(id);
-                Some((responder, command))
-            }
-            // A retry takes no new locks, and a fence releases none of a prepared transaction.
-            Some(Command::Exec { .. } | Command::Prepare { .. } | Command::Fence { .. })
-            | Some(Command::Forget(_) | Command::Shrink(_) | Command::Shardkv(_))
-            | None => Some((responder, command)),
-        }
-    }
-
-    /// Schedules the proposal of a command, after the decisions that may have released its keys.
-    fn schedule_proposal(&mut self, responder: Responder, command: Bytes) {
-        self.stop_delaying_decisions();
-        self.ready.push_back(Scheduled::Propose(responder, command));
-    }
-
-    /// Discards outdated bookkeeping and starts tracking any unknown prepared transactions.
-    fn sweep(&mut self, participant: &Participant) {
-        let now = self.now;
-        self.next_sweep = Some(now.plus(SWEEP_INTERVAL));
-        self.deciding.retain(|_, deciding| deciding.lost_at > now);
-        self.write_starts.retain(|_, (_, until)| *until > now);
-        self.forget_lost_writes(participant);
-        let (table, prepared) = (&self.table, participant.prepared());
-        // Check a transaction sooner if a request now waits for it, or if its shard has migrated
-        // away.
-        let has_waiter = |id| {
-            !self.queued.is_empty() && table.state().oldest_waiter_behind(lock_owner(id)).is_some()
-        };
-        let tracked = self.prepared.keys().copied();
-        for id in Vec::from_iter(tracked.filter(|id| has_waiter(*id) || !prepared.contains(id))) {
-            self.check_soon(id);
-        }
-        for id in prepared {
-            self.adopt_prepared(participant, id);
-        }
-    }
-
-    fn wall_time(&self) -> Duration {
-        self.epoch + self.now.since(Time::ZERO)
-    }
-
-    /// Returns the encoded refusal of a new transaction whose timestamp is too old.
-    fn check_clock(&self, start: TxnStart, kind: &RequestKind) -> Option<Bytes> {
-        let time = self.wall_time();
-        let is_behind =
-            start.should_check && Duration::from_micros(start.timestamp.0) + MAX_CLOCK_LAG < time;
-        let time = StartTimestamp(time.as_micros() as u64);
-        is_behind.then(|| match kind {
-            RequestKind::ReadForUpdate => QueryResult::ClockBehind(time).to_bytes(),
-            _ => Response::ClockBehind(time).to_bytes(),
-        })
-    }
-
-    /// Holds a query of any layer until the prepared transaction `blocker` is decided.
-    pub fn hold_read(
-        &mut self,
-        participant: &Participant,
-        blocker: TxnId,
-        responder: Responder,
-        query: Bytes,
-    ) {
-        self.on_blocked_by(participant, blocker);
-        self.block_read(blocker, responder, query);
-    }
-
-    /// Removes the next query of a higher layer whose blocker is decided. Evaluate it at once, before
-    /// another command can lock its keys.
-    pub fn next_woken(&mut self) -> Option<(Responder, Bytes)> {
-        self.woken.pop_front()
-    }
-
-    /// Makes a read wait for `blocker`, or rejects it if too many wait.
-    fn block_read(&mut self, blocker: TxnId, responder: Responder, query: Bytes) {
-        if self.readers.len() >= MAX_READERS || self.queued_bytes + query.len() > MAX_QUEUED_BYTES {
-            return self.reject(responder);
-        }
-        // The blocker's decision may be among them.
-        self.stop_delaying_decisions();
-        self.queued_bytes += query.len();
-        let deadline = self.now.plus(QUEUE_TIMEOUT);
-        self.readers.push_back(BlockedRead { responder, query, blocker, deadline, decisions: 0 });
-    }
-
-    /// Evaluates the reads that wait for `id` again.
-    fn wake_readers(&mut self, participant: &Participant, id: TxnId) {
-        if self.readers.iter().all(|reader| reader.blocker != id) {
+    /// Lets a new write or transaction ask for its locks, and proposes any other command.
+    ///
+    /// A retry of a request that was applied needs no lock, because it only fetches the recorded result.
+    fn on_command(&mut self, cx: &mut Context<'_>, request: Pending, mut command: Command) {
+        let Some(request) = self.timestamps.fill_in_leader_time(cx, request, &mut command) else {
             return;
-        }
-        let mut reply_bytes = 0;
-        for reader in std::mem::take(&mut self.readers) {
-            if reader.blocker != id {
-                self.readers.push_back(reader);
-            } else if reader.query.first() > Some(&LAYER) {
-                self.queued_bytes -= reader.query.len();
-                self.woken.push_back((reader.responder, reader.query));
-            } else if reply_bytes < MAX_REPLY_BYTES
-                && let Some(query) = Query::decode(&reader.query)
-            {
-                let decisions = reader.decisions + 1;
-                let can_wait = decisions < MAX_AWAITED_DECISIONS || !query.can_starve();
-                match participant.query(query) {
-                    QueryResult::Blocked(blocker) if can_wait => {
-                        self.on_blocked_by(participant, blocker);
-                        self.readers.push_back(BlockedRead { blocker, decisions, ..reader });
-                    }
-                    result => reply_bytes += self.reply_to_reader(reader, &result),
+        };
+        let participant = cx.participant;
+        match command {
+            Command::Shardkv(shardkv::Command::Write(write)) => {
+                let must_queue =
+                    !self.queue.is_idle() && participant.group.recorded_response(&write).is_none();
+                let mut waiter = Waiter::plain_write(request, write);
+                if !must_queue {
+                    return self.start(cx, waiter);
                 }
-            } else {
-                self.queued_bytes -= reader.query.len();
-                self.ready.push_back(Scheduled::Query(reader.responder, reader.query));
+                waiter.start = self.timestamps.start_of_plain_write(
+                    cx.now,
+                    waiter.id,
+                    self.queue.latest_start,
+                );
+                self.request_locks(cx, waiter);
             }
+            Command::Exec { id, body, start, .. } => {
+                let waiter = Waiter::new(request, Kind::Exec, id, start, body.accesses());
+                let must_queue = !self.queue.is_idle() && !participant.has_record(id, &body);
+                if must_queue { self.request_locks(cx, waiter) } else { self.start(cx, waiter) }
+            }
+            // A prepare enters even an idle queue, because it keeps its locks.
+            Command::Prepare { id, body, participants, start, .. }
+                if !participant.has_record(id, &body) =>
+            {
+                let kind = Kind::Prepare(participants);
+                self.request_locks(cx, Waiter::new(request, kind, id, start, body.accesses()));
+            }
+            Command::Decide { decisions, can_wait } => {
+                self.release_early(cx, request, &decisions, can_wait)
+            }
+            // The fence makes the shard vote no, so the transaction's queued prepare need wait no longer.
+            Command::Fence { id, .. } if !self.stuck.is_tracked(id) => {
+                self.release(cx, id);
+                cx.out.push(Action::Propose(request));
+            }
+            command => self.pass_down(cx, Event::Command(request, command)),
         }
     }
 
-    /// Answers the reads whose deadline has passed.
-    fn expire_readers(&mut self) {
-        while self.readers.front().is_some_and(|reader| reader.deadline <= self.now)
-            && let Some(reader) = self.readers.pop_front()
+    /// Puts a request into the queue. `step` starts the request once it has its locks, which may be at once.
+    fn request_locks(&mut self, cx: &mut Context<'_>, waiter: Waiter) {
+        if self.stuck.is_tracked(waiter.id) {
+            // The transaction's prepare is proposed already, so this is a retry or another part of it.
+            return self.start(cx, waiter);
+        }
+        if !self.queue.is_waiting(waiter.id)
+            && let Some(refusal) = timestamps::check_start(cx.now, &waiter)
         {
-            if Query::peek(&reader.query).is_some() {
-                let blocked = QueryResult::Blocked(reader.blocker);
-                self.reply_to_reader(reader, &blocked);
-            } else {
-                // The client of another layer does not know `Blocked`.
-                self.queued_bytes -= reader.query.len();
-                self.reject(reader.responder);
+            return cx.out.push(Action::Reply(waiter.request, refusal));
+        }
+        if let Some(without_locks) = self.queue.enter(cx, waiter) {
+            self.start(cx, without_locks);
+        }
+    }
+
+    /// Sends a request on its way, because it has its locks or goes without them.
+    fn start(&mut self, cx: &mut Context<'_>, Waiter { request, kind, id, locks, .. }: Waiter) {
+        match kind {
+            Kind::PlainWrite(write) => {
+                self.timestamps.forget(id);
+                self.proposed.push(cx, &request, id, locks);
+                self.pass_down(cx, Event::Command(request, shardkv::Command::Write(write).into()));
+            }
+            Kind::Exec => {
+                self.proposed.push(cx, &request, id, locks);
+                cx.out.push(Action::Propose(request));
+            }
+            Kind::Prepare(_) => cx.out.push(Action::Propose(request)),
+            Kind::LockingRead => self.read_after_writes(cx, request, &locks),
+        }
+    }
+
+    /// Brings the copy of the locks up to date with an applied command, and passes its response on.
+    fn on_applied(&mut self, cx: &mut Context<'_>, request: Pending, response: Response) {
+        match &response {
+            Response::Votes(votes) => self.on_votes(cx, &request, votes),
+            Response::TxnStatus(_) => {
+                // The state machine has consumed the command, and the response names no transaction.
+                if let Some(Command::Decide { decisions, .. }) = Command::decode(&request.bytes) {
+                    decisions.iter().for_each(|decision| self.on_decision_applied(cx, decision.id));
+                }
+            }
+            // This is rare: the queue did not know of a lock. It learns of the lock now, and the client
+            // gets `Busy`, so that its next attempt waits in the queue.
+            Response::Blocked(blocker) => {
+                self.on_write_applied(cx, &request);
+                self.on_blocked_by(cx, *blocker);
+                return self.pass_down(cx, Event::Skipped(request));
+            }
+            _ => self.on_write_applied(cx, &request),
+        }
+        self.pass_down(cx, Event::Applied(request, response));
+    }
+
+    /// Releases the locks of a prepare for which no shard of this group has voted yes.
+    fn on_votes(&mut self, cx: &mut Context<'_>, prepare: &Pending, votes: &[(ShardId, Vote)]) {
+        if !votes.iter().any(|(_, vote)| matches!(vote, Vote::Yes(_)))
+            && let Some(Command::Prepare { id, .. }) = Command::decode(&prepare.bytes)
+        {
+            self.release(cx, id);
+        }
+        for (_, vote) in votes {
+            if let Vote::No(AbortReason::Conflict(blocker)) = vote {
+                self.on_blocked_by(cx, *blocker);
             }
         }
     }
 
-    /// Schedules the reply to a blocked read and returns its size in bytes.
-    fn reply_to_reader(&mut self, reader: BlockedRead, result: &QueryResult) -> usize {
-        let bytes = result.to_bytes();
-        let size = bytes.len();
-        self.queued_bytes -= reader.query.len();
-        self.ready.push_back(Scheduled::Reply(reader.responder, bytes));
-        size
+    /// Wakes the reads that wait for a transaction, and releases its locks unless `release_early` has.
+    ///
+    /// Each shard gets its own decision, so the transaction may still be prepared in another shard here.
+    fn on_decision_applied(&mut self, cx: &mut Context<'_>, id: TxnId) {
+        self.decisions.forget(id);
+        if self.stuck.is_tracked(id) && cx.participant.intents(id).next().is_none() {
+            self.release(cx, id);
+        }
+        self.reads.wake(cx, id);
     }
-}
 
-/// Returns whether an encoded command is an `Exec` or a plain write.
-fn is_write(command: &[u8]) -> bool {
-    shardkv::Command::is_write(command) || Command::peek(command) == Some(CommandKind::Exec)
+    /// Holds a read that has found a key locked, and passes any other result on.
+    fn on_evaluated(&mut self, cx: &mut Context<'_>, request: Pending, mut result: QueryResult) {
+        match result {
+            QueryResult::Blocked(blocker) => match self.committed_value(cx, &request, blocker) {
+                Some(value) => result = value,
+                None => {
+                    self.on_blocked_by(cx, blocker);
+                    return self.hold_read(cx, request, blocker);
+                }
+            },
+            QueryResult::Time(_) => return self.timestamps.tell_time(cx, request),
+            _ => self.complete_report(cx, &mut result),
+        }
+        self.pass_down(cx, Event::Evaluated(request, result));
+    }
+
+    fn hold_read(&mut self, cx: &mut Context<'_>, request: Pending, blocker: TxnId) {
+        // The blocker's decision may be among the delayed ones.
+        self.decisions.end_delay();
+        self.reads.hold(cx, request, blocker);
+    }
+
+    /// Fires the timers of all parts.
+    fn on_wake(&mut self, cx: &mut Context<'_>) {
+        if cx.now.group.is_some() {
+            self.timestamps.expect_time(cx.now);
+        }
+        if self.next_sweep.is_some_and(|due| due <= cx.now.local) {
+            self.sweep(cx);
+        }
+        while let Some((id, age)) = self.stuck.next_due(cx.now) {
+            if age >= PROPOSAL_TIMEOUT && cx.participant.intents(id).next().is_none() {
+                // The prepare was lost, or its shard has migrated away.
+                self.release(cx, id);
+                self.reads.wake(cx, id);
+            } else {
+                self.stuck.check(
+                    cx,
+                    id,
+                    self.queue.oldest_waiter_behind(id),
+                    self.reads.waits_for(id),
+                );
+            }
+        }
+        self.queue.expire(cx);
+        self.reads.expire(cx);
+    }
+
+    fn on_leader_start(&mut self, cx: &mut Context<'_>) {
+        self.timestamps.expect_time(cx.now);
+        self.sweep(cx);
+    }
+
+    /// Forgets everything, and sends the clients of all held requests to the next leader.
+    fn on_leader_stop(&mut self, cx: &mut Context<'_>) {
+        let Self { queue, reads, decisions, lower, .. } = mem::take(self);
+        self.lower = lower;
+        let held = queue.into_requests().chain(reads.into_requests()).chain(decisions.delayed);
+        cx.out.extend(held.map(Action::Reject));
+    }
+
+    /// Releases the transaction's locks in the queue, and stops checking whether it is stuck.
+    fn release(&mut self, cx: &Context<'_>, id: TxnId) {
+        self.stuck.forget(id);
+        self.queue.release(cx, id);
+    }
+
+    /// Lets an event take its usual course, through the scheduler of `shardkv` if it concerns that layer.
+    fn pass_down(&mut self, cx: &mut Context<'_>, event: Event<Participant>) {
+        event.pass_down(&mut self.lower, cx.now, &cx.participant.group, cx.out);
+    }
 }

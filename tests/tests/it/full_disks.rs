@@ -7,7 +7,6 @@ use kvpaxos::{Client, Connections, Store};
 use net::{Addr, ClientError, MemoryNetwork, Network, RunningNode};
 use paxosrsm::{Builder, NodeAddrs, Server, server::ReplicaNode};
 use protocol::{Gid, NodeId};
-use shardkv::server::NodeOptions;
 use shardmaster::ShardMaster;
 use wal::{NodeStorage, SimDisk, storage::SnapshotExecutor};
 
@@ -66,8 +65,7 @@ async fn start_datastore(
     let mut nodes = vec![master_node.await.unwrap()];
     for (me, disk) in NODES.map(NodeId).into_iter().zip(disks) {
         let builder = builder(&network, me, &NODES).storage(open(disk, me, gid, quota_bytes));
-        let options = NodeOptions::new(master.clone());
-        nodes.push(datastore::server::open(builder, options).await.unwrap().with_handle(()));
+        nodes.push(datastore::server::open(builder, master.clone()).await.unwrap().with_handle(()));
     }
     let store = shardkv::Connections::new(network, master, 1);
     let group = store.identify(gid, addrs(&NODES), Duration::from_secs(60)).await.unwrap();

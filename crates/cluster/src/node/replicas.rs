@@ -14,7 +14,6 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{Addr, IdentityError, NodeAddrs, RunningNode};
 use paxosrsm::{Members, Server, server::OpenError, storage::NodeStorage};
 use protocol::NodeId;
-use shardkv::server::NodeOptions;
 use shardmaster::{DEFAULT_SHARDS, ShardMaster};
 use tokio::{
     sync::watch,
@@ -239,7 +238,7 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
     let server = match group {
         GroupId::Shards(_) => {
             let (master, clock) = (addrs_of(&book, FIRST_SET), Arc::clone(&options.clock));
-            let server = datastore::server::open(builder, NodeOptions { master, clock }).await?;
+            let server = datastore::server::open(builder.wall_clock(clock), master).await?;
             let members = server.handle.clone();
             return Ok(Replica { server: server.with_handle(Some(members)), book });
         }

@@ -1,6 +1,6 @@
 //! The leader's queries that wait for a change, so that watchers need not poll.
 //!
-//! After each batch, its changed keys are sorted once and searched for each waiting range. Safety
+//! After each log entry, its changed keys are sorted once and searched for each waiting range. Safety
 //! does not depend on this: a query that is released is evaluated again, from a position before
 //! which it is known to have no change.
 
@@ -9,11 +9,16 @@ use std::{
     time::Duration,
 };
 
-use protocol::{Responder, Time};
+use paxosrsm::{
+    Codec,
+    scheduler::{Action, Pending},
+};
+use protocol::Time;
 use shardkv::ShardId;
 use table::{Table, Version};
 
 use super::ChangesQuery;
+use crate::Query;
 
 /// How long a query is held. Shorter than the client's timeout for one attempt.
 pub const MAX_HOLD: Duration = Duration::from_millis(500);
@@ -22,7 +27,7 @@ pub const MAX_HELD_QUERIES: usize = 4096;
 
 #[derive(Debug)]
 struct HeldQuery {
-    responder: Responder,
+    request: Pending,
     query: ChangesQuery,
     until: Time,
 }
@@ -35,34 +40,33 @@ pub struct Watchers {
     held: VecDeque<HeldQuery>,
     /// For each shard of a held query, the version up to which no held query has a change.
     searched: BTreeMap<ShardId, Version>,
-    released: VecDeque<(Responder, ChangesQuery)>,
 }
 
 impl Watchers {
     /// Holds a query whose reply [is idle](super::Changes::is_idle). `table` returns the table of a
-    /// served shard.
-    ///
-    /// # Errors
-    ///
-    /// Returns the responder if [`MAX_HELD_QUERIES`] are held already.
+    /// served shard. Rejects the query if [`MAX_HELD_QUERIES`] are held already.
     pub fn hold<'a>(
         &mut self,
-        responder: Responder,
+        request: Pending,
         query: ChangesQuery,
         table: impl Fn(ShardId) -> Option<&'a Table>,
-    ) -> Result<(), Responder> {
+        out: &mut Vec<Action>,
+    ) {
         if self.held.len() >= MAX_HELD_QUERIES {
-            return Err(responder);
+            return out.push(Action::Reject(request));
         }
         for &(shard, after) in &query.after {
             self.searched.entry(shard).or_insert_with(|| table(shard).map_or(after, Table::clock));
         }
-        self.held.push_back(HeldQuery { responder, query, until: self.now.plus(MAX_HOLD) });
-        Ok(())
+        self.held.push_back(HeldQuery { request, query, until: self.now.plus(MAX_HOLD) });
     }
 
     /// Releases the queries whose range has changed, or all if a shard has left or lost its history.
-    pub fn on_batch_applied<'a>(&mut self, table: impl Fn(ShardId) -> Option<&'a Table>) {
+    pub fn on_entry_applied<'a>(
+        &mut self,
+        table: impl Fn(ShardId) -> Option<&'a Table>,
+        out: &mut Vec<Action>,
+    ) {
         if self.held.is_empty() {
             return self.searched.clear();
         }
@@ -75,14 +79,14 @@ impl Watchers {
                     clocks.push((shard, table.clock()));
                 }
                 None => {
-                    self.release_if(|_| true);
+                    self.release_if(out, |_| true);
                     return self.searched.clear();
                 }
             }
         }
         if !keys.is_empty() {
             keys.sort_unstable();
-            self.release_if(|ChangesQuery { range, .. }| {
+            self.release_if(out, |ChangesQuery { range, .. }| {
                 let first = keys.get(keys.partition_point(|key| **key < range.start));
                 first.is_some_and(|key| range.contains(key))
             });
@@ -91,10 +95,10 @@ impl Watchers {
     }
 
     /// Advances the clock, and releases the queries that have waited for [`MAX_HOLD`].
-    pub fn advance(&mut self, now: Time) {
+    pub fn advance(&mut self, now: Time, out: &mut Vec<Action>) {
         self.now = now;
         while let Some(held) = self.held.pop_front_if(|held| held.until <= now) {
-            self.release(held);
+            out.push(self.release(held));
         }
     }
 
@@ -104,37 +108,30 @@ impl Watchers {
         self.held.front().map(|held| held.until)
     }
 
-    /// Returns whether [`next_released`](Self::next_released) would return a query.
-    #[must_use]
-    pub fn has_released(&self) -> bool {
-        !self.released.is_empty()
-    }
-
-    /// Removes the next query to [answer now](paxosrsm::Scheduled::AnswerNow).
-    pub fn next_released(&mut self) -> Option<(Responder, ChangesQuery)> {
-        self.released.pop_front()
-    }
-
     /// Removes all queries, because the replica has stopped leading.
-    pub fn drain(&mut self) -> impl Iterator<Item = Responder> {
+    pub fn drain(&mut self) -> impl Iterator<Item = Pending> {
         self.searched.clear();
-        let held = self.held.drain(..).map(|held| held.responder);
-        held.chain(self.released.drain(..).map(|(responder, _)| responder))
+        self.held.drain(..).map(|held| held.request)
     }
 
-    fn release_if(&mut self, should_release: impl Fn(&ChangesQuery) -> bool) {
+    fn release_if(
+        &mut self,
+        out: &mut Vec<Action>,
+        should_release: impl Fn(&ChangesQuery) -> bool,
+    ) {
         for held in std::mem::take(&mut self.held) {
             match should_release(&held.query) {
-                true => self.release(held),
+                true => out.push(self.release(held)),
                 false => self.held.push_back(held),
             }
         }
     }
 
-    fn release(&mut self, HeldQuery { responder, mut query, .. }: HeldQuery) {
+    fn release(&self, HeldQuery { mut request, mut query, .. }: HeldQuery) -> Action {
         for (shard, after) in &mut query.after {
             *after = self.searched[shard].max(*after);
         }
-        self.released.push_back((responder, ChangesQuery { can_wait: false, ..query }));
+        request.bytes = Query::Changes(ChangesQuery { can_wait: false, ..query }).to_bytes();
+        Action::Evaluate(request)
     }
 }

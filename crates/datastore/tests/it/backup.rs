@@ -4,15 +4,17 @@ use std::{collections::BTreeMap, time::Duration};
 
 use datastore::{
     BackupCommand, BackupDriver, BackupFailed, BackupId, BackupReply, Command, IMAGE_IDLE_TIMEOUT,
-    Response, Store, StoreScheduler,
+    Response, Store,
 };
-use paxosrsm::{Codec, RequestError, Scheduled, Scheduler, StateMachine, message::Request};
+use paxosrsm::{Codec, RequestError, StateMachine, message::Request};
 use protocol::Time;
 use shardkv::{Gid, ShardId};
 use testkit::{b, direct::deliver_backup};
 use txn2pc::Op;
 
-use crate::fixture::{Harness, Leader, decide, exec, freeze, prepare, put, restarted, write};
+use crate::fixture::{
+    Harness, Leader, LoneScheduler, decide, exec, freeze, prepare, put, restarted, write,
+};
 
 const LIMIT: Duration = Duration::from_millis(500);
 const FIRST: BackupId = BackupId { number: 1, nonce: 0 };
@@ -124,17 +126,15 @@ fn id_pauses_once_and_resumes_only_while_its_pause_lasts() {
 fn leader_ends_a_backup_whose_client_is_silent() {
     for (is_resumed, limit) in [(false, LIMIT), (true, IMAGE_IDLE_TIMEOUT)] {
         let mut harness = Harness::new(1, &[1]);
-        let (group, mut scheduler) = (harness.group(1), StoreScheduler::default());
+        let group = harness.group(1);
         step(group, BackupCommand::Pause(FIRST, LIMIT));
         if is_resumed {
             step(group, BackupCommand::Resume(FIRST));
         }
-        scheduler.on_leader_start(group);
-        scheduler.tick(Time::ZERO.plus(limit - Duration::from_millis(1)), group);
-        assert!(!scheduler.has_scheduled());
-        scheduler.tick(Time::ZERO.plus(limit), group);
-        let Some(Scheduled::Propose(_, end)) = scheduler.next_scheduled() else { panic!("an end") };
-        assert_eq!(Command::decode(&end), Some(Command::Backup(BackupCommand::End(FIRST))));
+        let mut scheduler = LoneScheduler::new(group);
+        assert_eq!(scheduler.wake(group, Time::ZERO.plus(limit - Duration::from_millis(1))), None);
+        let end = scheduler.wake(group, Time::ZERO.plus(limit));
+        assert_eq!(end, Some(Command::Backup(BackupCommand::End(FIRST))));
     }
 }
 
@@ -209,9 +209,8 @@ fn every_group_is_read_in_every_round_so_that_none_frees_its_image() {
 #[test]
 fn wild_id_or_limit_does_no_harm() {
     let mut harness = Harness::new(1, &[1]);
-    let (group, mut scheduler) = (harness.group(1), StoreScheduler::default());
+    let group = harness.group(1);
     assert!(!step(group, BackupCommand::End(BackupId { number: u64::MAX, nonce: u64::MAX })));
     assert!(step(group, BackupCommand::Pause(FIRST, Duration::ZERO)));
-    scheduler.on_leader_start(group);
-    assert!(scheduler.deadline() > Some(Time::ZERO));
+    assert!(LoneScheduler::new(group).deadline() > Some(Time::ZERO));
 }

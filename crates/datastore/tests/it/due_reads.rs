@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use datastore::{
-    Command, Expiry, MAX_KEYS_PER_TICK, Query, QueryResult, Store, StoreScheduler, Timestamp,
+use datastore::{Command, Expiry, MAX_KEYS_PER_TICK, Query, QueryResult, Store, Timestamp};
+use paxosrsm::{
+    Codec, StateMachine,
+    message::Request,
+    scheduler::{Action, Event, Pending},
 };
-use paxosrsm::{Codec, Scheduled, Scheduler, StateMachine, message::Request};
-use protocol::{Responder, Time};
+use protocol::Time;
 use shardkv::ShardId;
 use table::{KeyRange, Scan};
 use testkit::{b, direct::value};
@@ -16,7 +18,7 @@ use txn2pc::{
     StartTimestamp,
 };
 
-use crate::fixture::{Harness, Leader, exec, id, prepare, put};
+use crate::fixture::{Harness, Leader, LoneScheduler, exec, id, prepare, put};
 
 /// A time after all deadlines.
 const LATER: Duration = Duration::from_secs(1);
@@ -98,16 +100,16 @@ fn write_does_not_see_a_key_that_the_tick_has_left() {
 
 #[test]
 fn read_is_held_only_while_its_leader_can_delete_the_key() {
-    let (group, mut scheduler) = (group_with_backlog(), StoreScheduler::default());
-    let is_held = |scheduler: &mut StoreScheduler, key| {
-        scheduler.on_leader_start(&group);
-        scheduler.on_query(&group, Responder::detached(), get(key).to_bytes()).is_none()
+    let (group, mut scheduler) = (group_with_backlog(), LoneScheduler::default());
+    let is_held = |scheduler: &mut LoneScheduler, key| {
+        scheduler.step(&group, Event::Leading(true));
+        scheduler.step(&group, Event::Query(Pending::own(&get(key)), get(key))).is_none()
     };
-    scheduler.set_clock(Some(LATER));
+    scheduler.epoch = Some(LATER);
+    scheduler.step(&group, Event::Wake);
     assert!(!is_held(&mut scheduler, "0stays") && is_held(&mut scheduler, "0last"));
-    assert_eq!(scheduler.on_leader_stop().len(), 1);
+    assert!(matches!(scheduler.step(&group, Event::Leading(false)), Some(Action::Reject(_))));
     assert!(is_held(&mut scheduler, "0last"));
-    scheduler.set_clock(None);
-    scheduler.tick(Time::ZERO, &group);
-    assert!(matches!(scheduler.next_scheduled(), Some(Scheduled::Query(..))));
+    scheduler.epoch = None;
+    assert!(matches!(scheduler.step(&group, Event::Wake), Some(Action::Read(_))));
 }

@@ -2,15 +2,20 @@
 
 use std::time::Duration;
 
-use datastore::{Command, Expiry, MAX_KEYS_PER_TICK, Response, Store, StoreScheduler, Timestamp};
-use paxosrsm::{Codec, Scheduled, Scheduler, StateMachine};
-use protocol::{Responder, Time};
+use datastore::{Command, Expiry, MAX_KEYS_PER_TICK, Response, Store, Timestamp};
+use paxosrsm::{
+    StateMachine,
+    scheduler::{Action, Event, Pending},
+};
+use protocol::Time;
 use shardkv::{Gid, ShardId};
 use table::Table;
 use testkit::{b, direct::value};
 use txn2pc::{AbortReason, Op, OpResult, RequestOutcome};
 
-use crate::fixture::{Harness, decide, exec, id, outcome, prepare, put, restarted, write};
+use crate::fixture::{
+    Harness, LoneScheduler, decide, exec, id, outcome, prepare, proposal, put, restarted, write,
+};
 
 fn expire_in(micros: u64) -> Op {
     Op::Expire(Expiry::In(Duration::from_micros(micros)))
@@ -29,19 +34,15 @@ fn deadline(group: &Store, key: &str) -> Option<u64> {
     Some(shard.table().get(key.as_bytes())?.deadline?.0)
 }
 
-/// Returns the tick that the leader proposes at `now`, if any.
-fn proposed_tick(scheduler: &mut StoreScheduler, group: &Store, now: Time) -> Option<Command> {
-    scheduler.tick(now, group);
-    let Scheduled::Propose(_, command) = scheduler.next_scheduled()? else { panic!("a tick") };
-    Command::decode(&command)
+fn arrival(command: Command) -> Event<Store> {
+    Event::Command(Pending::own(&command), command)
 }
 
 /// Asserts that a new leader proposes a tick at the time 3000.
 fn assert_leader_ticks(group: &Store) {
-    let mut scheduler = StoreScheduler::default();
-    scheduler.set_clock(Some(Duration::from_micros(2000)));
-    scheduler.on_leader_start(group);
-    assert_eq!(proposed_tick(&mut scheduler, group, at(1)), Some(Command::Tick(Timestamp(3000))));
+    let mut scheduler = LoneScheduler::new(group);
+    scheduler.epoch = Some(Duration::from_micros(2000));
+    assert_eq!(scheduler.wake(group, at(1)), Some(Command::Tick(Timestamp(3000))));
 }
 
 fn at(millis: u64) -> Time {
@@ -88,22 +89,23 @@ fn tick_deletes_a_bounded_number_of_keys() {
 #[test]
 fn timer_ticks_at_the_deadline_and_then_waits_for_the_log() {
     let mut harness = Harness::new(1, &[1]);
-    let (group, mut scheduler) = (harness.group(1), StoreScheduler::default());
-    scheduler.on_leader_start(group);
+    let group = harness.group(1);
+    let mut scheduler = LoneScheduler::new(group);
     let idle = scheduler.deadline();
     put_expiring(group, (1, 1_000_000), "a", 50_000);
-    scheduler.on_batch_applied(group);
+    scheduler.step(group, Event::EntryApplied);
     assert_eq!(scheduler.deadline(), idle, "the time is not known yet");
-    scheduler.set_clock(Some(Duration::from_secs(1)));
+    scheduler.epoch = Some(Duration::from_secs(1));
+    scheduler.wake(group, at(0));
     assert_eq!(scheduler.deadline(), Some(at(50)));
-    assert_eq!(proposed_tick(&mut scheduler, group, at(49)), None);
+    assert_eq!(scheduler.wake(group, at(49)), None);
     let due = Command::Tick(Timestamp(1_050_000));
-    assert_eq!(proposed_tick(&mut scheduler, group, at(50)).as_ref(), Some(&due));
+    assert_eq!(scheduler.wake(group, at(50)).as_ref(), Some(&due));
     assert_eq!(scheduler.deadline(), Some(at(150)));
-    scheduler.on_batch_applied(group);
+    scheduler.step(group, Event::EntryApplied);
     assert_eq!(scheduler.deadline(), Some(at(51)));
     group.apply(due);
-    scheduler.on_batch_applied(group);
+    scheduler.step(group, Event::EntryApplied);
     assert_eq!(scheduler.deadline(), idle);
 }
 
@@ -211,28 +213,24 @@ fn deadlines_and_expiries_move_with_their_shard() {
 #[test]
 fn leader_admits_a_deadline_only_once_it_knows_the_time() {
     let mut harness = Harness::new(1, &[1]);
-    let (group, mut scheduler) = (harness.group(1), StoreScheduler::default());
-    scheduler.on_leader_start(group);
+    let group = harness.group(1);
+    let mut scheduler = LoneScheduler::new(group);
     let with_time = |now| exec((1, now), &[("a", expire_in(5))]);
-    let sent = with_time(1);
-    assert!(scheduler.on_command(group, Responder::detached(), sent.to_bytes()).is_none());
-    assert!(matches!(scheduler.next_scheduled(), Some(Scheduled::Reject(_))));
-    scheduler.set_clock(Some(Duration::from_micros(700)));
-    let proposed = scheduler.on_command(group, Responder::detached(), sent.to_bytes());
-    assert_eq!(proposed.map(|(_, it)| it), Some(with_time(700).to_bytes()));
+    assert!(matches!(scheduler.step(group, arrival(with_time(1))), Some(Action::Reject(_))));
+    scheduler.epoch = Some(Duration::from_micros(700));
+    scheduler.wake(group, at(0));
+    assert_eq!(scheduler.step(group, arrival(with_time(1))).map(proposal), Some(with_time(700)));
 }
 
 #[test]
 fn leader_that_stays_without_a_time_lets_a_deadline_abort() {
     let mut harness = Harness::new(1, &[1]);
-    let (group, mut scheduler) = (harness.group(1), StoreScheduler::default());
-    scheduler.on_leader_start(group);
-    scheduler.tick(Time::ZERO.plus(Duration::from_secs(2)), group);
+    let group = harness.group(1);
+    let mut scheduler = LoneScheduler::new(group);
+    scheduler.wake(group, at(2000));
     let ops = [("a", Op::Put(b("1"))), ("a", expire_in(5))];
-    let sent = exec((1, 1), &ops);
-    let (_, proposed) =
-        scheduler.on_command(group, Responder::detached(), sent.to_bytes()).unwrap();
-    let response = group.apply(Command::decode(&proposed).unwrap());
+    let action = scheduler.step(group, arrival(exec((1, 1), &ops))).unwrap();
+    let response = group.apply(proposal(action));
     assert_eq!(response, outcome(RequestOutcome::Aborted(AbortReason::NoTime)));
     assert_eq!(value(group, "a"), None);
 }

@@ -1,12 +1,15 @@
 //! Test helpers that build the commands of the lower layers, and run a leader.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use datastore::{Command, Response, Store, Timestamp};
+use datastore::{Command, Response, Store, StoreScheduler, Timestamp};
 use paxosrsm::{
     ClientId, Codec, Config, Replica, RequestError, Restored, SeqNum, SingleNode, StateMachine,
     message::{Reply, Request},
+    scheduler::{Action, Event, Now, Scheduler},
 };
-use protocol::{DurableCore, Lsn, NodeId};
+use protocol::{DurableCore, Lsn, NodeId, Time};
 use shardkv::{ConfigNum, MigratorCommand, ShardId, WriteRequest};
 use sim::Driver;
 use testkit::b;
@@ -123,4 +126,45 @@ impl Leader {
             other => panic!("unexpected reply: {other:?}"),
         })
     }
+}
+
+/// A leader's scheduler without a replica, so that the test decides what is applied.
+#[derive(Default)]
+pub struct LoneScheduler {
+    scheduler: StoreScheduler,
+    now: Time,
+    /// The group's time at `Time::ZERO`.
+    pub epoch: Option<Duration>,
+}
+
+impl LoneScheduler {
+    pub fn new(group: &Store) -> Self {
+        let mut leader = Self::default();
+        leader.step(group, Event::Leading(true));
+        leader
+    }
+
+    /// Makes one step, which must have at most one action.
+    pub fn step(&mut self, group: &Store, event: Event<Store>) -> Option<Action> {
+        let (local, mut out) = (self.now, Vec::new());
+        let now = Now { local, group: self.epoch.map(|epoch| epoch + local.since(Time::ZERO)) };
+        self.scheduler.step(now, group, event, &mut out);
+        assert!(out.len() <= 1, "{out:?}");
+        out.pop()
+    }
+
+    /// Advances the time, and returns the command that the scheduler then proposes.
+    pub fn wake(&mut self, group: &Store, now: Time) -> Option<Command> {
+        self.now = now;
+        self.step(group, Event::Wake).map(proposal)
+    }
+
+    pub fn deadline(&self) -> Option<Time> {
+        self.scheduler.deadline()
+    }
+}
+
+pub fn proposal(action: Action) -> Command {
+    let Action::Propose(command) = action else { panic!("not a proposal: {action:?}") };
+    Command::decode(&command.bytes).expect("a command")
 }

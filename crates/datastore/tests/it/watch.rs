@@ -1,10 +1,15 @@
 //! Watches: the query, the leader's waiting queries, and the client's position.
 
+use datastore::Query;
 use datastore::watch::{
     Changes, ChangesQuery, MAX_EXAMINED_CHANGES, MAX_HELD_QUERIES, MAX_HOLD, Position, WatchEnded,
     WatchProgress, Watchers,
 };
-use protocol::{ClusterId, Responder, Time};
+use paxosrsm::{
+    Codec,
+    scheduler::{Action, Pending},
+};
+use protocol::{ClusterId, Time};
 use shardkv::ShardId;
 use table::{KeyRange, Table, Version, Write};
 use testkit::b;
@@ -59,31 +64,41 @@ fn position_outside_the_history_is_compacted() {
     assert_eq!([3, 100].map(|after| is_compacted(&table, after)), [true, false]);
 }
 
+/// Removes the actions, and returns the queries that they evaluate.
+fn released(out: &mut Vec<Action>) -> Vec<ChangesQuery> {
+    let decode = |action| {
+        let Action::Evaluate(request) = action else { panic!("{action:?}") };
+        let Some(Query::Changes(query)) = Query::decode(&request.bytes) else { panic!("a query") };
+        query
+    };
+    out.drain(..).map(decode).collect()
+}
+
 #[test]
 fn held_query_is_released_by_its_own_change_or_by_time() {
-    let (mut table, mut watchers) = (watched_table(), Watchers::default());
+    let (mut table, mut watchers, out) = (watched_table(), Watchers::default(), &mut Vec::new());
     for prefix in ["a", "b"] {
-        watchers.hold(Responder::detached(), query(prefix, 0), |_| Some(&table)).expect("room");
+        watchers.hold(Pending::own(&()), query(prefix, 0), |_| Some(&table), out);
     }
     for key in ["other", "a1"] {
-        assert!(!watchers.has_released());
+        assert!(out.is_empty());
         put(&mut table, key);
-        watchers.on_batch_applied(|_| Some(&table));
+        watchers.on_entry_applied(|_| Some(&table), out);
     }
-    let released = |watchers: &mut Watchers| watchers.next_released().map(|(_, query)| query);
-    assert_eq!(released(&mut watchers), Some(ChangesQuery { can_wait: false, ..query("a", 1) }));
-    assert_eq!(released(&mut watchers), None);
-    watchers.advance(Time::ZERO.plus(MAX_HOLD));
-    assert_eq!(released(&mut watchers), Some(ChangesQuery { can_wait: false, ..query("b", 2) }));
+    assert_eq!(released(out), [ChangesQuery { can_wait: false, ..query("a", 1) }]);
+    watchers.advance(Time::ZERO.plus(MAX_HOLD), out);
+    assert_eq!(released(out), [ChangesQuery { can_wait: false, ..query("b", 2) }]);
 }
 
 #[test]
 fn held_queries_are_bounded_and_released_when_their_shard_leaves() {
-    let (table, mut watchers) = (watched_table(), Watchers::default());
-    let mut hold = || watchers.hold(Responder::detached(), query("a", 0), |_| Some(&table)).is_ok();
-    assert_eq!((0..=MAX_HELD_QUERIES).filter(|_| hold()).count(), MAX_HELD_QUERIES);
-    watchers.on_batch_applied(|_| None);
-    assert_eq!(std::iter::from_fn(|| watchers.next_released()).count(), MAX_HELD_QUERIES);
+    let (table, mut watchers, out) = (watched_table(), Watchers::default(), &mut Vec::new());
+    for _ in 0..=MAX_HELD_QUERIES {
+        watchers.hold(Pending::own(&()), query("a", 0), |_| Some(&table), out);
+    }
+    assert!(matches!(std::mem::take(out)[..], [Action::Reject(_)]));
+    watchers.on_entry_applied(|_| None, out);
+    assert_eq!(released(out).len(), MAX_HELD_QUERIES);
 }
 
 #[test]

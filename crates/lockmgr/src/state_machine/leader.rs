@@ -12,17 +12,19 @@
 #![deny(clippy::disallowed_methods)]
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use bytes::Bytes;
-use paxosrsm::{Codec, Scheduled, Scheduler};
-use protocol::{Responder, Time};
+use paxosrsm::{
+    Codec,
+    scheduler::{Action, Event, Now, Pending, Scheduler},
+};
+use protocol::Time;
 
 use super::{Applied, LockStateMachine, Response};
 use crate::{
-    LockRequestId, Owner, Reply,
+    Owner, Reply,
     message::{LockServiceReply, LogEntry, Query},
     table::{RETRY_INTERVAL, Timers},
 };
@@ -56,14 +58,128 @@ pub struct LockScheduler {
     now: Time,
     role: Role,
     /// At most one long poll for each session, with its deadline.
-    polls: BTreeMap<Owner, (Time, LockRequestId, Responder)>,
+    polls: BTreeMap<Owner, (Time, Pending)>,
     poll_deadlines: BTreeSet<(Time, Owner)>,
-    // The replica empties both queues in each step.
-    scheduled: VecDeque<Scheduled>,
-    proposals: VecDeque<LogEntry>,
+}
+
+impl Scheduler<LockStateMachine> for LockScheduler {
+    fn step(
+        &mut self,
+        now: Now,
+        machine: &LockStateMachine,
+        event: Event<LockStateMachine>,
+        out: &mut Vec<Action>,
+    ) {
+        match event {
+            Event::Wake => self.on_wake(now.local, machine, out),
+            Event::Leading(true) => self.start_epoch(),
+            Event::Leading(false) => {
+                let old = std::mem::replace(self, Self { now: self.now, ..Self::default() });
+                out.extend(old.polls.into_values().map(|(_, request)| Action::Reject(request)));
+            }
+            // Clients retry until the first epoch has set the policy.
+            Event::Command(request, LogEntry::Client(_)) if machine.epoch == 0 => {
+                return out.push(Action::Reject(request));
+            }
+            Event::Applied(_, ref response) => self.on_applied(machine, response, out),
+            // Also renew on arrival, so that a slow disk or peer does not cause the lease to expire.
+            Event::Query(_, Query::Renew(owner)) => _ = self.renew(machine, owner),
+            Event::Evaluated(request, reply) => {
+                return self.on_evaluated(machine, request, &reply, out);
+            }
+            _ => {}
+        }
+        event.proceed(out);
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        let (tick, timer) = match &self.role {
+            Role::Follower => (None, None),
+            Role::Starting(due) => (Some(*due), None),
+            // Tick regularly, so that an idle leader is not mistaken for a paused one.
+            Role::Active { timers, .. } => (Some(self.now.plus(MAX_PAUSE / 4)), timers.deadline()),
+        };
+        let poll = self.poll_deadlines.first().map(|(due, _)| *due);
+        let earliest = [tick, timer, poll].into_iter().flatten().min()?;
+        Some(earliest.max(self.now.plus(MIN_TICK_DELAY)))
+    }
 }
 
 impl LockScheduler {
+    fn on_wake(&mut self, now: Time, machine: &LockStateMachine, out: &mut Vec<Action>) {
+        let was_paused = now.since(self.now) > MAX_PAUSE;
+        self.now = now;
+        match self.timers(machine.applied) {
+            Some(_) if was_paused => self.start_epoch(),
+            Some(timers) => {
+                let (epoch, commands) = (machine.epoch, timers.fire(&machine.state, now));
+                if !commands.is_empty() {
+                    out.push(Action::Notify(LogEntry::Timeouts { epoch, commands }.to_bytes()));
+                }
+            }
+            None => {}
+        }
+        if matches!(self.role, Role::Starting(due) if due <= now) {
+            self.role = Role::Starting(now.plus(RETRY_INTERVAL));
+            out.push(Action::Notify(LogEntry::NewEpoch(machine.state.policy()).to_bytes()));
+        }
+        while let Some(&(_, owner)) = self.poll_deadlines.first().filter(|(due, _)| *due <= now) {
+            self.end_poll(owner, out);
+        }
+    }
+
+    fn on_applied(
+        &mut self,
+        machine: &LockStateMachine,
+        response: &Response,
+        out: &mut Vec<Action>,
+    ) {
+        match (&mut self.role, &response.reply) {
+            // The reply to `NewEpoch`.
+            (Role::Starting(_) | Role::Active { .. }, LockServiceReply::Policy(_)) => {
+                let timers = Timers::start(&machine.state, self.now);
+                self.role = Role::Active { timers, applied: machine.applied };
+            }
+            (Role::Active { timers, applied }, _) => {
+                *applied = applied.wrapping_add(1);
+                for Applied { command, reply, events } in &response.applied {
+                    timers.on_applied(&machine.state, self.now, command, reply, events);
+                }
+            }
+            _ => {}
+        }
+        for event in response.applied.iter().flat_map(|applied| &applied.events) {
+            self.end_poll(event.owner(), out);
+        }
+    }
+
+    fn on_evaluated(
+        &mut self,
+        machine: &LockStateMachine,
+        mut request: Pending,
+        reply: &LockServiceReply,
+        out: &mut Vec<Action>,
+    ) {
+        match (Query::decode(&request.bytes), reply) {
+            // Rules 2 and 3: an expiry may be on its way into the log. The client retries until it
+            // is known whether the session has survived.
+            (Some(Query::Renew(owner)), LockServiceReply::Renewed { .. })
+                if !self.renew(machine, owner) =>
+            {
+                out.push(Action::Reject(request));
+            }
+            (Some(Query::AwaitOutcome(request_id)), LockServiceReply::Outcome(Reply::Waiting)) => {
+                self.end_poll(request_id.owner, out);
+                // The second evaluation must not wait again.
+                request.bytes = Query::Outcome(request_id).to_bytes();
+                let deadline = self.now.plus(LONG_POLL_TIMEOUT);
+                self.poll_deadlines.insert((deadline, request_id.owner));
+                self.polls.insert(request_id.owner, (deadline, request));
+            }
+            _ => out.push(Action::Reply(request, reply.to_bytes())),
+        }
+    }
+
     /// Returns the timers of an active leader. If they have missed one of the state machine's
     /// `applied_entries`, discards them and starts a new epoch instead.
     fn timers(&mut self, applied_entries: u64) -> Option<&mut Timers> {
@@ -87,150 +203,10 @@ impl LockScheduler {
     }
 
     /// Answers the owner's long poll, if it has one, with the current outcome of its request.
-    fn end_poll(&mut self, owner: Owner) {
-        if let Some((deadline, request_id, responder)) = self.polls.remove(&owner) {
+    fn end_poll(&mut self, owner: Owner, out: &mut Vec<Action>) {
+        if let Some((deadline, request)) = self.polls.remove(&owner) {
             self.poll_deadlines.remove(&(deadline, owner));
-            self.scheduled
-                .push_back(Scheduled::AnswerNow(responder, Query::Outcome(request_id).to_bytes()));
+            out.push(Action::Evaluate(request));
         }
-    }
-}
-
-impl Scheduler<LockStateMachine> for LockScheduler {
-    fn tick(&mut self, now: Time, machine: &LockStateMachine) {
-        let was_paused = now.since(self.now) > MAX_PAUSE;
-        self.now = now;
-        match self.timers(machine.applied) {
-            Some(_) if was_paused => self.start_epoch(),
-            Some(timers) => {
-                let (epoch, commands) = (machine.epoch, timers.fire(&machine.state, now));
-                if !commands.is_empty() {
-                    self.proposals.push_back(LogEntry::Timeouts { epoch, commands });
-                }
-            }
-            None => {}
-        }
-        if matches!(self.role, Role::Starting(due) if due <= now) {
-            self.role = Role::Starting(now.plus(RETRY_INTERVAL));
-            self.proposals.push_back(LogEntry::NewEpoch(machine.state.policy()));
-        }
-        while let Some(&(_, owner)) = self.poll_deadlines.first().filter(|(due, _)| *due <= now) {
-            self.end_poll(owner);
-        }
-    }
-
-    fn deadline(&self) -> Option<Time> {
-        let (tick, timer) = match &self.role {
-            Role::Follower => (None, None),
-            Role::Starting(due) => (Some(*due), None),
-            // Tick regularly, so that an idle leader is not mistaken for a paused one.
-            Role::Active { timers, .. } => (Some(self.now.plus(MAX_PAUSE / 4)), timers.deadline()),
-        };
-        let poll = self.poll_deadlines.first().map(|(due, _)| *due);
-        let earliest = [tick, timer, poll].into_iter().flatten().min()?;
-        Some(earliest.max(self.now.plus(MIN_TICK_DELAY)))
-    }
-
-    fn on_leader_start(&mut self, _: &LockStateMachine) {
-        self.start_epoch();
-    }
-
-    fn on_leader_stop(&mut self) -> Vec<Responder> {
-        let old = std::mem::replace(self, Self { now: self.now, ..Self::default() });
-        let polls = old.polls.into_values().map(|(.., responder)| responder);
-        polls.chain(old.scheduled.into_iter().map(Scheduled::into_responder)).collect()
-    }
-
-    fn on_command(
-        &mut self,
-        machine: &LockStateMachine,
-        responder: Responder,
-        entry: Bytes,
-    ) -> Option<(Responder, Bytes)> {
-        // Clients retry until the first epoch has set the policy.
-        if machine.epoch == 0 && matches!(LogEntry::decode(&entry), Some(LogEntry::Client(_))) {
-            self.scheduled.push_back(Scheduled::Reject(responder));
-            return None;
-        }
-        Some((responder, entry))
-    }
-
-    fn on_applied(
-        &mut self,
-        machine: &LockStateMachine,
-        responder: Responder,
-        _: &Bytes,
-        response: Response,
-    ) -> Option<(Responder, Response)> {
-        match (&mut self.role, &response.reply) {
-            // The reply to `NewEpoch`.
-            (Role::Starting(_) | Role::Active { .. }, LockServiceReply::Policy(_)) => {
-                let timers = Timers::start(&machine.state, self.now);
-                self.role = Role::Active { timers, applied: machine.applied };
-            }
-            (Role::Active { timers, applied }, _) => {
-                *applied = applied.wrapping_add(1);
-                for Applied { command, reply, events } in &response.applied {
-                    timers.on_applied(&machine.state, self.now, command, reply, events);
-                }
-            }
-            _ => {}
-        }
-        for event in response.applied.iter().flat_map(|applied| &applied.events) {
-            self.end_poll(event.owner());
-        }
-        Some((responder, response))
-    }
-
-    fn on_query(
-        &mut self,
-        machine: &LockStateMachine,
-        responder: Responder,
-        query: Bytes,
-    ) -> Option<(Responder, Bytes)> {
-        // Also renew on arrival, so that a slow disk or peer does not cause the lease to expire.
-        if let Some(Query::Renew(owner)) = Query::decode(&query) {
-            self.renew(machine, owner);
-        }
-        Some((responder, query))
-    }
-
-    fn on_query_result(
-        &mut self,
-        machine: &LockStateMachine,
-        responder: Responder,
-        query: &Bytes,
-        reply: LockServiceReply,
-    ) -> Option<(Responder, LockServiceReply)> {
-        match (Query::decode(query), &reply) {
-            // Rules 2 and 3: an expiry may be on its way into the log. The client retries until it
-            // is known whether the session has survived.
-            (Some(Query::Renew(owner)), LockServiceReply::Renewed { .. })
-                if !self.renew(machine, owner) =>
-            {
-                self.scheduled.push_back(Scheduled::Reject(responder));
-                None
-            }
-            (Some(Query::AwaitOutcome(request_id)), LockServiceReply::Outcome(Reply::Waiting)) => {
-                self.end_poll(request_id.owner);
-                let deadline = self.now.plus(LONG_POLL_TIMEOUT);
-                self.poll_deadlines.insert((deadline, request_id.owner));
-                self.polls.insert(request_id.owner, (deadline, request_id, responder));
-                None
-            }
-            _ => Some((responder, reply)),
-        }
-    }
-
-    fn has_scheduled(&self) -> bool {
-        !self.scheduled.is_empty()
-    }
-
-    fn next_scheduled(&mut self) -> Option<Scheduled> {
-        self.scheduled.pop_front()
-    }
-
-    fn next_notification(&mut self) -> Option<Bytes> {
-        self.proposals.pop_front().map(|entry| entry.to_bytes())
     }
 }

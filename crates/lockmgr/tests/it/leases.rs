@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use lockmgr::{
     Command, LockScheduler, LockServiceReply, LockStateMachine, LogEntry, MAX_DURATION, Owner,
     OwnerOptions, Policy, Query, Refusal, Reply, Token,
 };
 use paxosrsm::{
-    Codec, Config, Replica, Restored, Scheduler, SingleNode, StateMachine,
+    Codec, Config, Replica, Restored, SingleNode, StateMachine,
     message::{self, Output, Request},
+    scheduler::{Action, Event, Now, Pending, Scheduler},
 };
-use protocol::{Core, DurableCore, Effects, Input, Lsn, NodeId, Time};
+use protocol::{Core, DurableCore, Lsn, NodeId, Time};
 use sim::Driver;
 
 use crate::commands::{acquire, exclusive, release, request_id};
@@ -242,51 +242,34 @@ fn long_poll_ends_on_timeout_or_next_poll() {
     );
 }
 
-/// A scripted core, because only a core can obtain a `Responder`. It applies its `NewEpoch` request
-/// twice: as this leader's entry, then as another leader's, which the scheduler does not see.
-#[derive(Default)]
-struct OverlappingLeaders(LockScheduler, LockStateMachine);
-
-impl Core for OverlappingLeaders {
-    type Request = LogEntry;
-    type Reply = LockServiceReply;
-    type Record = ();
-    type Output = ();
-
-    fn step(&mut self, _: Time, input: Input<Self>, fx: &mut Effects<Self>) {
-        let (Self(leader, machine), Input::Request { responder, request }) = (self, input) else {
-            return;
-        };
-        machine.apply(OPEN);
-        leader.on_leader_start(machine);
-        let response = machine.apply(request.clone());
-        let (responder, _) =
-            leader.on_applied(machine, responder, &Bytes::new(), response).expect("a reply");
-        let mut renew = |machine: &LockStateMachine, responder| {
-            let query = Query::Renew(SESSION);
-            leader.on_query_result(machine, responder, &query.to_bytes(), machine.query(query))
-        };
-        let (responder, reply) = renew(machine, responder).expect("the timers are current");
-        machine.apply(request);
-        assert!(
-            renew(machine, responder).is_none(),
-            "the other leader's expiries would take effect"
-        );
-        fx.reply(leader.next_scheduled().expect("the caller must retry").into_responder(), reply);
-    }
-
-    fn deadline(&self) -> Option<Time> {
-        None
-    }
-}
-
+/// The state machine applies `NewEpoch` twice: as this leader's entry, then as another leader's, which the
+/// scheduler does not see.
 #[test]
 fn leader_renews_nothing_in_another_leaders_epoch() {
-    let mut driver =
-        Driver::new(DurableCore::new(NodeId(1), OverlappingLeaders::default(), Lsn(0)));
-    assert_eq!(driver.call(None, LogEntry::NewEpoch(Policy::Detect)), RENEWED);
+    let (mut leader, mut machine) = (LockScheduler::default(), LockStateMachine::default());
+    let (new_epoch, mut out) = (LogEntry::NewEpoch(Policy::Detect), Vec::new());
+    let mut step = |machine: &_, event| {
+        leader.step(Now::default(), machine, event, &mut out);
+        out.pop()
+    };
+    let renewal = |machine: &LockStateMachine| {
+        Event::Evaluated(Pending::own(&Query::Renew(SESSION)), machine.query(Query::Renew(SESSION)))
+    };
+    machine.apply(OPEN);
+    step(&machine, Event::Leading(true));
+    let applied = Event::Applied(Pending::own(&new_epoch), machine.apply(new_epoch.clone()));
+    step(&machine, applied);
+    let Some(Action::Reply(_, reply)) = step(&machine, renewal(&machine)) else {
+        panic!("the timers are current")
+    };
+    assert_eq!(Codec::decode(&reply), RENEWED);
+    machine.apply(new_epoch);
     assert!(
-        driver.core().0.deadline().is_some_and(|due| due < Time::ZERO.plus(TICK)),
+        matches!(step(&machine, renewal(&machine)), Some(Action::Reject(_))),
+        "the other leader's expiries would take effect"
+    );
+    assert!(
+        leader.deadline().is_some_and(|due| due < Time::ZERO.plus(TICK)),
         "the leader must start a new epoch"
     );
 }

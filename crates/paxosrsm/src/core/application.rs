@@ -3,18 +3,16 @@
 //! Servers use it as a trait object, so the replica and its driver are compiled once for all state
 //! machines.
 
-use std::{
-    any::{Any, type_name},
-    time::Duration,
-};
+use std::any::{Any, type_name};
 
 use bytes::Bytes;
 use net::Caller;
 use protocol::{Responder, Time};
 
 use crate::{
-    ClientRequest, Codec, LazySnapshot, Scheduled, Scheduler, StateMachine,
+    ClientRequest, Codec, LazySnapshot, StateMachine,
     consensus::RequestError,
+    scheduler::{Action, Event, Now, Pending, Scheduler},
     snapshot::Restored,
     snapshot::{AnyMachine, Decoder},
     state_machine::{CodecError, InvalidRequest, fingerprint},
@@ -22,19 +20,21 @@ use crate::{
 
 const NO_MACHINE: &str = "the state machine is not used while a snapshot is decoded";
 
-/// A responder and its encoded result, which is `None` if the query could not be decoded.
-pub(super) type Completion = (Responder, Option<Bytes>);
-
 /// A decoded command or query, and what the state machine has said about it.
 pub struct Decoded {
-    /// The command or query. Only the [`Application`] knows its type.
+    /// A [`Typed`] request, whose state machine only the [`Application`] knows.
     value: Box<dyn Any>,
     pub(super) cached_response: Option<Bytes>,
     pub(super) allows_stale_read: bool,
 }
 
+enum Typed<M: StateMachine> {
+    Command(M::Command),
+    Query(M::Query),
+}
+
 /// A type-erased [`StateMachine`] and its [`Scheduler`]. See those traits for the methods that are
-/// not documented here.
+/// not documented here. A method that takes `out` makes one step of the scheduler.
 pub trait Application {
     /// Decodes a request that has just arrived, and validates it if it has a caller.
     fn decode(
@@ -43,22 +43,22 @@ pub trait Application {
         request: &ClientRequest,
     ) -> Result<Decoded, InvalidRequest>;
     fn needs_space(&self, command: &Decoded) -> bool;
-    /// Returns the request if it can enter consensus now, or `None` if the scheduler queued it.
-    fn admit(&mut self, responder: Responder, request: ClientRequest)
-    -> Option<(Responder, Bytes)>;
-    /// Applies a command and chains its response onto `hash`. Returns `None` if no client waits at
-    /// this replica, or if the scheduler queued the request again.
+    /// Hands a new command or query to the scheduler.
+    fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>);
+    /// Applies a command and chains its response onto `hash`. Only the proposer has a `responder`.
     fn apply(
         &mut self,
         responder: Option<Responder>,
         command: &Bytes,
         hash: &mut u64,
-    ) -> Result<Option<(Responder, Bytes)>, CodecError>;
+        out: &mut Vec<Action>,
+    ) -> Result<(), CodecError>;
     /// Makes [`take_executed`](Self::take_executed) return responses from now on.
     fn subscribe(&mut self);
     /// Returns the encoded response to the command that was applied last, unless that was a retry.
     fn take_executed(&mut self) -> Option<Bytes>;
-    fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
+    /// Evaluates a query. Returns its responder if the query cannot be decoded.
+    fn query(&mut self, request: Pending, out: &mut Vec<Action>) -> Result<(), Responder>;
     fn snapshot(&self) -> LazySnapshot;
     fn checksum(&self) -> Option<u64>;
     fn take_freed_bytes(&mut self) -> u64;
@@ -70,15 +70,11 @@ pub trait Application {
     fn take_machine(&mut self) -> AnyMachine;
     /// Installs a state machine that the decoder has produced.
     fn set_machine(&mut self, machine: AnyMachine);
-    fn tick(&mut self, now: Time);
+    /// Sets the time for this step of the scheduler, and for those that follow.
+    fn wake(&mut self, now: Now, out: &mut Vec<Action>);
+    fn on_entry_applied(&mut self, out: &mut Vec<Action>);
+    fn set_leading(&mut self, is_leading: bool, out: &mut Vec<Action>);
     fn deadline(&self) -> Option<Time>;
-    fn set_clock(&mut self, epoch: Option<Duration>);
-    fn on_batch_applied(&mut self);
-    fn on_leader_start(&mut self);
-    fn on_leader_stop(&mut self) -> Vec<Responder>;
-    fn has_scheduled(&self) -> bool;
-    fn next_scheduled(&mut self) -> Option<Scheduled>;
-    fn next_notification(&mut self) -> Option<Bytes>;
 }
 
 /// The [`Application`] of a state machine whose type is known.
@@ -87,6 +83,7 @@ pub struct TypedApplication<M: StateMachine> {
     /// `None` while a downloaded snapshot is being decoded.
     pub(super) machine: Option<M>,
     scheduler: M::Scheduler,
+    now: Now,
     /// A reused buffer for the encoding of the latest response.
     response: Vec<u8>,
     has_subscriber: bool,
@@ -95,13 +92,12 @@ pub struct TypedApplication<M: StateMachine> {
 
 impl<M: StateMachine> TypedApplication<M> {
     pub(crate) fn boxed(machine: M) -> Box<Self> {
-        Box::new(Self {
-            machine: Some(machine),
-            scheduler: M::Scheduler::default(),
-            response: Vec::new(),
-            has_subscriber: false,
-            executed: None,
-        })
+        let (machine, (scheduler, now, response)) = (Some(machine), Default::default());
+        Box::new(Self { machine, scheduler, now, response, has_subscriber: false, executed: None })
+    }
+
+    fn step(&mut self, event: Event<M>, out: &mut Vec<Action>) {
+        self.scheduler.step(self.now, self.machine.as_ref().expect(NO_MACHINE), event, out);
     }
 }
 
@@ -117,29 +113,26 @@ impl<M: StateMachine> Application for TypedApplication<M> {
             caller.map_or(Ok(()), |caller| M::validate_command(caller, &command))?;
             let cached = self.machine.as_ref().and_then(|it| it.cached_response(&command));
             let cached_response = cached.map(|response| response.to_bytes());
-            Ok(Decoded { value: Box::new(command), cached_response, allows_stale_read: false })
+            let value = Box::new(Typed::<M>::Command(command));
+            Ok(Decoded { value, cached_response, allows_stale_read: false })
         } else {
             let query = M::Query::decode(&request.bytes).ok_or(RequestError::Malformed)?;
             caller.map_or(Ok(()), |caller| M::validate_query(caller, &query))?;
             let allows_stale_read = M::allows_stale_read(&query);
-            Ok(Decoded { value: Box::new(query), cached_response: None, allows_stale_read })
+            let value = Box::new(Typed::<M>::Query(query));
+            Ok(Decoded { value, cached_response: None, allows_stale_read })
         }
     }
 
     fn needs_space(&self, command: &Decoded) -> bool {
         let machine = self.machine.as_ref().expect(NO_MACHINE);
-        command.value.downcast_ref().is_some_and(|command| machine.needs_space(command))
+        matches!(command.value.downcast_ref(), Some(Typed::<M>::Command(it)) if machine.needs_space(it))
     }
 
-    fn admit(
-        &mut self,
-        responder: Responder,
-        request: ClientRequest,
-    ) -> Option<(Responder, Bytes)> {
-        let machine = self.machine.as_ref().expect(NO_MACHINE);
-        match request.is_command {
-            true => self.scheduler.on_command(machine, responder, request.bytes),
-            false => self.scheduler.on_query(machine, responder, request.bytes),
+    fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>) {
+        match *decoded.value.downcast::<Typed<M>>().expect("the types are the same") {
+            Typed::Command(command) => self.step(Event::Command(request, command), out),
+            Typed::Query(query) => self.step(Event::Query(request, query), out),
         }
     }
 
@@ -148,7 +141,8 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         responder: Option<Responder>,
         command: &Bytes,
         hash: &mut u64,
-    ) -> Result<Option<(Responder, Bytes)>, CodecError> {
+        out: &mut Vec<Action>,
+    ) -> Result<(), CodecError> {
         let decoded = M::Command::decode(command).ok_or(CodecError(type_name::<M::Command>()))?;
         let machine = self.machine.as_mut().expect(NO_MACHINE);
         // A retry has a cached response, and subscribers have seen its first attempt.
@@ -158,9 +152,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         response.encode(&mut self.response);
         *hash = fingerprint(*hash, &self.response);
         self.executed = should_report.then(|| Bytes::copy_from_slice(&self.response));
-        let done =
-            responder.and_then(|to| self.scheduler.on_applied(machine, to, command, response));
-        Ok(done.map(|(responder, response)| (responder, response.to_bytes())))
+        if let Some(responder) = responder {
+            self.step(Event::Applied(Pending::new(responder, command.clone()), response), out);
+        }
+        Ok(())
     }
 
     fn subscribe(&mut self) {
@@ -171,13 +166,12 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         self.executed.take()
     }
 
-    fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion> {
-        let Some(decoded) = M::Query::decode(query) else { return Some((responder, None)) };
-        let machine = self.machine.as_ref().expect(NO_MACHINE);
-        let result = machine.query(decoded);
-        let (responder, result) =
-            self.scheduler.on_query_result(machine, responder, query, result)?;
-        Some((responder, Some(result.to_bytes())))
+    fn query(&mut self, mut request: Pending, out: &mut Vec<Action>) -> Result<(), Responder> {
+        let Some(query) = M::Query::decode(&request.bytes) else { return Err(request.responder) };
+        let result = self.machine.as_ref().expect(NO_MACHINE).query(query);
+        request.evaluations += 1;
+        self.step(Event::Evaluated(request, result), out);
+        Ok(())
     }
 
     fn snapshot(&self) -> LazySnapshot {
@@ -216,43 +210,22 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         self.machine = Some(*machine.downcast().expect("the types are the same"));
     }
 
-    fn tick(&mut self, now: Time) {
-        if let Some(machine) = &self.machine {
-            self.scheduler.tick(now, machine);
+    fn wake(&mut self, now: Now, out: &mut Vec<Action>) {
+        self.now = now;
+        if self.machine.is_some() {
+            self.step(Event::Wake, out);
         }
+    }
+
+    fn on_entry_applied(&mut self, out: &mut Vec<Action>) {
+        self.step(Event::EntryApplied, out);
+    }
+
+    fn set_leading(&mut self, is_leading: bool, out: &mut Vec<Action>) {
+        self.step(Event::Leading(is_leading), out);
     }
 
     fn deadline(&self) -> Option<Time> {
         self.machine.as_ref().and(self.scheduler.deadline())
-    }
-
-    fn set_clock(&mut self, epoch: Option<Duration>) {
-        self.scheduler.set_clock(epoch);
-    }
-
-    fn on_batch_applied(&mut self) {
-        if let Some(machine) = &self.machine {
-            self.scheduler.on_batch_applied(machine);
-        }
-    }
-
-    fn on_leader_start(&mut self) {
-        self.scheduler.on_leader_start(self.machine.as_ref().expect(NO_MACHINE));
-    }
-
-    fn on_leader_stop(&mut self) -> Vec<Responder> {
-        self.scheduler.on_leader_stop()
-    }
-
-    fn has_scheduled(&self) -> bool {
-        self.scheduler.has_scheduled()
-    }
-
-    fn next_scheduled(&mut self) -> Option<Scheduled> {
-        self.scheduler.next_scheduled()
-    }
-
-    fn next_notification(&mut self) -> Option<Bytes> {
-        self.scheduler.next_notification()
     }
 }

@@ -104,23 +104,30 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             let Backlog { paused_until, bytes, .. } = self.backlog;
             let may_apply = paused_until.is_none() || bytes > MAX_BACKLOG_BYTES;
             if let Some(read) = self.take_ready_read(now) {
-                self.in_slice(now, |replica| replica.run_query(read, fx));
+                self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
             } else if may_apply && !self.backlog.entries.is_empty() {
-                self.in_slice(now, |replica| replica.apply(fx));
+                self.in_slice(now, fx, |replica, fx| replica.apply(now, fx));
             } else {
                 break;
             }
         }
     }
 
-    /// Makes one call of the state machine, and starts a pause if the slice is then used up.
-    pub(super) fn in_slice(&mut self, now: Time, call: impl FnOnce(&mut Self)) {
+    /// Makes one call of the state machine, and runs the scheduler's actions. Starts a pause if the
+    /// slice is then used up.
+    pub(super) fn in_slice(
+        &mut self,
+        now: Time,
+        fx: &mut Effects<Self>,
+        call: impl FnOnce(&mut Self, &mut Effects<Self>),
+    ) {
         if self.backlog.slice_start.replace(now) != Some(now)
             && let Some(stopwatch) = &mut self.backlog.stopwatch
         {
             stopwatch.restart();
         }
-        call(self);
+        call(self, fx);
+        self.run_actions(now, fx);
         if let Some(elapsed) = self.backlog.stopwatch.as_mut().map(|stopwatch| stopwatch.elapsed())
             && elapsed >= TIME_SLICE
         {

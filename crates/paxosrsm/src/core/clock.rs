@@ -2,7 +2,7 @@
 //!
 //! A core may not read a clock, so each node tells its replica the time, and the replicas tell each
 //! other. One wrong clock then changes nothing, or in doubt leaves the group without a time. Safety
-//! never depends on this time: only a [`Scheduler`](crate::Scheduler) sees it, which can write it
+//! never depends on this time: only a [`Scheduler`](crate::scheduler::Scheduler) sees it, which can write it
 //! into commands.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -116,6 +116,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 fx.send_immediately(*peer, PeerClock(unix));
             }
         }
-        self.application.set_clock(self.clock.on_reading(now, (node, unix), membership));
+        self.group_epoch = self.clock.on_reading(now, (node, unix), membership);
+        self.wake_scheduler(now, fx);
     }
 }

@@ -174,6 +174,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
         self.discard_backlog(fx);
         self.downloader.phase = Phase::Decoding;
+        // A leader's scheduler must stop while there still is a state.
+        self.check_leadership(now, fx);
         fx.output_immediately(Output::Job(Job::Decode(upto, self.application.take_machine())));
         self.consensus.pause();
     }
@@ -190,7 +192,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.space.on_snapshot_installed();
         fx.output_immediately(Output::SnapshotInstalled(upto));
         // A leader's scheduler must be running before `install` releases entries and reads.
-        self.application.tick(now);
+        self.wake_scheduler(now, fx);
         self.check_leadership(now, fx);
         self.with_consensus(now, fx, |core, fx| core.install(upto, fx));
         self.start_digest(fx);

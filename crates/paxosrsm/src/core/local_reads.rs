@@ -20,21 +20,22 @@ use protocol::{CallId, Effects, NodeId, Responder, Time};
 
 use super::{
     Application, ReplicaCore,
-    reads::{MAX_QUEUED_READ_BYTES, MAX_QUEUED_READS, Read},
+    reads::{MAX_QUEUED_READ_BYTES, MAX_QUEUED_READS},
 };
 use crate::{
     consensus::{ChangeError, Consensus, RequestError, Slot},
     message::{Consistency, GetReadIndex, ReadIndex},
+    scheduler::Pending,
 };
 
 /// The linearizable reads that have no read index yet.
 #[derive(Debug, Default)]
 pub(super) struct LocalReads {
     /// The reads that wait for the next request, and the size of their queries.
-    arrived: Vec<Read>,
+    arrived: Vec<Pending>,
     arrived_bytes: usize,
     /// The request in flight: the leader that was asked, the call, and its reads.
-    asking: Option<(NodeId, CallId, Vec<Read>)>,
+    asking: Option<(NodeId, CallId, Vec<Pending>)>,
     /// At the leader: the requests for an index that the consensus core holds among the queries.
     confirming: BTreeSet<(Option<NodeId>, Option<u64>)>,
 }
@@ -63,16 +64,17 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             let error = RequestError::Refused(ChangeError::NoSuchMember(me));
             return fx.reply_immediately(responder, error);
         }
-        let (reads, read) = (&mut self.local_reads, Read { responder, query, is_local: true });
+        let read = Pending { is_local: true, ..Pending::new(responder, query) };
+        let reads = &mut self.local_reads;
         let is_full = reads.arrived.len() >= MAX_QUEUED_READS
-            || reads.arrived_bytes + read.query.len() > MAX_QUEUED_READ_BYTES;
+            || reads.arrived_bytes + read.bytes.len() > MAX_QUEUED_READ_BYTES;
         match consistency {
             Consistency::Stale => self.read_at(now, self.end_of_next_entry(), read, fx),
             Consistency::Linearizable if is_full => {
                 fx.reply_immediately(read.responder, RequestError::Busy)
             }
             Consistency::Linearizable => {
-                reads.arrived_bytes += read.query.len();
+                reads.arrived_bytes += read.bytes.len();
                 reads.arrived.push(read);
             }
         }
@@ -132,7 +134,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.delivered.min(self.applied.next())
     }
 
-    fn fail_reads(reads: Vec<Read>, error: RequestError, fx: &mut Effects<Self>) {
+    fn fail_reads(reads: Vec<Pending>, error: RequestError, fx: &mut Effects<Self>) {
         reads.into_iter().for_each(|read| fx.reply_immediately(read.responder, error));
     }
 }

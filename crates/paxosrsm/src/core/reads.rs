@@ -10,7 +10,7 @@ use protocol::{Effects, Responder, Time};
 use super::{Application, ReplicaCore, backlog::PAUSE};
 use crate::{
     consensus::{Consensus, RequestError, Slot},
-    message::{ClientReply, LocalResult},
+    scheduler::Pending,
 };
 
 /// A step stops evaluating queries once their results total this many bytes. One confirmation of the
@@ -19,20 +19,11 @@ const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
 pub(super) const MAX_QUEUED_READS: usize = 16_384;
 pub(super) const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
 
-/// A query that has not been evaluated yet.
-#[derive(Debug)]
-pub(super) struct Read {
-    pub(super) responder: Responder,
-    pub(super) query: Bytes,
-    /// Whether the read comes from this process, which also learns how far the state has got.
-    pub(super) is_local: bool,
-}
-
 /// The queries that wait for entries, or for a later step.
 #[derive(Debug, Default)]
 pub(super) struct ReadQueue {
     /// Each read with its index and its time of arrival, ordered by index.
-    waiting: VecDeque<(Slot, Time, Read)>,
+    waiting: VecDeque<(Slot, Time, Pending)>,
     waiting_bytes: usize,
     /// The size of the results produced in the current step.
     pub(super) result_bytes: usize,
@@ -55,33 +46,53 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         query: Bytes,
         fx: &mut Effects<Self>,
     ) {
-        self.read_at(now, self.delivered, Read { responder, query, is_local: false }, fx);
+        self.read_at(now, self.delivered, Pending::new(responder, query), fx);
     }
 
     /// Evaluates a query once all entries below `index` are applied, which is usually at once.
-    pub(super) fn read_at(&mut self, now: Time, index: Slot, read: Read, fx: &mut Effects<Self>) {
-        let position = self.read_queue.waiting.partition_point(|(other, ..)| *other <= index);
-        if position == 0 && self.try_start_read(now, index) {
-            return self.in_slice(now, |replica| replica.run_query(read, fx));
+    pub(super) fn read_at(
+        &mut self,
+        now: Time,
+        index: Slot,
+        read: Pending,
+        fx: &mut Effects<Self>,
+    ) {
+        let is_first = self.read_queue.waiting.front().is_none_or(|(other, ..)| *other > index);
+        if is_first && self.try_start_read(now, index) {
+            return self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
         }
+        self.queue_read(now, index, read, fx);
+    }
+
+    /// Evaluates a query for the scheduler, even within an entry, unless this step has reached its limit of results.
+    pub(super) fn evaluate_or_queue(&mut self, now: Time, read: Pending, fx: &mut Effects<Self>) {
+        if self.read_queue.result_bytes < MAX_RESULT_BYTES_PER_STEP {
+            return self.run_query(read, fx);
+        }
+        self.read_queue.paused_until.get_or_insert(now.plus(PAUSE));
+        self.queue_read(now, self.applied, read, fx);
+    }
+
+    fn queue_read(&mut self, now: Time, index: Slot, read: Pending, fx: &mut Effects<Self>) {
         let queue = &mut self.read_queue;
         let is_full = queue.waiting.len() >= MAX_QUEUED_READS
-            || queue.waiting_bytes + read.query.len() > MAX_QUEUED_READ_BYTES;
+            || queue.waiting_bytes + read.bytes.len() > MAX_QUEUED_READ_BYTES;
         if is_full {
             return fx.reply_immediately(read.responder, RequestError::Busy);
         }
-        queue.waiting_bytes += read.query.len();
+        queue.waiting_bytes += read.bytes.len();
+        let position = queue.waiting.partition_point(|(other, ..)| *other <= index);
         queue.waiting.insert(position, (index, now, read));
     }
 
     /// Removes the first queued read, if it can be evaluated now.
-    pub(super) fn take_ready_read(&mut self, now: Time) -> Option<Read> {
+    pub(super) fn take_ready_read(&mut self, now: Time) -> Option<Pending> {
         let &(index, ..) = self.read_queue.waiting.front()?;
         if !self.try_start_read(now, index) {
             return None;
         }
         let (.., read) = self.read_queue.waiting.pop_front()?;
-        self.read_queue.waiting_bytes -= read.query.len();
+        self.read_queue.waiting_bytes -= read.bytes.len();
         Some(read)
     }
 
@@ -97,21 +108,13 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.read_queue.paused_until.is_none() && self.backlog.paused_until.is_none()
     }
 
-    /// Answers a query from the current state.
-    pub(super) fn run_query(&mut self, read: Read, fx: &mut Effects<Self>) {
+    /// Evaluates a query on the current state. The reply is among the actions that the caller must run.
+    pub(super) fn run_query(&mut self, read: Pending, fx: &mut Effects<Self>) {
         if self.downloader.is_decoding() {
             return fx.reply_immediately(read.responder, RequestError::NotLeader(None));
         }
-        match self.application.query(read.responder, &read.query) {
-            Some((responder, Some(result))) => {
-                self.read_queue.result_bytes += result.len();
-                match read.is_local {
-                    true => fx.reply_immediately(responder, LocalResult(result, self.applied)),
-                    false => fx.reply_immediately(responder, ClientReply::local(result)),
-                }
-            }
-            Some((responder, None)) => fx.reply_immediately(responder, RequestError::Malformed),
-            None => {}
+        if let Err(responder) = self.application.query(read, &mut self.actions) {
+            fx.reply_immediately(responder, RequestError::Malformed);
         }
     }
 }

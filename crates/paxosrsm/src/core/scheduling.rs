@@ -1,20 +1,75 @@
-//! Running the requests that the leader's [`Scheduler`](crate::Scheduler) has released.
+//! Carrying out the actions of the [scheduler](crate::scheduler).
+//!
+//! Replies and evaluations happen right after the scheduler's step. Requests for the consensus core wait
+//! for the end of the replica's step, because the replica may be in the middle of that core's outputs.
 
-use std::time::Duration;
+use std::{collections::VecDeque, mem, time::Duration};
 
 use protocol::{Effects, Time};
 
 use super::{Application, ReplicaCore, forwarding::OLD_LEADER_GRACE};
 use crate::{
     consensus::{Consensus, RequestError},
-    message::{ClientReply, Output},
-    state_machine::Scheduled,
+    message::{ClientReply, LocalResult, Output},
+    scheduler::{Action, Now, Pending},
 };
 
 /// The shortest delay that moves scheduled requests into a later step.
 const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
 
+/// The requests that the scheduler has released.
+#[derive(Debug, Default)]
+pub(super) struct Scheduled {
+    evaluations: VecDeque<Pending>,
+    proposals: VecDeque<Pending>,
+    reads: VecDeque<Pending>,
+    /// The time at which to run the requests that `defer_scheduled` has postponed.
+    pub(super) due: Option<Time>,
+}
+
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+    /// Carries out the actions of the scheduler's latest step, and of the steps that these cause.
+    pub(super) fn run_actions(&mut self, now: Time, fx: &mut Effects<Self>) {
+        while !self.actions.is_empty() || !self.scheduled.evaluations.is_empty() {
+            let mut actions = mem::take(&mut self.actions);
+            actions.drain(..).for_each(|action| self.run_action(action, fx));
+            self.actions = actions;
+            if let Some(query) = self.scheduled.evaluations.pop_front() {
+                self.evaluate_or_queue(now, query, fx);
+            }
+        }
+    }
+
+    fn run_action(&mut self, action: Action, fx: &mut Effects<Self>) {
+        match action {
+            Action::Propose(command) => self.scheduled.proposals.push_back(command),
+            Action::Read(query) => self.scheduled.reads.push_back(query),
+            Action::Evaluate(query) => self.scheduled.evaluations.push_back(query),
+            Action::Reply(Pending { responder, is_local, evaluations, .. }, result) => {
+                if evaluations > 0 {
+                    self.read_queue.result_bytes += result.len();
+                }
+                match is_local {
+                    true => fx.reply_immediately(responder, LocalResult(result, self.applied)),
+                    false => fx.reply_immediately(responder, ClientReply::local(result)),
+                }
+            }
+            Action::Reject(request) => {
+                let redirect = RequestError::NotLeader(self.consensus.leader());
+                let error = if self.is_leader() { RequestError::Busy } else { redirect };
+                fx.reply_immediately(request.responder, error);
+            }
+            Action::Notify(message) => fx.output_immediately(Output::Notification(message)),
+        }
+    }
+
+    /// Tells the scheduler the time, so that it fires its timers.
+    pub(super) fn wake_scheduler(&mut self, now: Time, fx: &mut Effects<Self>) {
+        let group = self.group_epoch.map(|epoch| epoch.saturating_add(now.since(Time::ZERO)));
+        self.application.wake(Now { local: now, group }, &mut self.actions);
+        self.run_actions(now, fx);
+    }
+
     /// Returns whether this replica leads, and has a state to serve requests from.
     pub(super) fn is_leader(&self) -> bool {
         self.consensus.leader() == Some(self.config.me) && !self.downloader.is_decoding()
@@ -23,7 +78,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
     pub(super) fn check_leadership(&mut self, now: Time, fx: &mut Effects<Self>) {
         let (leader, reachable) = (self.consensus.leader(), self.consensus.reachable_leader());
-        if std::mem::replace(&mut self.reported_leader, reachable) != reachable {
+        if mem::replace(&mut self.reported_leader, reachable) != reachable {
             fx.output_immediately(Output::Leader(reachable));
         }
         if let Some(leader) = leader
@@ -36,33 +91,26 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return;
         }
         self.was_leader = !self.was_leader;
-        if self.was_leader {
-            return self.application.on_leader_start();
+        if !self.was_leader {
+            let Scheduled { proposals, reads, .. } = &mut self.scheduled;
+            self.actions.extend(proposals.drain(..).chain(reads.drain(..)).map(Action::Reject));
         }
-        for responder in self.application.on_leader_stop() {
-            fx.reply_immediately(responder, RequestError::NotLeader(leader));
-        }
+        self.application.set_leading(self.was_leader, &mut self.actions);
+        self.run_actions(now, fx);
     }
 
-    /// Runs all requests that the scheduler has released, and outputs its notifications.
+    /// Passes all released requests to the consensus core. That can release further ones.
     pub(super) fn run_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(now, fx);
-        self.scheduled_due = None;
-        while let Some(scheduled) = self.application.next_scheduled() {
-            match scheduled {
-                Scheduled::Propose(responder, command) => self.propose(now, command, responder, fx),
-                Scheduled::Query(responder, query) => self.read(now, query, responder, fx),
-                Scheduled::AnswerNow(responder, query) => {
-                    self.on_read_ready(now, responder, query, fx)
-                }
-                Scheduled::Reply(responder, result) => {
-                    fx.reply_immediately(responder, ClientReply::local(result))
-                }
-                Scheduled::Reject(responder) => fx.reply_immediately(responder, RequestError::Busy),
+        self.scheduled.due = None;
+        loop {
+            if let Some(command) = self.scheduled.proposals.pop_front() {
+                self.propose(now, command.bytes, command.responder, fx);
+            } else if let Some(query) = self.scheduled.reads.pop_front() {
+                self.read(now, query.bytes, query.responder, fx);
+            } else {
+                break;
             }
-        }
-        while let Some(notification) = self.application.next_notification() {
-            fx.output_immediately(Output::Notification(notification));
         }
     }
 
@@ -72,8 +120,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// new batch, which is due immediately.
     pub(super) fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(now, fx);
-        if self.scheduled_due.is_none() && self.application.has_scheduled() {
-            self.scheduled_due = Some(now.plus(NEXT_STEP_DELAY));
+        if !self.scheduled.proposals.is_empty() || !self.scheduled.reads.is_empty() {
+            self.scheduled.due.get_or_insert(now.plus(NEXT_STEP_DELAY));
         }
     }
 }

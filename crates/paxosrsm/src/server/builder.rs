@@ -38,6 +38,8 @@ pub(super) struct Options {
     pub(super) peer_service: &'static str,
     pub(super) parent: Option<Parent>,
     pub(super) memory: Option<MemoryLimit>,
+    /// `None` if the state machine does not need the group's time.
+    pub(super) clock: Option<super::WallClock>,
 }
 
 impl Builder {
@@ -50,6 +52,7 @@ impl Builder {
             peer_service: super::SERVICE,
             parent: None,
             memory: None,
+            clock: Some(Arc::new(std::time::SystemTime::now)),
         };
         let new_engine: NewEngine<_> = Box::new(|me, all| paxos::Config::new(me, all.to_vec()));
         Self { new_engine, is_joining: false, dir: None, storages: Vec::new(), options }
@@ -128,6 +131,13 @@ impl<E> Builder<E> {
     /// Replaces plain TCP, for example by TLS or, in tests, by a [`MemoryNetwork`](net::MemoryNetwork).
     pub fn network(mut self, network: Arc<dyn Network>) -> Self {
         self.options.network = network;
+        self
+    }
+
+    /// Replaces the system's clock, for tests. It is read only for a state machine that
+    /// [needs the time](crate::StateMachine::NEEDS_GROUP_TIME).
+    pub fn wall_clock(mut self, clock: super::WallClock) -> Self {
+        self.options.clock = Some(clock);
         self
     }
 

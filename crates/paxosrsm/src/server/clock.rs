@@ -16,9 +16,8 @@ const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node's wall clock. Outside of tests it is `Arc::new(SystemTime::now)`.
 pub type WallClock = Arc<dyn Fn() -> SystemTime + Send + Sync>;
 
-/// Sends the time of `clock` to a replica until the replica stops. Spawn it on every node of a group
-/// whose scheduler needs [`set_clock`](crate::Scheduler::set_clock).
-pub async fn run_clock<E: ConsensusEngine>(handle: ReplicaHandle<E>, clock: WallClock) {
+/// Sends the time of `clock` to a replica until the replica stops.
+pub(super) async fn run_clock<E: ConsensusEngine>(handle: ReplicaHandle<E>, clock: WallClock) {
     let reading = || Request::WallClock(clock().duration_since(UNIX_EPOCH).unwrap_or_default());
     while handle.request(None, reading()).await.is_ok() {
         tokio::time::sleep(CLOCK_INTERVAL).await;

@@ -7,7 +7,7 @@ use paxosrsm::{
     Raw,
     conformance::CommandRecorder,
     sessions::{ClientId, Command, Response, Sessions},
-    state_machine::{Codec, StateMachine},
+    state_machine::StateMachine,
 };
 
 fn register(sessions: &mut Sessions<CommandRecorder>) -> ClientId {

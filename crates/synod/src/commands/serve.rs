@@ -420,11 +420,10 @@ async fn run_shard(layer: Service, flags: &ShardFlags, format: Format) -> Result
         _ => "datastore-replica",
     };
     let builder = builder.peer_service(peer_service);
-    let options = shardkv::server::NodeOptions::new(master.0.clone());
     let server = match layer {
-        Service::Shardkv => shardkv::server::open(builder, options).await?,
-        Service::Txn2pc => txn2pc::server::open(builder, options).await?,
-        _ => datastore::server::open(builder, options).await?,
+        Service::Shardkv => shardkv::server::open(builder, master.0.clone()).await?,
+        Service::Txn2pc => txn2pc::server::open(builder, master.0.clone()).await?,
+        _ => datastore::server::open(builder, master.0.clone()).await?,
     };
     node.run(server.with_handle(()), format).await
 }

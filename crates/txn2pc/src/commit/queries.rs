@@ -1,6 +1,6 @@
 //! Reads of keys, which respect the locks, and reports about transactions to resolvers and operators.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use shardkv::{ClientId, ShardId};
@@ -144,14 +144,6 @@ impl Participant {
             })
         });
         pending.collect()
-    }
-
-    /// Returns any prepared transaction. The replicated state has no clock, so the `TxnScheduler`
-    /// replaces this result with the oldest transaction and its age.
-    pub(crate) fn oldest_prepared(&self) -> Option<(TxnId, Vec<ShardId>, Duration)> {
-        let id = self.prepared().pop_first()?;
-        let participants = self.intents(id).next()?.participants.clone();
-        Some((id, participants, Duration::ZERO))
     }
 
     /// Returns the transaction's intents (pending writes and locks) in the served shards.

@@ -140,8 +140,10 @@ fn largest_records_and_intents_fit_into_an_install() {
     let too_large = Response::Outcome(RequestOutcome::Aborted(AbortReason::TooLarge));
     assert!(get_many_times(28, group) == too_large);
     let ops = [Op::Put(vec![0; 30].into()), Op::Expire(Expiry::At(Timestamp(u64::MAX)))];
-    let prepare = prepare_command(id(1, 1), on_each(&keys[..12_000], &ops), &[0]);
-    let response = group.apply(prepare.with_leader_time(Timestamp(1)));
+    let mut prepare = prepare_command(id(1, 1), on_each(&keys[..12_000], &ops), &[0]);
+    let txn2pc::Command::Prepare { leader_time, .. } = &mut prepare else { unreachable!() };
+    *leader_time = Some(Timestamp(1));
+    let response = group.apply(prepare);
     assert!(matches!(response, Response::Votes(votes) if matches!(votes[0].1, Vote::Yes(_))));
     let mut items = group.group().serving(ShardId(0)).unwrap().attachment.items(0);
     assert!(items.all(|item| codec::size(&item) + 1024 < MAX_COMMAND_BYTES as u64));

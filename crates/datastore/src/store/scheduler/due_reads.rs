@@ -4,12 +4,10 @@
 //! would return. So a read only starts later, and still sees exactly what the log has applied.
 
 use bytes::Bytes;
-use paxosrsm::{Codec, Scheduled, Scheduler};
-use protocol::Responder;
-use table::{Projection, Scan, Timestamp};
+use paxosrsm::scheduler::{Action, Event, Pending};
+use table::{Page, Projection, Scan, Timestamp};
 
-use super::StoreScheduler;
-use crate::{Command, MAX_KEYS_PER_TICK, Query, QueryResult, Store};
+use crate::{Command, MAX_KEYS_PER_TICK, Query, Store};
 
 /// The maximum total size of the held reads.
 const MAX_HELD_BYTES: usize = 16 << 20;
@@ -25,8 +23,8 @@ pub(super) struct DueReads {
 
 #[derive(Debug)]
 struct DueRead {
-    responder: Responder,
-    query: Bytes,
+    request: Pending,
+    query: Query,
     /// The keys that were due on arrival. If later ones counted too, the read could starve.
     keys: Vec<Bytes>,
     bytes: usize,
@@ -40,69 +38,61 @@ impl DueReads {
         (!keys.is_empty()).then_some(Command::DeleteDue(keys))
     }
 
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = Responder> {
-        std::mem::take(self).reads.into_iter().map(|read| read.responder)
+    pub(super) fn is_empty(&self) -> bool {
+        self.reads.is_empty()
     }
-}
 
-impl StoreScheduler {
-    /// Returns the query if it reads no due key; otherwise holds or rejects it.
-    pub(super) fn admit_read(
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Pending> {
+        std::mem::take(self).reads.into_iter().map(|read| read.request)
+    }
+
+    /// Holds a read until its due `keys` are deleted, or rejects it if too many reads are held.
+    pub(super) fn hold(
         &mut self,
-        store: &Store,
-        responder: Responder,
-        query: Bytes,
-    ) -> Option<(Responder, Bytes)> {
-        let keys = self.timer.time_if_due().map_or(Vec::new(), |now| due_keys(store, &query, now));
-        if keys.is_empty() {
-            return Some((responder, query));
+        request: Pending,
+        query: Query,
+        keys: Vec<Bytes>,
+        out: &mut Vec<Action>,
+    ) {
+        // The query is kept both encoded and decoded.
+        let key_count =
+            keys.len() + if let Query::Txn2pc(it) = &query { it.keys().len() } else { 0 };
+        let bytes = READ_OVERHEAD_BYTES + 2 * request.bytes.len() + key_count * size_of::<Bytes>();
+        if self.bytes + bytes > MAX_HELD_BYTES {
+            return out.push(Action::Reject(request));
         }
-        let bytes = READ_OVERHEAD_BYTES + query.len() + size_of_val(&keys[..]);
-        if self.due_reads.bytes + bytes > MAX_HELD_BYTES {
-            return self.reject(responder);
-        }
-        self.due_reads.bytes += bytes;
-        self.due_reads.reads.push(DueRead { responder, query, keys, bytes });
-        None
+        self.bytes += bytes;
+        self.reads.push(DueRead { request, query, keys, bytes });
     }
 
-    /// Starts the held reads whose keys are no longer due.
-    pub(super) fn release_reads(&mut self, store: &Store) {
-        let now = self.timer.time_if_due();
+    /// Removes the reads whose keys are no longer due. `now` is `None` if no key at all is due.
+    pub(super) fn release(&mut self, store: &Store, now: Option<Timestamp>) -> Vec<Event<Store>> {
         let is_ready = |read: &mut DueRead| {
             let last_due =
                 now.and_then(|now| read.keys.iter().rposition(|it| store.is_due(it, now)));
             read.keys.truncate(last_due.map_or(0, |index| index + 1));
             read.keys.is_empty()
         };
-        for read in self.due_reads.reads.extract_if(.., is_ready) {
-            self.due_reads.bytes -= read.bytes;
-            let admitted = self.txns.on_query(store.participant(), read.responder, read.query);
-            self.ready
-                .extend(admitted.map(|(responder, query)| Scheduled::Query(responder, query)));
-        }
+        let ready = self.reads.extract_if(.., is_ready).inspect(|read| self.bytes -= read.bytes);
+        ready.map(|read| Event::Query(read.request, read.query)).collect()
     }
+}
 
-    /// Ends a page before its first due key, which has moved up in place of the deleted ones.
-    pub(super) fn cut_page(&self, store: &Store, result: &mut QueryResult) {
-        if let QueryResult::Page(page, _) = result
-            && let Some(now) = self.timer.time_if_due()
-            && let Some(index) = page.entries.iter().position(|(key, _)| store.is_due(key, now))
-        {
-            page.next = page.entries.drain(index..).next().map(|(key, _)| key);
-        }
+/// Ends a page before its first due key, which has moved up in place of the deleted ones.
+pub(super) fn cut_page(store: &Store, page: &mut Page, now: Option<Timestamp>) {
+    let Some(now) = now else { return };
+    if let Some(index) = page.entries.iter().position(|(key, _)| store.is_due(key, now)) {
+        page.next = page.entries.drain(index..).next().map(|(key, _)| key);
     }
 }
 
 /// Returns the due keys that `query` would read.
-fn due_keys(store: &Store, query: &Bytes, now: Timestamp) -> Vec<Bytes> {
-    use txn2pc::Query::{Read, ReadForUpdate, Shardkv, Validate};
+pub(super) fn due_keys(store: &Store, query: &Query, now: Option<Timestamp>) -> Vec<Bytes> {
+    let Some(now) = now else { return Vec::new() };
     let is_due = |key: &Bytes| store.is_due(key, now);
-    let keys = match Query::decode(query) {
-        Some(Query::Txn2pc(Shardkv(shardkv::Query::Get(key)))) => vec![key],
-        Some(Query::Txn2pc(Read(keys) | ReadForUpdate(.., keys))) => keys,
-        Some(Query::Txn2pc(Validate(reads))) => reads.into_iter().map(|(key, ..)| key).collect(),
-        Some(Query::Scan(shards, scan)) => {
+    let keys = match query {
+        Query::Txn2pc(query) => query.keys().into_iter().cloned().collect(),
+        Query::Scan(shards, scan) => {
             let list = |limit| {
                 let scan = Scan { limit, projection: Projection::Keys, ..scan.clone() };
                 let page = scan.read(shards.iter().filter_map(|shard| store.table(*shard)));

@@ -1,9 +1,10 @@
 //! The leader's timer for deadlines.
 //!
-//! The leader's time is the [median of its group's clocks](paxosrsm::Scheduler::set_clock).
+//! The leader's time is the [median of its group's clocks](Now::group).
 
 use std::time::Duration;
 
+use paxosrsm::scheduler::Now;
 use protocol::Time;
 use table::Timestamp;
 
@@ -12,12 +13,10 @@ const MIN_TICK_INTERVAL: Duration = Duration::from_millis(1);
 /// The time after which a tick is repeated if nothing has been applied since.
 const TICK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Tells a leader's scheduler the time, and when to log a tick.
+/// Tells a leader's scheduler when to log a tick.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ExpiryTimer {
-    now: Time,
-    /// The Unix time at [`Time::ZERO`], if it is known.
-    epoch: Option<Duration>,
+    now: Now,
     /// The earliest deadline of a key.
     next_due: Option<Timestamp>,
     last_tick: Time,
@@ -27,21 +26,16 @@ pub(super) struct ExpiryTimer {
 
 impl ExpiryTimer {
     /// Advances the timer, and returns the time of a tick if one is to be proposed.
-    pub(super) fn advance(&mut self, now: Time) -> Option<Timestamp> {
+    pub(super) fn advance(&mut self, now: Now) -> Option<Timestamp> {
         self.now = now;
-        self.next_tick().filter(|due| *due <= now)?;
-        (self.last_tick, self.is_ticking) = (now, true);
+        self.next_tick().filter(|due| *due <= now.local)?;
+        (self.last_tick, self.is_ticking) = (now.local, true);
         self.time()
     }
 
-    /// Sets the Unix time at [`Time::ZERO`]. Without one, no key expires.
-    pub(super) fn set_clock(&mut self, epoch: Option<Duration>) {
-        self.epoch = epoch;
-    }
-
     /// Returns the group's time, or `None` while too few of its clocks agree.
-    pub(super) fn time(&self) -> Option<Timestamp> {
-        Some(Timestamp(0).plus(self.epoch?.saturating_add(self.now.since(Time::ZERO))))
+    fn time(&self) -> Option<Timestamp> {
+        Some(Timestamp(0).plus(self.now.group?))
     }
 
     /// Returns the group's time if a key is due, in which case a tick will follow.
@@ -50,7 +44,7 @@ impl ExpiryTimer {
         self.time().filter(|time| due <= *time)
     }
 
-    /// Sets the earliest deadline of a key. Call it after each applied batch, and with `None` when
+    /// Sets the earliest deadline of a key. Call it after each applied entry, and with `None` when
     /// the replica stops leading.
     pub(super) fn set_next_due(&mut self, deadline: Option<Timestamp>) {
         (self.next_due, self.is_ticking) = (deadline, false);
@@ -58,12 +52,12 @@ impl ExpiryTimer {
 
     /// Returns when [`advance`](Self::advance) must be called next. It is never in the past.
     pub(super) fn deadline(&self) -> Option<Time> {
-        Some(self.next_tick()?.max(self.now.plus(Duration::from_micros(1))))
+        Some(self.next_tick()?.max(self.now.local.plus(Duration::from_micros(1))))
     }
 
     fn next_tick(&self) -> Option<Time> {
-        let due = Duration::from_micros(self.next_due?.0).saturating_sub(self.epoch?);
+        let wait = Duration::from_micros(self.next_due?.0).saturating_sub(self.now.group?);
         let pause = if self.is_ticking { TICK_TIMEOUT } else { MIN_TICK_INTERVAL };
-        Some(Time::ZERO.plus(due).max(self.last_tick.plus(pause)))
+        Some(self.now.local.plus(wait).max(self.last_tick.plus(pause)))
     }
 }

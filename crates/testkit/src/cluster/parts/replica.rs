@@ -55,16 +55,13 @@ async fn open<E: ConsensusEngine>(
             erase(shardmaster::server::open(builder, state).await?)
         }
         #[cfg(feature = "shardkv")]
-        Service::Shards(_, layer) => {
-            let options = shardkv::server::NodeOptions::new(directory);
-            match layer {
-                crate::Layer::Shardkv => erase(shardkv::server::open(builder, options).await?),
-                #[cfg(feature = "txn2pc")]
-                crate::Layer::Txn2pc => erase(txn2pc::server::open(builder, options).await?),
-                #[cfg(feature = "datastore")]
-                crate::Layer::Datastore => erase(datastore::server::open(builder, options).await?),
-            }
-        }
+        Service::Shards(_, layer) => match layer {
+            crate::Layer::Shardkv => erase(shardkv::server::open(builder, directory).await?),
+            #[cfg(feature = "txn2pc")]
+            crate::Layer::Txn2pc => erase(txn2pc::server::open(builder, directory).await?),
+            #[cfg(feature = "datastore")]
+            crate::Layer::Datastore => erase(datastore::server::open(builder, directory).await?),
+        },
         _ => unreachable!("this service has no consensus"),
     })
 }

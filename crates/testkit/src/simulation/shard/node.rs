@@ -2,7 +2,6 @@
 //! type.
 
 mod group;
-#[cfg(feature = "txn2pc")]
 mod scheduler;
 
 use bytes::Bytes;
@@ -92,9 +91,6 @@ impl StateMachine for Machine {
     type Response = Raw;
     type Query = Raw;
     type QueryResult = Raw;
-    #[cfg(not(feature = "txn2pc"))]
-    type Scheduler = ();
-    #[cfg(feature = "txn2pc")]
     type Scheduler = scheduler::MachineScheduler;
 
     fn apply(&mut self, Raw(bytes): Raw) -> Raw {

@@ -98,7 +98,7 @@ impl Extension for Txn2pc {
     fn on_send(&self, store: &mut ShardedStore, client: usize, request: &ClientRequest) {
         if request.is_command
             && let Some(Command::Exec { id, .. } | Command::Prepare { id, .. }) =
-                shardkv::layer::decode(txn2pc::LAYER, &request.bytes)
+                paxosrsm::Codec::decode(&request.bytes)
         {
             store.txns.scripted.note_id(client, id);
             if id.seq.0 >= store.txns.first_seqs.entry(id.client).or_insert(id.seq).0 + 200 {

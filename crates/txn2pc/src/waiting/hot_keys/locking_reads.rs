@@ -1,0 +1,157 @@
+//! A *locking read* ([`Query::ReadForUpdate`]) queues for its keys like a write, and gets their newest values.
+//!
+//! If ten transactions read a counter at once, nine of their commits fail. With locking reads they take turns:
+//!
+//! ```text
+//!   T1: read a for update   gets the lock, and reads 1
+//!   T2: read a for update   waits in the queue
+//!   T1: exec a = 2          proposed; T2 gets the lock, but would still read 1, so it is held
+//!                           applied; T2 reads 2
+//! ```
+//!
+//! The leader answers from its own state, without confirming its leadership, because the commit
+//! validates the values.
+//!
+//! If T1 commits in two phases, T2 gets the lock when T1's decision arrives. The value that T1 commits is
+//! known by then, so T2 gets that value without waiting for the log. The value has no version yet, so T2's
+//! commit compares the value itself.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use lockmgr::{LockMode, LockSpec};
+use paxosrsm::{
+    Codec,
+    scheduler::{Action, Pending},
+};
+use protocol::Time;
+use table::{Version, Write};
+
+use crate::{
+    Query, QueryResult, ReadResult, TxnId, TxnStart,
+    waiting::{Context, Kind, PROPOSAL_TIMEOUT, TxnScheduler, Waiter},
+};
+
+/// The largest value that is passed on with its lock. The commit sends it back as a compare.
+const MAX_PASSED_VALUE_BYTES: usize = 4 << 10;
+/// The maximum total size of the proposed commands for which a read can wait.
+const MAX_PROPOSED_BYTES: usize = 16 << 20;
+
+/// The `Exec`s and plain writes that are proposed and not yet applied, in the order of their proposal.
+#[derive(Debug, Default)]
+pub(crate) struct ProposedWrites {
+    writes: VecDeque<ProposedWrite>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct ProposedWrite {
+    command: Bytes,
+    id: TxnId,
+    locks: Vec<LockSpec>,
+    /// Whether a read waits for this write. Other writes need not search the blocked reads.
+    is_awaited: bool,
+    /// The time at which the proposal is considered lost.
+    lost_at: Time,
+}
+
+impl ProposedWrites {
+    /// Notes a write for the locking reads. If there is no room, one of them may read an outdated value.
+    pub(crate) fn push(
+        &mut self,
+        cx: &Context<'_>,
+        write: &Pending,
+        id: TxnId,
+        locks: Vec<LockSpec>,
+    ) {
+        let bytes = self.bytes + write.bytes.len() + size_of_val(&locks[..]);
+        if bytes <= MAX_PROPOSED_BYTES {
+            self.bytes = bytes;
+            let (command, lost_at) = (write.bytes.clone(), cx.now.local.plus(PROPOSAL_TIMEOUT));
+            self.writes.push_back(ProposedWrite { command, id, locks, is_awaited: false, lost_at });
+        }
+    }
+}
+
+impl TxnScheduler {
+    /// Queues a locking read. One without keys gives up the transaction's locks, unless that is prepared.
+    pub(crate) fn on_locking_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: Pending,
+        id: TxnId,
+        start: TxnStart,
+        keys: &[Bytes],
+    ) {
+        if keys.is_empty() {
+            if !self.stuck.is_tracked(id) {
+                self.release(cx, id);
+            }
+            return cx.out.push(Action::Read(request));
+        }
+        let accesses = keys.iter().map(|key| (key, true));
+        self.request_locks(cx, Waiter::new(request, Kind::LockingRead, id, start, accesses));
+    }
+
+    /// Evaluates a read that has got `locks`: now, or when the last proposed write of its keys is applied.
+    pub(crate) fn read_after_writes(
+        &mut self,
+        cx: &mut Context<'_>,
+        read: Pending,
+        locks: &[LockSpec],
+    ) {
+        let keys = BTreeSet::from_iter(locks.iter().map(|lock| &lock.name));
+        let writes_key = |lock: &LockSpec| lock.mode == LockMode::X && keys.contains(&lock.name);
+        let last = self.proposed.writes.iter_mut().rfind(|it| it.locks.iter().any(writes_key));
+        let Some(write) = last else { return cx.out.push(Action::Evaluate(read)) };
+        write.is_awaited = true;
+        let writer = write.id;
+        self.hold_read(cx, read, writer);
+    }
+
+    /// Wakes the locking reads that wait for `command`, if it is a write. Commands are applied in the order
+    /// of their proposal, so any earlier writes are lost.
+    pub(crate) fn on_write_applied(&mut self, cx: &mut Context<'_>, command: &Pending) {
+        if let Some(index) = self.proposed.writes.iter().position(|it| it.command == command.bytes)
+        {
+            self.forget_oldest_writes(cx, index + 1);
+        }
+    }
+
+    pub(crate) fn forget_lost_writes(&mut self, cx: &mut Context<'_>) {
+        let count = self.proposed.writes.partition_point(|write| write.lost_at <= cx.now.local);
+        self.forget_oldest_writes(cx, count);
+    }
+
+    fn forget_oldest_writes(&mut self, cx: &mut Context<'_>, count: usize) {
+        for write in self.proposed.writes.drain(..count) {
+            self.proposed.bytes -= write.command.len() + size_of_val(&write.locks[..]);
+            if write.is_awaited {
+                self.reads.wake(cx, write.id);
+            }
+        }
+    }
+
+    /// Answers a locking read of one key with the value that `blocker` writes, if its commit is on
+    /// the way into the log.
+    pub(crate) fn committed_value(
+        &self,
+        cx: &Context<'_>,
+        read: &Pending,
+        blocker: TxnId,
+    ) -> Option<QueryResult> {
+        if !self.decisions.is_committing(blocker) {
+            return None;
+        }
+        let Query::ReadForUpdate(_, _, keys) = Query::decode(&read.bytes)? else { return None };
+        let [key] = &keys[..] else { return None };
+        let intent = cx.participant.group.shard_for_key(key)?.attachment.intents.get(&blocker)?;
+        match intent.writes.iter().find(|(written, _)| written == key)? {
+            (_, Write::Set(value, deadline)) if value.len() <= MAX_PASSED_VALUE_BYTES => {
+                let (value, deadline) = (Some(value.clone()), *deadline);
+                Some(QueryResult::Read(vec![ReadResult { value, version: Version(0), deadline }]))
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! Adds to the reports for operators what only the leader knows: who waits for whom, and since when.
+//!
+//! For example, the state machine lists T1 as prepared. The leader adds that T2 and a read wait for it.
+
+use super::{Context, TxnScheduler, lock_queue::lock_owner};
+use crate::{QueryResult, TxnId};
+
+/// The maximum number of queued requests in a report. The same limit applies to blocked reads.
+const MAX_LISTED_WAITERS: usize = 64;
+
+impl TxnScheduler {
+    pub(super) fn complete_report(&self, cx: &Context<'_>, result: &mut QueryResult) {
+        match result {
+            QueryResult::PreparedTxns(txns) => {
+                let mut waiters = Vec::from_iter(self.queue.waiters().take(MAX_LISTED_WAITERS));
+                let reads = self.reads.blockers().map(|id| (TxnId::NONE, vec![lock_owner(id)]));
+                waiters.extend(reads.take(MAX_LISTED_WAITERS));
+                for txn in txns {
+                    let holder = lock_owner(txn.id);
+                    let behind = waiters.iter().filter(|(_, holders)| holders.contains(&holder));
+                    txn.waiters = behind.map(|(waiter, _)| *waiter).collect();
+                }
+            }
+            QueryResult::OldestPrepared(oldest) => {
+                let prepared = cx.participant.prepared().into_iter();
+                *oldest = prepared
+                    .filter_map(|id| self.stuck.tracked.get_key_value(&id))
+                    .min_by_key(|(_, txn)| txn.since)
+                    .map(|(id, txn)| {
+                        (*id, txn.participants.clone(), cx.now.local.since(txn.since))
+                    });
+            }
+            _ => {}
+        }
+    }
+}

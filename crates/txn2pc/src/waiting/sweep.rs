@@ -1,0 +1,53 @@
+//! Repairs the leader's copy of the locks from the replicated state.
+//!
+//! Suppose that T1 was prepared under an earlier leader, or has arrived with a migrated shard. This
+//! leader's queue has never seen T1. Writes of its keys would be proposed in vain, and nobody would notice
+//! if its coordinator had failed. So the leader *adopts* T1: it enters T1's locks and starts its checks.
+//!
+//! The leader looks for such transactions when it is elected, at intervals, and when a request is blocked.
+
+use std::time::Duration;
+
+use super::{Context, TxnScheduler, lock_queue::lock};
+use crate::TxnId;
+
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+
+impl TxnScheduler {
+    /// Adopts all prepared transactions, and lets each part discard its outdated notes.
+    pub(super) fn sweep(&mut self, cx: &mut Context<'_>) {
+        self.next_sweep = Some(cx.now.local.plus(SWEEP_INTERVAL));
+        self.timestamps.forget_old(cx.now);
+        self.decisions.forget_lost(cx.now);
+        self.forget_lost_writes(cx);
+        let prepared = cx.participant.prepared();
+        for id in Vec::from_iter(self.stuck.tracked.keys().copied()) {
+            // A request has begun to wait for the transaction, or its shard has migrated away.
+            if self.queue.oldest_waiter_behind(id).is_some() || !prepared.contains(&id) {
+                self.stuck.check_soon(cx.now, id);
+            }
+        }
+        prepared.into_iter().for_each(|id| self.adopt(cx, id));
+    }
+
+    /// Called when the state machine has refused a request because of the locks of `blocker`.
+    pub(super) fn on_blocked_by(&mut self, cx: &Context<'_>, blocker: TxnId) {
+        self.adopt(cx, blocker);
+        self.stuck.check_soon(cx.now, blocker);
+    }
+
+    /// If another request holds one of the transaction's locks in the queue, the next call tries again.
+    fn adopt(&mut self, cx: &Context<'_>, id: TxnId) {
+        let is_known = self.stuck.is_tracked(id) && self.queue.has_locks(id);
+        if is_known || self.decisions.is_in_flight(cx.now, id) {
+            return;
+        }
+        let Some(first) = cx.participant.intents(id).next() else { return };
+        let locks = cx.participant.intents(id).flat_map(|intent| {
+            let writes = intent.writes.iter().map(|(key, _)| lock(key, true));
+            writes.chain(intent.reads.iter().map(|key| lock(key, false)))
+        });
+        self.queue.adopt(cx, id, first.start_ts, locks.collect());
+        self.stuck.track(cx.now, id, first.participants.clone(), first.start_ts);
+    }
+}

@@ -1,0 +1,137 @@
+//! The three uses of the group's time at the leader. None of them affects safety.
+//!
+//! 1. The queue serves the oldest request first, but a plain write carries no start timestamp. A put that
+//!    arrives at 10.0 s gets the start 10.0 s, and so does its retry at 10.6 s. If each retry counted as
+//!    new, a long queue would starve the put.
+//! 2. A client whose clock is a minute slow would win every conflict. The leader refuses its new
+//!    transaction, and tells it the time.
+//! 3. All replicas must compute the same deadline for a key that expires "in 5 s". So the leader writes
+//!    its time into the command.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use lockmgr::StartTimestamp;
+use paxosrsm::{
+    Codec,
+    scheduler::{Action, Now, Pending},
+};
+use protocol::Time;
+use shardkv::Map;
+use table::Timestamp;
+
+use super::{Context, Kind, QUEUE_TIMEOUT, Waiter};
+use crate::{Command, LAYER, QueryResult, Response, TxnId, TxnStart};
+
+/// How long after one attempt of a plain write the next one still gets the same start.
+const START_LIFETIME: Duration = QUEUE_TIMEOUT.saturating_mul(4);
+/// The maximum number of waiting writes whose start is kept.
+const MAX_KEPT_STARTS: usize = 65_536;
+/// How far the timestamp of a new transaction may be behind the group's time on arrival.
+const MAX_CLOCK_LAG: Duration = Duration::from_millis(250);
+/// How long a leader without the group's time answers `Busy` to a request that needs it. After
+/// a start or a change of the members, the clocks need a moment to agree.
+const MAX_TIME_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Timestamps {
+    /// The start of each plain write that has to wait, and the time until which a retry keeps it.
+    starts: Map<TxnId, (StartTimestamp, Time)>,
+    /// The end of [`MAX_TIME_WAIT`].
+    time_wait_end: Time,
+}
+
+impl Timestamps {
+    /// Use 1. Without a group's time, the write goes just behind `latest`, the start of the latest request.
+    pub(super) fn start_of_plain_write(
+        &mut self,
+        now: Now,
+        id: TxnId,
+        latest: StartTimestamp,
+    ) -> TxnStart {
+        let arrival = match now.group {
+            Some(_) => timestamp(now),
+            None => StartTimestamp(latest.0.saturating_add(1)),
+        };
+        // The first start may have come from a clock that is ahead.
+        let start = self.starts.swap_remove(&id).map_or(arrival, |(first, _)| arrival.min(first));
+        if self.starts.len() < MAX_KEPT_STARTS {
+            self.starts.insert(id, (start, now.local.plus(START_LIFETIME)));
+        }
+        start.into()
+    }
+
+    /// Forgets the start of a plain write that no longer waits.
+    pub(super) fn forget(&mut self, id: TxnId) {
+        self.starts.swap_remove(&id);
+    }
+
+    pub(super) fn forget_old(&mut self, now: Now) {
+        self.starts.retain(|_, (_, until)| *until > now.local);
+    }
+
+    /// Use 3. Returns the request, unless it sets a deadline and is rejected until the clocks agree.
+    pub(super) fn fill_in_leader_time(
+        &self,
+        cx: &mut Context<'_>,
+        request: Pending,
+        command: &mut Command,
+    ) -> Option<Pending> {
+        let (Command::Exec { leader_time: Some(time), .. }
+        | Command::Prepare { leader_time: Some(time), .. }) = command
+        else {
+            return Some(request);
+        };
+        let mut request = self.reject_if_time_is_expected(cx, request)?;
+        // This layer only stores deadlines. With no layer above it, the key would never expire.
+        let can_expire = cx.participant.group.top_layer() > LAYER;
+        // With the time 0 the command is logged and aborts, unless an earlier attempt was applied.
+        *time = Timestamp(0).plus(cx.now.group.filter(|_| can_expire).unwrap_or_default());
+        request.bytes = command.to_bytes();
+        Some(request)
+    }
+
+    /// Answers a [`Query::Time`](crate::Query::Time).
+    pub(super) fn tell_time(&self, cx: &mut Context<'_>, request: Pending) {
+        if let Some(request) = self.reject_if_time_is_expected(cx, request) {
+            let time = cx.now.group.map(|time| Timestamp(0).plus(time));
+            cx.out.push(Action::Reply(request, QueryResult::Time(time).to_bytes()));
+        }
+    }
+
+    /// Starts [`MAX_TIME_WAIT`] anew, because the leader is new or the group still has a time.
+    pub(super) fn expect_time(&mut self, now: Now) {
+        self.time_wait_end = now.local.plus(MAX_TIME_WAIT);
+    }
+
+    fn reject_if_time_is_expected(
+        &self,
+        cx: &mut Context<'_>,
+        request: Pending,
+    ) -> Option<Pending> {
+        if cx.now.group.is_some() || cx.now.local >= self.time_wait_end {
+            return Some(request);
+        }
+        cx.out.push(Action::Reject(request));
+        None
+    }
+}
+
+/// Use 2. Returns the encoded refusal of a new transaction whose timestamp is too old.
+pub(super) fn check_start(now: Now, Waiter { start, kind, .. }: &Waiter) -> Option<Bytes> {
+    let is_behind = start.should_check && age(now, start.timestamp) > MAX_CLOCK_LAG;
+    is_behind.then(|| match kind {
+        Kind::LockingRead => QueryResult::ClockBehind(timestamp(now)).to_bytes(),
+        _ => Response::ClockBehind(timestamp(now)).to_bytes(),
+    })
+}
+
+/// Returns the time since a transaction's first attempt.
+pub(super) fn age(now: Now, start: StartTimestamp) -> Duration {
+    Duration::from_micros(timestamp(now).0.saturating_sub(start.0))
+}
+
+/// A leader without the group's time counts as if it had started in 1970, so no transaction seems old.
+fn timestamp(now: Now) -> StartTimestamp {
+    StartTimestamp(now.group.unwrap_or(now.local.since(Time::ZERO)).as_micros() as u64)
+}
