@@ -37,7 +37,7 @@ struct Replica {
 async fn start(id: NodeId, addrs: &[(NodeId, SocketAddr)], dir: &Path) -> Result<Replica, Error> {
     let mut config = Config::new(id, addrs.iter().map(|it| it.0)).with_addresses(addrs.to_vec());
     // Far below the defaults, so that a few dozen additions show a snapshot.
-    (config.compact_after, config.trailing_slots) = (512, 4);
+    (config.compact_after, config.tuning.trailing_slots) = (512, 4);
     let storage = FileStorage::open(dir.join(format!("{id}/log")), id)?;
     let mut snapshots = SnapshotFile::open(dir.join(format!("{id}/snapshot")))?;
     let (mut applied, mut total) = restore(&snapshots)?;

@@ -50,7 +50,7 @@ fn serve(addrs: &[SocketAddr], id: NodeId, dir: &Path) -> Result<(), Error> {
     let addrs: BTreeMap<_, _> = (1..).map(NodeId).zip(addrs.iter().copied()).collect();
     let mut config = Config::new(id, addrs.keys().copied());
     // Far below the defaults, so that a few dozen additions show a snapshot.
-    (config.compact_after, config.trailing_slots) = (512, 4);
+    (config.compact_after, config.tuning.trailing_slots) = (512, 4);
     let storage = FileStorage::open(dir.join("log"), id)?;
     let mut snapshots = SnapshotFile::open(dir.join("snapshot"))?;
     let (mut applied, mut total) = restore(&snapshots)?;

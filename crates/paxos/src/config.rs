@@ -12,7 +12,7 @@ pub const MAX_VALUE: usize = (1 << 20) + (16 << 10);
 /// The maximum size of a command passed to [`Node::propose`](crate::Node::propose), in bytes.
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 
-/// The upper limit of [`Config::max_batch_commands`]. An index has 16 bits for the place in a batch.
+/// The upper limit of [`Tuning::max_batch_commands`]. An index has 16 bits for the place in a batch.
 pub const MAX_BATCH_COMMANDS: usize = u16::MAX as usize;
 
 /// The way values are assigned to slots.
@@ -79,6 +79,14 @@ pub struct Config {
     /// that cannot lead refuses to start as the only voter, and to
     /// [become the only voter](crate::Node::force_membership). The option may change at each start.
     pub can_lead: bool,
+    /// Whether a leader answers reads without asking a majority while it holds a lease. Default:
+    /// `false`.
+    ///
+    /// A lease lasts one [`Tuning::election_timeout`], and a failed leader is not replaced before it
+    /// is over. Reads may be stale if the leader's clock stands still or runs more than
+    /// [10 %](crate::core::MAX_CLOCK_DRIFT_PERCENT) slower than a follower's. Members may differ in
+    /// this option: a lease needs it on a majority that includes the leader.
+    pub leader_lease: bool,
     /// The time after which a [`Node`](crate::Node) fails an unfinished request. Default: 5 s.
     pub request_timeout: Duration,
     /// The growth of the log, in bytes, after which a [`Node`](crate::Node) reports
@@ -87,67 +95,8 @@ pub struct Config {
     /// The seed of a [`RawNode`](crate::RawNode)'s randomness, for simulations. Use another one at
     /// each start, because the id of a new storage is drawn from it. Default: `None`, a random seed.
     pub seed: Option<u64>,
-    /// The interval between a leader's heartbeats, and between a follower's health checks
-    /// (*probes*) of its leader. Default: 75 ms.
-    pub heartbeat_interval: Duration,
-    /// The time without contact to a healthy leader after which a follower starts a pre-vote.
-    ///
-    /// Each timeout is randomized to between 1 and 1.5 times this value. Default: 500 ms, because a
-    /// sync can take 230 ms on some disks.
-    pub election_timeout: Duration,
-    /// Whether a leader answers reads without asking a majority while it holds a lease. Default:
-    /// `false`.
-    ///
-    /// A lease lasts one `election_timeout`, and a failed leader is not replaced before it is over.
-    /// Reads may be stale if the leader's clock stands still or runs more than
-    /// [10 %](crate::core::MAX_CLOCK_DRIFT_PERCENT) slower than a follower's. Members may differ in
-    /// this option: a lease needs it on a majority that includes the leader.
-    pub leader_lease: bool,
-    /// The duration of one round of a pre-vote, in which a node probes all peers. The round is
-    /// repeated if no majority has replied by then. The timeout of a first campaign is four times
-    /// this value. Default: 150 ms.
-    pub probe_timeout: Duration,
-    /// The time a proposal may stay undecided before the leader reports itself unhealthy, not
-    /// counting the transfer of large values. A new leader also steps down if its catch-up makes no
-    /// progress for this long. Default: 1 s.
-    pub stall_timeout: Duration,
-    /// The time a leader waits to piggyback newly chosen slots on an `Accept`. If no `Accept` is
-    /// sent in that time, a heartbeat announces the slots.
-    ///
-    /// A node also waits this long for a missing value before it fetches it. Default: 5 ms.
-    pub commit_linger: Duration,
-    /// The maximum number of undecided batches in `Append` mode. A new leader proposes as many
-    /// recovered values at once as fit into this many full batches.
-    ///
-    /// Default: 2. A limit of 4 halved the batch size and cost a sixth more CPU time per command at
-    /// 256 clients.
-    pub max_in_flight_batches: usize,
-    /// The maximum number of undecided slots in `Explicit` mode. In `Append` mode, the maximum
-    /// distance between a new proposal and the oldest undecided one. Default: 1,024.
-    pub max_undecided_slots: usize,
-    /// The maximum number of unanswered `Accept` calls to one peer. Default: 8, or 64 in `Explicit`
-    /// mode.
-    pub max_in_flight_per_peer: usize,
-    /// The maximum number of commands in a batch. Default: 1,024.
-    pub max_batch_commands: usize,
-    /// The maximum size of a batch, unless its only command is larger. Default: 1 MiB.
-    pub max_batch_bytes: usize,
-    /// The maximum number of queued commands, and separately of pending reads. Further requests get
-    /// `Busy`. A [`Node`](crate::Node) counts all unfinished requests together. Default: 16,384.
-    pub max_queue_commands: usize,
-    /// The maximum total size of queued commands, and separately of pending reads. Default: 32 MiB.
-    pub max_queue_bytes: usize,
-    /// The maximum total size of the values in a `Promise` or `FetchReply`, unless its only value
-    /// is larger. Default: 1 MiB.
-    pub max_page_bytes: usize,
-    /// The number of extra slots kept when the log is truncated, so that a slightly lagging peer
-    /// needs no snapshot. Default: 1,024.
-    pub trailing_slots: u64,
-    /// The maximum total size of the values in the `trailing_slots`. Default: 16 MiB.
-    pub trailing_bytes: usize,
-    /// The total size of the values that a lagging node votes for while it can deliver none. It then
-    /// catches up before it votes again. Default: 512 MiB.
-    pub max_backlog_bytes: usize,
+    /// The timeouts and limits of the protocol, which few programs change.
+    pub tuning: Tuning,
 }
 
 impl Config {
@@ -164,26 +113,11 @@ impl Config {
             can_found_with_majority: false,
             mode: Mode::Append,
             can_lead: true,
+            leader_lease: false,
             request_timeout: Duration::from_secs(5),
             compact_after: 64 << 20,
             seed: None,
-            heartbeat_interval: Duration::from_millis(75),
-            election_timeout: Duration::from_millis(500),
-            leader_lease: false,
-            probe_timeout: Duration::from_millis(150),
-            stall_timeout: Duration::from_secs(1),
-            commit_linger: Duration::from_millis(5),
-            max_in_flight_batches: 2,
-            max_undecided_slots: 1024,
-            max_in_flight_per_peer: 8,
-            max_batch_commands: 1024,
-            max_batch_bytes: 1 << 20,
-            max_queue_commands: 16_384,
-            max_queue_bytes: 32 << 20,
-            max_page_bytes: 1 << 20,
-            trailing_slots: 1024,
-            trailing_bytes: 16 << 20,
-            max_backlog_bytes: 512 << 20,
+            tuning: Tuning::default(),
         }
     }
 
@@ -207,7 +141,8 @@ impl Config {
     /// Returns the default configuration for [`Mode::Explicit`].
     #[must_use]
     pub fn explicit(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
-        Self { mode: Mode::Explicit, max_in_flight_per_peer: 64, ..Self::new(me, members) }
+        let tuning = Tuning { max_in_flight_per_peer: 64, ..Tuning::default() };
+        Self { mode: Mode::Explicit, tuning, ..Self::new(me, members) }
     }
 
     /// Checks that the options are consistent.
@@ -231,6 +166,108 @@ impl Config {
         if self.addresses.values().any(|address| address.len() > MAX_ADDRESS_BYTES) {
             return Err(ConfigError::AddressTooLong);
         }
+        self.tuning.validate()
+    }
+}
+
+/// The timeouts and limits of the protocol, which few programs change.
+///
+/// ```
+/// use paxos::{Config, NodeId};
+///
+/// let mut config = Config::new(NodeId(1), (1..=3).map(NodeId));
+/// config.tuning.election_timeout = std::time::Duration::from_secs(2);
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct Tuning {
+    /// The interval between a leader's heartbeats, and between a follower's health checks
+    /// (*probes*) of its leader. Default: 75 ms.
+    pub heartbeat_interval: Duration,
+    /// The time without contact to a healthy leader after which a follower starts a pre-vote.
+    ///
+    /// Each timeout is randomized to between 1 and 1.5 times this value. Default: 500 ms, because a
+    /// sync can take 230 ms on some disks.
+    pub election_timeout: Duration,
+    /// The duration of one round of a pre-vote, in which a node probes all peers. The round is
+    /// repeated if no majority has replied by then. The timeout of a first campaign is four times
+    /// this value. Default: 150 ms.
+    pub probe_timeout: Duration,
+    /// The time a proposal may stay undecided before the leader reports itself unhealthy, not
+    /// counting the transfer of large values. A new leader also steps down if its catch-up makes no
+    /// progress for this long. Default: 1 s.
+    pub stall_timeout: Duration,
+    /// The time a leader waits to piggyback newly chosen slots on an `Accept`. If no `Accept` is
+    /// sent in that time, a heartbeat announces the slots.
+    ///
+    /// A node also waits this long for a missing value before it fetches it. Default: 5 ms.
+    pub commit_linger: Duration,
+    /// The maximum number of undecided batches in `Append` mode. A new leader proposes as many
+    /// recovered values at once as fit into this many full batches.
+    ///
+    /// Default: 2. A limit of 4 halved the batch size and cost a sixth more CPU time per command at
+    /// 256 clients.
+    pub max_in_flight_batches: usize,
+    /// The maximum number of undecided slots in `Explicit` mode. In `Append` mode, the maximum
+    /// distance between a new proposal and the oldest undecided one. Default: 1,024.
+    pub max_undecided_slots: usize,
+    /// The maximum number of unanswered `Accept` calls to one peer. Default: 8, but
+    /// [`Config::explicit`] sets 64.
+    pub max_in_flight_per_peer: usize,
+    /// The maximum number of commands in a batch. Default: 1,024.
+    pub max_batch_commands: usize,
+    /// The maximum size of a batch, unless its only command is larger. Default: 1 MiB.
+    pub max_batch_bytes: usize,
+    /// The maximum number of queued commands, and separately of pending reads. Further requests get
+    /// `Busy`. A [`Node`](crate::Node) counts all unfinished requests together. Default: 16,384.
+    pub max_queue_commands: usize,
+    /// The maximum total size of queued commands, and separately of pending reads. Default: 32 MiB.
+    pub max_queue_bytes: usize,
+    /// The maximum total size of the values in a `Promise` or `FetchReply`, unless its only value
+    /// is larger. Default: 1 MiB.
+    pub max_page_bytes: usize,
+    /// The number of extra slots kept when the log is truncated, so that a slightly lagging peer
+    /// needs no snapshot. Default: 1,024.
+    pub trailing_slots: u64,
+    /// The maximum total size of the values in the `trailing_slots`. Default: 16 MiB.
+    pub trailing_bytes: usize,
+    /// The total size of the values that a lagging node votes for while it can deliver none. It then
+    /// catches up before it votes again. Default: 512 MiB.
+    pub max_backlog_bytes: usize,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self {
+            heartbeat_interval: Duration::from_millis(75),
+            election_timeout: Duration::from_millis(500),
+            probe_timeout: Duration::from_millis(150),
+            stall_timeout: Duration::from_secs(1),
+            commit_linger: Duration::from_millis(5),
+            max_in_flight_batches: 2,
+            max_undecided_slots: 1024,
+            max_in_flight_per_peer: 8,
+            max_batch_commands: 1024,
+            max_batch_bytes: 1 << 20,
+            max_queue_commands: 16_384,
+            max_queue_bytes: 32 << 20,
+            max_page_bytes: 1 << 20,
+            trailing_slots: 1024,
+            trailing_bytes: 16 << 20,
+            max_backlog_bytes: 512 << 20,
+        }
+    }
+}
+
+impl Tuning {
+    /// Returns the defaults for a process that may use `bytes` of memory. The
+    /// [backlog](Self::max_backlog_bytes) then takes at most a sixteenth of that memory.
+    #[must_use]
+    pub fn for_memory(bytes: u64) -> Self {
+        let (default, bytes) = (Self::default(), usize::try_from(bytes).unwrap_or(usize::MAX));
+        Self { max_backlog_bytes: default.max_backlog_bytes.min(bytes / 16), ..default }
+    }
+
+    fn validate(&self) -> Result<(), ConfigError> {
         let counts = [
             self.max_in_flight_batches,
             self.max_undecided_slots,

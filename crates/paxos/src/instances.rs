@@ -60,7 +60,7 @@ impl<S: Storage> Instances<S> {
     /// # Errors
     ///
     /// `TooLarge` beyond [`MAX_VALUE`] or [`Slot::MAX`]. `Busy` while
-    /// [`Config::max_undecided_slots`] of the slots started here are undecided.
+    /// [`max_undecided_slots`](crate::Tuning::max_undecided_slots) of the slots started here are undecided.
     pub fn start(&mut self, slot: Slot, value: impl Into<Vec<u8>>) -> Result<(), RequestError> {
         let (core, value) = (self.node.raw.core(), value.into());
         if value.len() > MAX_VALUE || slot > Slot::MAX {
@@ -69,9 +69,9 @@ impl<S: Storage> Instances<S> {
         if core.fate(slot) != Fate::Pending || self.started.contains(&slot) {
             return Ok(());
         }
-        if self.started.len() >= core.config.max_undecided_slots {
+        if self.started.len() >= core.config.tuning.max_undecided_slots {
             self.started.retain(|slot| core.fate(*slot) == Fate::Pending);
-            if self.started.len() >= core.config.max_undecided_slots {
+            if self.started.len() >= core.config.tuning.max_undecided_slots {
                 return Err(RequestError::Busy);
             }
         }

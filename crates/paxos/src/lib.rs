@@ -147,7 +147,7 @@
 //! promises and votes, and fetches a peer's snapshot before it answers a request. If no peer
 //! sends one, it reports [`Event::StateMissing`]; a group of one gets [`Error::StateTooOld`].
 //!
-//! **Why did `compact` discard nothing?** It keeps [`Config::trailing_slots`] batches, 1,024 by
+//! **Why did `compact` discard nothing?** It keeps [`Tuning::trailing_slots`] batches, 1,024 by
 //! default, for peers that lag a little. Set that option to 0 to see a snapshot in a small test.
 //!
 //! The log grows in memory and on disk until you compact it. A peer that has missed discarded
@@ -346,7 +346,9 @@ pub use agreement::{
     Membership, MembershipChange, Slot,
 };
 pub use bytes::Bytes;
-pub use config::{Config, ConfigError, MAX_BATCH_COMMANDS, MAX_COMMAND_BYTES, MAX_VALUE, Mode};
+pub use config::{
+    Config, ConfigError, MAX_BATCH_COMMANDS, MAX_COMMAND_BYTES, MAX_VALUE, Mode, Tuning,
+};
 pub use core::{Fate, PeerHealth, RequestError, Status};
 pub use error::Error;
 pub use event::{Event, NodeStatus};

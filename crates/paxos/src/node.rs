@@ -237,7 +237,7 @@ impl<S: Storage, C> Node<S, C> {
     /// Promises that the program's state up to `index` survives a crash, so the log may drop those
     /// commands. Until this call the state need not be durable, because the log repeats it.
     ///
-    /// The log keeps the batch of `index` and up to [`Config::trailing_slots`] earlier ones (1,024 by
+    /// The log keeps the batch of `index` and up to [`trailing_slots`](crate::Tuning::trailing_slots) earlier ones (1,024 by
     /// default), so a short log does not shrink. Set that option to 0 to test snapshots. While a
     /// peer downloads a snapshot, compaction [waits](crate::snapshot::Retention).
     ///

@@ -438,7 +438,7 @@ impl<S: Storage, C> Driver<S, C> {
                         if !core.is_leader() && stop_by.is_none() || core.is_only_voter() {
                             return Ok(());
                         }
-                        let wait = core.config.election_timeout * HANDOVER_TIMEOUTS;
+                        let wait = core.config.tuning.election_timeout * HANDOVER_TIMEOUTS;
                         stop_by.get_or_insert(Instant::now() + wait);
                         self.node.resign();
                     }

@@ -30,6 +30,7 @@ pub mod survivor;
 #[cfg(feature = "tls")]
 mod tls;
 
+pub use multi_paxos::MultiPaxos;
 pub use net::{self, NodeAddrs};
 pub use paxos;
 pub use protocol::{ClusterId, NodeId};

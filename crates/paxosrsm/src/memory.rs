@@ -33,14 +33,6 @@ impl MemoryLimit {
             data_limit_bytes: self.bytes.saturating_sub(BASE_BYTES) / 3 * 2,
         }
     }
-
-    /// Returns `config` with a backlog that fits into this limit.
-    #[must_use]
-    pub fn fit(&self, mut config: paxos::Config) -> paxos::Config {
-        let bytes = usize::try_from(self.bytes).unwrap_or(usize::MAX);
-        config.max_backlog_bytes = config.max_backlog_bytes.min(bytes / 16);
-        config
-    }
 }
 
 /// A measurement of a node's memory.

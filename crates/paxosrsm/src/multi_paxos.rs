@@ -149,27 +149,54 @@ fn describe_role(ballot: Ballot, reason: RoleChangeReason) -> Output {
     Output::Notice(Level::INFO, text)
 }
 
-/// Refuses the options that only a `paxos::Node` reads, a mode that has no log, and a founding that lets
-/// an emptied disk vote.
-fn check_options(config: &paxos::Config) -> Result<(), String> {
-    let default = paxos::Config::join(config.me);
-    let (option, next_step) = if config.compact_after != default.compact_after {
-        ("compact_after", "use `Builder::snapshot_bytes`")
-    } else if config.request_timeout != default.request_timeout {
-        ("request_timeout", "use `Client::timeout`")
-    } else if config.seed != default.seed {
-        ("seed", "use `NodeStorage::seed`")
-    } else if config.mode != default.mode {
-        ("mode", "keep `Mode::Append`")
-    } else if config.can_found_with_majority {
-        ("can_found_with_majority", "start one node, and add the others with `Client::add_voter`")
-    } else {
-        return Ok(());
-    };
-    Err(format!("`paxos::Config::{option}` does not apply to a replicated service: {next_step}"))
+/// The default [engine](ConsensusEngine), with the options of Multi-Paxos that apply to a service.
+/// Pass it to [`Builder::consensus`](crate::Builder::consensus).
+///
+/// | instead of this option of [`paxos::Config`] | use |
+/// |---|---|
+/// | `addresses` | the members in [`Server::builder`](crate::Server::builder) |
+/// | `compact_after` | [`Builder::snapshot_bytes`](crate::Builder::snapshot_bytes) |
+/// | `request_timeout` | [`Client::timeout`](crate::Client::timeout) |
+/// | `seed` | [`wal::NodeStorage::seed`] |
+/// | `can_found_with_majority` | one founder, and [`Client::add_voter`](crate::Client::add_voter) for the others |
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct MultiPaxos(paxos::Config);
+
+impl MultiPaxos {
+    /// Returns the default options of node `me`. A node that joins a running group has no `founders`.
+    pub fn new(me: NodeId, founders: &[NodeId]) -> Self {
+        Self(paxos::Config::new(me, founders.to_vec()))
+    }
+
+    /// Sets whether this node [may become the leader](paxos::Config::can_lead). Default: true.
+    pub fn can_lead(self, can_lead: bool) -> Self {
+        Self(paxos::Config { can_lead, ..self.0 })
+    }
+
+    /// Sets whether a leader answers reads [under a lease](paxos::Config::leader_lease). Default: false.
+    pub fn leader_lease(self, leader_lease: bool) -> Self {
+        Self(paxos::Config { leader_lease, ..self.0 })
+    }
+
+    /// Describes the initial state. Founders with different origins do not form a group. Default: empty.
+    pub fn origin(self, origin: impl Into<String>) -> Self {
+        Self(paxos::Config { origin: origin.into(), ..self.0 })
+    }
+
+    /// Sets whether the configured addresses [always override](paxos::Config::are_addresses_current)
+    /// those in the membership. Default: false.
+    pub fn are_addresses_current(self, are_addresses_current: bool) -> Self {
+        Self(paxos::Config { are_addresses_current, ..self.0 })
+    }
+
+    /// Replaces all timeouts and limits of the protocol.
+    pub fn tuning(self, tuning: paxos::Tuning) -> Self {
+        Self(paxos::Config { tuning, ..self.0 })
+    }
 }
 
-impl ConsensusEngine for paxos::Config {
+impl ConsensusEngine for MultiPaxos {
     type Consensus = Paxos;
 
     fn recover(
@@ -178,16 +205,15 @@ impl ConsensusEngine for paxos::Config {
         applied: Slot,
         records: RecoveredRecords<Self>,
     ) -> Result<Paxos, String> {
-        check_options(self)?;
-        Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
+        Paxos::recover(self.0.clone(), seed, applied, records).map_err(|error| error.to_string())
     }
 
     fn prepare(&mut self, addresses: BTreeMap<NodeId, String>) {
-        self.addresses.extend(addresses);
+        self.0.addresses.extend(addresses);
     }
 
     fn is_joining(&self) -> bool {
-        self.members.is_empty()
+        self.0.members.is_empty()
     }
 
     fn connection_class(request: &Request) -> ConnectionClass {

@@ -8,7 +8,7 @@ use std::{mem, sync::Arc, time::Duration};
 use bytes::Bytes;
 use paxos::core::{Fx, NodeRecord, Paxos, Reply, Request};
 use paxosrsm::{
-    Consensus, ConsensusEngine, RecoveredRecords, RequestError, Slot,
+    Consensus, ConsensusEngine, MultiPaxos, RecoveredRecords, RequestError, Slot,
     consensus::{Membership, Output, Status},
 };
 use protocol::{Core, Effects, Input, MessageMap, NodeId, Responder, Rng, Time};
@@ -157,7 +157,7 @@ impl Consensus for ErraticPaxos {
     }
 }
 
-struct ErraticEngine(paxos::Config);
+struct ErraticEngine(MultiPaxos);
 
 impl ConsensusEngine for ErraticEngine {
     type Consensus = ErraticPaxos;

@@ -7,7 +7,7 @@ use std::{cell::Cell, sync::Arc};
 use bytes::Bytes;
 use paxos::core::{Fx, NodeRecord, Paxos, Reply, Request};
 use paxosrsm::{
-    Consensus, ConsensusEngine, RecoveredRecords, RequestError, Slot,
+    Consensus, ConsensusEngine, MultiPaxos, RecoveredRecords, RequestError, Slot,
     consensus::{Membership, Output, Status},
 };
 use protocol::{Core, Effects, Input, MessageMap, NodeId, Responder, Time};
@@ -135,7 +135,7 @@ impl Consensus for FlawedPaxos {
     }
 }
 
-struct FlawedEngine(paxos::Config);
+struct FlawedEngine(MultiPaxos);
 
 impl ConsensusEngine for FlawedEngine {
     type Consensus = FlawedPaxos;

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kvpaxos::{Client, Connections, Store};
 use net::{Addr, ClientError, MemoryNetwork, Network, RunningNode};
-use paxosrsm::{Builder, NodeAddrs, Server, server::ReplicaNode};
+use paxos::Tuning;
+use paxosrsm::{Builder, MultiPaxos, NodeAddrs, Server, server::ReplicaNode};
 use protocol::{Gid, NodeId};
 use shardmaster::ShardMaster;
 use wal::{NodeStorage, SimDisk, storage::SnapshotExecutor};
@@ -25,9 +26,9 @@ fn addrs(ids: &[u16]) -> BTreeMap<NodeId, Addr> {
 
 fn builder(network: &Arc<dyn Network>, me: NodeId, members: &[u16]) -> Builder {
     let builder = Server::builder(me, NodeAddrs(addrs(members))).network(Arc::clone(network));
-    builder.consensus(|me, founders| paxos::Config {
-        trailing_bytes: 16 << 10,
-        ..paxos::Config::new(me, founders.to_vec())
+    builder.consensus(|me, founders| {
+        let tuning = Tuning { trailing_bytes: 16 << 10, ..Tuning::default() };
+        MultiPaxos::new(me, founders).tuning(tuning)
     })
 }
 
@@ -38,7 +39,7 @@ fn open(disk: &SimDisk, me: NodeId, gid: Gid, quota_bytes: u64) -> NodeStorage {
     NodeStorage { quota_bytes, snapshot_executor, ..opened.unwrap().remove(0) }
 }
 
-async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<paxos::Config>>, Client) {
+async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<MultiPaxos>>, Client) {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let mut nodes = Vec::new();
     for (me, disk) in NODES.map(NodeId).into_iter().zip(disks) {

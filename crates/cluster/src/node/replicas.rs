@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{Addr, IdentityError, NodeAddrs, RunningNode};
-use paxosrsm::{Members, Server, server::OpenError, storage::NodeStorage};
+use paxosrsm::{Members, MultiPaxos, Server, server::OpenError, storage::NodeStorage};
 use protocol::NodeId;
 use shardmaster::{DEFAULT_SHARDS, ShardMaster};
 use tokio::{
@@ -213,10 +213,10 @@ async fn next_end(running: &mut BTreeMap<GroupId, Replica>) -> Option<(GroupId, 
 async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<Replica, OpenError> {
     let (me, book, options) = (host.id, host.address_book(), &host.config);
     let is_founder = book.sets.get(&group.set()).is_some_and(|set| set.founder == me);
-    let mut engine =
-        if is_founder { paxos::Config::new(me, [me]) } else { paxos::Config::join(me) };
-    engine.leader_lease = options.leader_lease;
-    engine.are_addresses_current = true;
+    let founders: &[_] = if is_founder { &[me] } else { &[] };
+    let mut engine = MultiPaxos::new(me, founders)
+        .leader_lease(options.leader_lease)
+        .are_addresses_current(true);
     let (name, peer_service) = services(group);
     let mut addrs = addrs_of(&book, group.set());
     addrs.insert(me, Addr::from(host.address.as_str()));
@@ -226,7 +226,8 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
     let mut builder = Server::builder(me, NodeAddrs(addrs));
     // Clients cannot fill the other groups.
     if let (GroupId::Shards(_) | GroupId::Locks, Some(memory)) = (group, &options.memory) {
-        (engine, builder) = (memory.fit(engine), builder.memory(memory.clone()));
+        engine = engine.tuning(paxos::Tuning::for_memory(memory.bytes));
+        builder = builder.memory(memory.clone());
     }
     let builder = builder
         .consensus(move |_, _| engine.clone())

@@ -1,10 +1,10 @@
 //! The clusters of the end-to-end tests.
 
-use paxosrsm::{paxos, server::ReplicaHandle};
+use paxosrsm::{MultiPaxos, paxos::Tuning, server::ReplicaHandle};
 use testkit::{Parts, TestCluster};
 
 /// The handle of a server, for requests that bypass the network.
-pub(crate) type Handle = ReplicaHandle<paxos::Config>;
+pub(crate) type Handle = ReplicaHandle<MultiPaxos>;
 
 /// Starts a cluster that keeps its logs in memory.
 pub(crate) async fn in_memory() -> TestCluster {
@@ -13,9 +13,9 @@ pub(crate) async fn in_memory() -> TestCluster {
 
 /// Starts a cluster on disk that takes a snapshot after at least `snapshot_bytes` of commands.
 pub(crate) async fn on_disk(snapshot_bytes: u64) -> TestCluster {
-    let parts = Parts::default().consensus(|me, members| paxos::Config {
-        trailing_slots: 0,
-        ..paxos::Config::new(me, members.to_vec())
+    let parts = Parts::default().consensus(|me, members| {
+        let tuning = Tuning { trailing_slots: 0, ..Tuning::default() };
+        MultiPaxos::new(me, members).tuning(tuning)
     });
     TestCluster::kv(parts.in_files().snapshot_bytes(snapshot_bytes)).await
 }

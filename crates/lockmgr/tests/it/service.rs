@@ -13,9 +13,8 @@ use lockmgr::{
     OwnerOptions, Policy, Refusal, Session, StartTimestamp, Token,
 };
 use paxosrsm::{
-    StateMachine,
+    MultiPaxos, StateMachine,
     message::{ReplicaStatus, Reply, Request},
-    paxos,
     server::ReplicaHandle,
 };
 use protocol::{NodeId, Rng};
@@ -76,7 +75,7 @@ impl LockService {
 
     async fn leader(&self) -> ReplicaStatus {
         for _ in 0..WAIT.as_secs() {
-            for handle in NODES.map(|node| self.handle::<ReplicaHandle<paxos::Config>>(node)) {
+            for handle in NODES.map(|node| self.handle::<ReplicaHandle<MultiPaxos>>(node)) {
                 if let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await
                     && status.replica.consensus.leader == Some(status.replica.me)
                 {

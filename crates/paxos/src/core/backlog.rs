@@ -43,7 +43,7 @@ impl Backlog {
 
 impl Paxos {
     pub(super) fn is_backlog_full(&self) -> bool {
-        self.backlog.bytes >= self.config.max_backlog_bytes
+        self.backlog.bytes >= self.config.tuning.max_backlog_bytes
             && self.backlog.awaited == self.delivery.next
             && self.config.mode == Mode::Append
     }

@@ -66,7 +66,7 @@ pub(super) fn next_page<'a>(
 ) -> Option<Slot> {
     let mut bytes = 0;
     for (slot, value) in values {
-        if bytes > 0 && bytes + value.size() > config.max_page_bytes {
+        if bytes > 0 && bytes + value.size() > config.tuning.max_page_bytes {
             return Some(slot);
         }
         bytes += value.size() + PAGE_ENTRY_OVERHEAD;
@@ -91,7 +91,7 @@ impl Paxos {
         if !self.catch_up.is_gap_noticed {
             // Messages can be reordered, so the missing `Accept` may still arrive.
             self.catch_up.is_gap_noticed = true;
-            self.catch_up.not_before = now.plus(self.config.commit_linger);
+            self.catch_up.not_before = now.plus(self.config.tuning.commit_linger);
             if self.catch_up.not_before > now {
                 return;
             }
@@ -105,7 +105,7 @@ impl Paxos {
         let fetch = Fetch { from, failures: self.catch_up.failures };
         let call = fx.send(to, self.contacts.stamp(&self.membership, to, fetch).into());
         self.catch_up.in_flight = Some((call, to));
-        self.catch_up.not_before = now.plus(self.config.heartbeat_interval);
+        self.catch_up.not_before = now.plus(self.config.tuning.heartbeat_interval);
         // Every peer was tried twice: start over with the preferred one.
         if self.catch_up.rotations > 2 * peers.len() {
             self.catch_up.rotations = 0;

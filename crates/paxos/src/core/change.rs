@@ -151,7 +151,8 @@ impl Paxos {
         // A new leader has not heard from its peers yet.
         let may_yet_reply = |node| {
             self.replication.peers.get(&node).is_some_and(|peer| {
-                peer.lag.is_none() && now < peer.last_reply_at.plus(self.config.election_timeout)
+                peer.lag.is_none()
+                    && now < peer.last_reply_at.plus(self.config.tuning.election_timeout)
             })
         };
         if membership.is_quorum(|it| Some(it) != without && (is_healthy(it) || may_yet_reply(it))) {
@@ -182,7 +183,7 @@ impl Paxos {
         let Some(peer) = self.replication.peers.get(&node) else {
             return self.election.is_disk_healthy;
         };
-        now < peer.last_reply_at.plus(self.config.election_timeout)
+        now < peer.last_reply_at.plus(self.config.tuning.election_timeout)
             && !peer.is_disk_stalled
             && peer.lag.is_some_and(|slots| slots <= MAX_VOTER_LAG_SLOTS)
     }

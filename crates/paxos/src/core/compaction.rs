@@ -78,9 +78,9 @@ impl Paxos {
 
     /// Returns the first slot to keep when compacting up to `upto`.
     fn first_trailing_slot(&self, upto: Slot) -> Slot {
-        let lowest =
-            Slot(upto.0.saturating_sub(self.config.trailing_slots)).max(self.learner.floor());
-        let (mut floor, mut budget) = (upto, self.config.trailing_bytes);
+        let lowest = Slot(upto.0.saturating_sub(self.config.tuning.trailing_slots))
+            .max(self.learner.floor());
+        let (mut floor, mut budget) = (upto, self.config.tuning.trailing_bytes);
         while floor > lowest {
             let previous = Slot(floor.0 - 1);
             let size = self.learner.value(previous).map_or(0, Value::size);

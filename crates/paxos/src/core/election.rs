@@ -198,7 +198,7 @@ impl Election {
     /// Gives a candidate time for the next promise or page. The time doubles with each failed ballot
     /// in the group, until it suffices for slow links and disks.
     pub(super) fn restart_campaign_timer(&mut self, now: Time, config: &Config) {
-        let timeout = config.probe_timeout * CAMPAIGN_TIMEOUT_FACTOR;
+        let timeout = config.tuning.probe_timeout * CAMPAIGN_TIMEOUT_FACTOR;
         let failures = self.ballots_without_leader.saturating_sub(1);
         self.timeout_at = now.plus(with_backoff(timeout, failures));
     }
@@ -210,7 +210,7 @@ impl Election {
     }
 
     fn random_timeout(&mut self, config: &Config) -> Duration {
-        let timeout = config.election_timeout;
+        let timeout = config.tuning.election_timeout;
         self.rng.between(timeout, timeout + timeout / 2)
     }
 
@@ -277,7 +277,7 @@ impl Paxos {
             Role::Candidate(_) => None,
             Role::Follower => {
                 let last_contact = self.election.last_leader_contact?;
-                let is_recent = now.since(last_contact) < self.config.election_timeout;
+                let is_recent = now.since(last_contact) < self.config.tuning.election_timeout;
                 self.election.following.filter(|_| is_recent)
             }
         }
@@ -358,7 +358,9 @@ impl Paxos {
         let (last_needed, advanced_at) = self.election.last_catch_up_progress;
         if (needed != last_needed || needed >= start) && !self.delivery.is_paused {
             self.election.last_catch_up_progress = (needed, now);
-        } else if self.delivery.is_paused || now.since(advanced_at) > self.config.stall_timeout {
+        } else if self.delivery.is_paused
+            || now.since(advanced_at) > self.config.tuning.stall_timeout
+        {
             self.step_down(RoleChangeReason::CatchUpStalled, None, fx);
             // Wait longer than any follower, so that one of them takes over.
             return self.election.postpone(now, 2, &self.config);
@@ -370,7 +372,7 @@ impl Paxos {
         // Wait for another election timeout. If this process was paused, the peers are silent only
         // because they got no heartbeats to answer.
         let lost_at = *self.election.quorum_lost_at.get_or_insert(now);
-        if now.since(lost_at) >= self.config.election_timeout {
+        if now.since(lost_at) >= self.config.tuning.election_timeout {
             self.step_down(RoleChangeReason::QuorumLost, None, fx);
             self.election.shorten_timeout(now);
         }
@@ -399,7 +401,7 @@ impl Paxos {
         {
             let call = self.send(leader, self.known_votes.probe(), fx);
             self.election.pending_probe = Some((call, now));
-            self.election.probe_at = now.plus(self.config.heartbeat_interval);
+            self.election.probe_at = now.plus(self.config.tuning.heartbeat_interval);
         }
     }
 
@@ -408,14 +410,14 @@ impl Paxos {
         self.election.is_leader_suspected = true;
         if !self.election.is_disk_healthy {
             self.election.pre_vote = None;
-            self.election.timeout_at = now.plus(self.config.election_timeout);
+            self.election.timeout_at = now.plus(self.config.tuning.election_timeout);
             return;
         }
         let probe = |peer| self.send(peer, self.known_votes.probe(), fx);
         let calls: Vec<_> = self.other_voters().map(probe).collect();
         let pre_vote = self.election.pre_vote.get_or_insert_default();
         pre_vote.pending_calls.extend(calls);
-        pre_vote.deadline = now.plus(self.config.probe_timeout);
+        pre_vote.deadline = now.plus(self.config.tuning.probe_timeout);
         if self.is_only_voter() {
             self.finish_pre_vote(now, fx);
         }
@@ -517,7 +519,7 @@ impl Paxos {
                 self.election.last_leader_contact = Some(now);
                 self.election
                     .last_heartbeat
-                    .take_if(|at| now.since(*at) > self.config.election_timeout);
+                    .take_if(|at| now.since(*at) > self.config.tuning.election_timeout);
                 self.election.timeout_resets_left = MAX_TIMEOUT_RESETS;
                 self.election.fast_retries_left = 0;
                 self.election.on_leader_established();
@@ -532,7 +534,7 @@ impl Paxos {
             && probe == call
         {
             self.election.pending_probe = None;
-            if now.since(sent_at) < self.config.probe_timeout / 2 {
+            if now.since(sent_at) < self.config.tuning.probe_timeout / 2 {
                 // A fast failure means that the connection was refused or reset.
                 self.election.last_leader_contact = None;
                 self.election.fast_retries_left = MAX_FAST_RETRIES;

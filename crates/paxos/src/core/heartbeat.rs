@@ -15,7 +15,7 @@ impl Paxos {
             peer.limit_watermark(now, &self.config, &mut heartbeat.watermark);
             fx.send_immediately(*node, self.contacts.stamp(&self.membership, *node, heartbeat));
         }
-        self.replication.heartbeat_at = now.plus(self.config.heartbeat_interval);
+        self.replication.heartbeat_at = now.plus(self.config.tuning.heartbeat_interval);
         self.replication.announce_at = None;
     }
 
@@ -95,8 +95,8 @@ impl Paxos {
     /// time, unless the followers' disks cause the delay: a new leader would not help then.
     pub(super) fn is_healthy_leader(&self, now: Time) -> bool {
         let oldest = self.replication.undecided.values().next();
-        let is_stalled =
-            oldest.is_some_and(|value| now.since(value.arrives_by) > self.config.stall_timeout);
+        let is_stalled = oldest
+            .is_some_and(|value| now.since(value.arrives_by) > self.config.tuning.stall_timeout);
         let is_cause_of_stall =
             is_stalled && self.has_active_quorum(now, |peer| !peer.is_disk_stalled);
         self.has_active_quorum(now, |_| true) && self.election.is_disk_healthy && !is_cause_of_stall
@@ -105,7 +105,7 @@ impl Paxos {
     /// Returns whether enough peers for a quorum have replied recently and satisfy `condition`.
     pub(super) fn has_active_quorum(&self, now: Time, condition: fn(&Progress) -> bool) -> bool {
         let is_active = |peer: &Progress| {
-            now < peer.last_reply_at.plus(self.config.election_timeout) && condition(peer)
+            now < peer.last_reply_at.plus(self.config.tuning.election_timeout) && condition(peer)
         };
         self.membership.is_quorum(|node| {
             node == self.config.me || self.replication.peers.get(&node).is_some_and(is_active)

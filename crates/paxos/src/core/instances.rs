@@ -87,7 +87,7 @@ impl Paxos {
         if self.fate(slot) != Fate::Pending || self.instances.pending.contains_key(&slot) {
             return Ok(());
         }
-        if self.instances.pending.len() >= self.config.max_undecided_slots {
+        if self.instances.pending.len() >= self.config.tuning.max_undecided_slots {
             return Err(RequestError::Busy);
         }
         self.instances.observe_slot(slot);
@@ -209,7 +209,7 @@ impl Paxos {
         let is_free = leader.can_propose(slot);
         let waiting = &self.instances.forward_responders;
         let is_full =
-            waiting.len() >= self.config.max_undecided_slots && !waiting.contains_key(&slot);
+            waiting.len() >= self.config.tuning.max_undecided_slots && !waiting.contains_key(&slot);
         if is_full || (is_free && !self.replication.has_capacity(&self.config, false)) {
             // `ForwardReply` has no `Busy`; `NotLeader` also makes the follower retry.
             return fx.reply_immediately(responder, ForwardReply::NotLeader(None));

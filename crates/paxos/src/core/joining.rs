@@ -97,7 +97,7 @@ impl Paxos {
             self.election.timeout_at = Time(u64::MAX);
             return fx.output_immediately(Output::Removed);
         }
-        self.election.timeout_at = now.plus(self.config.heartbeat_interval);
+        self.election.timeout_at = now.plus(self.config.tuning.heartbeat_interval);
         for voter in self.other_voters() {
             self.send(voter, Probe::default(), fx);
         }

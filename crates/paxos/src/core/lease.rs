@@ -90,7 +90,7 @@ impl Paxos {
 
     /// Returns the length of this node's grants, which is zero if it makes none.
     fn lease_length(&self) -> Duration {
-        if self.config.leader_lease { self.config.election_timeout } else { Duration::ZERO }
+        if self.config.leader_lease { self.config.tuning.election_timeout } else { Duration::ZERO }
     }
 }
 

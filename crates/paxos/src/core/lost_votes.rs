@@ -136,7 +136,7 @@ impl Paxos {
         let is_needed = |peer: NodeId| peer == owner || now < known.wait_until;
         let due = known.unanswered.iter().filter(|(peer, at)| is_needed(**peer) && now >= **at);
         for peer in due.map(|(peer, _)| *peer).collect::<Vec<_>>() {
-            known.unanswered.insert(peer, now.plus(self.config.heartbeat_interval));
+            known.unanswered.insert(peer, now.plus(self.config.tuning.heartbeat_interval));
             fx.send_immediately(peer, self.contacts.stamp(&self.membership, peer, known.probe()));
         }
     }

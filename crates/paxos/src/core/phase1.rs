@@ -48,7 +48,7 @@ impl Paxos {
         let (me, seen) = (self.config.me, self.election.highest_round);
         if seen >= MAX_ROUND {
             // Only a faulty peer can exhaust the rounds. This node remains an acceptor.
-            self.election.timeout_at = now.plus(self.config.election_timeout);
+            self.election.timeout_at = now.plus(self.config.tuning.election_timeout);
             return;
         }
         let candidate = Candidate::new(self.membership.clone(), me, &mut self.acceptor, seen)
@@ -65,7 +65,7 @@ impl Paxos {
 
     /// Sends `Prepare` to the acceptors that have none in flight and owe a reply.
     pub(super) fn retry_prepares(&mut self, now: Time, fx: &mut Fx) {
-        self.prepares.retry_at = now.plus(self.config.heartbeat_interval);
+        self.prepares.retry_at = now.plus(self.config.tuning.heartbeat_interval);
         for acceptor in std::mem::take(&mut self.prepares.failed) {
             self.send_prepare(acceptor, fx);
         }

@@ -76,7 +76,7 @@ impl Paxos {
             Err(StaleBallot) => ignore(Ignored::StaleBallot, fx),
             Ok(None) => {}
             Ok(Some(chosen)) => {
-                self.replication.on_chosen(slot, now.plus(self.config.commit_linger));
+                self.replication.on_chosen(slot, now.plus(self.config.tuning.commit_linger));
                 if leader.membership().number > self.membership.number {
                     let membership = leader.membership().clone();
                     self.on_membership_chosen(now, membership, fx);

@@ -113,8 +113,8 @@ impl Paxos {
 
     fn has_room_for_read(&self, query_bytes: usize) -> bool {
         let Reads { arrived, confirming, confirmed, bytes, .. } = &self.reads;
-        arrived.len() + confirming.len() + confirmed.len() < self.config.max_queue_commands
-            && bytes + query_bytes <= self.config.max_queue_bytes
+        arrived.len() + confirming.len() + confirmed.len() < self.config.tuning.max_queue_commands
+            && bytes + query_bytes <= self.config.tuning.max_queue_bytes
     }
 }
 

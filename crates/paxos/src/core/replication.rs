@@ -85,8 +85,8 @@ pub(super) struct Progress {
 impl Paxos {
     /// Queues a command for the next batch; see [`Propose`](super::LocalRequest::Propose).
     pub fn on_command(&mut self, responder: Responder, command: Bytes, fx: &mut Fx) {
-        let is_full = self.replication.queue.len() >= self.config.max_queue_commands
-            || self.replication.queue_bytes + command.len() > self.config.max_queue_bytes;
+        let is_full = self.replication.queue.len() >= self.config.tuning.max_queue_commands
+            || self.replication.queue_bytes + command.len() > self.config.tuning.max_queue_bytes;
         if !self.is_leader() {
             refuse(responder, RequestError::NotLeader(self.leader()), fx);
         } else if self.config.mode != Mode::Append {
@@ -266,10 +266,10 @@ fn has_room<'a>(
     is_recovered: bool,
     config: &Config,
 ) -> bool {
-    let max_bytes = batches.saturating_mul(config.max_batch_bytes);
+    let max_bytes = batches.saturating_mul(config.tuning.max_batch_bytes);
     values.len() < batches
         || (is_recovered
-            && values.len() < config.max_undecided_slots
+            && values.len() < config.tuning.max_undecided_slots
             && values.map(|value| value.bytes).sum::<usize>() < max_bytes)
 }
 
@@ -288,14 +288,16 @@ impl Replication {
                 let oldest = self.undecided.keys().next().unwrap_or(&self.next_slot);
                 has_room(
                     self.undecided.values(),
-                    config.max_in_flight_batches,
+                    config.tuning.max_in_flight_batches,
                     is_recovered,
                     config,
-                ) && self.next_slot.0 - oldest.0 < config.max_undecided_slots as u64
+                ) && self.next_slot.0 - oldest.0 < config.tuning.max_undecided_slots as u64
             }
             // Recovery can be long in this mode, and must leave room for new instances.
-            Mode::Explicit if is_recovered => self.undecided.len() * 2 < config.max_undecided_slots,
-            Mode::Explicit => self.undecided.len() < config.max_undecided_slots,
+            Mode::Explicit if is_recovered => {
+                self.undecided.len() * 2 < config.tuning.max_undecided_slots
+            }
+            Mode::Explicit => self.undecided.len() < config.tuning.max_undecided_slots,
         }
     }
 
@@ -312,9 +314,9 @@ impl Replication {
     /// Removes as many queued commands as fit in one batch, and returns the batch with its slot.
     fn next_batch(&mut self, config: &Config) -> (Slot, Value) {
         let (mut commands, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
-        while commands.len() < config.max_batch_commands
+        while commands.len() < config.tuning.max_batch_commands
             && let Some((command, responder)) = self.queue.pop_front_if(|(command, _)| {
-                commands.is_empty() || bytes + command.len() <= config.max_batch_bytes
+                commands.is_empty() || bytes + command.len() <= config.tuning.max_batch_bytes
             })
         {
             bytes += command.len();
@@ -417,7 +419,7 @@ impl Progress {
 
     /// Returns whether the peer's window has room for another `Accept`.
     fn has_room(&self, config: &Config, is_recovered: bool) -> bool {
-        let batches = config.max_in_flight_per_peer;
+        let batches = config.tuning.max_in_flight_per_peer;
         !self.is_paused && has_room(self.in_flight.values(), batches, is_recovered, config)
     }
 
@@ -429,7 +431,7 @@ impl Progress {
         config: &Config,
         watermark: &mut Watermark,
     ) {
-        if now >= self.last_reply_at.plus(config.election_timeout) {
+        if now >= self.last_reply_at.plus(config.tuning.election_timeout) {
             // The peer is down or cut off, so the values are probably lost.
             self.in_flight.values_mut().for_each(|value| value.arrives_by = now);
         }

@@ -99,8 +99,8 @@ impl Paxos {
     fn peer_health(&self, node: NodeId) -> PeerHealth {
         let (contact, progress) = (self.contacts.get(node), self.replication.peers.get(&node));
         let last_contact = contact.last_reply_at.map(|at| self.now.since(at));
-        let is_in_contact =
-            !contact.is_refused && last_contact.is_some_and(|it| it < self.config.election_timeout);
+        let is_in_contact = !contact.is_refused
+            && last_contact.is_some_and(|it| it < self.config.tuning.election_timeout);
         PeerHealth {
             node,
             last_contact,

@@ -59,7 +59,7 @@ impl Paxos {
     }
 
     fn new_transfer(&self, now: Time, to: Option<NodeId>) -> Transfer {
-        let deadline = now.plus(self.config.election_timeout * STEP_TIMEOUTS);
+        let deadline = now.plus(self.config.tuning.election_timeout * STEP_TIMEOUTS);
         Transfer { to, deadline, is_draining: false }
     }
 
@@ -95,7 +95,7 @@ impl Paxos {
             self.send(from, TimeoutNow { ballot: reply.ballot }, fx);
             // If the successor does not campaign, this node does. The successor's `Prepare` takes a
             // round trip and a sync to arrive, and a campaign before then would compete with it.
-            self.election.timeout_at = now.plus(self.config.election_timeout);
+            self.election.timeout_at = now.plus(self.config.tuning.election_timeout);
         } else if !transfer.is_draining {
             let transfer = Transfer { is_draining: true, ..self.new_transfer(now, Some(from)) };
             self.replication.transfer = Some(transfer);

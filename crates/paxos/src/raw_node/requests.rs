@@ -70,8 +70,8 @@ impl<C> RawNode<C> {
     pub(super) fn add_request(&mut self, request: LocalRequest, client: C) {
         self.start_turn();
         let bytes = size(&request);
-        let is_full = self.requests.pending.len() >= self.config().max_queue_commands
-            || self.requests.queue_bytes + bytes > self.config().max_queue_bytes;
+        let is_full = self.requests.pending.len() >= self.config().tuning.max_queue_commands
+            || self.requests.queue_bytes + bytes > self.config().tuning.max_queue_bytes;
         if bytes > MAX_COMMAND_BYTES {
             self.events.push_back(Event::Failed { client, error: RequestError::TooLarge });
         } else if is_full {

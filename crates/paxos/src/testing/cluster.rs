@@ -11,7 +11,7 @@ use super::{
     replica::{Input, Replica},
     world::{FaultRates, Schedule, Step, World, pick},
 };
-use crate::{Config, Message, core::invariants::InvariantChecker};
+use crate::{Config, Message, Tuning, core::invariants::InvariantChecker};
 
 /// The time during which faults occur.
 const FAULT_PHASE: Duration = Duration::from_secs(5);
@@ -109,21 +109,21 @@ fn random_configs(seed: u64, rng: &mut Rng) -> Vec<Config> {
     let mut config = Config::new(NodeId(1), members.clone())
         .with_addresses(members.clone().map(|node| (node, node)));
     if rng.chance(500) {
-        config.heartbeat_interval /= 3;
-        config.election_timeout /= 4;
-        config.probe_timeout /= 3;
+        config.tuning.heartbeat_interval /= 3;
+        config.tuning.election_timeout /= 4;
+        config.tuning.probe_timeout /= 3;
     }
     config.request_timeout = Duration::from_millis(pick(rng, &[100, 1000, 5000]));
     config.compact_after = pick(rng, &[200, 2000, config.compact_after]);
-    config.max_batch_commands = pick(rng, &[2, config.max_batch_commands]);
-    config.max_queue_commands = pick(rng, &[8, config.max_queue_commands]);
-    config.max_page_bytes = pick(rng, &[100, config.max_page_bytes]);
+    config.tuning.max_batch_commands = pick(rng, &[2, config.tuning.max_batch_commands]);
+    config.tuning.max_queue_commands = pick(rng, &[8, config.tuning.max_queue_commands]);
+    config.tuning.max_page_bytes = pick(rng, &[100, config.tuning.max_page_bytes]);
     config.can_found_with_majority = seed % 7 == 6;
     let lease_per_mille = pick(rng, &[0, 700, 1000]);
     let member = |me| Config {
         me,
         can_lead: me != NodeId(2) || seed % 5 != 4,
-        trailing_slots: pick(rng, &[0, 0, 3, 50]),
+        tuning: Tuning { trailing_slots: pick(rng, &[0, 0, 3, 50]), ..config.tuning },
         leader_lease: rng.chance(lease_per_mille),
         ..config.clone()
     };

@@ -12,7 +12,9 @@ use crate::examples::TEST_TIMEOUT;
 type Peer = Instances<FileStorage>;
 
 fn config(id: u16) -> Config {
-    Config { max_undecided_slots: 2, ..Config::explicit(NodeId(id), (1..=3).map(NodeId)) }
+    let mut config = Config::explicit(NodeId(id), (1..=3).map(NodeId));
+    config.tuning.max_undecided_slots = 2;
+    config
 }
 
 struct Group {

@@ -89,7 +89,8 @@ impl World {
     fn new(mode: Mode) -> Self {
         let members: Vec<NodeId> = (1..=NODES as u16).map(NodeId).collect();
         let durable_core = |me: &NodeId| {
-            let config = Config { mode, trailing_slots: 0, ..Config::new(*me, members.clone()) };
+            let mut config = Config { mode, ..Config::new(*me, members.clone()) };
+            config.tuning.trailing_slots = 0;
             let core = Paxos::recover(
                 config.clone(),
                 u64::from(me.0),

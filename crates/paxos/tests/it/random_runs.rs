@@ -36,8 +36,8 @@ fn new_cluster(seed: u64, mode: Mode) -> SimCluster {
     if seed.is_multiple_of(3) {
         // Provoke paged promises and stalled catch-ups.
         cluster.configure = |config| {
-            config.max_page_bytes = 40;
-            config.stall_timeout = Duration::from_millis(8);
+            config.tuning.max_page_bytes = 40;
+            config.tuning.stall_timeout = Duration::from_millis(8);
         };
     } else if node_count > 1 && seed % 7 == 6 {
         cluster.configure = |config| config.can_lead = config.me.0 % 2 == 0;

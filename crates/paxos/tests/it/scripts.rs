@@ -146,7 +146,7 @@ impl PaxosScript {
             Mode::Explicit => Config::explicit(node, members),
         };
         if let Some(trailing) = self.trailing_slots {
-            config.trailing_slots = trailing;
+            config.tuning.trailing_slots = trailing;
         }
         config.leader_lease = self.leader_lease;
         self.incarnations += 1;

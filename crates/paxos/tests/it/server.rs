@@ -12,7 +12,7 @@ use std::{
 
 use paxos::{
     ChangeError, Config, Error, Event, FileStorage, MembershipChange, MemoryStorage, NodeId,
-    RequestError, Storage, StoredRecord,
+    RequestError, Storage, StoredRecord, Tuning,
     server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, ReplaceError, StartError},
 };
 use tempfile::TempDir;
@@ -46,14 +46,14 @@ async fn start(
     open: OpenStorage<'_>,
 ) -> Result<Server, StartError> {
     let ids = [1, 2, 3].map(NodeId);
-    let config = Config {
+    let tuning = Tuning {
         trailing_slots: 0,
         // A busy machine must not change the leader or fail a request.
         election_timeout: ELECTION_TIMEOUT,
         stall_timeout: TEST_TIMEOUT,
-        request_timeout: TEST_TIMEOUT,
-        ..Config::new(id, ids)
+        ..Tuning::default()
     };
+    let config = Config { tuning, request_timeout: TEST_TIMEOUT, ..Config::new(id, ids) };
     let starting = server::start(
         config.with_addresses(ids.into_iter().zip(addrs.to_vec())),
         None,
@@ -195,8 +195,9 @@ fn timing_dead_leader_is_replaced_before_the_election_timeout() {
 }
 
 /// Starts a node that is no founder of the group.
-async fn start_other(config: Config, address: &str) -> Server {
-    let (id, config) = (config.me, Config { election_timeout: ELECTION_TIMEOUT, ..config });
+async fn start_other(mut config: Config, address: &str) -> Server {
+    config.tuning.election_timeout = ELECTION_TIMEOUT;
+    let id = config.me;
     let config = config.with_addresses([(id, address)]);
     let (handle, events) = server::start(config, None, memory(id), 0).await.unwrap();
     Server { id, handle, events }
@@ -371,7 +372,7 @@ fn two_of_three_founders_serve_and_the_third_catches_up() {
             let config = Config {
                 can_found_with_majority: true,
                 can_lead: id == ids[0],
-                election_timeout: ELECTION_TIMEOUT,
+                tuning: Tuning { election_timeout: ELECTION_TIMEOUT, ..Tuning::default() },
                 request_timeout: TEST_TIMEOUT,
                 ..Config::new(id, ids).with_addresses(ids.into_iter().zip(&addrs))
             };

@@ -120,14 +120,14 @@ impl SystemUnderTest for SimCluster {
         };
         (self.configure)(&mut config);
         if let Some(timeout) = self.election_timeout {
-            config.election_timeout = timeout;
-            config.heartbeat_interval = timeout / 7;
-            config.probe_timeout = timeout / 4;
+            config.tuning.election_timeout = timeout;
+            config.tuning.heartbeat_interval = timeout / 7;
+            config.tuning.probe_timeout = timeout / 4;
         }
         if self.has_random_leases {
             let mut rng = protocol::Rng::new(seed).fork(1);
             config.leader_lease = rng.chance(850);
-            config.election_timeout *= 1 + u32::from(rng.chance(300));
+            config.tuning.election_timeout *= 1 + u32::from(rng.chance(300));
         }
         self.logs.insert(node, Vec::new());
         let records = paxos::testing::founded(&config).chain(records);

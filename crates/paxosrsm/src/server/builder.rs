@@ -11,7 +11,7 @@ use protocol::NodeId;
 use wal::{DiskIdentity, NodeStorage, OpenError, RealDisk};
 
 use crate::{
-    Service, Sessions, Survivor, SurvivorError, core::Config, memory::MemoryLimit,
+    MultiPaxos, Service, Sessions, Survivor, SurvivorError, core::Config, memory::MemoryLimit,
     survivor::check_others_are_down,
 };
 
@@ -21,7 +21,7 @@ type NewEngine<E> = Box<dyn Fn(NodeId, &[NodeId]) -> E + Send>;
 /// The options of a node, from [`Server::builder`](crate::Server::builder). Only its
 /// [`data`](Self::data) has no default.
 #[must_use = "a builder does nothing until it is started"]
-pub struct Builder<E = paxos::Config> {
+pub struct Builder<E = MultiPaxos> {
     new_engine: NewEngine<E>,
     is_joining: bool,
     dir: Option<PathBuf>,
@@ -54,7 +54,7 @@ impl Builder {
             memory: None,
             clock: Some(Arc::new(std::time::SystemTime::now)),
         };
-        let new_engine: NewEngine<_> = Box::new(|me, all| paxos::Config::new(me, all.to_vec()));
+        let new_engine: NewEngine<_> = Box::new(MultiPaxos::new);
         Self { new_engine, is_joining: false, dir: None, storages: Vec::new(), options }
     }
 
@@ -148,18 +148,16 @@ impl<E> Builder<E> {
         self
     }
 
-    /// Changes the options of Multi-Paxos, or replaces it by another [engine](super::ConsensusEngine).
+    /// Changes the options of [`MultiPaxos`], or replaces it by another [engine](super::ConsensusEngine).
     ///
     /// `new_engine` gets the node's id and the founders, of which a joining node has none.
     ///
     /// ```
-    /// use paxosrsm::{NodeId, Server, paxos};
+    /// use paxosrsm::{MultiPaxos, NodeId, Server, paxos::Tuning};
     ///
     /// let builder = Server::builder(NodeId(1), "1=127.0.0.1:7001".parse().unwrap());
-    /// let builder = builder.consensus(|me, founders| paxos::Config {
-    ///     election_timeout: std::time::Duration::from_secs(2),
-    ///     ..paxos::Config::new(me, founders.to_vec())
-    /// });
+    /// let tuning = Tuning { election_timeout: std::time::Duration::from_secs(2), ..Tuning::default() };
+    /// let builder = builder.consensus(move |me, founders| MultiPaxos::new(me, founders).tuning(tuning));
     /// ```
     pub fn consensus<F>(
         self,

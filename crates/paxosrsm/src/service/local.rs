@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{Service, client::TIMEOUT};
 use crate::{
-    ConsensusEngine,
+    ConsensusEngine, MultiPaxos,
     consensus::{RequestError, Slot},
     message::{Consistency, LocalResult, Reply, Request},
     server::{
@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The replica in this process, from [`Server::local`](crate::Server::local). Clone it for each task.
 ///
 /// It reads the state, and follows the leader and the commands. To write, use a [`Client`](crate::Client).
-pub struct Local<S, E: ConsensusEngine = paxos::Config> {
+pub struct Local<S, E: ConsensusEngine = MultiPaxos> {
     me: NodeId,
     handle: ReplicaHandle<E>,
     publications: Publications,

@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Client, Local, Service};
 use crate::{
-    ConsensusEngine,
+    ConsensusEngine, MultiPaxos,
     client::Connections,
     server::{Builder, OpenError, ReplicaNode, open},
     sessions::Sessions,
@@ -21,7 +21,7 @@ use crate::{
 ///
 /// Dropping it is a [`crash`](Self::crash) that does not wait until the directory and the address are free.
 #[must_use = "dropping a server stops it"]
-pub struct Server<S, E: ConsensusEngine = paxos::Config> {
+pub struct Server<S, E: ConsensusEngine = MultiPaxos> {
     node: ReplicaNode<E>,
     network: Arc<dyn Network>,
     identity: Identity,

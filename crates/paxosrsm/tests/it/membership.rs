@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use paxosrsm::{
-    Client, MembershipError, NodeId, Server, Service, Sessions, Survivor, consensus::ChangeError,
-    survivor::SurvivorError,
+    Client, MembershipError, MultiPaxos, NodeId, Server, Service, Sessions, Survivor,
+    consensus::ChangeError, survivor::SurvivorError,
 };
 use tokio::time::{sleep, timeout};
 
@@ -95,8 +95,7 @@ async fn survivor_recovers_once_the_others_are_down_and_grows_again() {
 #[tokio::test(start_paused = true)]
 async fn tie_breaker_never_leads_after_crashes_and_shutdowns() {
     let mut group = Group::new();
-    let config =
-        |me, all: &[_]| paxos::Config { can_lead: false, ..paxos::Config::new(me, all.to_vec()) };
+    let config = |me, all: &[_]| MultiPaxos::new(me, all).can_lead(false);
     let tie_breaker = group.builder(3).consensus(config).start(Tally::default()).await.unwrap();
     let mut servers =
         BTreeMap::from([(1, group.start::<Tally>(1).await), (2, group.start(2).await)]);

@@ -76,17 +76,6 @@ async fn wrong_options_are_named() {
     assert_names(start(builder(1).in_memory().in_memory()).await, "one of `data`");
     assert_names(start(builder(2).in_memory()).await, "add 2=HOST:PORT");
     assert_names(start(builder(1).in_memory().join(true)).await, "no group to join");
-    let default = || paxos::Config::new(NodeId(1), [NodeId(1)]);
-    for (config, option) in [
-        (paxos::Config { compact_after: 1, ..default() }, "Builder::snapshot_bytes"),
-        (paxos::Config { request_timeout: Duration::ZERO, ..default() }, "Client::timeout"),
-        (paxos::Config { seed: Some(1), ..default() }, "Config::seed"),
-        (paxos::Config { can_found_with_majority: true, ..default() }, "Client::add_voter"),
-        (paxos::Config::explicit(NodeId(1), [NodeId(1)]), "Config::mode"),
-    ] {
-        let builder = Group::new().builder(1).consensus(move |_, _| config.clone());
-        assert_names(start(builder).await, option);
-    }
 }
 
 #[tokio::test(start_paused = true)]

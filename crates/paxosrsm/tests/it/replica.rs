@@ -343,7 +343,8 @@ fn status_reports_stalled_disk() {
 /// A node that takes only one snapshot between two restarts must still truncate its log.
 #[test]
 fn restarted_group_of_one_truncates_at_first_snapshot() {
-    let config = paxos::Config { trailing_slots: 0, ..paxos::Config::new(ME, vec![ME]) };
+    let mut config = paxos::Config::new(ME, vec![ME]);
+    config.tuning.trailing_slots = 0;
     let (mut records, mut restored) = (Vec::new(), Restored::initial(CommandRecorder::default()));
     for _ in 0..3 {
         let (previous, saved) = (restored.applied, Lsn(records.len() as u64));

@@ -12,7 +12,7 @@ use paxos::{
     core::{Fetch, Heartbeat, PeerRequest, ProbeReply, Watermark},
 };
 use paxosrsm::{
-    NodeAddrs, RequestError, Restored, Service, ServiceReply, Sessions, Slot,
+    MultiPaxos, NodeAddrs, RequestError, Restored, Service, ServiceReply, Sessions, Slot,
     conformance::CommandRecorder,
     message::{Reply, Request},
     server::{self, GroupRequest, ReplicaNode},
@@ -31,17 +31,18 @@ async fn open(
     network: Arc<dyn Network>,
     leader: Addr,
     mut storage: NodeStorage,
-) -> ReplicaNode<paxos::Config> {
-    let engine = paxos::Config::new(ME, vec![ME, LEADER, NodeId(3)]);
+) -> ReplicaNode<MultiPaxos> {
+    let founders = [ME, LEADER, NodeId(3)];
     let members = NodeAddrs([(ME, Addr::any()), (LEADER, leader)].into());
-    for (_, record) in paxos::testing::founded(&engine) {
+    for (_, record) in paxos::testing::founded(&paxos::Config::new(ME, founders)) {
         let mut bytes = Vec::new();
         protocol::record::encode(&record, &mut bytes);
         storage.log.append(&bytes);
         storage.recovered.1.push(bytes);
     }
     storage.cluster.save_id(protocol::ClusterId(CLUSTER)).expect("the id is saved");
-    let builder = paxosrsm::Server::builder(ME, members).consensus(move |_, _| engine.clone());
+    let builder = paxosrsm::Server::builder(ME, members)
+        .consensus(move |me, _| MultiPaxos::new(me, &founders));
     let server = builder.network(network).storage(storage).start(CommandRecorder::default());
     server.await.expect("the node starts").into_node()
 }
@@ -52,7 +53,7 @@ async fn client_service_refuses_consensus_requests() {
     let node = open(network.clone(), Addr::any(), NodeStorage::in_memory(1)).await;
     let identity = net::Identity::caller(Some(LEADER));
     let addrs = [(ME, node.addr.clone())].into();
-    let call_timeout = |_: &GroupRequest<paxos::Config>| Duration::from_secs(30);
+    let call_timeout = |_: &GroupRequest<MultiPaxos>| Duration::from_secs(30);
     let config = PeersConfig {
         identity,
         service: CommandRecorder::NAME.into(),
@@ -75,7 +76,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let ballot = Ballot { round: 1, node: LEADER };
     let answers_no_client = RpcService::from_fn(
         ConnectionLimits::PEER,
-        move |_, (_, request): GroupRequest<paxos::Config>| {
+        move |_, (_, request): GroupRequest<MultiPaxos>| {
             let is_answered = matches!(
                 request,
                 Request::PeerHashes(_)

@@ -44,7 +44,7 @@ impl Follower {
         records: Vec<paxos::core::NodeRecord>,
     ) -> Replica<Paxos, CommandRecorder> {
         let mut config = paxos::Config::new(ME, vec![ME, LEADER, OTHER]);
-        config.trailing_slots = 0;
+        config.tuning.trailing_slots = 0;
         let founded = paxos::testing::founded(&config).map(|(_, record)| record);
         let log = (1..).map(Lsn).zip(founded.chain(records));
         let paxos = Paxos::recover(config.clone(), 1, Slot(0), log).unwrap();

@@ -11,7 +11,7 @@ use ::gateway::{Monitor, monitor::LocalNode};
 use clap::{Args, Subcommand, builder::FalseyValueParser};
 use cluster::{probe::Hosted, registry::GroupId};
 use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
-use paxosrsm::{Builder, Server, consensus::UndecodableCommand, storage::NodeStorage};
+use paxosrsm::{Builder, MultiPaxos, Server, consensus::UndecodableCommand, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
@@ -348,7 +348,7 @@ impl NodeFlags {
 }
 
 impl ReplicaFlags {
-    fn paxos_config(&self, service: Service) -> Result<paxos::Config, CliError> {
+    fn engine(&self, service: Service) -> Result<MultiPaxos, CliError> {
         let id = self.id;
         let Some(own) = self.peers.0.get(&NodeId(id)) else {
             return Err(CliError::usage(format!("--peers lacks node {id}: add {id}=HOST:PORT")));
@@ -360,12 +360,11 @@ impl ReplicaFlags {
                 "add --listen 0.0.0.0:PORT",
             )?;
         }
-        let mut paxos_config = paxos::Config::new(NodeId(id), self.peers.0.keys().copied());
+        let founders = Vec::from_iter(self.peers.0.keys().copied());
+        paxos::Config::new(NodeId(id), founders.clone()).validate().map_err(CliError::usage)?;
         // Only nodes with the same origin found a group, so this keeps different services apart.
-        paxos_config.origin = format!("synod serve {service}");
-        paxos_config.leader_lease = self.leader_lease;
-        paxos_config.validate().map_err(CliError::usage)?;
-        Ok(paxos_config)
+        let origin = format!("synod serve {service}");
+        Ok(MultiPaxos::new(NodeId(id), &founders).origin(origin).leader_lease(self.leader_lease))
     }
 
     /// Opens the storage of each of `groups`, and returns the options of the node's server.
@@ -375,12 +374,13 @@ impl ReplicaFlags {
         groups: BTreeSet<Gid>,
     ) -> Result<(StartingNode<'_>, Builder), CliError> {
         let memory = self.memory.limit()?;
-        let (id, paxos_config) = (NodeId(self.id), memory.fit(self.paxos_config(service)?));
+        let id = NodeId(self.id);
+        let engine = self.engine(service)?.tuning(paxos::Tuning::for_memory(memory.bytes));
         let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
         let role = Role { id, service, groups, quota_bytes: self.quota };
         let (node, storages) = self.node.open(role, listen).await?;
         let builder = Server::builder(id, self.peers.clone())
-            .consensus(move |_, _| paxos_config.clone())
+            .consensus(move |_, _| engine.clone())
             .snapshot_bytes(self.snapshot_size)
             .memory(memory)
             .network(security::network())

@@ -83,7 +83,7 @@ impl Default for Parts {
             replicas: 3,
             snapshot_bytes: SNAPSHOT_BYTES,
             #[cfg(feature = "paxosrsm")]
-            open_replica: replica::opener(|me, members| paxos::Config::new(me, members.to_vec())),
+            open_replica: replica::opener(paxosrsm::MultiPaxos::new),
             open_storage: wal_opener(wal::Config::small()),
             open_disk: None,
         }

@@ -8,7 +8,7 @@ mod snapshots;
 use std::time::Duration;
 
 use paxosrsm::{
-    Consensus, ConsensusEngine, Replica, Restored, Slot, StateMachine,
+    Consensus, ConsensusEngine, MultiPaxos, Replica, Restored, Slot, StateMachine,
     consensus::{Level, Role},
     core::Stopwatch,
     message::{Output, Reply, Request},
@@ -31,7 +31,7 @@ const WRITE_REQUEST_ID_BASE: u64 = 1 << 40;
 
 type Node<E, M> = Replica<CoreOf<E>, M>;
 
-/// The parameters of a replica group. Those without a comment are fields of `paxos::Config`.
+/// The parameters of a replica group. Those without a comment are options of Multi-Paxos.
 #[derive(Clone, Debug)]
 pub struct GroupParams {
     /// The number of replicas.
@@ -96,7 +96,7 @@ impl Stopwatch for RandomStopwatch {
 }
 
 /// The snapshot storage and invariant checkers of one group. The simulator owns the replicas.
-pub struct ReplicaGroup<E = paxos::Config> {
+pub struct ReplicaGroup<E = MultiPaxos> {
     pub params: GroupParams,
     founders: Vec<NodeId>,
     /// The nodes of the newest membership that any replica has had.
@@ -133,7 +133,8 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         };
         let founders = if self.founders.contains(&me) { &self.founders[..] } else { &[] };
         let engine = self.protocol.engine(me, founders);
-        let records = self.protocol.earlier_records(&engine).into_iter().chain(records).collect();
+        let records =
+            self.protocol.earlier_records(me, founders).into_iter().chain(records).collect();
         let core = engine.recover(seed, restored.applied, records);
         let core = core.unwrap_or_else(|error| panic!("progress: {me} cannot restart: {error}"));
         let config = paxosrsm::Config { me, snapshot_bytes: self.params.snapshot_bytes };

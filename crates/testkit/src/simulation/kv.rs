@@ -10,7 +10,8 @@ use std::{collections::BTreeSet, time::Duration};
 use kvpaxos::{Command, Store};
 use paxos::core::Paxos;
 use paxosrsm::{
-    Clerk, Codec, Consensus, ConsensusEngine, Replica, Restored, Sessions, StateMachine,
+    Clerk, Codec, Consensus, ConsensusEngine, MultiPaxos, Replica, Restored, Sessions,
+    StateMachine,
     message::{Output, Request},
     sessions,
 };
@@ -82,7 +83,7 @@ impl StoreParams for Params {
     }
 }
 
-pub struct KvStore<E: ConsensusEngine = paxos::Config> {
+pub struct KvStore<E: ConsensusEngine = MultiPaxos> {
     params: Params,
     pub group: ReplicaGroup<E>,
     pub probes: CodeProbes,

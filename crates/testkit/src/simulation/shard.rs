@@ -36,7 +36,7 @@ use std::{
 use bytes::Bytes;
 use paxos::core::Paxos;
 use paxosrsm::{
-    Consensus, Replica, Sessions,
+    Consensus, MultiPaxos, Replica, Sessions,
     message::{Output, Reply, Request},
 };
 use protocol::{Action, Gid, NodeId, Rng, Time};
@@ -261,7 +261,7 @@ impl SystemUnderTest for ShardedStore {
     }
 
     fn call_timeout(&self, request: &Request<paxos::core::Request>) -> Option<Duration> {
-        Some(paxosrsm::server::call_timeout::<paxos::Config>(request))
+        Some(paxosrsm::server::call_timeout::<MultiPaxos>(request))
     }
 
     fn describe(&self, _: NodeId, core: &Node) -> String {

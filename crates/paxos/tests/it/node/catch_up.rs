@@ -118,7 +118,7 @@ fn catch_up(
 #[test]
 fn lagging_node_catches_up_under_load_with_one_snapshot() {
     let scaled_down = |config: &mut Config| {
-        (config.compact_after, config.trailing_bytes) = (16 << 20, 4 << 20);
+        (config.compact_after, config.tuning.trailing_bytes) = (16 << 20, 4 << 20);
     };
     // On the slower link, the sender's program compacts twice before the node has caught up.
     assert_eq!([1000, 30].map(|link_mb| catch_up(scaled_down, 64, link_mb, 30)), [(1, true); 2]);

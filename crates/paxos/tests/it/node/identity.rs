@@ -96,7 +96,8 @@ fn new_node_reports_a_peer_with_other_members() {
 
 #[test]
 fn compacted_storage_opens_only_with_its_configuration_and_records() {
-    let (mut group, [leader, follower, _]) = Group::elect(|config| config.trailing_slots = 0);
+    let (mut group, [leader, follower, _]) =
+        Group::elect(|config| config.tuning.trailing_slots = 0);
     let old = group.commit(leader, &["a"]);
     let applied = group.commit(leader, &["b"]);
     let first_record = group.members[leader].storage.load().unwrap().remove(0);

@@ -6,7 +6,7 @@ use super::{Group, id};
 
 /// Returns a group whose members have all compacted their logs up to the returned index.
 fn compacted() -> (Group, [usize; 3], u64) {
-    let (mut group, members) = Group::elect(|config| config.trailing_slots = 0);
+    let (mut group, members) = Group::elect(|config| config.tuning.trailing_slots = 0);
     let index = group.commit(members[0], &["a", "b", "c"]);
     (0..3).for_each(|member| group.node(member).compact(index));
     group.run(10);
@@ -56,7 +56,7 @@ fn group_without_any_state_says_so_and_serves_nothing_until_one_is_restored() {
 
 #[test]
 fn state_that_is_rebuilt_from_a_peers_log_is_due_to_be_saved() {
-    let (mut group, [leader, _, damaged]) = Group::elect(|config| config.trailing_slots = 0);
+    let (mut group, [leader, _, damaged]) = Group::elect(|config| config.tuning.trailing_slots = 0);
     let index = group.commit(leader, &["a", "b", "c"]);
     group.node(damaged).compact(index);
     group.run(10);
@@ -85,7 +85,8 @@ fn node_without_state_does_not_ask_its_program_for_a_snapshot() {
 
 #[test]
 fn only_member_does_not_open_without_its_state() {
-    let config = Config { trailing_slots: 0, ..Config::new(id(0), [id(0)]) };
+    let mut config = Config::new(id(0), [id(0)]);
+    config.tuning.trailing_slots = 0;
     let mut node = Node::open(config.clone(), MemoryStorage::default(), 0).unwrap();
     for command in ["a", "b", "c"] {
         node.propose(command, ());

@@ -2,7 +2,7 @@
 
 use std::{io::ErrorKind, mem};
 
-use paxos::{Ballot, Config, ConfigError, Message, Storage};
+use paxos::{Ballot, Config, ConfigError, Message, Storage, Tuning};
 use sim::Golden;
 
 use super::{Group, config, id};
@@ -37,12 +37,12 @@ fn largest_commands_fit_in_messages_that_are_not_urgent() {
     assert_eq!(group.members[follower].commands().len(), 3);
     assert!(group.delivered.iter().all(|m| !m.is_urgent() || m.to_bytes().len() < 200));
 
-    for too_large in [
-        Config { max_batch_commands: 1 << 16, ..config(0) },
-        Config { max_batch_bytes: 2 << 20, ..config(0) },
-        Config { max_page_bytes: 2 << 20, ..config(0) },
+    for tuning in [
+        Tuning { max_batch_commands: 1 << 16, ..Tuning::default() },
+        Tuning { max_batch_bytes: 2 << 20, ..Tuning::default() },
+        Tuning { max_page_bytes: 2 << 20, ..Tuning::default() },
     ] {
-        assert_eq!(too_large.validate(), Err(ConfigError::BatchTooLarge));
+        assert_eq!(Config { tuning, ..config(0) }.validate(), Err(ConfigError::BatchTooLarge));
     }
 }
 

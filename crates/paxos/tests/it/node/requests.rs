@@ -107,8 +107,8 @@ fn isolated_leader_returns_each_client_once() {
 #[test]
 fn queue_is_bounded_without_a_leader() {
     let mut group = Group::new(|config| {
-        config.max_queue_commands = 2;
-        config.max_queue_bytes = 1 << 20;
+        config.tuning.max_queue_commands = 2;
+        config.tuning.max_queue_bytes = 1 << 20;
     });
     group.isolate(0);
     for _ in 0..2 {

@@ -45,7 +45,7 @@ struct Transfer {
 
 impl Transfer {
     fn new() -> Self {
-        let (mut group, [leader, other, lagging]) = Group::elect(|c| c.trailing_slots = 0);
+        let (mut group, [leader, other, lagging]) = Group::elect(|c| c.tuning.trailing_slots = 0);
         group.commit(leader, &["a", "b"]);
         group.isolate(lagging);
         group.commit(leader, &["c"]);
@@ -111,7 +111,7 @@ impl Transfer {
 fn compaction_is_due_after_each_growth_and_shrinks_the_storage() {
     let (mut group, [leader, ..]) = Group::elect(|config| {
         config.compact_after = 10_000;
-        config.trailing_slots = 0;
+        config.tuning.trailing_slots = 0;
     });
     let applied = group.commit(leader, &["x".repeat(4000).as_str(); 7]);
     let events = group.members[leader].events.iter();
@@ -132,7 +132,8 @@ fn compacting_an_uncommitted_index_panics() {
 
 #[test]
 fn state_ahead_of_the_log_shortens_it_only_after_compact() {
-    let (mut group, [leader, follower, _]) = Group::elect(|config| config.trailing_slots = 3);
+    let (mut group, [leader, follower, _]) =
+        Group::elect(|config| config.tuning.trailing_slots = 3);
     group.commit(leader, &["a", "b"]);
     group.members[follower].is_disk_stalled = true;
     let applied = group.commit(leader, &["c", "d", "e"]);

@@ -13,7 +13,7 @@ const TIE_BREAKER: usize = 0;
 fn elect() -> (Group, usize, usize) {
     let (group, [leader, ..]) = Group::elect(|config| {
         config.can_lead = config.me != id(TIE_BREAKER);
-        config.trailing_slots = 0;
+        config.tuning.trailing_slots = 0;
     });
     assert_ne!(leader, TIE_BREAKER);
     (group, leader, 3 - leader)

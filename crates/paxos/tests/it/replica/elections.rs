@@ -34,7 +34,10 @@ fn refused_probes_do_not_shorten_a_postponement() {
         }
     }
     let waited = node.driver.now.since(Time::ZERO);
-    assert!(waited >= 3 * config(Mode::Append).election_timeout, "campaigned after {waited:?}");
+    assert!(
+        waited >= 3 * config(Mode::Append).tuning.election_timeout,
+        "campaigned after {waited:?}"
+    );
 }
 
 #[test]

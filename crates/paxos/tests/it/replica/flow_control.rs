@@ -141,7 +141,7 @@ fn failed_accepts_cause_one_extra_heartbeat_between_two_regular_ones() {
         node.reply(N2, is_heartbeat, heartbeat_reply(leader, 0));
         assert_eq!(heartbeats_after_failure(&mut node), 0);
         node.driver.sent.clear();
-        node.wake(config(Mode::Append).heartbeat_interval);
+        node.wake(config(Mode::Append).tuning.heartbeat_interval);
         node.reply(N2, is_heartbeat, heartbeat_reply(leader, 0));
         assert_eq!(node.recipients(is_accept), [N2]);
     }

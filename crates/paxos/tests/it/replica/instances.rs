@@ -13,7 +13,8 @@ fn last_heartbeat(node: &mut Harness) -> Request {
 
 #[test]
 fn waiting_forwards_are_bounded() {
-    let limited = Config { max_undecided_slots: 4, ..config(Mode::Explicit) };
+    let mut limited = config(Mode::Explicit);
+    limited.tuning.max_undecided_slots = 4;
     let mut node = Harness::recover(limited, Vec::new());
     let ballot = node.campaign();
     // Node 2 has committed slots 0 to 9. A `Forward` for one of them must wait until the leader has

@@ -107,7 +107,8 @@ fn restarted_node_waits_one_lease_whatever_its_options() {
     let mut before = follower();
     before.driver.records.clear(); // The truncation removes them.
     before.call(None, LocalRequest::Install(Slot(3)));
-    let shorter = Config { election_timeout: millis(300), ..lease_config() };
+    let mut shorter = lease_config();
+    shorter.tuning.election_timeout = millis(300);
     for config in [lease_config(), shorter, config(Mode::Append)] {
         let mut records = before.driver.records.clone();
         // A second crash during the wait does not shorten it.

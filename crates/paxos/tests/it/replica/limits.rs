@@ -20,7 +20,7 @@ fn value_above_size_limit_is_rejected() {
 #[test]
 fn full_command_queue_returns_busy() {
     let mut limited = config(Mode::Append);
-    (limited.max_queue_commands, limited.max_queue_bytes) = (3, 10);
+    (limited.tuning.max_queue_commands, limited.tuning.max_queue_bytes) = (3, 10);
     for (sizes, rejections) in
         [(vec![1, 1, 1, 1], 1), (vec![9, 1], 0), (vec![10, 1], 1), (vec![11], 1)]
     {
@@ -37,7 +37,7 @@ fn full_command_queue_returns_busy() {
 #[test]
 fn full_read_queue_returns_busy() {
     let mut limited = config(Mode::Append);
-    limited.max_queue_bytes = 10;
+    limited.tuning.max_queue_bytes = 10;
     let mut node = Harness::recover(limited, Vec::new());
     node.become_leader(Vec::new());
     let busy = Some(Err(RequestError::Busy));
@@ -53,7 +53,7 @@ fn trailing_log_is_bounded_by_slots_and_bytes() {
     for (slots, bytes, floor) in [(3, 1000, 3), (100, 20, 4), (100, 19, 5), (100, 0, 6), (9, 60, 0)]
     {
         let mut limited = config(Mode::Append);
-        (limited.trailing_slots, limited.trailing_bytes) = (slots, bytes);
+        (limited.tuning.trailing_slots, limited.tuning.trailing_bytes) = (slots, bytes);
         let mut node = Harness::recover(limited, Vec::new());
         let leader = ballot(1, N2);
         for slot in 0..7 {
@@ -72,7 +72,7 @@ fn trailing_log_is_bounded_by_slots_and_bytes() {
 #[test]
 fn too_many_pending_starts_return_busy() {
     let mut limited = config(Mode::Explicit);
-    limited.max_undecided_slots = 2;
+    limited.tuning.max_undecided_slots = 2;
     let mut node = Harness::recover(limited, Vec::new());
     let replies: Vec<_> =
         (0..3).map(|slot| node.call_local(LocalRequest::Start(Slot(slot), Bytes::new()))).collect();
@@ -99,19 +99,20 @@ fn invalid_config_is_rejected() {
     config.members = members(MAX_VOTERS + 1);
     assert_eq!(config.validate(), Err(ConfigError::TooManyMembers(MAX_VOTERS + 1)));
     let zeros: [fn(&mut Config); 6] = [
-        |c| c.max_in_flight_batches = 0,
-        |c| c.max_undecided_slots = 0,
-        |c| c.max_in_flight_per_peer = 0,
-        |c| c.max_batch_commands = 0,
-        |c| c.heartbeat_interval = Duration::ZERO,
-        |c| c.probe_timeout = Duration::ZERO,
+        |c| c.tuning.max_in_flight_batches = 0,
+        |c| c.tuning.max_undecided_slots = 0,
+        |c| c.tuning.max_in_flight_per_peer = 0,
+        |c| c.tuning.max_batch_commands = 0,
+        |c| c.tuning.heartbeat_interval = Duration::ZERO,
+        |c| c.tuning.probe_timeout = Duration::ZERO,
     ];
     for zero in zeros {
         assert_eq!(validate(zero), Err(ConfigError::ZeroValue));
     }
-    assert_eq!(validate(|c| c.heartbeat_interval = c.election_timeout / 4), Ok(()));
-    let too_short =
-        validate(|c| c.heartbeat_interval = c.election_timeout / 4 + Duration::from_nanos(1));
+    assert_eq!(validate(|c| c.tuning.heartbeat_interval = c.tuning.election_timeout / 4), Ok(()));
+    let too_short = validate(|c| {
+        c.tuning.heartbeat_interval = c.tuning.election_timeout / 4 + Duration::from_nanos(1)
+    });
     assert_eq!(too_short, Err(ConfigError::ElectionTimeoutTooShort));
 }
 
@@ -119,7 +120,7 @@ fn invalid_config_is_rejected() {
 #[test]
 fn lagging_node_fetches_immediately_with_zero_linger() {
     let mut config = config(Mode::Append);
-    config.commit_linger = Duration::ZERO;
+    config.tuning.commit_linger = Duration::ZERO;
     let mut node = Harness::recover(config, Vec::new());
     let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
     let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };

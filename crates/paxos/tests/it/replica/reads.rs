@@ -1,6 +1,8 @@
 //! Reads during a change of leader. The group has five nodes, so a read needs heartbeat replies
 //! from two peers. With one reply it is *half confirmed*.
 
+use paxos::Tuning;
+
 use super::*;
 
 /// Elects the node with promises from nodes 2 and 3, which report `accepted`.
@@ -100,7 +102,8 @@ fn node_that_promised_a_higher_ballot_confirms_nothing() {
 #[test]
 fn reads_in_every_stage_count_toward_the_limits_until_they_are_answered() {
     for (max_queue_commands, max_queue_bytes) in [(4, 1000), (1000, 4)] {
-        let config = Config { max_queue_commands, max_queue_bytes, ..config(Mode::Append) };
+        let tuning = Tuning { max_queue_commands, max_queue_bytes, ..Tuning::default() };
+        let config = Config { tuning, ..config(Mode::Append) };
         let mut node = Harness::recover(config, Vec::new());
         let ballot = node.become_leader(vec![proposal(0, ballot(0, N3), "delays the reads")]);
         let is_admitted = |node: &mut Harness| {

@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use net::NodeAddrs;
-use paxosrsm::{Builder, ConsensusEngine};
+use paxos::Tuning;
+use paxosrsm::{Builder, ConsensusEngine, MultiPaxos};
 use protocol::NodeId;
 
 use super::{Launch, Opened, Parts, SHARDS, Server, Service, erase};
@@ -22,11 +23,14 @@ impl Parts {
     /// Returns real files and short timeouts, for tests that run in real time.
     #[must_use]
     pub fn fast() -> Self {
-        let new_engine = |me, members: &[NodeId]| paxos::Config {
-            heartbeat_interval: Duration::from_millis(40),
-            election_timeout: Duration::from_millis(250),
-            probe_timeout: Duration::from_millis(60),
-            ..paxos::Config::new(me, members.to_vec())
+        let new_engine = |me, members: &[NodeId]| {
+            let tuning = Tuning {
+                heartbeat_interval: Duration::from_millis(40),
+                election_timeout: Duration::from_millis(250),
+                probe_timeout: Duration::from_millis(60),
+                ..Tuning::default()
+            };
+            MultiPaxos::new(me, members).tuning(tuning)
         };
         Self::default().consensus(new_engine).in_files().snapshot_bytes(1 << 20)
     }

@@ -4,7 +4,7 @@ use paxos::core::{
     Paxos, PeerRequest, Reply, Request, Role,
     invariants::{InvariantChecker, check_reply_is_durable},
 };
-use paxosrsm::{ConsensusEngine, Slot};
+use paxosrsm::{ConsensusEngine, MultiPaxos, Slot};
 use protocol::{Core, NodeId};
 use sim::{CheckResult, Payload, Record};
 
@@ -20,7 +20,7 @@ pub trait Protocol<E: ConsensusEngine> {
     fn engine(&self, me: NodeId, members: &[NodeId]) -> E;
 
     /// Returns records that count as saved before the run, so that it can begin after founding.
-    fn earlier_records(&self, engine: &E) -> Vec<Record<CoreOf<E>>> {
+    fn earlier_records(&self, me: NodeId, members: &[NodeId]) -> Vec<Record<CoreOf<E>>> {
         Vec::new()
     }
 
@@ -86,8 +86,8 @@ impl CheckedPaxos {
     }
 }
 
-impl Protocol<paxos::Config> for CheckedPaxos {
-    fn engine(&self, me: NodeId, members: &[NodeId]) -> paxos::Config {
+impl Protocol<MultiPaxos> for CheckedPaxos {
+    fn engine(&self, me: NodeId, members: &[NodeId]) -> MultiPaxos {
         let GroupParams {
             leader_lease,
             trailing_slots,
@@ -97,25 +97,24 @@ impl Protocol<paxos::Config> for CheckedPaxos {
             max_page_bytes,
             ..
         } = self.params;
-        let mut config = paxos::Config {
-            leader_lease,
+        let mut tuning = paxos::Tuning {
             trailing_slots,
             max_in_flight_batches,
             max_batch_commands,
             max_queue_commands,
             max_page_bytes,
-            ..paxos::Config::new(me, members.to_vec())
+            ..paxos::Tuning::default()
         };
         if let Some(election_timeout) = self.params.election_timeout {
-            config.election_timeout = election_timeout;
-            config.heartbeat_interval = election_timeout / 7;
-            config.probe_timeout = election_timeout / 4;
+            tuning.election_timeout = election_timeout;
+            tuning.heartbeat_interval = election_timeout / 7;
+            tuning.probe_timeout = election_timeout / 4;
         }
-        config
+        MultiPaxos::new(me, members).leader_lease(leader_lease).tuning(tuning)
     }
 
-    fn earlier_records(&self, config: &paxos::Config) -> Vec<Record<Paxos>> {
-        paxos::testing::founded(config).collect()
+    fn earlier_records(&self, me: NodeId, members: &[NodeId]) -> Vec<Record<Paxos>> {
+        paxos::testing::founded(&paxos::Config::new(me, members.to_vec())).collect()
     }
 
     fn on_start(&mut self, node: NodeId) {

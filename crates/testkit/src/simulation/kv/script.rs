@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use paxosrsm::ConsensusEngine;
+use paxosrsm::{ConsensusEngine, MultiPaxos};
 use protocol::NodeId;
 use sim::Fault;
 
@@ -12,7 +12,7 @@ use crate::simulation::{
     sim_cluster::{SimCluster, lossy_plan},
 };
 
-pub type KvCluster<E = paxos::Config> = SimCluster<KvStore<E>>;
+pub type KvCluster<E = MultiPaxos> = SimCluster<KvStore<E>>;
 
 impl KvCluster {
     pub fn reliable(replicas: u16, seed: u64) -> Self {

@@ -122,7 +122,7 @@ impl Benchmark {
     fn start_cluster(&self) -> ShardedCluster {
         let mut params = Params::new(self.groups, testbed::REPLICAS, SHARDS);
         params.layer = Layer::Datastore;
-        let defaults = paxos::Config::new(protocol::NodeId(1), []);
+        let defaults = paxos::Tuning::default();
         params.group.max_in_flight_batches = defaults.max_in_flight_batches;
         params.workload.timeout = ATTEMPT_TIMEOUT;
         let mut plan = reliable_plan(self.seed);
