@@ -3,7 +3,7 @@
 //! 1. **Election.** A node that hears no heartbeat for a while runs phase 1 with a higher ballot.
 //! 2. **Replication.** The leader runs phase 2 for each command. Heartbeats name the chosen slots.
 //! 3. **Catch-up.** A node that hears of committed slots that it lacks fetches their values.
-//! 4. **Restart.** A node rebuilds its acceptor and learner from its records, and is a follower.
+//! 4. **Restart.** A node rebuilds its acceptor and chosen log from its records, and is a follower.
 //!
 //! The node has no clock, socket or file. It writes what it wants done to `fx`, and [`DurableCore`]
 //! holds each message until the records saved so far are durable. A node also sends to itself, so
@@ -62,7 +62,7 @@ pub(crate) struct Node {
     me: NodeId,
     group: Arc<Membership>,
     acceptor: Acceptor,
-    learner: Learner,
+    chosen_log: ChosenLog,
     role: Role,
     /// The highest ballot that this node has heard of. A candidate's or leader's is its own.
     highest: Ballot,
@@ -110,7 +110,7 @@ impl Core for Node {
 impl Node {
     /// Starts a node from its durable records. A new node has none.
     pub(crate) fn recover(me: NodeId, voters: &[NodeId], records: Vec<Record>, seed: u64) -> Self {
-        let (acceptor, learner) = recover(records);
+        let (acceptor, chosen_log) = recover(records);
         let voters = voters.iter().map(|id| (*id, Member::default())).collect();
         let mut rng = Rng::new(seed);
         Self {
@@ -118,7 +118,7 @@ impl Node {
             group: Arc::new(Membership::founded(voters)),
             highest: acceptor.promised(),
             acceptor,
-            learner,
+            chosen_log,
             role: Role::Follower,
             delivered: Slot(0),
             next_tick: Time::ZERO,
@@ -184,7 +184,7 @@ impl Node {
         let Role::Candidate(candidate) = &mut self.role else { return };
         // A leader may not propose in the slots that a promise reports as committed. If it lacked
         // them and this peer crashed, the gap would stay. So it catches up first, and asks again.
-        if promise.reply().committed > self.learner.committed() {
+        if promise.reply().committed > self.chosen_log.committed() {
             return self.catch_up(promise.from(), promise.reply().committed, fx);
         }
         if candidate.on_promise(promise).is_ok()
@@ -197,7 +197,7 @@ impl Node {
 
     /// Proposes in every slot that earlier leaders left undecided, because delivery stops at a gap.
     fn lead(&mut self, mut leader: Leader, fx: &mut Effects<Self>) {
-        for slot in self.learner.committed().0..leader.adopted_end().0 {
+        for slot in self.chosen_log.committed().0..leader.adopted_end().0 {
             // Where a promise reported a vote, `propose` takes its value and not the no-op (P2c).
             broadcast(&self.group, &leader.propose(Slot(slot), Value::Noop), fx);
         }
@@ -253,24 +253,24 @@ impl Node {
 
     fn learn_from_votes(&mut self, chosen: &Chosen) {
         for vote in self.acceptor.votes(chosen.slots.clone()) {
-            self.learner.on_chosen(chosen, vote).expect("at most one value is chosen in a slot");
+            self.chosen_log.on_chosen(chosen, vote).expect("at most one value is chosen in a slot");
         }
     }
 
     fn catch_up(&self, peer: NodeId, peer_committed: Slot, fx: &mut Effects<Self>) {
-        if peer_committed > self.learner.committed() {
-            fx.send(peer, Request::Fetch(self.learner.committed()));
+        if peer_committed > self.chosen_log.committed() {
+            fx.send(peer, Request::Fetch(self.chosen_log.committed()));
         }
     }
 
     fn on_fetch(&self, peer: Responder, from: Slot, fx: &mut Effects<Self>) {
-        let values = self.learner.values_from(from).map(|(slot, value)| (slot, value.clone()));
+        let values = self.chosen_log.values_from(from).map(|(slot, value)| (slot, value.clone()));
         fx.reply(peer, Reply::Fetch(values.take(MAX_FETCH_VALUES).collect()));
     }
 
     fn on_fetch_reply(&mut self, values: Vec<(Slot, Value)>, fx: &mut Effects<Self>) {
         for (slot, value) in values {
-            let learned = self.learner.on_value(slot, value);
+            let learned = self.chosen_log.on_value(slot, value);
             if let Some(record) = learned.expect("at most one value is chosen in a slot") {
                 fx.save(record);
             }
@@ -279,13 +279,13 @@ impl Node {
 
     /// Outputs the newly committed values. Their slots need no more votes or proposals.
     fn deliver(&mut self, fx: &mut Effects<Self>) {
-        while let Some(value) = self.learner.value(self.delivered) {
+        while let Some(value) = self.chosen_log.value(self.delivered) {
             fx.output((self.delivered, value.clone()));
             self.delivered = self.delivered.next();
         }
-        self.acceptor.forget_committed(&self.learner);
+        self.acceptor.forget_committed(&self.chosen_log);
         if let Role::Leader { leader, .. } = &mut self.role {
-            leader.skip_committed(self.learner.committed());
+            leader.skip_committed(self.chosen_log.committed());
         }
     }
 }

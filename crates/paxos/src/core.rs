@@ -56,7 +56,7 @@ pub use status::{PeerHealth, Status};
 
 use crate::{
     Ballot, Config, ConfigError, Membership, Mode, Slot,
-    agreement::{self, Acceptor, Candidate, Leader, Learner},
+    agreement::{self, Acceptor, Candidate, ChosenLog, Leader},
     founding::Founding,
 };
 use addresses::Addresses;
@@ -75,7 +75,7 @@ use phase1::Prepares;
 use read_index::Reads;
 use replication::Replication;
 
-/// The role of a node. In every role, the node is also an acceptor and a learner.
+/// The role of a node. In every role, the node is also an acceptor and learns chosen values.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// The node has no ballot of its own.
@@ -106,7 +106,7 @@ pub struct Paxos {
     /// The newest membership that is known to be chosen. It has no voters before the first.
     membership: Arc<Membership>,
     acceptor: Acceptor,
-    learner: Learner,
+    chosen_log: ChosenLog,
     role: Role,
     // The state of the other files.
     addresses: Addresses,
@@ -361,7 +361,7 @@ impl Paxos {
         let (mut roster, mut membership) = (None, Arc::<Membership>::default());
         let (mut addresses, mut known_votes) = (Addresses::default(), KnownVotes::new());
         let (mut compaction, mut leases) = (Compaction::new(applied), Leases::default());
-        let (acceptor, learner) = agreement::recover(records.filter_map(|(lsn, record)| {
+        let (acceptor, chosen_log) = agreement::recover(records.filter_map(|(lsn, record)| {
             known_votes.replay(&record);
             leases.replay(&record);
             match record {
@@ -382,7 +382,7 @@ impl Paxos {
         known_votes.ask_voters(&membership, config.me);
         let mut contacts = Contacts::default();
         contacts.get_mut(config.me).membership = Some(membership.number);
-        let floor = learner.floor();
+        let floor = chosen_log.floor();
         let delivered = if config.mode == Mode::Explicit { applied.max(floor) } else { applied };
         if delivered < floor && membership.members().count() == 1 {
             return Err(ConfigError::LogTruncated { floor, applied });
@@ -396,7 +396,7 @@ impl Paxos {
             return Err(ConfigError::OnlyVoterCannotLead);
         }
         Ok(Self {
-            backlog: Backlog::recover(&acceptor, &learner, delivered),
+            backlog: Backlog::recover(&acceptor, &chosen_log, delivered),
             addresses,
             catch_up: CatchUp::default(),
             change: None,
@@ -405,7 +405,7 @@ impl Paxos {
             delivery: Delivery::new(delivered),
             election: Election::new(seed),
             founding,
-            instances: InstanceState::recover(&acceptor, &learner),
+            instances: InstanceState::recover(&acceptor, &chosen_log),
             known_votes,
             leases,
             prepares: Prepares::default(),
@@ -415,7 +415,7 @@ impl Paxos {
             now: Time::ZERO,
             membership,
             acceptor,
-            learner,
+            chosen_log,
             role: Role::Follower,
             config,
         })
@@ -429,8 +429,8 @@ impl Paxos {
 
     /// Returns the chosen values that the node knows.
     #[must_use]
-    pub fn learner(&self) -> &Learner {
-        &self.learner
+    pub fn chosen_log(&self) -> &ChosenLog {
+        &self.chosen_log
     }
 
     /// Returns the current role.

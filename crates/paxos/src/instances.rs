@@ -96,7 +96,7 @@ impl<S: Storage> Instances<S> {
     /// Returns the lowest slot that is not forgotten.
     #[must_use]
     pub fn min(&self) -> Slot {
-        self.node.raw.core().learner().floor()
+        self.node.raw.core().chosen_log().floor()
     }
 
     /// Returns the highest slot that this node has seen or forgotten.

@@ -131,7 +131,7 @@ impl<C> RawNode<C> {
         let could_have_applied = (core.membership().is_some() || could_be_new_member)
             && (!core.is_only_voter()
                 || core.acceptor().vote(slot).is_some()
-                || slot <= core.learner().committed());
+                || slot <= core.chosen_log().committed());
         let addresses = core.config.addresses.clone();
         let mut node = Self {
             paxos: protocol::DurableCore::new(me, core, log.durable),
@@ -193,7 +193,8 @@ impl<C> RawNode<C> {
         let (core, applied) = (self.core(), self.delivery.applied);
         // Another batch in the slot of `applied` would reuse the indexes of applied commands.
         let slot = slot_of(applied);
-        let has_slot = core.acceptor().vote(slot).is_some() || core.learner().value(slot).is_some();
+        let has_slot =
+            core.acceptor().vote(slot).is_some() || core.chosen_log().value(slot).is_some();
         let is_possible = core.can_force() && (applied == 0 || has_slot);
         if is_possible {
             self.submit(LocalRequest::ForceMembership);

@@ -110,14 +110,14 @@ impl<M: StateMachine> Survivor<M> {
                 None
             }))
         });
-        let ((acceptor, learner), last_record) = replayed.map_err(OpenError::from)?;
+        let ((acceptor, chosen_log), last_record) = replayed.map_err(OpenError::from)?;
         let membership = membership.ok_or(SurvivorError::NoMember)?;
         let is_member = membership.member(node).is_some() && !is_older_copy;
-        if state.applied < learner.floor() {
+        if state.applied < chosen_log.floor() {
             return Err(SurvivorError::SnapshotLost);
         }
         let vote = |slot| acceptor.vote(slot).map(|vote| &vote.value);
-        while let Some(value) = learner.value(state.applied).or(vote(state.applied)) {
+        while let Some(value) = chosen_log.value(state.applied).or(vote(state.applied)) {
             let undecodable = UndecodableCommand(state.applied);
             for command in &value.commands().ok_or(undecodable)? {
                 state.machine.apply(Codec::decode(command).ok_or(undecodable)?);
@@ -125,8 +125,9 @@ impl<M: StateMachine> Survivor<M> {
             state.applied.0 += 1;
         }
         let votes = acceptor.votes(state.applied..Slot::END).map(|vote| vote.slot);
-        let slots = votes.chain(learner.values_from(state.applied).map(|(slot, _)| slot));
-        let log_end = slots.map(Slot::next).fold(state.applied.max(learner.committed()), Slot::max);
+        let slots = votes.chain(chosen_log.values_from(state.applied).map(|(slot, _)| slot));
+        let log_end =
+            slots.map(Slot::next).fold(state.applied.max(chosen_log.committed()), Slot::max);
         let promised = acceptor.promised();
         Ok((
             Self { node, storage, state, membership, addresses, promised, log_end, last_record },

@@ -4,7 +4,9 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use super::{Accepted, AfterSave, Ballot, Learner, Nack, Prepare, Promise, Proposal, Record, Slot};
+use super::{
+    Accepted, AfterSave, Ballot, ChosenLog, Nack, Prepare, Promise, Proposal, Record, Slot,
+};
 
 /// A node's promise and votes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -73,10 +75,10 @@ impl Acceptor {
         Ok(AfterSave::new(record, Accepted { ballot, slot }))
     }
 
-    /// Forgets the votes in the slots that this node's learner has committed.
-    pub fn forget_committed(&mut self, learner: &Learner) {
-        assert!(learner.committed() >= self.committed, "forgotten slots would look unused");
-        self.committed = learner.committed();
+    /// Forgets the votes in the slots that this node's chosen log has committed.
+    pub fn forget_committed(&mut self, chosen_log: &ChosenLog) {
+        assert!(chosen_log.committed() >= self.committed, "forgotten slots would look unused");
+        self.committed = chosen_log.committed();
         while self.votes.first_key_value().is_some_and(|(slot, _)| *slot < self.committed) {
             self.votes.pop_first();
         }

@@ -6,6 +6,8 @@
 //!
 //! A *slot* is one instance of Paxos, and a *ballot* is the paper's proposal number. A *vote* is an
 //! accepted proposal. A value is *chosen* in a slot once a quorum has voted for it at one ballot.
+//! Each node keeps the chosen values that it knows in a [`ChosenLog`]. The paper calls that role the
+//! *learner*. In this crate, as in etcd, a learner is a member whose votes do not count.
 //!
 //! ```text
 //! phase 1, once for all slots
@@ -15,7 +17,7 @@
 //! phase 2, once for each slot
 //!   Leader ───── Proposal(ballot, slot, value) ─▶ Acceptor   votes, unless it has promised not to
 //!   Leader ◀──── Accepted ─────────────────────── a quorum   the value is chosen
-//!   Leader ───── Chosen(ballot, slots) ─────────▶ Learner    takes the value from its node's vote
+//!   Leader ───── Chosen(ballot, slots) ─────────▶ ChosenLog  takes the value from its node's vote
 //! ```
 //!
 //! # The rules
@@ -43,8 +45,9 @@
 //! 5. So the highest reported vote has the value `v`: at `m` because a ballot has one value, and
 //!    above `m` by the assumption. By P2c, the leader of `n` proposes `v`.
 //!
-//! Only proposed values can be chosen, so all chosen values of the slot are equal (P2). A learner
-//! gets a value only from a vote for a chosen proposal or from another learner, so it knows no other.
+//! Only proposed values can be chosen, so all chosen values of the slot are equal (P2). A node
+//! learns a value only from a vote for a chosen proposal or from a peer's chosen log, so it knows
+//! no other.
 //!
 //! # Forgetting
 //!
@@ -52,7 +55,7 @@
 //! the first whose value it has not learned, and its acceptor forgets the votes in them. In step 3,
 //! the promise then reports where they end, and the leader of `n` proposes nothing before that.
 //!
-//! The learner keeps the values until the application no longer needs them. It then *truncates*
+//! The chosen log keeps the values until the application no longer needs them. It then *truncates*
 //! them, up to a slot called the *floor*.
 //!
 //! # Changing the voters
@@ -130,7 +133,7 @@
 //! # Reading order
 //!
 //! `ballot.rs`, `membership.rs` and `message.rs` define the terms. `acceptor.rs`, `proposer.rs` and
-//! `learner.rs` hold the three roles, and `recovery.rs` the restart. A model checker runs
+//! `chosen_log.rs` hold the three roles, and `recovery.rs` the restart. A model checker runs
 //! these very types under every order of messages and crashes. `model_check_changes.rs` does
 //! so with changing voters, but only to a bounded depth.
 
@@ -138,7 +141,7 @@
 
 mod acceptor;
 mod ballot;
-mod learner;
+mod chosen_log;
 mod membership;
 mod message;
 mod proposer;
@@ -146,7 +149,7 @@ mod recovery;
 
 pub use acceptor::Acceptor;
 pub use ballot::{Ballot, Slot};
-pub use learner::{Contradiction, Learner};
+pub use chosen_log::{ChosenLog, Contradiction};
 pub use membership::{
     ChangeError, GroupIdentity, MAX_ADDRESS_BYTES, MAX_LEARNERS, MAX_VOTERS, Member, Membership,
     MembershipChange,

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use super::{Acceptor, Ballot, Learner, Proposal, Record, Slot};
+use super::{Acceptor, Ballot, ChosenLog, Proposal, Record, Slot};
 
-/// Rebuilds a node's acceptor and learner from its records, oldest first. A new node has none.
+/// Rebuilds a node's acceptor and chosen log from its records, oldest first. A new node has none.
 ///
-/// - The learner gets the floor of the last checkpoint, and each [`Learned`](Record::Learned) value.
+/// - The chosen log gets the floor of the last checkpoint, and each [`Learned`](Record::Learned) value.
 ///   Any other slot below the highest saved `committed` has the value of the node's latest vote there.
-///   What else the learner knew, it learns again.
+///   What else the node knew, it learns again.
 /// - The acceptor gets the highest ballot in any record as its promise, and its latest vote in each
-///   slot. It [forgets](Acceptor::forget_committed) those that the learner has committed.
-pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, Learner) {
+///   slot. It [forgets](Acceptor::forget_committed) those that the chosen log has committed.
+pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, ChosenLog) {
     let (mut promised, mut votes) = (Ballot::NONE, BTreeMap::new());
-    let (mut learner, mut learned_below) = (Learner::default(), Slot(0));
+    let (mut chosen_log, mut learned_below) = (ChosenLog::default(), Slot(0));
     // Ballots and `committed` never decrease along the log, so the last record of each kind wins.
     for record in records {
         match record {
@@ -22,27 +22,27 @@ pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, Learner)
                 (promised, learned_below) = (ballot, committed);
                 votes.insert(slot, Proposal { ballot, slot, value });
             }
-            // The learner asks for a record, which the log has already.
-            Record::Learned { slot, value } => _ = learner.on_value(slot, value),
+            // `on_value` returns this same record, which is already saved.
+            Record::Learned { slot, value } => _ = chosen_log.on_value(slot, value),
             Record::Checkpoint { promised: ballot, floor, committed } => {
                 (promised, learned_below) = (ballot, committed);
-                learner.truncate_below(floor);
+                chosen_log.truncate_below(floor);
             }
         }
     }
     // A vote in a `Learned` slot may be for a proposal that failed, so a contradiction is expected.
     for (slot, vote) in votes.range(..learned_below) {
-        _ = learner.on_value(*slot, vote.value.clone());
+        _ = chosen_log.on_value(*slot, vote.value.clone());
     }
     let mut acceptor = Acceptor::restore(promised, votes);
-    acceptor.forget_committed(&learner);
-    (acceptor, learner)
+    acceptor.forget_committed(&chosen_log);
+    (acceptor, chosen_log)
 }
 
 /// Returns a record that must be durable before the records of truncated slots are deleted. One of
 /// them may be the only trace of the promise.
 #[must_use]
-pub fn checkpoint(acceptor: &Acceptor, learner: &Learner) -> Record {
-    let (floor, committed) = (learner.floor(), learner.committed());
+pub fn checkpoint(acceptor: &Acceptor, chosen_log: &ChosenLog) -> Record {
+    let (floor, committed) = (chosen_log.floor(), chosen_log.committed());
     Record::Checkpoint { promised: acceptor.promised(), floor, committed }
 }

@@ -6,7 +6,7 @@
 use super::{Paxos, Watermark};
 use crate::{
     Mode, Slot,
-    agreement::{Acceptor, Learner},
+    agreement::{Acceptor, ChosenLog},
 };
 
 /// The estimated memory of a vote in bytes, besides its value.
@@ -21,14 +21,14 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    pub(super) fn recover(acceptor: &Acceptor, learner: &Learner, delivered: Slot) -> Self {
-        let awaited = if delivered < learner.floor() {
+    pub(super) fn recover(acceptor: &Acceptor, chosen_log: &ChosenLog, delivered: Slot) -> Self {
+        let awaited = if delivered < chosen_log.floor() {
             delivered
         } else {
-            delivered.max(learner.committed())
+            delivered.max(chosen_log.committed())
         };
         let committed =
-            learner.values_from(awaited).take_while(|(slot, _)| *slot < learner.committed());
+            chosen_log.values_from(awaited).take_while(|(slot, _)| *slot < chosen_log.committed());
         let votes = acceptor.votes(awaited..Slot::END).map(|vote| &vote.value);
         let mut backlog = Self { awaited, bytes: 0 };
         committed.map(|(_, value)| value).chain(votes).for_each(|v| backlog.add(awaited, v.size()));

@@ -85,7 +85,7 @@ impl Paxos {
             self.catch_up.is_gap_noticed = false;
             self.catch_up.rotations = 0;
             self.catch_up.failures = 0;
-            self.catch_up.target = self.catch_up.target.min(self.learner.committed());
+            self.catch_up.target = self.catch_up.target.min(self.chosen_log.committed());
             return;
         };
         if !self.catch_up.is_gap_noticed {
@@ -114,13 +114,13 @@ impl Paxos {
 
     /// Replies with one page of chosen values.
     pub(super) fn on_fetch(&mut self, responder: Responder, fetch: &Fetch, fx: &mut Fx) {
-        let (committed, floor) = (self.learner.committed(), self.learner.floor());
+        let (committed, floor) = (self.chosen_log.committed(), self.chosen_log.floor());
         // Below the floor, the peer needs a snapshot first. Values would only slow that download.
         let from = if fetch.from < floor { Slot::END } else { fetch.from };
-        let end = next_page(self.learner.values_from(from), &self.config).unwrap_or(Slot::END);
+        let end = next_page(self.chosen_log.values_from(from), &self.config).unwrap_or(Slot::END);
         // In a log, values above a gap are of no use yet, and would outlive a forced membership.
         let end = if self.config.mode == Mode::Append { end.min(committed) } else { end };
-        let page = self.learner.values_from(from).take_while(|(slot, _)| *slot < end);
+        let page = self.chosen_log.values_from(from).take_while(|(slot, _)| *slot < end);
         let chosen = page.map(|(slot, value)| (slot, value.clone())).collect();
         let snapshot = self.compaction.snapshot;
         fx.reply_immediately(responder, FetchReply { chosen, committed, floor, snapshot });
@@ -138,8 +138,9 @@ impl Paxos {
         }
         let FetchReply { chosen, committed, floor, snapshot } = reply;
         self.catch_up.skippable = self.catch_up.skippable.max(committed);
-        let has_skipped = self.learner.committed() < floor && self.skip_applied(committed, fx);
-        let is_new = |slot: Slot| slot >= self.next_needed() && self.learner.value(slot).is_none();
+        let has_skipped = self.chosen_log.committed() < floor && self.skip_applied(committed, fx);
+        let is_new =
+            |slot: Slot| slot >= self.next_needed() && self.chosen_log.value(slot).is_none();
         let has_new_values = chosen.iter().any(|(slot, _)| is_new(*slot));
         chosen.into_iter().for_each(|(slot, value)| self.learn_value(slot, value, fx));
         let is_truncated = self.next_needed() < floor;
@@ -157,7 +158,7 @@ impl Paxos {
 
     /// Returns the first chosen slot whose value this node lacks.
     fn first_missing(&self) -> Option<Slot> {
-        let is_behind = self.next_needed() < self.catch_up.target.max(self.learner.floor());
+        let is_behind = self.next_needed() < self.catch_up.target.max(self.chosen_log.floor());
         is_behind.then(|| self.next_needed()).or_else(|| self.first_missing_instance())
     }
 

@@ -175,7 +175,7 @@ impl Paxos {
         let has_caught_up = progress.close_replies >= CAUGHT_UP_REPLIES
             && self.is_healthy_member(now, learner)
             && self.durable_membership(learner) >= self.membership.number;
-        let slots = progress.lag.unwrap_or(self.learner.committed().0);
+        let slots = progress.lag.unwrap_or(self.chosen_log.committed().0);
         if has_caught_up { Ok(()) } else { Err(ChangeError::Lagging { learner, slots }) }
     }
 

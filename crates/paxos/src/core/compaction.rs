@@ -47,12 +47,12 @@ impl Compaction {
 impl Paxos {
     /// Discards all slots below `floor`. Their records are deleted once a checkpoint is durable.
     pub(super) fn truncate_log(&mut self, floor: Slot, fx: &mut Fx) {
-        self.learner.truncate_below(floor);
+        self.chosen_log.truncate_below(floor);
         self.forget_committed(fx);
-        let floor = self.learner.floor();
+        let floor = self.chosen_log.floor();
         self.replication.abandon_below(floor, fx);
         self.forget_instances(floor, fx);
-        self.compaction.save(agreement::checkpoint(&self.acceptor, &self.learner), fx);
+        self.compaction.save(agreement::checkpoint(&self.acceptor, &self.chosen_log), fx);
         self.save_membership_again(fx);
         self.leases.save_length_again(fx);
         self.known_votes.save(fx);
@@ -66,24 +66,24 @@ impl Paxos {
         // After a restart, the log may not yet be truncated for the current snapshot.
         if upto <= self.delivery.next && self.compaction.snapshot <= Some(upto) {
             self.compaction.snapshot = Some(upto);
-            self.truncate_log(self.first_trailing_slot(upto.min(self.learner.committed())), fx);
+            self.truncate_log(self.first_trailing_slot(upto.min(self.chosen_log.committed())), fx);
         }
     }
 
     /// Returns whether the log begins after the application's latest snapshot, as it does when a newer
     /// one was damaged.
     pub(crate) fn lacks_snapshot(&self) -> bool {
-        self.compaction.snapshot.unwrap_or_default() < self.learner.floor()
+        self.compaction.snapshot.unwrap_or_default() < self.chosen_log.floor()
     }
 
     /// Returns the first slot to keep when compacting up to `upto`.
     fn first_trailing_slot(&self, upto: Slot) -> Slot {
         let lowest = Slot(upto.0.saturating_sub(self.config.tuning.trailing_slots))
-            .max(self.learner.floor());
+            .max(self.chosen_log.floor());
         let (mut floor, mut budget) = (upto, self.config.tuning.trailing_bytes);
         while floor > lowest {
             let previous = Slot(floor.0 - 1);
-            let size = self.learner.value(previous).map_or(0, Value::size);
+            let size = self.chosen_log.value(previous).map_or(0, Value::size);
             let Some(remaining) = budget.checked_sub(size) else { break };
             (floor, budget) = (previous, remaining);
         }
@@ -97,7 +97,7 @@ impl Paxos {
     /// A snapshot alone therefore commits nothing.
     pub(super) fn skip_applied(&mut self, end: Slot, fx: &mut Fx) -> bool {
         let end = end.min(self.delivery.next);
-        let is_ahead = end > self.learner.committed();
+        let is_ahead = end > self.chosen_log.committed();
         if is_ahead {
             self.truncate_log(end, fx);
             // The values above the gap are now committed too.
@@ -113,7 +113,10 @@ impl Paxos {
         if upto > self.delivery.next {
             self.compaction.snapshot = Some(upto);
             self.delivery.next = upto;
-            self.truncate_log(upto.min(self.catch_up.skippable.max(self.learner.committed())), fx);
+            self.truncate_log(
+                upto.min(self.catch_up.skippable.max(self.chosen_log.committed())),
+                fx,
+            );
             self.catch_up.skip_delay();
         }
         self.deliver(fx);

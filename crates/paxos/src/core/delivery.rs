@@ -1,4 +1,4 @@
-//! Delivery: passes what the node hears to its learner, and chosen values on to the application.
+//! Delivery: passes what the node hears to its chosen log, and chosen values on to the application.
 
 use super::{Fx, Output, Paxos, Watermark};
 use crate::{
@@ -45,7 +45,7 @@ impl Paxos {
     pub(super) fn learn_from_votes(&mut self, chosen: &Chosen, fx: &mut Fx) {
         let mut learned = Vec::new();
         for vote in self.acceptor.votes(chosen.slots.clone()) {
-            match self.learner.on_chosen(chosen, vote) {
+            match self.chosen_log.on_chosen(chosen, vote) {
                 Ok(is_new) => learned.extend(is_new.then_some(vote.slot)),
                 Err(Contradiction) => {
                     fx.output_immediately(Output::Contradiction { slot: vote.slot })
@@ -58,13 +58,14 @@ impl Paxos {
     /// Learns a chosen value that a peer has sent.
     pub(super) fn learn_value(&mut self, slot: Slot, value: Value, fx: &mut Fx) {
         self.instances.observe_slot(slot);
-        if slot < self.learner.floor() && slot == self.next_needed() && !self.delivery.is_paused {
+        if slot < self.chosen_log.floor() && slot == self.next_needed() && !self.delivery.is_paused
+        {
             // The application restarted from a snapshot that is older than the log.
             self.delivery.next = slot.next();
             fx.output_immediately(Output::Decided { slot, value, responders: Vec::new() });
             return self.deliver(fx);
         }
-        match self.learner.on_value(slot, value) {
+        match self.chosen_log.on_value(slot, value) {
             Ok(None) => {}
             Ok(Some(record)) => {
                 self.compaction.save(record, fx);
@@ -87,10 +88,10 @@ impl Paxos {
         if self.config.mode != Mode::Append || self.delivery.is_paused {
             return;
         }
-        while (self.learner.floor()..self.learner.committed()).contains(&self.delivery.next) {
+        while (self.chosen_log.floor()..self.chosen_log.committed()).contains(&self.delivery.next) {
             let slot = self.delivery.next;
             self.delivery.next = slot.next();
-            let value = self.learner.value(slot).expect("a committed slot has a value").clone();
+            let value = self.chosen_log.value(slot).expect("a committed slot has a value").clone();
             let responders = self.take_responders(slot, fx);
             fx.output_immediately(Output::Decided { slot, value, responders });
         }
@@ -105,8 +106,8 @@ impl Paxos {
     /// Returns the first slot whose value the application or the log lacks.
     pub(super) fn next_needed(&self) -> Slot {
         match self.config.mode {
-            Mode::Append => self.delivery.next.min(self.learner.committed()),
-            Mode::Explicit => self.learner.committed(),
+            Mode::Append => self.delivery.next.min(self.chosen_log.committed()),
+            Mode::Explicit => self.chosen_log.committed(),
         }
     }
 

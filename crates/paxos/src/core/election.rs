@@ -456,7 +456,7 @@ impl Paxos {
     }
 
     fn should_postpone_campaign(&self, required: Slot) -> bool {
-        let is_far_behind = self.next_needed() < required.max(self.learner.floor())
+        let is_far_behind = self.next_needed() < required.max(self.chosen_log.floor())
             || self.election.is_application_behind;
         is_far_behind && self.election.postponements < MAX_POSTPONEMENTS
     }
@@ -472,8 +472,8 @@ impl Paxos {
         let reply = ProbeReply {
             ballot: self.acceptor.promised(),
             healthy_leader,
-            committed: self.learner.committed(),
-            floor: self.learner.floor(),
+            committed: self.chosen_log.committed(),
+            floor: self.chosen_log.floor(),
             membership: self.durable_membership(self.config.me),
             votes: self.known_votes.report(),
             is_campaigning: matches!(self.role, Role::Candidate(_))

@@ -48,7 +48,7 @@ impl Paxos {
             read_seq: heartbeat.read_seq,
             lease_until: self.grant_lease(now, heartbeat),
             can_take_over: self.can_take_over(now, ballot),
-            committed: self.learner.committed(),
+            committed: self.chosen_log.committed(),
             membership: self.durable_membership(self.config.me),
             is_disk_healthy: self.election.is_disk_healthy && !self.is_backlog_full(),
             done: self.instances.done(),
@@ -83,7 +83,7 @@ impl Paxos {
         let Some(peer) = self.replication.peers.get_mut(&from).filter(|_| is_current) else {
             return ignore(Ignored::StaleBallot, fx);
         };
-        peer.on_heartbeat_reply(now, reply, self.learner.committed());
+        peer.on_heartbeat_reply(now, reply, self.chosen_log.committed());
         self.send_missing_accepts(from, fx);
         self.tick_change(fx);
         self.advance_transfer(now, from, reply, fx);

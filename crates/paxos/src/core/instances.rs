@@ -14,7 +14,7 @@ use rangemap::RangeSet;
 use super::{Fate, Forward, ForwardReply, Fx, Ignored, Output, Paxos, RequestError, Role, ignore};
 use crate::{
     Ballot, Mode, Slot, Value,
-    agreement::{Acceptor, Chosen, Learner},
+    agreement::{Acceptor, Chosen, ChosenLog},
     config::MAX_VALUE,
 };
 
@@ -45,10 +45,10 @@ struct PendingStart {
 }
 
 impl InstanceState {
-    pub(super) fn recover(acceptor: &Acceptor, learner: &Learner) -> Self {
+    pub(super) fn recover(acceptor: &Acceptor, chosen_log: &ChosenLog) -> Self {
         let mut state = Self::default();
         acceptor.votes(Slot(0)..Slot::END).for_each(|vote| state.observe_slot(vote.slot));
-        for (slot, _) in learner.values_from(Slot(0)) {
+        for (slot, _) in chosen_log.values_from(Slot(0)) {
             state.observe_slot(slot);
             state.decided.insert(slot..slot.next());
         }
@@ -103,8 +103,8 @@ impl Paxos {
     /// Returns what this node knows about the instance in `slot`.
     #[must_use]
     pub fn fate(&self, slot: Slot) -> Fate {
-        match self.learner.value(slot) {
-            _ if slot < self.learner.floor() => Fate::Forgotten,
+        match self.chosen_log.value(slot) {
+            _ if slot < self.chosen_log.floor() => Fate::Forgotten,
             Some(Value::Data(value)) => Fate::Decided(value.clone()),
             // Only a log has no-ops.
             Some(Value::Noop | Value::Membership(_)) => Fate::Decided(Bytes::new()),
@@ -145,7 +145,7 @@ impl Paxos {
         let first_needed = |node| self.instances.done.get(&node).copied().unwrap_or_default();
         let floor =
             self.membership.voters.keys().copied().map(first_needed).min().unwrap_or_default();
-        if floor > self.learner.floor() {
+        if floor > self.chosen_log.floor() {
             self.truncate_log(floor, fx);
         }
     }
@@ -197,10 +197,11 @@ impl Paxos {
             return ignore(Ignored::Unsolicited, fx);
         }
         self.instances.observe_slot(slot);
-        if slot < self.learner.floor() {
-            return fx.reply_immediately(responder, ForwardReply::Forgotten(self.learner.floor()));
+        if slot < self.chosen_log.floor() {
+            return fx
+                .reply_immediately(responder, ForwardReply::Forgotten(self.chosen_log.floor()));
         }
-        if let Some(value) = self.learner.value(slot) {
+        if let Some(value) = self.chosen_log.value(slot) {
             return fx.reply_immediately(responder, ForwardReply::Chosen(slot, value.clone()));
         }
         let Role::Leader(leader) = &self.role else {
@@ -272,14 +273,14 @@ impl Paxos {
     }
 
     fn first_unknown(&self, slots: &Range<Slot>) -> Option<Slot> {
-        let slots = slots.start.max(self.learner.committed())..slots.end;
+        let slots = slots.start.max(self.chosen_log.committed())..slots.end;
         let mut gaps = (!slots.is_empty()).then(|| self.instances.decided.gaps(&slots))?;
         gaps.next().map(|gap| gap.start)
     }
 
     /// Outputs the newly chosen value of `slot`, and sends it to the peers that wait for it.
     pub(super) fn deliver_instance(&mut self, slot: Slot, fx: &mut Fx) {
-        let value = self.learner.value(slot).expect("the value was just learned").clone();
+        let value = self.chosen_log.value(slot).expect("the value was just learned").clone();
         self.instances.decided.insert(slot..slot.next());
         self.instances.pending.remove(&slot);
         for responder in self.instances.forward_responders.remove(&slot).unwrap_or_default() {

@@ -154,13 +154,13 @@ impl InvariantChecker {
         }
         self.check_new_records(node, durable)?;
         if let Some(membership) = paxos.membership() {
-            self.check_membership(node, membership, paxos.learner().committed())?;
+            self.check_membership(node, membership, paxos.chosen_log().committed())?;
         }
         self.check_disk(node, paxos)?;
         let current = NodeState {
             promised: paxos.acceptor().promised(),
-            committed: paxos.learner().committed(),
-            floor: paxos.learner().floor(),
+            committed: paxos.chosen_log().committed(),
+            floor: paxos.chosen_log().floor(),
             delivered: paxos.delivered(),
             lease_reads: paxos.reads.lease_reads,
         };
@@ -189,7 +189,7 @@ impl InvariantChecker {
         let has_used_lease = current.lease_reads > previous.lease_reads;
         *previous = current;
         for slot in delivered.map(Slot) {
-            if let Some(value) = paxos.learner().value(slot) {
+            if let Some(value) = paxos.chosen_log().value(slot) {
                 self.check_decision(node, slot, value)?;
             }
         }

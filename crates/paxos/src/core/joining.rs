@@ -118,7 +118,7 @@ impl Paxos {
     }
 
     pub(crate) fn can_force(&self) -> bool {
-        let has_state = self.delivery.next >= self.learner.floor() && !self.delivery.is_paused;
+        let has_state = self.delivery.next >= self.chosen_log.floor() && !self.delivery.is_paused;
         self.is_member() && has_state && self.config.can_lead && self.config.mode == Mode::Append
     }
 

@@ -161,7 +161,7 @@ impl Paxos {
     }
 
     fn has_lost_vote(&self, ballot: Ballot, slot: Slot) -> bool {
-        slot >= self.learner.committed()
+        slot >= self.chosen_log.committed()
             && self.acceptor.vote(slot).is_none_or(|vote| vote.ballot < ballot)
     }
 

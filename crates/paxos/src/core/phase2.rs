@@ -108,9 +108,9 @@ impl Paxos {
 
     /// Forgets the votes in the slots that this node has committed. A leader gives them up too.
     pub(super) fn forget_committed(&mut self, fx: &mut Fx) {
-        self.acceptor.forget_committed(&self.learner);
+        self.acceptor.forget_committed(&self.chosen_log);
         if let Role::Leader(leader) = &mut self.role {
-            leader.skip_committed(self.learner.committed());
+            leader.skip_committed(self.chosen_log.committed());
             self.replication.abandon_below(leader.watermark().slots.start, fx);
         }
     }

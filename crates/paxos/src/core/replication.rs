@@ -124,7 +124,7 @@ impl Paxos {
         let slot = recovery_slot.unwrap_or(self.replication.next_slot);
         let is_ready = if self.has_unproposed_change() || leader.has_adopted_membership(slot) {
             // A membership waits for all earlier slots, which the voters may have to fetch from here.
-            self.learner.committed() == slot
+            self.chosen_log.committed() == slot
         } else {
             recovery_slot.is_some() || self.replication.is_batch_ready()
         };

@@ -85,7 +85,7 @@ impl Paxos {
             // This leader is about to stop, and the named successor may never be able to lead.
             return self.start_transfer(now, None);
         }
-        let lag = self.learner.committed().0.saturating_sub(reply.committed.0);
+        let lag = self.chosen_log.committed().0.saturating_sub(reply.committed.0);
         if transfer.to.is_some_and(|to| to != from) || !reply.can_take_over || lag > CLOSE_LAG_SLOTS
         {
             return;
@@ -109,7 +109,7 @@ impl Paxos {
             && self.election.is_disk_healthy
             && !self.delivery.is_paused
             && !self.election.is_application_behind
-            && self.next_needed() >= self.learner.floor()
+            && self.next_needed() >= self.chosen_log.floor()
             && now >= self.leases.grants_end(Some(ballot))
     }
 

@@ -97,7 +97,7 @@ impl<C> RawNode<C> {
     }
 
     pub(super) fn submit_compaction(&mut self, now: Time) {
-        let committed = self.core().delivered().min(self.core().learner().committed());
+        let committed = self.core().delivered().min(self.core().chosen_log().committed());
         if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= committed) {
             self.delivery.compactable = self.delivery.compactable.max(slot);
             self.delivery.retention.on_snapshot(self.log.bytes);
@@ -111,7 +111,7 @@ impl<C> RawNode<C> {
     /// rebuilt from a peer's log is due at once, because it exists only in memory.
     fn next_compaction(&mut self) -> Option<Event<C>> {
         let Delivery { applied, last_due, .. } = self.delivery;
-        let floor = self.core().learner().floor();
+        let floor = self.core().chosen_log().floor();
         let has_grown = self.log.growth >= self.config().compact_after && applied != last_due;
         let is_rebuilt =
             self.core().lacks_snapshot() && slot_of(last_due) < floor && floor <= slot_of(applied);

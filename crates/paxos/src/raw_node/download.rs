@@ -87,7 +87,7 @@ impl<C> RawNode<C> {
     /// Returns `StateMissing` if it is due. This needs no deadline, because fetches wake the node.
     pub(super) fn next_state_missing(&mut self, now: Time) -> Option<Event<C>> {
         let delivered = self.core().delivered();
-        if delivered >= self.core().learner().floor() || self.config().mode == Mode::Explicit {
+        if delivered >= self.core().chosen_log().floor() || self.config().mode == Mode::Explicit {
             return None;
         }
         let Download { receiver, installing, missing_since, .. } = &mut self.download;

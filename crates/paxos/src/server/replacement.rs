@@ -151,7 +151,7 @@ fn advance<C>(
     match replacement.next_step(membership, &core.status().peers)? {
         Step::Done => Ok(()),
         Step::Wait { lag } => {
-            let slots = lag.unwrap_or(core.learner().committed().0);
+            let slots = lag.unwrap_or(core.chosen_log().committed().0);
             Err(ChangeError::Lagging { learner: replacement.new, slots })
         }
         Step::Change(change) => {

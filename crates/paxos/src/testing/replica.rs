@@ -340,7 +340,7 @@ impl Process {
         world.report.restarts_within_batch += u64::from(world.history.is_within_batch(applied));
         let own = node.core().membership().map_or(0, |membership| membership.number);
         world.report.restarts_ahead_of_membership += u64::from(own < world.membership_at(applied));
-        let is_state_missing = node.core().delivered() < node.core().learner().floor();
+        let is_state_missing = node.core().delivered() < node.core().chosen_log().floor();
         world.report.restarts_without_state += u64::from(is_state_missing);
         world.checker.on_start(id);
         disk.lazy = world.rng.chance(200).then(|| world.rng.fork(1));

@@ -248,7 +248,7 @@ impl World {
         let mut hasher = DefaultHasher::new();
         for durable_core in &self.durable_cores {
             durable_core.core().acceptor().hash(&mut hasher);
-            durable_core.core().learner().hash(&mut hasher);
+            durable_core.core().chosen_log().hash(&mut hasher);
             durable_core.core().role().hash(&mut hasher);
             durable_core
                 .deadline()
@@ -268,7 +268,7 @@ impl World {
     fn check(&self) -> Result<(), String> {
         let mut chosen = BTreeMap::new();
         for durable_core in &self.durable_cores {
-            for (slot, value) in durable_core.core().learner().values_from(Slot(0)) {
+            for (slot, value) in durable_core.core().chosen_log().values_from(Slot(0)) {
                 if *chosen.entry(slot).or_insert(value) != value {
                     return Err(format!("agreement: two values in slot {slot}"));
                 }

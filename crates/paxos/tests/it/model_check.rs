@@ -20,7 +20,7 @@ use std::{
 use paxos::{
     Ballot, NodeId, Slot, Value,
     agreement::{
-        Accepted, Acceptor, Candidate, Chosen, Leader, Learner, Member, Membership, Prepare,
+        Accepted, Acceptor, Candidate, Chosen, ChosenLog, Leader, Member, Membership, Prepare,
         Promise, Proposal, Record, checkpoint, recover,
     },
 };
@@ -39,8 +39,8 @@ struct Bounds {
     /// a crash before the sync equals a lost request.
     slow_disks: &'static [usize],
     /// The nodes that learn chosen values, tell them to each other, and forget their votes.
-    learners: &'static [usize],
-    /// Whether learners truncate their logs, and leaders skip slots.
+    learning_nodes: &'static [usize],
+    /// Whether those nodes truncate their logs, and leaders skip slots.
     truncates: bool,
     /// Whether a promise comes in two parts: slot 0, and the rest.
     has_parts: bool,
@@ -51,7 +51,7 @@ const BASE: Bounds = Bounds {
     campaigns: [&[1], &[2], &[]],
     slots: 1,
     slow_disks: &[],
-    learners: &[],
+    learning_nodes: &[],
     truncates: false,
     has_parts: false,
 };
@@ -78,9 +78,9 @@ fn two_campaigns_two_slots_one_slow_disk() {
 }
 
 #[test]
-fn two_campaigns_two_slots_one_learner() {
+fn two_campaigns_two_slots_one_learning_node() {
     let bounds =
-        Bounds { campaigns: SAME_ROUND, slots: 2, learners: &[2], truncates: true, ..BASE };
+        Bounds { campaigns: SAME_ROUND, slots: 2, learning_nodes: &[2], truncates: true, ..BASE };
     search(bounds, &[FORGOT_VOTE, LOST_VALUE, DELETED_RECORD]);
 }
 
@@ -90,14 +90,14 @@ fn two_campaigns_two_slots_promises_in_parts() {
 }
 
 #[test]
-fn two_campaigns_one_slot_three_learners() {
-    let bounds = Bounds { learners: &NODES, truncates: true, ..BASE };
+fn two_campaigns_one_slot_three_learning_nodes() {
+    let bounds = Bounds { learning_nodes: &NODES, truncates: true, ..BASE };
     search(bounds, &[LEARNED_FROM_PEER, FORGOT_VOTE, LOST_VALUE, DELETED_RECORD]);
 }
 
 #[test]
-fn two_campaigns_one_slot_two_learners_one_slow_disk() {
-    let bounds = Bounds { campaigns: SAME_ROUND, learners: &[0, 2], truncates: true, ..BASE };
+fn two_campaigns_one_slot_two_learning_nodes_one_slow_disk() {
+    let bounds = Bounds { campaigns: SAME_ROUND, learning_nodes: &[0, 2], truncates: true, ..BASE };
     search(Bounds { slow_disks: &[2], ..bounds }, &[LEARNED_FROM_PEER, LOST_RECORD]);
 }
 
@@ -107,21 +107,22 @@ fn two_campaigns_one_slot_three_slow_disks() {
 }
 
 #[test]
-fn three_campaigns_one_slot_one_learner() {
-    let bounds = Bounds { campaigns: THREE_CAMPAIGNS, learners: &[2], truncates: true, ..BASE };
+fn three_campaigns_one_slot_one_learning_node() {
+    let bounds =
+        Bounds { campaigns: THREE_CAMPAIGNS, learning_nodes: &[2], truncates: true, ..BASE };
     search(bounds, &[STALE_PROMISE, FORGOT_VOTE, LOST_VALUE, DELETED_RECORD]);
 }
 
 #[test]
-fn three_proposers_one_slot_two_learners() {
-    let bounds = Bounds { campaigns: [&[1]; 3], learners: &[0, 2], truncates: true, ..BASE };
+fn three_proposers_one_slot_two_learning_nodes() {
+    let bounds = Bounds { campaigns: [&[1]; 3], learning_nodes: &[0, 2], truncates: true, ..BASE };
     search(bounds, &[LEARNED_FROM_PEER, FORGOT_VOTE, LOST_VALUE, DELETED_RECORD]);
 }
 
 #[test]
 #[ignore = "runs in soak"]
-fn two_campaigns_two_slots_two_learners() {
-    let bounds = Bounds { campaigns: SAME_ROUND, slots: 2, learners: &[0, 2], ..BASE };
+fn two_campaigns_two_slots_two_learning_nodes() {
+    let bounds = Bounds { campaigns: SAME_ROUND, slots: 2, learning_nodes: &[0, 2], ..BASE };
     search(bounds, &[LEARNED_FROM_PEER, FORGOT_VOTE, LOST_VALUE]);
 }
 
@@ -134,9 +135,9 @@ enum Event {
     Proposal(Proposal),
     Accepted(usize, Accepted),
     Chosen(Chosen),
-    /// A value from a peer's learner.
+    /// A value from a peer's chosen log.
     Value(Slot, Value),
-    /// A snapshot of the slots below this one, from any learner.
+    /// A snapshot of the slots below this one, from any chosen log.
     Truncate(Slot),
     /// A leader gives up the slots below this one. It needs no reason.
     Skip(Slot),
@@ -155,7 +156,7 @@ impl Event {
             Self::Proposal(proposal) => format!("gets {proposal:?}"),
             Self::Accepted(from, vote) => format!("gets {vote:?} from n{from}"),
             Self::Chosen(chosen) => format!("gets {chosen:?}"),
-            Self::Value(slot, value) => format!("gets {value:?} for slot {slot} from a learner"),
+            Self::Value(slot, value) => format!("gets {value:?} for slot {slot} from a peer"),
             Self::Truncate(floor) => format!("truncates the slots below {floor}"),
             Self::Skip(end) => format!("gives up the slots below {end}"),
             Self::DeleteRecords => "deletes the records that its checkpoint replaces".into(),
@@ -177,7 +178,7 @@ enum Role {
 struct Node {
     me: usize,
     acceptor: Acceptor,
-    learner: Learner,
+    chosen_log: ChosenLog,
     role: Role,
     disk: Disk,
     unsynced: Vec<Record>,
@@ -242,32 +243,33 @@ impl Node {
             }
             (Event::Accepted(from, vote), Role::Leader(leader)) => {
                 if let Ok(Some(chosen)) = leader.on_accepted(&PeerReply::new(id(from), vote)) {
-                    world.send(world.bounds.learners, &Event::Chosen(chosen));
+                    world.send(world.bounds.learning_nodes, &Event::Chosen(chosen));
                 }
             }
             (Event::Skip(committed), Role::Leader(leader)) => leader.skip_committed(committed),
             (Event::Chosen(chosen), _) => {
                 for vote in self.acceptor.votes(Slot(0)..Slot::END) {
-                    self.learner.on_chosen(&chosen, vote).expect("one value is chosen");
+                    self.chosen_log.on_chosen(&chosen, vote).expect("one value is chosen");
                 }
             }
             (Event::Value(slot, value), _) => {
-                let record = self.learner.on_value(slot, value).expect("one value is chosen");
+                let record = self.chosen_log.on_value(slot, value).expect("one value is chosen");
                 world.note(LEARNED_FROM_PEER, record.is_some());
                 self.unsynced.extend(record);
             }
             (Event::Truncate(floor), _) => {
-                self.learner.truncate_below(floor);
-                self.unsynced.push(checkpoint(&self.acceptor, &self.learner));
+                self.chosen_log.truncate_below(floor);
+                self.unsynced.push(checkpoint(&self.acceptor, &self.chosen_log));
             }
             (Event::DeleteRecords, _) => self.delete_records(world),
             (Event::Sync, _) => self.sync(world),
             (Event::Crash, _) => {
-                let (acceptor, learner) = recover(self.disk.0.clone());
+                let (acceptor, chosen_log) = recover(self.disk.0.clone());
                 world.note(LOST_ROLE, self.role != Role::Follower);
                 world.note(LOST_RECORD, !self.unsynced.is_empty());
-                world.note(LOST_VALUE, learner != self.learner);
-                (self.acceptor, self.learner, self.role) = (acceptor, learner, Role::Follower);
+                world.note(LOST_VALUE, chosen_log != self.chosen_log);
+                (self.acceptor, self.chosen_log, self.role) =
+                    (acceptor, chosen_log, Role::Follower);
                 (self.unsynced, self.held) = (Vec::new(), Vec::new());
             }
             (Event::Promise(..) | Event::Accepted(..) | Event::Skip(_), _) => {}
@@ -289,7 +291,7 @@ impl Node {
         for Proposal { ballot, slot, value } in self.acceptor.votes(Slot(0)..Slot::END) {
             text += &format!(", voted {slot}={value:?}@{ballot}");
         }
-        for (slot, value) in self.learner.values_from(Slot(0)) {
+        for (slot, value) in self.chosen_log.values_from(Slot(0)) {
             text += &format!(", learned {slot}={value:?}");
         }
         text + if self.unsynced.is_empty() { "" } else { ", and has an unsynced record" }
@@ -330,22 +332,23 @@ impl Node {
             }
         }
         if !leader.watermark().slots.is_empty() {
-            world.send(world.bounds.learners, &Event::Chosen(leader.watermark()));
+            world.send(world.bounds.learning_nodes, &Event::Chosen(leader.watermark()));
         }
     }
 
-    /// Tells the other learners what this one knows, and forgets the votes that are not needed.
+    /// Tells the other learning nodes what this one knows, and forgets the votes that are not needed.
     fn share_and_forget(&mut self, world: &mut World) {
-        let Bounds { learners, truncates, .. } = world.bounds;
-        let peers: Vec<_> = learners.iter().copied().filter(|node| *node != self.me).collect();
-        for (slot, value) in self.learner.values_from(Slot(0)) {
+        let Bounds { learning_nodes, truncates, .. } = world.bounds;
+        let peers: Vec<_> =
+            learning_nodes.iter().copied().filter(|node| *node != self.me).collect();
+        for (slot, value) in self.chosen_log.values_from(Slot(0)) {
             world.send(&peers, &Event::Value(slot, value.clone()));
         }
-        for floor in (0..=self.learner.committed().0).filter(|_| truncates) {
-            world.send(learners, &Event::Truncate(Slot(floor)));
+        for floor in (0..=self.chosen_log.committed().0).filter(|_| truncates) {
+            world.send(learning_nodes, &Event::Truncate(Slot(floor)));
         }
         let had_vote = self.acceptor.vote(Slot(0)).is_some();
-        self.acceptor.forget_committed(&self.learner);
+        self.acceptor.forget_committed(&self.chosen_log);
         world.note(FORGOT_VOTE, had_vote && self.acceptor.vote(Slot(0)).is_none());
     }
 
@@ -403,9 +406,9 @@ fn check(nodes: [&Node; 3]) -> Result<bool, String> {
             return Err(format!("validity: nobody proposed {value} in slot {slot}"));
         }
     }
-    // Every crash is a step, so this also checks what a learner knows after a restart.
-    for Node { me, learner, role, .. } in nodes {
-        for (slot, value) in learner.values_from(Slot(0)) {
+    // Every crash is a step, so this also checks what a node knows after a restart.
+    for Node { me, chosen_log, role, .. } in nodes {
+        for (slot, value) in chosen_log.values_from(Slot(0)) {
             if chosen.get(&slot) != Some(&&text(value)) {
                 return Err(format!("quorum: n{me} learned the unchosen {value:?} in slot {slot}"));
             }

@@ -16,7 +16,7 @@ use std::{collections::BTreeSet, hash::Hash, sync::Arc};
 use paxos::{
     Ballot, DiskId, Member, Membership, MembershipChange, NodeId, Rng, Slot, Value,
     agreement::{
-        Accepted, Acceptor, Candidate, Leader, Learner, Proposal, Record, checkpoint, recover,
+        Accepted, Acceptor, Candidate, ChosenLog, Leader, Proposal, Record, checkpoint, recover,
     },
     core::{NodeRecord, invariants::InvariantChecker},
 };
@@ -164,7 +164,7 @@ enum Step {
 #[derive(Clone, Default, Hash)]
 struct Node {
     acceptor: Acceptor,
-    learner: Learner,
+    chosen_log: ChosenLog,
     membership: Arc<Membership>,
     log: Vec<Record>,
     saved_membership: Arc<Membership>,
@@ -249,11 +249,11 @@ impl State {
                 let leader = &self.leading(proposer).leader;
                 let (stamp, chosen) = (leader.membership().clone(), leader.watermark());
                 if self.check_stamp(node, &stamp) {
-                    let Node { acceptor, learner, .. } = &mut self.nodes[node];
+                    let Node { acceptor, chosen_log, .. } = &mut self.nodes[node];
                     for vote in acceptor.votes(chosen.slots.clone()) {
-                        learner.on_chosen(&chosen, vote).expect("one value is chosen");
+                        chosen_log.on_chosen(&chosen, vote).expect("one value is chosen");
                     }
-                    acceptor.forget_committed(learner);
+                    acceptor.forget_committed(chosen_log);
                 }
                 Ok(())
             }
@@ -261,7 +261,7 @@ impl State {
             Step::Crash { node } => {
                 let it = &mut self.nodes[node];
                 let has_lost = it.membership != it.saved_membership;
-                (it.acceptor, it.learner) = recover(it.log.clone());
+                (it.acceptor, it.chosen_log) = recover(it.log.clone());
                 it.membership = it.saved_membership.clone();
                 self.note(LOST_MEMBERSHIP, has_lost);
                 Ok(())
@@ -353,24 +353,24 @@ impl State {
         let (from, end) = (self.committed(node), self.committed(peer));
         let memberships = self.checker.memberships();
         self.note(SKIPPED_MEMBERSHIP, is_snapshot && memberships.at(from) != memberships.at(end));
-        let value = self.nodes[peer].learner.value(from).cloned();
-        let Node { acceptor, learner, .. } = &mut self.nodes[node];
+        let value = self.nodes[peer].chosen_log.value(from).cloned();
+        let Node { acceptor, chosen_log, .. } = &mut self.nodes[node];
         let record = match value.filter(|_| !is_snapshot) {
-            Some(value) => learner.on_value(from, value).expect("one value is chosen"),
+            Some(value) => chosen_log.on_value(from, value).expect("one value is chosen"),
             None => {
-                learner.truncate_below(end);
-                Some(checkpoint(acceptor, learner))
+                chosen_log.truncate_below(end);
+                Some(checkpoint(acceptor, chosen_log))
             }
         };
-        acceptor.forget_committed(learner);
+        acceptor.forget_committed(chosen_log);
         self.save(node, record)
     }
 
     /// Checks the nodes and the leaders. The checker has checked each record as it was saved.
     fn check(&mut self) -> Result<(), String> {
-        for (node, Node { learner, membership, .. }) in self.nodes.iter().enumerate() {
-            self.checker.check_membership(id(node), membership, learner.committed())?;
-            for (slot, value) in learner.values_from(Slot(0)) {
+        for (node, Node { chosen_log, membership, .. }) in self.nodes.iter().enumerate() {
+            self.checker.check_membership(id(node), membership, chosen_log.committed())?;
+            for (slot, value) in chosen_log.values_from(Slot(0)) {
                 self.checker.check_decision(id(node), slot, value)?;
             }
         }
@@ -433,7 +433,7 @@ impl State {
         steps.extend((!votes.is_empty()).then_some(Step::CountVotes { proposer }));
         for (node, it) in self.nodes.iter().enumerate() {
             let is_news = |vote: &Proposal| {
-                vote.ballot == leader.ballot() && it.learner.value(vote.slot).is_none()
+                vote.ballot == leader.ballot() && it.chosen_log.value(vote.slot).is_none()
             };
             let (own, theirs) = (it.membership.number, membership.number);
             if own < theirs || (own == theirs && it.acceptor.votes(chosen.clone()).any(is_news)) {
@@ -457,7 +457,7 @@ impl State {
     }
 
     fn committed(&self, node: usize) -> Slot {
-        self.nodes[node].learner.committed()
+        self.nodes[node].chosen_log.committed()
     }
 
     fn note(&mut self, situation: &'static str, is_reached: bool) {

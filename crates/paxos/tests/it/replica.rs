@@ -1,6 +1,6 @@
 //! Tests of a single core whose peers are played by the test, and their shared harness.
 
-// The acceptor, the proposer, the learner and their restart, each alone
+// The acceptor, the proposer, the chosen log and their restart, each alone
 mod agreement;
 
 // One replica: the rules of agreement

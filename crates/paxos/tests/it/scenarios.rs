@@ -72,7 +72,7 @@ impl Scenario {
     fn min_and_max(&self, node: u16) -> (Slot, Option<Slot>) {
         let view = self.world.view();
         let core = view.core(NodeId(node)).expect("the node is up");
-        (core.learner().floor(), core.max_slot())
+        (core.chosen_log().floor(), core.max_slot())
     }
 
     fn live_nodes(&self) -> Vec<u16> {
@@ -117,7 +117,7 @@ impl Scenario {
     }
 
     fn min_slot(&self, node: u16) -> u64 {
-        self.world.view().core(NodeId(node)).map_or(0, |core| core.learner().floor().0)
+        self.world.view().core(NodeId(node)).map_or(0, |core| core.chosen_log().floor().0)
     }
 
     /// Returns the total size of the values stored on all nodes.
@@ -125,7 +125,7 @@ impl Scenario {
         let view = self.world.view();
         let value_bytes = |core: &Paxos| -> usize {
             let votes = core.acceptor().votes(Slot(0)..Slot::END).map(|vote| &vote.value);
-            let chosen = core.learner().values_from(Slot(0)).map(|(_, value)| value);
+            let chosen = core.chosen_log().values_from(Slot(0)).map(|(_, value)| value);
             votes.chain(chosen).map(Value::size).sum()
         };
         view.cores().map(|(_, core)| value_bytes(core)).sum()
@@ -454,7 +454,7 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
     scenario.world.heal_all();
     scenario.run_millis(10_000);
     let committed: Vec<Slot> =
-        scenario.world.view().cores().map(|(_, core)| core.learner().committed()).collect();
+        scenario.world.view().cores().map(|(_, core)| core.chosen_log().committed()).collect();
     assert!(
         committed.iter().all(|slot| *slot == committed[0]),
         "progress: the committed prefixes end at {committed:?}"

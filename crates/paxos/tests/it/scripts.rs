@@ -76,12 +76,12 @@ fn abbreviate(text: &str) -> String {
 
 /// Describes a node's promise, its chosen values, and its votes in the other slots.
 pub fn describe(core: &Paxos) -> String {
-    let (promised, learner) = (core.acceptor().promised(), core.learner());
+    let (promised, chosen_log) = (core.acceptor().promised(), core.chosen_log());
     let votes = core.acceptor().votes(Slot(0)..Slot::END);
     let votes = votes.map(|vote| (vote.slot, format!("{:?}@{}", vote.value, vote.ballot)));
     let chosen =
-        learner.values_from(Slot(0)).map(|(slot, value)| (slot, format!("{value:?} chosen")));
-    let (floor, committed) = (learner.floor(), learner.committed());
+        chosen_log.values_from(Slot(0)).map(|(slot, value)| (slot, format!("{value:?} chosen")));
+    let (floor, committed) = (chosen_log.floor(), chosen_log.committed());
     let mut line = format!("promised {promised}, floor {floor}, committed {committed}:");
     for (slot, text) in BTreeMap::from_iter(votes.chain(chosen)) {
         let _ = write!(line, " {slot}={text}");

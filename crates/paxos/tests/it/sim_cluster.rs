@@ -281,7 +281,7 @@ impl SystemUnderTest for SimCluster {
         match self.mode {
             Mode::Append => {
                 let committed: BTreeSet<Slot> =
-                    view.cores().map(|(_, core)| core.learner().committed()).collect();
+                    view.cores().map(|(_, core)| core.chosen_log().committed()).collect();
                 if committed.len() != 1 {
                     return Err(format!("committed prefixes differ: {committed:?}"));
                 }
@@ -290,9 +290,9 @@ impl SystemUnderTest for SimCluster {
                 let slots: BTreeSet<Slot> = self.started.iter().map(|(slot, _)| *slot).collect();
                 for slot in slots {
                     for (node, core) in view.cores() {
-                        let is_known = core.learner().value(slot).is_some();
+                        let is_known = core.chosen_log().value(slot).is_some();
                         if !is_known
-                            && slot >= core.learner().floor()
+                            && slot >= core.chosen_log().floor()
                             && self.checker.value(slot).is_some()
                         {
                             return Err(format!("{node} does not know slot {slot}"));

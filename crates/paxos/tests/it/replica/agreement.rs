@@ -1,7 +1,7 @@
 //! The rules of the types in `agreement`, without a core. Only the tests of a restart call `recover`.
 
 use paxos::agreement::{
-    Acceptor, Candidate, Chosen, Contradiction, Leader, Learner, Member, Membership, StaleBallot,
+    Acceptor, Candidate, Chosen, ChosenLog, Contradiction, Leader, Member, Membership, StaleBallot,
     recover,
 };
 use protocol::PeerReply;
@@ -22,9 +22,9 @@ struct Voter {
 
 impl Voter {
     fn with_committed(committed: u64) -> Self {
-        let (mut voter, mut learner) = (Self::default(), Learner::default());
-        learner.truncate_below(Slot(committed));
-        voter.acceptor.forget_committed(&learner);
+        let (mut voter, mut chosen_log) = (Self::default(), ChosenLog::default());
+        chosen_log.truncate_below(Slot(committed));
+        voter.acceptor.forget_committed(&chosen_log);
         voter
     }
 
@@ -227,33 +227,33 @@ fn leader_continues_with_a_newer_membership_once_it_is_chosen() {
 
 /// A vote at a lower ballot may be for a proposal that failed.
 #[test]
-fn learner_takes_only_a_vote_at_the_ballot_and_in_the_slots_of_the_notice() {
-    let mut learner = Learner::default();
+fn chosen_log_takes_only_a_vote_at_the_ballot_and_in_the_slots_of_the_notice() {
+    let mut chosen_log = ChosenLog::default();
     let chosen = Chosen { ballot: HIGH, slots: Slot(0)..Slot(1) };
-    assert_eq!(learner.on_chosen(&chosen, &proposal(0, LOW, "failed")), Ok(false));
-    assert_eq!(learner.on_chosen(&chosen, &proposal(1, HIGH, "open")), Ok(false));
-    assert_eq!(learner.on_chosen(&chosen, &proposal(0, HIGH, "v")), Ok(true));
-    assert_eq!((learner.value(Slot(0)), learner.committed()), (Some(&value("v")), Slot(1)));
+    assert_eq!(chosen_log.on_chosen(&chosen, &proposal(0, LOW, "failed")), Ok(false));
+    assert_eq!(chosen_log.on_chosen(&chosen, &proposal(1, HIGH, "open")), Ok(false));
+    assert_eq!(chosen_log.on_chosen(&chosen, &proposal(0, HIGH, "v")), Ok(true));
+    assert_eq!((chosen_log.value(Slot(0)), chosen_log.committed()), (Some(&value("v")), Slot(1)));
 }
 
 #[test]
-fn learner_keeps_the_first_value_and_reports_a_different_one() {
-    let mut learner = Learner::default();
-    assert!(learner.on_value(Slot(0), value("first")).unwrap().is_some());
-    assert_eq!(learner.on_value(Slot(0), value("first")), Ok(None));
-    assert_eq!(learner.on_value(Slot(0), value("second")), Err(Contradiction));
+fn chosen_log_keeps_the_first_value_and_reports_a_different_one() {
+    let mut chosen_log = ChosenLog::default();
+    assert!(chosen_log.on_value(Slot(0), value("first")).unwrap().is_some());
+    assert_eq!(chosen_log.on_value(Slot(0), value("first")), Ok(None));
+    assert_eq!(chosen_log.on_value(Slot(0), value("second")), Err(Contradiction));
     let chosen = Chosen { ballot: LOW, slots: Slot(0)..Slot(1) };
-    assert_eq!(learner.on_chosen(&chosen, &proposal(0, LOW, "first")), Ok(false));
-    assert_eq!(learner.on_chosen(&chosen, &proposal(0, LOW, "second")), Err(Contradiction));
-    assert_eq!(learner.value(Slot(0)), Some(&value("first")));
+    assert_eq!(chosen_log.on_chosen(&chosen, &proposal(0, LOW, "first")), Ok(false));
+    assert_eq!(chosen_log.on_chosen(&chosen, &proposal(0, LOW, "second")), Err(Contradiction));
+    assert_eq!(chosen_log.value(Slot(0)), Some(&value("first")));
 }
 
 #[test]
-fn learner_ignores_a_value_below_its_floor() {
-    let mut learner = Learner::default();
-    learner.truncate_below(Slot(1));
-    assert_eq!(learner.on_value(Slot(0), value("late")), Ok(None));
-    assert_eq!(learner.value(Slot(0)), None);
+fn chosen_log_ignores_a_value_below_its_floor() {
+    let mut chosen_log = ChosenLog::default();
+    chosen_log.truncate_below(Slot(1));
+    assert_eq!(chosen_log.on_value(Slot(0), value("late")), Ok(None));
+    assert_eq!(chosen_log.value(Slot(0)), None);
 }
 
 #[test]
@@ -271,13 +271,13 @@ fn restart_recovers_the_promise_from_each_record_with_a_ballot() {
 
 #[test]
 fn restart_learns_the_latest_votes_below_committed_and_keeps_the_others_as_votes() {
-    let (acceptor, learner) = recover([
+    let (acceptor, chosen_log) = recover([
         saved_vote(proposal(0, LOW, "failed"), Slot(0)),
         saved_vote(proposal(1, LOW, "failed"), Slot(0)),
         saved_vote(proposal(0, HIGH, "chosen"), Slot(0)),
         saved_vote(proposal(1, HIGH, "open"), Slot(1)), // Slot 0 is committed.
     ]);
-    assert_eq!(Vec::from_iter(learner.values_from(Slot(0))), [(Slot(0), &value("chosen"))]);
+    assert_eq!(Vec::from_iter(chosen_log.values_from(Slot(0))), [(Slot(0), &value("chosen"))]);
     assert_eq!(acceptor.vote(Slot(1)), Some(&proposal(1, HIGH, "open")));
     assert_eq!(acceptor.nack().committed, Slot(1), "the acceptor must forget the committed slots");
 }
@@ -288,8 +288,9 @@ fn restart_prefers_a_learned_value_to_an_earlier_or_later_vote() {
     let learned = |slot| Record::Learned { slot: Slot(slot), value: value("chosen") };
     let failed = |slot| saved_vote(proposal(slot, LOW, "failed"), Slot(0));
     let both_are_committed = saved_vote(proposal(2, HIGH, "open"), Slot(2));
-    let (_, learner) = recover([learned(1), failed(1), failed(0), learned(0), both_are_committed]);
-    assert_eq!([0, 1].map(|slot| learner.value(Slot(slot))), [Some(&value("chosen")); 2]);
+    let (_, chosen_log) =
+        recover([learned(1), failed(1), failed(0), learned(0), both_are_committed]);
+    assert_eq!([0, 1].map(|slot| chosen_log.value(Slot(slot))), [Some(&value("chosen")); 2]);
     let (acceptor, _) = recover([failed(1), learned(1)]);
     assert!(acceptor.vote(Slot(1)).is_some(), "the vote must stay until its slot is committed");
 }
@@ -298,7 +299,11 @@ fn restart_prefers_a_learned_value_to_an_earlier_or_later_vote() {
 fn restart_from_a_checkpoint_keeps_the_values_and_votes_from_its_floor_on() {
     let votes = (0..3).map(|slot| saved_vote(proposal(slot, LOW, "v"), Slot(0)));
     let checkpoint = Record::Checkpoint { promised: LOW, floor: Slot(1), committed: Slot(2) };
-    let (acceptor, learner) = recover(votes.chain([checkpoint]));
-    assert_eq!((learner.floor(), learner.committed()), (Slot(1), Slot(2)), "floor and committed");
+    let (acceptor, chosen_log) = recover(votes.chain([checkpoint]));
+    assert_eq!(
+        (chosen_log.floor(), chosen_log.committed()),
+        (Slot(1), Slot(2)),
+        "floor and committed"
+    );
     assert_eq!(acceptor.vote(Slot(2)), Some(&proposal(2, LOW, "v")));
 }

@@ -122,7 +122,7 @@ fn state_ahead_of_the_log_commits_only_what_a_fetch_reply_reports() {
     node.call(Some(N2), heartbeat(ballot(1, N2), 7));
     node.run_millis(10);
     node.reply(N2, is_fetch, FetchReply { floor: Slot(5), snapshot: Some(Slot(5)), ..page(7..7) });
-    assert_eq!(node.core().learner().committed(), Slot(7));
+    assert_eq!(node.core().chosen_log().committed(), Slot(7));
 }
 
 #[test]

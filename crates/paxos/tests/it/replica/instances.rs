@@ -100,7 +100,7 @@ fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
             started_at.elapsed()
         };
         let times: Vec<Duration> = (1..=10_000).map(decide).collect();
-        assert!(follower.core().learner().value(Slot(9_999)).is_some());
+        assert!(follower.core().chosen_log().value(Slot(9_999)).is_some());
         let [first, last] =
             [&times[..100], &times[9_900..]].map(|part| *part.iter().min().expect("times"));
         assert!(last < first * 5, "{mode:?}: the time per slot grew from {first:?} to {last:?}");

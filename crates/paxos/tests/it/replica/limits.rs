@@ -65,7 +65,7 @@ fn trailing_log_is_bounded_by_slots_and_bytes() {
             node.call(Some(N2), stamped(accept));
         }
         assert_eq!(node.call_local(LocalRequest::Compact(Slot(6))), Some(Ok(())));
-        assert_eq!(node.core().learner().floor(), Slot(floor), "{slots} slots, {bytes} bytes");
+        assert_eq!(node.core().chosen_log().floor(), Slot(floor), "{slots} slots, {bytes} bytes");
     }
 }
 

@@ -52,9 +52,9 @@ fn value_is_chosen_by_majority_of_durable_votes() {
     for _ in 0..2 {
         node.reply(N2, is_accept, vote);
     }
-    assert_eq!(node.core().learner().value(Slot(0)), None, "a duplicate vote counts once");
+    assert_eq!(node.core().chosen_log().value(Slot(0)), None, "a duplicate vote counts once");
     node.sync();
-    assert!(node.core().learner().value(Slot(0)).is_some(), "the leader's vote is durable now");
+    assert!(node.core().chosen_log().value(Slot(0)).is_some(), "the leader's vote is durable now");
 }
 
 /// A watermark names the slots chosen at its ballot. An older vote may be for a different value.
@@ -68,7 +68,7 @@ fn watermark_does_not_cover_votes_at_lower_ballots() {
         let heartbeat =
             Heartbeat { ballot: ballot(2, N2), watermark, read_seq, sent_at: None, done };
         node.call(Some(N2), stamped(heartbeat));
-        assert_eq!(node.core().learner().value(Slot(0)).is_some(), is_chosen);
+        assert_eq!(node.core().chosen_log().value(Slot(0)).is_some(), is_chosen);
     }
 }
 
@@ -96,7 +96,7 @@ fn votes_at_different_ballots_do_not_add_up() {
     let vote = Accepted { ballot: ballot(0, N2), slot: Slot(0) };
     node.reply(N2, is_accept, vote);
     node.reply(N3, is_accept, vote);
-    assert_eq!(node.core().learner().value(Slot(0)), None);
+    assert_eq!(node.core().chosen_log().value(Slot(0)), None);
     assert_choice(node.ignored() == [Ignored::StaleBallot; 2], "each stale vote is reported");
 }
 
@@ -164,7 +164,7 @@ fn fetched_value_replaces_an_older_vote_on_disk() {
     node.reply(N2, is_fetch, page(0..1));
     node.call(Some(N2), accept(ballot(2, N2), 1, "next"));
     let node = Harness::recover(config(Mode::Append), node.driver.records);
-    assert_eq!(node.core().learner().value(Slot(0)), Some(&value("v")));
+    assert_eq!(node.core().chosen_log().value(Slot(0)), Some(&value("v")));
     assert_eq!(node.decided(), [0]);
 }
 

@@ -185,7 +185,7 @@ impl Protocol<MultiPaxos> for CheckedPaxos {
     fn state(&self, paxos: &Paxos, is_full: bool) -> String {
         match is_full {
             true => format!("{paxos:?}"),
-            false => format!("{:?} {:?}", paxos.acceptor(), paxos.learner()),
+            false => format!("{:?} {:?}", paxos.acceptor(), paxos.chosen_log()),
         }
     }
 }

@@ -203,12 +203,12 @@ fn is_within_group<S: Service>(message: &Message<Node<S>>) -> bool {
 }
 
 fn log<S: Service>(node: NodeId, replica: &Node<S>) -> Vec<Cell> {
-    let (acceptor, learner) = (replica.consensus().acceptor(), replica.consensus().learner());
-    let votes = acceptor.votes(learner.committed()..Slot::END).map(|vote| vote.slot.0 + 1);
-    let end = votes.last().unwrap_or(learner.committed().0);
+    let (acceptor, chosen_log) = (replica.consensus().acceptor(), replica.consensus().chosen_log());
+    let votes = acceptor.votes(chosen_log.committed()..Slot::END).map(|vote| vote.slot.0 + 1);
+    let end = votes.last().unwrap_or(chosen_log.committed().0);
     let cell = |slot: Slot| {
-        let (value, state) = match (learner.value(slot), acceptor.vote(slot)) {
-            _ if slot < learner.floor() => (None, CellState::Compacted),
+        let (value, state) = match (chosen_log.value(slot), acceptor.vote(slot)) {
+            _ if slot < chosen_log.floor() => (None, CellState::Compacted),
             (Some(value), _) if slot < replica.applied() => (Some(value), CellState::Applied),
             (Some(value), _) => (Some(value), CellState::Chosen),
             (None, Some(vote)) => (Some(&vote.value), CellState::Accepted(vote.ballot.to_string())),
@@ -396,7 +396,7 @@ fn applied<S: Service>(
     slot: Slot,
     shows_paxos: bool,
 ) -> Vec<Effect> {
-    let Some(value) = step.core.consensus().learner().value(slot) else { return Vec::new() };
+    let Some(value) = step.core.consensus().chosen_log().value(slot) else { return Vec::new() };
     let mut effects = Vec::new();
     for command in value.commands().unwrap_or_default() {
         let label = S::command(step.node, &command).filter(|it| !it.is_routine && !shows_paxos);
@@ -423,7 +423,7 @@ fn counted<M: StateMachine>(step: &Step<'_, Replica<Paxos, M>>) -> Option<Effect
     let is_needed = match (reply, paxos.role()) {
         (core::Reply::Promise(promise), Role::Candidate(it)) => it.ballot() == promise.ballot,
         (core::Reply::Accepted(vote), Role::Leader(leader)) => {
-            leader.ballot() == vote.ballot && paxos.learner().value(vote.slot).is_none()
+            leader.ballot() == vote.ballot && paxos.chosen_log().value(vote.slot).is_none()
         }
         (core::Reply::Promise(_) | core::Reply::Accepted(_), _) => false,
         _ => return None,

@@ -40,7 +40,7 @@ rules! {
     CHOOSE: "A majority chooses", "Paxos Made Simple, section 2.2", "paxos/src/agreement/proposer.rs",
         "A value is chosen once a majority has durable votes for it at one ballot. It never changes \
          again.";
-    LEARN: "Learn from the leader", "Paxos Made Simple, section 2.3", "paxos/src/agreement/learner.rs",
+    LEARN: "Learn from the leader", "Paxos Made Simple, section 2.3", "paxos/src/agreement/chosen_log.rs",
         "The leader's next message says which of its proposals are chosen. A follower that lacks \
          one fetches it.";
     RECONFIGURE: "One voter at a time", "Raft thesis, sections 4.1 and 4.2.1",

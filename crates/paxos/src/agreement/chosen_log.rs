@@ -1,6 +1,6 @@
-//! The learner: it finds out which values are chosen (*Paxos Made Simple*, section 2.3).
+//! The chosen log: how a node finds out which values are chosen (*Paxos Made Simple*, section 2.3).
 //!
-//! The leader counts the votes, as the paper's *distinguished learner*, and names the chosen slots.
+//! The leader counts the votes and names the chosen slots.
 //! A node that voted for the leader's proposal has the value already. Any other asks a peer for it.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use crate::Value;
 
 /// The chosen values that a node knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Learner {
+pub struct ChosenLog {
     /// The values from `floor` on.
     values: BTreeMap<Slot, Value>,
     /// The first slot that is not truncated.
@@ -20,11 +20,11 @@ pub struct Learner {
 }
 
 /// The error for a second chosen value in a slot. It proves that some node has broken a rule, for
-/// example by losing a vote. The learner keeps the first value.
+/// example by losing a vote. The chosen log keeps the first value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contradiction;
 
-impl Learner {
+impl ChosenLog {
     /// Learns the value of this node's `vote` if `chosen` covers it. Returns whether that is news.
     ///
     /// Only a vote at the leader's ballot is known to hold the leader's value. An older vote may be
@@ -40,7 +40,7 @@ impl Learner {
         self.insert(vote.slot, &vote.value)
     }
 
-    /// Learns a value from a peer's learner. If that is news, returns a record to append at once.
+    /// Learns a value from a peer's chosen log. If that is news, returns a record to append at once.
     ///
     /// Without the record, a restart could take an older vote in the slot for the chosen value.
     ///
