@@ -113,7 +113,8 @@ impl NodeFile {
     ///
     /// If the file is missing, corrupt or of another format version.
     pub fn read(root: &dyn Disk) -> Result<Self, NodeError> {
-        let (bytes, dir) = (wal::read_file(root, NODE_FILE).map_err(failed)?, root.location());
+        let (bytes, dir) =
+            (wal::directory::read_file(root, NODE_FILE).map_err(failed)?, root.location());
         let corrupt = || {
             NodeError::Damaged(format!("{dir} has a file `node` that is corrupt or not Synod's"))
         };
@@ -157,7 +158,7 @@ impl DataDir {
         let damaged =
             |problem: &str| NodeError::Damaged(format!("{} {problem}", dir.root.location()));
         let (files, present) = (dir.root.list().map_err(failed)?, dir.groups()?);
-        if files.iter().any(|name| name == wal::IDENTITY_FILE) {
+        if files.iter().any(|name| name == wal::directory::IDENTITY_FILE) {
             return Err(NodeError::OtherService(dir.root.location()));
         }
         if !files.iter().any(|name| name == NODE_FILE) {
@@ -172,15 +173,16 @@ impl DataDir {
         }
         // Opening a replica writes to it, so all are checked before the first is opened.
         for group in &file.replicas {
-            wal::check_versions(&*dir.storage.disk(&directory_name(*group))?)?;
+            wal::directory::check_versions(&*dir.storage.disk(&directory_name(*group))?)?;
         }
         Ok((dir, Some(file)))
     }
 
     /// Returns the id of a directory that has no node yet: the saved one, or else a new one.
     pub(crate) fn disk_id(&self) -> DiskId {
-        let saved =
-            wal::read_file(&*self.root, DISK_ID_FILE).ok().and_then(|it| it.try_into().ok());
+        let saved = wal::directory::read_file(&*self.root, DISK_ID_FILE)
+            .ok()
+            .and_then(|it| it.try_into().ok());
         saved.map_or_else(wal::random_disk_id, |bytes| DiskId(u64::from_le_bytes(bytes)))
     }
 
@@ -190,16 +192,19 @@ impl DataDir {
         if self.disk_id() == disk {
             return Ok(());
         }
-        wal::write_atomically(&*self.root, DISK_ID_FILE, &disk.0.to_le_bytes()).map_err(failed)
+        wal::directory::write_atomically(&*self.root, DISK_ID_FILE, &disk.0.to_le_bytes())
+            .map_err(failed)
     }
 
     /// Replaces the file durably, and then deletes the subdirectories that it does not list.
     pub(crate) fn save(&self, file: &NodeFile) -> Result<(), NodeError> {
         let bytes = file.encode();
         // A node must be able to start on a full disk.
-        match wal::read_file(&*self.root, NODE_FILE).is_ok_and(|saved| saved == bytes) {
+        match wal::directory::read_file(&*self.root, NODE_FILE).is_ok_and(|saved| saved == bytes) {
             true => self.root.sync_dir().map_err(failed)?,
-            false => wal::write_atomically(&*self.root, NODE_FILE, &bytes).map_err(failed)?,
+            false => {
+                wal::directory::write_atomically(&*self.root, NODE_FILE, &bytes).map_err(failed)?
+            }
         }
         // The file has the id now, so it does not matter whether this succeeds.
         drop(self.root.remove(DISK_ID_FILE));

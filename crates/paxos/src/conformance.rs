@@ -9,7 +9,7 @@ use std::{
 };
 
 use protocol::{Log, Lsn};
-use wal::OpenedLog;
+use wal::storage::OpenedLog;
 pub use wal::{
     SimDisk,
     conformance::{Directory, Medium},

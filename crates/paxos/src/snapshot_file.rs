@@ -7,7 +7,10 @@ use std::{
     sync::Arc,
 };
 
-use wal::{Disk, RealDisk, SnapshotId, SnapshotStore, StreamId, snapshots::PayloadWriter};
+use wal::{
+    Disk, RealDisk, StreamId,
+    snapshots::{PayloadWriter, SnapshotId, SnapshotStore},
+};
 
 use crate::{SnapshotChunk, error::invalid_data};
 
@@ -56,7 +59,7 @@ impl SnapshotFile {
     /// index 0 is needed and damaged.
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let disk = Arc::new(RealDisk::create(dir.as_ref()).map_err(io::Error::other)?);
-        wal::check_versions(&*disk).map_err(io::Error::other)?;
+        wal::directory::check_versions(&*disk).map_err(io::Error::other)?;
         let store = SnapshotStore::new(disk.clone());
         let mut snapshots = Self { disk, store, latest: None, incoming: None };
         snapshots.latest = snapshots.recover().map_err(|error| snapshots.failed("open", &error))?;

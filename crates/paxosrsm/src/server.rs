@@ -26,7 +26,9 @@ use tokio::{
 };
 pub use wal::OpenError;
 use wal::{
-    ClusterFile, NodeStorage, SnapshotStore, StreamId,
+    NodeStorage, StreamId,
+    directory::ClusterFile,
+    snapshots::SnapshotStore,
     storage::{SnapshotExecutor, discard_if_removed},
 };
 

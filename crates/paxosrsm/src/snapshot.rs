@@ -13,8 +13,8 @@ use bytes::Bytes;
 use protocol::Immediate;
 use serde::{Deserialize, Serialize};
 use wal::{
-    SnapshotId, StreamId,
-    snapshots::{ReadPayload, SnapshotHeader},
+    StreamId,
+    snapshots::{ReadPayload, SnapshotHeader, SnapshotId},
 };
 
 use crate::{LazySnapshot, Slot, SnapshotReader, StateMachine, read_serde};

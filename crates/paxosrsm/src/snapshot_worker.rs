@@ -8,7 +8,11 @@ use net::Inbox;
 use paxos::Membership;
 use protocol::{Gid, NodeId};
 use tokio::sync::{mpsc, watch};
-use wal::{SnapshotId, SnapshotStore, StreamId, storage::SnapshotExecutor};
+use wal::{
+    StreamId,
+    snapshots::{SnapshotId, SnapshotStore},
+    storage::SnapshotExecutor,
+};
 
 use crate::{
     consensus::{Level, Slot},

@@ -21,7 +21,7 @@ use paxos::{
     core::NodeRecord,
 };
 use protocol::{ClusterId, Lsn, NodeId, record};
-use wal::{NodeStorage, OpenError, SnapshotId, StreamId};
+use wal::{NodeStorage, OpenError, StreamId, snapshots::SnapshotId};
 
 use crate::{
     Codec, Restored, Slot, StateMachine, consensus::UndecodableCommand, state_machine::fingerprint,

@@ -12,7 +12,10 @@ use cluster::{
 };
 use protocol::{NodeId, record::RecordError};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
-use wal::{CLUSTER_FILE, Disk, DiskIdentity, IDENTITY_FILE, OpenError, RealDisk};
+use wal::{
+    Disk, OpenError, RealDisk,
+    directory::{CLUSTER_FILE, DiskIdentity, IDENTITY_FILE},
+};
 
 use crate::error::{CliError, Exit};
 

@@ -38,7 +38,7 @@ impl Service {
             Some(GroupId::Locks) => Self::Lockmgr,
             None if !path.exists() => return Ok(None),
             None => {
-                wal::check_versions(&wal::RealDisk::read_only(dir))?;
+                wal::directory::check_versions(&wal::RealDisk::read_only(dir))?;
                 let name = fs::read(&path).context(format!("cannot read {}", path.display()))?;
                 String::from_utf8_lossy(&name).trim().parse().map_err(|_| {
                     let hint = "remove it, and start the node with its usual line";

@@ -7,23 +7,23 @@ use crate::OpenError;
 pub const IDLE_MARK_DELAY_MS: u64 = 20;
 
 /// Batch size, in bytes, at which the writer stops draining its queue and syncs.
-pub const MAX_BATCH_BYTES: usize = 1 << 20;
+pub(crate) const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// Capacity of the writer's queue. When it is full, a stream buffers its records and retries when
 /// woken.
-pub const MAX_QUEUED_COMMANDS: usize = 1024;
+pub(crate) const MAX_QUEUED_COMMANDS: usize = 1024;
 
 /// Minimum segment size in bytes: the header and space for a few records.
 pub const MIN_SEGMENT_BYTES: u64 = 12 * 1024;
 
 /// Maximum segment size in bytes.
-pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
+pub(crate) const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
 /// Options of a [`Wal`](crate::Wal).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Segment file size in bytes, including the header. A segment is extended for a larger record.
-    /// Default: 32 MiB.
+    /// From 12 KiB to 1 GiB. Default: 32 MiB.
     pub segment_bytes: u64,
     /// Size in bytes of the two segments that a new log has. Further ones double in size, and
     /// `segment_bytes` limits them all. So a log with few records takes little space. Default: 1 MiB.

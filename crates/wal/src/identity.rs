@@ -104,7 +104,7 @@ impl DiskIdentity {
     /// Fails if the directory is not fully initialized, the file is corrupt, or any file has an
     /// unknown version.
     pub fn peek(disk: &dyn Disk) -> Result<Self, OpenError> {
-        crate::check_versions(disk)?;
+        crate::versions::check_versions(disk)?;
         let dir = disk.location();
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
         let has_log = names.iter().any(|name| segment_number(name).is_some());

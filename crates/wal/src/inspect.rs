@@ -13,7 +13,7 @@ use protocol::Lsn;
 
 use crate::error::Corruption;
 use crate::scan::{InspectedRecord, Scan};
-use crate::{Disk, DiskIdentity, OpenError, RealDisk, RecoveredStream, StreamId};
+use crate::{Disk, OpenError, RealDisk, RecoveredStream, StreamId, identity::DiskIdentity};
 
 /// Maximum number of scans of a log that keeps changing.
 const MAX_ATTEMPTS: usize = 20;

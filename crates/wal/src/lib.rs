@@ -45,7 +45,7 @@
 //! encryption. Two kinds of loss go undetected:
 //!
 //! - Corruption of the last batch looks like a torn tail if the node crashed before writing
-//!   anything else. To limit this risk, a log that is idle for [`IDLE_MARK_DELAY_MS`] records that
+//!   anything else. To limit this risk, a log that is idle for 20 ms records that
 //!   its last batch was synced.
 //! - Deleting the newest segment file leaves a shorter log that appears intact.
 //!
@@ -85,26 +85,42 @@ mod versions;
 mod writer;
 
 pub use blocking::await_durable;
-pub use cluster_file::{CLUSTER_FILE, ClusterFile};
-pub use config::{
-    Config, IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS, MAX_SEGMENT_BYTES,
-    MIN_SEGMENT_BYTES,
-};
-pub use disk::{Disk, DiskFile, DiskUsage, RealDisk, read_file, write_atomically};
+pub use config::Config;
+pub use disk::{Disk, DiskFile, DiskUsage, RealDisk};
 pub use error::{Corruption, OpenError};
 pub use format::StreamId;
-pub use identity::{DiskIdentity, IDENTITY_FILE, random_disk_id};
-pub use inspect::{
-    Inspection, Integrity, StreamReport, inspect, inspect_dir, read_records, verify, verify_dir,
-};
+pub use identity::random_disk_id;
+pub use inspect::{Inspection, Integrity, StreamReport, verify_dir};
 pub use log::{FileLog, Wal};
 pub use memory_log::MemoryLog;
-pub use protocol::ClusterId;
-pub use scan::{InspectedRecord, RecordBody, RecoveredStream};
+pub use scan::RecoveredStream;
 pub use shared::Stats;
 #[cfg(feature = "testing")]
-pub use sim_disk::{DiskFault, DiskOp, FaultKind, SECTOR_LEN, SimDisk, Trace};
-pub use snapshots::{SnapshotId, SnapshotStore};
+pub use sim_disk::SimDisk;
 pub use startup::{init, init_dir};
-pub use storage::{NodeStorage, OpenedLog};
-pub use versions::check_versions;
+pub use storage::NodeStorage;
+
+/// The small files that a data directory has beside its log and its snapshots.
+///
+/// [`NodeStorage`] creates and checks these files. A server needs this module only to read one of them
+/// itself, or to add a file of its own.
+pub mod directory {
+    pub use crate::{
+        cluster_file::{CLUSTER_FILE, ClusterFile},
+        disk::{read_file, write_atomically},
+        identity::{DiskIdentity, IDENTITY_FILE},
+        versions::check_versions,
+    };
+}
+
+/// What only tests and tools need: reading the records of a log without opening it, and the faults of
+/// the simulated disk.
+pub mod internals {
+    #[cfg(feature = "testing")]
+    pub use crate::sim_disk::{DiskFault, DiskOp, FaultKind, SECTOR_LEN, Trace};
+    pub use crate::{
+        config::{IDLE_MARK_DELAY_MS, MIN_SEGMENT_BYTES},
+        inspect::{inspect, inspect_dir, read_records, verify},
+        scan::{InspectedRecord, RecordBody},
+    };
+}

@@ -21,7 +21,7 @@ use crate::scan::RecoveredStream;
 use crate::shared::{Shared, Stats, WriterCommand, lock};
 use crate::space::{SPACE_INTERVAL, Space};
 use crate::writer::Writer;
-use crate::{Config, Disk, DiskIdentity, OpenError, RealDisk, StreamId, recovery};
+use crate::{Config, Disk, OpenError, RealDisk, StreamId, identity::DiskIdentity, recovery};
 
 /// How often a writer without work checks its files and its space.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

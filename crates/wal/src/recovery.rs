@@ -17,7 +17,7 @@ use crate::scan::{RecoveredStream, Scan};
 use crate::segment_pool::{FreeSegment, LiveSegment, SegmentPool, create_segment};
 use crate::shared::Shared;
 use crate::writer::{StreamState, Writer};
-use crate::{Config, Disk, DiskIdentity, OpenError};
+use crate::{Config, Disk, OpenError, identity::DiskIdentity};
 
 /// The free space needed to rewrite the small files of a data directory, such as the identity.
 const SMALL_FILES_BYTES: u64 = 1 << 20;

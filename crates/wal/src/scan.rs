@@ -15,7 +15,7 @@ use crate::format::{
     DecodedHeader, MAX_STREAMS, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN,
     SegmentHeader, VERSION, peek_segment_number, segment_name, segment_number, was_written_for,
 };
-use crate::{Disk, DiskIdentity, OpenError, StreamId};
+use crate::{Disk, OpenError, StreamId, identity::DiskIdentity};
 
 /// A segment that is part of the log.
 pub(crate) struct ScannedSegment {

@@ -10,10 +10,11 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
-use crate::ClusterFile;
+use crate::cluster_file::ClusterFile;
 
 use crate::disk::DiskFile;
-use crate::{ClusterId, Disk, StreamId};
+use crate::{Disk, StreamId};
+use protocol::ClusterId;
 
 /// The first bytes of every snapshot.
 pub const MAGIC: [u8; 8] = *b"SYNODSNP";

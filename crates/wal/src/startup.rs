@@ -6,7 +6,7 @@ use protocol::{DiskId, NodeId};
 
 use crate::disk::write_atomically;
 use crate::identity::IDENTITY_FILE;
-use crate::{Config, Disk, DiskIdentity, OpenError, RealDisk, recovery};
+use crate::{Config, Disk, OpenError, RealDisk, identity::DiskIdentity, recovery};
 
 /// Initializes an empty disk for a new node. Take `id` from [`random_disk_id`](crate::random_disk_id).
 ///

@@ -11,8 +11,11 @@ use std::{
 use protocol::{DiskId, Gid, Log, Lsn, NodeId};
 
 use crate::{
-    ClusterFile, Config, DiskIdentity, MemoryLog, OpenError, RealDisk, SnapshotStore, StreamId,
-    cluster_file::NewLog, random_disk_id,
+    Config, MemoryLog, OpenError, RealDisk, StreamId,
+    cluster_file::{ClusterFile, NewLog},
+    identity::DiskIdentity,
+    random_disk_id,
+    snapshots::SnapshotStore,
 };
 use crate::{Disk, Wal, sim_disk::SimDisk};
 
@@ -99,7 +102,7 @@ impl NodeStorage {
         config: Config,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
-        crate::check_versions(&*disk)?;
+        crate::versions::check_versions(&*disk)?;
         // Remove unfinished snapshots first, because the log may need their space.
         SnapshotStore::new(Arc::clone(&disk)).discard_unfinished().map_err(OpenError::Snapshots)?;
         let identity = DiskIdentity::open(&*disk, node)?;
@@ -154,7 +157,7 @@ impl NodeStorage {
         groups: &BTreeSet<Gid>,
         mut open: impl FnMut(Arc<dyn Disk>, Gid) -> io::Result<OpenedLog<L>>,
     ) -> Result<Vec<Self>, OpenError> {
-        crate::check_versions(&*disk)?;
+        crate::versions::check_versions(&*disk)?;
         let dir = disk.location();
         let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, DiskId::default())?);
         if let Some(unlisted) = cluster.groups().difference(groups).next() {

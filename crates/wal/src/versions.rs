@@ -3,7 +3,11 @@
 //! Opening a directory writes to it, and an unreadable snapshot is replaced. Either could destroy what a
 //! later release has written.
 
-use crate::{Disk, IDENTITY_FILE, OpenError, SnapshotId, format, identity, snapshots};
+use crate::{
+    Disk, OpenError, format,
+    identity::{self, IDENTITY_FILE},
+    snapshots::{self, SnapshotId},
+};
 
 /// Checks the format versions of the identity, the log segments and the snapshots on `disk`. It changes
 /// nothing, and leaves damaged files for recovery to report.

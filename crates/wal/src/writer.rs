@@ -27,7 +27,7 @@ use crate::format::{
 use crate::segment_pool::{FreeSegment, LiveSegment, SegmentPool};
 use crate::shared::{Shared, WriterCommand};
 use crate::space::Space;
-use crate::{Config, DiskIdentity, disk};
+use crate::{Config, disk, identity::DiskIdentity};
 
 /// Maximum capacity, in bytes, that the write buffer keeps between batches.
 const MAX_RETAINED_BUFFER: usize = 4 << 20;

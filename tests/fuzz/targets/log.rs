@@ -10,8 +10,10 @@ use cluster::storage::{NODE_FILE, NodeFile};
 use crc32c::{crc32c, crc32c_append};
 use protocol::{DiskId, Log, Lsn, NodeId};
 use wal::{
-    CLUSTER_FILE, Config, Disk, IDENTITY_FILE, MIN_SEGMENT_BYTES, NodeStorage, SimDisk,
+    Config, Disk, NodeStorage, SimDisk,
+    directory::{CLUSTER_FILE, IDENTITY_FILE},
     format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN},
+    internals::MIN_SEGMENT_BYTES,
 };
 
 const ME: NodeId = NodeId(1);
@@ -28,10 +30,10 @@ const SHORT_HEADER_LEN: usize = 160;
 libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     let disk = directory(input);
     if let Ok(file) = NodeFile::read(&*disk) {
-        wal::write_atomically(&*disk, NODE_FILE, &file.encode()).unwrap();
+        wal::directory::write_atomically(&*disk, NODE_FILE, &file.encode()).unwrap();
         assert_eq!(NodeFile::read(&*disk).unwrap().encode(), file.encode());
     }
-    _ = wal::verify(&*disk);
+    _ = wal::internals::verify(&*disk);
     let Ok(mut storage) = NodeStorage::open_on(disk.clone(), ME, CONFIG) else { return };
     let (first, mut records) = storage.recovered.clone();
     append(&mut storage, Lsn(first.0 + records.len() as u64));
@@ -71,7 +73,7 @@ fn directory(input: &[u8]) -> Arc<SimDisk> {
             (_, SHORT_HEADER_LEN..) => file = segment(&file, &mut chain),
             _ => {}
         }
-        wal::write_atomically(&*disk, &file_name(*tag), &file).unwrap();
+        wal::directory::write_atomically(&*disk, &file_name(*tag), &file).unwrap();
     }
     disk
 }
@@ -105,7 +107,7 @@ fn set(bytes: &mut [u8], offset: usize, checksum: impl FnOnce(&[u8]) -> u32) {
 /// Reverses [`directory`].
 fn to_input(disk: &dyn Disk) -> Vec<u8> {
     let files = (0..=u8::MAX).filter_map(|tag| {
-        let mut file = wal::read_file(disk, &file_name(tag)).ok()?;
+        let mut file = wal::directory::read_file(disk, &file_name(tag)).ok()?;
         if file.len() > SEGMENT_HEADER_LEN {
             file.drain(SHORT_HEADER_LEN..SEGMENT_HEADER_LEN);
             file.truncate(SHORT_HEADER_LEN.max(file.iter().rposition(|byte| *byte != 0)? + 1));

@@ -8,7 +8,10 @@ use bytes::Bytes;
 use cluster::registry::Registry;
 use fuzz::golden;
 use paxosrsm::{Restored, Sessions, StateMachine, sessions::Command};
-use wal::{SimDisk, SnapshotId, SnapshotStore, StreamId, snapshots::MAGIC};
+use wal::{
+    SimDisk, StreamId,
+    snapshots::{MAGIC, SnapshotId, SnapshotStore},
+};
 
 const ID: SnapshotId = SnapshotId { stream: StreamId(0), index: 0 };
 /// The size of the length and the checksum at the end of a file.
@@ -38,8 +41,8 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
 
 fn read_file(file: &[u8]) {
     let disk = Arc::new(SimDisk::new());
-    wal::write_atomically(&*disk, &ID.file_name(), file).unwrap();
-    _ = wal::check_versions(&*disk);
+    wal::directory::write_atomically(&*disk, &ID.file_name(), file).unwrap();
+    _ = wal::directory::check_versions(&*disk);
     let store = SnapshotStore::new(disk);
     let newest = store.newest(ID.stream, Restored::<Kv>::read);
     let streamed = store.open(&ID).and_then(|mut payload| io::copy(&mut payload, &mut io::sink()));

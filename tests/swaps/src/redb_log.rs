@@ -18,7 +18,7 @@ use std::{fmt, iter, mem};
 
 use protocol::{Gid, Log, Lsn};
 use redb::{BackendError, Database, ReadableTable, StorageBackend, TableDefinition};
-use wal::{Disk, DiskFile, OpenedLog};
+use wal::{Disk, DiskFile, storage::OpenedLog};
 
 /// The retained records, by LSN.
 const RECORDS: TableDefinition<u64, &[u8]> = TableDefinition::new("records");

@@ -18,7 +18,9 @@ use futures_util::future::BoxFuture;
 use protocol::Rng;
 use tokio::{sync::watch, time::sleep};
 use wal::{
-    Disk, DiskFault, DiskOp, FaultKind, NodeStorage, OpenError, SimDisk, storage::SnapshotExecutor,
+    Disk, NodeStorage, OpenError, SimDisk,
+    internals::{DiskFault, DiskOp, FaultKind},
+    storage::SnapshotExecutor,
 };
 
 use crate::log::{Stream, VirtualLog};

@@ -17,7 +17,7 @@ use std::{
 use futures_util::{FutureExt, future::BoxFuture};
 use protocol::{Log, Lsn};
 use tokio::time::sleep;
-use wal::{IDLE_MARK_DELAY_MS, Wal};
+use wal::{Wal, internals::IDLE_MARK_DELAY_MS};
 
 use crate::disk::Device;
 

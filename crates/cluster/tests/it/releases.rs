@@ -156,7 +156,8 @@ async fn write(folder: &Path) {
             let dir = folder.join(format!("data-{machine}")).join(name);
             fs::create_dir_all(&dir).unwrap();
             for file in disk.list().unwrap() {
-                fs::write(dir.join(&file), wal::read_file(disk, &file).unwrap()).unwrap();
+                fs::write(dir.join(&file), wal::directory::read_file(disk, &file).unwrap())
+                    .unwrap();
             }
         }
     }
@@ -260,7 +261,7 @@ fn load(dir: &Path, name: &str, storage: &dyn Storage) {
             load(dir, file, storage);
         } else {
             let disk = storage.disk(name).unwrap();
-            wal::write_atomically(&*disk, file, &fs::read(&path).unwrap()).unwrap();
+            wal::directory::write_atomically(&*disk, file, &fs::read(&path).unwrap()).unwrap();
         }
     }
 }

@@ -56,7 +56,9 @@ impl Storage for SimStorage {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut disks = self.disks.lock().unwrap();
         if self.is_removal_cut_short.load(Relaxed) {
-            disks[name].remove(wal::IDENTITY_FILE).and_then(|()| disks[name].sync_dir())?;
+            disks[name]
+                .remove(wal::directory::IDENTITY_FILE)
+                .and_then(|()| disks[name].sync_dir())?;
             return Err(io::Error::other("the power has failed"));
         }
         disks.remove(name);

@@ -7,7 +7,10 @@ use paxos::{
     conformance::{SimDisk, check_storage},
 };
 use protocol::record;
-use wal::{Disk, NodeStorage, read_file, write_atomically};
+use wal::{
+    Disk, NodeStorage,
+    directory::{read_file, write_atomically},
+};
 
 #[test]
 fn file_storage_conforms() {

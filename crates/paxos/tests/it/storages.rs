@@ -231,7 +231,7 @@ fn saved_initial_state_is_never_replaced_by_an_empty_one() {
     write(&mut snapshots, 0, "initial");
     write(&mut snapshots, 5, "five");
     let damage = |index| {
-        let name = wal::SnapshotId { stream: wal::StreamId(0), index }.file_name();
+        let name = wal::snapshots::SnapshotId { stream: wal::StreamId(0), index }.file_name();
         fs::write(path.join(name), "damaged").unwrap();
     };
     damage(5);

@@ -8,7 +8,7 @@ use std::{
 
 use net::{Addr, Network, NodeAddrs, Parent, TcpNetwork};
 use protocol::NodeId;
-use wal::{DiskIdentity, NodeStorage, OpenError, RealDisk};
+use wal::{NodeStorage, OpenError, RealDisk, directory::DiskIdentity};
 
 use crate::{
     MultiPaxos, Service, Sessions, Survivor, SurvivorError, core::Config, memory::MemoryLimit,

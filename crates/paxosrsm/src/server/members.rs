@@ -16,7 +16,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
-use wal::ClusterFile;
+use wal::directory::ClusterFile;
 
 use crate::message::{Reply, Request};
 

@@ -20,7 +20,7 @@ use paxosrsm::{
 };
 use protocol::{Gid, NodeId};
 use tokio::{sync::mpsc, time::timeout};
-use wal::{SnapshotId, StreamId};
+use wal::{StreamId, snapshots::SnapshotId};
 
 const CLUSTER: u64 = 7;
 const ME: NodeId = NodeId(1);

@@ -277,7 +277,7 @@ impl NodeFlags {
         // A wrong directory is reported below, in preference to a busy port.
         let is_right_dir = match self.bootstrap {
             true => dir.is_empty(),
-            false => wal::DiskIdentity::peek(&*dir.disk)?.node == id,
+            false => wal::directory::DiskIdentity::peek(&*dir.disk)?.node == id,
         };
         if is_right_dir {
             // The port is closed again: during a long recovery, clients should try another node.

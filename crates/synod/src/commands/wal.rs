@@ -18,8 +18,10 @@ use paxosrsm::{Codec, sessions::Command};
 use protocol::record::{decode, replay};
 use serde_json::json;
 use wal::{
-    CLUSTER_FILE, ClusterFile, InspectedRecord, Inspection, Integrity, OpenError, RealDisk,
-    RecordBody, SnapshotId, SnapshotStore, StreamId, StreamReport,
+    Inspection, Integrity, OpenError, RealDisk, StreamId, StreamReport,
+    directory::{CLUSTER_FILE, ClusterFile},
+    internals::{InspectedRecord, RecordBody},
+    snapshots::{SnapshotId, SnapshotStore},
 };
 
 use crate::{
@@ -147,7 +149,7 @@ fn export(dir: &Path) -> Result<(), CliError> {
         let message = "holds no primary/backup server: to copy a running store, use `synod backup`";
         return Err(CliError::new(Exit::Environment, format!("{} {message}", dir.display())));
     }
-    let streams = wal::read_records(&RealDisk::read_only(dir));
+    let streams = wal::internals::read_records(&RealDisk::read_only(dir));
     let server = streams.map_err(|error| inspect_error(dir, error))?.pop().and_then(|stream| {
         let config = pbservice::Config::new(protocol::NodeId(1), "").durable();
         let records = (stream.first_lsn, stream.records);
@@ -218,7 +220,7 @@ fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError>
 fn scan_log(dir: &Path) -> Result<(Inspection, BTreeMap<StreamId, u64>), CliError> {
     let is_paxos = Service::of(dir).unwrap_or_default().is_some_and(Service::uses_paxos);
     let mut floors = BTreeMap::new();
-    let report = wal::inspect_dir(dir, &mut |entry| {
+    let report = wal::internals::inspect_dir(dir, &mut |entry| {
         if is_paxos
             && let RecordBody::Data { stream, payload, .. } = entry.body
             && let Ok(NodeRecord::Agreement(Record::Checkpoint { floor, .. })) = decode(payload)
@@ -232,7 +234,7 @@ fn scan_log(dir: &Path) -> Result<(Inspection, BTreeMap<StreamId, u64>), CliErro
 
 /// Reads the cluster file, or says why the node cannot start with it.
 fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, String> {
-    let wal::DiskIdentity { node, disk, .. } = report.identity;
+    let wal::directory::DiskIdentity { node, disk, .. } = report.identity;
     let problem = match ClusterFile::open(Arc::new(RealDisk::read_only(dir)), node, disk) {
         Err(OpenError::WrongOwner { .. }) => "belongs to another disk",
         Err(error) => return Err(inspect_error(dir, error).message),
@@ -279,7 +281,8 @@ fn snapshot_damage(dir: &Path, snapshot: &SnapshotId, problem: &str) -> Damage {
 fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
     let (report, floors) = scan_log(dir)?;
     let Inspection { identity, segments, unused_segments, position, durable_mark, .. } = report;
-    let wal::DiskIdentity { node: protocol::NodeId(node), disk, incarnation, .. } = identity;
+    let wal::directory::DiskIdentity { node: protocol::NodeId(node), disk, incarnation, .. } =
+        identity;
     let mut lines = vec![
         format!("node {node} on disk {disk}, incarnation {incarnation}"),
         format!("segments: {segments} in use, {unused_segments} spare"),
@@ -381,7 +384,7 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
             }
         };
     let mut print_result = Ok(());
-    let report = wal::inspect_dir(dir, &mut |entry| {
+    let report = wal::internals::inspect_dir(dir, &mut |entry| {
         if print_result.is_ok() {
             print_result = print_entry(entry);
         }

@@ -362,8 +362,8 @@ fn damaged_node_is_told_to_delete_its_directory_and_is_then_rebuilt() {
     let hint = "delete data-3 and start again with the same line";
     for (name, exit) in [
         ("node", EXIT_ENVIRONMENT),
-        (&format!("locks/{}", wal::IDENTITY_FILE), EXIT_STORAGE),
-        (&format!("group-1/{}", wal::CLUSTER_FILE), EXIT_STORAGE),
+        (&format!("locks/{}", wal::directory::IDENTITY_FILE), EXIT_STORAGE),
+        (&format!("group-1/{}", wal::directory::CLUSTER_FILE), EXIT_STORAGE),
     ] {
         let path = cluster.path("data-3").join(name);
         let intact = fs::read(&path).unwrap();

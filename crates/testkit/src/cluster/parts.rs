@@ -12,7 +12,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use net::{Addr, MemoryNetwork, Network, RunningNode};
 use protocol::{Gid, Lsn, NodeId};
-use wal::{Disk, DiskIdentity, MemoryLog, NodeStorage, OpenError, RealDisk};
+use wal::{Disk, MemoryLog, NodeStorage, OpenError, RealDisk, directory::DiskIdentity};
 
 use super::Server;
 

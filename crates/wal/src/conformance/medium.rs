@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::{Disk, DiskFault, FaultKind, SimDisk};
+use crate::{
+    Disk, SimDisk,
+    sim_disk::{DiskFault, FaultKind},
+};
 
 /// The time for which the operation that meets a power cut hangs before it fails. If a writer
 /// thread has acknowledged too early, the suite sees that before the error hides it.

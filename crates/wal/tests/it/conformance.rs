@@ -7,8 +7,8 @@ use std::thread::{self, JoinHandle};
 
 use protocol::{Gid, Log, Lsn, record};
 use wal::conformance::{Directory, check_disk, check_log, check_log_on, check_volatile_log};
-use wal::{Config, Disk, DiskFile, MemoryLog, NodeStorage, OpenedLog, RealDisk, SimDisk};
-use wal::{read_file, write_atomically};
+use wal::directory::{read_file, write_atomically};
+use wal::{Config, Disk, DiskFile, MemoryLog, NodeStorage, RealDisk, SimDisk, storage::OpenedLog};
 
 use super::{DISK, NODE, tiny_config};
 

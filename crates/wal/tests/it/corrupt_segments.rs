@@ -3,7 +3,7 @@
 use protocol::{Log, Lsn};
 use wal::await_durable;
 use wal::format::SEGMENT_HEADER_LEN;
-use wal::{Integrity, OpenError, SimDisk, StreamId, verify};
+use wal::{Integrity, OpenError, SimDisk, StreamId, internals::verify};
 
 use super::{inline_config, open_sim, try_open_sim};
 
@@ -24,7 +24,9 @@ fn log_with_several_segments() -> SimDisk {
 /// Returns the segment files that have a header, unlike the zero-filled preallocated ones.
 fn started_segments(disk: &SimDisk) -> Vec<String> {
     let mut names = wal::Disk::list(disk).unwrap();
-    names.retain(|name| name.starts_with("wal-") && wal::read_file(disk, name).unwrap()[0] != 0);
+    names.retain(|name| {
+        name.starts_with("wal-") && wal::directory::read_file(disk, name).unwrap()[0] != 0
+    });
     names
 }
 
@@ -66,7 +68,8 @@ fn missing_older_segment_is_corruption() {
 #[test]
 fn newest_segment_zeroed_except_last_record_is_corruption() {
     let (disk, mut last) = (log_with_several_segments(), None);
-    wal::inspect(&disk, &mut |entry| last = Some((entry.file.to_owned(), entry.offset))).unwrap();
+    wal::internals::inspect(&disk, &mut |entry| last = Some((entry.file.to_owned(), entry.offset)))
+        .unwrap();
     let (name, offset) = last.unwrap();
     let file = wal::Disk::open(&disk, &name, false).unwrap();
     file.write_at(0, &vec![0; offset as usize]).unwrap();

@@ -2,10 +2,10 @@
 //! no intact header proves durable.
 
 use protocol::Rng;
-use wal::SECTOR_LEN;
 use wal::format::RECORD_HEADER_LEN;
-use wal::read_records;
-use wal::{Disk, DiskIdentity, Integrity, verify};
+use wal::internals::SECTOR_LEN;
+use wal::internals::read_records;
+use wal::{Disk, Integrity, directory::DiskIdentity, internals::verify};
 
 use super::sample_logs::{Files, SHAPES, SampleLog};
 use super::{tiny_config, try_open_sim};

@@ -7,9 +7,9 @@ use std::io;
 use protocol::{Log, Lsn, Rng};
 use sim::event;
 use wal::await_durable;
-use wal::read_records;
+use wal::internals::read_records;
+use wal::internals::{DiskFault, DiskOp, FaultKind};
 use wal::{Config, FileLog, OpenError, RecoveredStream, SimDisk, StreamId, Wal};
-use wal::{DiskFault, DiskOp, FaultKind};
 
 use super::{open_sim, tiny_config, try_open_sim};
 use Step::{AppendLarge, AppendSmall, Reopen, Rotate, Submit, Truncate};

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use protocol::ClusterId;
 use protocol::{Gid, Log, Lsn, NodeId};
-use wal::{CLUSTER_FILE, ClusterId, Disk, NodeStorage, OpenError, SimDisk, await_durable};
+use wal::{Disk, NodeStorage, OpenError, SimDisk, await_durable, directory::CLUSTER_FILE};
 
 use super::NODE;
 use super::conformance::{BuggyLog, LogBug};

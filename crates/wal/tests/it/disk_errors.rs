@@ -5,8 +5,8 @@ use std::sync::Arc;
 use protocol::{Log, Lsn};
 use sim::event;
 use wal::await_durable;
-use wal::{DiskFault, DiskOp, FaultKind};
-use wal::{Integrity, SimDisk, SnapshotStore, StreamId, verify};
+use wal::internals::{DiskFault, DiskOp, FaultKind};
+use wal::{Integrity, SimDisk, StreamId, internals::verify, snapshots::SnapshotStore};
 
 use super::crashes::{Model, assert_matches_models, opened};
 use super::snapshots::{read_payload, sample_payload, save};

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
-use wal::{Config, Disk, DiskFile, DiskIdentity, FileLog, SimDisk, StreamId, Wal};
+use wal::{Config, Disk, DiskFile, FileLog, SimDisk, StreamId, Wal, directory::DiskIdentity};
 
 use super::{NODE, inline_config, log_with_record, open_dir, open_sim};
 
@@ -90,7 +90,7 @@ fn mark_covers_records_that_were_still_in_the_buffer() {
     wal.flush_mark();
     set_gate_open(true);
     drop((log, wal));
-    let report = wal::verify(&disk).unwrap();
+    let report = wal::internals::verify(&disk).unwrap();
     assert_eq!(report.durable_mark, report.position - 1, "the last durable mark");
 }
 

@@ -5,7 +5,7 @@ use std::io;
 use protocol::{Log, Lsn};
 use wal::await_durable;
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::{Disk, Integrity, OpenError, SimDisk, StreamId, verify};
+use wal::{Disk, Integrity, OpenError, SimDisk, StreamId, internals::verify};
 
 use super::{inline_config, open_sim, try_open_sim};
 
@@ -35,7 +35,7 @@ fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
 fn locate_last_record(disk: &SimDisk) -> (String, u64, u64) {
     let name = disk.list().unwrap().into_iter().rfind(|name| {
         let Some(number) = name.strip_prefix("wal-") else { return false };
-        let bytes = wal::read_file(disk, name).unwrap();
+        let bytes = wal::directory::read_file(disk, name).unwrap();
         // Bytes 40..48 hold the segment number, which is stale or zero in a free segment.
         bytes[40..48] == number.parse::<u64>().unwrap().to_le_bytes()
     });

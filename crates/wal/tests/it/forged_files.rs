@@ -3,7 +3,7 @@
 use crc32c::{crc32c, crc32c_append};
 use protocol::{Log, Lsn};
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::{IDENTITY_FILE, OpenError, SimDisk, StreamId};
+use wal::{OpenError, SimDisk, StreamId, directory::IDENTITY_FILE};
 
 use super::{open_sim, tiny_config, try_open_sim};
 
@@ -32,9 +32,9 @@ fn assert_refused(file: &str, forge: impl FnOnce(&mut [u8])) {
     log.truncate_prefix(Lsn(2));
     wal.flush_mark();
     drop((log, wal));
-    let mut bytes = wal::read_file(&disk, file).unwrap();
+    let mut bytes = wal::directory::read_file(&disk, file).unwrap();
     forge(&mut bytes);
-    wal::write_atomically(&disk, file, &bytes).unwrap();
+    wal::directory::write_atomically(&disk, file, &bytes).unwrap();
     let error = try_open_sim(&disk, tiny_config()).err();
     let is_refused =
         matches!(error, Some(OpenError::Corrupt { .. } | OpenError::CorruptIdentity { .. }));

@@ -4,7 +4,9 @@ use std::fs;
 
 use protocol::NodeId;
 use wal::RealDisk;
-use wal::{Config, Disk, DiskIdentity, OpenError, SimDisk, Wal, init, init_dir, verify_dir};
+use wal::{
+    Config, Disk, OpenError, SimDisk, Wal, directory::DiskIdentity, init, init_dir, verify_dir,
+};
 
 use super::{DISK, NODE, inline_config, open_dir, open_sim};
 
@@ -149,11 +151,11 @@ fn cluster_file_of_another_disk_or_with_any_damaged_byte_is_rejected() {
     let [own, foreign] = [0, 1].map(|_| SimDisk::new());
     let [intact, other] = [&own, &foreign].map(|disk| {
         init(disk, wal::random_disk_id(), NODE, &inline_config()).unwrap();
-        open(disk).unwrap().cluster.save_id(wal::ClusterId(7)).unwrap();
-        wal::read_file(disk, "cluster").unwrap()
+        open(disk).unwrap().cluster.save_id(protocol::ClusterId(7)).unwrap();
+        wal::directory::read_file(disk, "cluster").unwrap()
     });
     let open_with = |bytes: &[u8]| {
-        wal::write_atomically(&own, "cluster", bytes).unwrap();
+        wal::directory::write_atomically(&own, "cluster", bytes).unwrap();
         open(&own).err()
     };
     assert!(matches!(open_with(&other), Some(OpenError::WrongOwner { .. })));
@@ -200,7 +202,7 @@ fn files_stay_in_place_when_the_working_directory_changes() {
         std::env::set_current_dir(&dir).unwrap();
         let (disk, reader) = (RealDisk::open(relative).unwrap(), RealDisk::read_only(relative));
         std::env::set_current_dir(&other).unwrap();
-        wal::write_atomically(&disk, "file", b"vote").unwrap();
+        wal::directory::write_atomically(&disk, "file", b"vote").unwrap();
         assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"vote");
         assert_eq!(reader.list().unwrap(), ["file"]);
         assert_eq!(disk.location(), "directory .");
@@ -218,7 +220,8 @@ fn segment_behind_a_symbolic_link_is_not_ignored() {
     log.submit();
     drop((log, wal));
     let mut newest = String::new();
-    wal::inspect_dir(dir.path(), &mut |entry| entry.file.clone_into(&mut newest)).unwrap();
+    wal::internals::inspect_dir(dir.path(), &mut |entry| entry.file.clone_into(&mut newest))
+        .unwrap();
     let (link, target) = (dir.path().join(&newest), other.path().join(&newest));
     fs::rename(&link, &target).unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();

@@ -6,10 +6,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use protocol::{Log, Lsn};
-use wal::RecordBody;
 use wal::await_durable;
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::{Config, Integrity, OpenError, SimDisk, StreamId, inspect, inspect_dir};
+use wal::internals::RecordBody;
+use wal::{
+    Config, Integrity, OpenError, SimDisk, StreamId,
+    internals::{inspect, inspect_dir},
+};
 
 use super::{inline_config, log_with_record, open_dir, open_sim};
 

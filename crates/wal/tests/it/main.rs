@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use protocol::{Log, Lsn, NodeId};
-use wal::{Config, Disk, DiskIdentity, OpenError, RecoveredStream, SimDisk, Wal, init};
+use wal::{Config, Disk, OpenError, RecoveredStream, SimDisk, Wal, directory::DiskIdentity, init};
 
 // Helpers, without tests
 mod sample_logs;

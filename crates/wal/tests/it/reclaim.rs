@@ -15,7 +15,7 @@ fn idle_stream_does_not_pin_old_segments() {
     idle.append(b"and me");
     idle.submit();
     for lsn in 1..=500u64 {
-        assert_eq!(wal::verify(&disk).unwrap().verdict, wal::Integrity::Clean);
+        assert_eq!(wal::internals::verify(&disk).unwrap().verdict, wal::Integrity::Clean);
         busy.append(&[lsn as u8; 500]);
         busy.submit();
         await_durable(&mut busy, Lsn(lsn)).unwrap();

@@ -5,7 +5,10 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use protocol::{Log, Lsn};
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::{Disk, DiskFault, DiskOp, FaultKind, FileLog, OpenError, SimDisk, StreamId, Wal};
+use wal::{
+    Disk, FileLog, OpenError, SimDisk, StreamId, Wal,
+    internals::{DiskFault, DiskOp, FaultKind},
+};
 
 use super::{open_sim, tiny_config, try_open_sim};
 
@@ -57,7 +60,7 @@ fn damage(disk: &SimDisk, position: usize, field: usize) {
 /// Changes a field of a header, but keeps its checksum valid.
 fn rewrite(disk: &SimDisk, position: usize, field: usize) {
     damage(disk, position, field);
-    let (bytes, offset) = (wal::read_file(disk, FILE).unwrap(), offset_of(position));
+    let (bytes, offset) = (wal::directory::read_file(disk, FILE).unwrap(), offset_of(position));
     let checksum = crc32c::crc32c(&bytes[offset + 4..offset + RECORD_HEADER_LEN]);
     disk.open(FILE, false).unwrap().write_at(offset as u64, &checksum.to_le_bytes()).unwrap();
 }
@@ -112,13 +115,13 @@ fn intact_records_survive_every_restart() {
 #[test]
 fn unused_space_is_no_torn_tail() {
     let (disk, ..) = log_with_batches(&["a"]);
-    assert_eq!(wal::verify(&disk).unwrap().verdict, wal::Integrity::Clean);
+    assert_eq!(wal::internals::verify(&disk).unwrap().verdict, wal::Integrity::Clean);
 }
 
 #[test]
 fn durable_mark_is_the_last_position_of_the_previous_batch() {
     let ((disk, ..), mut marks) = (log_with_batches(&["a b", "c d", "e"]), Vec::new());
-    wal::inspect(&disk, &mut |record| marks.push(record.durable_mark)).unwrap();
+    wal::internals::inspect(&disk, &mut |record| marks.push(record.durable_mark)).unwrap();
     assert_eq!(marks, [0, 0, 2, 2, 4]);
 }
 

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use protocol::{Log, Lsn, Rng};
+use wal::directory::read_file;
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::read_file;
-use wal::{Disk, FileLog, RecoveredStream, SimDisk, StreamId, Wal, inspect};
-use wal::{RecordBody, read_records};
+use wal::internals::{RecordBody, read_records};
+use wal::{Disk, FileLog, RecoveredStream, SimDisk, StreamId, Wal, internals::inspect};
 
 use super::crashes::{Model, assert_matches_models};
 use super::{open_sim, tiny_config};

@@ -12,8 +12,8 @@ use goldenscript::{Command, Context, Runner};
 use protocol::{Log, Lsn};
 use wal::await_durable;
 use wal::format::RECORD_HEADER_LEN;
-use wal::{InspectedRecord, RecordBody};
-use wal::{OpenError, SimDisk, StreamId, Wal, inspect};
+use wal::internals::{InspectedRecord, RecordBody};
+use wal::{OpenError, SimDisk, StreamId, Wal, internals::inspect};
 
 use super::{inline_config, open_sim, try_open_sim};
 

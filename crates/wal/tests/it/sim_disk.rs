@@ -2,9 +2,9 @@
 
 use std::{io, sync::Arc};
 
-use wal::read_file;
+use wal::directory::read_file;
+use wal::internals::{DiskFault, DiskOp, FaultKind};
 use wal::{Disk, DiskFile, SimDisk};
-use wal::{DiskFault, DiskOp, FaultKind};
 
 /// Returns a disk with the file `a`, whose contents are synced but whose directory entry is not.
 fn synced_file(content: &[u8]) -> (SimDisk, Arc<dyn DiskFile>) {

@@ -3,10 +3,13 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use wal::read_file;
+use wal::directory::read_file;
+use wal::internals::{DiskFault, FaultKind};
 use wal::snapshots::{SnapshotHeader, SnapshotReader};
-use wal::{Disk, SimDisk, SnapshotId, SnapshotStore, StreamId};
-use wal::{DiskFault, FaultKind};
+use wal::{
+    Disk, SimDisk, StreamId,
+    snapshots::{SnapshotId, SnapshotStore},
+};
 
 const STREAM: StreamId = StreamId(0);
 

@@ -2,8 +2,8 @@
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
+use wal::internals::{DiskFault, DiskOp, FaultKind};
 use wal::{Config, Disk, FileLog, SimDisk, StreamId};
-use wal::{DiskFault, DiskOp, FaultKind};
 
 use super::{inline_config, open_sim};
 

@@ -89,7 +89,7 @@ impl Directory {
         } else if let Some((parent, _)) = data_dir::replica_of_start(&self.data) {
             let hint = format!("pass --data {}", parent.display());
             Err(CliError::usage(format!("a node's replicas are recovered together: {hint}")))
-        } else if self.data.join(wal::IDENTITY_FILE).exists() {
+        } else if self.data.join(wal::directory::IDENTITY_FILE).exists() {
             let hint = "only a node of `synod start` can be recovered";
             Err(CliError::new(
                 Exit::Environment,
