@@ -113,7 +113,7 @@ pub async fn single_group<M>(
 /// Returns the read that tests a lock service.
 #[must_use]
 pub fn lock_query() -> Bytes {
-    lockmgr::Query::Inspect("status".into()).to_bytes()
+    lockmgr::internals::Query::Inspect("status".into()).to_bytes()
 }
 
 fn group_id(gid: Gid) -> GroupId {

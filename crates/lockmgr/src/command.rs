@@ -113,7 +113,7 @@ pub enum LockMode {
 impl LockMode {
     /// Returns whether two owners cannot hold the same lock in these modes.
     #[must_use]
-    pub fn conflicts_with(self, other: Self) -> bool {
+    pub(crate) fn conflicts_with(self, other: Self) -> bool {
         self == Self::X || other == Self::X
     }
 }

@@ -33,7 +33,7 @@
 //!   conflicting request that precedes it in a queue. Deadlocks are prevented or broken.
 //! - **Durable and fenced.** The service keeps locks and queues across failovers and restarts,
 //!   never shortens a lease, and gives each grant a [`Token`] larger than all earlier ones.
-//! - **Bounded.** The numbers of owners, held locks and waiters are limited, as is each wait.
+//! - **Bounded.** The numbers of owners, held locks and waiters are [limited](limits), as is each wait.
 //!
 //! # Assumptions
 //!
@@ -74,15 +74,33 @@ mod table;
 pub use client::{Connections, Error};
 pub use command::{
     Acquire, CancelReason, Command, Discipline, Grant, InvalidCommand, LockEvent, LockMode,
-    LockRequestId, LockSpec, MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN,
-    MAX_OWNERS, MAX_REPORTED_EDGES, Name, Owner, OwnerOptions, Refusal, Release, Reply,
-    StartTimestamp, TableLimit, Token, WaitEdge, WaitPolicy,
+    LockRequestId, LockSpec, Name, Owner, OwnerOptions, Refusal, Release, Reply, StartTimestamp,
+    TableLimit, Token, WaitEdge, WaitPolicy,
 };
-pub use message::{LockServiceReply, LogEntry, Query};
-pub use policy::{DEADLOCK_SEARCH_DELAY, POLICIES, Policy, Priority};
+pub use policy::{DEADLOCK_SEARCH_DELAY, Policy, Priority};
 pub use protocol::SeqNum;
 pub use session::{LockLoss, Session};
-pub use state_machine::{Applied, LockScheduler, LockStateMachine, Response};
-pub use table::{
-    HolderView, LockView, MAX_LOCKS_SHOWN, Table, TableState, TableView, Timers, WaiterView,
-};
+pub use state_machine::LockStateMachine;
+pub use table::{HolderView, LockView, Table, TableState, TableView, WaiterView};
+
+/// The limits of requests, of the lock table and of what it reports.
+pub mod limits {
+    pub use crate::{
+        command::{
+            MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN, MAX_OWNERS,
+            MAX_REPORTED_EDGES,
+        },
+        table::MAX_LOCKS_SHOWN,
+    };
+}
+
+/// What only tests, tools and health checks need: the messages and log entries of the service, and the
+/// parts of its leader.
+pub mod internals {
+    pub use crate::{
+        message::{LockServiceReply, LogEntry, Query},
+        policy::POLICIES,
+        state_machine::{Applied, LockScheduler, Response},
+        table::Timers,
+    };
+}

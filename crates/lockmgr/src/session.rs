@@ -334,7 +334,7 @@ impl Session {
         wait: Duration,
     ) -> Result<LockServiceReply, Error> {
         let sent_at = Instant::now();
-        let limit = wait.min(crate::MAX_DURATION).saturating_add(self.timeout);
+        let limit = wait.min(crate::command::MAX_DURATION).saturating_add(self.timeout);
         let requests = &mut *guard.requests;
         requests.cleanup = Some(cleanup);
         let is_release = matches!(command, Command::Release(_));

@@ -12,8 +12,8 @@ use super::{
     state::{Claim, Hold, Phase, TableState, uncovered},
 };
 use crate::{
-    Acquire, Grant, LockEvent, LockMode, LockRequestId, LockSpec, MAX_ENTRIES, Name, Owner, Policy,
-    Refusal, Reply, TableLimit, Token, WaitPolicy,
+    Acquire, Grant, LockEvent, LockMode, LockRequestId, LockSpec, Name, Owner, Policy, Refusal,
+    Reply, TableLimit, Token, WaitPolicy, command::MAX_ENTRIES,
 };
 
 /// A contended lock and the conflicting owner.

@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::lock::{LockIndex, QueuePosition};
 use crate::{
-    CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, MAX_ENTRIES, MAX_OWNERS,
-    Name, Owner, OwnerOptions, Policy, Refusal, Release, Reply, StartTimestamp, TableLimit, Token,
+    CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, Name, Owner,
+    OwnerOptions, Policy, Refusal, Release, Reply, StartTimestamp, TableLimit, Token,
+    command::{MAX_ENTRIES, MAX_OWNERS},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

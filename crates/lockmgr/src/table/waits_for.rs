@@ -14,8 +14,8 @@ use super::{
     state::TableState,
 };
 use crate::{
-    Discipline, LockEvent, LockMode, LockRequestId, MAX_REPORTED_EDGES, Name, Owner, Refusal,
-    WaitEdge,
+    Discipline, LockEvent, LockMode, LockRequestId, Name, Owner, Refusal, WaitEdge,
+    command::MAX_REPORTED_EDGES,
 };
 
 /// For each name, the highest queue position at which a search has visited an exclusive request.

@@ -1,8 +1,8 @@
 //! Helpers that build commands.
 
 use lockmgr::{
-    Acquire, Command, LockMode, LockRequestId, LockSpec, MAX_DURATION, Owner, Release, SeqNum,
-    WaitPolicy,
+    Acquire, Command, LockMode, LockRequestId, LockSpec, Owner, Release, SeqNum, WaitPolicy,
+    limits::MAX_DURATION,
 };
 
 pub(crate) fn request_id(session: u64, seq: u64) -> LockRequestId {

@@ -1,8 +1,9 @@
 //! Golden bytes of log entries, queries, replies and a snapshot.
 
 use lockmgr::{
-    CancelReason, Command, LockServiceReply, LockStateMachine, LogEntry, MAX_DURATION, Owner,
-    OwnerOptions, Policy, Query,
+    CancelReason, Command, LockStateMachine, Owner, OwnerOptions, Policy,
+    internals::{LockServiceReply, LogEntry, Query},
+    limits::MAX_DURATION,
 };
 use paxosrsm::StateMachine;
 use sim::{Golden, variants};

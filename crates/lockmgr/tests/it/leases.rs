@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use lockmgr::{
-    Command, LockScheduler, LockServiceReply, LockStateMachine, LogEntry, MAX_DURATION, Owner,
-    OwnerOptions, Policy, Query, Refusal, Reply, Token,
+    Command, LockStateMachine, Owner, OwnerOptions, Policy, Refusal, Reply, Token,
+    internals::{LockScheduler, LockServiceReply, LogEntry, Query},
+    limits::MAX_DURATION,
 };
 use paxosrsm::{
     Codec, Config, Replica, Restored, SingleNode, StateMachine,

@@ -3,10 +3,13 @@
 use std::time::{Duration, Instant};
 
 use lockmgr::{
-    Command, DEADLOCK_SEARCH_DELAY, InvalidCommand, LockEvent, LockMode, LockSpec, MAX_DURATION,
-    MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_LOCKS_SHOWN, MAX_NAME_LEN, MAX_OWNERS,
-    MAX_REPORTED_EDGES, Owner, OwnerOptions, Policy, Refusal, Reply, StartTimestamp, Table,
-    TableLimit, Timers,
+    Command, DEADLOCK_SEARCH_DELAY, InvalidCommand, LockEvent, LockMode, LockSpec, Owner,
+    OwnerOptions, Policy, Refusal, Reply, StartTimestamp, Table, TableLimit,
+    internals::Timers,
+    limits::{
+        MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_LOCKS_SHOWN, MAX_NAME_LEN,
+        MAX_OWNERS, MAX_REPORTED_EDGES,
+    },
 };
 use protocol::Time;
 
@@ -212,7 +215,7 @@ fn timing_long_queue_is_not_scanned_by_each_waiter() {
 /// The replica waits while a snapshot is captured, but not while it is serialized.
 #[test]
 fn timing_snapshot_does_not_copy_locks() {
-    use lockmgr::{LockStateMachine, LogEntry};
+    use lockmgr::{LockStateMachine, internals::LogEntry};
     use paxosrsm::StateMachine;
 
     let mut machine = LockStateMachine::default();

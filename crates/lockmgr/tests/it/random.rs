@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, fmt::Debug, time::Duration};
 
 use lockmgr::{
-    Acquire, Applied, CancelReason, Command, DEADLOCK_SEARCH_DELAY, Discipline, LockEvent,
-    LockMode, LockRequestId, LockServiceReply, LockSpec, LockStateMachine, LogEntry, Name, Owner,
-    OwnerOptions, POLICIES, Query, Release, Reply, SeqNum, StartTimestamp, Timers, Token, WaitEdge,
-    WaitPolicy,
+    Acquire, CancelReason, Command, DEADLOCK_SEARCH_DELAY, Discipline, LockEvent, LockMode,
+    LockRequestId, LockSpec, LockStateMachine, Name, Owner, OwnerOptions, Release, Reply, SeqNum,
+    StartTimestamp, Token, WaitEdge, WaitPolicy,
+    internals::{Applied, LockServiceReply, LogEntry, POLICIES, Query, Timers},
 };
 use paxosrsm::StateMachine;
 use protocol::Rng;

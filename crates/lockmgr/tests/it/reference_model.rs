@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use lockmgr::{
-    Acquire, Applied, CancelReason, Command, Discipline, Grant, LockEvent, LockMode, LockRequestId,
+    Acquire, CancelReason, Command, Discipline, Grant, LockEvent, LockMode, LockRequestId,
     LockSpec, Name, Owner, OwnerOptions, Policy, Refusal, Release, Reply, SeqNum, StartTimestamp,
-    Token, WaitEdge, WaitPolicy,
+    Token, WaitEdge, WaitPolicy, internals::Applied,
 };
 use protocol::Time;
 

@@ -2,8 +2,8 @@
 
 use lockmgr::LockMode::{self, S, X};
 use lockmgr::{
-    CancelReason, Command, LockEvent, LockSpec, MAX_DURATION, Owner, OwnerOptions, Policy, Refusal,
-    Reply, Table, Token,
+    CancelReason, Command, LockEvent, LockSpec, Owner, OwnerOptions, Policy, Refusal, Reply, Table,
+    Token, limits::MAX_DURATION,
 };
 use protocol::Time;
 

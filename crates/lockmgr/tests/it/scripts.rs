@@ -7,8 +7,8 @@ use std::{error::Error, time::Duration};
 
 use goldenscript::{Command as Line, Context, Runner};
 use lockmgr::{
-    Acquire, CancelReason, Command, LockRequestId, LockSpec, MAX_DURATION, Owner, OwnerOptions,
-    Policy, Release, SeqNum, StartTimestamp, Table, Token, WaitPolicy,
+    Acquire, CancelReason, Command, LockRequestId, LockSpec, Owner, OwnerOptions, Policy, Release,
+    SeqNum, StartTimestamp, Table, Token, WaitPolicy, limits::MAX_DURATION,
 };
 use protocol::Time;
 

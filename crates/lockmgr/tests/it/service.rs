@@ -9,8 +9,8 @@ use std::{
 
 use futures_util::future::join_all;
 use lockmgr::{
-    Command, Connections, Error, LockLoss, LockStateMachine, LogEntry, MAX_DURATION, Name, Owner,
-    OwnerOptions, Policy, Refusal, Session, StartTimestamp, Token,
+    Command, Connections, Error, LockLoss, LockStateMachine, Name, Owner, OwnerOptions, Policy,
+    Refusal, Session, StartTimestamp, Token, internals::LogEntry, limits::MAX_DURATION,
 };
 use paxosrsm::{
     MultiPaxos, StateMachine,
@@ -160,7 +160,7 @@ async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
 
 #[tokio::test(start_paused = true)]
 async fn every_policy_resolves_deadlock_against_younger_session() {
-    for policy in lockmgr::POLICIES {
+    for policy in lockmgr::internals::POLICIES {
         let cluster = LockService::start(policy).await;
         let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);
         let (granted, ()) = tokio::join!(older.acquire(exclusive("b"), WAIT), async {

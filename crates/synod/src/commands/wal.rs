@@ -404,7 +404,7 @@ fn format_record(service: Option<Service>, bytes: &[u8]) -> Option<String> {
         Service::Shardkv => format_paxos_record::<shardkv::Command>(bytes),
         Service::Txn2pc => format_paxos_record::<txn2pc::Command>(bytes),
         Service::Datastore => format_paxos_record::<datastore::Command>(bytes),
-        Service::Lockmgr => format_paxos_record::<lockmgr::LogEntry>(bytes),
+        Service::Lockmgr => format_paxos_record::<lockmgr::internals::LogEntry>(bytes),
         Service::Registry => format_paxos_record::<Command<cluster::registry::Command>>(bytes),
     }
 }

@@ -90,7 +90,7 @@ impl Store {
             Kind::Txn => Client::Txn(sharded()),
             Kind::Lock => {
                 let service = lockmgr::Connections::new(network(), addrs(), 0);
-                let options = OwnerOptions::session(lockmgr::MAX_DURATION);
+                let options = OwnerOptions::session(lockmgr::limits::MAX_DURATION);
                 let session = Session::open(service.clone(), options, Duration::MAX, seed);
                 let mut session = session.await.unwrap();
                 session.timeout = timeout;

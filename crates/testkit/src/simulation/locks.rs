@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use histcheck::{Completion, Invocation, ReturnValue};
 use lockmgr::{
-    Acquire, Command, LockMode, LockRequestId, LockServiceReply, LockSpec, LockStateMachine,
-    LogEntry, Name, Owner, OwnerOptions, Query, Refusal, Release, SeqNum, WaitPolicy,
+    Acquire, Command, LockMode, LockRequestId, LockSpec, LockStateMachine, Name, Owner,
+    OwnerOptions, Refusal, Release, SeqNum, WaitPolicy,
+    internals::{LockServiceReply, LogEntry, Query},
 };
 use paxos::core::Paxos;
 use paxosrsm::{

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use histcheck::Invocation;
 use lockmgr::{
-    Command, LockMode, LockServiceReply, LockStateMachine, LogEntry, Query, Refusal, Reply,
+    Command, LockMode, LockStateMachine, Refusal, Reply,
+    internals::{LockServiceReply, LogEntry, Query},
 };
 use paxos::Slot;
 use paxosrsm::{ClientRequest, Codec};
