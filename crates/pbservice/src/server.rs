@@ -212,7 +212,7 @@ pub fn call_timeout(request: &Request) -> Duration {
         Request::Forward(forward) => {
             forward_timeout(forward.items.iter().map(StreamItem::size).sum())
         }
-        _ => viewservice::client::CALL_TIMEOUT,
+        _ => viewservice::CALL_TIMEOUT,
     }
 }
 
@@ -228,7 +228,7 @@ struct ReplicaTransport {
 impl ReplicaTransport {
     fn new(network: Arc<dyn Network>, identity: Identity, view_addr: Addr, seed: u64) -> Self {
         let view_service =
-            viewservice::client::connect(Arc::clone(&network), identity.clone(), view_addr, seed);
+            viewservice::connect(Arc::clone(&network), identity.clone(), view_addr, seed);
         let service = PEER_SERVICE.to_owned();
         let (addrs, limits) = (BTreeMap::new(), ConnectionLimits::PEER);
         let backup = Peers::new(

@@ -6,7 +6,7 @@
 //!
 //! ```
 //! use std::sync::Arc;
-//! use viewservice::{NodeOptions, SERVICE_NODE, NodeStorage, ViewClient, server};
+//! use viewservice::{SERVICE_NODE, ViewClient, server::{self, NodeOptions, NodeStorage}};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -55,25 +55,29 @@
 //! `view.rs` and `message.rs` for the types, `core/succession.rs` for the safety rules, `pinger.rs`
 //! for the code that runs in each server. `docs/layers/viewservice.md` explains each rule.
 
-pub mod client;
+mod client;
 mod core;
 mod message;
 mod pinger;
 pub mod server;
 mod view;
 
-pub use client::ViewClient;
-pub use core::{
-    BACKUP_COOLDOWN, CHECKPOINT_INTERVAL, DEAD_PINGS, Record, ReplayError, Suspicions, ViewService,
-    ViewState,
-};
+pub use client::{CALL_TIMEOUT, ViewClient, connect};
+pub use core::ViewService;
 pub use message::{
     Join, JoinReply, MAX_SERVERS, Outage, Ping, PingReply, Reply, Request, RequestError,
     ServerStatus, Status,
 };
 pub use pinger::{PING_INTERVAL, Pinger, PingerEvent};
-pub use server::{NodeOptions, NodeStorage, Service};
 pub use view::{
     Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, MemberAddr, SERVICE_NODE, View, ViewNum,
     ViewRole,
 };
+
+/// What only tests and tools need: the state, the log records and the timing of a [`ViewService`].
+pub mod internals {
+    pub use crate::core::{
+        BACKUP_COOLDOWN, CHECKPOINT_INTERVAL, DEAD_PINGS, Record, ReplayError, Suspicions,
+        ViewState,
+    };
+}

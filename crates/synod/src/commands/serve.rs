@@ -441,7 +441,8 @@ async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
     let (node, mut storages) =
         flags.node.open(Role::single(me, Service::Viewservice), &addr).await?;
     let storage = storages.remove(0);
-    let options = viewservice::NodeOptions { network: security::network(), me, addr, storage };
+    let options =
+        viewservice::server::NodeOptions { network: security::network(), me, addr, storage };
     let server = viewservice::server::open(options).await?;
     node.run(server.with_handle(()), format).await
 }

@@ -397,7 +397,9 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
 /// Decodes a record of the named service and formats it; `None` if it is not such a record.
 fn format_record(service: Option<Service>, bytes: &[u8]) -> Option<String> {
     match service? {
-        Service::Viewservice => Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?)),
+        Service::Viewservice => {
+            Some(format!("{:?}", decode::<viewservice::internals::Record>(bytes).ok()?))
+        }
         Service::Pbservice => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
         Service::Kvpaxos => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
         Service::Shardmaster => format_paxos_record::<Command<shardmaster::Command>>(bytes),

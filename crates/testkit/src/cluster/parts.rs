@@ -177,7 +177,7 @@ impl Parts {
             Service::Views => {
                 let Launch { mut storages, network, me, addrs, .. } = launch;
                 let (addr, storage) = (addrs[&me].clone(), storages.remove(0));
-                let options = viewservice::NodeOptions { network, me, addr, storage };
+                let options = viewservice::server::NodeOptions { network, me, addr, storage };
                 Ok(erase(viewservice::server::open(options).await?))
             }
             #[cfg(feature = "pbservice")]

@@ -6,8 +6,9 @@ use protocol::record::{decode, encode};
 use protocol::{NodeId, Rng};
 use sim::Golden;
 use viewservice::{
-    Incarnation, Join, JoinReply, Member, MemberAddr, Outage, Ping, PingReply, Record, Reply,
-    Request, RequestError, ServerStatus, Status, View, ViewNum, ViewRole, ViewState,
+    Incarnation, Join, JoinReply, Member, MemberAddr, Outage, Ping, PingReply, Reply, Request,
+    RequestError, ServerStatus, Status, View, ViewNum, ViewRole,
+    internals::{Record, ViewState},
 };
 
 pub(crate) const REQUEST_ERRORS: [RequestError; 6] = [

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, hash::Hash};
 
 use protocol::NodeId;
 use state::{ModelState, NO_LOST_WRITES, NODES, Options, Step};
-use viewservice::{Member, MemberAddr, Suspicions, ViewNum};
+use viewservice::{Member, MemberAddr, ViewNum, internals::Suspicions};
 
 impl sim::Model for ModelState {
     type Action = Step;

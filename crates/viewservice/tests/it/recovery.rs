@@ -7,7 +7,8 @@
 
 use protocol::{Lsn, Time};
 use viewservice::{
-    Incarnation, Ping, Record, RequestError, ViewNum, ViewRole, ViewService, ViewState,
+    Incarnation, Ping, RequestError, ViewNum, ViewRole, ViewService,
+    internals::{Record, ViewState},
 };
 
 use crate::harness::Harness;

@@ -8,7 +8,7 @@
 
 use protocol::Time;
 use sim::assert_choice;
-use viewservice::{BACKUP_COOLDOWN, Outage, Ping, ViewNum, ViewRole};
+use viewservice::{Outage, Ping, ViewNum, ViewRole, internals::BACKUP_COOLDOWN};
 
 use crate::harness::Harness;
 

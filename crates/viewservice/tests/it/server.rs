@@ -6,10 +6,9 @@ use net::{Addr, CallError, MemoryNetwork, Network, PeerTransport, Peers, PeersCo
 use protocol::{CallId, NodeId, Time};
 use tokio::time::{Instant, sleep, timeout};
 use viewservice::{
-    Incarnation, Join, Member, MemberAddr, NodeOptions, NodeStorage, Ping, Pinger, PingerEvent,
-    Reply, Request, SERVICE_NODE, Service, Status, View, ViewClient, ViewNum,
-    client::connect,
-    server::{LIMITS, SERVICE},
+    Incarnation, Join, Member, MemberAddr, Ping, Pinger, PingerEvent, Reply, Request, SERVICE_NODE,
+    Status, View, ViewClient, ViewNum, connect,
+    server::{LIMITS, NodeOptions, NodeStorage, SERVICE, Service},
 };
 use wal::SimDisk;
 

@@ -107,7 +107,7 @@ impl ModelState {
 
     /// Restarts the view service from its persistent state.
     pub(crate) fn restart_service(&mut self) {
-        let checkpoint = viewservice::Record::Checkpoint(self.service.state().clone());
+        let checkpoint = viewservice::internals::Record::Checkpoint(self.service.state().clone());
         let service = ViewService::recover([(Lsn(1), checkpoint)]);
         self.service = Arc::new(service.expect("the checkpoint is valid"));
         self.start_service();

@@ -22,7 +22,7 @@ use pbservice::{
 };
 use protocol::{NodeId, Time};
 use sim::{CheckResult, ClusterView};
-use viewservice::{Incarnation, Member, SERVICE_NODE, ViewNum, ViewRole, ViewState};
+use viewservice::{Incarnation, Member, SERVICE_NODE, ViewNum, ViewRole, internals::ViewState};
 
 use super::{disks::ShadowDisks, node::Node};
 use crate::simulation::{clients::PendingRequest, code_probes::CodeProbes};

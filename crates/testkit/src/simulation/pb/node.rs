@@ -12,7 +12,7 @@ pub enum Node {
 
 #[derive(Clone, Debug, serde::Serialize)]
 pub enum Record {
-    Service(viewservice::Record),
+    Service(viewservice::internals::Record),
     Server(pbservice::Record),
 }
 

@@ -112,7 +112,7 @@ fn primary_text(view: &View) -> String {
 
 fn saved(before: &NodeView, record: &Record) -> Option<Effect> {
     Some(match record {
-        Record::Service(viewservice::Record::NewView(view)) => {
+        Record::Service(viewservice::internals::Record::NewView(view)) => {
             let (number, backup) = (view.number, member_text(&view.backup));
             match before.state.contains(&primary_text(view)) {
                 true => {
@@ -124,10 +124,11 @@ fn saved(before: &NodeView, record: &Record) -> Option<Effect> {
                 }
             }
         }
-        Record::Service(viewservice::Record::ViewAdopted { view, is_acknowledged: true }) => {
-            Effect::new(format!("notes that view {view} is acknowledged"), rules::PROMOTE)
-        }
-        Record::Service(viewservice::Record::IncarnationIssued(incarnation)) => {
+        Record::Service(viewservice::internals::Record::ViewAdopted {
+            view,
+            is_acknowledged: true,
+        }) => Effect::new(format!("notes that view {view} is acknowledged"), rules::PROMOTE),
+        Record::Service(viewservice::internals::Record::IncarnationIssued(incarnation)) => {
             Effect::new(format!("issues incarnation {incarnation}"), rules::VIEW)
         }
         _ => return None,

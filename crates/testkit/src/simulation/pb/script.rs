@@ -5,7 +5,7 @@ use std::time::Duration;
 use pbservice::{Replica, ServerRole};
 use protocol::NodeId;
 use sim::{Fault, FaultPlan};
-use viewservice::{SERVICE_NODE, ViewState};
+use viewservice::{SERVICE_NODE, internals::ViewState};
 
 use super::{Node, Params, PbStore};
 use crate::simulation::{scenarios::Setup, sim_cluster::reliable_plan};

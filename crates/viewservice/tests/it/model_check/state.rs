@@ -7,7 +7,8 @@ use std::{collections::BTreeSet, hash::Hash};
 
 use protocol::NodeId;
 use viewservice::{
-    Incarnation, Member, MemberAddr, Ping, Record, Suspicions, View, ViewRole, ViewState,
+    Incarnation, Member, MemberAddr, Ping, View, ViewRole,
+    internals::{Record, Suspicions, ViewState},
 };
 
 pub const NODES: u16 = 3;
