@@ -9,7 +9,10 @@ use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
-use pbservice::{Client, Config, Connections, NodeOptions, NodeStorage, ServerNode};
+use pbservice::{
+    Client, Config, Connections, NodeStorage,
+    server::{NodeOptions, ServerNode},
+};
 use protocol::NodeId;
 use viewservice::{SERVICE_NODE, server};
 

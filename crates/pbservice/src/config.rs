@@ -15,7 +15,7 @@ pub const MAX_QUEUE_ITEMS: usize = 16_384;
 /// The maximum size of the items that the backup has not acknowledged.
 pub const MAX_QUEUE_BYTES: usize = 32 << 20;
 /// The maximum number of unacknowledged state chunks.
-pub const MAX_QUEUE_CHUNKS: usize = 16;
+pub(crate) const MAX_QUEUE_CHUNKS: usize = 16;
 /// The maximum number of client replies that wait for the backup.
 pub const MAX_PENDING_REPLIES: usize = 16_384;
 /// The maximum size of the values in replies that wait for the backup.

@@ -45,31 +45,42 @@
 //! # Where to start reading
 //!
 //! `message.rs` for the protocol, `core/primary.rs` and `core/backup.rs` for the two roles,
-//! `state.rs` for state transfer, [`clerk`] for the client's retries. `docs/layers/pbservice.md` explains
+//! `state.rs` for state transfer, `clerk.rs` for the client's retries. `docs/layers/pbservice.md` explains
 //! each rule.
 
-pub mod clerk;
+mod clerk;
 mod client;
-pub mod config;
+mod config;
 mod core;
 mod message;
 pub mod server;
-pub mod sessions;
+mod sessions;
 mod state;
 #[cfg(test)]
 mod tests;
 
-pub use clerk::Clerk;
 pub use client::{Client, Connections, Error};
 pub use config::Config;
-pub use core::Replica;
-pub use message::{
-    ClientReply, Command, Digest, EarlyRejection, ForwardAck, ForwardBatch, ForwardError, Get,
-    ITEM_OVERHEAD, Ignored, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, MAX_KEY, MAX_VALUE, NodeStatus,
-    OpenSession, Output, PAIR_OVERHEAD, Position, Record, Reply, Request, RequestError, Response,
-    ServerRole, SessionId, SessionRow, Status, StreamItem, Submit,
-};
-pub use protocol::SeqNum;
-pub use server::{NodeOptions, ServerNode, Superseded};
-pub use state::{ApplyOutcome, State, TransferProgress};
+pub use message::{Digest, MAX_KEY, MAX_VALUE, NodeStatus, Position, ServerRole, Status};
 pub use wal::{NodeStorage, OpenError};
+
+/// What only tests and tools need: the I/O-free cores of the server and the client, with their
+/// messages, state and limits.
+pub mod internals {
+    pub use crate::{
+        clerk::{Attempt, AttemptResult, Clerk, NextStep, Target},
+        config::{
+            BACKUP_TIMEOUT, CHECKPOINT_BYTES, FORWARD_BACKOFF, MAX_BATCH_BYTES, MAX_BATCH_ITEMS,
+            MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS,
+            MIN_BANDWIDTH, forward_timeout,
+        },
+        core::Replica,
+        message::{
+            ClientReply, Command, EarlyRejection, ForwardAck, ForwardBatch, ForwardError, Get,
+            Ignored, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, OpenSession, Output, PAIR_OVERHEAD, Record,
+            Reply, Request, RequestError, Response, SessionId, SessionRow, StreamItem, Submit,
+        },
+        sessions::{RequestStatus, SessionTable},
+        state::{ApplyOutcome, State, TransferProgress},
+    };
+}

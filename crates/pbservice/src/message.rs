@@ -90,7 +90,7 @@ pub const MAX_CHUNK_ROWS: usize = 2_048;
 /// An upper bound on the encoding overhead of a key/value pair, in bytes.
 pub const PAIR_OVERHEAD: usize = 16;
 /// An upper bound on the encoding overhead of an item or session row, in bytes.
-pub const ITEM_OVERHEAD: usize = 48;
+pub(crate) const ITEM_OVERHEAD: usize = 48;
 /// The largest counter value accepted from a peer or a log. It is low enough that counting on from it
 /// cannot overflow.
 const MAX_CLOCK: u64 = u64::MAX / 2;
@@ -422,7 +422,7 @@ pub struct Digest {
     pub last: Position,
     /// Whether the server has the complete state.
     pub is_complete: bool,
-    /// See [`State::digest`](crate::State::digest).
+    /// See [`State::digest`](crate::state::State::digest).
     pub state: u64,
 }
 

@@ -6,7 +6,7 @@ use crate::message::{Response, SessionId, SessionRow};
 use protocol::SeqNum;
 
 /// The maximum number of sessions. Opening another evicts the least recently used.
-pub const MAX_SESSIONS: usize = 131_072;
+pub(crate) const MAX_SESSIONS: usize = 131_072;
 
 /// The status of a request relative to its session's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -100,7 +100,7 @@ fn run<M: StateMachine>(machine: M, parts: &[&[u8]]) {
 
 /// Applies the items that a primary makes of its clients' commands, and transfers the state.
 fn run_pbservice(parts: &[&[u8]]) {
-    use pbservice::{State, StreamItem};
+    use pbservice::internals::{State, StreamItem};
     let (mut primary, mut backup) = (State::empty(), State::missing());
     let items = parts.iter().filter_map(|part| round_trip(&Bytes::copy_from_slice(part)));
     for item in items.filter(StreamItem::is_within_limits) {

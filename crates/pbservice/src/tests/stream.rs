@@ -7,9 +7,10 @@ use bytes::Bytes;
 use protocol::{CallId, SeqNum, Time};
 
 use crate::{
-    Command, Position, SessionId, StreamItem,
+    Position,
     config::{BACKUP_TIMEOUT, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_QUEUE_CHUNKS, MAX_QUEUE_ITEMS},
     core::stream::{AckResult, Stream},
+    message::{Command, SessionId, StreamItem},
 };
 
 fn item(bytes: usize) -> StreamItem {

@@ -5,9 +5,9 @@ use std::time::Duration;
 use protocol::{NodeId, SeqNum};
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
-use pbservice::{
-    Clerk, ClientReply, Command, Request, RequestError, Response, SessionId, Submit,
-    clerk::{Attempt, AttemptResult, NextStep, Target},
+use pbservice::internals::{
+    Attempt, AttemptResult, Clerk, ClientReply, Command, NextStep, Request, RequestError, Response,
+    SessionId, Submit, Target,
 };
 use testkit::b;
 

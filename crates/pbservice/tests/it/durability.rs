@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use net::TcpNetwork;
-use pbservice::{NodeStorage, Record, ServerRole};
+use pbservice::{NodeStorage, ServerRole, internals::Record};
 use protocol::{NodeId, Rng};
 use testkit::{Parts, TestCluster, b};
 use tokio::{task::JoinSet, time::Instant};

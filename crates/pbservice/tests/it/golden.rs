@@ -1,10 +1,13 @@
 //! Golden bytes of items, records and messages, which must stay compatible across versions.
 
 use pbservice::{
-    ClientReply, Command, Digest, ForwardAck, ForwardBatch, ForwardError, Get, NodeStatus,
-    OpenSession, Position, Record, Reply, Request, RequestError, Response, SeqNum, ServerRole,
-    SessionId, SessionRow, Status, StreamItem, Submit,
+    Digest, NodeStatus, Position, ServerRole, Status,
+    internals::{
+        ClientReply, Command, ForwardAck, ForwardBatch, ForwardError, Get, OpenSession, Record,
+        Reply, Request, RequestError, Response, SessionId, SessionRow, StreamItem, Submit,
+    },
 };
+use protocol::SeqNum;
 use protocol::{NodeId, codec};
 use sim::Golden;
 use testkit::b;

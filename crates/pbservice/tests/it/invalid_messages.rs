@@ -10,12 +10,15 @@ use net::{
     limits::{MAX_CLIENT_FRAME, MAX_PEER_FRAME},
 };
 use pbservice::{
-    Command, ForwardAck, ForwardBatch, ForwardError, MAX_KEY, MAX_VALUE, Position, Reply, Request,
-    RequestError, SeqNum, ServerRole, SessionId, StreamItem, Submit,
-    config::MAX_BATCH_ITEMS,
+    MAX_KEY, MAX_VALUE, Position, ServerRole,
+    internals::{
+        Command, ForwardAck, ForwardBatch, ForwardError, MAX_BATCH_ITEMS, Reply, Request,
+        RequestError, SessionId, StreamItem, Submit,
+    },
     server::{PEER_SERVICE, SERVICE},
 };
 use protocol::NodeId;
+use protocol::SeqNum;
 use testkit::{TestCluster, b, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use viewservice::{Incarnation, Member, ViewNum};

@@ -14,10 +14,13 @@ use viewservice::{
 };
 
 use pbservice::{
-    ClientReply, Command, Config, ForwardAck, ForwardBatch, ForwardError, Get, Ignored,
-    OpenSession, Output, Position, Record, Replica, Reply, Request, RequestError, SeqNum,
-    SessionId, StreamItem, Submit,
+    Config, Position,
+    internals::{
+        ClientReply, Command, ForwardAck, ForwardBatch, ForwardError, Get, Ignored, OpenSession,
+        Output, Record, Replica, Reply, Request, RequestError, SessionId, StreamItem, Submit,
+    },
 };
+use protocol::SeqNum;
 use testkit::b;
 
 // The primary

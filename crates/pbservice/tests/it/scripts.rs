@@ -17,9 +17,12 @@ use std::{collections::BTreeSet, error::Error, time::Duration};
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use pbservice::{
-    Config, ForwardAck, ForwardBatch, ForwardError, Ignored, Position, Reply, Request, SeqNum,
-    SessionId, StreamItem,
+    Config, Position,
+    internals::{
+        ForwardAck, ForwardBatch, ForwardError, Ignored, Reply, Request, SessionId, StreamItem,
+    },
 };
+use protocol::SeqNum;
 use protocol::{CallId, NodeId};
 use sim::ScriptRunner;
 use testkit::simulation::pb::Node;
@@ -104,23 +107,23 @@ impl PbRunner {
             "open" => None,
             "get" => {
                 let key = bytes()?;
-                self.runner.submit(server, Request::Get(pbservice::Get { key }));
+                self.runner.submit(server, Request::Get(pbservice::internals::Get { key }));
                 args.reject_next()?;
                 self.run_until_idle();
                 return Ok(());
             }
-            "put" => Some(pbservice::Command::Put(bytes()?, bytes()?)),
-            "append" => Some(pbservice::Command::Append(bytes()?, bytes()?)),
-            "delete" => Some(pbservice::Command::Delete(bytes()?)),
+            "put" => Some(pbservice::internals::Command::Put(bytes()?, bytes()?)),
+            "append" => Some(pbservice::internals::Command::Append(bytes()?, bytes()?)),
+            "delete" => Some(pbservice::internals::Command::Delete(bytes()?)),
             other => return Err(format!("unknown operation {other}").into()),
         };
         args.reject_next()?;
         let request = match write {
-            None => Request::OpenSession(pbservice::OpenSession { nonce: 0 }),
+            None => Request::OpenSession(pbservice::internals::OpenSession { nonce: 0 }),
             Some(command) => {
                 let seq = SeqNum(seq.unwrap_or(1));
                 let session = SessionId::lowest(session);
-                Request::Submit(pbservice::Submit { session, seq, command })
+                Request::Submit(pbservice::internals::Submit { session, seq, command })
             }
         };
         self.runner.submit(server, request);
@@ -373,7 +376,7 @@ fn parse_item(name: &str) -> Result<StreamItem, ScriptError> {
         "huge" => StreamItem::Apply {
             session: SessionId::lowest(1),
             seq: SeqNum(9),
-            command: pbservice::Command::Put(
+            command: pbservice::internals::Command::Put(
                 Bytes::from("k".repeat(pbservice::MAX_KEY + 1)),
                 Bytes::new(),
             ),

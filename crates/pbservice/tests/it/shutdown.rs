@@ -4,7 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use net::{Addr, Inbox, MemoryNetwork, Network, TcpNetwork};
 use pbservice::{
-    Client, Config, Error, NodeOptions, NodeStorage, OpenError, Reply, Request, Superseded,
+    Client, Config, Error, NodeStorage, OpenError,
+    internals::{Reply, Request},
+    server::{NodeOptions, Superseded},
 };
 use protocol::NodeId;
 use testkit::{Parts, TestCluster, b, wait_until};

@@ -6,7 +6,10 @@ use std::{
 };
 
 use net::{Addr, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
-use pbservice::{ClientReply, Get, Reply, Request, RequestError, server::SERVICE};
+use pbservice::{
+    internals::{ClientReply, Get, Reply, Request, RequestError},
+    server::SERVICE,
+};
 use protocol::NodeId;
 use testkit::{TestCluster, VIEW_LABEL, b, wait_until};
 

@@ -12,7 +12,11 @@ use clap::{Args, Subcommand, builder::FalseyValueParser};
 use cluster::{probe::Hosted, registry::GroupId};
 use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
 use paxosrsm::{Builder, MultiPaxos, Server, consensus::UndecodableCommand, storage::NodeStorage};
-use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
+use pbservice::{
+    Connections,
+    internals::{Reply, Request},
+    server::ReplicaHandle,
+};
 use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
 use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
@@ -324,7 +328,7 @@ impl NodeFlags {
 
     fn explain_failure(&self, role: &Role, error: &io::Error) -> CliError {
         let id = role.id.0;
-        if error.get_ref().is_some_and(|error| error.is::<pbservice::Superseded>()) {
+        if error.get_ref().is_some_and(|error| error.is::<pbservice::server::Superseded>()) {
             let message =
                 format!("a newer server with --id {id} has replaced this one: use unique ids");
             return CliError::new(Exit::Environment, message);
@@ -476,7 +480,8 @@ async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
     let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
     let addr = flags.listen.0.clone();
     let view_addr = flags.view.0.clone();
-    let options = pbservice::NodeOptions { network: security::network(), addr, view_addr, storage };
+    let options =
+        pbservice::server::NodeOptions { network: security::network(), addr, view_addr, storage };
     let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
     let report = report_role_changes(flags, server.handle.clone());
     let run = async {

@@ -185,7 +185,7 @@ impl Parts {
                 let Launch { mut storages, network, me, addrs, directory, .. } = launch;
                 let (addr, storage) = (addrs[&me].clone(), storages.remove(0));
                 let view_addr = directory[&viewservice::SERVICE_NODE].clone();
-                let options = pbservice::NodeOptions { network, addr, view_addr, storage };
+                let options = pbservice::server::NodeOptions { network, addr, view_addr, storage };
                 let checkpoint_bytes = self.snapshot_bytes as usize;
                 let config =
                     pbservice::Config { checkpoint_bytes, ..pbservice::Config::new(me, "") };

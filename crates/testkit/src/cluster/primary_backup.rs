@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use net::{Addr, Inbox, Network, conformance::free_addrs};
-use pbservice::{Client, Connections, Reply, Request, Status};
+use pbservice::{
+    Client, Connections, Status,
+    internals::{Reply, Request},
+};
 use protocol::NodeId;
 use viewservice::{MemberAddr, SERVICE_NODE, View};
 use wal::NodeStorage;

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use pbservice::{Config, Replica, Reply, Request, config::FORWARD_BACKOFF};
+use pbservice::{
+    Config,
+    internals::{FORWARD_BACKOFF, Replica, Reply, Request},
+};
 use protocol::{CallId, DurableCore, Lsn, NodeId, Time};
 
 use super::{

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use pbservice::config::BACKUP_TIMEOUT;
+use pbservice::internals::BACKUP_TIMEOUT;
 use protocol::{CallId, Time};
 
 /// Enough bytes for the `Debug` output of most cores.

@@ -1,6 +1,9 @@
 //! State-space reduction: drops messages that can have no effect and hashes the cluster.
 
-use pbservice::{ForwardBatch, Reply, Request, ServerRole};
+use pbservice::{
+    ServerRole,
+    internals::{ForwardBatch, Reply, Request},
+};
 use protocol::NodeId;
 
 use super::{

@@ -6,11 +6,11 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pbservice::{
-    ClientReply, Command, Get, OpenSession, Output, Replica, Reply, Request, RequestError, SeqNum,
-    SessionId, Submit,
-    config::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
+use pbservice::internals::{
+    BACKUP_TIMEOUT, ClientReply, Command, FORWARD_BACKOFF, Get, OpenSession, Output, Replica,
+    Reply, Request, RequestError, SessionId, Submit,
 };
+use protocol::SeqNum;
 use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
 use viewservice::{PING_INTERVAL, SERVICE_NODE, View, ViewService};
 

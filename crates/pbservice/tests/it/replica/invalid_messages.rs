@@ -7,9 +7,11 @@ use protocol::Rng;
 
 use super::*;
 use pbservice::{
-    MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, MAX_KEY, MAX_VALUE, PAIR_OVERHEAD, Response, SessionRow,
-    TransferProgress,
-    config::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
+    MAX_KEY, MAX_VALUE,
+    internals::{
+        MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, PAIR_OVERHEAD, Response,
+        SessionRow, TransferProgress,
+    },
 };
 
 fn bytes_of_len(bytes: usize) -> Bytes {

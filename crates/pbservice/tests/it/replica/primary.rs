@@ -5,8 +5,8 @@
 
 use super::*;
 use pbservice::{
-    NodeStatus, Response, ServerRole, State,
-    config::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
+    NodeStatus, ServerRole,
+    internals::{BACKUP_TIMEOUT, FORWARD_BACKOFF, Response, State},
 };
 
 fn ack(up_to: u64) -> ForwardAck {

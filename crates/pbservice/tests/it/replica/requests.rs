@@ -5,8 +5,10 @@
 
 use super::*;
 use pbservice::{
-    MAX_KEY, MAX_VALUE, Response, ServerRole,
-    config::{MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
+    MAX_KEY, MAX_VALUE, ServerRole,
+    internals::{
+        MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS, Response,
+    },
 };
 
 fn bytes_of_len(bytes: usize) -> Bytes {
@@ -86,7 +88,7 @@ fn get_after_failed_forward_waits_for_retry() {
     primary.driver.on_call_failed(NodeId(2), call);
     let read = primary.send(get("k"));
     assert!(primary.forwards.is_empty(), "retried without backoff");
-    primary.advance(pbservice::config::FORWARD_BACKOFF);
+    primary.advance(pbservice::internals::FORWARD_BACKOFF);
     let (retry, second) = primary.take_forward();
     assert_ne!(call, retry);
     assert!(second.first == first.first && second.items.starts_with(&first.items));

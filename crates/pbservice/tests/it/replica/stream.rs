@@ -1,8 +1,11 @@
 //! The replication stream on slow and lossy links.
 
 use pbservice::{
-    ServerRole, TransferProgress,
-    config::{BACKUP_TIMEOUT, FORWARD_BACKOFF, MAX_BATCH_BYTES, MIN_BANDWIDTH, forward_timeout},
+    ServerRole,
+    internals::{
+        BACKUP_TIMEOUT, FORWARD_BACKOFF, MAX_BATCH_BYTES, MIN_BANDWIDTH, TransferProgress,
+        forward_timeout,
+    },
 };
 
 use super::*;

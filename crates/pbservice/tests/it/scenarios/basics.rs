@@ -6,10 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pbservice::{
-    ClientReply, Command, Get, OpenSession, Reply, Request, RequestError, Response, SeqNum,
-    ServerRole, SessionId, Submit,
+    ServerRole,
+    internals::{
+        ClientReply, Command, Get, OpenSession, Reply, Request, RequestError, Response, SessionId,
+        Submit,
+    },
 };
 use protocol::Rng;
+use protocol::SeqNum;
 use testkit::simulation::{
     pb::{
         Params,

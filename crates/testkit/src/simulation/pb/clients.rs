@@ -1,9 +1,8 @@
 //! Connects the clerk of the primary/backup store to the simulated clients.
 
 use histcheck::{Completion, Invocation, ReturnValue};
-use pbservice::{
-    Command, Reply, Request, RequestError, Response,
-    clerk::{Attempt, AttemptResult, NextStep, Target},
+use pbservice::internals::{
+    Attempt, AttemptResult, Command, NextStep, Reply, Request, RequestError, Response, Target,
 };
 use viewservice::SERVICE_NODE;
 
@@ -13,7 +12,7 @@ use crate::simulation::{
     code_probes::CodeProbes,
 };
 
-impl Clerk<Node> for pbservice::Clerk {
+impl Clerk<Node> for pbservice::internals::Clerk {
     fn begin(&mut self, action: Invocation) -> Step<Node> {
         send(match action {
             Invocation::Get { key } => self.get(key.into()),

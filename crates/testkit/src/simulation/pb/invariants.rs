@@ -17,9 +17,10 @@ mod succession;
 use std::collections::BTreeMap;
 
 use pbservice::{
-    ClientReply, ForwardError, Position, Replica, RequestError, SeqNum, ServerRole, SessionId,
-    State, StreamItem,
+    Position, ServerRole,
+    internals::{ClientReply, ForwardError, Replica, RequestError, SessionId, State, StreamItem},
 };
+use protocol::SeqNum;
 use protocol::{NodeId, Time};
 use sim::{CheckResult, ClusterView};
 use viewservice::{Incarnation, Member, SERVICE_NODE, ViewNum, ViewRole, internals::ViewState};
@@ -118,7 +119,7 @@ impl PbChecker {
             ));
         }
         let request = match (reply, &pending.request) {
-            (ClientReply::Applied(_), pbservice::Request::Submit(submit)) => {
+            (ClientReply::Applied(_), pbservice::internals::Request::Submit(submit)) => {
                 (submit.session, submit.seq)
             }
             (ClientReply::SessionOpened(session), _) => (*session, SeqNum(0)),
@@ -163,7 +164,7 @@ impl PbChecker {
     pub(super) fn check_forward_reply(
         &mut self,
         node: NodeId,
-        reply: &Result<pbservice::ForwardAck, ForwardError>,
+        reply: &Result<pbservice::internals::ForwardAck, ForwardError>,
         disks: &ShadowDisks,
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -190,7 +191,7 @@ impl PbChecker {
 
     pub(super) fn check_forward(
         &mut self,
-        forward: &pbservice::ForwardBatch,
+        forward: &pbservice::internals::ForwardBatch,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         self.streams.check_forward(forward, probes)
@@ -364,7 +365,7 @@ impl PbChecker {
 
 /// Returns whether `state` has no record of applying this request.
 fn lacks_request(state: &State, session: SessionId, seq: SeqNum) -> bool {
-    use pbservice::sessions::RequestStatus;
+    use pbservice::internals::RequestStatus;
     match state.classify(session, seq) {
         RequestStatus::New | RequestStatus::SessionExpired => true,
         RequestStatus::Duplicate(_) | RequestStatus::StaleRequest => false,

@@ -1,6 +1,6 @@
 //! Wraps the view service and the servers in one `Core`, because a simulation has one node type.
 
-use pbservice::{Replica, Reply, Request};
+use pbservice::internals::{Replica, Reply, Request};
 use protocol::{Core, Effects, Input, MessageMap, Time};
 use viewservice::{View, ViewService};
 
@@ -13,18 +13,18 @@ pub enum Node {
 #[derive(Clone, Debug, serde::Serialize)]
 pub enum Record {
     Service(viewservice::internals::Record),
-    Server(pbservice::Record),
+    Server(pbservice::internals::Record),
 }
 
 #[derive(Debug)]
 pub enum Output {
     /// The view service has installed a new view.
     Service(View),
-    Server(pbservice::Output),
+    Server(pbservice::internals::Output),
 }
 
-impl From<pbservice::Output> for Output {
-    fn from(output: pbservice::Output) -> Self {
+impl From<pbservice::internals::Output> for Output {
+    fn from(output: pbservice::internals::Output) -> Self {
         Self::Server(output)
     }
 }

@@ -27,7 +27,7 @@ impl Params {
         Self {
             servers,
             is_durable: false,
-            checkpoint_bytes: pbservice::config::CHECKPOINT_BYTES,
+            checkpoint_bytes: pbservice::internals::CHECKPOINT_BYTES,
             view_checkpoint_interval: viewservice::internals::CHECKPOINT_INTERVAL,
             workload: WorkloadParams::SCRIPTED,
         }

@@ -1,7 +1,8 @@
 //! Describes the primary/backup store and its view service.
 
 use pbservice::{
-    ClientReply, Command, ForwardError, Reply, Request, RequestError, ServerRole, StreamItem,
+    ServerRole,
+    internals::{ClientReply, Command, ForwardError, Reply, Request, RequestError, StreamItem},
 };
 use protocol::NodeId;
 use sim::observation::{ClientView, Effect, Label, Message, NodeView, Presenter, Step, Tone};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pbservice::{Replica, ServerRole};
+use pbservice::{ServerRole, internals::Replica};
 use protocol::NodeId;
 use sim::{Fault, FaultPlan};
 use viewservice::{SERVICE_NODE, internals::ViewState};

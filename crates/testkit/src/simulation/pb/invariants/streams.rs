@@ -9,11 +9,14 @@ use std::{
 };
 
 use pbservice::{
-    ForwardBatch, Position, Replica, SeqNum, ServerRole, SessionId, State, StreamItem,
-    TransferProgress,
-    config::{MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
+    Position, ServerRole,
+    internals::{
+        ForwardBatch, MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS, Replica, SessionId,
+        State, StreamItem, TransferProgress,
+    },
 };
 use protocol::NodeId;
+use protocol::SeqNum;
 use sim::{CheckResult, ClusterView};
 use viewservice::{ViewNum, ViewRole};
 
