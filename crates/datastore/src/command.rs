@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shardkv::{ShardId, WrongGroup, impl_layer_codec};
-use shardmaster::MAX_SHARDS;
+use shardmaster::limits::MAX_SHARDS;
 use table::{Page, Scan, Timestamp, Version};
 use txn2pc::TxnId;
 

@@ -25,7 +25,7 @@
 //!   shards as possible have moved.
 //! - **Current addresses.** When a group reports new members, the next configuration lists them.
 //! - **Unique client ids.** An id is issued once, and expires for all groups after 30 minutes.
-//! - **Bounded.** Configurations, groups, members and client ids have limits.
+//! - **Bounded.** Configurations, groups, members and client ids have [`limits`].
 //!
 //! # Assumptions
 //!
@@ -58,18 +58,29 @@ mod shard_map;
 mod state_machine;
 
 pub use client::{Client, Connections, Error};
-pub use client_registry::{ExpiredClients, LIFETIME_TICKS, MAX_CLIENTS};
+pub use client_registry::{ExpiredClients, LIFETIME_TICKS};
 pub use command::{
     Change, Command, GroupReport, JoiningGroup, NoRebalance, Overview, Query, QueryResult, Refusal,
     Response,
 };
-pub use load_balancer::MAX_MOVES;
 pub use partition::{Scheme, ShardId};
 pub use paxosrsm::{GroupIdentity, Members};
 pub use protocol::Gid;
-pub use rebalance::balance;
 pub use shard_map::{
-    ConfigNum, DEFAULT_SHARDS, GroupInfo, GroupMembers, MAX_ADDRESS_LEN, MAX_GROUPS_PER_CHANGE,
-    MAX_MEMBERS, MAX_SHARDS, RemovedGroup, ShardAssignment, ShardMap,
+    ConfigNum, DEFAULT_SHARDS, GroupInfo, GroupMembers, RemovedGroup, ShardAssignment, ShardMap,
 };
-pub use state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS, ShardMaster};
+pub use state_machine::ShardMaster;
+
+/// The limits of shards, groups, configurations and client ids.
+pub mod limits {
+    pub use crate::{
+        client_registry::MAX_CLIENTS,
+        shard_map::{MAX_ADDRESS_LEN, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS},
+        state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS},
+    };
+}
+
+/// What only tests need: the function that spreads the shards evenly over the groups.
+pub mod internals {
+    pub use crate::rebalance::balance;
+}

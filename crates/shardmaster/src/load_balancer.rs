@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Gid, NoRebalance, ShardId, ShardMap};
 
 /// The maximum number of shards that one rebalance moves.
-pub const MAX_MOVES: usize = 4;
+pub(crate) const MAX_MOVES: usize = 4;
 /// The time for which an imbalance must last before shards move. A tick is 10 seconds.
 const MIN_IMBALANCE_TICKS: u64 = 3;
 /// The time without a report after which a group may be down. Groups report twice per tick.

@@ -16,10 +16,12 @@ use protocol::{NodeId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, GroupReport, JoiningGroup,
-    MAX_ADDRESS_LEN, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Members, Overview, Query,
-    QueryResult, Refusal, Response, Scheme, ShardMap, balance, client_registry::ClientRegistry,
+    Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, GroupReport, JoiningGroup, Members,
+    Overview, Query, QueryResult, Refusal, Response, Scheme, ShardMap,
+    client_registry::ClientRegistry,
     load_balancer::LoadBalancer,
+    rebalance::balance,
+    shard_map::{MAX_ADDRESS_LEN, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS},
 };
 
 /// The maximum number of configurations retained for a lagging group. At this limit, only

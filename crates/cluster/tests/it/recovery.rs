@@ -155,7 +155,7 @@ async fn survivor_keeps_its_keys_however_many_configurations_it_has_missed() {
         let (ours, theirs) = (cluster.keys_of(own).await, cluster.keys_of(other).await);
         cluster.move_for_good(ours[0], other).await;
         cluster.simulation.client().await.put(ours[0], "new").await.unwrap();
-        for _ in 0..=shardmaster::MIN_RETAINED_CONFIGS / 2 {
+        for _ in 0..=shardmaster::limits::MIN_RETAINED_CONFIGS / 2 {
             cluster.move_for_good(theirs[0], own).await;
             cluster.move_for_good(theirs[0], other).await;
         }

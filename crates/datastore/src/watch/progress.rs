@@ -14,7 +14,7 @@ use itertools::Itertools;
 use paxosrsm::state_machine::{encode, fingerprint};
 use protocol::{ClusterId, Time};
 use shardkv::task::{Call, CallId, GroupByOwner, Input, PendingCalls, Task};
-use shardmaster::{MAX_SHARDS, ShardId};
+use shardmaster::{ShardId, limits::MAX_SHARDS};
 
 use super::{Changes, ChangesQuery};
 use crate::{Change, Error, KeyRange, Version};

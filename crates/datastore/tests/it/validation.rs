@@ -15,7 +15,7 @@ use paxosrsm::{
 };
 use protocol::NodeId;
 use shardkv::{ConfigNum, ShardId};
-use shardmaster::MAX_SHARDS;
+use shardmaster::limits::MAX_SHARDS;
 use testkit::b;
 
 use crate::fixture::{Harness, Leader, decide, freeze, write};

@@ -2,8 +2,8 @@
 
 use paxosrsm::{ClientId, Service};
 use shardmaster::{
-    Command, ConfigNum, ExpiredClients, Gid, GroupReport, LIFETIME_TICKS, MAX_CLIENTS, Query,
-    QueryResult, Response, Scheme, ShardMaster,
+    Command, ConfigNum, ExpiredClients, Gid, GroupReport, LIFETIME_TICKS, Query, QueryResult,
+    Response, Scheme, ShardMaster, limits::MAX_CLIENTS,
 };
 
 /// Advances the clock by `ticks`, and returns the ids that have expired by then.

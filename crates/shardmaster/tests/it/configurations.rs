@@ -12,9 +12,9 @@ use crate::fixture::{
     IDENTITY, apply, assert_applied, assert_refused, group, join, leave, members, report,
 };
 use shardmaster::{
-    Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup,
-    MAX_CONFIGS, MIN_RETAINED_CONFIGS, Query, QueryResult, Refusal, Response, Scheme, ShardId,
-    ShardMap, ShardMaster,
+    Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup, Query,
+    QueryResult, Refusal, Response, Scheme, ShardId, ShardMap, ShardMaster,
+    limits::{MAX_CONFIGS, MIN_RETAINED_CONFIGS},
 };
 
 #[test]
@@ -44,7 +44,7 @@ fn invalid_change_creates_no_configuration() {
     assert_refused(&mut master, join(&[3, 2]), Refusal::GroupExists(Gid(2)));
     assert_refused(&mut master, join(&[0]), Refusal::InvalidGroup(Gid(0)));
     assert_refused(&mut master, join(&[]), Refusal::InvalidGroupCount);
-    let too_many: Vec<u32> = (3..).take(shardmaster::MAX_GROUPS_PER_CHANGE + 1).collect();
+    let too_many: Vec<u32> = (3..).take(shardmaster::limits::MAX_GROUPS_PER_CHANGE + 1).collect();
     assert_refused(&mut master, join(&too_many), Refusal::InvalidGroupCount);
     assert_refused(&mut master, leave(&[3]), Refusal::NoSuchGroup(Gid(3)));
     assert_refused(&mut master, leave(&[1, 3]), Refusal::NoSuchGroup(Gid(3)));

@@ -2,8 +2,8 @@
 
 use paxosrsm::Service;
 use shardmaster::{
-    Change, Command, ConfigNum, Gid, GroupIdentity, GroupReport, MAX_CONFIGS, Members, Query,
-    QueryResult, Refusal, Scheme, ShardId, ShardMaster,
+    Change, Command, ConfigNum, Gid, GroupIdentity, GroupReport, Members, Query, QueryResult,
+    Refusal, Scheme, ShardId, ShardMaster, limits::MAX_CONFIGS,
 };
 
 use crate::fixture::{IDENTITY, assert_applied, assert_refused, join, leave, members, report};

@@ -124,7 +124,7 @@ pub(crate) enum ShardCommand {
         /// Split the keys into this many shards. More shards allow finer balancing.
         #[arg(
             long, default_value_t = shardmaster::DEFAULT_SHARDS,
-            value_parser = clap::value_parser!(u16).range(1..=i64::from(shardmaster::MAX_SHARDS))
+            value_parser = clap::value_parser!(u16).range(1..=i64::from(shardmaster::limits::MAX_SHARDS))
         )]
         shards: u16,
         /// Select how keys are mapped to shards.

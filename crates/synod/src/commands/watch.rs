@@ -40,7 +40,7 @@ const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after an error, which may come at once.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Enough for 20 digits and a comma for each shard.
-const MAX_POSITION_BYTES: u64 = 32 * shardmaster::MAX_SHARDS as u64;
+const MAX_POSITION_BYTES: u64 = 32 * shardmaster::limits::MAX_SHARDS as u64;
 
 /// The flags of `synod watch`.
 #[derive(Args, Clone, Debug)]

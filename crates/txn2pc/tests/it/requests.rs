@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use shardkv::{Gid, SeqNum};
-use shardmaster::{Change, MAX_SHARDS, Scheme};
+use shardmaster::{Change, Scheme, limits::MAX_SHARDS};
 use table::MAX_VALUE;
 use testkit::{Layer, SHARDS, TestCluster, b};
 use txn2pc::{

@@ -79,7 +79,7 @@ pub(crate) struct BenchFlags {
     pub(super) groups: Option<u32>,
     /// Split the keys of a sharded store into this many shards, under `synod serve` [default: 256].
     #[arg(long, value_name = "N", requires = "groups")]
-    #[arg(value_parser = value_parser!(u16).range(1..=i64::from(shardmaster::MAX_SHARDS)))]
+    #[arg(value_parser = value_parser!(u16).range(1..=i64::from(shardmaster::limits::MAX_SHARDS)))]
     pub(super) shards: Option<u16>,
     /// Host all groups on the same three nodes, under `synod serve`.
     #[arg(long)]
