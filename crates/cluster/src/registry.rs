@@ -27,7 +27,7 @@ pub const FIRST_SET: Gid = Gid(1);
 /// The maximum number of nodes that are not retired.
 pub const MAX_NODES: usize = 256;
 /// The maximum length of an address, a zone or the name of a release, in bytes.
-pub const MAX_NAME_BYTES: usize = paxos::MAX_ADDRESS_BYTES;
+pub const MAX_NAME_BYTES: usize = paxos::agreement::MAX_ADDRESS_BYTES;
 /// The number of node ids, and of group ids, that [`Registry::skip_ids`] skips.
 const SKIPPED_IDS: u16 = 1_000;
 /// The number of versions that [`Registry::skip_ids`] skips.

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use protocol::NodeId;
 
-use crate::{MAX_ADDRESS_BYTES, MAX_VOTERS, Slot};
+use crate::{
+    Slot,
+    agreement::{MAX_ADDRESS_BYTES, MAX_VOTERS},
+};
 
 /// The maximum size of a value or command, in bytes: 1 MiB of data plus 16 KiB for its encoding.
 pub const MAX_VALUE: usize = (1 << 20) + (16 << 10);
@@ -13,7 +16,7 @@ pub const MAX_VALUE: usize = (1 << 20) + (16 << 10);
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 
 /// The upper limit of [`Tuning::max_batch_commands`]. An index has 16 bits for the place in a batch.
-pub const MAX_BATCH_COMMANDS: usize = u16::MAX as usize;
+pub(crate) const MAX_BATCH_COMMANDS: usize = u16::MAX as usize;
 
 /// The way values are assigned to slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,7 +95,7 @@ pub struct Config {
     /// The growth of the log, in bytes, after which a [`Node`](crate::Node) reports
     /// [`CompactionDue`](crate::Event::CompactionDue). Default: 64 MiB.
     pub compact_after: u64,
-    /// The seed of a [`RawNode`](crate::RawNode)'s randomness, for simulations. Use another one at
+    /// The seed of a [`RawNode`](crate::raw_node::RawNode)'s randomness, for simulations. Use another one at
     /// each start, because the id of a new storage is drawn from it. Default: `None`, a random seed.
     pub seed: Option<u64>,
     /// The timeouts and limits of the protocol, which few programs change.
@@ -213,7 +216,7 @@ pub struct Tuning {
     /// The maximum number of unanswered `Accept` calls to one peer. Default: 8, but
     /// [`Config::explicit`] sets 64.
     pub max_in_flight_per_peer: usize,
-    /// The maximum number of commands in a batch. Default: 1,024.
+    /// The maximum number of commands in a batch, up to 65,535. Default: 1,024.
     pub max_batch_commands: usize,
     /// The maximum size of a batch, unless its only command is larger. Default: 1 MiB.
     pub max_batch_bytes: usize,

@@ -55,8 +55,8 @@ pub use request::{Ack, Fate, Ignored, LocalRequest, Output, RequestError, RoleCh
 pub use status::{PeerHealth, Status};
 
 use crate::{
-    Ballot, Config, ConfigError, Membership, Mode, Slot,
-    agreement::{self, Acceptor, Candidate, ChosenLog, Leader},
+    Config, ConfigError, Membership, Mode, Slot,
+    agreement::{self, Acceptor, Ballot, Candidate, ChosenLog, Leader},
     founding::Founding,
 };
 use addresses::Addresses;

@@ -86,7 +86,7 @@ pub enum Event<C> {
     StateMissing,
 }
 
-/// The state of a [`Node`](crate::Node) or [`RawNode`](crate::RawNode), for monitoring.
+/// The state of a [`Node`](crate::Node) or [`RawNode`](crate::raw_node::RawNode), for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// The role, leader, ballot, members and progress. Positions are in slots: `index >> 16`.

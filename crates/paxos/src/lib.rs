@@ -74,7 +74,7 @@
 //! |---|---|---|
 //! | a replicated log over your own transport | [`Node`], on a thread of its own | `counter`, `counter_tcp`, `retries` |
 //! | the same in tokio, with TCP included | [`server::start`] (feature `net`) | `async`, `replace` |
-//! | writing the log on another thread, or supplying the clock | [`RawNode`] | |
+//! | writing the log on another thread, or supplying the clock | [`raw_node::RawNode`] | |
 //! | separate agreements that you number, as in the 6.824 lab | [`Instances`] | `instances`, `instances_tarpc` |
 //! | testing your state machine under faults | [`testing::simulate`] (feature `testing`) | |
 //! | testing your [`Storage`] under power cuts | [`conformance`] (feature `testing`) | |
@@ -329,7 +329,7 @@ pub mod founding;
 mod instances;
 mod message;
 mod node;
-mod raw_node;
+pub mod raw_node;
 pub mod replace;
 #[cfg(feature = "net")]
 pub mod server;
@@ -341,14 +341,9 @@ mod storage;
 pub mod testing;
 mod value;
 
-pub use agreement::{
-    Ballot, ChangeError, GroupIdentity, MAX_ADDRESS_BYTES, MAX_LEARNERS, MAX_VOTERS, Member,
-    Membership, MembershipChange, Slot,
-};
+pub use agreement::{ChangeError, Member, Membership, MembershipChange, Slot};
 pub use bytes::Bytes;
-pub use config::{
-    Config, ConfigError, MAX_BATCH_COMMANDS, MAX_COMMAND_BYTES, MAX_VALUE, Mode, Tuning,
-};
+pub use config::{Config, ConfigError, MAX_COMMAND_BYTES, MAX_VALUE, Mode, Tuning};
 pub use core::{Fate, PeerHealth, RequestError, Status};
 pub use error::Error;
 pub use event::{Event, NodeStatus};
@@ -358,7 +353,6 @@ pub use instances::Instances;
 pub use message::{Message, SnapshotChunk};
 pub use node::Node;
 pub use protocol::{DiskId, NodeId, Rng, Time};
-pub use raw_node::{DiskDone, DiskJob, RawNode, Work};
 #[cfg(feature = "files")]
 pub use snapshot_file::SnapshotFile;
 pub use storage::{MemoryStorage, Storage, StoredRecord};

@@ -7,7 +7,8 @@ use protocol::{NodeId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    GroupIdentity, Slot,
+    Slot,
+    agreement::GroupIdentity,
     core::{PeerRequest, Reply, Request},
     error::invalid_data,
     snapshot::{Chunk, ChunkRequest},

@@ -8,7 +8,10 @@ use std::{
 
 use protocol::{NodeId, SuspendedTime, Time};
 
-use crate::{Config, Error, Event, MembershipChange, Message, NodeStatus, RawNode, Storage, Work};
+use crate::{
+    Config, Error, Event, MembershipChange, Message, NodeStatus, Storage,
+    raw_node::{RawNode, Work},
+};
 
 /// The time between two calls of [`Storage::check`].
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

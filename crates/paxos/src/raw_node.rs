@@ -1,7 +1,9 @@
 //! [`RawNode`]: the Paxos core behind an interface of messages, commands and events.
 //!
-//! This file has the public methods and the order of work in a turn. Each submodule adds one thing
-//! that the core leaves to its driver.
+//! Use it instead of a [`Node`](crate::Node) to write the log on another thread, or to supply the clock.
+
+// This file has the public methods and the order of work in a turn. Each submodule adds one thing
+// that the core leaves to its driver.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -27,8 +29,9 @@ pub use log::{DiskDone, DiskJob};
 pub(crate) use {delivery::slot_of as slot_of_index, log::core_record};
 
 use crate::{
-    Config, ConfigError, Error, Event, GroupIdentity, MAX_ADDRESS_BYTES, MembershipChange, Message,
-    Mode, NodeStatus, Slot, StoredRecord,
+    Config, ConfigError, Error, Event, MembershipChange, Message, Mode, NodeStatus, Slot,
+    StoredRecord,
+    agreement::{GroupIdentity, MAX_ADDRESS_BYTES},
     core::{LocalRequest, Output, Paxos, PeerRequest, Reply, Request},
     founding::Refusal,
     message::{Body, UniqueId},
@@ -59,7 +62,7 @@ pub enum Work<C> {
 /// With [`Config::seed`], the same calls always give the same results.
 ///
 /// ```
-/// use paxos::{Config, Event, MemoryStorage, NodeId, RawNode, Storage, Time, Work};
+/// use paxos::{Config, Event, MemoryStorage, NodeId, Storage, Time, raw_node::{RawNode, Work}};
 ///
 /// let mut storage = MemoryStorage::default();
 /// let mut node = RawNode::open(Config::new(NodeId(1), [NodeId(1)]), storage.load()?, 0)?;

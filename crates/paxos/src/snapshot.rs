@@ -4,7 +4,7 @@
 //! tags mean equal bytes, so a download can resume at any peer that offers the same tag. Meanwhile
 //! the sender's [`Retention`] keeps the log that follows the snapshot.
 //!
-//! Neither does I/O or knows the consensus protocol. [`RawNode`](crate::RawNode) embeds both, so
+//! Neither does I/O or knows the consensus protocol. [`RawNode`](crate::raw_node::RawNode) embeds both, so
 //! programs need not.
 
 #![deny(clippy::disallowed_methods)]

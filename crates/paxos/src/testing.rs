@@ -12,7 +12,7 @@
 //!
 //! # What a run does
 //!
-//! Each seed runs a group of one to five [`RawNode`](crate::RawNode)s on the calling thread, with a
+//! Each seed runs a group of one to five [`RawNode`](crate::raw_node::RawNode)s on the calling thread, with a
 //! simulated network, disks and clocks. For five simulated seconds, clients send a few hundred
 //! commands and reads under these faults:
 //!
@@ -69,7 +69,8 @@ use std::{
 use protocol::{DiskId, Lsn, Rng};
 
 use crate::{
-    Config, GroupIdentity, Member, Membership, NodeId,
+    Config, Member, Membership, NodeId,
+    agreement::GroupIdentity,
     core::{NodeRecord, PeerRequest, Request, Stamp, joining::new_roster},
     founding::Roster,
 };

@@ -52,7 +52,7 @@ pub use {
     consensus::{Consensus, RequestError, Slot},
     core::{Config, GroupClock, MAX_CLOCK_OFFSET, Replica, ReplicaCore},
     message::{ClientRequest, Members},
-    paxos::GroupIdentity,
+    paxos::agreement::GroupIdentity,
     protocol::SeqNum,
     server::{ConsensusEngine, RecoveredRecords},
     sessions::{ClientId, Sessions},

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use paxos::{GroupIdentity, Membership};
+use paxos::{Membership, agreement::GroupIdentity};
 use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 

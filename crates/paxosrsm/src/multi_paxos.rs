@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::ConnectionClass;
 use paxos::{
-    Ballot,
+    agreement::Ballot,
     core::{self, Fx, Paxos, PeerRequest, Request, RoleChangeReason},
 };
 use protocol::{NodeId, Responder, Time};

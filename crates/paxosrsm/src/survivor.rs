@@ -16,8 +16,8 @@ use net::{
     limits::CONNECT_TIMEOUT,
 };
 use paxos::{
-    Ballot, Membership,
-    agreement::{self, Record},
+    Membership,
+    agreement::{self, Ballot, Record},
     core::NodeRecord,
 };
 use protocol::{ClusterId, Lsn, NodeId, record};

@@ -5,7 +5,7 @@
 use std::fmt::Debug;
 
 use fuzz::{SEPARATOR, golden};
-use paxos::{RawNode, Slot, StoredRecord, core::Paxos};
+use paxos::{Slot, StoredRecord, core::Paxos, raw_node::RawNode};
 use protocol::{
     Lsn, NodeId,
     record::{self, RecordError},
@@ -50,7 +50,10 @@ fn init() {
         ["paxos", "paxosrsm", "viewservice", "pbservice"].map(|it| golden(it, "")).concat();
     for item in golden("pbservice", "").iter().filter_map(|it| paxosrsm::state_machine::decode(it))
     {
-        record::encode(&pbservice::internals::Record::Items(vec![item]), lines.push_mut(Vec::new()));
+        record::encode(
+            &pbservice::internals::Record::Items(vec![item]),
+            lines.push_mut(Vec::new()),
+        );
     }
     lines.retain(|line| !matches!(record::decode::<()>(line), Err(RecordError::Version(_))));
     let runs = (1..=MAX_SEED_RECORDS).flat_map(|count| lines.windows(count));

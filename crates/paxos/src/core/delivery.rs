@@ -2,8 +2,8 @@
 
 use super::{Fx, Output, Paxos, Watermark};
 use crate::{
-    Ballot, Mode, Slot, Value,
-    agreement::{Chosen, Contradiction},
+    Mode, Slot, Value,
+    agreement::{Ballot, Chosen, Contradiction},
 };
 
 /// How far the application has received the log.

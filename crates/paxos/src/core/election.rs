@@ -16,7 +16,7 @@ use std::{collections::BTreeSet, time::Duration};
 use protocol::{CallId, NodeId, PeerReply, Responder, Rng, Time};
 
 use super::{Fx, Output, Paxos, Probe, ProbeReply, Role, RoleChangeReason, timeouts::with_backoff};
-use crate::{Ballot, Config, Membership, Slot};
+use crate::{Config, Membership, Slot, agreement::Ballot};
 
 /// The range of the election timeout when there is evidence that the leader is gone, such as a
 /// broken connection.

@@ -13,8 +13,8 @@ use rangemap::RangeSet;
 
 use super::{Fate, Forward, ForwardReply, Fx, Ignored, Output, Paxos, RequestError, Role, ignore};
 use crate::{
-    Ballot, Mode, Slot, Value,
-    agreement::{Acceptor, Chosen, ChosenLog},
+    Mode, Slot, Value,
+    agreement::{Acceptor, Ballot, Chosen, ChosenLog},
     config::MAX_VALUE,
 };
 

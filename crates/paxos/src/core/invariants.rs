@@ -14,8 +14,8 @@ use protocol::{Lsn, NodeId};
 pub use memberships::Memberships;
 
 use crate::{
-    Ballot, Membership, Mode, Slot, Value,
-    agreement::{Chosen, Leader, Record},
+    Membership, Mode, Slot, Value,
+    agreement::{Ballot, Chosen, Leader, Record},
     core::{NodeRecord, Paxos, PeerRequest, Reply, Request, Role},
 };
 

@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, time::Duration};
 use protocol::{CallId, NodeId, Time};
 
 use super::{Fx, Heartbeat, HeartbeatReply, NodeRecord, Paxos, Reply};
-use crate::Ballot;
+use crate::agreement::Ballot;
 
 /// By how much the leader's clock may run slower than a follower's, in percent.
 pub const MAX_CLOCK_DRIFT_PERCENT: u32 = 10;

@@ -17,7 +17,7 @@ use super::{
     Fx, KnownVote, NodeRecord, Output, Paxos, Probe, Reply, Request, RequestError,
     RoleChangeReason, refuse,
 };
-use crate::{Ballot, Membership, Slot};
+use crate::{Membership, Slot, agreement::Ballot};
 
 /// How long a node waits for the answers of all peers after its start.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);

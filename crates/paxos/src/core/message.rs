@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Ack, LocalRequest};
 use crate::{
-    Ballot, GroupIdentity, Membership, Slot, Value,
-    agreement::{Accepted, Nack, Prepare, Promise},
+    Membership, Slot, Value,
+    agreement::{Accepted, Ballot, GroupIdentity, Nack, Prepare, Promise},
     founding::{Answer, Roster},
 };
 

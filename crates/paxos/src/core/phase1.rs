@@ -7,8 +7,8 @@ use super::{
     validation::MAX_ROUND,
 };
 use crate::{
-    Ballot, Mode, Slot,
-    agreement::{Candidate, Prepare, Promise},
+    Mode, Slot,
+    agreement::{Ballot, Candidate, Prepare, Promise},
 };
 
 /// The maximum number of gaps that a new leader fills with no-ops in `Append` mode.

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use protocol::{NodeId, Responder, Time};
 
 use super::{Fx, HeartbeatReply, Output, Paxos, RequestError, Role, refuse};
-use crate::{Ballot, Mode, Slot};
+use crate::{Mode, Slot, agreement::Ballot};
 
 /// A leader's pending reads. Each moves from `arrived` to `confirming` to `confirmed`.
 #[derive(Debug, Default)]

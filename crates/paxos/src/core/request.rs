@@ -6,7 +6,9 @@ use bytes::Bytes;
 use protocol::{Immediate, NodeId, Responder};
 use serde::{Deserialize, Serialize};
 
-use crate::{Ballot, ChangeError, Membership, MembershipChange, Slot, Value, founding::Refusal};
+use crate::{
+    ChangeError, Membership, MembershipChange, Slot, Value, agreement::Ballot, founding::Refusal,
+};
 
 /// A request of the application to its own node. It has no encoding, so no peer can send one.
 #[derive(Clone, Debug, PartialEq, Eq)]

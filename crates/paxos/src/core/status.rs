@@ -6,7 +6,7 @@ use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{Paxos, Role};
-use crate::{Ballot, Member, Membership, Slot};
+use crate::{Member, Membership, Slot, agreement::Ballot};
 
 /// A summary of a node's state, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@
 use protocol::{NodeId, Responder, Time};
 
 use super::{Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, TimeoutNow};
-use crate::Ballot;
+use crate::agreement::Ballot;
 
 /// A peer is *close* behind the leader if it lacks at most this many committed slots. The leader stops
 /// proposing once its successor is.

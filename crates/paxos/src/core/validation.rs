@@ -12,8 +12,8 @@ use super::{
     Watermark,
 };
 use crate::{
-    Ballot, MAX_ADDRESS_BYTES, Membership, Slot, Value,
-    agreement::{Accepted, Nack, Promise, Proposal},
+    Membership, Slot, Value,
+    agreement::{Accepted, Ballot, MAX_ADDRESS_BYTES, Nack, Promise, Proposal},
     founding::Answer,
 };
 

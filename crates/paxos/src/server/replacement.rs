@@ -11,8 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::CLUSTER;
 use crate::{
-    ChangeError, DiskId, GroupIdentity, Member, NodeId, RawNode, RequestError, Time,
+    ChangeError, DiskId, Member, NodeId, RequestError, Time,
+    agreement::GroupIdentity,
     core::LocalRequest,
+    raw_node::RawNode,
     replace::{Replacement, Step},
 };
 

@@ -181,7 +181,7 @@ impl<T: Copy + Default + Eq> Receiver<T> {
     }
 
     /// Returns whether an offer could start or resume a download.
-    pub fn needs_offer(&self) -> bool {
+    pub(crate) fn needs_offer(&self) -> bool {
         self.download.as_ref().is_none_or(|download| download.is_paused)
     }
 

@@ -18,11 +18,12 @@ use super::{
     world::{Schedule, Step, World, pick},
 };
 use crate::{
-    Ballot, Config, DiskDone, DiskJob, Error, Event, Membership, MembershipChange, Message,
-    RawNode, RequestError, SnapshotChunk, Status, Storage, StoredRecord, Work,
+    Config, Error, Event, Membership, MembershipChange, Message, RequestError, SnapshotChunk,
+    Status, Storage, StoredRecord,
+    agreement::Ballot,
     core::MAX_CLOCK_DRIFT_PERCENT,
     message::{Body, Transfer},
-    raw_node::core_record,
+    raw_node::{DiskDone, DiskJob, RawNode, Work, core_record},
 };
 
 /// The size of a snapshot that takes several chunks, in bytes.

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use paxos::{
-    Ballot, DiskId, Member, Membership, MembershipChange, Slot, Value,
-    agreement::{Accepted, Nack, Prepare, Promise, Proposal, Record},
+    DiskId, Member, Membership, MembershipChange, Slot, Value,
+    agreement::{Accepted, Ballot, Nack, Prepare, Promise, Proposal, Record},
     core::{
         Accept, Fetch, FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, KnownVote,
         LocalRequest, NodeRecord, PeerRequest, Probe, ProbeReply, Reply, Request, Stamp,

@@ -18,10 +18,10 @@ use std::{
 };
 
 use paxos::{
-    Ballot, NodeId, Slot, Value,
+    NodeId, Slot, Value,
     agreement::{
-        Accepted, Acceptor, Candidate, Chosen, ChosenLog, Leader, Member, Membership, Prepare,
-        Promise, Proposal, Record, checkpoint, recover,
+        Accepted, Acceptor, Ballot, Candidate, Chosen, ChosenLog, Leader, Member, Membership,
+        Prepare, Promise, Proposal, Record, checkpoint, recover,
     },
 };
 use protocol::PeerReply;

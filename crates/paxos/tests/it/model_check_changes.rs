@@ -14,9 +14,10 @@
 use std::{collections::BTreeSet, hash::Hash, sync::Arc};
 
 use paxos::{
-    Ballot, DiskId, Member, Membership, MembershipChange, NodeId, Rng, Slot, Value,
+    DiskId, Member, Membership, MembershipChange, NodeId, Rng, Slot, Value,
     agreement::{
-        Accepted, Acceptor, Candidate, ChosenLog, Leader, Proposal, Record, checkpoint, recover,
+        Accepted, Acceptor, Ballot, Candidate, ChosenLog, Leader, Proposal, Record, checkpoint,
+        recover,
     },
     core::{NodeRecord, invariants::InvariantChecker},
 };

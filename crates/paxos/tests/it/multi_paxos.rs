@@ -11,7 +11,10 @@ use std::{
 };
 
 use example::{Node, Reply, Request};
-use paxos::{Ballot, Bytes, NodeId, Rng, Slot, Time, Value, agreement::Record};
+use paxos::{
+    Bytes, NodeId, Rng, Slot, Time, Value,
+    agreement::{Ballot, Record},
+};
 use protocol::{Action, Lsn};
 use sim::{CheckResult, ClusterView, Fault, FaultPlan, Io, SystemUnderTest, World};
 

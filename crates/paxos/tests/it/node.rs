@@ -16,8 +16,8 @@ mod unreachable;
 use std::{mem, time::Duration};
 
 use paxos::{
-    Bytes, Config, DiskJob, Error, Event, MemoryStorage, Message, NodeId, RawNode, RequestError,
-    Storage, Time, Work,
+    Bytes, Config, Error, Event, MemoryStorage, Message, NodeId, RequestError, Storage, Time,
+    raw_node::{DiskJob, RawNode, Work},
 };
 
 /// Three nodes in virtual time. Messages and writes take no time, unless a test holds them back.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use paxos::{
-    ChangeError, MAX_VOTERS, Member, Membership,
+    ChangeError, Member, Membership,
     MembershipChange::{self, AddLearner, Promote, Remove},
     NodeId, PeerHealth,
+    agreement::MAX_VOTERS,
     replace::{Replacement, Step},
 };
 use protocol::DiskId;

@@ -33,8 +33,8 @@ use bytes::Bytes;
 use protocol::{CallId, DurableCore, Lsn, NodeId};
 
 use paxos::{
-    Ballot, Config, ConfigError, Mode, RequestError, Slot, Value,
-    agreement::{Accepted, Nack, Prepare, Promise, Proposal, Record},
+    Config, ConfigError, Mode, RequestError, Slot, Value,
+    agreement::{Accepted, Ballot, Nack, Prepare, Promise, Proposal, Record},
     core::{
         Accept, FetchReply, Heartbeat, HeartbeatReply, LocalRequest, NodeRecord, Output, Paxos,
         PeerRequest, ProbeReply, Reply, Request, Watermark,

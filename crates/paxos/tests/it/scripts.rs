@@ -13,8 +13,8 @@ use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use paxos::testing::{founded, stamped};
 use paxos::{
-    Ballot, Config, Member, MembershipChange, Mode, Slot, Status, Value,
-    agreement::{Accepted, Prepare, Promise},
+    Config, Member, MembershipChange, Mode, Slot, Status, Value,
+    agreement::{Accepted, Ballot, Prepare, Promise},
     core::{
         Accept, Forward, Heartbeat, Ignored, LocalRequest, Paxos, PeerRequest, Reply, Watermark,
     },

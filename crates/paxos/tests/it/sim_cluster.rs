@@ -35,7 +35,7 @@ pub struct SimCluster {
     pub acknowledged: BTreeSet<Bytes>,
     pub elections: u64,
     /// The highest ballot that has won an election.
-    elected: paxos::Ballot,
+    elected: paxos::agreement::Ballot,
     pub role_changes: Vec<(NodeId, RoleChangeReason)>,
     /// The errors of all failed requests.
     pub errors: Vec<RequestError>,
@@ -80,7 +80,7 @@ impl SimCluster {
             proposed: BTreeSet::new(),
             acknowledged: BTreeSet::new(),
             elections: 0,
-            elected: paxos::Ballot::NONE,
+            elected: paxos::agreement::Ballot::NONE,
             role_changes: Vec::new(),
             errors: Vec::new(),
             pending_appends: BTreeMap::new(),

@@ -8,7 +8,7 @@ use net::{
     Server,
 };
 use paxos::{
-    Ballot,
+    agreement::Ballot,
     core::{Fetch, Heartbeat, PeerRequest, ProbeReply, Watermark},
 };
 use paxosrsm::{

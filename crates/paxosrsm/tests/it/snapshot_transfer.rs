@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use paxos::{
-    Ballot, Value,
+    Value,
+    agreement::Ballot,
     core::{FetchReply, Heartbeat, Paxos, PeerRequest, Watermark},
 };
 use paxosrsm::{

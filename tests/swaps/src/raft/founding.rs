@@ -7,7 +7,7 @@ use paxosrsm::{
         Consensus, Level, Member, Membership, Output, Stop,
         founding::{Answer, Founding, Outcome, Roster},
     },
-    paxos::GroupIdentity,
+    paxos::agreement::GroupIdentity,
 };
 use protocol::{Core, DiskId, Effects, Input, NodeId, Responder, Rng, Time};
 

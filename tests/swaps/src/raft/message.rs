@@ -7,7 +7,7 @@ use bytes::Bytes;
 use paxosrsm::{
     Slot,
     consensus::founding::{Answer, Roster},
-    paxos::GroupIdentity,
+    paxos::agreement::GroupIdentity,
 };
 use protocol::{Immediate, NodeId};
 use raft::eraftpb::{ConfState, Message, MessageType};

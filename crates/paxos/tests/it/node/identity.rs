@@ -1,6 +1,8 @@
 //! The first start of a group, and storages that are lost, swapped or damaged.
 
-use paxos::{Config, ConfigError, Error, MemoryStorage, Mode, RawNode, Storage, StoredRecord};
+use paxos::{
+    Config, ConfigError, Error, MemoryStorage, Mode, Storage, StoredRecord, raw_node::RawNode,
+};
 
 use super::{Group, config, id};
 

@@ -2,7 +2,7 @@
 
 use std::{io::ErrorKind, mem};
 
-use paxos::{Ballot, Config, ConfigError, Message, Storage, Tuning};
+use paxos::{Config, ConfigError, Message, Storage, Tuning, agreement::Ballot};
 use sim::Golden;
 
 use super::{Group, config, id};

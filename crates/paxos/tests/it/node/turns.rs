@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use paxos::{Config, Error, Event, Node, Storage, StoredRecord, Time, Work};
+use paxos::{Config, Error, Event, Node, Storage, StoredRecord, Time, raw_node::Work};
 
 use super::{Group, id};
 

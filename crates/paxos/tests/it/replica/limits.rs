@@ -1,7 +1,7 @@
 //! Behavior just below, at and above each limit.
 
 use super::*;
-use paxos::{ConfigError, MAX_VALUE, MAX_VOTERS};
+use paxos::{ConfigError, MAX_VALUE, agreement::MAX_VOTERS};
 
 #[test]
 fn value_above_size_limit_is_rejected() {

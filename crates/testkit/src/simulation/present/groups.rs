@@ -93,7 +93,8 @@ impl<S: Service> Presenter<S> for Groups {
             _ if membership.is_some_and(|it| it.member(node).is_none()) => "removed",
             Role::Follower => "follower",
         };
-        let promised = Some(paxos.acceptor().promised()).filter(|it| *it != paxos::Ballot::NONE);
+        let promised =
+            Some(paxos.acceptor().promised()).filter(|it| *it != paxos::agreement::Ballot::NONE);
         let promised = promised.filter(|_| *self == Self::WithPaxos);
         NodeView {
             role: role.into(),

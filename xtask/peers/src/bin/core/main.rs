@@ -1,4 +1,4 @@
-//! Compares `paxos::RawNode` with `omnipaxos` and raft-rs: one thread, no network, no disk.
+//! Compares `paxos::raw_node::RawNode` with `omnipaxos` and raft-rs: one thread, no network, no disk.
 //!
 //! The harness proposes a window of entries at the leader, delivers messages until none is in
 //! flight, and repeats. It measures the thread's CPU time, without elections. See

@@ -1,8 +1,11 @@
-//! A group of `paxos::RawNode`s with their in-memory storage.
+//! A group of `paxos::raw_node::RawNode`s with their in-memory storage.
 
 use std::{hint::black_box, time::Duration};
 
-use paxos::{Config, Event, MemoryStorage, NodeId, RawNode, Time, Work};
+use paxos::{
+    Config, Event, MemoryStorage, NodeId, Time,
+    raw_node::{RawNode, Work},
+};
 
 use crate::group::{Group, Params, RunQueue};
 
