@@ -19,8 +19,8 @@ use paxosrsm::{
     state_machine::InvalidRequest,
 };
 use serde::{Deserialize, Serialize};
-use shardkv::{Gid, Group, MigratorCommand, ShardId};
-use table::{Table, Timestamp};
+use shardkv::{Gid, Group, ShardId, TableUpdate};
+use table::Timestamp;
 use txn2pc::{Participant, Votes};
 
 use crate::{Command, LAYER, Query, QueryResult, Response, StoreScheduler};
@@ -60,8 +60,10 @@ impl StateMachine for Store {
                 self.delete_due_keys(&keys);
                 Response::Ok
             }
-            Command::StartWatch(shards) => self.update_tables(&shards, |it| _ = it.start_history()),
-            Command::SkipVersions(shards, to) => self.update_tables(&shards, |it| it.skip_to(to)),
+            Command::StartWatch(shards) => self.update_tables(&shards, TableUpdate::StartHistory),
+            Command::SkipVersions(shards, to) => {
+                self.update_tables(&shards, TableUpdate::SkipTo(to))
+            }
             Command::Shrink(max_bytes) => {
                 self.shrink_histories(max_bytes);
                 self.participant.apply(txn2pc::Command::Shrink(max_bytes));
@@ -178,24 +180,17 @@ impl Store {
 
     /// Prepares a state that lacks the end of its log for new use. See [`Group::skip_versions`].
     pub fn skip_versions(&mut self) {
-        self.participant.group_mut().skip_versions();
+        self.participant.skip_versions();
     }
 
     fn pass_down(&mut self, command: txn2pc::Command) -> txn2pc::Response {
-        use shardkv::Command::{Migrator, Write};
-        use txn2pc::Command::{Exec, Prepare, Shardkv};
-        let mut incoming = None;
-        match &command {
-            Exec { leader_time, body, .. } | Prepare { leader_time, body, .. } => {
-                self.now = leader_time.or(self.now);
-                self.delete_due_keys(body.keys());
-            }
-            Shardkv(Write(request)) => self.delete_due_keys(request.op.key()),
-            Shardkv(Migrator(MigratorCommand::Install { shard, .. })) => {
-                incoming = Some(*shard).filter(|shard| !self.group().is_serving(*shard));
-            }
-            _ => {}
+        use txn2pc::Command::{Exec, Prepare};
+        if let Exec { leader_time, body, .. } | Prepare { leader_time, body, .. } = &command {
+            self.now = leader_time.or(self.now);
+            self.delete_due_keys(body.keys());
         }
+        self.delete_due_keys(command.written_key());
+        let incoming = command.incoming_shard().filter(|shard| !self.group().is_serving(*shard));
         let response = self.participant.apply(command);
         if let Some(arrived) = incoming.and_then(|shard| self.participant.group().serving(shard)) {
             self.history_budget.growth += watch::history_bytes(arrived);
@@ -207,17 +202,13 @@ impl Store {
         response
     }
 
-    /// Calls `update` for those of `shards` that are served here, and returns their clocks.
-    fn update_tables(&mut self, shards: &[ShardId], update: impl Fn(&mut Table)) -> Response {
+    /// Updates those of `shards` that are served here, and returns their clocks.
+    fn update_tables(&mut self, shards: &[ShardId], update: TableUpdate) -> Response {
         if let Some(hints) = self.group().wrong_group_for_all(shards) {
             return Response::WrongGroup(hints);
         }
-        let clocks = shards.iter().flat_map(|&id| {
-            self.participant.group_mut().update_if_serving(id, |shard| {
-                shard.update_table(&update);
-                (id, shard.clock())
-            })
-        });
+        shards.iter().for_each(|shard| self.participant.update_table(*shard, update));
+        let clocks = shards.iter().filter_map(|&id| Some((id, self.table(id)?.clock())));
         Response::Clocks(clocks.collect())
     }
 }

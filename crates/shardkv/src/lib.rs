@@ -78,7 +78,7 @@ pub use request::{Get, GroupQuery, Request, Route, Verdict};
 pub use session::{
     ClosedRequests, MAX_OPEN_REQUESTS, RequestId, Session, SessionItem, ShardSessions,
 };
-pub use shard::Shard;
+pub use shard::{Shard, TableUpdate};
 pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 pub use transfer::{TransferChunk, TransferCursor, TransferItem};
 

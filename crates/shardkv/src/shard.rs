@@ -64,11 +64,15 @@ impl<A: Attachment> Shard<A> {
         self.changes.track(&mut self.table, key, |table| table.write(key, write));
     }
 
-    /// Calls `update` for the table.
-    ///
-    /// It must change no key, because a migration would miss that: use [`write`](Self::write).
-    pub fn update_table<T>(&mut self, update: impl FnOnce(&mut Table) -> T) -> T {
-        update(&mut self.table)
+    /// Changes the table, but none of its keys. Returns the bytes that `TrimHistory` has freed.
+    pub fn update_table(&mut self, update: TableUpdate) -> usize {
+        match update {
+            TableUpdate::StartHistory => _ = self.table.start_history(),
+            TableUpdate::DiscardHistory(version) => self.table.discard_history(version),
+            TableUpdate::TrimHistory(max_bytes) => return self.table.trim_history(max_bytes),
+            TableUpdate::SkipTo(version) => self.table.skip_to(version),
+        }
+        0
     }
 
     /// Counts an operation toward the load that the group reports to the shardmaster.
@@ -93,6 +97,19 @@ impl<A: Attachment> Shard<A> {
         }
         freed
     }
+}
+
+/// A change of a shard's table that affects no key. A key changes only by a write, which a migration tracks.
+#[derive(Clone, Copy, Debug)]
+pub enum TableUpdate {
+    /// See [`Table::start_history`].
+    StartHistory,
+    /// See [`Table::discard_history`].
+    DiscardHistory(Version),
+    /// See [`Table::trim_history`].
+    TrimHistory(usize),
+    /// See [`Table::skip_to`].
+    SkipTo(Version),
 }
 
 /// The keys written or deleted since the shard began to migrate.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lockmgr::StartTimestamp;
 use paxosrsm::{Codec, SeqNum};
 use serde::{Deserialize, Serialize};
-use shardkv::{ShardId, WrongGroup, impl_layer_codec};
+use shardkv::{MigratorCommand, ShardId, WrongGroup, impl_layer_codec};
 use table::{Timestamp, Version};
 
 use crate::{
@@ -126,6 +126,20 @@ pub struct StuckTxn {
 }
 
 impl Command {
+    /// Returns the key of a plain write.
+    #[must_use]
+    pub fn written_key(&self) -> Option<&Bytes> {
+        let Self::Shardkv(shardkv::Command::Write(write)) = self else { return None };
+        write.op.key()
+    }
+
+    /// Returns the shard to which this command adds a chunk. After the last chunk, the shard is served.
+    #[must_use]
+    pub fn incoming_shard(&self) -> Option<ShardId> {
+        let Self::Shardkv(shardkv::Command::Migrator(command)) = self else { return None };
+        if let MigratorCommand::Install { shard, .. } = command { Some(*shard) } else { None }
+    }
+
     /// Returns whether the command's ids, participant list and sizes are valid.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {

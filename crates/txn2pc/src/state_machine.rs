@@ -14,7 +14,8 @@ use paxosrsm::{
     SnapshotReader, StateMachine, read_serde,
     state_machine::InvalidRequest,
 };
-use shardkv::{Gid, Group, Shard, WriteRequest};
+use shardkv::{Gid, Group, Shard, ShardId, TableUpdate, WriteRequest};
+use table::Write;
 
 use crate::{
     Command, LAYER, Limits, MAX_OPERATIONS, Op, Participant, Query, QueryResult, Response, TxnId,
@@ -72,12 +73,7 @@ impl StateMachine for Participant {
                 self.fence(id, first_incomplete, shard, &participants)
             }
             Command::Forget(txns) => self.forget(txns),
-            Command::Shrink(max_bytes) => {
-                self.shrink(read_bytes, max_bytes, |shard, cap| {
-                    shard.attachment.records.trim_reads(cap)
-                });
-                Response::Ok
-            }
+            Command::Shrink(max_bytes) => self.shrink(max_bytes),
             Command::Shardkv(shardkv::Command::Write(request)) => self.write(request),
             Command::Shardkv(
                 command @ (shardkv::Command::Migrator(_) | shardkv::Command::Close(_)),
@@ -228,27 +224,45 @@ impl Participant {
         &self.group
     }
 
-    /// Returns the wrapped group. The caller must not change a [locked](Votes::locks) key.
-    pub fn group_mut(&mut self) -> &mut Group<Votes> {
-        &mut self.group
+    /// Deletes a key outside of any transaction. Does nothing if the key is locked or not served here.
+    ///
+    /// A wrapper can change a key in no other way, apart from commands.
+    pub fn delete_if_unlocked(&mut self, key: &[u8]) {
+        _ = self.group.update_if_serving(self.group.map().shard_of(key), |shard| {
+            if !shard.attachment.locks.is_locked(key) {
+                shard.write(key, &Write::Delete);
+            }
+        });
     }
 
-    /// Shrinks one kind of data to `max_bytes`, at the cost of the shards that have the most. `trim`
-    /// cuts a shard's data to a size, and returns the bytes freed.
-    pub fn shrink(
-        &mut self,
-        size: fn(&Shard<Votes>) -> usize,
-        max_bytes: u64,
-        trim: fn(&mut Shard<Votes>, usize) -> usize,
-    ) {
-        let Some(cap) = self.cap(size, max_bytes) else { return };
+    /// Updates the table of a shard, if it is served here.
+    pub fn update_table(&mut self, shard: ShardId, update: TableUpdate) {
+        let freed = self.group.update_if_serving(shard, |shard| shard.update_table(update));
+        self.freed_bytes += freed.unwrap_or(0) as u64;
+    }
+
+    /// See [`Group::take_history_growth`].
+    pub fn take_history_growth(&mut self) -> usize {
+        self.group.take_history_growth()
+    }
+
+    /// See [`Group::skip_versions`].
+    pub fn skip_versions(&mut self) {
+        self.group.skip_versions();
+    }
+
+    /// Shrinks the values that are kept for retries to `max_bytes`, at the cost of the shards that have the most.
+    fn shrink(&mut self, max_bytes: u64) -> Response {
+        let Some(cap) = self.cap(read_bytes, max_bytes) else { return Response::Ok };
         for shard in Vec::from_iter(self.group.served_shards().map(|(shard, _)| shard)) {
-            self.freed_bytes += self.update_served(shard, |shard| trim(shard, cap)) as u64;
+            let freed = self.update_served(shard, |it| it.attachment.records.trim_reads(cap));
+            self.freed_bytes += freed as u64;
         }
+        Response::Ok
     }
 
     /// Returns the `size` to which each served shard must be cut, if all together exceed `max_bytes`.
-    fn cap(&self, size: fn(&Shard<Votes>) -> usize, max_bytes: u64) -> Option<usize> {
+    pub fn cap(&self, size: fn(&Shard<Votes>) -> usize, max_bytes: u64) -> Option<usize> {
         let mut sizes =
             Vec::from_iter(self.group.served_shards().map(|(_, shard)| size(shard) as u64));
         sizes.sort_unstable();

@@ -46,11 +46,8 @@ impl Store {
     }
 
     fn delete(&mut self, keys: Vec<Bytes>) {
-        let group = self.participant.group_mut();
         for key in keys {
-            let deleted = group
-                .update_if_serving(group.map().shard_of(&key), |it| it.write(&key, &Write::Delete));
-            deleted.expect("only keys of served shards are due");
+            self.participant.delete_if_unlocked(&key);
         }
     }
 

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
-use shardkv::{Shard, ShardId};
+use shardkv::{Shard, ShardId, TableUpdate};
 use table::{History, Table, Version};
 use txn2pc::Votes;
 
@@ -47,7 +47,7 @@ impl Store {
     /// Versions of different shards cannot be compared. So the group notes the clocks of all shards
     /// at intervals, and discards one interval at a time. The latest one always stays.
     pub(crate) fn trim_histories(&mut self) {
-        self.history_budget.growth += self.participant.group_mut().take_history_growth();
+        self.history_budget.growth += self.participant.take_history_growth();
         if self.history_budget.growth < TRIM_INTERVAL_BYTES {
             return;
         }
@@ -56,7 +56,7 @@ impl Store {
             && let Some(oldest) = budget.intervals.pop_front()
         {
             for (shard, clock) in oldest {
-                self.update_tables(&[shard], |table| table.discard_history(clock));
+                self.participant.update_table(shard, TableUpdate::DiscardHistory(clock));
             }
         }
         if budget.intervals.len() == MAX_INTERVALS {
@@ -71,9 +71,9 @@ impl Store {
 
     /// Shrinks the histories below their usual budget, because space runs short.
     pub(super) fn shrink_histories(&mut self, max_bytes: u64) {
-        self.participant.shrink(history_bytes, max_bytes, |shard, cap| {
-            shard.update_table(|table| table.trim_history(cap))
-        });
+        let Some(cap) = self.participant().cap(history_bytes, max_bytes) else { return };
+        let served = Vec::from_iter(self.group().served_shards().map(|(shard, _)| shard));
+        self.update_tables(&served, TableUpdate::TrimHistory(cap));
     }
 
     pub(super) fn history_bytes(&self) -> usize {

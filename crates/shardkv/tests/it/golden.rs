@@ -220,7 +220,7 @@ fn mid_migration() -> Harness {
     write(harness.group(1), id(300, 1), put("0k", "v"));
     write(harness.group(1), id(300, 2), put("2k", "v"));
     let served = harness.group(1).update_if_serving(ShardId(2), |shard| {
-        shard.update_table(Table::start_history);
+        shard.update_table(shardkv::TableUpdate::StartHistory);
         shard.write(b"2e", &Write::Set(b("v"), Some(Timestamp(900))));
     });
     assert_eq!(served, Ok(()));

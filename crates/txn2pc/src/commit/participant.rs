@@ -27,7 +27,7 @@ pub struct Participant {
     pub(crate) group: Group<Votes>,
     /// See [`Limits::max_kept_read_bytes`](crate::Limits::max_kept_read_bytes).
     pub(crate) max_kept_read_bytes: usize,
-    /// Bytes freed by [`shrink`](Self::shrink) since the last call of `take_freed_bytes`.
+    /// Bytes freed by shrinking since the last call of `take_freed_bytes`.
     #[serde(skip)]
     pub(crate) freed_bytes: u64,
 }

@@ -17,8 +17,8 @@ use txn2pc::{
 };
 
 use crate::fixture::{
-    Harness, append, body, committed, exec, exec_command, expire_below, id, prepare_command, value,
-    write_command, write_done, written,
+    Harness, append, body, committed, exec, exec_command, expire_below, id, on_each_key,
+    prepare_command, value, write_command, write_done, written,
 };
 
 fn group_with_all_shards(shards: u16) -> Participant {
@@ -475,7 +475,19 @@ fn only_the_first_deadline_of_a_key_needs_space() {
     assert!(!group.needs_space(&expire(2)), "the key does not exist");
     group.apply(exec_command(id(1, 1), 1, append("0k", "value")));
     assert!(group.needs_space(&expire(2)));
-    let deadline = table::Write::Deadline(Some(table::Timestamp(5)));
-    group.group_mut().update_if_serving(ShardId(0), |it| it.write(b"0k", &deadline)).unwrap();
-    assert!(!group.needs_space(&expire(2)));
+    let mut first = expire(2);
+    let Command::Exec { leader_time, .. } = &mut first else { unreachable!() };
+    *leader_time = Some(table::Timestamp(5));
+    group.apply(first);
+    assert!(!group.needs_space(&expire(3)));
+}
+
+#[test]
+fn wrapper_cannot_delete_a_locked_key() {
+    let mut group = group_with_all_shards(4);
+    exec(&mut group, id(1, 1), on_each_key(&["0locked", "0free"], Op::Put(b("v"))));
+    group.apply(prepare_command(id(2, 1), on_each_key(&["0locked"], Op::Get), &[0, 1]));
+    group.delete_if_unlocked(b"0locked");
+    group.delete_if_unlocked(b"0free");
+    assert_eq!((value(&group, "0locked"), value(&group, "0free")), (Some(b("v")), None));
 }
