@@ -61,7 +61,7 @@ pub use command::{Command, LAYER, Query, QueryResult, Response};
 pub use request::{ShardCommand, ShardQuery};
 pub use shardkv::{Error, Expect};
 pub use store::{
-    Store,
+    Lower, Store,
     backup::{
         BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, MAX_PAUSE,
         ShardCopy,

@@ -11,6 +11,8 @@ mod scan;
 pub(crate) mod scheduler;
 pub(crate) mod watch;
 
+use std::{borrow::BorrowMut, fmt::Debug};
+
 use net::{Caller, ConnectionLimits, Role};
 use paxosrsm::{
     LazySnapshot,
@@ -18,7 +20,7 @@ use paxosrsm::{
     SnapshotReader, StateMachine, read_serde,
     state_machine::InvalidRequest,
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use shardkv::{Gid, Group, ShardId, TableUpdate};
 use table::Timestamp;
 use txn2pc::{Participant, Votes};
@@ -30,24 +32,38 @@ const SNAPSHOT_VERSION: u8 = 0x22;
 
 /// The state machine of one replica group of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Store {
-    participant: Participant,
+pub struct Store<P = Participant> {
+    participant: P,
     /// The leader's time in the latest command that had one. `None` until a key has a deadline.
     now: Option<Timestamp>,
     history_budget: watch::HistoryBudget,
     pub(crate) backup: backup::BackupState,
 }
 
+/// The state machine below a [`Store`]: a [`Participant`], or a test's wrapper of one.
+pub trait Lower:
+    StateMachine<Command = txn2pc::Command, Response = txn2pc::Response>
+    + StateMachine<Query = txn2pc::Query, QueryResult = txn2pc::QueryResult>
+    + BorrowMut<Participant>
+    + Clone
+    + Debug
+    + Serialize
+    + DeserializeOwned
+{
+}
+
+impl Lower for Participant {}
+
 #[deny(clippy::missing_trait_methods)]
-impl StateMachine for Store {
+impl<P: Lower> StateMachine for Store<P> {
     type Command = Command;
     type Response = Response;
     type Query = Query;
     type QueryResult = QueryResult;
-    type Scheduler = StoreScheduler;
+    type Scheduler = StoreScheduler<P::Scheduler>;
 
-    const SERVICE: &'static str = Participant::SERVICE;
-    const LIMITS: ConnectionLimits = Participant::LIMITS;
+    const SERVICE: &'static str = P::SERVICE;
+    const LIMITS: ConnectionLimits = P::LIMITS;
     const NEEDS_GROUP_TIME: bool = true;
 
     fn apply(&mut self, command: Command) -> Response {
@@ -94,7 +110,7 @@ impl StateMachine for Store {
                 caller.require(Role::Node)?;
                 return Err(Malformed.into());
             }
-            Command::Txn2pc(command) => Participant::validate_command(caller, command)?,
+            Command::Txn2pc(command) => P::validate_command(caller, command)?,
         }
         if command.is_within_limits() { Ok(()) } else { Err(TooLarge.into()) }
     }
@@ -103,7 +119,7 @@ impl StateMachine for Store {
         match query {
             Query::Scan(..) | Query::Changes(_) => {}
             Query::Backup(_) => caller.require(Role::Admin)?,
-            Query::Txn2pc(query) => Participant::validate_query(caller, query)?,
+            Query::Txn2pc(query) => P::validate_query(caller, query)?,
         }
         if query.is_within_limits() { Ok(()) } else { Err(TooLarge.into()) }
     }
@@ -114,7 +130,7 @@ impl StateMachine for Store {
     }
 
     fn allows_stale_read(query: &Query) -> bool {
-        matches!(query, Query::Txn2pc(query) if Participant::allows_stale_read(query))
+        matches!(query, Query::Txn2pc(query) if P::allows_stale_read(query))
     }
 
     fn needs_space(&self, command: &Command) -> bool {
@@ -156,8 +172,7 @@ impl Store {
     /// Creates a group with no shards, at the initial configuration.
     #[must_use]
     pub fn new(gid: Gid) -> Self {
-        let (now, history_budget, backup) = Default::default();
-        Self { participant: Participant::below(LAYER, gid), now, history_budget, backup }
+        Self::wrap(Participant::below(LAYER, gid))
     }
 
     /// Replaces the default limits of the lower layers in a new store.
@@ -165,22 +180,30 @@ impl Store {
     pub fn with_limits(self, of_group: shardkv::Limits, limits: txn2pc::Limits) -> Self {
         Self { participant: self.participant.with_limits(of_group, limits), ..self }
     }
+}
+
+impl<P: Lower> Store<P> {
+    /// Wraps a participant that was [created](Participant::below) for this layer.
+    pub fn wrap(participant: P) -> Self {
+        let (now, history_budget, backup) = Default::default();
+        Self { participant, now, history_budget, backup }
+    }
 
     /// Returns the wrapped participant.
     #[must_use]
     pub fn participant(&self) -> &Participant {
-        &self.participant
+        self.participant.borrow()
     }
 
     /// Returns the group that the participant wraps.
     #[must_use]
     pub fn group(&self) -> &Group<Votes> {
-        self.participant.group()
+        self.participant.borrow().group()
     }
 
     /// Prepares a state that lacks the end of its log for new use. See [`Group::skip_versions`].
     pub fn skip_versions(&mut self) {
-        self.participant.skip_versions();
+        self.participant.borrow_mut().skip_versions();
     }
 
     fn pass_down(&mut self, command: txn2pc::Command) -> txn2pc::Response {
@@ -192,7 +215,9 @@ impl Store {
         self.delete_due_keys(command.written_key());
         let incoming = command.incoming_shard().filter(|shard| !self.group().is_serving(*shard));
         let response = self.participant.apply(command);
-        if let Some(arrived) = incoming.and_then(|shard| self.participant.group().serving(shard)) {
+        if let Some(arrived) =
+            incoming.and_then(|shard| self.participant.borrow().group().serving(shard))
+        {
             self.history_budget.growth += watch::history_bytes(arrived);
             if expiry::has_deadlines(arrived) {
                 // The last time that this group has logged may be from a wrong clock, long ago.
@@ -207,7 +232,7 @@ impl Store {
         if let Some(hints) = self.group().wrong_group_for_all(shards) {
             return Response::WrongGroup(hints);
         }
-        shards.iter().for_each(|shard| self.participant.update_table(*shard, update));
+        shards.iter().for_each(|shard| self.participant.borrow_mut().update_table(*shard, update));
         let clocks = shards.iter().filter_map(|&id| Some((id, self.table(id)?.clock())));
         Response::Clocks(clocks.collect())
     }

@@ -23,7 +23,7 @@ use shardkv::{ConfigNum, Gid, Phase, Shard, ShardId};
 use table::{KeyRange, Page, Scan, Version};
 use txn2pc::{TxnId, TxnStatus, Votes};
 
-use crate::Store;
+use crate::{Lower, Store};
 
 /// The longest pause that a client can ask for.
 pub const MAX_PAUSE: Duration = Duration::from_secs(4);
@@ -145,7 +145,7 @@ impl PartialEq for BackupState {
 
 impl Eq for BackupState {}
 
-impl Store {
+impl<P: Lower> Store<P> {
     pub(crate) fn apply_backup(&mut self, command: BackupCommand) -> BackupReply {
         let BackupState { id: latest, phase, .. } = self.backup;
         match command {

@@ -14,12 +14,12 @@ use shardkv::Shard;
 use table::{Timestamp, Write};
 use txn2pc::Votes;
 
-use crate::{Response, Store};
+use crate::{Lower, Response, Store};
 
 /// The maximum number of keys that one tick deletes.
 pub const MAX_KEYS_PER_TICK: usize = 1000;
 
-impl Store {
+impl<P: Lower> Store<P> {
     /// Deletes up to [`MAX_KEYS_PER_TICK`] unlocked keys whose deadline is not after `now`.
     pub(crate) fn tick(&mut self, now: Timestamp) -> Response {
         self.now = Some(now);
@@ -47,7 +47,7 @@ impl Store {
 
     fn delete(&mut self, keys: Vec<Bytes>) {
         for key in keys {
-            self.participant.delete_if_unlocked(&key);
+            self.participant.borrow_mut().delete_if_unlocked(&key);
         }
     }
 

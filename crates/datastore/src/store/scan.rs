@@ -3,9 +3,9 @@
 use shardkv::ShardId;
 use table::{KeyRange, Scan};
 
-use crate::{QueryResult, Store};
+use crate::{Lower, QueryResult, Store};
 
-impl Store {
+impl<P: Lower> Store<P> {
     /// Reads a page from those of `shards` that are served here.
     ///
     /// The page ends before the first write-locked key, even one that does not exist yet: its

@@ -16,7 +16,7 @@ use protocol::Time;
 use txn2pc::TxnScheduler;
 
 use crate::{
-    BackupCommand, BackupId, BackupReply, Command, Query, QueryResult, Response, Store,
+    BackupCommand, BackupId, BackupReply, Command, Lower, Query, QueryResult, Response, Store,
     store::backup::BackupPhase, watch::Watchers,
 };
 use due_reads::{DueReads, cut_page, due_keys};
@@ -29,7 +29,7 @@ pub const IMAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The [`Scheduler`] of a [`Store`].
 #[derive(Debug, Default)]
-pub struct StoreScheduler {
+pub struct StoreScheduler<S = TxnScheduler> {
     is_leader: bool,
     timer: ExpiryTimer,
     due_reads: DueReads,
@@ -37,11 +37,17 @@ pub struct StoreScheduler {
     /// The backup in progress, and when to end it.
     backup: Option<(BackupId, BackupPhase, Time)>,
     /// The scheduler of the layer below.
-    lower: TxnScheduler,
+    lower: S,
 }
 
-impl Scheduler<Store> for StoreScheduler {
-    fn step(&mut self, now: Now, store: &Store, mut event: Event<Store>, out: &mut Vec<Action>) {
+impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
+    fn step(
+        &mut self,
+        now: Now,
+        store: &Store<P>,
+        mut event: Event<Store<P>>,
+        out: &mut Vec<Action>,
+    ) {
         let may_release_reads = matches!(event, Event::EntryApplied);
         // An arm that keeps the event's request returns. All other events are passed down.
         match event {
@@ -109,7 +115,7 @@ impl Scheduler<Store> for StoreScheduler {
     }
 }
 
-impl StoreScheduler {
+impl<S> StoreScheduler<S> {
     fn on_wake(&mut self, now: Now, out: &mut Vec<Action>) {
         let propose = |command: Command| Action::Propose(Pending::own(&command));
         self.watchers.advance(now.local, out);
@@ -124,7 +130,7 @@ impl StoreScheduler {
     }
 
     /// Lets a leader time the next expiry, and a backup that has entered another phase.
-    fn set_timers(&mut self, now: Time, store: &Store) {
+    fn set_timers(&mut self, now: Time, store: &Store<impl Lower>) {
         if !self.is_leader {
             return;
         }

@@ -10,7 +10,7 @@ use shardkv::{Shard, ShardId, TableUpdate};
 use table::{History, Table, Version};
 use txn2pc::Votes;
 
-use crate::{QueryResult, Store, watch::ChangesQuery};
+use crate::{Lower, QueryResult, Store, watch::ChangesQuery};
 
 /// The size of the changes that a group keeps for watches, in bytes.
 pub const MAX_HISTORY_BYTES: usize = 64 << 20;
@@ -28,7 +28,7 @@ pub(super) struct HistoryBudget {
     intervals: VecDeque<Vec<(ShardId, Version)>>,
 }
 
-impl Store {
+impl<P: Lower> Store<P> {
     pub(crate) fn changes(&self, query: &ChangesQuery) -> QueryResult {
         let shards = Vec::from_iter(query.after.iter().map(|(shard, _)| *shard));
         match self.group().wrong_group_for_all(&shards) {
@@ -47,7 +47,7 @@ impl Store {
     /// Versions of different shards cannot be compared. So the group notes the clocks of all shards
     /// at intervals, and discards one interval at a time. The latest one always stays.
     pub(crate) fn trim_histories(&mut self) {
-        self.history_budget.growth += self.participant.take_history_growth();
+        self.history_budget.growth += self.participant.borrow_mut().take_history_growth();
         if self.history_budget.growth < TRIM_INTERVAL_BYTES {
             return;
         }
@@ -56,7 +56,9 @@ impl Store {
             && let Some(oldest) = budget.intervals.pop_front()
         {
             for (shard, clock) in oldest {
-                self.participant.update_table(shard, TableUpdate::DiscardHistory(clock));
+                self.participant
+                    .borrow_mut()
+                    .update_table(shard, TableUpdate::DiscardHistory(clock));
             }
         }
         if budget.intervals.len() == MAX_INTERVALS {

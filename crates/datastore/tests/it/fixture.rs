@@ -160,7 +160,7 @@ impl LoneScheduler {
     }
 
     pub fn deadline(&self) -> Option<Time> {
-        self.scheduler.deadline()
+        Scheduler::<Store>::deadline(&self.scheduler)
     }
 }
 

@@ -9,6 +9,7 @@ mod backup;
 mod due_reads;
 mod expiry;
 mod history;
+mod hooks;
 mod scan;
 mod validation;
 mod watch;

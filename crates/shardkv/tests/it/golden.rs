@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use paxosrsm::{ClientId, SeqNum, StateMachine, conformance};
 use sim::Golden;
-use table::{Change, Entry, Table, Timestamp, Write};
+use table::{Change, Entry, Timestamp, Write};
 
 use shardkv::{
     CloseRequest, ClosedRequests, Command, ConfigNum, Gid, GroupOverview, GroupStats,

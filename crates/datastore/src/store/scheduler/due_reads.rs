@@ -7,7 +7,7 @@ use bytes::Bytes;
 use paxosrsm::scheduler::{Action, Event, Pending};
 use table::{Page, Projection, Scan, Timestamp};
 
-use crate::{Command, MAX_KEYS_PER_TICK, Query, Store};
+use crate::{Command, Lower, MAX_KEYS_PER_TICK, Query, Store};
 
 /// The maximum total size of the held reads.
 const MAX_HELD_BYTES: usize = 16 << 20;
@@ -66,7 +66,11 @@ impl DueReads {
     }
 
     /// Removes the reads whose keys are no longer due. `now` is `None` if no key at all is due.
-    pub(super) fn release(&mut self, store: &Store, now: Option<Timestamp>) -> Vec<Event<Store>> {
+    pub(super) fn release<P: Lower>(
+        &mut self,
+        store: &Store<P>,
+        now: Option<Timestamp>,
+    ) -> Vec<Event<Store<P>>> {
         let is_ready = |read: &mut DueRead| {
             let last_due =
                 now.and_then(|now| read.keys.iter().rposition(|it| store.is_due(it, now)));
@@ -79,7 +83,7 @@ impl DueReads {
 }
 
 /// Ends a page before its first due key, which has moved up in place of the deleted ones.
-pub(super) fn cut_page(store: &Store, page: &mut Page, now: Option<Timestamp>) {
+pub(super) fn cut_page(store: &Store<impl Lower>, page: &mut Page, now: Option<Timestamp>) {
     let Some(now) = now else { return };
     if let Some(index) = page.entries.iter().position(|(key, _)| store.is_due(key, now)) {
         page.next = page.entries.drain(index..).next().map(|(key, _)| key);
@@ -87,7 +91,11 @@ pub(super) fn cut_page(store: &Store, page: &mut Page, now: Option<Timestamp>) {
 }
 
 /// Returns the due keys that `query` would read.
-pub(super) fn due_keys(store: &Store, query: &Query, now: Option<Timestamp>) -> Vec<Bytes> {
+pub(super) fn due_keys(
+    store: &Store<impl Lower>,
+    query: &Query,
+    now: Option<Timestamp>,
+) -> Vec<Bytes> {
     let Some(now) = now else { return Vec::new() };
     let is_due = |key: &Bytes| store.is_due(key, now);
     let keys = match query {
