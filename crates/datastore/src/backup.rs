@@ -40,7 +40,7 @@ pub struct BackupSummary {
     /// The number of keys, without those that transactions in progress create or delete.
     pub keys: u64,
     /// The highest version that the store had issued.
-    pub clock: Version,
+    pub last_version: Version,
 }
 
 /// The reason why a backup has failed. It has changed no key.
@@ -185,8 +185,9 @@ impl BackupDriver {
     #[must_use]
     pub fn summary(&self) -> Option<BackupSummary> {
         let copies = || self.sources.iter().map(|(_, copy)| copy);
-        let clock = copies().map(|copy| copy.clock).max().filter(|_| self.stage == Stage::Keys)?;
-        Some(BackupSummary { keys: copies().map(|copy| copy.keys).sum(), clock })
+        let last_version =
+            copies().map(|copy| copy.last_version).max().filter(|_| self.stage == Stage::Keys)?;
+        Some(BackupSummary { keys: copies().map(|copy| copy.keys).sum(), last_version })
     }
 
     /// Returns the requests that end the pauses and free the images. Their replies do not matter.

@@ -93,15 +93,15 @@ impl Client {
         shards: Vec<ShardId>,
         command: impl Fn(Vec<ShardId>) -> Command,
     ) -> Result<BTreeMap<ShardId, Version>, Error> {
-        let mut clocks = BTreeMap::new();
+        let mut versions = BTreeMap::new();
         let request = |shards: Vec<_>| ShardCommand(shards.clone(), command(shards));
         let on_reply = |asked: &[ShardId], reply| {
-            let Response::Clocks(served) = reply else { return None };
-            clocks.extend(served);
-            Some(asked.iter().copied().filter(|shard| !clocks.contains_key(shard)).collect())
+            let Response::LastVersions(served) = reply else { return None };
+            versions.extend(served);
+            Some(asked.iter().copied().filter(|shard| !versions.contains_key(shard)).collect())
         };
         ask_owners(self.shardkv(), shards, request, on_reply).await?;
-        Ok(clocks)
+        Ok(versions)
     }
 }
 

@@ -51,7 +51,7 @@ pub enum Response {
     /// Not applied: this group serves none of the command's shards.
     WrongGroup(WrongGroup),
     /// The latest versions of those of the command's shards that this group serves.
-    Clocks(Vec<(ShardId, Version)>),
+    LastVersions(Vec<(ShardId, Version)>),
     /// The reply to a step of a backup.
     Backup(BackupReply),
     /// Not applied: the group is paused for a backup. The leader passes this on as `Busy`.

@@ -23,7 +23,7 @@ use paxosrsm::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use shardkv::{Gid, Group, ShardId, TableUpdate};
 use table::Timestamp;
-use txn2pc::{Participant, Votes};
+use txn2pc::{Participant, ShardTxns};
 
 use crate::{Command, LAYER, Query, QueryResult, Response, StoreScheduler};
 
@@ -197,7 +197,7 @@ impl<P: Lower> Store<P> {
 
     /// Returns the group that the participant wraps.
     #[must_use]
-    pub fn group(&self) -> &Group<Votes> {
+    pub fn group(&self) -> &Group<ShardTxns> {
         self.participant.borrow().group()
     }
 
@@ -227,13 +227,13 @@ impl<P: Lower> Store<P> {
         response
     }
 
-    /// Updates those of `shards` that are served here, and returns their clocks.
+    /// Updates those of `shards` that are served here, and returns their last versions.
     fn update_tables(&mut self, shards: &[ShardId], update: TableUpdate) -> Response {
         if let Some(hints) = self.group().wrong_group_for_all(shards) {
             return Response::WrongGroup(hints);
         }
         shards.iter().for_each(|shard| self.participant.borrow_mut().update_table(*shard, update));
-        let clocks = shards.iter().filter_map(|&id| Some((id, self.table(id)?.clock())));
-        Response::Clocks(clocks.collect())
+        let versions = shards.iter().filter_map(|&id| Some((id, self.table(id)?.last_version())));
+        Response::LastVersions(versions.collect())
     }
 }

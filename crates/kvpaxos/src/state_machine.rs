@@ -52,7 +52,7 @@ impl Command {
                 }
             }
         }
-        Response::Written(table.clock())
+        Response::Written(table.last_version())
     }
 }
 

@@ -81,7 +81,7 @@ impl Replica {
         match &self.role {
             RoleState::Idle => ServerRole::Idle,
             RoleState::Backup(_) => ServerRole::Backup,
-            RoleState::Primary(_) if self.is_view_in_doubt => ServerRole::Fenced,
+            RoleState::Primary(_) if self.is_view_in_doubt => ServerRole::Deposed,
             RoleState::Primary(primary) => primary.role(),
         }
     }
@@ -163,7 +163,7 @@ impl Replica {
                 // that it knows.
                 let not_primary_as_of = match &self.role {
                     RoleState::Primary(_) if self.is_view_in_doubt => Some(self.view.number),
-                    RoleState::Primary(primary) => primary.fenced_by(),
+                    RoleState::Primary(primary) => primary.deposed_by(),
                     RoleState::Idle | RoleState::Backup(_) => Some(self.view.number),
                 };
                 match not_primary_as_of {

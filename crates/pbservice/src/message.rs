@@ -360,7 +360,7 @@ pub enum ServerRole {
     PairedPrimary,
     /// A primary that has learned that its view has ended, or that the view service has no record
     /// of it. It rejects all client requests.
-    Fenced,
+    Deposed,
     /// A backup, synced or still receiving the state.
     Backup,
 }

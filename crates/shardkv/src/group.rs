@@ -211,9 +211,10 @@ impl<A: Attachment> Group<A> {
         let owned = self.owned.get_mut(&shard).filter(|owned| owned.phase.is_serving());
         let Some(OwnedShard { shard, .. }) = owned else { return Err(self.hints(shard)) };
         let history_bytes = |shard: &Shard<A>| shard.table.history().map_or(0, History::bytes);
-        let (clock, bytes, history) = (shard.clock(), shard.table.bytes(), history_bytes(shard));
+        let (version, bytes, history) =
+            (shard.last_version(), shard.table.bytes(), history_bytes(shard));
         let result = update(shard);
-        if shard.table.last_deletion() > clock {
+        if shard.table.last_deletion() > version {
             self.freed_bytes += bytes.saturating_sub(shard.table.bytes()) as u64;
         }
         self.history_growth += history_bytes(shard).saturating_sub(history);

@@ -1,7 +1,7 @@
 //! The state of one shard: its keys with their versions, and its clients' sessions.
 //!
-//! All of it migrates together and is independent of the owning group. The shard's *clock* counts
-//! its writes, and a key's version is the clock at its last write.
+//! All of it migrates together and is independent of the owning group. Each write to the shard gets the
+//! next version, and a key has the version of its last write.
 
 use std::{
     ops::Bound::{Excluded, Unbounded},
@@ -18,7 +18,7 @@ use crate::{Attachment, ShardSessions};
 /// One partition of the key space, and the unit of migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard<A = ()> {
-    /// The keys. Its clock also counts the writes at earlier owners.
+    /// The keys. Their versions go on from those at earlier owners.
     pub(crate) table: Table,
     pub(crate) sessions: ShardSessions<kvpaxos::Response>,
     /// The state of a higher layer.
@@ -55,8 +55,8 @@ impl<A: Attachment> Shard<A> {
 
     /// Returns the version of the latest write.
     #[must_use]
-    pub fn clock(&self) -> Version {
-        self.table.clock()
+    pub fn last_version(&self) -> Version {
+        self.table.last_version()
     }
 
     /// Changes a key without a session, for a higher layer that detects duplicates itself.
@@ -115,7 +115,7 @@ pub enum TableUpdate {
 /// The keys written or deleted since the shard began to migrate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangeTracker {
-    /// The shard's clock when tracking began. `None` while the shard is not migrating.
+    /// The shard's last version when tracking began. `None` while the shard is not migrating.
     pub(crate) since: Option<Version>,
     /// The changed keys, by the version of their last change.
     #[serde(deserialize_with = "table::read_collection::<_, (Version, Bytes), _>")]
@@ -130,9 +130,9 @@ pub(crate) struct ChangeTracker {
 const MAX_EXCESS_DELETIONS: usize = 65_536;
 
 impl ChangeTracker {
-    /// Starts or restarts tracking the changes after `clock`.
-    pub(crate) fn start(&mut self, clock: Version) {
-        *self = Self { since: Some(clock), ..Self::default() };
+    /// Starts or restarts tracking the changes after `version`.
+    pub(crate) fn start(&mut self, version: Version) {
+        *self = Self { since: Some(version), ..Self::default() };
     }
 
     /// Calls `write`, which may change only `key`, and notes the change if the shard is migrating.
@@ -145,13 +145,13 @@ impl ChangeTracker {
         if self.since.is_none() {
             return write(table);
         }
-        let (clock, old) = (table.clock(), table.get(key).map(|entry| entry.version));
+        let (version, old) = (table.last_version(), table.get(key).map(|entry| entry.version));
         let result = write(table);
-        if table.clock() > clock {
-            self.record(key, old, table.clock(), table.last_deletion() > clock);
+        if table.last_version() > version {
+            self.record(key, old, table.last_version(), table.last_deletion() > version);
         }
         if self.deleted.len() > table.len() + MAX_EXCESS_DELETIONS {
-            self.start(table.clock());
+            self.start(table.last_version());
         }
         result
     }

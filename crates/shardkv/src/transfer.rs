@@ -59,7 +59,7 @@ pub enum TransferItem {
     /// An encoded [`Attachment::Item`].
     Attachment(Bytes),
     /// The versions of the shard's last write and last deletion, and the start of its history.
-    Clocks(Version, Version, Option<Version>),
+    LastVersions(Version, Version, Option<Version>),
     /// A change in the shard's history.
     Change(Change),
 }
@@ -98,7 +98,7 @@ impl<A: Attachment> Shard<A> {
             is_caught_up: false,
         };
         // Without a change tracker, there are no changes to send after the keys.
-        let tracked_since = self.changes.since.unwrap_or(self.clock());
+        let tracked_since = self.changes.since.unwrap_or(self.last_version());
         let is_outdated = match from {
             TransferCursor::History(_, since) | TransferCursor::Keys(_, since) => {
                 since != tracked_since
@@ -155,7 +155,7 @@ impl<A: Attachment> Shard<A> {
             }
             last_copied = *version;
         }
-        let history = self.copy_history(history, self.clock(), writer);
+        let history = self.copy_history(history, self.last_version(), writer);
         if is_frozen && !writer.is_full {
             return TransferCursor::Sessions(0);
         }
@@ -184,7 +184,7 @@ impl<A: Attachment> Shard<A> {
         TransferCursor::Attachment(0)
     }
 
-    /// Copies the attachment, and then the clocks, which are the last item.
+    /// Copies the attachment, and then the last versions, which are the last item.
     fn copy_attachment(&self, mut copied: usize, writer: &mut ChunkWriter) -> TransferCursor {
         for item in self.attachment.items(copied) {
             let mut bytes = Vec::new();
@@ -196,7 +196,8 @@ impl<A: Attachment> Shard<A> {
         }
         let (deleted, history) =
             (self.table.last_deletion(), self.table.history().map(History::start));
-        if !writer.try_push(0, || TransferItem::Clocks(self.clock(), deleted, history)) {
+        if !writer.try_push(0, || TransferItem::LastVersions(self.last_version(), deleted, history))
+        {
             return TransferCursor::Attachment(copied);
         }
         TransferCursor::End
@@ -219,7 +220,7 @@ impl<A: Attachment> Shard<A> {
             TransferItem::Key(_, entry) => Some(entry.version),
             _ => None,
         });
-        let latest = versions.max().unwrap_or_default().max(self.clock());
+        let latest = versions.max().unwrap_or_default().max(self.last_version());
         let is_valid_write = |key: &Bytes, bytes: usize, version: Version| {
             let is_within_limits = key.len() <= MAX_KEY && bytes <= MAX_VALUE;
             is_within_limits && (1..=MAX_VERSION).contains(&version.0) && owns_key(key)
@@ -232,8 +233,8 @@ impl<A: Attachment> Shard<A> {
             TransferItem::Attachment(item) => {
                 decode(item).is_some_and(|item| A::is_valid(&item, &owns_key))
             }
-            TransferItem::Clocks(clock, deleted, _) => {
-                deleted <= clock && latest <= *clock && clock.0 <= MAX_VERSION
+            TransferItem::LastVersions(version, deleted, _) => {
+                deleted <= version && latest <= *version && version.0 <= MAX_VERSION
             }
         };
         if !chunk.items.iter().all(is_valid) {
@@ -248,8 +249,8 @@ impl<A: Attachment> Shard<A> {
                 TransferItem::Attachment(item) => {
                     self.attachment.install(decode(&item).expect("the item is valid"))
                 }
-                TransferItem::Clocks(clock, deleted, history) => {
-                    self.table.install_clocks(clock, deleted);
+                TransferItem::LastVersions(version, deleted, history) => {
+                    self.table.install_last_versions(version, deleted);
                     self.table.install_history_start(history);
                 }
             }

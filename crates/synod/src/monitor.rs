@@ -58,7 +58,7 @@ impl ServiceMonitor {
         };
         match (server.role, server.is_complete) {
             _ if server.is_disk_stalled => Some(DISK_HANGS),
-            (ServerRole::Fenced, _) => Some("it was the primary, and waits for a new view"),
+            (ServerRole::Deposed, _) => Some("it was the primary, and waits for a new view"),
             (ServerRole::Backup, false) => Some("it receives the state from the primary"),
             _ => None,
         }

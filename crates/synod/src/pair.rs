@@ -71,7 +71,7 @@ pub fn pair_health(
     }
     // A server with an older view is about to adopt the current one.
     if let Some(reply) = reply(primary).filter(|reply| reply.view.number >= status.view.number)
-        && matches!(reply.role, ServerRole::Fenced | ServerRole::Idle | ServerRole::Backup)
+        && matches!(reply.role, ServerRole::Deposed | ServerRole::Idle | ServerRole::Backup)
     {
         let text = format!("{} does not act as primary: see its log output", name(primary));
         return Health(HealthLevel::NotServing, text);

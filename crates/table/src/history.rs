@@ -133,8 +133,8 @@ impl History {
 impl Table {
     /// Records all changes from now on, and returns the present version.
     pub fn start_history(&mut self) -> Version {
-        self.history.get_or_insert_with(|| History::after(self.clock));
-        self.clock
+        self.history.get_or_insert_with(|| History::after(self.last_version));
+        self.last_version
     }
 
     /// Returns the history, if it has been started.
@@ -147,8 +147,10 @@ impl Table {
     pub fn changes_after(&self, version: Version) -> Option<impl Iterator<Item = &Change>> {
         let history = self.history.as_ref()?;
         // Most tables of a group have nothing new, and need no search.
-        let changes = (version < self.clock).then(|| history.iter_after(version));
-        (history.start..=self.clock).contains(&version).then(|| changes.into_iter().flatten())
+        let changes = (version < self.last_version).then(|| history.iter_after(version));
+        (history.start..=self.last_version)
+            .contains(&version)
+            .then(|| changes.into_iter().flatten())
     }
 
     /// Discards the oldest changes until the rest fit into `max_bytes`. Returns the bytes freed.
@@ -171,12 +173,12 @@ impl Table {
         self.history.get_or_insert_with(|| History::after(change.previous())).push(change);
     }
 
-    /// Completes the history of a copy whose clocks are installed. `start` is the original's
+    /// Completes the history of a copy whose last versions are installed. `start` is the original's
     /// [`History::start`], if it has a history.
     pub fn install_history_start(&mut self, start: Option<Version>) {
-        let copied = self.history.take().filter(|history| history.end() == self.clock);
+        let copied = self.history.take().filter(|history| history.end() == self.last_version);
         if let Some(start) = start {
-            self.history = copied.or(Some(History::after(self.clock)));
+            self.history = copied.or(Some(History::after(self.last_version)));
             self.discard_history(start);
         }
     }

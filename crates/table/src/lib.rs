@@ -92,7 +92,7 @@ pub struct Table {
     entries: Entries,
     /// The total size of the keys and values.
     bytes: usize,
-    clock: Version,
+    last_version: Version,
     last_deletion: Version,
     /// The keys that expire, by deadline.
     #[serde(deserialize_with = "read_collection::<_, (Timestamp, Bytes), _>")]
@@ -105,7 +105,7 @@ impl Table {
     /// Applies `write` under the next version. Returns `false`, and takes no version, if the write
     /// needs a key that does not exist.
     pub fn write(&mut self, key: &[u8], write: &Write) -> bool {
-        let version = Version(self.clock.0 + 1);
+        let version = Version(self.last_version.0 + 1);
         match write {
             Write::Set(value, deadline) => {
                 let value = detach_if_large(value);
@@ -126,7 +126,7 @@ impl Table {
                 self.last_deletion = version;
             }
         }
-        self.clock = version;
+        self.last_version = version;
         if let Some(history) = &mut self.history {
             history.record(key, version, write);
         }
@@ -170,8 +170,8 @@ impl Table {
 
     /// Returns the version of the latest change.
     #[must_use]
-    pub fn clock(&self) -> Version {
-        self.clock
+    pub fn last_version(&self) -> Version {
+        self.last_version
     }
 
     /// Returns the version of the latest deletion.
@@ -180,12 +180,12 @@ impl Table {
         self.last_deletion
     }
 
-    /// Leaves the versions up to `clock` unused, because a lost or earlier store may have issued
+    /// Leaves the versions up to `version` unused, because a lost or earlier store may have issued
     /// them. The history starts anew.
-    pub fn skip_to(&mut self, clock: Version) {
-        if clock > self.clock {
-            (self.clock, self.last_deletion) = (clock, clock);
-            self.history = self.history.as_ref().map(|_| History::after(clock));
+    pub fn skip_to(&mut self, version: Version) {
+        if version > self.last_version {
+            (self.last_version, self.last_deletion) = (version, version);
+            self.history = self.history.as_ref().map(|_| History::after(version));
         }
     }
 
@@ -225,14 +225,14 @@ impl Table {
     /// Stores an entry of the original, or removes a key that the original has deleted.
     pub fn install(&mut self, key: Bytes, entry: Option<Entry>) {
         let Some(entry) = entry else { return drop(self.remove(&key)) };
-        self.clock = self.clock.max(entry.version);
+        self.last_version = self.last_version.max(entry.version);
         self.insert(&key, entry);
     }
 
-    /// Completes a copy with the original's [`clock`](Self::clock) and
+    /// Completes a copy with the original's [`last_version`](Self::last_version) and
     /// [`last_deletion`](Self::last_deletion).
-    pub fn install_clocks(&mut self, clock: Version, last_deletion: Version) {
-        (self.clock, self.last_deletion) = (clock, last_deletion);
+    pub fn install_last_versions(&mut self, version: Version, last_deletion: Version) {
+        (self.last_version, self.last_deletion) = (version, last_deletion);
     }
 
     /// Removes at most `max_keys` keys from a copy that is no longer needed, and returns their size

@@ -97,26 +97,26 @@ impl GroupMachine for Group {
 
 #[cfg(feature = "txn2pc")]
 impl GroupMachine for txn2pc::Participant {
-    type Attachment = txn2pc::Votes;
+    type Attachment = txn2pc::ShardTxns;
 
     fn limited(gid: Gid, limits: &StoreLimits) -> Self {
         Self::new(gid).with_limits(limits.shardkv, limits.txn2pc)
     }
 
-    fn group(&self) -> &Group<txn2pc::Votes> {
+    fn group(&self) -> &Group<txn2pc::ShardTxns> {
         self.group()
     }
 }
 
 #[cfg(feature = "datastore")]
 impl GroupMachine for datastore::Store {
-    type Attachment = txn2pc::Votes;
+    type Attachment = txn2pc::ShardTxns;
 
     fn limited(gid: Gid, limits: &StoreLimits) -> Self {
         Self::new(gid).with_limits(limits.shardkv, limits.txn2pc)
     }
 
-    fn group(&self) -> &Group<txn2pc::Votes> {
+    fn group(&self) -> &Group<txn2pc::ShardTxns> {
         self.group()
     }
 }

@@ -30,7 +30,7 @@
 //!
 //! # Assumptions
 //!
-//! - One group at a time serves a shard, and its [`Votes`] migrate with it (`shardkv`).
+//! - One group at a time serves a shard, and its [`ShardTxns`] migrate with it (`shardkv`).
 //! - Every group is started by [`server::open`], or by a layer above it.
 //! - Clocks only set priorities in conflicts. A wrong clock affects waiting times, not safety.
 //!
@@ -74,11 +74,11 @@ pub use commit::{
     coordinator::Coordinator,
     driver::{AckAt, GlobalTxnStatus, Outcome, OutgoingRequest, RequestResult, TxnHandle},
     locks::{Intent, KeyLocks},
-    migration::VotesItem,
+    migration::ShardTxnsItem,
     participant::Participant,
     records::{RequestOutcome, TxnRecord, TxnRecords},
     recovery::{RecoveryManager, Resolver},
-    votes::{TxnStatus, Vote, Votes},
+    votes::{ShardTxns, TxnStatus, Vote},
 };
 pub use limits::Limits;
 pub use lockmgr::{StartTimestamp, Token};

@@ -18,8 +18,8 @@ use shardkv::{Gid, Group, Shard, ShardId, TableUpdate, WriteRequest};
 use table::Write;
 
 use crate::{
-    Command, LAYER, Limits, MAX_OPERATIONS, Op, Participant, Query, QueryResult, Response, TxnId,
-    TxnScheduler, Votes,
+    Command, LAYER, Limits, MAX_OPERATIONS, Op, Participant, Query, QueryResult, Response,
+    ShardTxns, TxnId, TxnScheduler,
 };
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
@@ -29,8 +29,8 @@ impl Participant {
     /// Applies a plain write, unless a prepared transaction has read or written its key.
     fn write(&mut self, request: WriteRequest) -> Response {
         let mut blocker = None;
-        let response = self.group.write(request, |votes, key| {
-            blocker = votes.locks.conflicting_txn(key, true, TxnId::NONE);
+        let response = self.group.write(request, |txns, key| {
+            blocker = txns.locks.conflicting_txn(key, true, TxnId::NONE);
             blocker.is_none()
         });
         blocker.map_or(response.into(), Response::Blocked)
@@ -54,8 +54,8 @@ impl StateMachine for Participant {
     type QueryResult = QueryResult;
     type Scheduler = TxnScheduler;
 
-    const SERVICE: &'static str = Group::<Votes>::SERVICE;
-    const LIMITS: ConnectionLimits = Group::<Votes>::LIMITS;
+    const SERVICE: &'static str = Group::<ShardTxns>::SERVICE;
+    const LIMITS: ConnectionLimits = Group::<ShardTxns>::LIMITS;
     const NEEDS_GROUP_TIME: bool = true;
 
     fn apply(&mut self, command: Command) -> Response {
@@ -111,7 +111,7 @@ impl StateMachine for Participant {
                 caller.require(Role::Node)?;
                 return Err(Malformed.into());
             }
-            Command::Shardkv(command) => Group::<Votes>::validate_command(caller, command)?,
+            Command::Shardkv(command) => Group::<ShardTxns>::validate_command(caller, command)?,
         }
         if command.is_within_limits() { Ok(()) } else { Err(TooLarge.into()) }
     }
@@ -123,7 +123,7 @@ impl StateMachine for Participant {
             Query::TxnStatus(..) | Query::Participants(_) | Query::Time(_) => 0,
             Query::PreparedTxns | Query::OldestPrepared => 0,
             Query::OrphanedTxns(_) => return caller.node.map(drop).ok_or(Malformed.into()),
-            Query::Shardkv(query) => return Group::<Votes>::validate_query(caller, query),
+            Query::Shardkv(query) => return Group::<ShardTxns>::validate_query(caller, query),
         };
         if keys <= MAX_OPERATIONS { Ok(()) } else { Err(TooLarge.into()) }
     }
@@ -138,7 +138,7 @@ impl StateMachine for Participant {
 
     fn allows_stale_read(query: &Query) -> bool {
         match query {
-            Query::Shardkv(query) => Group::<Votes>::allows_stale_read(query),
+            Query::Shardkv(query) => Group::<ShardTxns>::allows_stale_read(query),
             query => matches!(query, Query::OldestPrepared),
         }
     }
@@ -193,7 +193,7 @@ impl StateMachine for Participant {
     }
 }
 
-fn read_bytes(shard: &Shard<Votes>) -> usize {
+fn read_bytes(shard: &Shard<ShardTxns>) -> usize {
     shard.attachment.records.read_bytes()
 }
 
@@ -220,7 +220,7 @@ impl Participant {
 
     /// Returns the wrapped group.
     #[must_use]
-    pub fn group(&self) -> &Group<Votes> {
+    pub fn group(&self) -> &Group<ShardTxns> {
         &self.group
     }
 
@@ -262,7 +262,7 @@ impl Participant {
     }
 
     /// Returns the `size` to which each served shard must be cut, if all together exceed `max_bytes`.
-    pub fn cap(&self, size: fn(&Shard<Votes>) -> usize, max_bytes: u64) -> Option<usize> {
+    pub fn cap(&self, size: fn(&Shard<ShardTxns>) -> usize, max_bytes: u64) -> Option<usize> {
         let mut sizes =
             Vec::from_iter(self.group.served_shards().map(|(_, shard)| size(shard) as u64));
         sizes.sort_unstable();

@@ -46,7 +46,9 @@ use paxosrsm::{
 use protocol::Time;
 use shardkv::{Group, ShardId};
 
-use crate::{AbortReason, Command, Participant, Query, QueryResult, Response, TxnId, Vote, Votes};
+use crate::{
+    AbortReason, Command, Participant, Query, QueryResult, Response, ShardTxns, TxnId, Vote,
+};
 use blocked_reads::BlockedReads;
 use hot_keys::{Decisions, ProposedWrites};
 use lock_queue::{Kind, LockQueue, Waiter};
@@ -73,7 +75,7 @@ pub struct TxnScheduler {
     decisions: Decisions,
     proposed: ProposedWrites,
     /// The scheduler of the layer below.
-    lower: <Group<Votes> as StateMachine>::Scheduler,
+    lower: <Group<ShardTxns> as StateMachine>::Scheduler,
 }
 
 /// The arguments of one step, apart from its event.
@@ -121,7 +123,7 @@ impl Scheduler<Participant> for TxnScheduler {
 
     fn deadline(&self) -> Option<Time> {
         let parts = [self.queue.deadline(), self.reads.deadline(), self.stuck.deadline()];
-        let lower = Scheduler::<Group<Votes>>::deadline(&self.lower);
+        let lower = Scheduler::<Group<ShardTxns>>::deadline(&self.lower);
         parts.into_iter().chain([self.next_sweep, self.decisions.deadline(), lower]).flatten().min()
     }
 }

@@ -15,7 +15,7 @@ use shardkv::{
     ShardId, ShardMap,
 };
 use shardmaster::{Overview, ShardMaster};
-use txn2pc::Votes;
+use txn2pc::ShardTxns;
 
 use super::history;
 use crate::{RecoveryError, inspect::group_overview, overview::format_ranges, registry::FIRST_SET};
@@ -183,7 +183,7 @@ fn too_far_behind(gid: Gid) -> RecoveryError {
 /// Returns the configurations that the group may have adopted in its lost entries. It reports each
 /// one as installed when it goes on to the next.
 async fn missed_maps(
-    group: &Group<Votes>,
+    group: &Group<ShardTxns>,
     overview: &Overview,
     installed: ConfigNum,
     master: &mut Master<'_>,
@@ -206,7 +206,7 @@ async fn missed_maps(
 
 /// Returns the shards that other groups serve, among those that may have moved to or from `group`.
 async fn served_elsewhere(
-    group: &Group<Votes>,
+    group: &Group<ShardTxns>,
     missed: &[ShardMap],
     overview: &Overview,
     store: &Connections,

@@ -257,7 +257,7 @@ fn files_match_golden_bytes() {
     golden.add("node", &file.encode());
 
     golden.section("a backup: magic, version, header, a key without and with a deadline, trailer");
-    let summary = datastore::BackupSummary { keys: 2, clock: Version(300) };
+    let summary = datastore::BackupSummary { keys: 2, last_version: Version(300) };
     let header = Header { cluster: ClusterId(8), time: Timestamp(9), summary };
     let mut backup = Vec::new();
     let mut writer = Writer::new(&mut backup, header).unwrap();

@@ -47,15 +47,15 @@ impl Client {
         }
     }
 
-    /// Makes all later versions higher than `clock`. Call it before restoring a backup, so that a
+    /// Makes all later versions higher than `version`. Call it before restoring a backup, so that a
     /// version which a client has kept from the old store cannot match.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn skip_versions(&self, clock: Version) -> Result<(), Error> {
+    pub async fn skip_versions(&self, version: Version) -> Result<(), Error> {
         let shards = self.shards_of_range(&KeyRange::default()).await?;
-        self.update_shards(shards, |shards| Command::SkipVersions(shards, clock)).await.map(drop)
+        self.update_shards(shards, |shards| Command::SkipVersions(shards, version)).await.map(drop)
     }
 
     async fn new_backup(&self, pause_limit: Duration) -> Result<Backup, Error> {

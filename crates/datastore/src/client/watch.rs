@@ -36,8 +36,8 @@ impl Client {
     ) -> Result<Watch, WatchError> {
         let shards = self.shards_of_range(&range).await.map_err(Error::widen)?;
         let first_shard = shards[0];
-        let clocks = self.update_shards(shards, Command::StartWatch).await;
-        let versions = clocks.map_err(Error::widen)?.into_values().collect();
+        let versions = self.update_shards(shards, Command::StartWatch).await;
+        let versions = versions.map_err(Error::widen)?.into_values().collect();
         let own = self.shardkv();
         let cluster = own.cluster().unwrap_or_default();
         let current = Position::new(cluster, &range, first_shard, versions);

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shardkv::{ConfigNum, Gid, Phase, Shard, ShardId};
 use table::{KeyRange, Page, Scan, Version};
-use txn2pc::{TxnId, TxnStatus, Votes};
+use txn2pc::{ShardTxns, TxnId, TxnStatus};
 
 use crate::{Lower, Store};
 
@@ -114,7 +114,7 @@ pub struct ShardCopy {
     /// Whether a transaction is prepared in it.
     pub has_prepared: bool,
     /// The latest version.
-    pub clock: Version,
+    pub last_version: Version,
 }
 
 /// How far the latest backup has come at a group.
@@ -133,7 +133,7 @@ pub(crate) struct BackupState {
     pub(crate) id: BackupId,
     pub(crate) phase: BackupPhase,
     #[serde(skip)]
-    image: Option<Arc<BTreeMap<ShardId, Shard<Votes>>>>,
+    image: Option<Arc<BTreeMap<ShardId, Shard<ShardTxns>>>>,
 }
 
 /// Ignores the image, which is not replicated state.
@@ -236,14 +236,23 @@ impl<P: Lower> Store<P> {
     }
 
     /// Returns the frozen and the served shards. Of two copies of a shard, the newer comes later.
-    fn copies(&self) -> impl Iterator<Item = (ShardCopy, &Shard<Votes>)> {
+    fn copies(&self) -> impl Iterator<Item = (ShardCopy, &Shard<ShardTxns>)> {
         let frozen =
             self.group().retired().filter(|(.., copy)| !copy.is_dropped && copy.to.is_some());
         let frozen = frozen.map(|(id, config, copy)| (id, Some((copy.to, config)), &copy.shard));
         let served = self.group().served_shards().map(|(id, shard)| (id, None, shard));
         frozen.chain(served).map(|(shard, frozen_for, state)| {
             let (keys, has_prepared) = (state.len() as u64, !state.attachment.intents.is_empty());
-            (ShardCopy { shard, frozen_for, keys, has_prepared, clock: state.clock() }, state)
+            (
+                ShardCopy {
+                    shard,
+                    frozen_for,
+                    keys,
+                    has_prepared,
+                    last_version: state.last_version(),
+                },
+                state,
+            )
         })
     }
 }

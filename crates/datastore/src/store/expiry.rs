@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use shardkv::Shard;
 use table::{Timestamp, Write};
-use txn2pc::Votes;
+use txn2pc::ShardTxns;
 
 use crate::{Lower, Response, Store};
 
@@ -54,7 +54,7 @@ impl<P: Lower> Store<P> {
     /// Returns the time at which a tick would next have an effect.
     pub(crate) fn next_due(&self) -> Option<Timestamp> {
         let now = self.now.filter(|_| !self.is_paused())?;
-        let earliest = |(_, shard): (_, &Shard<Votes>)| {
+        let earliest = |(_, shard): (_, &Shard<ShardTxns>)| {
             let mut deadlines = shard.table().deadlines();
             deadlines
                 .find(|(due, key)| *due > now || !shard.attachment.locks.is_locked(key))
@@ -65,7 +65,7 @@ impl<P: Lower> Store<P> {
 }
 
 /// Returns whether a key has a deadline, or gets one from a prepared transaction.
-pub(super) fn has_deadlines(shard: &Shard<Votes>) -> bool {
+pub(super) fn has_deadlines(shard: &Shard<ShardTxns>) -> bool {
     let mut writes = shard.attachment.intents.values().flat_map(|intent| &intent.writes);
     shard.table().deadlines().next().is_some()
         || writes.any(|(_, it)| matches!(it, Write::Set(_, Some(_)) | Write::Deadline(Some(_))))

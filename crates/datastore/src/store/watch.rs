@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use shardkv::{Shard, ShardId, TableUpdate};
 use table::{History, Table, Version};
-use txn2pc::Votes;
+use txn2pc::ShardTxns;
 
 use crate::{Lower, QueryResult, Store, watch::ChangesQuery};
 
@@ -24,7 +24,7 @@ const MAX_INTERVALS: usize = 2 * MAX_HISTORY_BYTES / TRIM_INTERVAL_BYTES;
 pub(super) struct HistoryBudget {
     /// The bytes by which the histories have grown in the present interval.
     pub(super) growth: usize,
-    /// The clocks of the watched shards at the end of each earlier interval, oldest first.
+    /// The last versions of the watched shards at the end of each earlier interval, oldest first.
     intervals: VecDeque<Vec<(ShardId, Version)>>,
 }
 
@@ -44,7 +44,7 @@ impl<P: Lower> Store<P> {
 
     /// Keeps the histories within [`MAX_HISTORY_BYTES`], by discarding the group's oldest changes.
     ///
-    /// Versions of different shards cannot be compared. So the group notes the clocks of all shards
+    /// Versions of different shards cannot be compared. So the group notes the last versions of all shards
     /// at intervals, and discards one interval at a time. The latest one always stays.
     pub(crate) fn trim_histories(&mut self) {
         self.history_budget.growth += self.participant.borrow_mut().take_history_growth();
@@ -55,10 +55,10 @@ impl<P: Lower> Store<P> {
         while self.history_bytes() > MAX_HISTORY_BYTES
             && let Some(oldest) = budget.intervals.pop_front()
         {
-            for (shard, clock) in oldest {
+            for (shard, version) in oldest {
                 self.participant
                     .borrow_mut()
-                    .update_table(shard, TableUpdate::DiscardHistory(clock));
+                    .update_table(shard, TableUpdate::DiscardHistory(version));
             }
         }
         if budget.intervals.len() == MAX_INTERVALS {
@@ -67,7 +67,7 @@ impl<P: Lower> Store<P> {
         }
         let watched =
             self.group().served_shards().filter(|(_, shard)| shard.table().history().is_some());
-        budget.intervals.push_back(watched.map(|(id, shard)| (id, shard.clock())).collect());
+        budget.intervals.push_back(watched.map(|(id, shard)| (id, shard.last_version())).collect());
         self.history_budget = HistoryBudget { growth: 0, ..budget };
     }
 
@@ -83,6 +83,6 @@ impl<P: Lower> Store<P> {
     }
 }
 
-pub(super) fn history_bytes(shard: &Shard<Votes>) -> usize {
+pub(super) fn history_bytes(shard: &Shard<ShardTxns>) -> usize {
     shard.table().history().map_or(0, History::bytes)
 }

@@ -56,7 +56,9 @@ impl Watchers {
             return out.push(Action::Reject(request));
         }
         for &(shard, after) in &query.after {
-            self.searched.entry(shard).or_insert_with(|| table(shard).map_or(after, Table::clock));
+            self.searched
+                .entry(shard)
+                .or_insert_with(|| table(shard).map_or(after, Table::last_version));
         }
         self.held.push_back(HeldQuery { request, query, until: self.now.plus(MAX_HOLD) });
     }
@@ -70,13 +72,13 @@ impl Watchers {
         if self.held.is_empty() {
             return self.searched.clear();
         }
-        let (mut keys, mut clocks) = (Vec::new(), Vec::new());
+        let (mut keys, mut versions) = (Vec::new(), Vec::new());
         for (&shard, &searched) in &self.searched {
             match table(shard).and_then(|table| Some((table, table.changes_after(searched)?))) {
-                Some((table, _)) if table.clock() == searched => {}
+                Some((table, _)) if table.last_version() == searched => {}
                 Some((table, changes)) => {
                     keys.extend(changes.map(|change| &change.key));
-                    clocks.push((shard, table.clock()));
+                    versions.push((shard, table.last_version()));
                 }
                 None => {
                     self.release_if(out, |_| true);
@@ -90,7 +92,7 @@ impl Watchers {
                 let first = keys.get(keys.partition_point(|key| **key < range.start));
                 first.is_some_and(|key| range.contains(key))
             });
-            self.searched.extend(clocks);
+            self.searched.extend(versions);
         }
     }
 

@@ -284,7 +284,7 @@ async fn backup_is_the_store_at_its_start_while_writes_go_on() {
     let (reader, writer) = (cluster.datastore_client(1), cluster.datastore_client(2));
     put_two_pages(&writer, "old").await;
     let (mut backup, mut values) = (reader.backup().await.expect("a backup"), Vec::new());
-    assert_eq!(backup.summary().clock, Version(2 * MAX_PAGE_KEYS as u64));
+    assert_eq!(backup.summary().last_version, Version(2 * MAX_PAGE_KEYS as u64));
     while let Some(page) = backup.next_page().await.expect("a page") {
         values.extend(page.into_iter().map(|(_, entry)| entry.value));
         put_two_pages(&writer, "new").await;

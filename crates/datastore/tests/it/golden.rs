@@ -45,7 +45,7 @@ fn backup_replies() -> Vec<BackupReply> {
         frozen_for,
         keys: 5,
         has_prepared: true,
-        clock: Version(300),
+        last_version: Version(300),
     };
     let (copies, incoming) =
         (vec![copy(None), copy(Some((Gid(2), config)))], vec![(shard, config)]);
@@ -80,7 +80,7 @@ fn responses() -> Vec<Response> {
         Response::Ok,
         Response::Refused,
         Response::WrongGroup(wrong_group()),
-        Response::Clocks(vec![(ShardId(1), Version(300))]),
+        Response::LastVersions(vec![(ShardId(1), Version(300))]),
         Response::Backup(BackupReply::Ok),
         Response::Paused,
         txn2pc::Response::Ok.into(),
@@ -147,7 +147,7 @@ fn check_commands(golden: &mut Golden) {
         "wrong group" => Response::WrongGroup(_),
         "ok" => Response::Ok,
         "refused" => Response::Refused,
-        "clocks" => Response::Clocks(_),
+        "clocks" => Response::LastVersions(_),
         "backup" => Response::Backup(_),
         "paused" => Response::Paused,
         "response of a lower layer" => Response::Txn2pc(_),

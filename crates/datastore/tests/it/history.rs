@@ -15,7 +15,7 @@ use crate::fixture::{Harness, decide, exec, prepare, put};
 
 fn start_watch(group: &mut Store, shards: &[u16]) {
     let response = group.apply(Command::StartWatch(shards.iter().copied().map(ShardId).collect()));
-    assert!(matches!(response, Response::Clocks(_)), "{response:?}");
+    assert!(matches!(response, Response::LastVersions(_)), "{response:?}");
 }
 
 fn changes(group: &Store, after: &[(u16, u64)]) -> Changes {

@@ -34,7 +34,7 @@ impl Replica {
     /// position received.
     ///
     /// The sender must be that incarnation, and its node the [caller](Responder::peer). An older view
-    /// is stale in any role, because that error fences the sender. [`ForwardError`] has the other cases.
+    /// is stale in any role, because that error deposes the sender. [`ForwardError`] has the other cases.
     fn check_sender(
         &mut self,
         responder: &Responder,

@@ -38,7 +38,7 @@ pub(super) enum Phase {
     /// The backup has every write that was acknowledged to a client.
     Paired,
     /// The view has ended, and requests are rejected. Holds the newest known view number.
-    Fenced(ViewNum),
+    Deposed(ViewNum),
 }
 
 /// A reply that waits until the backup has acknowledged `position`.
@@ -139,7 +139,7 @@ impl Replica {
     ///
     /// - A [valid](Stream::on_ack) acknowledgment in this view releases the replies that it covers.
     ///   If it covers the last chunk, the transfer is finished.
-    /// - A backup that knows a newer view than this primary [fences](Self::fence) it.
+    /// - A backup that knows a newer view than this primary [deposes](Self::depose) it.
     /// - After any other reply, the forward is [repeated](Stream::retry_at) in [`FORWARD_BACKOFF`].
     pub(super) fn on_forward_reply(
         &mut self,
@@ -171,7 +171,7 @@ impl Replica {
                 }
             }
             Err(ForwardError::StaleView { known, .. }) if known > self.view.number => {
-                self.fence(now, known, fx);
+                self.depose(now, known, fx);
                 self.pinger.ping_soon();
             }
             Err(_) => primary.stream.retry_at = now.plus(FORWARD_BACKOFF),
@@ -183,9 +183,9 @@ impl Replica {
     }
 
     /// Stops serving, because another server may be primary by now.
-    fn fence(&mut self, now: Time, known: ViewNum, fx: &mut Effects<Self>) {
+    fn depose(&mut self, now: Time, known: ViewNum, fx: &mut Effects<Self>) {
         let RoleState::Primary(primary) = &mut self.role else { return };
-        primary.phase = Phase::Fenced(known);
+        primary.phase = Phase::Deposed(known);
         primary.stream = Stream::new(now);
         primary.fail_pending(fx);
     }
@@ -274,7 +274,7 @@ impl Primary {
 
     /// Queues `item` for the backup, if there is one.
     fn push(&mut self, now: Time, item: StreamItem) {
-        if !matches!(self.phase, Phase::Alone | Phase::Fenced(_)) {
+        if !matches!(self.phase, Phase::Alone | Phase::Deposed(_)) {
             self.stream.push(now, item);
         }
     }
@@ -298,7 +298,7 @@ impl Primary {
             Phase::Alone => ServerRole::Alone,
             Phase::Transferring(_) | Phase::FinishingTransfer(_) => ServerRole::Transferring,
             Phase::Paired => ServerRole::PairedPrimary,
-            Phase::Fenced(_) => ServerRole::Fenced,
+            Phase::Deposed(_) => ServerRole::Deposed,
         }
     }
 
@@ -307,7 +307,7 @@ impl Primary {
     pub(super) fn is_backup_synced(&self) -> bool {
         match self.phase {
             Phase::Alone | Phase::Paired => true,
-            Phase::Transferring(_) | Phase::FinishingTransfer(_) | Phase::Fenced(_) => false,
+            Phase::Transferring(_) | Phase::FinishingTransfer(_) | Phase::Deposed(_) => false,
         }
     }
 
@@ -319,10 +319,10 @@ impl Primary {
         self.stream.bytes() + self.pending_bytes
     }
 
-    /// Returns the newest known view number if this primary is fenced.
-    pub(super) fn fenced_by(&self) -> Option<ViewNum> {
+    /// Returns the newest known view number if this primary is deposed.
+    pub(super) fn deposed_by(&self) -> Option<ViewNum> {
         match self.phase {
-            Phase::Fenced(known) => Some(known),
+            Phase::Deposed(known) => Some(known),
             _ => None,
         }
     }

@@ -15,7 +15,7 @@ impl Replica {
         let ping_deadline = self.pinger.deadline();
         let RoleState::Primary(primary) = &self.role else { return ping_deadline };
         let is_idle = match primary.phase {
-            Phase::Alone | Phase::Fenced(_) => true,
+            Phase::Alone | Phase::Deposed(_) => true,
             Phase::Transferring(_) => false,
             Phase::FinishingTransfer(_) | Phase::Paired => !primary.stream.has_unsent(),
         };

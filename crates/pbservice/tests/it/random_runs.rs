@@ -12,7 +12,7 @@ use testkit::simulation::{
 
 /// The rare states that `cargo xtask soak` must reach, as labels of code probes.
 const PROBES: &[&str] = &[
-    "primary fenced by its backup",
+    "primary deposed by its backup",
     "client interrupted",
     "refused as not primary",
     "state transfer resumed",

@@ -103,8 +103,8 @@ async fn delayed_get_to_old_primary_is_not_stale() {
     assert!(elapsed > Duration::from_secs(4), "the get was not delayed: {elapsed:?}");
     assert!(elapsed < Duration::from_secs(10), "too slow: {elapsed:?}");
     // The old primary learned of the view change from its backup.
-    let fenced = cluster.pb_status(1).await;
-    assert_eq!((fenced.view.number.0, fenced.role), (2, pbservice::ServerRole::Fenced));
+    let deposed = cluster.pb_status(1).await;
+    assert_eq!((deposed.view.number.0, deposed.role), (2, pbservice::ServerRole::Deposed));
     cluster.faults.clear();
     wait_until("the old primary adopts a newer view", async || {
         cluster.pb_status(1).await.view.number.0 > 2

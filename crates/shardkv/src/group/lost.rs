@@ -19,9 +19,9 @@ impl<A: Attachment> Group<A> {
             && config == self.map.num
             && !owned.phase.is_serving()
         {
-            let clock = Version(config.0.saturating_mul(SKIPPED_VERSIONS).min(1 << 61));
+            let version = Version(config.0.saturating_mul(SKIPPED_VERSIONS).min(1 << 61));
             owned.shard = Shard::default();
-            owned.shard.table.skip_to(clock);
+            owned.shard.table.skip_to(version);
             owned.phase = Phase::Serving;
         }
         Response::Ok
@@ -42,10 +42,10 @@ impl<A: Attachment> Group<A> {
     /// missing writes may have had.
     pub fn skip_versions(&mut self) {
         for owned in self.owned.values_mut().filter(|owned| owned.phase.is_serving()) {
-            owned.shard.table.skip_to(Version(owned.shard.clock().0 + SKIPPED_VERSIONS));
+            owned.shard.table.skip_to(Version(owned.shard.last_version().0 + SKIPPED_VERSIONS));
             // A new owner may have copied some of the missing writes, so it must start again.
             if owned.shard.changes.since.is_some() {
-                owned.shard.changes.start(owned.shard.clock());
+                owned.shard.changes.start(owned.shard.last_version());
             }
         }
     }

@@ -103,7 +103,7 @@ impl<A: Attachment> Group<A> {
             if to == Gid::NONE {
                 self.retire(shard, to, config, false);
             } else if to != self.gid {
-                owned.shard.changes.start(owned.shard.clock());
+                owned.shard.changes.start(owned.shard.last_version());
                 owned.phase = Phase::Outgoing { to, config };
             }
         } else if to == self.gid {

@@ -44,7 +44,7 @@ fn items() -> Vec<TransferItem> {
         session(None),
         session(Some((SeqNum(5), kvpaxos::Response::Written(version)))),
         TransferItem::Attachment(b("a")),
-        TransferItem::Clocks(version, Version(5), Some(Version(3))),
+        TransferItem::LastVersions(version, Version(5), Some(Version(3))),
         TransferItem::Change(Change { key: b("k"), version, write: Write::Set(b("v"), None) }),
     ]
 }

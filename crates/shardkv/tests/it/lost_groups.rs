@@ -41,14 +41,14 @@ fn one_shard() -> Harness {
 #[test]
 fn shard_of_lost_group_starts_empty_with_higher_versions() {
     let mut harness = one_shard();
-    let old_clock = harness.group(1).shard_for_key(b"0").unwrap().clock();
+    let old_version = harness.group(1).shard_for_key(b"0").unwrap().last_version();
     harness.assign(0, 2);
     migrate_without(&mut harness, 1);
     assert_eq!(servers(&harness), [1], "a group that is only down keeps its shard");
     harness.change(Change::DeclareLost(Gid(1)));
     migrate_without(&mut harness, 1);
     let shard = harness.group(2).shard_for_key(b"0").unwrap();
-    assert!(shard.is_empty() && shard.clock() > old_clock);
+    assert!(shard.is_empty() && shard.last_version() > old_version);
 
     // The lost group returns, long after it has drained.
     harness.assign(0, 3);

@@ -179,7 +179,7 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     assert_eq!(request, freeze());
     let (id, request) = only(migrator.on_reply(NOW, id, ok()));
     assert_eq!(request, fetch(caught_up_chunk().next));
-    let items = vec![TransferItem::Clocks(Version(3), Version(0), None)];
+    let items = vec![TransferItem::LastVersions(Version(3), Version(0), None)];
     let last = TransferChunk {
         items,
         next: TransferCursor::End,

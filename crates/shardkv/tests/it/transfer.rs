@@ -284,11 +284,11 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         deletion("0b", u64::MAX),
         // This group keeps no attachment.
         TransferItem::Attachment(Bytes::new()),
-        TransferItem::Clocks(Version(0), Version(0), None),
+        TransferItem::LastVersions(Version(0), Version(0), None),
         // Below the version of a key in the same chunk.
-        TransferItem::Clocks(Version(1), Version(0), None),
-        TransferItem::Clocks(Version(3), Version(4), None),
-        TransferItem::Clocks(Version(u64::MAX), Version(0), None),
+        TransferItem::LastVersions(Version(1), Version(0), None),
+        TransferItem::LastVersions(Version(3), Version(4), None),
+        TransferItem::LastVersions(Version(u64::MAX), Version(0), None),
     ];
     for (index, item) in invalid.into_iter().enumerate() {
         // The valid item before it must not be installed either.
@@ -301,7 +301,7 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         Response::Refused
     );
     assert!(group == before, "a refused restart discarded the copy");
-    let valid = vec![key("0b", 2), TransferItem::Clocks(Version(3), Version(3), None)];
+    let valid = vec![key("0b", 2), TransferItem::LastVersions(Version(3), Version(3), None)];
     assert_eq!(install(&mut group, &cursor, TransferCursor::End, valid), Response::Ok);
     assert_eq!(value(&group, "0b"), Some(b("v")));
 }

@@ -97,7 +97,7 @@ pub(crate) fn print_summary(
         "path": path.display().to_string(),
         "cluster": header.cluster.to_string(),
         "time": output::format_time(header.time),
-        "version": header.summary.clock.0.to_string(),
+        "version": header.summary.last_version.0.to_string(),
         "keys": totals.keys,
         "bytes": totals.bytes,
         "checksum": format!("{:08x}", totals.checksum),

@@ -55,7 +55,7 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
     // The old store may have issued versions after the backup, which clients may still compare.
     // So may an earlier restore of the same file, which the time in microseconds has outrun.
     let skipped = Timestamp::from(SystemTime::now()).0;
-    store.skip_versions(Version(header.summary.clock.0.saturating_add(skipped))).await?;
+    store.skip_versions(Version(header.summary.last_version.0.saturating_add(skipped))).await?;
     let read = move |batches: &mut Batches| {
         let failed = |error| read_error(&path, error);
         let (mut reader, _) = Reader::open(file).map_err(failed)?;

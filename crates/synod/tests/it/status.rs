@@ -141,7 +141,7 @@ fn pair_does_not_serve_while_its_primary_rejects_requests() {
     let line = lines.into_iter().find(|line| line["node"] == primary.0).unwrap();
     let mut reply: pbservice::NodeStatus = serde_json::from_value(line).unwrap();
     reply.server.view = status.view.clone();
-    for role in [pbservice::ServerRole::Fenced, pbservice::ServerRole::Idle] {
+    for role in [pbservice::ServerRole::Deposed, pbservice::ServerRole::Idle] {
         reply.server.role = role;
         let sentence = synod::pair_health(&status, &vec![(primary, Ok(reply.clone()))]).to_string();
         assert!(sentence.starts_with("not serving"), "{sentence}");

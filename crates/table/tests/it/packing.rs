@@ -25,7 +25,7 @@ fn values_of_all_sizes_match_a_plain_map_also_in_earlier_clones() {
                 _ => Write::Set(value, deadline),
             };
             table.write(&key, &write);
-            Change { key: key.clone(), version: table.clock(), write }.apply_to(&mut map);
+            Change { key: key.clone(), version: table.last_version(), write }.apply_to(&mut map);
             assert!(table.get(&key).as_ref() == map.get(&key), "step {step}");
             clones.extend((step % 100 == 0).then(|| (table.clone(), map.clone())));
         }

@@ -18,16 +18,16 @@ fn each_change_takes_the_next_version() {
     }
     put(&mut table, "k");
     assert_eq!(table.get(b"k").map(|entry| entry.version), Some(Version(3)));
-    assert_eq!((table.clock(), table.last_deletion()), (Version(3), Version(2)));
+    assert_eq!((table.last_version(), table.last_deletion()), (Version(3), Version(2)));
 }
 
 #[test]
-fn skipping_never_lowers_the_clock() {
+fn skipping_never_lowers_the_last_version() {
     let mut table = Table::default();
     table.skip_to(Version(100));
     table.skip_to(Version(5));
     put(&mut table, "k");
-    assert_eq!(table.clock(), Version(101));
+    assert_eq!(table.last_version(), Version(101));
 }
 
 #[test]

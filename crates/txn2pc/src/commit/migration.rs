@@ -4,43 +4,43 @@ use serde::{Deserialize, Serialize};
 use shardkv::{Attachment, ClientId, ClosedRequests, SessionItem};
 use shardmaster::ExpiredClients;
 
-use crate::{Intent, TxnId, TxnRecord, Votes};
+use crate::{Intent, ShardTxns, TxnId, TxnRecord};
 
-/// A part of the [`Votes`] of a migrating shard.
+/// A part of the [`ShardTxns`] of a migrating shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VotesItem {
+pub enum ShardTxnsItem {
     /// A prepared transaction.
     Intent(TxnId, Intent),
     /// A part of a client's session.
     Session(SessionItem<TxnRecord>),
 }
 
-impl Attachment for Votes {
-    type Item = VotesItem;
+impl Attachment for ShardTxns {
+    type Item = ShardTxnsItem;
 
-    fn items(&self, skip: usize) -> impl Iterator<Item = VotesItem> {
+    fn items(&self, skip: usize) -> impl Iterator<Item = ShardTxnsItem> {
         let intents = self.intents.iter().skip(skip);
         let sessions = self.records.sessions().items(skip.saturating_sub(self.intents.len()));
         intents
-            .map(|(id, intent)| VotesItem::Intent(*id, intent.clone()))
-            .chain(sessions.map(VotesItem::Session))
+            .map(|(id, intent)| ShardTxnsItem::Intent(*id, intent.clone()))
+            .chain(sessions.map(ShardTxnsItem::Session))
     }
 
-    fn is_valid(item: &VotesItem, owns_key: &dyn Fn(&[u8]) -> bool) -> bool {
-        let VotesItem::Intent(_, Intent { participants, writes, reads, .. }) = item else {
+    fn is_valid(item: &ShardTxnsItem, owns_key: &dyn Fn(&[u8]) -> bool) -> bool {
+        let ShardTxnsItem::Intent(_, Intent { participants, writes, reads, .. }) = item else {
             return true;
         };
         !participants.is_empty()
             && writes.iter().map(|(key, _)| key).chain(reads).all(|key| owns_key(key))
     }
 
-    fn install(&mut self, item: VotesItem) {
+    fn install(&mut self, item: ShardTxnsItem) {
         match item {
-            VotesItem::Intent(id, intent) => {
+            ShardTxnsItem::Intent(id, intent) => {
                 self.locks.acquire(id, &intent);
                 self.intents.insert(id, intent);
             }
-            VotesItem::Session(item) => self.records.install(item),
+            ShardTxnsItem::Session(item) => self.records.install(item),
         }
     }
 

@@ -14,7 +14,7 @@ use table::Timestamp;
 
 use crate::{
     AbortReason, Decision, Intent, MAX_BYTES_PER_GROUP, MiniTransaction, Plan, ReadResult,
-    Response, TxnId, TxnStatus, Vote, Votes, plan,
+    Response, ShardTxns, TxnId, TxnStatus, Vote, plan,
 };
 
 /// The maximum encoded size of an [`Intent`], one shard's part of a prepared transaction. It must
@@ -24,7 +24,7 @@ const MAX_INTENT_BYTES: u64 = MAX_BYTES_PER_GROUP as u64 + (4 << 10);
 /// The state machine of a group that takes part in transactions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Participant {
-    pub(crate) group: Group<Votes>,
+    pub(crate) group: Group<ShardTxns>,
     /// See [`Limits::max_kept_read_bytes`](crate::Limits::max_kept_read_bytes).
     pub(crate) max_kept_read_bytes: usize,
     /// Bytes freed by shrinking since the last call of `take_freed_bytes`.
@@ -131,7 +131,7 @@ impl Participant {
             return Response::SessionFull;
         }
         let is_expired = self.group.is_expired(id.client);
-        let fence = |shard: &mut Shard<Votes>| {
+        let fence = |shard: &mut Shard<ShardTxns>| {
             // A group that is out of space logs no prepares, so nothing else would discard these records.
             if !is_expired {
                 shard.attachment.records.close_below(id.client, first_incomplete);
@@ -179,10 +179,10 @@ impl Participant {
 
     /// Returns whether `shard` would need a new record for `id`, and the client's session there is full.
     pub(super) fn lacks_room(&self, shard: ShardId, id: TxnId, first_incomplete: SeqNum) -> bool {
-        let Some(Shard { attachment: votes, .. }) = self.group.serving(shard) else { return false };
-        let session = votes.records.sessions().get(id.client);
+        let Some(Shard { attachment: txns, .. }) = self.group.serving(shard) else { return false };
+        let session = txns.records.sessions().get(id.client);
         session.is_some_and(|it| it.is_full(id.seq, first_incomplete, self.group.max_records()))
-            && votes.status(id, self.group.is_expired(id.client)) == TxnStatus::Absent
+            && txns.status(id, self.group.is_expired(id.client)) == TxnStatus::Absent
     }
 
     /// Extracts and evaluates the part of `body` that belongs to `shards`.
@@ -260,7 +260,7 @@ impl Participant {
     }
 
     /// Returns a shard that the caller has found to be served.
-    pub(super) fn shard(&self, shard: ShardId) -> &Shard<Votes> {
+    pub(super) fn shard(&self, shard: ShardId) -> &Shard<ShardTxns> {
         self.group.serving(shard).expect("the shard is served")
     }
 
@@ -268,7 +268,7 @@ impl Participant {
     pub(crate) fn update_served<T>(
         &mut self,
         shard: ShardId,
-        update: impl FnOnce(&mut Shard<Votes>) -> T,
+        update: impl FnOnce(&mut Shard<ShardTxns>) -> T,
     ) -> T {
         self.group.update_if_serving(shard, update).expect("the shard is served")
     }

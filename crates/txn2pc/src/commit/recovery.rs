@@ -1,7 +1,7 @@
 //! Resolves transactions whose coordinator has failed. Does no I/O.
 //!
 //! The [`RecoveryManager`] at a group's leader starts a [`Resolver`] for each transaction that the
-//! scheduler reports as stuck. It also cleans up the records of expired clients. Votes never
+//! scheduler reports as stuck. It also cleans up the records of expired clients. ShardTxns never
 //! change, so any number of resolvers can safely run alongside the coordinator.
 //!
 //! A resolver queries every participant and applies the first rule that matches:

@@ -13,7 +13,7 @@
 //! `Absent` does not count as a no vote, because the prepare may still arrive. To abort, recovery
 //! must *fence* the shard: make it record a no vote.
 //!
-//! The [`Votes`] are attached to their shard, so a prepared transaction migrates with it and is decided
+//! The [`ShardTxns`] are attached to their shard, so a prepared transaction migrates with it and is decided
 //! at the new owner.
 
 use std::collections::BTreeMap;
@@ -67,7 +67,7 @@ pub enum TxnStatus {
 
 /// What one shard knows of transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Votes {
+pub struct ShardTxns {
     /// Each vote, and then the outcome.
     pub records: TxnRecords,
     /// The transactions that are prepared.
@@ -78,7 +78,7 @@ pub struct Votes {
 
 /// The voting rules. The caller must check that the shard is served. `is_expired` is whether the
 /// transaction's client id has expired.
-impl Votes {
+impl ShardTxns {
     /// Returns the status of transaction `id`.
     #[must_use]
     pub fn status(&self, id: TxnId, is_expired: bool) -> TxnStatus {

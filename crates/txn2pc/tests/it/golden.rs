@@ -15,7 +15,7 @@ use testkit::{add_messages, b, direct::pending_migrations};
 use txn2pc::{
     AbortReason, Command, Compare, Decision, Expiry, Intent, MiniTransaction, Op, OpResult,
     Participant, PreparedTxn, Query, QueryResult, ReadResult, RequestOutcome, Response, ShardId,
-    StartTimestamp, Token, TxnRecord, TxnStatus, Version, Vote, VotesItem,
+    ShardTxnsItem, StartTimestamp, Token, TxnRecord, TxnStatus, Version, Vote,
 };
 
 use crate::fixture::{
@@ -92,11 +92,11 @@ fn statuses() -> Vec<TxnStatus> {
     ]
 }
 
-fn items() -> Vec<VotesItem> {
+fn items() -> Vec<ShardTxnsItem> {
     let participants = vec![ShardId(1), ShardId(300)];
     let finished = |outcome| TxnRecord::finished(outcome, participants.clone());
     let client = |record| {
-        VotesItem::Session((ClientId::lowest(300), ClosedRequests::below(SeqNum(2)), record))
+        ShardTxnsItem::Session((ClientId::lowest(300), ClosedRequests::below(SeqNum(2)), record))
     };
     let intent = Intent {
         participants: participants.clone(),
@@ -115,7 +115,7 @@ fn items() -> Vec<VotesItem> {
         client(Some((SeqNum(5), TxnRecord::Prepared))),
         client(Some((SeqNum(5), finished(RequestOutcome::Committed(op_results()))))),
         client(Some((SeqNum(5), finished(RequestOutcome::Aborted(AbortReason::Preempted))))),
-        VotesItem::Intent(id(300, 5), intent),
+        ShardTxnsItem::Intent(id(300, 5), intent),
     ]
 }
 

@@ -10,7 +10,7 @@ use table::Write;
 use testkit::b;
 use txn2pc::{
     Command, Decision, Intent, MiniTransaction, Op, Query, QueryResult, Response, ShardId,
-    StartTimestamp, TxnId, VotesItem,
+    ShardTxnsItem, StartTimestamp, TxnId,
 };
 
 use crate::fixture::{
@@ -154,7 +154,7 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
             results: Vec::new(),
         };
         let mut bytes = Vec::new();
-        encode(&VotesItem::Intent(id(1, 2), intent), &mut bytes);
+        encode(&ShardTxnsItem::Intent(id(1, 2), intent), &mut bytes);
         TransferItem::Attachment(bytes.into())
     };
     let (valid, before) = (intent(&[0], "0w", "0r"), harness.group(2).clone());

@@ -4,7 +4,7 @@ use shardkv::SeqNum;
 use table::Write;
 use testkit::b;
 use txn2pc::{
-    AbortReason, Intent, OpResult, ShardId, StartTimestamp, TxnId, TxnStatus, Vote, Votes,
+    AbortReason, Intent, OpResult, ShardId, ShardTxns, StartTimestamp, TxnId, TxnStatus, Vote,
 };
 
 use crate::fixture::id;
@@ -27,15 +27,15 @@ fn intent() -> Intent {
     }
 }
 
-fn prepared() -> Votes {
-    let mut votes = Votes::default();
+fn prepared() -> ShardTxns {
+    let mut votes = ShardTxns::default();
     votes.vote_yes(TXN, intent());
     votes
 }
 
 #[test]
 fn yes_vote_is_recorded_and_locks_its_keys() {
-    let mut votes = Votes::default();
+    let mut votes = ShardTxns::default();
     assert_eq!(votes.vote_yes(TXN, intent()), Vote::Yes(intent().results));
     assert_eq!(votes.status(TXN, LIVE), TxnStatus::Prepared);
     assert_eq!(votes.intents.get(&TXN), Some(&intent()));
@@ -44,7 +44,7 @@ fn yes_vote_is_recorded_and_locks_its_keys() {
 
 #[test]
 fn no_vote_is_recorded_and_repeated() {
-    let (mut votes, no) = (Votes::default(), Vote::No(AbortReason::TooLarge));
+    let (mut votes, no) = (ShardTxns::default(), Vote::No(AbortReason::TooLarge));
     assert_eq!(votes.vote_no(TXN, AbortReason::TooLarge, SHARDS), no);
     assert_eq!(votes.existing_vote(TXN, LIVE), Some(no));
 }
@@ -86,7 +86,7 @@ fn decision_with_wrong_participants_is_ignored() {
 #[test]
 fn fence_records_a_no_vote_only_if_the_transaction_is_absent() {
     assert_eq!(prepared().fence(TXN, SHARDS, LIVE), TxnStatus::Prepared);
-    let mut votes = Votes::default();
+    let mut votes = ShardTxns::default();
     // The shard may have committed the transaction, and forgotten it.
     assert_eq!(votes.fence(TXN, SHARDS, EXPIRED), TxnStatus::ClientExpired);
     assert_eq!(votes.fence(TXN, SHARDS, LIVE), TxnStatus::Aborted);
@@ -96,13 +96,13 @@ fn fence_records_a_no_vote_only_if_the_transaction_is_absent() {
 #[test]
 fn fence_succeeds_however_many_records_the_client_has() {
     let (mut votes, mut seqs) =
-        (Votes::default(), 1..4 * shardkv::Limits::DEFAULT.max_records as u64);
+        (ShardTxns::default(), 1..4 * shardkv::Limits::DEFAULT.max_records as u64);
     assert!(seqs.all(|seq| votes.fence(id(1, seq), SHARDS, LIVE) == TxnStatus::Aborted));
 }
 
 #[test]
 fn shard_that_has_not_voted_ignores_a_commit_and_records_an_abort() {
-    let mut votes = Votes::default();
+    let mut votes = ShardTxns::default();
     assert_eq!(votes.decide(TXN, COMMIT, SHARDS, LIVE), (TxnStatus::Absent, vec![]));
     assert_eq!(votes.decide(TXN, ABORT, SHARDS, LIVE), (TxnStatus::Aborted, vec![]));
     assert_eq!(votes.existing_vote(TXN, LIVE), Some(Vote::No(AbortReason::Preempted)));

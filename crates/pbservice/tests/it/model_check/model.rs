@@ -2,7 +2,7 @@
 
 use std::hash::Hash;
 
-use pbservice::ServerRole::{Backup, Fenced, Idle};
+use pbservice::ServerRole::{Backup, Deposed, Idle};
 use protocol::Rng;
 use sim::Model;
 
@@ -132,7 +132,7 @@ impl Model for ModelCheck {
             // Send only to reachable primaries: a request to any other server has no effect.
             let can_serve = |index: &usize| {
                 let is_primary =
-                    !matches!(cluster.processes[*index].core().role(), Idle | Backup | Fenced);
+                    !matches!(cluster.processes[*index].core().role(), Idle | Backup | Deposed);
                 is_primary && cluster.isolated != Some(node(*index))
             };
             for process in running.iter().copied().filter(can_serve) {

@@ -85,7 +85,7 @@ fn forward_for_another_view_is_rejected() {
     assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward(5)), Ok(Position(1)));
 }
 
-/// Only this error fences the old primary.
+/// Only this error deposes the old primary.
 #[test]
 fn promoted_backup_rejects_its_old_primary_as_stale() {
     let mut backup = synced_backup();

@@ -1,6 +1,6 @@
-//! The primary: waiting for the backup, state transfer, fencing and backup failures.
+//! The primary: waiting for the backup, state transfer, deposing and backup failures.
 //!
-//! A *forward* is a batch sent to the backup. A primary is *fenced*, and stops serving, when the
+//! A *forward* is a batch sent to the backup. A primary is *deposed*, and stops serving, when the
 //! backup reports a newer view.
 
 use super::*;
@@ -154,7 +154,7 @@ fn replies_begin_to_wait_when_the_last_chunk_is_queued() {
 }
 
 #[test]
-fn stale_primary_is_fenced_and_fails_pending_requests() {
+fn stale_primary_is_deposed_and_fails_pending_requests() {
     let mut primary = paired_primary();
     let write = primary.send(submit(1, put("k", "v")));
     let read = primary.send(get("k"));
@@ -166,11 +166,11 @@ fn stale_primary_is_fenced_and_fails_pending_requests() {
     for request_id in [write, read] {
         assert_eq!(primary.reply_to(request_id), Some(Err(RequestError::Interrupted)));
     }
-    assert_eq!(primary.core().role(), ServerRole::Fenced);
-    assert_choice(primary.pings.len() > pings, "a fenced primary pings at once");
+    assert_eq!(primary.core().role(), ServerRole::Deposed);
+    assert_choice(primary.pings.len() > pings, "a deposed primary pings at once");
     assert_eq!(primary.call(get("k")), Err(RequestError::NotPrimary(ViewNum(3))));
     primary.advance(Duration::from_secs(2));
-    assert!(!primary.last_ping().is_backup_synced, "a fenced primary acknowledges its view");
+    assert!(!primary.last_ping().is_backup_synced, "a deposed primary acknowledges its view");
     assert!(primary.forwards.is_empty() && !primary.last_ping().is_backup_lost);
     // Leaving the view discards the state.
     primary.deliver_view(view(3, &[member(2)]));
@@ -180,7 +180,7 @@ fn stale_primary_is_fenced_and_fails_pending_requests() {
 
 /// The newer view replaced only the backup.
 #[test]
-fn fenced_primary_resumes_if_still_primary() {
+fn deposed_primary_resumes_if_still_primary() {
     let mut primary = paired_primary();
     primary.send(submit(1, put("k", "v")));
     let (call, _) = primary.take_forward();
@@ -195,7 +195,7 @@ fn fenced_primary_resumes_if_still_primary() {
 }
 
 #[test]
-fn non_fencing_error_is_retried_after_backoff() {
+fn other_error_is_retried_after_backoff() {
     for error in [
         ForwardError::NotBackup,
         ForwardError::NotFromPrimary,

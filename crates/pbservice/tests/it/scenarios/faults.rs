@@ -109,8 +109,8 @@ fn deposed_primary_serves_no_stale_read() {
         assert_eq!(cluster.last_read(reader), Some(b"111".to_vec()));
         assert!(elapsed < Duration::from_secs(10), "the get took {elapsed:?}");
         if seed.is_multiple_of(2) {
-            let fenced = cluster.world.system.probes.count("primary fenced by its backup");
-            assert!(fenced > 0, "the old primary was not fenced");
+            let deposed = cluster.world.system.probes.count("primary deposed by its backup");
+            assert!(deposed > 0, "the old primary was not deposed");
         }
     });
 }

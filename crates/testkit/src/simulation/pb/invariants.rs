@@ -237,10 +237,10 @@ impl PbChecker {
         if role == ServerRole::Backup {
             last_backup_view = number;
         }
-        if role == ServerRole::Fenced
-            && before.as_ref().is_some_and(|old| old.role != ServerRole::Fenced)
+        if role == ServerRole::Deposed
+            && before.as_ref().is_some_and(|old| old.role != ServerRole::Deposed)
         {
-            probes.hit("primary fenced by its backup");
+            probes.hit("primary deposed by its backup");
         }
         let observed = ObservedServer {
             member: server.member(),

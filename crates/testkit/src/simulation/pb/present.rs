@@ -43,7 +43,7 @@ impl Presenter<PbStore> for PrimaryBackup {
             ServerRole::Alone => ("primary, alone", true),
             ServerRole::Transferring => ("primary, copying", true),
             ServerRole::PairedPrimary => ("primary", true),
-            ServerRole::Fenced => ("fenced", false),
+            ServerRole::Deposed => ("deposed", false),
             ServerRole::Backup if is_complete => ("backup", false),
             ServerRole::Backup => ("backup, incomplete", false),
         };
@@ -86,7 +86,7 @@ impl Presenter<PbStore> for PrimaryBackup {
                     Effect::new("copies its state to the backup", rules::TRANSFER)
                 }
                 "primary" => Effect::new("makes every reply wait for the backup", rules::REPLICATE),
-                "fenced" => Effect::new("stops serving", rules::STALE_VIEW),
+                "deposed" => Effect::new("stops serving", rules::STALE_VIEW),
                 "backup" => Effect::new("now has the whole state", rules::TRANSFER),
                 "idle" => Effect::new("becomes idle", rules::VIEW),
                 _ => Effect::new("becomes the backup", rules::VIEW),

@@ -57,7 +57,7 @@ pub(crate) struct MigrationChecker {
     groups: BTreeMap<Gid, GroupShards>,
     /// The digest of each shard when it was frozen.
     frozen_digests: BTreeMap<(ShardId, ConfigNum), u64>,
-    clocks: BTreeMap<ShardId, Version>,
+    versions: BTreeMap<ShardId, Version>,
     ever_served: BTreeSet<ShardId>,
     /// The successive owners of each shard.
     owners: BTreeMap<ShardId, Vec<Gid>>,
@@ -114,11 +114,11 @@ impl MigrationChecker {
             }
         }
         for (shard, owned) in group.owned().filter(|(_, owned)| owned.phase.is_serving()) {
-            let clock = self.clocks.entry(shard).or_default();
-            if owned.table.clock() < *clock {
+            let version = self.versions.entry(shard).or_default();
+            if owned.table.last_version() < *version {
                 return Err(format!("monotonic versions: the clock of {shard} went back at {gid}"));
             }
-            *clock = owned.table.clock();
+            *version = owned.table.last_version();
         }
         self.groups.insert(gid, after);
         self.check_single_owner()

@@ -123,7 +123,7 @@ pub(super) fn check_pair_agrees(
     }
     let (primary, backup) =
         if view.role(member) == ViewRole::Primary { (server, &**peer) } else { (&**peer, server) };
-    if matches!(primary.role(), ServerRole::Fenced) {
+    if matches!(primary.role(), ServerRole::Deposed) {
         return Ok(());
     }
     let ((at_primary, _), (at_backup, _)) = (primary.positions(), backup.positions());

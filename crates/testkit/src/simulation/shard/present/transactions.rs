@@ -7,7 +7,7 @@ use paxosrsm::Codec;
 use sim::observation::{Effect, Label, LockView, NodeView, Step, Tone};
 use txn2pc::{
     Command, MiniTransaction, Op, OpResult, Outcome, Query, QueryResult, RequestOutcome, Response,
-    TxnStatus, Vote, Votes,
+    ShardTxns, TxnStatus, Vote,
 };
 
 use super::{
@@ -76,7 +76,7 @@ impl LayerPresenter for Txn2pc {
     }
 
     fn locks(&self, attachment: &dyn Any) -> Vec<LockView> {
-        let Some(votes) = attachment.downcast_ref::<Votes>() else { return Vec::new() };
+        let Some(votes) = attachment.downcast_ref::<ShardTxns>() else { return Vec::new() };
         let mut holders = BTreeMap::<_, Vec<_>>::new();
         for (id, intent) in &votes.intents {
             let writes = intent.writes.iter().map(|(key, _)| (key, false));
