@@ -25,10 +25,10 @@ use protocol::{NodeId, Rng, Time};
 use shardkv::{Environment, ShardId, ShardMap};
 
 use crate::{
-    AbortReason, AckAt, Compare, Coordinator, GlobalTxnStatus, Limits, MAX_BYTES_PER_GROUP,
-    MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, Outcome, Query, QueryResult,
-    ReadResult, Resolver, ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult,
-    StartTimestamp, TxnHandle, TxnId, TxnStart,
+    AbortReason, AckAt, ClientExpired, Compare, Coordinator, GlobalTxnStatus, Limits,
+    MAX_BYTES_PER_GROUP, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, Outcome,
+    Query, QueryResult, ReadResult, Resolver, ShardReply, ShardRequest, SnapshotRead,
+    SnapshotReadResult, StartTimestamp, TxnHandle, TxnId, TxnStart,
 };
 use unfinished::{Unfinished, UnusedId};
 
@@ -285,31 +285,32 @@ impl Client {
             }
             self.admit(&participants, deadline).await?;
             let handle = TxnHandle { id: txn_id, participants };
-            return match self.start_attempt(unused, coordinator, deadline).await {
-                Ok(Some(Outcome::Committed(results))) => Ok(results),
-                Ok(Some(Outcome::Aborted(AbortReason::TooLarge))) => Err(Error::TooLarge),
-                Ok(Some(Outcome::Aborted(AbortReason::NoSpace(node)))) => {
+            let ended = self.start_attempt(unused, coordinator, deadline).await;
+            let Ok(Some(result)) = ended else { return Err(Error::OutcomeUnknown(handle)) };
+            return match result {
+                Ok(Outcome::Committed(results)) => Ok(results),
+                Ok(Outcome::Aborted(AbortReason::TooLarge)) => Err(Error::TooLarge),
+                Ok(Outcome::Aborted(AbortReason::NoSpace(node))) => {
                     Err(shardkv::Error::NoSpace(node).into())
                 }
                 // A leader refused the timestamp. Begin again, and send the corrected timestamp to
                 // all groups.
-                Ok(Some(Outcome::Aborted(AbortReason::Preempted)))
+                Ok(Outcome::Aborted(AbortReason::Preempted))
                     if self.corrected(start) != start && self.now() < deadline =>
                 {
                     start = self.corrected(start);
                     continue;
                 }
-                Ok(Some(Outcome::Aborted(reason))) => Err(Error::Aborted(reason)),
-                Ok(Some(Outcome::Forgotten)) => {
+                Ok(Outcome::Aborted(reason)) => Err(Error::Aborted(reason)),
+                Err(ClientExpired { is_forgotten: true }) => {
                     let _ = self.store.replace_id(txn_id.client).await; // Best effort.
                     Err(Error::Forgotten(handle))
                 }
-                Ok(Some(Outcome::ClientExpired)) => {
+                Err(ClientExpired { is_forgotten: false }) => {
                     self.environment().trace("client expired");
                     self.store.replace_id(txn_id.client).await?;
                     continue;
                 }
-                _ => Err(Error::OutcomeUnknown(handle)),
             };
         }
     }

@@ -11,9 +11,7 @@ use serde::{Deserialize, Serialize};
 use shardkv::{MigratorCommand, ShardId, WrongGroup, impl_layer_codec};
 use table::{Timestamp, Version};
 
-use crate::{
-    MAX_PARTICIPANTS, MiniTransaction, ReadResult, RequestOutcome, TxnId, TxnStatus, Vote,
-};
+use crate::{MAX_PARTICIPANTS, MiniTransaction, Outcome, ReadResult, TxnId, TxnStatus, Vote};
 
 /// The number of this [layer](shardkv::layer).
 pub const LAYER: u8 = shardkv::LAYER + 1;
@@ -179,7 +177,7 @@ impl Command {
 #[serde(remote = "Self")]
 pub enum Response {
     /// The outcome of an `Exec`, from this attempt or an earlier one.
-    Outcome(RequestOutcome),
+    Outcome(Outcome),
     /// Not applied: this group does not serve a shard that the command needs.
     WrongGroup(WrongGroup),
     /// Not applied: this prepared transaction holds a conflicting lock.

@@ -11,6 +11,15 @@
 //!
 //! `execute.rs` is the shortcut for a transaction within one group. The other files store, move and
 //! report what these decide. None of them does I/O.
+//!
+//! Four enums say how a transaction stands. Each answers another question:
+//!
+//! | enum | question | answered by | has the results or the reason | can be undecided |
+//! |---|---|---|---|---|
+//! | `Vote` | Can you commit your part? | one shard, which must now vote | yes | yes: `Yes` |
+//! | `TxnStatus` | What have you recorded? | one shard, which may be `Absent` | no | yes |
+//! | `GlobalTxnStatus` | What follows from all statuses? | a resolver | no | yes |
+//! | `Outcome` | How did it end? | a shard's record, or the coordinator | yes | no |
 
 #![deny(clippy::disallowed_methods)]
 

@@ -72,11 +72,11 @@ pub use command::{
 };
 pub use commit::{
     coordinator::Coordinator,
-    driver::{AckAt, GlobalTxnStatus, Outcome, OutgoingRequest, RequestResult, TxnHandle},
+    driver::{AckAt, ClientExpired, GlobalTxnStatus, OutgoingRequest, RequestResult, TxnHandle},
     locks::{Intent, KeyLocks},
     migration::ShardTxnsItem,
     participant::Participant,
-    records::{RequestOutcome, TxnRecord, TxnRecords},
+    records::{Outcome, TxnRecord, TxnRecords},
     recovery::{RecoveryManager, Resolver},
     votes::{ShardTxns, TxnStatus, Vote},
 };

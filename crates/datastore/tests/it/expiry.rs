@@ -11,7 +11,7 @@ use protocol::Time;
 use shardkv::{Gid, ShardId};
 use table::Table;
 use testkit::{b, direct::value};
-use txn2pc::{AbortReason, Op, OpResult, RequestOutcome};
+use txn2pc::{AbortReason, Op, OpResult, Outcome};
 
 use crate::fixture::{
     Harness, LoneScheduler, decide, exec, id, outcome, prepare, proposal, put, restarted, write,
@@ -65,7 +65,7 @@ fn key_goes_at_its_latest_deadline() {
     put(group, 8, "c", "plain");
     let response =
         group.apply(exec((9, 15), &[("d", Op::Expire(Expiry::Never)), ("e", expire_in(15))]));
-    assert_eq!(response, outcome(RequestOutcome::Committed(vec![OpResult::DeadlineSet(true); 2])));
+    assert_eq!(response, outcome(Outcome::Committed(vec![OpResult::DeadlineSet(true); 2])));
     let mut group = restarted(group);
     for (now, expected) in [(19, "abcde"), (20, "cde"), (30, "cd")] {
         tick(&mut group, now);
@@ -151,7 +151,7 @@ fn operations_keep_replace_or_remove_the_deadline() {
 fn expire_of_a_missing_key_creates_nothing() {
     let mut harness = Harness::new(1, &[1]);
     let response = harness.group(1).apply(exec((1, 100), &[("a", expire_in(5))]));
-    assert_eq!(response, outcome(RequestOutcome::Committed(vec![OpResult::DeadlineSet(false)])));
+    assert_eq!(response, outcome(Outcome::Committed(vec![OpResult::DeadlineSet(false)])));
     assert_eq!(value(harness.group(1), "a"), None);
 }
 
@@ -231,7 +231,7 @@ fn leader_that_stays_without_a_time_lets_a_deadline_abort() {
     let ops = [("a", Op::Put(b("1"))), ("a", expire_in(5))];
     let action = scheduler.step(group, arrival(exec((1, 1), &ops))).unwrap();
     let response = group.apply(proposal(action));
-    assert_eq!(response, outcome(RequestOutcome::Aborted(AbortReason::NoTime)));
+    assert_eq!(response, outcome(Outcome::Aborted(AbortReason::NoTime)));
     assert_eq!(value(group, "a"), None);
 }
 

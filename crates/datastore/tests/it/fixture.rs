@@ -13,7 +13,7 @@ use protocol::{DurableCore, Lsn, NodeId, Time};
 use shardkv::{ConfigNum, MigratorCommand, ShardId, WriteRequest};
 use sim::Driver;
 use testkit::b;
-use txn2pc::{Decision, MiniTransaction, Op, RequestOutcome, StartTimestamp, TxnId};
+use txn2pc::{Decision, MiniTransaction, Op, Outcome, StartTimestamp, TxnId};
 
 pub type Harness = testkit::direct::Harness<Store>;
 
@@ -86,7 +86,7 @@ pub fn decide(client: u64, commit: bool) -> Command {
 }
 
 /// Returns the response to an `Exec`.
-pub fn outcome(outcome: RequestOutcome) -> Response {
+pub fn outcome(outcome: Outcome) -> Response {
     txn2pc::Response::Outcome(outcome).into()
 }
 

@@ -15,9 +15,9 @@ use shardkv::{ClientId, MigratorCommand, SeqNum, task::Task};
 use shardmaster::ExpiredClients;
 use sim::{Model, event};
 use txn2pc::{
-    AckAt, Command, Compare, Coordinator, GlobalTxnStatus, MiniTransaction, Op, Outcome,
-    OutgoingRequest, Query, QueryResult, RequestResult, Resolver, Response, ShardId, ShardReply,
-    ShardRequest, StartTimestamp, TxnId, TxnStatus,
+    AckAt, ClientExpired, Command, Compare, Coordinator, GlobalTxnStatus, MiniTransaction, Op,
+    Outcome, OutgoingRequest, Query, QueryResult, RequestResult, Resolver, Response, ShardId,
+    ShardReply, ShardRequest, StartTimestamp, TxnId, TxnStatus,
 };
 
 use super::{Harness, deliver, describe_request, describe_result, shards_of, value};
@@ -207,8 +207,11 @@ impl<M: GroupMachine> World<M> {
         pending.extend(coordinator.on_result(request_id, result, &one_group_per_shard));
         let outcome = coordinator.outcome();
         outcome.inspect(|outcome| event!("  the coordinator's outcome is {outcome:?}"));
-        self.committed |= matches!(outcome, Some(Outcome::Committed(_)));
-        self.aborted |= matches!(outcome, Some(Outcome::Aborted(_) | Outcome::ClientExpired));
+        self.committed |= matches!(outcome, Some(Ok(Outcome::Committed(_))));
+        self.aborted |= matches!(
+            outcome,
+            Some(Ok(Outcome::Aborted(_)) | Err(ClientExpired { is_forgotten: false }))
+        );
         if coordinator.is_finished() {
             // The client's next requests declare this one finished, so the shards forget it.
             for (shard, key) in (0..).zip(KEYS) {

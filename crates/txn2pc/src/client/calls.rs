@@ -6,8 +6,8 @@ use shardkv::{Error, OpenRequests, Request, Route, Runner, Verdict, task::Task};
 use table::Timestamp;
 
 use crate::{
-    AbortReason, Client, Command, Compare, MiniTransaction, Op, OpResult, Query, QueryResult,
-    RequestOutcome, RequestResult, Response, ShardReply, ShardRequest, TxnId,
+    AbortReason, Client, Command, Compare, MiniTransaction, Op, OpResult, Outcome, Query,
+    QueryResult, RequestResult, Response, ShardReply, ShardRequest, TxnId,
 };
 
 impl Client {
@@ -80,8 +80,8 @@ impl Client {
             return Err(Error::OutcomeUnknown);
         };
         Ok(match outcome {
-            RequestOutcome::Committed(results) => Ok(results),
-            RequestOutcome::Aborted(reason) => Err(reason),
+            Outcome::Committed(results) => Ok(results),
+            Outcome::Aborted(reason) => Err(reason),
         })
     }
 

@@ -19,7 +19,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::{Client, Error, lock};
 use crate::{
-    Coordinator, Outcome, Query, ShardRequest, TxnId,
+    ClientExpired, Coordinator, Outcome, Query, ShardRequest, TxnId,
     commit::{attempt::Attempt, recovery::RETRY_DELAY},
 };
 
@@ -99,7 +99,7 @@ impl Client {
         id: UnusedId,
         coordinator: Coordinator,
         deadline: Time,
-    ) -> oneshot::Receiver<Option<Outcome>> {
+    ) -> oneshot::Receiver<Option<Result<Outcome, ClientExpired>>> {
         let (txn, (caller, outcome)) = (id.id(), oneshot::channel());
         let attempt = Attempt::new(id.into_open(), coordinator, deadline, self.shared.limits);
         self.shared.unfinished.coordinators.send_modify(|count| *count += 1);
@@ -111,7 +111,7 @@ impl Client {
         self,
         id: TxnId,
         attempt: Attempt,
-        caller: oneshot::Sender<Option<Outcome>>,
+        caller: oneshot::Sender<Option<Result<Outcome, ClientExpired>>>,
     ) {
         let (mut runner, unfinished) = (self.runner(attempt), &self.shared.unfinished);
         while runner.task.is_caller_waiting() {

@@ -20,8 +20,8 @@ use shardkv::{
 
 use super::recovery::RETRY_DELAY;
 use crate::{
-    Coordinator, GlobalTxnStatus, Limits, Outcome, OutgoingRequest, RequestResult, Resolver,
-    ShardRequest,
+    ClientExpired, Coordinator, GlobalTxnStatus, Limits, Outcome, OutgoingRequest, RequestResult,
+    Resolver, ShardRequest,
 };
 
 /// One attempt at a transaction, from its first request until its id may be closed.
@@ -94,9 +94,8 @@ impl Attempt {
     fn is_committed(&self) -> Option<bool> {
         match &self.driver {
             Driver::Coordinator(coordinator) => match coordinator.outcome()? {
-                Outcome::Committed(_) => Some(true),
-                Outcome::Aborted(_) | Outcome::ClientExpired => Some(false),
-                Outcome::Forgotten => None,
+                Ok(outcome) => Some(outcome.is_committed()),
+                Err(expired) => (!expired.is_forgotten).then_some(false),
             },
             Driver::Resolver(resolver) => match resolver.status()? {
                 GlobalTxnStatus::Committed => Some(true),
@@ -112,7 +111,7 @@ impl Attempt {
     }
 
     /// Returns the outcome, if the coordinator knows it.
-    pub(crate) fn outcome(&self) -> Option<&Outcome> {
+    pub(crate) fn outcome(&self) -> Option<&Result<Outcome, ClientExpired>> {
         match &self.driver {
             Driver::Coordinator(coordinator) => coordinator.outcome(),
             Driver::Resolver(_) => None,

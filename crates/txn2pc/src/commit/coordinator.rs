@@ -24,8 +24,8 @@ use shardkv::{
 
 use super::driver::{OutgoingRequest, RequestResult};
 use crate::{
-    AbortReason, AckAt, Command, GlobalTxnStatus, MiniTransaction, OpResult, Outcome,
-    RequestOutcome, Resolver, Response, ShardReply, ShardRequest, TxnId, TxnStart, Vote,
+    AbortReason, AckAt, ClientExpired, Command, GlobalTxnStatus, MiniTransaction, OpResult,
+    Outcome, Resolver, Response, ShardReply, ShardRequest, TxnId, TxnStart, Vote,
 };
 
 /// The context needed to handle the result of a pending request.
@@ -54,7 +54,7 @@ pub struct Coordinator {
     resolver_generation: u32,
     /// Distributes the decision, after determining it if a vote is missing.
     resolver: Option<Resolver>,
-    outcome: Option<Outcome>,
+    outcome: Option<Result<Outcome, ClientExpired>>,
     /// The reason to report if the transaction is resolved as aborted.
     abort_reason: AbortReason,
     /// Whether a shard reported that the client id has expired.
@@ -176,8 +176,8 @@ impl Coordinator {
 
     /// Records the outcome and starts phase 2.
     fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
-        let commit = matches!(outcome, Outcome::Committed(_));
-        self.outcome = Some(outcome);
+        let commit = outcome.is_committed();
+        self.outcome = Some(Ok(outcome));
         // An abort is already logged as a no vote.
         let log_first = commit && self.ack_at == AckAt::DecisionLogged;
         self.start_resolver(
@@ -216,7 +216,7 @@ impl Coordinator {
 
     /// Returns the outcome once it may be reported to the client.
     #[must_use]
-    pub fn outcome(&self) -> Option<&Outcome> {
+    pub fn outcome(&self) -> Option<&Result<Outcome, ClientExpired>> {
         self.outcome
             .as_ref()
             .filter(|_| !self.resolver.as_ref().is_some_and(Resolver::is_logging_decision))
@@ -245,16 +245,12 @@ impl Coordinator {
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
         self.outcome = Some(match result {
-            RequestResult::Reply(ShardReply::Response(Response::Outcome(outcome))) => match outcome
-            {
-                RequestOutcome::Committed(results) => Outcome::Committed(results),
-                RequestOutcome::Aborted(reason) => Outcome::Aborted(reason),
-            },
+            RequestResult::Reply(ShardReply::Response(Response::Outcome(outcome))) => Ok(outcome),
             RequestResult::Reply(ShardReply::Response(Response::ClientExpired)) => {
-                Outcome::ClientExpired
+                Err(ClientExpired { is_forgotten: false })
             }
             // No attempt was applied, and fences would only take more space.
-            RequestResult::NoSpace(node) => Outcome::Aborted(AbortReason::NoSpace(node)),
+            RequestResult::NoSpace(node) => Ok(Outcome::Aborted(AbortReason::NoSpace(node))),
             // A migration split the shards. If the `Exec` was applied first, the votes will report
             // that.
             RequestResult::Reply(ShardReply::Split) => {
@@ -297,16 +293,18 @@ impl Coordinator {
         if self.outcome.is_none() {
             self.outcome = match status {
                 Some(GlobalTxnStatus::Committed) if self.votes.len() == self.participants.len() => {
-                    Some(Outcome::Committed(self.results()))
+                    Some(Ok(Outcome::Committed(self.results())))
                 }
                 Some(GlobalTxnStatus::Committed) if is_finished && self.is_forgotten => {
-                    Some(Outcome::Forgotten)
+                    Some(Err(ClientExpired { is_forgotten: true }))
                 }
                 Some(GlobalTxnStatus::Aborted) if self.is_client_expired => {
-                    Some(Outcome::ClientExpired)
+                    Some(Err(ClientExpired { is_forgotten: false }))
                 }
-                Some(GlobalTxnStatus::Aborted) => Some(Outcome::Aborted(self.abort_reason.clone())),
-                Some(GlobalTxnStatus::Forgotten) => Some(Outcome::Forgotten),
+                Some(GlobalTxnStatus::Aborted) => {
+                    Some(Ok(Outcome::Aborted(self.abort_reason.clone())))
+                }
+                Some(GlobalTxnStatus::Forgotten) => Some(Err(ClientExpired { is_forgotten: true })),
                 _ => None,
             };
         }

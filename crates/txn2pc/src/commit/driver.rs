@@ -4,19 +4,14 @@ use std::{fmt, str::FromStr};
 
 use shardkv::{ClientId, SeqNum, ShardId};
 
-use crate::{AbortReason, OpResult, ShardReply, ShardRequest, TxnId};
+use crate::{ShardReply, ShardRequest, TxnId};
 
-/// The outcome of one attempt at a transaction.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// All operations were applied atomically. Carries their results, in order.
-    Committed(Vec<OpResult>),
-    /// No operation was or will be applied.
-    Aborted(AbortReason),
-    /// Not applied: the client id had expired. The client can retry under a new id.
-    ClientExpired,
-    /// Outcome unknown: the client id expired, and the shards have discarded their records.
-    Forgotten,
+/// The end of an attempt whose client id has expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientExpired {
+    /// If true, the shards have discarded their records, and the outcome is unknown. Otherwise the attempt
+    /// was not applied, and the client can retry under a new id.
+    pub is_forgotten: bool,
 }
 
 /// The point at which a cross-group commit is acknowledged. In both modes, the last yes vote

@@ -5,8 +5,8 @@ use shardkv::{Map, SeqNum, ShardId};
 use table::Timestamp;
 
 use crate::{
-    MAX_PARTICIPANTS, MiniTransaction, OpResult, Participant, Plan, RequestOutcome, Response,
-    TxnId, TxnRecord, plan,
+    MAX_PARTICIPANTS, MiniTransaction, OpResult, Outcome, Participant, Plan, Response, TxnId,
+    TxnRecord, plan,
 };
 
 impl Participant {
@@ -39,8 +39,8 @@ impl Participant {
         }
         let planned = plan(body, now, |key| self.stored(key));
         let outcome = match planned {
-            Ok(plan) => RequestOutcome::Committed(self.apply_plan(body, plan)),
-            Err(reason) => RequestOutcome::Aborted(reason),
+            Ok(plan) => Outcome::Committed(self.apply_plan(body, plan)),
+            Err(reason) => Outcome::Aborted(reason),
         };
         let max_kept_read_bytes = self.max_kept_read_bytes;
         for (shard, outcome) in shards.iter().zip(self.split_outcome(&outcome, body, &shards)) {
@@ -72,17 +72,17 @@ impl Participant {
     /// Returns the part of an outcome that each of `shards` records: the results of its own operations.
     fn split_outcome(
         &self,
-        outcome: &RequestOutcome,
+        outcome: &Outcome,
         body: &MiniTransaction,
         shards: &[ShardId],
-    ) -> Vec<RequestOutcome> {
+    ) -> Vec<Outcome> {
         match outcome {
-            RequestOutcome::Committed(results) if shards.len() > 1 => {
+            Outcome::Committed(results) if shards.len() > 1 => {
                 let mut parts = vec![Vec::new(); shards.len()];
                 for ((key, _), result) in body.ops.iter().zip(results) {
                     parts[self.shard_index(shards, key)].push(result.clone());
                 }
-                parts.into_iter().map(RequestOutcome::Committed).collect()
+                parts.into_iter().map(Outcome::Committed).collect()
             }
             outcome => vec![outcome.clone(); shards.len()],
         }
@@ -114,9 +114,7 @@ impl Participant {
             let records = &self.shard(*shard).attachment.records;
             match records.record(id) {
                 Some(TxnRecord::Prepared) => return Some(Response::Undecided),
-                Some(TxnRecord::Finished {
-                    outcome: RequestOutcome::Committed(results), ..
-                }) => {
+                Some(TxnRecord::Finished { outcome: Outcome::Committed(results), .. }) => {
                     results_by_shard.insert(*shard, results.iter());
                 }
                 Some(TxnRecord::Finished { outcome, .. }) => aborted = Some(outcome.clone()),
@@ -137,9 +135,11 @@ impl Participant {
                 .cloned()
         });
         let merged: Option<Vec<OpResult>> = results.collect();
-        Some(merged.map_or(Response::Undecided, |results| {
-            Response::Outcome(RequestOutcome::Committed(results))
-        }))
+        Some(
+            merged.map_or(Response::Undecided, |results| {
+                Response::Outcome(Outcome::Committed(results))
+            }),
+        )
     }
 
     /// Applies the planned writes, and returns the results with the keys' new versions filled in.

@@ -16,14 +16,14 @@ use crate::{AbortReason, OpResult, ReadResult, TxnId};
 
 /// The final outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RequestOutcome {
+pub enum Outcome {
     /// The request was applied, with these results.
     Committed(Vec<OpResult>),
     /// The request was not applied and never will be.
     Aborted(AbortReason),
 }
 
-impl RequestOutcome {
+impl Outcome {
     /// Returns whether the request was applied.
     #[must_use]
     pub fn is_committed(&self) -> bool {
@@ -39,7 +39,7 @@ pub enum TxnRecord {
     /// The request was committed or aborted.
     Finished {
         /// The outcome, with the results of this shard's operations only.
-        outcome: RequestOutcome,
+        outcome: Outcome,
         /// All shards of a two-phase commit. Empty for a single-group request.
         participants: Vec<ShardId>,
         /// The record's place in the order in which `Get` results are discarded, lowest first. It
@@ -51,14 +51,13 @@ pub enum TxnRecord {
 impl TxnRecord {
     /// Creates the record of a finished request. [`TxnRecords::set`] assigns its `read_order`.
     #[must_use]
-    pub fn finished(outcome: RequestOutcome, participants: Vec<ShardId>) -> Self {
+    pub fn finished(outcome: Outcome, participants: Vec<ShardId>) -> Self {
         Self::Finished { outcome, participants, read_order: 0 }
     }
 
     /// Returns the order and total size of the read values, if the record holds any.
     fn kept_reads(&self) -> Option<(u64, usize)> {
-        let Self::Finished { outcome: RequestOutcome::Committed(results), read_order, .. } = self
-        else {
+        let Self::Finished { outcome: Outcome::Committed(results), read_order, .. } = self else {
             return None;
         };
         let bytes = results.iter().map(value_bytes).sum();
@@ -195,9 +194,7 @@ impl TxnRecords {
             let session = self.sessions.open(id.client);
             let mut record = session.remove(id.seq).expect("an indexed record exists");
             self.kept_reads.remove(id, &record);
-            if let TxnRecord::Finished { outcome: RequestOutcome::Committed(results), .. } =
-                &mut record
-            {
+            if let TxnRecord::Finished { outcome: Outcome::Committed(results), .. } = &mut record {
                 let reads = results.iter_mut().filter(|result| value_bytes(result) > 0);
                 reads.for_each(|result| *result = OpResult::Discarded);
             }

@@ -23,9 +23,7 @@ use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 use table::Write;
 
-use crate::{
-    AbortReason, Intent, KeyLocks, OpResult, RequestOutcome, TxnId, TxnRecord, TxnRecords,
-};
+use crate::{AbortReason, Intent, KeyLocks, OpResult, Outcome, TxnId, TxnRecord, TxnRecords};
 
 /// A shard's reply to a prepare.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,10 +101,10 @@ impl ShardTxns {
             Some(TxnRecord::Prepared) => Vote::Yes(
                 self.intents.get(&id).map_or_else(Vec::new, |intent| intent.results.clone()),
             ),
-            Some(TxnRecord::Finished { outcome: RequestOutcome::Committed(results), .. }) => {
+            Some(TxnRecord::Finished { outcome: Outcome::Committed(results), .. }) => {
                 Vote::Committed(results.clone())
             }
-            Some(TxnRecord::Finished { outcome: RequestOutcome::Aborted(reason), .. }) => {
+            Some(TxnRecord::Finished { outcome: Outcome::Aborted(reason), .. }) => {
                 Vote::No(reason.clone())
             }
             None if is_expired => Vote::ClientExpired,
@@ -126,7 +124,7 @@ impl ShardTxns {
 
     /// Records a no vote, so that a retry cannot get a yes.
     pub fn vote_no(&mut self, id: TxnId, reason: AbortReason, participants: &[ShardId]) -> Vote {
-        self.finish(id, RequestOutcome::Aborted(reason.clone()), participants);
+        self.finish(id, Outcome::Aborted(reason.clone()), participants);
         Vote::No(reason)
     }
 
@@ -153,10 +151,10 @@ impl ShardTxns {
         };
         self.locks.release(id, &intent);
         if commit {
-            self.finish(id, RequestOutcome::Committed(intent.results), participants);
+            self.finish(id, Outcome::Committed(intent.results), participants);
             (TxnStatus::Committed, intent.writes)
         } else {
-            self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
+            self.finish(id, Outcome::Aborted(AbortReason::Preempted), participants);
             (TxnStatus::Aborted, Vec::new())
         }
     }
@@ -170,7 +168,7 @@ impl ShardTxns {
         if status != TxnStatus::Absent {
             return status;
         }
-        self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
+        self.finish(id, Outcome::Aborted(AbortReason::Preempted), participants);
         TxnStatus::Aborted
     }
 
@@ -184,7 +182,7 @@ impl ShardTxns {
     }
 
     /// Records the outcome, in place of any earlier record.
-    fn finish(&mut self, id: TxnId, outcome: RequestOutcome, participants: &[ShardId]) {
+    fn finish(&mut self, id: TxnId, outcome: Outcome, participants: &[ShardId]) {
         self.records.set(id, TxnRecord::finished(outcome, participants.to_vec()));
     }
 }

@@ -37,7 +37,10 @@ fn attempt(
     loop {
         late.iter().for_each(|request| drop(harness.route(request.clone())));
         if coordinator.is_finished() {
-            return (sent, coordinator.outcome().expect("an outcome").clone());
+            return (
+                sent,
+                coordinator.outcome().expect("an outcome").clone().expect("a valid client id"),
+            );
         }
         assert!(!requests.is_empty() && sent.len() < 100, "the coordinator never finishes");
         let OutgoingRequest { id: request_id, request, .. } = requests.remove(0);

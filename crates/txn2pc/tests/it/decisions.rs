@@ -75,7 +75,7 @@ fn coordinate(mut results: [&[RequestResult]; 2]) -> (Option<Outcome>, Vec<&'sta
     let answer =
         |name: &str, shard: usize| (name == "prepare").then(|| next(&mut results[shard]))?;
     let unanswered = run(&mut coordinator, 1, answer);
-    (coordinator.outcome().cloned(), unanswered)
+    (coordinator.outcome().cloned().map(|it| it.expect("a commit or an abort")), unanswered)
 }
 
 /// Lets each shard report its `statuses` in turn. Only a fence ends `Absent`.
@@ -135,7 +135,7 @@ fn coordinator_counts_every_vote_of_a_reply() {
         "prepare" => Some(first.take().unwrap_or_else(|| yes(shard as u16))),
         _ => None,
     });
-    assert_eq!(coordinator.outcome(), Some(&Outcome::Committed(vec![RESULT; 2])));
+    assert_eq!(coordinator.outcome(), Some(&Ok(Outcome::Committed(vec![RESULT; 2]))));
 }
 
 #[test]

@@ -6,8 +6,8 @@ use shardkv::{ClientId, MigratorCommand, SeqNum, WriteRequest};
 use shardmaster::ExpiredClients;
 use testkit::b;
 use txn2pc::{
-    Command, MiniTransaction, Op, OpResult, Participant, Query, QueryResult, RequestOutcome,
-    Response, ShardId, StartTimestamp, TxnId, Version,
+    Command, MiniTransaction, Op, OpResult, Outcome, Participant, Query, QueryResult, Response,
+    ShardId, StartTimestamp, TxnId, Version,
 };
 
 pub type Harness = testkit::direct::Harness<Participant>;
@@ -68,7 +68,7 @@ pub fn written(version: u64) -> Response {
 }
 
 pub fn committed(results: &[OpResult]) -> Response {
-    Response::Outcome(RequestOutcome::Committed(results.to_vec()))
+    Response::Outcome(Outcome::Committed(results.to_vec()))
 }
 
 /// Reads `key` with a query.

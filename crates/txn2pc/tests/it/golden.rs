@@ -14,7 +14,7 @@ use table::{Timestamp, Write};
 use testkit::{add_messages, b, direct::pending_migrations};
 use txn2pc::{
     AbortReason, Command, Compare, Decision, Expiry, Intent, MiniTransaction, Op, OpResult,
-    Participant, PreparedTxn, Query, QueryResult, ReadResult, RequestOutcome, Response, ShardId,
+    Outcome, Participant, PreparedTxn, Query, QueryResult, ReadResult, Response, ShardId,
     ShardTxnsItem, StartTimestamp, Token, TxnRecord, TxnStatus, Version, Vote,
 };
 
@@ -113,8 +113,8 @@ fn items() -> Vec<ShardTxnsItem> {
     vec![
         client(None),
         client(Some((SeqNum(5), TxnRecord::Prepared))),
-        client(Some((SeqNum(5), finished(RequestOutcome::Committed(op_results()))))),
-        client(Some((SeqNum(5), finished(RequestOutcome::Aborted(AbortReason::Preempted))))),
+        client(Some((SeqNum(5), finished(Outcome::Committed(op_results()))))),
+        client(Some((SeqNum(5), finished(Outcome::Aborted(AbortReason::Preempted))))),
         ShardTxnsItem::Intent(id(300, 5), intent),
     ]
 }
@@ -152,8 +152,8 @@ fn wrong_group() -> WrongGroup {
 
 fn responses() -> Vec<Response> {
     vec![
-        Response::Outcome(RequestOutcome::Committed(op_results())),
-        Response::Outcome(RequestOutcome::Aborted(AbortReason::Preempted)),
+        Response::Outcome(Outcome::Committed(op_results())),
+        Response::Outcome(Outcome::Aborted(AbortReason::Preempted)),
         Response::WrongGroup(wrong_group()),
         Response::Blocked(id(300, 5)),
         Response::ClientExpired,

@@ -3,7 +3,7 @@
 use paxosrsm::StateMachine;
 use table::MAX_VALUE;
 use testkit::b;
-use txn2pc::{Op, OpResult, Participant, RequestOutcome, Response};
+use txn2pc::{Op, OpResult, Outcome, Participant, Response};
 
 use crate::fixture::{Harness, append, body, exec, exec_command, expire_below, id, value};
 
@@ -20,7 +20,7 @@ fn full_budget(clients: [u64; txn2pc::Limits::DEFAULT.max_kept_read_bytes / MAX_
 fn reply_has_value(group: &mut Participant, client: u64) -> bool {
     let body = body(&[("0 large", Op::Get), ("0 log", Op::Append(b("x")))]);
     match exec(group, id(client, 1), body) {
-        Response::Outcome(RequestOutcome::Committed(results)) => results[0] != OpResult::Discarded,
+        Response::Outcome(Outcome::Committed(results)) => results[0] != OpResult::Discarded,
         other => panic!("{other:?}"),
     }
 }

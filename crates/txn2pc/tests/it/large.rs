@@ -14,8 +14,8 @@ use shardkv::{Attachment, CloseRequest, ClosedRequests, MAX_OPEN_REQUESTS, SeqNu
 use table::{MAX_VALUE, Timestamp};
 use testkit::{Layer, Parts, TestCluster, b};
 use txn2pc::{
-    AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, RequestOutcome,
-    Response, ShardId, StartTimestamp, Vote,
+    AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, Outcome, Response,
+    ShardId, StartTimestamp, Vote,
 };
 
 use crate::fixture::{Harness, exec, id, prepare_command};
@@ -136,8 +136,8 @@ fn largest_records_and_intents_fit_into_an_install() {
         exec(group, id(size, 1), on_each(&[b("k")], &[Op::Put(vec![0; size as usize].into())]));
         exec(group, id(size, 2), on_each(&vec![b("k"); MAX_OPERATIONS], &[Op::Get]))
     };
-    assert!(matches!(get_many_times(27, group), Response::Outcome(RequestOutcome::Committed(_))));
-    let too_large = Response::Outcome(RequestOutcome::Aborted(AbortReason::TooLarge));
+    assert!(matches!(get_many_times(27, group), Response::Outcome(Outcome::Committed(_))));
+    let too_large = Response::Outcome(Outcome::Aborted(AbortReason::TooLarge));
     assert!(get_many_times(28, group) == too_large);
     let ops = [Op::Put(vec![0; 30].into()), Op::Expire(Expiry::At(Timestamp(u64::MAX)))];
     let mut prepare = prepare_command(id(1, 1), on_each(&keys[..12_000], &ops), &[0]);

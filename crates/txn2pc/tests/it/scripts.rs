@@ -102,8 +102,8 @@ impl ScriptRunner {
             Actor::Resolver(driver) => driver.on_result(request_id, result, &by_owner),
         };
         let acknowledgment = acknowledgment.map(|outcome| match outcome {
-            Outcome::Committed(results) => format!("{name} outcome: committed {results:?}"),
-            Outcome::Aborted(reason) => format!("{name} outcome: aborted, {reason}"),
+            Ok(Outcome::Committed(results)) => format!("{name} outcome: committed {results:?}"),
+            Ok(Outcome::Aborted(reason)) => format!("{name} outcome: aborted, {reason}"),
             other => format!("{name} outcome: {other:?}"),
         });
         requests.extend(next_requests);

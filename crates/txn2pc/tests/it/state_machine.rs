@@ -12,8 +12,8 @@ use table::{MAX_KEY, MAX_VALUE};
 use testkit::b;
 use txn2pc::{
     AbortReason, Command, Compare, Decision, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op,
-    OpResult, Participant, Query, QueryResult, ReadResult, RequestOutcome, Response, ShardId,
-    TxnId, TxnStatus, Version, Vote,
+    OpResult, Outcome, Participant, Query, QueryResult, ReadResult, Response, ShardId, TxnId,
+    TxnStatus, Version, Vote,
 };
 
 use crate::fixture::{
@@ -40,7 +40,7 @@ fn prepare(
 }
 
 fn is_committed(response: Response) -> bool {
-    matches!(response, Response::Outcome(RequestOutcome::Committed(_)))
+    matches!(response, Response::Outcome(Outcome::Committed(_)))
 }
 
 fn votes(by_shard: &[(u16, Vote)]) -> Response {
@@ -179,8 +179,7 @@ fn abort_is_remembered_after_its_cause_disappears() {
         compares: vec![(b("1k"), Compare::Exists)],
         ops: vec![(b("1k"), Op::Delete)],
     };
-    let failed =
-        Response::Outcome(RequestOutcome::Aborted(AbortReason::CompareFailed(b("1k"), None)));
+    let failed = Response::Outcome(Outcome::Aborted(AbortReason::CompareFailed(b("1k"), None)));
     assert_eq!(exec(&mut group, id(1, 1), delete_if_exists.clone()), failed);
     exec(&mut group, id(2, 1), append("1k", "a"));
     assert_eq!(exec(&mut group, id(1, 1), delete_if_exists.clone()), failed);
@@ -213,7 +212,7 @@ fn multi_shard_request_is_atomic_and_deduplicated() {
     assert_eq!(exec(&mut group, id(1, 1), mixed), response);
     assert_eq!(value(&group, "1n"), Some(b("7")));
     let overflow = body(&[("0a", Op::Put(b("z"))), ("1n", add(5))]);
-    let failed = Response::Outcome(RequestOutcome::Aborted(AbortReason::OutOfBounds(b("1n"))));
+    let failed = Response::Outcome(Outcome::Aborted(AbortReason::OutOfBounds(b("1n"))));
     assert_eq!(exec(&mut group, id(1, 2), overflow.clone()), failed);
     assert_eq!(value(&group, "0a"), Some(b("x")), "no write was applied");
     assert_eq!(

@@ -20,9 +20,7 @@ use shardkv::{ClientId, SeqNum, server::ReplicaContext};
 use sim::{CheckResult, ClusterView, World};
 use table::Version;
 use tokio::sync::mpsc;
-use txn2pc::{
-    Command, OpResult, Participant, RequestOutcome, TxnId, TxnRecord, server::run_recovery,
-};
+use txn2pc::{Command, OpResult, Outcome, Participant, TxnId, TxnRecord, server::run_recovery};
 
 use super::{
     Extension, Io, Node, ShardedStore,
@@ -202,7 +200,7 @@ fn has_discarded_reads(participant: &Participant) -> bool {
     let shards = participant.group().served_shards();
     let sessions = shards.flat_map(|(_, shard)| shard.attachment.records.sessions().iter());
     sessions.flat_map(|(_, session)| session.records()).any(|(_, record)| match record {
-        TxnRecord::Finished { outcome: RequestOutcome::Committed(results), .. } => {
+        TxnRecord::Finished { outcome: Outcome::Committed(results), .. } => {
             results.contains(&OpResult::Discarded)
         }
         _ => false,

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use paxosrsm::Codec;
 use sim::observation::{Effect, Label, LockView, NodeView, Step, Tone};
 use txn2pc::{
-    Command, MiniTransaction, Op, OpResult, Outcome, Query, QueryResult, RequestOutcome, Response,
-    ShardTxns, TxnStatus, Vote,
+    Command, MiniTransaction, Op, OpResult, Outcome, Query, QueryResult, Response, ShardTxns,
+    TxnStatus, Vote,
 };
 
 use super::{
@@ -120,8 +120,8 @@ impl LayerPresenter for Txn2pc {
         let (id, (_, body, txn)) = txns.begun.iter().rfind(|(_, begun)| begun.0 == client)?;
         let result = match txns.outcomes.get(id) {
             None => "",
-            Some(Outcome::Committed(_)) => ": committed",
-            Some(Outcome::Aborted(_)) => ": aborted",
+            Some(Some(Outcome::Committed(_))) => ": committed",
+            Some(Some(Outcome::Aborted(_))) => ": aborted",
             Some(_) => ": outcome unknown",
         };
         Some((format!("T{txn} {}{result}", body_text(body)), result.is_empty()))
@@ -173,11 +173,11 @@ fn status_label(status: TxnStatus) -> Label {
 
 fn response_label(response: &Response) -> Label {
     match response {
-        Response::Outcome(RequestOutcome::Committed(results)) => match results.first() {
+        Response::Outcome(Outcome::Committed(results)) => match results.first() {
             Some(OpResult::Read(read)) => Label::new(Tone::Yes, value_text(read.value.as_ref())),
             _ => Label::new(Tone::Yes, "ok"),
         },
-        Response::Outcome(RequestOutcome::Aborted(_)) => Label::new(Tone::No, "aborted"),
+        Response::Outcome(Outcome::Aborted(_)) => Label::new(Tone::No, "aborted"),
         Response::WrongGroup(_) => wrong_group(),
         Response::Votes(votes) => {
             match votes.iter().find(|(_, vote)| !matches!(vote, Vote::Yes(_) | Vote::Committed(_)))

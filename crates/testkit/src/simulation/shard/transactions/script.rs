@@ -75,7 +75,8 @@ pub struct ScriptedTxns {
     queued: BTreeMap<u64, (usize, MiniTransaction, bool)>,
     /// The client, the body and the id of each transaction that has begun.
     pub begun: BTreeMap<u64, (usize, MiniTransaction, TxnId)>,
-    pub outcomes: BTreeMap<u64, Outcome>,
+    /// `None` if the client has given up without learning the outcome.
+    pub outcomes: BTreeMap<u64, Option<Outcome>>,
 }
 
 impl ScriptedTxns {
@@ -102,10 +103,10 @@ impl ShardedStore {
             };
             self.spawn(index, run, move |store, _, result| {
                 let outcome = match result {
-                    Ok(results) => Outcome::Committed(results),
-                    Err(Error::Aborted(reason)) => Outcome::Aborted(reason),
-                    Err(Error::OutcomeUnknown(_) | Error::Forgotten(_)) => Outcome::Forgotten,
-                    Err(_) => Outcome::Aborted(AbortReason::Preempted),
+                    Ok(results) => Some(Outcome::Committed(results)),
+                    Err(Error::Aborted(reason)) => Some(Outcome::Aborted(reason)),
+                    Err(Error::OutcomeUnknown(_) | Error::Forgotten(_)) => None,
+                    Err(_) => Some(Outcome::Aborted(AbortReason::Preempted)),
                 };
                 store.txns.scripted.outcomes.insert(id, outcome);
             });
@@ -178,7 +179,7 @@ impl SimCluster<ShardedStore> {
 
     /// Returns the outcome of a transaction, once its client has learned it.
     pub fn outcome(&self, id: u64) -> Option<Outcome> {
-        self.world.system.txns.scripted.outcomes.get(&id).cloned()
+        self.world.system.txns.scripted.outcomes.get(&id)?.clone()
     }
 
     /// Executes a transaction. Retries it if a conflict or a timeout aborted it.
