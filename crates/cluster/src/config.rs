@@ -48,7 +48,7 @@ pub struct Config {
     pub quota_bytes: u64,
     /// The memory of the process, near which the node's groups refuse writes. Default: no limit.
     pub memory: Option<MemoryLimit>,
-    /// See [`paxosrsm::Config::snapshot_bytes`]. Default: 64 MiB.
+    /// See [`paxosrsm::core::Config::snapshot_bytes`]. Default: 64 MiB.
     pub snapshot_bytes: u64,
     /// Remarks of the program that runs the node, for the cluster's status. Each continues the
     /// words "node 1". Default: none.
@@ -75,7 +75,7 @@ impl Config {
             leader_lease: false,
             quota_bytes: wal::space::DEFAULT_QUOTA_BYTES,
             memory: None,
-            snapshot_bytes: paxosrsm::Config::new(<_>::default()).snapshot_bytes,
+            snapshot_bytes: paxosrsm::core::Config::new(<_>::default()).snapshot_bytes,
             remarks: Vec::new(),
             storage: Arc::new(Directory(data.as_ref().to_owned())),
             network: Arc::new(TcpNetwork),

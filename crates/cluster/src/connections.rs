@@ -12,9 +12,10 @@ use futures_util::{
 };
 use net::{Addr, CallError, Identity, Network, PeerTransport, Peers, limits::CONNECT_TIMEOUT};
 use paxosrsm::{
-    Client, Codec, Service, Sessions,
+    Client, Codec, Service,
     consensus::Role,
     message::{NodeStatus, ReplicaStatus},
+    sessions::Sessions,
 };
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{Query, QueryResult, ShardMaster};
@@ -33,10 +34,10 @@ use crate::{
 pub(crate) struct Connections {
     network: Arc<dyn Network>,
     nodes: Peers<Request, Reply>,
-    groups: paxosrsm::Connections<shardkv::Group>,
-    registry: paxosrsm::Connections<Sessions<Registry>>,
+    groups: paxosrsm::client::Connections<shardkv::Group>,
+    registry: paxosrsm::client::Connections<Sessions<Registry>>,
     shardmaster: shardmaster::Connections,
-    locks: paxosrsm::Connections<lockmgr::LockStateMachine>,
+    locks: paxosrsm::client::Connections<lockmgr::LockStateMachine>,
     /// The version of the registry that each node has last reported.
     versions: Mutex<BTreeMap<NodeId, u64>>,
     created_at: Instant,
@@ -48,7 +49,7 @@ pub(crate) fn addrs_of(registry: &Registry, gid: Gid) -> BTreeMap<NodeId, Addr> 
     registry.nodes_of(gid).filter_map(addr).collect()
 }
 
-fn client<S: Service>(connections: paxosrsm::Connections<Sessions<S>>) -> Client<S> {
+fn client<S: Service>(connections: paxosrsm::client::Connections<Sessions<S>>) -> Client<S> {
     let mut client = Client::with_connections(connections, net::random_nonce());
     client.timeout = CALL_TIMEOUT;
     client
@@ -59,9 +60,14 @@ impl Connections {
         fn connect<V: paxosrsm::StateMachine>(
             network: &Arc<dyn Network>,
             identity: &Identity,
-        ) -> paxosrsm::Connections<V> {
+        ) -> paxosrsm::client::Connections<V> {
             let (network, seed) = (Arc::clone(network), net::random_nonce());
-            paxosrsm::Connections::with_identity(network, identity.clone(), BTreeMap::new(), seed)
+            paxosrsm::client::Connections::with_identity(
+                network,
+                identity.clone(),
+                BTreeMap::new(),
+                seed,
+            )
         }
         Self {
             network: Arc::clone(network),
@@ -76,7 +82,11 @@ impl Connections {
     }
 
     /// Returns connections to the replicas of `group`.
-    pub(crate) fn group(&self, registry: &Registry, group: GroupId) -> paxosrsm::Connections<()> {
+    pub(crate) fn group(
+        &self,
+        registry: &Registry,
+        group: GroupId,
+    ) -> paxosrsm::client::Connections<()> {
         let (gid, addrs) = (group.gid(), addrs_of(registry, group.set()));
         match group {
             GroupId::Shards(_) => self.groups.to_group(gid, &addrs).untyped(),

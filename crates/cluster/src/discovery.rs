@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use net::{Addr, Identity, Network, deadline_after, limits::CONNECT_TIMEOUT};
-use paxosrsm::{Lookup, StateMachine};
+use paxosrsm::{StateMachine, client::Lookup};
 use protocol::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -68,7 +68,8 @@ impl Location {
     #[must_use]
     pub fn store(&self, network: &Arc<dyn Network>, seed: u64) -> shardkv::Connections {
         let (shared, identity) = (Arc::clone(network), Identity::client_of(self.cluster));
-        let groups = paxosrsm::Connections::with_identity(shared, identity, [].into(), seed);
+        let groups =
+            paxosrsm::client::Connections::with_identity(shared, identity, [].into(), seed);
         shardkv::Connections::from_parts(groups, self.connect(network, seed ^ 1))
     }
 
@@ -83,7 +84,7 @@ impl Location {
         &self,
         network: &Arc<dyn Network>,
         seed: u64,
-    ) -> paxosrsm::Connections<V> {
+    ) -> paxosrsm::client::Connections<V> {
         let shared = Arc::new((self.clone(), Arc::clone(network)));
         let lookup: Lookup = Arc::new(move || {
             let shared = Arc::clone(&shared);
@@ -93,7 +94,7 @@ impl Location {
             })
         });
         let (identity, addrs) = (Identity::client_of(self.cluster), self.first_set.clone());
-        paxosrsm::Connections::with_identity(Arc::clone(network), identity, addrs, seed)
+        paxosrsm::client::Connections::with_identity(Arc::clone(network), identity, addrs, seed)
             .with_lookup(lookup)
     }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use paxosrsm::{SurvivorError, consensus::UndecodableCommand};
+use paxosrsm::{consensus::UndecodableCommand, survivor::SurvivorError};
 use protocol::NodeId;
 use wal::OpenError;
 

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use net::{Addr, CallError, Identity, Network};
-use paxosrsm::{Codec, RetryingClient, message::NodeStatus};
+use paxosrsm::{Codec, client::RetryingClient, message::NodeStatus};
 use protocol::{ClusterId, Gid, NodeId};
 use shardkv::{Query, QueryResult, ShardId};
 use tokio::time::{Instant, sleep, timeout};
@@ -95,7 +95,7 @@ pub async fn sharded(store: &shardkv::Connections, time_limit: Duration) -> Repo
 
 /// Inspects a service that consists of one group. `query` is the read that tests it.
 pub async fn single_group<M>(
-    connections: paxosrsm::Connections<M>,
+    connections: paxosrsm::client::Connections<M>,
     query: Bytes,
     time_limit: Duration,
 ) -> Report {
@@ -124,7 +124,7 @@ fn group_id(gid: Gid) -> GroupId {
 /// `query`, and also returns its result.
 async fn inspect_group<M>(
     gid: Gid,
-    connections: paxosrsm::Connections<M>,
+    connections: paxosrsm::client::Connections<M>,
     query: Bytes,
     time_limit: Duration,
 ) -> (GroupStatus, Option<Bytes>) {
@@ -147,7 +147,7 @@ async fn inspect_group<M>(
 /// Asks the `given` nodes for their status, and then the other members that they name. The result
 /// leaves out the given nodes that neither reply nor are members.
 async fn survey(
-    connections: &paxosrsm::Connections<()>,
+    connections: &paxosrsm::client::Connections<()>,
     given: &[NodeId],
     time_limit: Duration,
 ) -> GroupStatus {
@@ -302,14 +302,14 @@ pub async fn ask_node<T, F: Future<Output = Result<T, CallError>>>(
 
 /// Asks each replica of a group for its status.
 pub async fn replica_statuses<M>(
-    group: &paxosrsm::Connections<M>,
+    group: &paxosrsm::client::Connections<M>,
     time_limit: Duration,
 ) -> Replies<NodeStatus> {
     ask_replicas(group, group.servers(), time_limit).await
 }
 
 async fn ask_replicas<M>(
-    group: &paxosrsm::Connections<M>,
+    group: &paxosrsm::client::Connections<M>,
     nodes: &[NodeId],
     time_limit: Duration,
 ) -> Replies<NodeStatus> {
@@ -324,7 +324,7 @@ async fn ask_replicas<M>(
 
 /// Asks a group for its configuration and the shards that it serves.
 pub async fn group_overview(
-    group: paxosrsm::Connections<shardkv::Group>,
+    group: paxosrsm::client::Connections<shardkv::Group>,
     timeout: Duration,
 ) -> Option<shardkv::GroupOverview> {
     let mut client = RetryingClient::new(group, SEED);

@@ -10,7 +10,7 @@ use net::{
     Addr, Identity, Network,
     handshake::{INFO_SERVICE, fetch_info},
 };
-use paxosrsm::{Sessions, StateMachine, message::NodeStatus};
+use paxosrsm::{StateMachine, message::NodeStatus, sessions::Sessions};
 use protocol::{Gid, NodeId};
 
 use crate::{
@@ -61,7 +61,7 @@ pub struct Replica {
     /// Whether the group is one of `shardkv`.
     pub has_shards: bool,
     /// Connections to this replica and to the other members that it knows.
-    pub connections: paxosrsm::Connections<()>,
+    pub connections: paxosrsm::client::Connections<()>,
     /// `None` while the replica starts, and after its removal.
     pub status: Option<NodeStatus>,
 }
@@ -145,7 +145,7 @@ impl Probe {
         name: &str,
         gid: Gid,
     ) {
-        let all = paxosrsm::Connections::<V>::new(
+        let all = paxosrsm::client::Connections::<V>::new(
             Arc::clone(network),
             BTreeMap::new(),
             net::random_nonce(),

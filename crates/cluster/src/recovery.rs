@@ -33,7 +33,9 @@ use lockmgr::LockStateMachine;
 use net::{Addr, Identity, Network};
 use paxos::Membership;
 use paxosrsm::{
-    Sessions, Slot, StateMachine, Survivor, SurvivorError, survivor::check_others_are_down,
+    Slot, StateMachine,
+    sessions::Sessions,
+    survivor::{Survivor, SurvivorError, check_others_are_down},
 };
 use protocol::{ClusterId, Gid, NodeId};
 use shardmaster::ShardMaster;
@@ -266,8 +268,12 @@ impl Services {
         remarks.push(shards::prepare_master(shardmaster, &store).await);
 
         let identity = Identity::fixed(registry.cluster, file.id);
-        let as_node =
-            paxosrsm::Connections::with_identity(Arc::clone(network), identity, [].into(), seed);
+        let as_node = paxosrsm::client::Connections::with_identity(
+            Arc::clone(network),
+            identity,
+            [].into(),
+            seed,
+        );
         let master = Master::Recovered(shardmaster, &as_node);
         remarks.push(shards::catch_up(group, master, &store, timeout).await?);
 

@@ -10,7 +10,7 @@ pub(crate) mod watch;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::try_join_all;
-use shardkv::{Request, ShardId};
+use shardkv::{ShardId, layer::Request};
 
 use crate::{Command, Connections, Error, KeyRange, Response, ShardCommand, Version};
 pub use backup::Backup;

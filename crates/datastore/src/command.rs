@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The number of this [layer](shardkv::layer).
-pub const LAYER: u8 = txn2pc::LAYER + 1;
+pub const LAYER: u8 = txn2pc::layer::LAYER + 1;
 
 /// A change to a group's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

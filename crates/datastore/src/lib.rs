@@ -52,26 +52,35 @@ pub mod server;
 mod store;
 pub mod watch;
 
-pub use backup::{BackupDriver, BackupError, BackupFailed, BackupRequest, BackupSummary};
+pub use backup::{BackupError, BackupSummary};
 pub use client::{
     Backup, Client, Limits,
     watch::{Watch, WatchError},
 };
 pub use command::{Command, LAYER, Query, QueryResult, Response};
-pub use request::{ShardCommand, ShardQuery};
 pub use shardkv::{Error, Expect};
-pub use store::{
-    Lower, Store,
-    backup::{
-        BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, MAX_PAUSE,
-        ShardCopy,
-    },
-    expiry::MAX_KEYS_PER_TICK,
-    scheduler::{IMAGE_IDLE_TIMEOUT, StoreScheduler},
-    watch::MAX_HISTORY_BYTES,
-};
+pub use store::{Store, backup::MAX_PAUSE, watch::MAX_HISTORY_BYTES};
 pub use table::{
     Change, Entry, Expiry, KeyRange, MAX_KEY, MAX_PAGE_BYTES, MAX_PAGE_KEYS, MAX_VALUE, Page,
     Projection, Scan, Timestamp, Version, Write,
 };
 pub use txn2pc::Connections;
+
+/// What only tests and tools need: the leader's scheduler, and the steps of a backup.
+pub mod internals {
+    pub use crate::{
+        backup::{BackupDriver, BackupFailed, BackupRequest},
+        request::{ShardCommand, ShardQuery},
+        store::{
+            Lower,
+            backup::{
+                BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, ShardCopy,
+            },
+            expiry::MAX_KEYS_PER_TICK,
+            scheduler::{IMAGE_IDLE_TIMEOUT, StoreScheduler},
+        },
+    };
+}
+
+// Within this crate, these names have short paths too.
+use internals::*;

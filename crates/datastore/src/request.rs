@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use paxosrsm::Codec;
-use shardkv::{Gid, OpenRequests, Request, Route, ShardId, Verdict};
+use shardkv::{
+    Gid, ShardId,
+    layer::{OpenRequests, Request, Route, Verdict},
+};
 
 use crate::{BackupReply, BackupRequest, Command, Query, QueryResult, Response};
 

@@ -17,13 +17,13 @@ use net::{Caller, ConnectionLimits, Role};
 use paxosrsm::{
     LazySnapshot,
     RequestError::{Malformed, TooLarge},
-    SnapshotReader, StateMachine, read_serde,
-    state_machine::InvalidRequest,
+    SnapshotReader, StateMachine,
+    state_machine::{InvalidRequest, read_serde},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use shardkv::{Gid, Group, ShardId, TableUpdate};
+use shardkv::{Gid, Group, ShardId, layer::TableUpdate};
 use table::Timestamp;
-use txn2pc::{Participant, ShardTxns};
+use txn2pc::{Participant, layer::ShardTxns};
 
 use crate::{Command, LAYER, Query, QueryResult, Response, StoreScheduler};
 

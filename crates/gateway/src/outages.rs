@@ -17,7 +17,10 @@ use datastore::Error;
 use futures_util::future::join_all;
 use shardkv::{Gid, ShardId, ShardMap};
 use tokio::time::{MissedTickBehavior, interval};
-use txn2pc::{Client, Query, QueryResult, ShardReply, ShardRequest};
+use txn2pc::{
+    Client, Query, QueryResult,
+    layer::{ShardReply, ShardRequest},
+};
 
 use crate::{Store, mutex::lock};
 

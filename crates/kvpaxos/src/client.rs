@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use net::ClientError;
-use paxosrsm::Sessions;
+use paxosrsm::sessions::Sessions;
 
 use crate::{
     Page, Scan, Version,
@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Connections to the servers of a store, which any number of clients can share.
-pub type Connections = paxosrsm::Connections<Sessions<Store>>;
+pub type Connections = paxosrsm::client::Connections<Sessions<Store>>;
 
 /// The error of an operation, which tells whether the operation may have been applied.
 pub type Error = ClientError;

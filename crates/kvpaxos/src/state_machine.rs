@@ -6,7 +6,7 @@
 #![deny(clippy::disallowed_methods)]
 
 use bytes::Bytes;
-use paxosrsm::{LazySnapshot, RequestError, Service, SnapshotReader, read_serde};
+use paxosrsm::{LazySnapshot, RequestError, Service, SnapshotReader, state_machine::read_serde};
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 use table::{Entry, MAX_VALUE, Table, Write};

@@ -24,7 +24,7 @@ use testkit::{
         workload::WorkloadParams,
     },
 };
-use txn2pc::{Compare, MiniTransaction, Op, Outcome, TxnStatus};
+use txn2pc::{Compare, MiniTransaction, Op, internals::Outcome, layer::TxnStatus};
 
 use crate::{
     arguments::Arguments,

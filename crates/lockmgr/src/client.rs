@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{Addr, ClientError, Identity, Network};
-use paxosrsm::{Codec, RetryingClient};
+use paxosrsm::{Codec, client::RetryingClient};
 use protocol::NodeId;
 
 use crate::{
@@ -19,9 +19,9 @@ pub type Error = ClientError<Refusal>;
 /// Connections to the replicas of one lock service, shared by any number of sessions.
 #[derive(Clone)]
 pub struct Connections {
-    pub(crate) calls: paxosrsm::Connections<LockStateMachine>,
+    pub(crate) calls: paxosrsm::client::Connections<LockStateMachine>,
     /// Long polls have connections of their own, so that they cannot delay a renewal or a release.
-    pub(crate) polls: paxosrsm::Connections<LockStateMachine>,
+    pub(crate) polls: paxosrsm::client::Connections<LockStateMachine>,
 }
 
 impl Connections {
@@ -41,18 +41,21 @@ impl Connections {
         addrs: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
-        let calls = paxosrsm::Connections::with_identity(
+        let calls = paxosrsm::client::Connections::with_identity(
             Arc::clone(&network),
             identity.clone(),
             addrs.clone(),
             seed,
         );
-        Self { calls, polls: paxosrsm::Connections::with_identity(network, identity, addrs, !seed) }
+        Self {
+            calls,
+            polls: paxosrsm::client::Connections::with_identity(network, identity, addrs, !seed),
+        }
     }
 
     /// Wraps connections that the caller has set up.
     #[must_use]
-    pub fn from_calls(calls: paxosrsm::Connections<LockStateMachine>) -> Self {
+    pub fn from_calls(calls: paxosrsm::client::Connections<LockStateMachine>) -> Self {
         Self { polls: calls.reopen(), calls }
     }
 
@@ -85,7 +88,10 @@ impl Connections {
 pub(crate) struct Client(RetryingClient);
 
 impl Client {
-    pub(crate) fn new(connections: &paxosrsm::Connections<LockStateMachine>, seed: u64) -> Self {
+    pub(crate) fn new(
+        connections: &paxosrsm::client::Connections<LockStateMachine>,
+        seed: u64,
+    ) -> Self {
         Self(RetryingClient::new(connections.clone(), seed))
     }
 

@@ -6,8 +6,10 @@ mod leader;
 
 use net::{Caller, ConnectionLimits};
 use paxosrsm::{
-    LazySnapshot, RequestError::Malformed, SnapshotReader, StateMachine, read_serde,
-    state_machine::InvalidRequest,
+    LazySnapshot,
+    RequestError::Malformed,
+    SnapshotReader, StateMachine,
+    state_machine::{InvalidRequest, read_serde},
 };
 use serde::{Deserialize, Serialize};
 

@@ -6,11 +6,14 @@
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Config, Raw, Replica, Restored, SeqNum, Sessions, SingleNode, Slot, StateMachine,
+    ClientId, SeqNum, Slot, StateMachine,
     conformance::CommandRecorder,
+    core::{Config, Replica},
     message::{Output, Request},
-    sessions::{Command, Response},
-    snapshot::{Job, to_file},
+    sessions::{Command, Response, Sessions},
+    single_node::SingleNode,
+    snapshot::{Job, Restored, to_file},
+    state_machine::Raw,
 };
 use protocol::{Action, DurableCore, Lsn, NodeId, Time};
 

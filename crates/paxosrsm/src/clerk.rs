@@ -204,8 +204,7 @@ impl Clerk {
     }
 
     /// Returns the server that the next attempt goes to.
-    #[must_use]
-    pub fn leader_hint(&self) -> NodeId {
+    pub(crate) fn leader_hint(&self) -> NodeId {
         self.servers[self.server_index]
     }
 
@@ -230,7 +229,7 @@ impl Clerk {
         self.start(RequestKind::Idempotent, encode(&Command::Idempotent(()), command))
     }
 
-    /// Starts a command for a state machine that is not wrapped in [`Sessions`](crate::Sessions).
+    /// Starts a command for a state machine that is not wrapped in [`Sessions`](crate::sessions::Sessions).
     /// The state machine must detect retries itself.
     pub fn submit_without_session(&mut self, command: Bytes) -> Attempt {
         self.start(RequestKind::WithoutSession, command)

@@ -3,8 +3,8 @@
 //! # Where to start reading
 //!
 //! To use the crate: [`Service`], [`Server`], [`Builder`], [`Client`] and [`Local`]. The modules are the
-//! parts below them. To study it: [`core`] for the replica, [`sessions`] for deduplication, and [`clerk`] for
-//! the client's retries.
+//! parts below them. To study it: [`core`] for the replica, [`sessions`] for deduplication, [`clerk`] for
+//! the client's retries, and [`scheduler`] for requests that wait at the leader.
 
 pub mod clerk;
 pub mod client;
@@ -30,35 +30,22 @@ pub mod survivor;
 #[cfg(feature = "tls")]
 mod tls;
 
+pub use consensus::{RequestError, Slot};
+pub use message::Members;
 pub use multi_paxos::MultiPaxos;
 pub use net::{self, NodeAddrs};
 pub use paxos;
+pub use protocol::SeqNum;
 pub use protocol::{ClusterId, NodeId};
 #[doc(inline)]
 pub use server::Builder;
+pub use server::ConsensusEngine;
 pub use service::{
     Client, Error, Local, MembershipError, ReadError, Server, Service, Subscription,
     SubscriptionError,
 };
+pub use sessions::ClientId;
+pub use state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine};
 #[cfg(feature = "tls")]
 pub use tls::tls;
 pub use wal;
-
-// Short paths for the higher layers. Each item is documented in its module.
-#[doc(hidden)]
-pub use {
-    clerk::Clerk,
-    client::{Connections, Lookup, RetryingClient, ServiceReply, ServiceRequest},
-    consensus::{Consensus, RequestError, Slot},
-    core::{Config, GroupClock, MAX_CLOCK_OFFSET, Replica, ReplicaCore},
-    message::{ClientRequest, Members},
-    paxos::agreement::GroupIdentity,
-    protocol::SeqNum,
-    server::{ConsensusEngine, RecoveredRecords},
-    sessions::{ClientId, Sessions},
-    single_node::{SingleNode, SingleNodeEngine},
-    snapshot::Restored,
-    state_machine::{Codec, LazySnapshot, Raw, SnapshotReader, StateMachine, read_serde},
-    survivor::{Survivor, SurvivorError},
-    wal::storage,
-};

@@ -306,7 +306,7 @@ pub struct ReplicaStatus {
 /// What one replica knows of its group's clocks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockStatus {
-    /// Whether enough clocks have agreed on the [group's time](crate::GroupClock).
+    /// Whether enough clocks have agreed on the [group's time](crate::core::GroupClock).
     pub has_time: bool,
     /// How far each recently heard clock is ahead of the group's time or, without one, of this
     /// replica's clock. A peer's figure is too low by the delay of its message.

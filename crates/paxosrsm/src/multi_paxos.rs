@@ -11,9 +11,9 @@ use paxos::{
 use protocol::{NodeId, Responder, Time};
 
 use crate::{
-    ConsensusEngine, RecoveredRecords,
+    ConsensusEngine,
     consensus::{Consensus, Level, Membership, MembershipChange, Output, Role, Slot, Status, Stop},
-    server::{self, NodeSetup, StartFuture},
+    server::{self, NodeSetup, RecoveredRecords, StartFuture},
 };
 
 impl Consensus for Paxos {

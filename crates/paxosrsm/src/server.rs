@@ -33,11 +33,11 @@ use wal::{
 };
 
 use crate::{
-    Restored,
     consensus::{Consensus, Level, RequestError, Slot, Stop, UndecodableCommand},
     core::{Application, Config, ReplicaCore, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
     notice::log_notice,
+    snapshot::Restored,
     snapshot_worker::SnapshotWorker,
     state_machine::StateMachine,
 };

@@ -10,9 +10,10 @@ use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ConsensusEngine, RecoveredRecords,
+    ConsensusEngine,
     consensus::{Consensus, Member, Membership, Output, Role, Slot, Status},
     message::Never,
+    server::RecoveredRecords,
 };
 
 /// A consensus core that commits a command as soon as it is durable locally.

@@ -17,7 +17,7 @@ use wal::{
     snapshots::{ReadPayload, SnapshotHeader, SnapshotId},
 };
 
-use crate::{LazySnapshot, Slot, SnapshotReader, StateMachine, read_serde};
+use crate::{LazySnapshot, Slot, SnapshotReader, StateMachine, state_machine::read_serde};
 
 /// The first byte of a snapshot's payload. Snapshots of other versions are rejected.
 const FORMAT_VERSION: u8 = 4;

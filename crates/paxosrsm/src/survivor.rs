@@ -24,7 +24,8 @@ use protocol::{ClusterId, Lsn, NodeId, record};
 use wal::{NodeStorage, OpenError, StreamId, snapshots::SnapshotId};
 
 use crate::{
-    Codec, Restored, Slot, StateMachine, consensus::UndecodableCommand, state_machine::fingerprint,
+    Codec, Slot, StateMachine, consensus::UndecodableCommand, snapshot::Restored,
+    state_machine::fingerprint,
 };
 
 /// A stopped replica that can become the only member of its group.

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{NodeAddrs, Server, storage::NodeStorage};
+use paxosrsm::{NodeAddrs, Server, wal::storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections};
 use shardmaster::{Scheme, ShardMaster};

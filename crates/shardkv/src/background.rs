@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
-use paxosrsm::{ClientRequest, Codec, Members};
+use paxosrsm::{Codec, Members, message::ClientRequest};
 use shardmaster::{ConfigNum, Gid};
 
 use crate::{

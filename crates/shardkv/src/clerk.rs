@@ -263,8 +263,7 @@ impl Clerk {
 /// The ids of the client and of its requests.
 impl Clerk {
     /// Returns the current client id.
-    #[must_use]
-    pub fn client_id(&self) -> Option<ClientId> {
+    pub(crate) fn client_id(&self) -> Option<ClientId> {
         self.open.client_id()
     }
 

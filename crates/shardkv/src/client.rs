@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvpaxos::{Command, Expect, Version};
 use net::{Addr, Identity, Network, Retries};
-use paxosrsm::{ClientId, ClientRequest, clerk};
+use paxosrsm::{ClientId, clerk, message::ClientRequest};
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{ConfigNum, GroupMembers, JoiningGroup, ShardId, ShardMap};
 use tokio::sync::Semaphore;
@@ -38,7 +38,7 @@ pub type Error = net::ClientError;
 /// Connections to a sharded store, which any number of clients can share.
 #[derive(Clone)]
 pub struct Connections {
-    groups: paxosrsm::Connections<Group>,
+    groups: paxosrsm::client::Connections<Group>,
     master: shardmaster::Connections,
     common: Arc<Common>,
 }
@@ -69,7 +69,7 @@ impl Connections {
         master: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
-        let groups = paxosrsm::Connections::with_identity(
+        let groups = paxosrsm::client::Connections::with_identity(
             Arc::clone(&network),
             identity.clone(),
             BTreeMap::new(),
@@ -83,7 +83,7 @@ impl Connections {
     /// no addresses.
     #[must_use]
     pub fn from_parts(
-        groups: paxosrsm::Connections<Group>,
+        groups: paxosrsm::client::Connections<Group>,
         master: shardmaster::Connections,
     ) -> Self {
         Self { groups, master, common: Arc::default() }
@@ -101,7 +101,7 @@ impl Connections {
         &self,
         gid: Gid,
         addrs: BTreeMap<NodeId, Addr>,
-    ) -> paxosrsm::Connections<Group> {
+    ) -> paxosrsm::client::Connections<Group> {
         self.groups.to_group(gid, &addrs)
     }
 
@@ -132,7 +132,7 @@ impl Connections {
 
     /// Returns connections to a group at the addresses listed in `map`.
     #[must_use]
-    pub fn group(&self, gid: Gid, map: &ShardMap) -> paxosrsm::Connections<Group> {
+    pub fn group(&self, gid: Gid, map: &ShardMap) -> paxosrsm::client::Connections<Group> {
         self.groups.to_group(gid, &map.members(gid).map(addrs).unwrap_or_default())
     }
 }

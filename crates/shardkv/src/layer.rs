@@ -4,7 +4,7 @@
 //!   scheduler [does the same](paxosrsm::scheduler::Event::pass_down) with events. Its snapshot has the
 //!   group's serde encoding.
 //! - Its state of each shard is an [`Attachment`], which moves with the shard.
-//! - Its requests implement [`Request`](crate::Request), so that the clerk routes and repeats them.
+//! - Its requests implement [`Request`], so that the clerk routes and repeats them.
 //!
 //! The first byte of a request or reply is the number of its layer, and a request is answered in its
 //! own layer's encoding. This crate's client and migrator therefore work with every wrapper. To hold
@@ -15,7 +15,19 @@ use std::fmt::Debug;
 use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::ExpiredClients;
 
-use crate::{ClientId, ClosedRequests};
+use crate::ClientId;
+pub use crate::{
+    client::{Environment, Runner},
+    group::{OwnedShard, Phase, RetiredShard},
+    open_requests::{OpenRequest, OpenRequests},
+    request::{Request, Route, Verdict},
+    session::{ClosedRequests, RequestId, Session, SessionItem, ShardSessions},
+    shard::{Shard, TableUpdate},
+};
+
+/// A hash map whose order depends only on its insertions and removals. It generates much less
+/// machine code than a `BTreeMap`.
+pub type Map<K, V> = indexmap::IndexMap<K, V, foldhash::fast::FixedState>;
 
 /// The number of this layer. A wrapper takes the next one.
 pub const LAYER: u8 = 0;

@@ -39,7 +39,7 @@
 //!
 //! - A write: `group/write.rs` applies it at most once, with the records of `session.rs`. `clerk.rs`
 //!   repeats it.
-//! - A migration: `group/migration.rs` has the rules, `transfer.rs` copies, [`migrator`] drives.
+//! - A migration: `group/migration.rs` has the rules, `transfer.rs` copies, `migrator.rs` drives.
 //! - [`layer`] is for code that builds on this crate. Until then, read `Group<A>` as `Group`.
 //!
 //! [`Client`] and [`server`] add the I/O. A simulation runs the same client in its own [`Environment`].
@@ -52,7 +52,7 @@ mod command;
 mod group;
 pub mod layer;
 mod limits;
-pub mod migrator;
+mod migrator;
 mod open_requests;
 mod request;
 pub mod server;
@@ -62,26 +62,29 @@ mod state_machine;
 pub mod task;
 mod transfer;
 
-pub use clerk::{Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, Step};
-pub use client::{Client, Connections, Environment, Error, Runner};
+pub use client::{Client, Connections, Error};
 pub use command::{
-    CloseRequest, Command, GroupOverview, GroupStats, IncomingShard, MigratorCommand,
-    PendingMigrations, Query, QueryResult, Response, WriteRequest, WrongGroup,
+    Command, GroupOverview, GroupStats, MigratorCommand, Query, QueryResult, Response,
+    WriteRequest, WrongGroup,
 };
-pub use group::{Group, OwnedShard, Phase, RetiredShard};
+pub use group::Group;
 pub use kvpaxos::{Expect, Version};
-pub use layer::{Attachment, LAYER};
 pub use limits::Limits;
-pub use open_requests::{OpenRequest, OpenRequests};
 pub use paxosrsm::{ClientId, SeqNum};
-pub use request::{Get, GroupQuery, Request, Route, Verdict};
-pub use session::{
-    ClosedRequests, MAX_OPEN_REQUESTS, RequestId, Session, SessionItem, ShardSessions,
-};
-pub use shard::{Shard, TableUpdate};
+pub use request::GroupQuery;
 pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
-pub use transfer::{TransferChunk, TransferCursor, TransferItem};
 
-/// A hash map whose order depends only on its insertions and removals. It generates much less
-/// machine code than a `BTreeMap`.
-pub type Map<K, V> = indexmap::IndexMap<K, V, foldhash::fast::FixedState>;
+/// What only tests and tools need: the clerk and the migrator without their I/O, and the chunks of a migration.
+pub mod internals {
+    pub use crate::{
+        clerk::{Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, Step},
+        command::{CloseRequest, IncomingShard, PendingMigrations},
+        migrator::*,
+        request::Get,
+        session::MAX_OPEN_REQUESTS,
+        transfer::{TransferChunk, TransferCursor, TransferItem},
+    };
+}
+
+// Within this crate, these names have short paths too.
+use {internals::*, layer::*};

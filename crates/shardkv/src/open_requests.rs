@@ -20,7 +20,7 @@ use crate::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId};
 /// Code that has given the value away cannot close the id:
 ///
 /// ```compile_fail,E0382
-/// fn close_early(clerk: &mut shardkv::Clerk, hand_over: fn(shardkv::OpenRequest)) {
+/// fn close_early(clerk: &mut shardkv::internals::Clerk, hand_over: fn(shardkv::layer::OpenRequest)) {
 ///     let open = clerk.open_request().unwrap();
 ///     hand_over(open);
 ///     clerk.close_request(open);

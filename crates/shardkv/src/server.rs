@@ -1,5 +1,5 @@
 //! Runs a node that hosts replicas of one or more groups. Beside each replica, a
-//! [migrator](crate::migrator) moves shards.
+//! [migrator](crate::Migrator) moves shards.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use net::{Addr, RunningNode};
 use paxosrsm::{
-    Builder, ClientRequest, ConsensusEngine, Members, Service, StateMachine,
-    message::{Reply, Request},
+    Builder, ConsensusEngine, Members, Service, StateMachine,
+    message::{ClientRequest, Reply, Request},
     server::{OpenError, ReplicaHandle, RunningReplica, into_result},
 };
 use protocol::{Gid, NodeId};
@@ -65,8 +65,12 @@ pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
     );
     let master_members = master.watch_members();
     let master_members = master_members.ok_or(OpenError::Config("no shardmaster".to_owned()))?;
-    let other_groups =
-        paxosrsm::Connections::<Group>::with_identity(network, identity, BTreeMap::new(), seed);
+    let other_groups = paxosrsm::client::Connections::<Group>::with_identity(
+        network,
+        identity,
+        BTreeMap::new(),
+        seed,
+    );
     let mut contexts = Vec::new();
     for RunningReplica { group: gid, handle, notifications, seed, .. } in replicas {
         let connections = Connections::from_parts(other_groups.clone(), master.clone());

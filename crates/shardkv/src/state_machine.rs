@@ -6,8 +6,8 @@ use net::{Caller, ConnectionLimits, Role};
 use paxosrsm::{
     LazySnapshot,
     RequestError::{Malformed, TooLarge},
-    SnapshotReader, StateMachine, read_serde,
-    state_machine::InvalidRequest,
+    SnapshotReader, StateMachine,
+    state_machine::{InvalidRequest, read_serde},
 };
 
 use crate::{

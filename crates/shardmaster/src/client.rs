@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join_all;
 use net::ClientError;
-use paxosrsm::{ClientId, Codec, Sessions};
+use paxosrsm::{ClientId, Codec, sessions::Sessions};
 use protocol::NodeId;
 
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Connections to the replicas of a shardmaster, which any number of clients can share.
-pub type Connections = paxosrsm::Connections<Sessions<ShardMaster>>;
+pub type Connections = paxosrsm::client::Connections<Sessions<ShardMaster>>;
 
 /// The polling interval of [`Client::wait_until_installed`].
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

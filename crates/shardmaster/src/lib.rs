@@ -64,7 +64,7 @@ pub use command::{
     Response,
 };
 pub use partition::{Scheme, ShardId};
-pub use paxosrsm::{GroupIdentity, Members};
+pub use paxosrsm::{Members, paxos::agreement::GroupIdentity};
 pub use protocol::Gid;
 pub use shard_map::{
     ConfigNum, DEFAULT_SHARDS, GroupInfo, GroupMembers, RemovedGroup, ShardAssignment, ShardMap,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use paxosrsm::{GroupIdentity, Members};
+use paxosrsm::{Members, paxos::agreement::GroupIdentity};
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 

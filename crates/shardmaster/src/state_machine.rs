@@ -11,7 +11,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use paxosrsm::{LazySnapshot, RequestError, Service, SnapshotReader, net::Role, read_serde};
+use paxosrsm::{
+    LazySnapshot, RequestError, Service, SnapshotReader, net::Role, state_machine::read_serde,
+};
 use protocol::{NodeId, codec};
 use serde::{Deserialize, Serialize};
 

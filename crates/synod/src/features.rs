@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use paxosrsm::{Codec, RetryingClient};
+use paxosrsm::{Codec, client::RetryingClient};
 use shardkv::{Connections, Error, Group, Query, QueryResult, ShardMap};
 
 use crate::{error::CliError, service::Service};
@@ -43,13 +43,13 @@ pub(crate) fn unsupported(layer: Service, what: impl std::fmt::Display) -> CliEr
 
 /// Asks a group which layer it runs.
 pub(crate) async fn layer_of_group(
-    group: paxosrsm::Connections<Group>,
+    group: paxosrsm::client::Connections<Group>,
     timeout: Duration,
 ) -> Result<Service, Error> {
     let mut client = RetryingClient::new(group, net::random_nonce());
     match QueryResult::decode(&client.query(Query::TopLayer.to_bytes(), timeout).await?) {
-        Some(QueryResult::TopLayer(shardkv::LAYER)) => Ok(Service::Shardkv),
-        Some(QueryResult::TopLayer(txn2pc::LAYER)) => Ok(Service::Txn2pc),
+        Some(QueryResult::TopLayer(shardkv::layer::LAYER)) => Ok(Service::Shardkv),
+        Some(QueryResult::TopLayer(txn2pc::layer::LAYER)) => Ok(Service::Txn2pc),
         Some(QueryResult::TopLayer(datastore::LAYER)) => Ok(Service::Datastore),
         _ => Err(Error::Malformed),
     }

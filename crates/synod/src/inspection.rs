@@ -55,7 +55,7 @@ impl Inspection {
         }
         let store_addr = StoreAddr::resolve(contact, Need::Any, time_limit).await?;
         if let StoreAddr::Locks { peers, identity } = store_addr {
-            let group = paxosrsm::Connections::<lockmgr::LockStateMachine>::with_identity(
+            let group = paxosrsm::client::Connections::<lockmgr::LockStateMachine>::with_identity(
                 network, identity, peers.0, SEED,
             );
             return Ok(inspect::single_group(group, inspect::lock_query(), time_limit)

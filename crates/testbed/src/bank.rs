@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use txn2pc::{
     Client, Command, Connections, GlobalTxnStatus, MiniTransaction, Op, OpResult, Query,
-    QueryResult, ReadResult, ShardReply, ShardRequest, Txn, TxnHandle,
+    QueryResult, ReadResult, Txn, TxnHandle,
+    layer::{ShardReply, ShardRequest},
 };
 
 use crate::{

@@ -9,7 +9,7 @@ use ::cluster::{
     registry::{FIRST_SET, Registry},
 };
 use net::{Network, NodeAddrs, TcpNetwork};
-use paxosrsm::{Codec, RetryingClient, consensus::Role};
+use paxosrsm::{Codec, client::RetryingClient, consensus::Role};
 use pbservice::ServerRole;
 use protocol::NodeId;
 use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardMap};
@@ -187,7 +187,7 @@ pub async fn settle(
 
 /// Waits until a replica other than `except` leads the group.
 pub async fn wait_for_leader<P>(
-    group: &paxosrsm::Connections<P>,
+    group: &paxosrsm::client::Connections<P>,
     except: Option<NodeId>,
 ) -> Result<NodeId, Error> {
     let poll = async || {
@@ -311,7 +311,7 @@ pub async fn check_replicas_equal(connections: &Connections) -> Result<(), Error
 }
 
 /// Returns whether the replicas' states are equal, or `None` while one lags or is unreachable.
-async fn has_equal_states<P>(group: &paxosrsm::Connections<P>) -> Option<bool> {
+async fn has_equal_states<P>(group: &paxosrsm::client::Connections<P>) -> Option<bool> {
     let mut digests = Vec::new();
     for node in group.servers() {
         digests.push(group.digest(*node).await.ok()?);

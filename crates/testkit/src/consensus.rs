@@ -1,4 +1,4 @@
-//! The conformance suite of `paxosrsm::Consensus`: the simulated key/value store on any core.
+//! The conformance suite of `paxosrsm::consensus::Consensus`: the simulated key/value store on any core.
 
 mod competing_leaders;
 mod scenarios;
@@ -24,7 +24,7 @@ const SCENARIO_SEEDS: u64 = 2;
 const RANDOM_SEEDS: u64 = 40;
 const COMPETING_SEEDS: u64 = 400;
 
-/// Checks a consensus core against the [contract](paxosrsm::Consensus#contract), in a deterministic
+/// Checks a consensus core against the [contract](paxosrsm::consensus::Consensus#contract), in a deterministic
 /// simulation of a key/value store. Prints a line for each check, from the simplest to the hardest.
 ///
 /// `sizes` are the numbers of members to try, such as `[1, 3, 5]`. `new_engine` gets a node's id and

@@ -18,7 +18,7 @@ use paxosrsm::Service;
 use protocol::NodeId;
 use shardkv::{
     Gid, Response,
-    migrator::{Migrator, MigratorReply, MigratorRequest},
+    internals::{Migrator, MigratorReply, MigratorRequest},
     task::Task,
 };
 use shardmaster::{

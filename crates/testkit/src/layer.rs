@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use paxosrsm::{Codec, StateMachine};
 use protocol::Gid;
-use shardkv::{Attachment, Group};
+use shardkv::{Group, layer::Attachment};
 
 /// The highest layer of a sharded store. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,26 +97,26 @@ impl GroupMachine for Group {
 
 #[cfg(feature = "txn2pc")]
 impl GroupMachine for txn2pc::Participant {
-    type Attachment = txn2pc::ShardTxns;
+    type Attachment = txn2pc::layer::ShardTxns;
 
     fn limited(gid: Gid, limits: &StoreLimits) -> Self {
         Self::new(gid).with_limits(limits.shardkv, limits.txn2pc)
     }
 
-    fn group(&self) -> &Group<txn2pc::ShardTxns> {
+    fn group(&self) -> &Group<txn2pc::layer::ShardTxns> {
         self.group()
     }
 }
 
 #[cfg(feature = "datastore")]
 impl GroupMachine for datastore::Store {
-    type Attachment = txn2pc::ShardTxns;
+    type Attachment = txn2pc::layer::ShardTxns;
 
     fn limited(gid: Gid, limits: &StoreLimits) -> Self {
         Self::new(gid).with_limits(limits.shardkv, limits.txn2pc)
     }
 
-    fn group(&self) -> &Group<txn2pc::ShardTxns> {
+    fn group(&self) -> &Group<txn2pc::layer::ShardTxns> {
         self.group()
     }
 }

@@ -1,7 +1,7 @@
 //! Gives a verdict on a part that replaces one of Synod's, from a test in your own crate.
 //!
 //! ```no_run
-//! use paxosrsm::SingleNodeEngine;
+//! use paxosrsm::single_node::SingleNodeEngine;
 //! use testkit::Parts;
 //!
 //! let new_engine = |me, _: &[_]| SingleNodeEngine(me);

@@ -81,7 +81,7 @@ struct Run {
 
 impl Run {
     /// Cuts off the leader of `group`, and then cuts the power of its successor.
-    async fn fail_leaders<P>(&mut self, group: &paxosrsm::Connections<P>) {
+    async fn fail_leaders<P>(&mut self, group: &paxosrsm::client::Connections<P>) {
         self.serve("without faults").await;
         if group.servers().len() < 3 {
             return;

@@ -12,7 +12,7 @@ use std::{
 };
 
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{NodeAddrs, Server, storage::NodeStorage};
+use paxosrsm::{NodeAddrs, Server, wal::storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardmaster::{Change, Scheme, ShardMaster};
 use txn2pc::{Client, Connections, MiniTransaction, Op, Txn};

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use net::{Addr, Network};
 use protocol::{NodeId, Rng, Time};
-use shardkv::{Environment, ShardId, ShardMap};
+use shardkv::{ShardId, ShardMap, layer::Environment};
 
 use crate::{
     AbortReason, AckAt, ClientExpired, Compare, Coordinator, GlobalTxnStatus, Limits,

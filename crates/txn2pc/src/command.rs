@@ -14,7 +14,7 @@ use table::{Timestamp, Version};
 use crate::{MAX_PARTICIPANTS, MiniTransaction, Outcome, ReadResult, TxnId, TxnStatus, Vote};
 
 /// The number of this [layer](shardkv::layer).
-pub const LAYER: u8 = shardkv::LAYER + 1;
+pub const LAYER: u8 = shardkv::layer::LAYER + 1;
 
 /// The maximum number of decisions in one [`Command::Decide`].
 pub const MAX_DECISIONS: usize = 256;

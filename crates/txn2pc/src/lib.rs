@@ -62,31 +62,55 @@ mod waiting;
 
 pub use client::{
     Client, Connections, Error, MAX_BYTES,
-    clock::wall_clock,
     interactive::{OpenTxn, Txn},
-    snapshot_read::{SnapshotRead, SnapshotReadResult},
 };
-pub use command::{
-    Command, Decision, LAYER, MAX_DECISIONS, PreparedTxn, Query, QueryResult, Response, StuckTxn,
-    TxnStart,
-};
+pub use command::{Command, Query, QueryResult, Response};
 pub use commit::{
-    coordinator::Coordinator,
-    driver::{AckAt, ClientExpired, GlobalTxnStatus, OutgoingRequest, RequestResult, TxnHandle},
-    locks::{Intent, KeyLocks},
-    migration::ShardTxnsItem,
+    driver::{AckAt, GlobalTxnStatus, TxnHandle},
     participant::Participant,
-    records::{Outcome, TxnRecord, TxnRecords},
-    recovery::{RecoveryManager, Resolver},
-    votes::{ShardTxns, TxnStatus, Vote},
 };
 pub use limits::Limits;
 pub use lockmgr::{StartTimestamp, Token};
-pub use request::{ShardReply, ShardRequest};
 pub use shardkv::ShardId;
 pub use table::{Expiry, Version};
 pub use txn::{
     AbortReason, Compare, MAX_BYTES_PER_GROUP, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction,
-    Op, OpResult, Plan, ReadResult, TxnId, plan,
+    Op, OpResult, ReadResult, TxnId,
 };
-pub use waiting::{QUEUE_TIMEOUT, TxnScheduler};
+
+/// What a higher layer needs, beside the [`Participant`] that it wraps.
+pub mod layer {
+    pub use crate::{
+        command::LAYER,
+        commit::{
+            locks::{Intent, KeyLocks},
+            votes::{ShardTxns, TxnStatus},
+        },
+        request::{ShardReply, ShardRequest},
+        waiting::TxnScheduler,
+    };
+}
+
+/// What only tests and tools need: the parts of two-phase commit without their I/O, and their messages.
+pub mod internals {
+    pub use crate::{
+        client::{
+            clock::wall_clock,
+            snapshot_read::{SnapshotRead, SnapshotReadResult},
+        },
+        command::{Decision, MAX_DECISIONS, PreparedTxn, StuckTxn, TxnStart},
+        commit::{
+            coordinator::Coordinator,
+            driver::{ClientExpired, OutgoingRequest, RequestResult},
+            migration::ShardTxnsItem,
+            records::{Outcome, TxnRecord, TxnRecords},
+            recovery::{RecoveryManager, Resolver},
+            votes::Vote,
+        },
+        txn::{Plan, plan},
+        waiting::QUEUE_TIMEOUT,
+    };
+}
+
+// Within this crate, these names have short paths too.
+use {internals::*, layer::*};

@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use paxosrsm::Codec;
-use shardkv::{Gid, OpenRequests, Request, Route, SeqNum, ShardId, Verdict};
+use shardkv::{
+    Gid, SeqNum, ShardId,
+    layer::{OpenRequests, Request, Route, Verdict},
+};
 
 use crate::{Command, MiniTransaction, Query, QueryResult, Response, TxnId, TxnStart};
 

@@ -11,10 +11,13 @@ use net::{Caller, ConnectionLimits, Role};
 use paxosrsm::{
     LazySnapshot,
     RequestError::{Malformed, TooLarge},
-    SnapshotReader, StateMachine, read_serde,
-    state_machine::InvalidRequest,
+    SnapshotReader, StateMachine,
+    state_machine::{InvalidRequest, read_serde},
 };
-use shardkv::{Gid, Group, Shard, ShardId, TableUpdate, WriteRequest};
+use shardkv::{
+    Gid, Group, ShardId, WriteRequest,
+    layer::{Shard, TableUpdate},
+};
 use table::Write;
 
 use crate::{

@@ -27,7 +27,7 @@ const MAX_OVERHEAD_BYTES: usize = 32;
 /// Identifies one attempt at a transaction.
 ///
 /// A resent request keeps its id. A new attempt after an abort takes a new one.
-pub type TxnId = shardkv::RequestId;
+pub type TxnId = shardkv::layer::RequestId;
 
 /// An operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

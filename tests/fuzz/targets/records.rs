@@ -26,7 +26,7 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     replay(&log, |records| Paxos::recover(paxos(), 0, Slot(0), records));
     let explicit = paxos::Config::explicit(ME, [1, 2, 3].map(NodeId));
     replay(&log, |records| Paxos::recover(explicit, 0, Slot(0), records));
-    replay(&log, |records| paxosrsm::SingleNode::recover(ME, Slot(0), records));
+    replay(&log, |records| paxosrsm::single_node::SingleNode::recover(ME, Slot(0), records));
     replay(&log, viewservice::ViewService::recover);
     let pbservice = pbservice::Config::new(ME, "host:1").durable();
     replay(&log, |records| pbservice::internals::Replica::recover(pbservice, records));

@@ -7,7 +7,7 @@ use std::{io, sync::Arc};
 use bytes::Bytes;
 use cluster::registry::Registry;
 use fuzz::golden;
-use paxosrsm::{Restored, Sessions, StateMachine, sessions::Command};
+use paxosrsm::{StateMachine, sessions::{Command, Sessions}, snapshot::Restored};
 use wal::{
     SimDisk, StreamId,
     snapshots::{MAGIC, SnapshotId, SnapshotStore},

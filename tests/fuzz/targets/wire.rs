@@ -12,7 +12,7 @@ use net::{
     codec::{ClientCodec, Incoming, ServerCodec},
     handshake,
 };
-use paxosrsm::{Codec, Sessions, StateMachine, message};
+use paxosrsm::{Codec, StateMachine, message, sessions::Sessions};
 use protocol::Gid;
 use tokio_util::codec::Decoder;
 

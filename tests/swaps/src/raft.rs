@@ -28,11 +28,12 @@ use std::{collections::VecDeque, fmt, mem, sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::ConnectionClass;
 use paxosrsm::{
-    ConsensusEngine, RecoveredRecords,
+    ConsensusEngine,
     consensus::{
         Consensus, Level, Membership, Output, RequestError, Role, Slot, Status, Stop,
         founding::Founding,
     },
+    server::RecoveredRecords,
 };
 use protocol::{Core, Effects, Input, NodeId, Responder, Rng, Time, codec};
 use raft::{

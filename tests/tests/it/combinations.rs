@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use net::TcpNetwork;
-use paxosrsm::SingleNodeEngine;
+use paxosrsm::single_node::SingleNodeEngine;
 use protocol::NodeId;
 use testkit::{Parts, TestCluster, b, check_stores};
 

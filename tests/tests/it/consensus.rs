@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use paxos::Tuning;
-use paxosrsm::{MultiPaxos, SingleNodeEngine};
+use paxosrsm::{MultiPaxos, single_node::SingleNodeEngine};
 use protocol::NodeId;
 use testkit::{MAX_TRAILING_ENTRIES, check_consensus};
 

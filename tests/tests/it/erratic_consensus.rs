@@ -8,8 +8,9 @@ use std::{mem, sync::Arc, time::Duration};
 use bytes::Bytes;
 use paxos::core::{Fx, NodeRecord, Paxos, Reply, Request};
 use paxosrsm::{
-    Consensus, ConsensusEngine, MultiPaxos, RecoveredRecords, RequestError, Slot,
-    consensus::{Membership, Output, Status},
+    ConsensusEngine, MultiPaxos, RequestError, Slot,
+    consensus::{Consensus, Membership, Output, Status},
+    server::RecoveredRecords,
 };
 use protocol::{Core, Effects, Input, MessageMap, NodeId, Responder, Rng, Time};
 use sim::FaultPlan;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use paxosrsm::{MAX_CLOCK_OFFSET, message::ReplicaStatus};
+use paxosrsm::{core::MAX_CLOCK_OFFSET, message::ReplicaStatus};
 use protocol::NodeId;
 
 use super::GroupStatus;

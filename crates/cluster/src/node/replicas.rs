@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{Addr, IdentityError, NodeAddrs, RunningNode};
-use paxosrsm::{Members, MultiPaxos, Server, server::OpenError, storage::NodeStorage};
+use paxosrsm::{Members, MultiPaxos, Server, server::OpenError, wal::storage::NodeStorage};
 use protocol::NodeId;
 use shardmaster::{DEFAULT_SHARDS, ShardMaster};
 use tokio::{

@@ -8,14 +8,14 @@ use std::{
 use datastore::Store;
 use futures_util::future::join_all;
 use net::Addr;
-use paxosrsm::{Codec, RetryingClient, Service, StateMachine, Survivor};
+use paxosrsm::{Codec, Service, StateMachine, client::RetryingClient, survivor::Survivor};
 use protocol::NodeId;
 use shardkv::{
-    Command, ConfigNum, Connections, Gid, Group, MigratorCommand, Phase, Query, QueryResult,
-    ShardId, ShardMap,
+    Command, ConfigNum, Connections, Gid, Group, MigratorCommand, Query, QueryResult, ShardId,
+    ShardMap, layer::Phase,
 };
 use shardmaster::{Overview, ShardMaster};
-use txn2pc::ShardTxns;
+use txn2pc::layer::ShardTxns;
 
 use super::history;
 use crate::{RecoveryError, inspect::group_overview, overview::format_ranges, registry::FIRST_SET};
@@ -53,7 +53,7 @@ pub(super) async fn prepare_master(master: &mut ShardMaster, store: &Connections
 }
 
 /// Returns the configuration of each replica of a group that answers.
-pub(super) async fn adopted_maps(group: paxosrsm::Connections<Group>) -> Vec<ShardMap> {
+pub(super) async fn adopted_maps(group: paxosrsm::client::Connections<Group>) -> Vec<ShardMap> {
     let ask = async |node| match QueryResult::decode(
         &group.query_once(node, Query::LocalMap.to_bytes()).await.ok()?,
     )? {
@@ -68,7 +68,7 @@ pub(super) enum Master<'a> {
     Running(&'a mut shardmaster::Client),
     /// The state of one that is recovered together with the group, and connections with the identity
     /// of their node. It may have lost the group's reports of what it has installed.
-    Recovered(&'a ShardMaster, &'a paxosrsm::Connections<Group>),
+    Recovered(&'a ShardMaster, &'a paxosrsm::client::Connections<Group>),
 }
 
 impl Master<'_> {
@@ -147,7 +147,7 @@ pub(super) async fn catch_up(
             emptied.extend(&dropped - &elsewhere);
         }
     }
-    let is_duplicate = |(shard, owned): (ShardId, &shardkv::OwnedShard<_>)| {
+    let is_duplicate = |(shard, owned): (ShardId, &shardkv::layer::OwnedShard<_>)| {
         owned.phase.is_serving() && elsewhere.contains(&shard)
     };
     let num = state.group().map().num;
@@ -289,7 +289,7 @@ fn finish_moves(
 async fn end_dropped_shards(
     state: &mut Store,
     latest: &ShardMap,
-    as_node: &paxosrsm::Connections<Group>,
+    as_node: &paxosrsm::client::Connections<Group>,
     timeout: Duration,
 ) -> BTreeSet<ShardId> {
     let mut emptied = BTreeSet::new();

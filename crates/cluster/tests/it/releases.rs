@@ -19,11 +19,17 @@ use net::{
     Identity,
     handshake::{VersionRange, fetch_info},
 };
-use paxosrsm::{Codec, Connections, StateMachine, sessions::Sessions};
+use paxosrsm::{Codec, StateMachine, client::Connections, sessions::Sessions};
 use protocol::{Gid, NodeId};
-use shardkv::{OpenRequests, Request, Route, Verdict, WriteRequest};
+use shardkv::{
+    WriteRequest,
+    layer::{OpenRequests, Request, Route, Verdict},
+};
 use tokio::time::{sleep, timeout};
-use txn2pc::{MiniTransaction, Op, Query, QueryResult, ShardReply, ShardRequest};
+use txn2pc::{
+    MiniTransaction, Op, Query, QueryResult,
+    layer::{ShardReply, ShardRequest},
+};
 use wal::Disk;
 
 use crate::simulation::{Simulation, TIMEOUT, addr};

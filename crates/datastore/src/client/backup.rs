@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use shardkv::{Gid, Runner};
+use shardkv::{Gid, layer::Runner};
 
 use crate::{
     BackupCommand, BackupDriver, BackupError, BackupReply, BackupRequest, BackupSummary, Client,

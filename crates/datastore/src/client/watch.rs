@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use futures_util::{FutureExt, future::BoxFuture};
-use shardkv::{Runner, ShardId};
+use shardkv::{ShardId, layer::Runner};
 use tokio::sync::oneshot;
 
 use super::{Client, ask_owners};

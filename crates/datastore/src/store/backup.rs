@@ -19,9 +19,15 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use shardkv::{ConfigNum, Gid, Phase, Shard, ShardId};
+use shardkv::{
+    ConfigNum, Gid, ShardId,
+    layer::{Phase, Shard},
+};
 use table::{KeyRange, Page, Scan, Version};
-use txn2pc::{ShardTxns, TxnId, TxnStatus};
+use txn2pc::{
+    TxnId,
+    layer::{ShardTxns, TxnStatus},
+};
 
 use crate::{Lower, Store};
 

@@ -10,9 +10,9 @@
 //! first deletes those of its own keys that are due.
 
 use bytes::Bytes;
-use shardkv::Shard;
+use shardkv::layer::Shard;
 use table::{Timestamp, Write};
-use txn2pc::ShardTxns;
+use txn2pc::layer::ShardTxns;
 
 use crate::{Lower, Response, Store};
 

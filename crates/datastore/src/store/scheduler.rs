@@ -13,7 +13,7 @@ use paxosrsm::{
     scheduler::{Action, Event, Now, Pending, Scheduler},
 };
 use protocol::Time;
-use txn2pc::TxnScheduler;
+use txn2pc::layer::TxnScheduler;
 
 use crate::{
     BackupCommand, BackupId, BackupReply, Command, Lower, Query, QueryResult, Response, Store,

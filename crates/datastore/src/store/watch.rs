@@ -6,9 +6,12 @@
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
-use shardkv::{Shard, ShardId, TableUpdate};
+use shardkv::{
+    ShardId,
+    layer::{Shard, TableUpdate},
+};
 use table::{History, Table, Version};
-use txn2pc::ShardTxns;
+use txn2pc::layer::ShardTxns;
 
 use crate::{Lower, QueryResult, Store, watch::ChangesQuery};
 

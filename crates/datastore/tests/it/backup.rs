@@ -3,8 +3,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use datastore::{
-    BackupCommand, BackupDriver, BackupFailed, BackupId, BackupReply, Command, IMAGE_IDLE_TIMEOUT,
-    Response, Store,
+    Command, Response, Store,
+    internals::{
+        BackupCommand, BackupDriver, BackupFailed, BackupId, BackupReply, IMAGE_IDLE_TIMEOUT,
+    },
 };
 use paxosrsm::{Codec, RequestError, StateMachine, message::Request};
 use protocol::Time;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use datastore::{Command, Expiry, MAX_KEYS_PER_TICK, Query, QueryResult, Store, Timestamp};
+use datastore::{
+    Command, Expiry, Query, QueryResult, Store, Timestamp, internals::MAX_KEYS_PER_TICK,
+};
 use paxosrsm::{
     Codec, StateMachine,
     message::Request,

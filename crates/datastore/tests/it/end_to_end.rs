@@ -8,14 +8,17 @@ use std::{
 
 use bytes::Bytes;
 use datastore::{
-    BackupFailed, Client, Command, Error, Expect, Expiry, KeyRange, MAX_HISTORY_BYTES, MAX_VALUE,
-    Query, QueryResult, Scan, Store, Timestamp, Version, Write,
+    Client, Command, Error, Expect, Expiry, KeyRange, MAX_HISTORY_BYTES, MAX_VALUE, Query,
+    QueryResult, Scan, Store, Timestamp, Version, Write,
+    internals::BackupFailed,
     watch::{ChangesQuery, WatchEnded},
 };
 use futures_util::future::try_join_all;
 use net::{MemoryNetwork, Network};
 use paxosrsm::{
-    Codec, Connections, NodeAddrs, RetryingClient, Server, StateMachine, message::Request,
+    Codec, NodeAddrs, Server, StateMachine,
+    client::{Connections, RetryingClient},
+    message::Request,
 };
 use protocol::{Gid, NodeId};
 use shardkv::ShardId;

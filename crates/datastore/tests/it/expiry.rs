@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use datastore::{Command, Expiry, MAX_KEYS_PER_TICK, Response, Store, Timestamp};
+use datastore::{Command, Expiry, Response, Store, Timestamp, internals::MAX_KEYS_PER_TICK};
 use paxosrsm::{
     StateMachine,
     scheduler::{Action, Event, Pending},
@@ -11,7 +11,7 @@ use protocol::Time;
 use shardkv::{Gid, ShardId};
 use table::Table;
 use testkit::{b, direct::value};
-use txn2pc::{AbortReason, Op, OpResult, Outcome};
+use txn2pc::{AbortReason, Op, OpResult, internals::Outcome};
 
 use crate::fixture::{
     Harness, LoneScheduler, decide, exec, id, outcome, prepare, proposal, put, restarted, write,

@@ -3,17 +3,23 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use datastore::{Command, Response, Store, StoreScheduler, Timestamp};
+use datastore::{Command, Response, Store, Timestamp, internals::StoreScheduler};
 use paxosrsm::{
-    ClientId, Codec, Config, Replica, RequestError, Restored, SeqNum, SingleNode, StateMachine,
+    ClientId, Codec, RequestError, SeqNum, StateMachine,
+    core::{Config, Replica},
     message::{Reply, Request},
     scheduler::{Action, Event, Now, Scheduler},
+    single_node::SingleNode,
+    snapshot::Restored,
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
 use shardkv::{ConfigNum, MigratorCommand, ShardId, WriteRequest};
 use sim::Driver;
 use testkit::b;
-use txn2pc::{Decision, MiniTransaction, Op, Outcome, StartTimestamp, TxnId};
+use txn2pc::{
+    MiniTransaction, Op, StartTimestamp, TxnId,
+    internals::{Decision, Outcome},
+};
 
 pub type Harness = testkit::direct::Harness<Store>;
 

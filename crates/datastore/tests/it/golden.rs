@@ -5,13 +5,15 @@
 use std::time::Duration;
 
 use datastore::{
-    BackupCommand, BackupId, BackupQuery, BackupReply, Change, Command, Entry, Expiry, ImageQuery,
-    Inventory, KeyRange, Page, Projection, Query, QueryResult, Response, Scan, ShardCopy,
+    Change, Command, Entry, Expiry, KeyRange, Page, Projection, Query, QueryResult, Response, Scan,
     Timestamp, Version, Write,
+    internals::{
+        BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, ShardCopy,
+    },
     watch::{Changes, ChangesQuery},
 };
 use paxosrsm::{StateMachine, conformance};
-use shardkv::{ConfigNum, Gid, MigratorCommand, ShardId, TransferCursor, WrongGroup};
+use shardkv::{ConfigNum, Gid, MigratorCommand, ShardId, WrongGroup, internals::TransferCursor};
 use sim::Golden;
 use testkit::{add_messages, b};
 use txn2pc::Op;

@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use datastore::{
-    BackupCommand, BackupId, Command, KeyRange, MAX_HISTORY_BYTES, MAX_PAUSE, MAX_VALUE, Query,
-    QueryResult, Response, Store, Version, Write,
+    Command, KeyRange, MAX_HISTORY_BYTES, MAX_PAUSE, MAX_VALUE, Query, QueryResult, Response,
+    Store, Version, Write,
+    internals::{BackupCommand, BackupId},
     watch::{Changes, ChangesQuery},
 };
 use paxosrsm::StateMachine;
-use shardkv::{Gid, ShardId, TransferCursor};
+use shardkv::{Gid, ShardId, internals::TransferCursor};
 use testkit::b;
 use txn2pc::Op;
 

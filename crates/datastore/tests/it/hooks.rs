@@ -6,14 +6,19 @@ use std::{
     time::Duration,
 };
 
-use datastore::{BackupCommand, BackupId, Lower, Store, StoreScheduler};
+use datastore::{
+    Store,
+    internals::{BackupCommand, BackupId, Lower, StoreScheduler},
+};
 use net::{Caller, Role};
 use paxosrsm::{
-    ClientRequest, Codec, Config, LazySnapshot, Replica, Restored, SingleNode, SnapshotReader,
-    StateMachine,
+    Codec, LazySnapshot, SnapshotReader, StateMachine,
+    core::{Config, Replica},
     memory::MemoryUse,
-    message::{Output, Request},
+    message::{ClientRequest, Output, Request},
     scheduler::{Action, Event, Now, Scheduler},
+    single_node::SingleNode,
+    snapshot::Restored,
     state_machine::InvalidRequest,
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};

@@ -8,7 +8,8 @@
 use std::{collections::BTreeMap, hash::Hash, rc::Rc, time::Duration};
 
 use datastore::{
-    BackupCommand, BackupDriver, BackupId, BackupReply, BackupRequest, Command, Response, Store,
+    Command, Response, Store,
+    internals::{BackupCommand, BackupDriver, BackupId, BackupReply, BackupRequest},
 };
 use paxosrsm::{
     StateMachine,
@@ -23,7 +24,7 @@ use testkit::{
         txn_model::{Action, KEYS, Limits, World, group_of},
     },
 };
-use txn2pc::{AckAt, ShardRequest};
+use txn2pc::{AckAt, layer::ShardRequest};
 
 use crate::fixture::write;
 

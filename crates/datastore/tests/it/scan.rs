@@ -4,7 +4,7 @@ use datastore::{KeyRange, Page, Query, QueryResult, Scan, Store};
 use paxosrsm::{Codec, RequestError, StateMachine, message::Request};
 use shardkv::ShardId;
 use testkit::b;
-use txn2pc::{Op, QUEUE_TIMEOUT};
+use txn2pc::{Op, internals::QUEUE_TIMEOUT};
 
 use crate::fixture::{Harness, Leader, decide, id, prepare, put};
 

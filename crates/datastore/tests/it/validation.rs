@@ -2,15 +2,16 @@
 
 use bytes::Bytes;
 use datastore::{
-    BackupCommand, BackupId, BackupQuery, Command, KeyRange, MAX_KEY, Query, Response, Scan,
-    Timestamp, Version, watch::ChangesQuery,
+    Command, KeyRange, MAX_KEY, Query, Response, Scan, Timestamp, Version,
+    internals::{BackupCommand, BackupId, BackupQuery},
+    watch::ChangesQuery,
 };
 use net::{Caller, Denied, Role};
 use paxosrsm::{
-    ClientRequest, Codec,
+    Codec,
     RequestError::{Malformed, TooLarge},
     StateMachine,
-    message::{Reply, Request},
+    message::{ClientRequest, Reply, Request},
     state_machine::InvalidRequest,
 };
 use protocol::NodeId;

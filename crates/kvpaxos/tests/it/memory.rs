@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use kvpaxos::{Command, Store};
-use paxosrsm::{ClientId, SeqNum, Service, Sessions, StateMachine, sessions};
+use paxosrsm::{
+    ClientId, SeqNum, Service, StateMachine,
+    sessions::{self, Sessions},
+};
 use testkit::wait_until;
 
 use crate::{b, harness::on_disk};

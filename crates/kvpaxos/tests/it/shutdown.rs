@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvpaxos::{Command, Error};
 use paxosrsm::{
-    ClientId, Codec, RetryingClient, SeqNum,
+    ClientId, Codec, SeqNum,
+    client::RetryingClient,
     message::{Reply, Request},
     sessions,
 };

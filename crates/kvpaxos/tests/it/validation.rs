@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvpaxos::{Command, Connections, Error, Expect, MAX_KEY, MAX_VALUE, Query};
 use paxosrsm::{
-    ClientId, ClientRequest, Codec, RequestError, SeqNum, clerk::AttemptResult, sessions,
+    ClientId, Codec, RequestError, SeqNum, clerk::AttemptResult, message::ClientRequest, sessions,
 };
 use protocol::NodeId;
 

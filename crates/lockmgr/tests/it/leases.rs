@@ -9,9 +9,12 @@ use lockmgr::{
     limits::MAX_DURATION,
 };
 use paxosrsm::{
-    Codec, Config, Replica, Restored, SingleNode, StateMachine,
+    Codec, StateMachine,
+    core::{Config, Replica},
     message::{self, Output, Request},
     scheduler::{Action, Event, Now, Pending, Scheduler},
+    single_node::SingleNode,
+    snapshot::Restored,
 };
 use protocol::{Core, DurableCore, Lsn, NodeId, Time};
 use sim::Driver;

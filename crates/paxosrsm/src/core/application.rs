@@ -10,11 +10,11 @@ use net::Caller;
 use protocol::{Responder, Time};
 
 use crate::{
-    ClientRequest, Codec, LazySnapshot, StateMachine,
+    Codec, LazySnapshot, StateMachine,
     consensus::RequestError,
+    message::ClientRequest,
     scheduler::{Action, Event, Now, Pending, Scheduler},
-    snapshot::Restored,
-    snapshot::{AnyMachine, Decoder},
+    snapshot::{AnyMachine, Decoder, Restored},
     state_machine::{CodecError, InvalidRequest, fingerprint},
 };
 

@@ -11,8 +11,11 @@ use protocol::NodeId;
 use wal::{NodeStorage, OpenError, RealDisk, directory::DiskIdentity};
 
 use crate::{
-    MultiPaxos, Service, Sessions, Survivor, SurvivorError, core::Config, memory::MemoryLimit,
-    survivor::check_others_are_down,
+    MultiPaxos, Service,
+    core::Config,
+    memory::MemoryLimit,
+    sessions::Sessions,
+    survivor::{Survivor, SurvivorError, check_others_are_down},
 };
 
 /// A function that creates the consensus engine of a node, given the founders of its group.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use paxos::core::Paxos;
 use paxosrsm::{
-    Codec, Config, Replica, RequestError, Restored, Slot,
+    Codec, RequestError, Slot,
     conformance::CommandRecorder,
-    core::Stopwatch,
+    core::{Config, Replica, Stopwatch},
     memory::MemoryUse,
     message::{Consistency, LocalResult, Output, Reply, Request},
-    snapshot::{Job, to_file},
+    snapshot::{Job, Restored, to_file},
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
 

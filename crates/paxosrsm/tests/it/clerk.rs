@@ -5,11 +5,11 @@ use protocol::NodeId;
 use sim::assert_choice;
 
 use paxosrsm::{
-    Members, Raw,
+    Members,
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     consensus::RequestError,
     sessions::{ClientId, Command, Response},
-    state_machine::Codec,
+    state_machine::{Codec, Raw},
 };
 
 fn clerk() -> Clerk {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use paxosrsm::{GroupClock, consensus::Membership};
+use paxosrsm::{consensus::Membership, core::GroupClock};
 use protocol::{NodeId, Time};
 
 const EPOCH_SECONDS: i64 = 1_000_000;

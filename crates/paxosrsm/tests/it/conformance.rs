@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Raw, SeqNum, Sessions,
+    ClientId, SeqNum,
     conformance::{self, CommandRecorder},
-    sessions::Command,
+    sessions::{Command, Sessions},
+    state_machine::Raw,
 };
 
 #[test]

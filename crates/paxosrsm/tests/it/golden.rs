@@ -8,7 +8,6 @@ use protocol::{NodeId, Rng, SeqNum};
 use sim::Golden;
 
 use paxosrsm::{
-    Raw,
     conformance::CommandRecorder,
     consensus::{RequestError, Role, Slot, Status},
     message::{
@@ -18,7 +17,7 @@ use paxosrsm::{
     sessions::{ClientId, Command, Response, Sessions},
     single_node::SingleNodeRecord,
     snapshot::{ChunkRequest, Digest},
-    state_machine::{Codec, Reader, StateMachine, fingerprint, put_bytes},
+    state_machine::{Codec, Raw, Reader, StateMachine, fingerprint, put_bytes},
 };
 
 fn golden_file(name: &str) -> Golden {
@@ -226,7 +225,7 @@ fn add_replies(golden: &mut Golden, upto: Slot, bytes: Bytes) {
         Reply::Status(Box::new(status())),
         Reply::Digest(Digest { applied: Slot(9), state_hash: 300 }),
         Reply::Members(paxosrsm::Members {
-            identity: paxosrsm::GroupIdentity(7),
+            identity: paxos::agreement::GroupIdentity(7),
             number: 300,
             addrs: [(NodeId(2), "b:1".to_owned())].into(),
         }),

@@ -3,8 +3,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use paxosrsm::{
-    Client, MembershipError, MultiPaxos, NodeId, Server, Service, Sessions, Survivor,
-    consensus::ChangeError, survivor::SurvivorError,
+    Client, MembershipError, MultiPaxos, NodeId, Server, Service,
+    consensus::ChangeError,
+    sessions::Sessions,
+    survivor::{Survivor, SurvivorError},
 };
 use tokio::time::{sleep, timeout};
 

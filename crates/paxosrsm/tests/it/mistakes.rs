@@ -5,9 +5,9 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use net::MemoryNetwork;
 use paxosrsm::{
-    Builder, Codec, Error, LazySnapshot, NodeId, SeqNum, Server, Service, Sessions, Slot, Survivor,
-    SurvivorError,
-    sessions::{ClientId, Command},
+    Builder, Codec, Error, LazySnapshot, NodeId, SeqNum, Server, Service, Slot,
+    sessions::{ClientId, Command, Sessions},
+    survivor::{Survivor, SurvivorError},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};

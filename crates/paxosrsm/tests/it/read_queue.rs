@@ -5,8 +5,10 @@ use paxos::{Slot, core::Paxos};
 use protocol::{DurableCore, Lsn, NodeId, Time};
 
 use paxosrsm::{
-    Codec, Config, Replica, Restored,
+    Codec,
+    core::{Config, Replica},
     message::{Consistency, LocalResult, ReadIndex, Reply, Request},
+    snapshot::Restored,
     state_machine::StateMachine,
 };
 

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Codec, Config, Consensus, Replica, RequestError, Restored, SeqNum, Sessions,
-    SingleNode, Slot, StateMachine,
+    ClientId, Codec, RequestError, SeqNum, Slot, StateMachine,
     conformance::CommandRecorder,
-    consensus::Stop,
+    consensus::{Consensus, Stop},
+    core::{Config, Replica},
     message::{Never, Output, Reply, Request, SnapshotReply},
-    sessions::Command,
-    single_node::SingleNodeRecord,
-    snapshot::{ChunkRequest, Job, JobResult, to_file},
+    sessions::{Command, Sessions},
+    single_node::{SingleNode, SingleNodeRecord},
+    snapshot::{ChunkRequest, Job, JobResult, Restored, to_file},
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
 use sim::Driver;

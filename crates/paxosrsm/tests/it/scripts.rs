@@ -5,12 +5,14 @@ use std::error::Error;
 use bytes::Bytes;
 use goldenscript::{Context, Runner};
 use paxosrsm::{
-    ClientId, Codec, Config, Raw, Replica, Restored, SeqNum, Sessions, SingleNode,
+    ClientId, Codec, SeqNum,
     conformance::CommandRecorder,
+    core::{Config, Replica},
     message::{Output, Reply, Request},
-    sessions::{Command, Response},
-    single_node::SingleNodeRecord,
-    snapshot::{Job, JobResult, to_file},
+    sessions::{Command, Response, Sessions},
+    single_node::{SingleNode, SingleNodeRecord},
+    snapshot::{Job, JobResult, Restored, to_file},
+    state_machine::Raw,
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
 use sim::Driver;

@@ -12,11 +12,14 @@ use paxos::{
     core::{Fetch, Heartbeat, PeerRequest, ProbeReply, Watermark},
 };
 use paxosrsm::{
-    MultiPaxos, NodeAddrs, RequestError, Restored, Service, ServiceReply, Sessions, Slot,
+    MultiPaxos, NodeAddrs, RequestError, Service, Slot,
+    client::ServiceReply,
     conformance::CommandRecorder,
     message::{Reply, Request},
     server::{self, GroupRequest, ReplicaNode},
-    storage::NodeStorage,
+    sessions::Sessions,
+    snapshot::Restored,
+    wal::storage::NodeStorage,
 };
 use protocol::{Gid, NodeId};
 use tokio::{sync::mpsc, time::timeout};

@@ -4,10 +4,9 @@ use bytes::Bytes;
 use protocol::SeqNum;
 
 use paxosrsm::{
-    Raw,
     conformance::CommandRecorder,
     sessions::{ClientId, Command, Response, Sessions},
-    state_machine::StateMachine,
+    state_machine::{Raw, StateMachine},
 };
 
 fn register(sessions: &mut Sessions<CommandRecorder>) -> ClientId {

@@ -9,11 +9,12 @@ use paxos::{
     core::{FetchReply, Heartbeat, Paxos, PeerRequest, Watermark},
 };
 use paxosrsm::{
-    Config, Replica, RequestError, Restored, Slot,
+    RequestError, Slot,
     conformance::CommandRecorder,
+    core::{Config, Replica},
     memory::MemoryUse,
     message::{Output, Reply, Request, SnapshotFileChunk},
-    snapshot::{ChunkRequest, Job, JobResult, RestoredState},
+    snapshot::{ChunkRequest, Job, JobResult, Restored, RestoredState},
 };
 use protocol::{CallId, DurableCore, Lsn, NodeId, Time};
 use sim::Driver;

@@ -11,9 +11,11 @@ use std::{
 
 use net::{Addr, MemoryNetwork};
 use paxosrsm::{
-    NodeAddrs, Raw, Server, SingleNodeEngine,
+    NodeAddrs, Server,
     conformance::CommandRecorder,
-    storage::{NodeStorage, SnapshotExecutor},
+    single_node::SingleNodeEngine,
+    state_machine::Raw,
+    wal::storage::{NodeStorage, SnapshotExecutor},
 };
 use protocol::NodeId;
 use tokio::time::Instant;

@@ -282,7 +282,7 @@ impl Clerk {
 
     /// Caches the answer of the shardmaster's leader whatever its number, because a recovered
     /// shardmaster issues numbers again. Pass the answers in their order.
-    pub fn set_latest_map(&mut self, map: impl Into<Arc<ShardMap>>) {
+    pub(crate) fn set_latest_map(&mut self, map: impl Into<Arc<ShardMap>>) {
         let map = map.into();
         let has_same_number = self.router.map.as_ref().is_some_and(|cached| cached.num == map.num);
         if !has_same_number || self.router.latest_map.as_ref() != Some(&map) {

@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use net::Retries;
-use paxosrsm::{ClientRequest, RetryingClient, clerk::AttemptResult};
+use paxosrsm::{clerk::AttemptResult, client::RetryingClient, message::ClientRequest};
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{Command, GroupMembers, Query, QueryResult, Response, ShardMaster};
 use tokio::{runtime::Handle, time::Instant};

@@ -10,9 +10,9 @@ use protocol::NodeId;
 use shardmaster::{GroupIdentity, Members, ShardId};
 
 use shardkv::{
-    Attempt, Clerk, ClosedRequests, ConfigNum, Get, Gid, MAX_OPEN_REQUESTS, OpenRequests, Query,
-    QueryResult, RefusalReason, Request, RequestId, Response, Route, SeqNum, Step, Verdict,
-    WriteRequest, WrongGroup,
+    ConfigNum, Gid, Query, QueryResult, Response, SeqNum, WriteRequest, WrongGroup,
+    internals::{Attempt, Clerk, Get, MAX_OPEN_REQUESTS, RefusalReason, Step},
+    layer::{ClosedRequests, OpenRequests, Request, RequestId, Route, Verdict},
 };
 use testkit::direct::{
     IDENTITY,

@@ -4,7 +4,8 @@ use bytes::Bytes;
 pub use kvpaxos::Command as Op;
 use paxosrsm::{ClientId, SeqNum, StateMachine};
 use shardkv::{
-    Attachment, Command, Group, Query, QueryResult, RequestId, Response, Version, WriteRequest,
+    Command, Group, Query, QueryResult, Response, Version, WriteRequest,
+    layer::{Attachment, RequestId},
 };
 use shardmaster::ExpiredClients;
 pub use testkit::{b, direct::pending_migrations};

@@ -8,9 +8,12 @@ use sim::Golden;
 use table::{Change, Entry, Timestamp, Write};
 
 use shardkv::{
-    CloseRequest, ClosedRequests, Command, ConfigNum, Gid, GroupOverview, GroupStats,
-    IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult, Response, ShardId,
-    TransferChunk, TransferCursor, TransferItem, Version, WrongGroup,
+    Command, ConfigNum, Gid, GroupOverview, GroupStats, MigratorCommand, Query, QueryResult,
+    Response, ShardId, Version, WrongGroup,
+    internals::{
+        CloseRequest, IncomingShard, PendingMigrations, TransferChunk, TransferCursor, TransferItem,
+    },
+    layer::ClosedRequests,
 };
 use testkit::{add_messages, direct::members};
 
@@ -220,7 +223,7 @@ fn mid_migration() -> Harness {
     write(harness.group(1), id(300, 1), put("0k", "v"));
     write(harness.group(1), id(300, 2), put("2k", "v"));
     let served = harness.group(1).update_if_serving(ShardId(2), |shard| {
-        shard.update_table(shardkv::TableUpdate::StartHistory);
+        shard.update_table(shardkv::layer::TableUpdate::StartHistory);
         shard.write(b"2e", &Write::Set(b("v"), Some(Timestamp(900))));
     });
     assert_eq!(served, Ok(()));

@@ -6,8 +6,10 @@ use bytes::Bytes;
 use paxosrsm::{ClientId, SeqNum, StateMachine, state_machine::encode};
 use serde::{Deserialize, Serialize};
 use shardkv::{
-    Attachment, Command, ConfigNum, Gid, Group, LAYER, MigratorCommand, Query, QueryResult,
-    RequestId, Response, ShardId, TransferChunk, TransferCursor, TransferItem, WriteRequest,
+    Command, ConfigNum, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
+    WriteRequest,
+    internals::{TransferChunk, TransferCursor, TransferItem},
+    layer::{Attachment, LAYER, RequestId},
 };
 use shardmaster::ExpiredClients;
 
@@ -38,7 +40,7 @@ impl Attachment for Reservations {
         self.0.push(item);
     }
 
-    fn close_requests(&mut self, _: ClientId, _: &shardkv::ClosedRequests) {}
+    fn close_requests(&mut self, _: ClientId, _: &shardkv::layer::ClosedRequests) {}
 
     fn expire_clients(&mut self, expired: ExpiredClients) {
         self.0.retain(|(client, _)| !expired.contains(*client));

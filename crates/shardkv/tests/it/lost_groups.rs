@@ -4,7 +4,7 @@ use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardkv::{
     Command, Gid, MigratorCommand, ShardId,
-    migrator::{MigratorReply, MigratorRequest},
+    internals::{MigratorReply, MigratorRequest},
 };
 use shardmaster::{Change, Refusal};
 use testkit::direct::{drive, joining, trace::describe_group, value};

@@ -7,10 +7,11 @@ use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 
 use shardkv::task::{CallId, Task};
 use shardkv::{
-    Command, ConfigNum, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
-    Response, ShardId, ShardMap, TransferChunk, TransferCursor, TransferItem, Version,
-    migrator::{
-        MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, POLL_INTERVAL, Requests,
+    Command, ConfigNum, Gid, MigratorCommand, Query, QueryResult, Response, ShardId, ShardMap,
+    Version,
+    internals::{
+        IncomingShard, MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest,
+        POLL_INTERVAL, PendingMigrations, Requests, TransferChunk, TransferCursor, TransferItem,
     },
 };
 use table::Entry;

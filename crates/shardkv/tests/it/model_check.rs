@@ -18,8 +18,9 @@ use paxosrsm::{
 };
 use protocol::Rng;
 use shardkv::{
-    Command, Group, Phase, Response, WriteRequest,
-    migrator::{Migrator, MigratorReply, MigratorRequest},
+    Command, Group, Response, WriteRequest,
+    internals::{Migrator, MigratorReply, MigratorRequest},
+    layer::Phase,
 };
 use shardmaster::{Change, Gid, ShardId};
 use sim::{Model, assert_choice, event, explore};

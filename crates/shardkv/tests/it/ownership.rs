@@ -4,9 +4,13 @@
 
 use paxosrsm::StateMachine;
 use shardkv::{
-    Command, ConfigNum, Gid, Group, IncomingShard, MigratorCommand, PendingMigrations, Phase,
-    Query, QueryResult, Response, ShardId, ShardMap, TransferChunk, TransferCursor,
-    migrator::{Migrator, MigratorReply, MigratorRequest},
+    Command, ConfigNum, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
+    ShardMap,
+    internals::{
+        IncomingShard, Migrator, MigratorReply, MigratorRequest, PendingMigrations, TransferChunk,
+        TransferCursor,
+    },
+    layer::Phase,
 };
 use table::Write;
 use testkit::direct::joining;

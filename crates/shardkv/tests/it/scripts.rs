@@ -10,7 +10,7 @@ use paxosrsm::Service;
 use protocol::Time;
 use shardkv::{
     Command, Gid, MigratorCommand, Query, QueryResult, Response,
-    migrator::{Migrator, MigratorReply, MigratorRequest, Requests},
+    internals::{Migrator, MigratorReply, MigratorRequest, Requests},
     task::Task,
 };
 use testkit::direct::joining;

@@ -7,8 +7,8 @@ use kvpaxos::{MAX_KEY, MAX_VALUE};
 use paxosrsm::StateMachine;
 
 use shardkv::{
-    CloseRequest, ClosedRequests, Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query,
-    QueryResult, Response, SeqNum, ShardId, WrongGroup,
+    Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, SeqNum,
+    ShardId, WrongGroup, internals::CloseRequest, layer::ClosedRequests,
 };
 
 use crate::fixture::{
@@ -228,7 +228,8 @@ fn snapshot_shares_the_sessions_of_unchanged_shards() {
 #[test]
 fn sessions_encode_alike_in_whichever_order_their_clients_came() {
     let encoded = |clients: Vec<u64>| {
-        let (mut sessions, mut bytes) = (shardkv::ShardSessions::<()>::default(), Vec::new());
+        let (mut sessions, mut bytes) =
+            (shardkv::layer::ShardSessions::<()>::default(), Vec::new());
         clients.into_iter().for_each(|client| _ = sessions.open(id(client, 1).client));
         sessions.expire(expired(400), |_, ()| false);
         paxosrsm::state_machine::encode(&sessions, &mut bytes);

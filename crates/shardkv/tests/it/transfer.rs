@@ -10,7 +10,8 @@ use shardmaster::Change;
 
 use shardkv::{
     Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
-    TransferChunk, TransferCursor, TransferItem, Version, WrongGroup,
+    Version, WrongGroup,
+    internals::{TransferChunk, TransferCursor, TransferItem},
 };
 use table::{Entry, Write};
 use testkit::direct::{joining, trace::describe_command};

@@ -11,7 +11,9 @@ use ::gateway::{Monitor, monitor::LocalNode};
 use clap::{Args, Subcommand, builder::FalseyValueParser};
 use cluster::{probe::Hosted, registry::GroupId};
 use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
-use paxosrsm::{Builder, MultiPaxos, Server, consensus::UndecodableCommand, storage::NodeStorage};
+use paxosrsm::{
+    Builder, MultiPaxos, Server, consensus::UndecodableCommand, wal::storage::NodeStorage,
+};
 use pbservice::{
     Connections,
     internals::{Reply, Request},
@@ -122,7 +124,7 @@ pub(crate) struct ShardFlags {
     replica: ReplicaFlags,
     /// Host a replica of each of these groups: 1,2. They share the node's log.
     #[arg(long, env = "SYNOD_GROUPS", required = true, value_delimiter = ',')]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=paxosrsm::storage::MAX_GROUP.0.into()))]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=paxosrsm::wal::storage::MAX_GROUP.0.into()))]
     groups: Vec<u32>,
     /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_MASTER")]

@@ -572,7 +572,9 @@ fn wait_failed(num: ConfigNum, reason: impl std::fmt::Display) -> CliError {
 }
 
 /// Fails if nodes of `group` answer, but none of them hosts a group with its id.
-async fn check_group_id(group: &paxosrsm::Connections<shardkv::Group>) -> Result<(), CliError> {
+async fn check_group_id(
+    group: &paxosrsm::client::Connections<shardkv::Group>,
+) -> Result<(), CliError> {
     let ask = |node: &NodeId| tokio::time::timeout(PROBE_TIMEOUT, group.status(*node));
     let replies =
         Vec::from_iter(join_all(group.servers().iter().map(ask)).await.into_iter().flatten());

@@ -10,7 +10,8 @@ use lockmgr::Token;
 use serde_json::{Value, json};
 use txn2pc::{
     Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Query, QueryResult,
-    ReadResult, ShardReply, ShardRequest, Txn,
+    ReadResult, Txn,
+    layer::{ShardReply, ShardRequest},
 };
 
 use crate::{

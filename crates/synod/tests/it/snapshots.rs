@@ -28,7 +28,7 @@ const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
 struct Operator {
     runtime: Runtime,
     /// The replicas that hold the keys.
-    connections: paxosrsm::Connections<()>,
+    connections: paxosrsm::client::Connections<()>,
     client: Client,
 }
 

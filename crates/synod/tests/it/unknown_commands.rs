@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use paxosrsm::{NodeId, Raw, Server, Service};
+use paxosrsm::{NodeId, Server, Service, state_machine::Raw};
 use serde::{Deserialize, Serialize};
 use testbed::Topology;
 

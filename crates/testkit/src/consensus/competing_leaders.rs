@@ -11,8 +11,8 @@ use std::time::Duration;
 use histcheck::{Completion, Invocation};
 use kvpaxos::{Command, Query};
 use paxosrsm::{
-    Codec, Consensus, ConsensusEngine, RequestError,
-    consensus::{Role, Status},
+    Codec, ConsensusEngine, RequestError,
+    consensus::{Consensus, Role, Status},
     message::{Reply, Request},
     sessions,
 };

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use paxosrsm::{Consensus, ConsensusEngine};
+use paxosrsm::{ConsensusEngine, consensus::Consensus};
 use protocol::NodeId;
 
 use super::{Check, MAX_TRAILING_ENTRIES, Subject};

@@ -1,6 +1,9 @@
 //! Delivers the requests of a backup to groups.
 
-use datastore::{BackupReply, BackupRequest, QueryResult, Response, Store};
+use datastore::{
+    QueryResult, Response, Store,
+    internals::{BackupReply, BackupRequest},
+};
 use paxosrsm::StateMachine;
 
 pub fn deliver_backup(group: &mut Store, request: BackupRequest) -> BackupReply {

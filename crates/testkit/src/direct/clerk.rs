@@ -3,7 +3,10 @@
 use std::fmt::Debug;
 
 use paxosrsm::{Codec, clerk::AttemptResult};
-use shardkv::{Attempt, Clerk, ClientId, Group, ShardMap, Step};
+use shardkv::{
+    ClientId, Group, ShardMap,
+    internals::{Attempt, Clerk, Step},
+};
 
 use super::Harness;
 

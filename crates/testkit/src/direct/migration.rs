@@ -2,9 +2,12 @@
 
 use paxosrsm::Service;
 use shardkv::{
-    Attachment, Command, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query,
-    QueryResult, Response, Shard, ShardId, TransferChunk, TransferCursor,
-    migrator::{MigratorReply, MigratorRequest},
+    Command, Gid, MigratorCommand, Query, QueryResult, Response, ShardId,
+    internals::{
+        IncomingShard, MigratorReply, MigratorRequest, PendingMigrations, TransferChunk,
+        TransferCursor,
+    },
+    layer::{Attachment, Shard},
 };
 use shardmaster::Change;
 

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use protocol::Rng;
 use shardkv::{
-    Command, ConfigNum, Gid, IncomingShard, MigratorCommand, Response, ShardId, TransferChunk,
+    Command, ConfigNum, Gid, MigratorCommand, Response, ShardId,
+    internals::{IncomingShard, TransferChunk},
 };
 use sim::event;
 

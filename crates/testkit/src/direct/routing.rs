@@ -1,7 +1,11 @@
 //! Delivers the requests of transactions to groups.
 
 use shardkv::ShardId;
-use txn2pc::{Command, QueryResult, RequestResult, Response, ShardReply, ShardRequest, Vote};
+use txn2pc::{
+    Command, QueryResult, Response,
+    internals::{RequestResult, Vote},
+    layer::{ShardReply, ShardRequest},
+};
 
 use super::Harness;
 use crate::GroupMachine;

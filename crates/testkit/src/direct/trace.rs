@@ -3,7 +3,7 @@
 //! The [`Harness`](super::Harness) prints nothing itself, because it does not see the commands that a
 //! test applies to a group.
 
-use shardkv::{Command, MigratorCommand, Phase};
+use shardkv::{Command, MigratorCommand, layer::Phase};
 
 use crate::GroupMachine;
 

@@ -15,9 +15,10 @@ use shardkv::{ClientId, MigratorCommand, SeqNum, task::Task};
 use shardmaster::ExpiredClients;
 use sim::{Model, event};
 use txn2pc::{
-    AckAt, ClientExpired, Command, Compare, Coordinator, GlobalTxnStatus, MiniTransaction, Op,
-    Outcome, OutgoingRequest, Query, QueryResult, RequestResult, Resolver, Response, ShardId,
-    ShardReply, ShardRequest, StartTimestamp, TxnId, TxnStatus,
+    AckAt, Command, Compare, GlobalTxnStatus, MiniTransaction, Op, Query, QueryResult, Response,
+    ShardId, StartTimestamp, TxnId,
+    internals::{ClientExpired, Coordinator, Outcome, OutgoingRequest, RequestResult, Resolver},
+    layer::{ShardReply, ShardRequest, TxnStatus},
 };
 
 use super::{Harness, deliver, describe_request, describe_result, shards_of, value};

@@ -8,11 +8,11 @@ mod snapshots;
 use std::time::Duration;
 
 use paxosrsm::{
-    Consensus, ConsensusEngine, MultiPaxos, Replica, Restored, Slot, StateMachine,
-    consensus::{Level, Role},
-    core::Stopwatch,
+    ConsensusEngine, MultiPaxos, Slot, StateMachine,
+    consensus::{Consensus, Level, Role},
+    core::{Replica, Stopwatch},
     message::{Output, Reply, Request},
-    snapshot::{Job, JobResult},
+    snapshot::{Job, JobResult, Restored},
 };
 use protocol::{Action, NodeId, Rng};
 use sim::{CheckResult, ClusterView, Io, Payload, Record};
@@ -137,7 +137,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
             self.protocol.earlier_records(me, founders).into_iter().chain(records).collect();
         let core = engine.recover(seed, restored.applied, records);
         let core = core.unwrap_or_else(|error| panic!("progress: {me} cannot restart: {error}"));
-        let config = paxosrsm::Config { me, snapshot_bytes: self.params.snapshot_bytes };
+        let config = paxosrsm::core::Config { me, snapshot_bytes: self.params.snapshot_bytes };
         let stopwatch = RandomStopwatch { rng: Rng::new(seed), rate: self.params.slow_call_rate };
         Replica::new(config, core, restored).with_stopwatch(stopwatch)
     }

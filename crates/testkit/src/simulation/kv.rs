@@ -10,10 +10,13 @@ use std::{collections::BTreeSet, time::Duration};
 use kvpaxos::{Command, Store};
 use paxos::core::Paxos;
 use paxosrsm::{
-    Clerk, Codec, Consensus, ConsensusEngine, MultiPaxos, Replica, Restored, Sessions,
-    StateMachine,
+    Codec, ConsensusEngine, MultiPaxos, StateMachine,
+    clerk::Clerk,
+    consensus::Consensus,
+    core::Replica,
     message::{Output, Request},
-    sessions,
+    sessions::{self, Sessions},
+    snapshot::Restored,
 };
 use protocol::{Action, Core, NodeId, Rng, Time};
 use sim::{
@@ -238,7 +241,7 @@ impl<E: ConsensusEngine> SystemUnderTest for KvStore<E> {
         if let Some(delivered) = self.clients.on_timer(token, &self.hosts, &mut self.probes, io)
             && matches!(
                 delivered.request,
-                Request::Client(paxosrsm::ClientRequest { is_command: false, .. })
+                Request::Client(paxosrsm::message::ClientRequest { is_command: false, .. })
             )
         {
             self.group.protocol.on_read(delivered.to);

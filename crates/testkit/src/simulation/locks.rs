@@ -18,8 +18,9 @@ use lockmgr::{
 };
 use paxos::core::Paxos;
 use paxosrsm::{
-    Codec, Replica,
+    Codec,
     clerk::{Attempt, AttemptResult, NextStep},
+    core::Replica,
     message::{Output, Request},
 };
 use protocol::{Action, NodeId, Time};
@@ -58,7 +59,8 @@ pub struct LockService {
 
 impl LockService {
     pub fn add_client(&mut self) -> usize {
-        let clerk = paxosrsm::Clerk::new(self.params.nodes(), self.clients.rng.next_u64(), 0);
+        let clerk =
+            paxosrsm::clerk::Clerk::new(self.params.nodes(), self.clients.rng.next_u64(), 0);
         let (owner, seq, lease) = (None, SeqNum(0), self.params.lease);
         self.clients.add(Box::new(Session { clerk, owner, seq, lease }))
     }
@@ -174,7 +176,7 @@ impl SystemUnderTest for LockService {
 
 /// Sends the requests of a [`lockmgr::Session`], which has no I/O-free part of its own.
 struct Session {
-    clerk: paxosrsm::Clerk,
+    clerk: paxosrsm::clerk::Clerk,
     /// `None` until the session is open, and after it has expired.
     owner: Option<Owner>,
     seq: SeqNum,

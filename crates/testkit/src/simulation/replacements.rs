@@ -10,8 +10,9 @@ use paxos::{
     replace::{Replacement, Step},
 };
 use paxosrsm::{
-    Consensus, Replica, StateMachine,
-    consensus::{Membership, Role, Status},
+    StateMachine,
+    consensus::{Consensus, Membership, Role, Status},
+    core::Replica,
     message::Request,
 };
 use protocol::{NodeId, Rng, Time};

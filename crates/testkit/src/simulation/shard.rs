@@ -36,8 +36,11 @@ use std::{
 use bytes::Bytes;
 use paxos::core::Paxos;
 use paxosrsm::{
-    Consensus, MultiPaxos, Replica, Sessions,
+    MultiPaxos,
+    consensus::Consensus,
+    core::Replica,
     message::{Output, Reply, Request},
+    sessions::Sessions,
 };
 use protocol::{Action, Gid, NodeId, Rng, Time};
 use shardmaster::ShardMaster;

@@ -2,7 +2,11 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use shardkv::{Error, OpenRequests, Request, Route, Runner, Verdict, task::Task};
+use shardkv::{
+    Error,
+    layer::{OpenRequests, Request, Route, Runner, Verdict},
+    task::Task,
+};
 use table::Timestamp;
 
 use crate::{

@@ -63,8 +63,7 @@ impl Client {
     }
 
     /// Corrects `start` if a leader has recently refused a timestamp of this client.
-    #[must_use]
-    pub fn corrected(&self, start: TxnStart) -> TxnStart {
+    pub(crate) fn corrected(&self, start: TxnStart) -> TxnStart {
         lock(&self.shared.correction)
             .map_or(start, |correction| correction.apply(start, self.now()))
     }

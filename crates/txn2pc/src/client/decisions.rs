@@ -5,7 +5,7 @@
 
 use std::sync::Mutex;
 
-use shardkv::{Error, Gid, Map};
+use shardkv::{Error, Gid, layer::Map};
 use tokio::sync::oneshot;
 
 use super::{Client, lock};

@@ -14,7 +14,7 @@ use std::{
 
 use futures_util::future::{BoxFuture, try_join_all};
 use protocol::Time;
-use shardkv::{OpenRequest, ShardId};
+use shardkv::{ShardId, layer::OpenRequest};
 use tokio::sync::{oneshot, watch};
 
 use super::{Client, Error, lock};

@@ -14,7 +14,8 @@
 
 use protocol::Time;
 use shardkv::{
-    OpenRequest, ShardId,
+    ShardId,
+    layer::OpenRequest,
     task::{GroupByOwner, Input, Task},
 };
 

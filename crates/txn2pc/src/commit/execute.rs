@@ -1,7 +1,7 @@
 //! Executes a transaction whose keys are all in one group: in one command, and at most once.
 
 use bytes::Bytes;
-use shardkv::{Map, SeqNum, ShardId};
+use shardkv::{SeqNum, ShardId, layer::Map};
 use table::Timestamp;
 
 use crate::{
@@ -89,8 +89,7 @@ impl Participant {
     }
 
     /// Returns whether any served shard that `body` touches has a record of request `id`.
-    #[must_use]
-    pub fn has_record(&self, id: TxnId, body: &MiniTransaction) -> bool {
+    pub(crate) fn has_record(&self, id: TxnId, body: &MiniTransaction) -> bool {
         let is_recorded = |key: &Bytes| {
             self.group
                 .shard_for_key(key)

@@ -1,7 +1,10 @@
 //! Moves a shard's votes with it. The new owner takes the locks again from the intents.
 
 use serde::{Deserialize, Serialize};
-use shardkv::{Attachment, ClientId, ClosedRequests, SessionItem};
+use shardkv::{
+    ClientId,
+    layer::{Attachment, ClosedRequests, SessionItem},
+};
 use shardmaster::ExpiredClients;
 
 use crate::{Intent, ShardTxns, TxnId, TxnRecord};

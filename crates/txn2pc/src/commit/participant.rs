@@ -9,7 +9,7 @@ use bytes::Bytes;
 use lockmgr::StartTimestamp;
 use protocol::codec;
 use serde::{Deserialize, Serialize};
-use shardkv::{Group, SeqNum, Shard, ShardId};
+use shardkv::{Group, SeqNum, ShardId, layer::Shard};
 use table::Timestamp;
 
 use crate::{

@@ -147,7 +147,7 @@ impl Participant {
     }
 
     /// Returns the transaction's intents (pending writes and locks) in the served shards.
-    pub fn intents(&self, id: TxnId) -> impl Iterator<Item = &Intent> {
+    pub(crate) fn intents(&self, id: TxnId) -> impl Iterator<Item = &Intent> {
         self.group.served_shards().filter_map(move |(_, shard)| shard.attachment.intents.get(&id))
     }
 

@@ -9,7 +9,10 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use shardkv::{ClientId, ClosedRequests, SeqNum, SessionItem, ShardId, ShardSessions};
+use shardkv::{
+    ClientId, SeqNum, ShardId,
+    layer::{ClosedRequests, SessionItem, ShardSessions},
+};
 use shardmaster::ExpiredClients;
 
 use crate::{AbortReason, OpResult, ReadResult, TxnId};

@@ -27,7 +27,7 @@ use lockmgr::{
 };
 use paxosrsm::scheduler::{Action, Pending};
 use protocol::Time;
-use shardkv::{Map, SeqNum, ShardId, WriteRequest};
+use shardkv::{SeqNum, ShardId, WriteRequest, layer::Map};
 
 use super::{Context, QUEUE_TIMEOUT};
 use crate::{TxnId, TxnStart};

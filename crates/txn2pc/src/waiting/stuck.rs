@@ -29,7 +29,7 @@ use paxosrsm::{
     scheduler::{Action, Now},
 };
 use protocol::{Rng, Time};
-use shardkv::{Map, ShardId};
+use shardkv::{ShardId, layer::Map};
 
 use super::{Context, lock_queue::lock_owner, timestamps};
 use crate::{StuckTxn, TxnId};

@@ -17,7 +17,7 @@ use paxosrsm::{
     scheduler::{Action, Now, Pending},
 };
 use protocol::Time;
-use shardkv::Map;
+use shardkv::layer::Map;
 use table::Timestamp;
 
 use super::{Context, Kind, QUEUE_TIMEOUT, Waiter};

@@ -4,8 +4,9 @@
 use shardkv::task::Task;
 use testkit::b;
 use txn2pc::{
-    AckAt, Command, Compare, Coordinator, Decision, MiniTransaction, Op, Outcome, OutgoingRequest,
-    ShardId, ShardRequest, StartTimestamp,
+    AckAt, Command, Compare, MiniTransaction, Op, ShardId, StartTimestamp,
+    internals::{Coordinator, Decision, Outcome, OutgoingRequest},
+    layer::ShardRequest,
 };
 
 use crate::fixture::{Harness, id, on_each_key};
@@ -129,12 +130,12 @@ fn blocked_multi_key_read_reports_contention() {
     for prepare in writer.start(&|shards| harness.group_by_owner(shards)) {
         harness.route(prepare.request);
     }
-    let mut read = txn2pc::SnapshotRead::new(vec![b("0a"), b("0c")], &map);
+    let mut read = txn2pc::internals::SnapshotRead::new(vec![b("0a"), b("0c")], &map);
     let OutgoingRequest { id: request_id, request, .. } =
         read.start(&|shards| harness.group_by_owner(shards)).remove(0);
     let result = harness.route(request);
     read.on_result(request_id, result, &|shards| harness.group_by_owner(shards));
-    assert_eq!(read.result(), Some(&txn2pc::SnapshotReadResult::Contended));
+    assert_eq!(read.result(), Some(&txn2pc::internals::SnapshotReadResult::Contended));
 }
 
 #[test]
@@ -143,7 +144,8 @@ fn commit_is_finished_although_a_participant_has_lost_its_vote() {
     let old_copy = harness.group(2).clone();
     attempt(&mut harness, 1, append("x"), &[]);
     *harness.group(2) = old_copy;
-    let mut resolver = txn2pc::Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], true);
+    let mut resolver =
+        txn2pc::internals::Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], true);
     let mut requests = resolver.start(&|shards| harness.group_by_owner(shards));
     for _ in 0..10 {
         let Some(OutgoingRequest { id: request_id, request, .. }) = requests.pop() else { break };

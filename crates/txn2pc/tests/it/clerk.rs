@@ -3,15 +3,19 @@
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use paxosrsm::{Codec, RequestError, clerk::AttemptResult};
-use shardkv::{Attempt, ClientId, ConfigNum, Gid, RefusalReason, Step, WrongGroup};
+use shardkv::{
+    ClientId, ConfigNum, Gid, WrongGroup,
+    internals::{Attempt, RefusalReason, Step},
+};
 use table::MAX_VALUE;
 use testkit::{
     b,
     direct::clerk::{clerk, expect_send, first_map, replied, second_map},
 };
 use txn2pc::{
-    Command, Op, Query, QueryResult, Response, ShardId, ShardReply, ShardRequest, StartTimestamp,
-    TxnId, TxnStart,
+    Command, Op, Query, QueryResult, Response, ShardId, StartTimestamp, TxnId,
+    internals::TxnStart,
+    layer::{ShardReply, ShardRequest},
 };
 
 use crate::fixture::{append, body, exec_command, id, written};

@@ -4,10 +4,13 @@ use protocol::Time;
 use shardkv::task::{Input, Task};
 use testkit::direct::{clerk::first_map, describe_request, describe_result, shards_of};
 use txn2pc::{
-    AbortReason, AckAt, Coordinator, GlobalTxnStatus, Op, OpResult, Outcome, OutgoingRequest,
-    QueryResult, RequestResult, Resolver, Response, ShardId, ShardReply, StartTimestamp,
-    TxnStatus::{self, Aborted, Absent, ClientExpired, Closed, Committed, Prepared},
-    Vote,
+    AbortReason, AckAt, GlobalTxnStatus, Op, OpResult, QueryResult, Response, ShardId,
+    StartTimestamp,
+    internals::{Coordinator, Outcome, OutgoingRequest, RequestResult, Resolver, Vote},
+    layer::{
+        ShardReply,
+        TxnStatus::{self, Aborted, Absent, ClientExpired, Closed, Committed, Prepared},
+    },
 };
 
 use crate::fixture::{id, on_each_key};
@@ -19,7 +22,7 @@ const TIMEOUT: TxnStatus = TxnStatus::WrongGroup;
 /// Passes the name and shard of each request to `answer`. Returns the names of the unanswered ones.
 #[track_caller]
 fn run(
-    driver: &mut dyn Task<Request = txn2pc::ShardRequest, Reply = RequestResult>,
+    driver: &mut dyn Task<Request = txn2pc::layer::ShardRequest, Reply = RequestResult>,
     shards_per_group: usize,
     mut answer: impl FnMut(&str, usize) -> Option<RequestResult>,
 ) -> Vec<&'static str> {

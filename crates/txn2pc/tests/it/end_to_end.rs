@@ -9,7 +9,8 @@ use testkit::{Layer, TestCluster, b};
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{
     AbortReason, AckAt, Client, Command, Compare, Error, GlobalTxnStatus, MiniTransaction, Op,
-    OpResult, Query, QueryResult, ShardId, ShardReply, ShardRequest, TxnHandle, TxnStatus,
+    OpResult, Query, QueryResult, ShardId, TxnHandle,
+    layer::{ShardReply, ShardRequest, TxnStatus},
 };
 
 /// Starts groups 1 and 2 on three shared nodes. Group 3 runs on three others and has not joined.

@@ -6,8 +6,8 @@ use shardkv::{ClientId, MigratorCommand, SeqNum, WriteRequest};
 use shardmaster::ExpiredClients;
 use testkit::b;
 use txn2pc::{
-    Command, MiniTransaction, Op, OpResult, Outcome, Participant, Query, QueryResult, Response,
-    ShardId, StartTimestamp, TxnId, Version,
+    Command, MiniTransaction, Op, OpResult, Participant, Query, QueryResult, Response, ShardId,
+    StartTimestamp, TxnId, Version, internals::Outcome,
 };
 
 pub type Harness = testkit::direct::Harness<Participant>;

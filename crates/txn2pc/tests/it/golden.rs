@@ -7,15 +7,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use paxosrsm::{StateMachine, conformance};
 use shardkv::{
-    ClientId, ClosedRequests, ConfigNum, Gid, MigratorCommand, SeqNum, TransferCursor, WrongGroup,
+    ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup, internals::TransferCursor,
+    layer::ClosedRequests,
 };
 use sim::Golden;
 use table::{Timestamp, Write};
 use testkit::{add_messages, b, direct::pending_migrations};
 use txn2pc::{
-    AbortReason, Command, Compare, Decision, Expiry, Intent, MiniTransaction, Op, OpResult,
-    Outcome, Participant, PreparedTxn, Query, QueryResult, ReadResult, Response, ShardId,
-    ShardTxnsItem, StartTimestamp, Token, TxnRecord, TxnStatus, Version, Vote,
+    AbortReason, Command, Compare, Expiry, MiniTransaction, Op, OpResult, Participant, Query,
+    QueryResult, ReadResult, Response, ShardId, StartTimestamp, Token, Version,
+    internals::{Decision, Outcome, PreparedTxn, ShardTxnsItem, TxnRecord, Vote},
+    layer::{Intent, TxnStatus},
 };
 
 use crate::fixture::{

@@ -10,12 +10,17 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use paxosrsm::{StateMachine, consensus::MAX_COMMAND_BYTES};
 use protocol::codec;
-use shardkv::{Attachment, CloseRequest, ClosedRequests, MAX_OPEN_REQUESTS, SeqNum};
+use shardkv::{
+    SeqNum,
+    internals::{CloseRequest, MAX_OPEN_REQUESTS},
+    layer::{Attachment, ClosedRequests},
+};
 use table::{MAX_VALUE, Timestamp};
 use testkit::{Layer, Parts, TestCluster, b};
 use txn2pc::{
-    AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, Outcome, Response,
-    ShardId, StartTimestamp, Vote,
+    AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, Response, ShardId,
+    StartTimestamp,
+    internals::{Outcome, Vote},
 };
 
 use crate::fixture::{Harness, exec, id, prepare_command};

@@ -16,9 +16,10 @@ use testkit::{
 };
 use tokio::time::{Instant, sleep};
 use txn2pc::{
-    AckAt, Coordinator, Error, GlobalTxnStatus, Op, OutgoingRequest, Query, QueryResult,
-    RecoveryManager, RequestResult, ShardId, ShardRequest, StartTimestamp, StuckTxn, TxnHandle,
-    TxnId, TxnStatus,
+    AckAt, Error, GlobalTxnStatus, Op, Query, QueryResult, ShardId, StartTimestamp, TxnHandle,
+    TxnId,
+    internals::{Coordinator, OutgoingRequest, RecoveryManager, RequestResult, StuckTxn},
+    layer::{ShardRequest, TxnStatus},
 };
 
 use crate::{

@@ -8,9 +8,10 @@ use shardmaster::{Change, Scheme, limits::MAX_SHARDS};
 use table::MAX_VALUE;
 use testkit::{Layer, SHARDS, TestCluster, b};
 use txn2pc::{
-    AbortReason, Client, Command, Compare, Decision, Error, MAX_PARTICIPANTS, MiniTransaction, Op,
-    OpResult, QUEUE_TIMEOUT, Query, QueryResult, Response, ShardId, ShardReply, ShardRequest,
-    TxnId, TxnStatus, Version,
+    AbortReason, Client, Command, Compare, Error, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
+    Query, QueryResult, Response, ShardId, TxnId, Version,
+    internals::{Decision, QUEUE_TIMEOUT},
+    layer::{ShardReply, ShardRequest, TxnStatus},
 };
 
 use crate::fixture::{append, prepare_command};

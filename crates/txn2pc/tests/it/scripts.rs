@@ -13,8 +13,9 @@ use shardkv::Gid;
 use shardmaster::Change;
 use testkit::direct::{describe_request, describe_result, shards_of};
 use txn2pc::{
-    AckAt, Command, Coordinator, MiniTransaction, Op, Outcome, OutgoingRequest, Resolver, ShardId,
-    ShardRequest, StartTimestamp, TxnId,
+    AckAt, Command, MiniTransaction, Op, ShardId, StartTimestamp, TxnId,
+    internals::{Coordinator, Outcome, OutgoingRequest, Resolver},
+    layer::ShardRequest,
 };
 
 use crate::fixture::{Harness, expire, id};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{FutureExt, future::join_all};
 use testkit::b;
 use tokio::sync::Notify;
-use txn2pc::{Op, StartTimestamp, Version, wall_clock};
+use txn2pc::{Op, StartTimestamp, Version, internals::wall_clock};
 
 use crate::{
     end_to_end::{start_cluster, wait_until},

@@ -11,9 +11,10 @@ use shardmaster::Scheme;
 use table::{MAX_KEY, MAX_VALUE};
 use testkit::b;
 use txn2pc::{
-    AbortReason, Command, Compare, Decision, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op,
-    OpResult, Outcome, Participant, Query, QueryResult, ReadResult, Response, ShardId, TxnId,
-    TxnStatus, Version, Vote,
+    AbortReason, Command, Compare, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
+    Participant, Query, QueryResult, ReadResult, Response, ShardId, TxnId, Version,
+    internals::{Decision, Outcome, Vote},
+    layer::TxnStatus,
 };
 
 use crate::fixture::{

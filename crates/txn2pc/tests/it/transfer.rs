@@ -5,12 +5,16 @@
 use bytes::Bytes;
 use paxosrsm::{Service, StateMachine, state_machine::encode};
 use protocol::Rng;
-use shardkv::{Gid, SeqNum, TransferChunk, TransferCursor, TransferItem};
+use shardkv::{
+    Gid, SeqNum,
+    internals::{TransferChunk, TransferCursor, TransferItem},
+};
 use table::Write;
 use testkit::b;
 use txn2pc::{
-    Command, Decision, Intent, MiniTransaction, Op, Query, QueryResult, Response, ShardId,
-    ShardTxnsItem, StartTimestamp, TxnId,
+    Command, MiniTransaction, Op, Query, QueryResult, Response, ShardId, StartTimestamp, TxnId,
+    internals::{Decision, ShardTxnsItem},
+    layer::Intent,
 };
 
 use crate::fixture::{

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use table::{MAX_VALUE, Timestamp, Write};
 use testkit::b;
 use txn2pc::{
-    AbortReason, Compare, MiniTransaction, Op, OpResult, Plan, ReadResult, Token, Version, plan,
+    AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult, Token, Version,
+    internals::{Plan, plan},
 };
 
 /// Plans against a store with `a` = `one` (version 3), `n` = `7` (version 4) and a last deletion at

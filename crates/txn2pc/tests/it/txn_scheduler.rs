@@ -4,16 +4,20 @@ use std::{fmt::Debug, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{
-    Codec, Config, Replica, RequestError, Restored, SingleNode,
+    Codec, RequestError,
+    core::{Config, Replica},
     message::{Output, Reply, Request},
+    single_node::SingleNode,
+    snapshot::Restored,
 };
 use protocol::{DurableCore, Lsn, NodeId};
 use sim::Driver;
 use table::MAX_VALUE;
 use testkit::b;
 use txn2pc::{
-    Command, Decision, Op, Participant, QUEUE_TIMEOUT, Query, QueryResult, ReadResult, Response,
-    ShardId, StartTimestamp, StuckTxn, Version,
+    Command, Op, Participant, Query, QueryResult, ReadResult, Response, ShardId, StartTimestamp,
+    Version,
+    internals::{Decision, QUEUE_TIMEOUT, StuckTxn},
 };
 
 use crate::fixture::{

@@ -4,7 +4,9 @@ use shardkv::SeqNum;
 use table::Write;
 use testkit::b;
 use txn2pc::{
-    AbortReason, Intent, OpResult, ShardId, ShardTxns, StartTimestamp, TxnId, TxnStatus, Vote,
+    AbortReason, OpResult, ShardId, StartTimestamp, TxnId,
+    internals::Vote,
+    layer::{Intent, ShardTxns, TxnStatus},
 };
 
 use crate::fixture::id;

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use cluster::message::Request as NodeRequest;
 use cluster::registry::{self, NodeEntry, Registry};
-use datastore::{BackupCommand, BackupId, BackupQuery, Command, Query};
+use datastore::{
+    Command, Query,
+    internals::{BackupCommand, BackupId, BackupQuery},
+};
 use net::{
     Addr, CallError, ConnectionLimits, Denied, Identity, Network, PeerTransport, Peers,
     PeersConfig, Role,

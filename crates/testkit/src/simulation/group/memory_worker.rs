@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use paxosrsm::{
-    Restored, Slot, StateMachine,
-    snapshot::{Digest, Job, JobResult, RestoredState, to_file},
+    Slot, StateMachine,
+    snapshot::{Digest, Job, JobResult, Restored, RestoredState, to_file},
 };
 
 /// Runs the jobs of one replica on files in memory.

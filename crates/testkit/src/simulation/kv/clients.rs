@@ -6,8 +6,9 @@ use bytes::Bytes;
 use histcheck::{Completion, Invocation, ReturnValue};
 use kvpaxos::{Command, Expect, Query, QueryResult, Response};
 use paxosrsm::{
-    Codec, Consensus, RequestError,
+    Codec, RequestError,
     clerk::{Attempt, AttemptResult, MIN_BACKOFF, NextStep},
+    consensus::Consensus,
     message::{Consistency, LocalResult, Reply, Request},
 };
 use protocol::{NodeId, Rng};
@@ -20,7 +21,7 @@ use crate::simulation::{
     history::OperationResult,
 };
 
-impl<C: Consensus> Clerk<Node<C>> for paxosrsm::Clerk {
+impl<C: Consensus> Clerk<Node<C>> for paxosrsm::clerk::Clerk {
     fn begin(&mut self, action: Invocation) -> Step<Node<C>> {
         send(match action {
             Invocation::Get { key } => self.query(Query::Get(key.into()).to_bytes()),
@@ -65,7 +66,7 @@ impl<C: Consensus> Clerk<Node<C>> for paxosrsm::Clerk {
 
 /// A client that writes through its clerk, and reads the state of any replica.
 pub(super) struct LocalReader {
-    pub(super) clerk: paxosrsm::Clerk,
+    pub(super) clerk: paxosrsm::clerk::Clerk,
     pub(super) replicas: Vec<NodeId>,
     pub(super) rng: Rng,
 }

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use kvpaxos::{Command, Query, QueryResult, Response, Store};
 use paxos::Slot;
 use paxosrsm::{
-    ClientRequest, Codec, Sessions,
-    message::{Reply, Request},
-    sessions,
+    Codec,
+    message::{ClientRequest, Reply, Request},
+    sessions::{self, Sessions},
 };
 use protocol::NodeId;
 use sim::observation::{ClientView, Effect, Label, NodeView, Step, Tone};

@@ -7,7 +7,7 @@ use lockmgr::{
     internals::{LockServiceReply, LogEntry, Query},
 };
 use paxos::Slot;
-use paxosrsm::{ClientRequest, Codec};
+use paxosrsm::{Codec, message::ClientRequest};
 use protocol::NodeId;
 use sim::observation::{ClientView, Effect, Label, LockView, NodeView, Step, Tone};
 

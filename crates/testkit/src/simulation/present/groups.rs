@@ -9,9 +9,10 @@ use paxos::{
     core::{self, NodeRecord, Paxos, PeerRequest, Role},
 };
 use paxosrsm::{
-    ClientRequest, Replica, RequestError, StateMachine,
+    RequestError, StateMachine,
     consensus::MembershipChange,
-    message::{Reply, Request},
+    core::Replica,
+    message::{ClientRequest, Reply, Request},
     snapshot::JobResult,
 };
 use protocol::NodeId;

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
-use paxosrsm::{Clerk, Codec};
+use paxosrsm::{Codec, clerk::Clerk};
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{Change, Command, GroupIdentity, GroupMembers, JoiningGroup, Query, ShardId};
 

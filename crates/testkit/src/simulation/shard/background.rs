@@ -4,10 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
-use paxosrsm::{ClientRequest, Members, message::Request};
+use paxosrsm::{
+    Members,
+    message::{ClientRequest, Request},
+};
 use protocol::{Gid, NodeId};
 use shardkv::{
-    Environment,
+    layer::Environment,
     server::{LocalReplica, ReplicaContext},
 };
 use shardmaster::{Command, LIFETIME_TICKS};

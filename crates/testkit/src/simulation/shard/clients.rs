@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{future::BoxFuture, stream::FuturesUnordered};
 use histcheck::{Completion, Invocation};
 use protocol::NodeId;
-use shardkv::{Environment, Error, Limits};
+use shardkv::{Error, Limits, layer::Environment};
 
 use super::{Io, ShardedStore, process::Process};
 use crate::simulation::{

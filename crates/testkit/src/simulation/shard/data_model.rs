@@ -16,7 +16,10 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use datastore::{Client, Query, Store};
 use histcheck::{Completion, ReturnValue, StepKind, TxnStep};
-use paxosrsm::{ClientRequest, Codec, message};
+use paxosrsm::{
+    Codec,
+    message::{self, ClientRequest},
+};
 use protocol::{NodeId, Time};
 use sim::{CheckResult, ClusterView};
 use table::{Entry, Expiry, KeyRange, Scan};

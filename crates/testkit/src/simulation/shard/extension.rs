@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use paxosrsm::ClientRequest;
+use paxosrsm::message::ClientRequest;
 use protocol::NodeId;
 use shardkv::server::ReplicaContext;
 use sim::{CheckResult, ClusterView, World};

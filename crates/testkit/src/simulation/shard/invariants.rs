@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use paxosrsm::Slot;
 use protocol::Gid;
-use shardkv::{ConfigNum, Phase, ShardId};
+use shardkv::{ConfigNum, ShardId, layer::Phase};
 use shardmaster::ShardMap;
 use sim::{CheckResult, ClusterView, World};
 use table::Version;

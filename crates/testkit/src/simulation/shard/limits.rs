@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use paxosrsm::{ClientRequest, Codec};
+use paxosrsm::{Codec, message::ClientRequest};
 use protocol::Rng;
-use shardkv::{Command, MigratorCommand, TransferCursor};
+use shardkv::{Command, MigratorCommand, internals::TransferCursor};
 
 use super::ShardedStore;
 use crate::StoreLimits;

@@ -10,9 +10,8 @@ use std::{
 
 use bytes::Bytes;
 use paxosrsm::{
-    Clerk, ClientRequest,
-    clerk::{Attempt, AttemptResult, NextStep},
-    message::{Reply, Request},
+    clerk::{Attempt, AttemptResult, Clerk, NextStep},
+    message::{ClientRequest, Reply, Request},
 };
 use protocol::{NodeId, Time};
 use sim::Fault;

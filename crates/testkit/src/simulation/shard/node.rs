@@ -5,7 +5,11 @@ mod group;
 mod scheduler;
 
 use bytes::Bytes;
-use paxosrsm::{Codec, LazySnapshot, Raw, Sessions, SnapshotReader, StateMachine, sessions};
+use paxosrsm::{
+    Codec, LazySnapshot, SnapshotReader, StateMachine,
+    sessions::{self, Sessions},
+    state_machine::Raw,
+};
 use protocol::{Gid, NodeId};
 use shardmaster::ShardMaster;
 

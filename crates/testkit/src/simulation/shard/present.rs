@@ -9,10 +9,11 @@ use std::{any::Any, fmt::Debug};
 
 use bytes::Bytes;
 use paxos::Slot;
-use paxosrsm::{ClientRequest, Codec, sessions};
+use paxosrsm::{Codec, message::ClientRequest, sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
-    Command, MigratorCommand, Phase, Query, QueryResult, Response, ShardId, TransferCursor,
+    Command, MigratorCommand, Query, QueryResult, Response, ShardId, internals::TransferCursor,
+    layer::Phase,
 };
 use shardmaster::{Change, ShardMaster};
 use sim::observation::{

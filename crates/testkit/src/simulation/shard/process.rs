@@ -21,12 +21,13 @@ use futures_util::{
 };
 use net::Retries;
 use paxosrsm::{
-    ClientRequest, Codec,
+    Codec,
     clerk::{Attempt, AttemptResult},
+    message::ClientRequest,
     sessions,
 };
 use protocol::{Gid, NodeId, Time};
-use shardkv::{Connections, Environment, Error};
+use shardkv::{Connections, Error, layer::Environment};
 use shardmaster::{Command, GroupMembers, Query, QueryResult, Response};
 use tokio::sync::oneshot;
 

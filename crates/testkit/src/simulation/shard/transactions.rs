@@ -14,13 +14,17 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use histcheck::{StepKind, TxnStep, TxnVerdict, check_serializable};
-use paxosrsm::{ClientRequest, Slot};
+use paxosrsm::{Slot, message::ClientRequest};
 use protocol::{Gid, NodeId};
 use shardkv::{ClientId, SeqNum, server::ReplicaContext};
 use sim::{CheckResult, ClusterView, World};
 use table::Version;
 use tokio::sync::mpsc;
-use txn2pc::{Command, OpResult, Outcome, Participant, TxnId, TxnRecord, server::run_recovery};
+use txn2pc::{
+    Command, OpResult, Participant, TxnId,
+    internals::{Outcome, TxnRecord},
+    server::run_recovery,
+};
 
 use super::{
     Extension, Io, Node, ShardedStore,

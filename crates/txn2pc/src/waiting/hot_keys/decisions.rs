@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use paxosrsm::scheduler::{Action, Now, Pending};
 use protocol::Time;
-use shardkv::Map;
+use shardkv::layer::Map;
 
 use crate::{
     Decision, TxnId,

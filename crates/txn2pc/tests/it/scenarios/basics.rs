@@ -18,7 +18,10 @@ use testkit::{
         sim_cluster::{put, scenario},
     },
 };
-use txn2pc::{MiniTransaction, Op, Outcome, QUEUE_TIMEOUT};
+use txn2pc::{
+    MiniTransaction, Op,
+    internals::{Outcome, QUEUE_TIMEOUT},
+};
 
 use super::faults::poll_until;
 

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use datastore::{
-    BackupError, BackupId, BackupQuery, BackupReply, Client, Inventory, Query, QueryResult, Store,
+    BackupError, Client, Query, QueryResult, Store,
+    internals::{BackupId, BackupQuery, BackupReply, Inventory},
 };
 use histcheck::StepKind;
 use paxosrsm::StateMachine;

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use paxosrsm::{Codec, LazySnapshot, state_machine::fingerprint};
 use protocol::Gid;
 use shardkv::{
-    Command, ConfigNum, MigratorCommand, OwnedShard, Phase, RequestId, RetiredShard, Shard, ShardId,
+    Command, ConfigNum, MigratorCommand, ShardId,
+    layer::{OwnedShard, Phase, RequestId, RetiredShard, Shard},
 };
 use shardmaster::ShardMap;
 use table::Table;

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use paxosrsm::Codec;
 use sim::observation::{Effect, Label, LockView, NodeView, Step, Tone};
 use txn2pc::{
-    Command, MiniTransaction, Op, OpResult, Outcome, Query, QueryResult, Response, ShardTxns,
-    TxnStatus, Vote,
+    Command, MiniTransaction, Op, OpResult, Query, QueryResult, Response,
+    internals::{Outcome, Vote},
+    layer::{ShardTxns, TxnStatus},
 };
 
 use super::{

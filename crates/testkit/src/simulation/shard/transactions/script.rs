@@ -6,7 +6,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use txn2pc::{AbortReason, Compare, Error, MiniTransaction, Op, OpResult, Outcome, TxnId};
+use txn2pc::{
+    AbortReason, Compare, Error, MiniTransaction, Op, OpResult, TxnId, internals::Outcome,
+};
 
 use super::workload::reads_of;
 use crate::simulation::{
