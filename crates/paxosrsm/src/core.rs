@@ -108,6 +108,7 @@ pub struct ReplicaCore<C, S: ?Sized> {
     was_leader: bool,
     /// The leader in the latest [`Output::Leader`].
     reported_leader: Option<NodeId>,
+    has_subscriber: bool,
     /// The latest leader, and how many there have been.
     leaders_seen: (Option<NodeId>, u64),
     /// The output of the scheduler's latest step. The buffer is reused.
@@ -253,14 +254,15 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             // `applied_hash` belongs to the index `applied`, so it changes only at the end of the entry.
             let hash = entry.hash.get_or_insert(self.applied_hash);
             *hash = fingerprint(*hash, command);
-            let responder = entry.responders.next();
-            if self.application.apply(responder, command, hash, &mut self.actions).is_err() {
+            let (responder, out) = (entry.responders.next(), &mut self.actions);
+            match self.application.apply(responder, command, hash, self.has_subscriber, out) {
+                Ok(None) => {}
+                Ok(Some(response)) => {
+                    let command = command.clone();
+                    fx.output_immediately(Output::Executed { index, command, response });
+                }
                 // A newer program applies the command, so skipping it would let the replicas diverge.
-                return self.stop(Stop::Undecodable(index), fx);
-            }
-            if let Some(response) = self.application.take_executed() {
-                let command = command.clone();
-                fx.output_immediately(Output::Executed { index, command, response });
+                Err(_) => return self.stop(Stop::Undecodable(index), fx),
             }
             entry.position += 1;
             self.run_actions(now, fx);
@@ -342,6 +344,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             has_missed_command: false,
             was_leader: false,
             reported_leader: None,
+            has_subscriber: false,
             leaders_seen: (None, 0),
             actions: Vec::new(),
             scheduled: scheduling::Scheduled::default(),
@@ -439,7 +442,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             (Request::TransferLeadership(to), _) => self.consensus.transfer_leadership(now, to),
             (Request::Resign, _) => self.consensus.resign(now),
             (Request::JobDone(result), _) => self.on_job_done(now, result, fx),
-            (Request::Subscribe, _) => self.application.subscribe(),
+            (Request::Subscribe, _) => self.has_subscriber = true,
             (Request::PeerHeadroom(headroom), Some(peer)) => self.on_peer_headroom(peer, headroom),
             (Request::PeerClock(reading), Some(peer)) => self.on_clock(now, (peer, reading.0), fx),
             (Request::PeerHashes(hashes), Some(peer)) => self.on_peer_hashes(peer, &hashes, fx),

@@ -17,7 +17,6 @@ pub mod memory;
 pub mod message;
 mod multi_paxos;
 mod notice;
-pub mod scheduler;
 pub mod server;
 mod service;
 pub mod sessions;
@@ -45,6 +44,8 @@ pub use service::{
     SubscriptionError,
 };
 pub use sessions::ClientId;
+#[doc(inline)]
+pub use state_machine::scheduler;
 pub use state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine};
 #[cfg(feature = "tls")]
 pub use tls::tls;

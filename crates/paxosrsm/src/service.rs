@@ -15,12 +15,13 @@ use crate::{
     consensus::RequestError,
     state_machine::{Codec, CodecError, LazySnapshot, SnapshotReader, read_all, read_serde},
 };
-pub(crate) use client::MAX_REQUESTS;
 pub use client::{Client, Error};
 pub use local::{Local, ReadError, Subscription, SubscriptionError};
 pub use membership::MembershipError;
 pub use server::Server;
 
+/// The maximum number of requests that a client has in flight.
+pub(crate) const MAX_REQUESTS: usize = limits::MAX_CLIENT_IN_FLIGHT;
 /// The first byte of the default snapshot.
 const FORMAT_VERSION: u8 = 1;
 

@@ -15,12 +15,14 @@ use net::{Caller, ConnectionLimits};
 use protocol::{SeqNum, codec};
 use serde::{Deserialize, Serialize};
 
-use crate::service::Service;
 use crate::state_machine::{
     Codec, CodecError, InvalidRequest, LazySnapshot, Reader, SnapshotReader, StateMachine,
     checksum, put_bytes, read_serde,
 };
-use crate::{consensus::RequestError, service::MAX_REQUESTS};
+use crate::{
+    consensus::RequestError,
+    service::{MAX_REQUESTS, Service},
+};
 
 /// The default capacity of the session table.
 pub const MAX_SESSIONS: usize = 131_072;

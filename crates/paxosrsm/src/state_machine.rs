@@ -1,5 +1,7 @@
 //! The [`StateMachine`] trait, which a replica runs, and the encoding of commands and snapshots.
 
+pub mod scheduler;
+
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -10,7 +12,8 @@ use serde::{Serialize, de::DeserializeOwned};
 pub use wal::snapshots::SnapshotReader;
 use wal::snapshots::WritePayload;
 
-use crate::{consensus::RequestError, scheduler::Scheduler};
+use crate::consensus::RequestError;
+use scheduler::Scheduler;
 
 /// A value with a binary encoding. Every serde type has one: that of bincode.
 ///

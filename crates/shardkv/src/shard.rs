@@ -41,18 +41,6 @@ impl<A: Attachment> Shard<A> {
         &self.sessions
     }
 
-    /// Returns the number of keys.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.table.len()
-    }
-
-    /// Returns whether the shard has no keys.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.table.is_empty()
-    }
-
     /// Returns the version of the latest write.
     #[must_use]
     pub fn last_version(&self) -> Version {

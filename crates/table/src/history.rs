@@ -148,9 +148,8 @@ impl Table {
         let history = self.history.as_ref()?;
         // Most tables of a group have nothing new, and need no search.
         let changes = (version < self.last_version).then(|| history.iter_after(version));
-        (history.start..=self.last_version)
-            .contains(&version)
-            .then(|| changes.into_iter().flatten())
+        let is_kept = (history.start..=self.last_version).contains(&version);
+        is_kept.then(|| changes.into_iter().flatten())
     }
 
     /// Discards the oldest changes until the rest fit into `max_bytes`. Returns the bytes freed.

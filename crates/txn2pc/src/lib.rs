@@ -101,7 +101,7 @@ pub mod internals {
         command::{Decision, MAX_DECISIONS, PreparedTxn, StuckTxn, TxnStart},
         commit::{
             coordinator::Coordinator,
-            driver::{ClientExpired, OutgoingRequest, RequestResult},
+            driver::{Call, ClientExpired, RequestResult},
             migration::ShardTxnsItem,
             records::{Outcome, TxnRecord, TxnRecords},
             recovery::{RecoveryManager, Resolver},

@@ -7,12 +7,12 @@
 //! ```text
 //!   T1: prepare b   `on_command`: T1 gets the lock on `b`, and the prepare is proposed
 //!   put b           `on_command`: the put waits in the queue, and takes no log entry
-//!   T1: decide      the decision is proposed, and T1's lock is released
+//!   T1: decide      `on_decisions_arrived`: the decision is proposed, and T1's lock is released
 //!                   the put gets the lock, and `start` proposes it behind the decision
 //!                   `on_applied`: both are applied in that order, and their clients get the replies
 //! ```
 //!
-//! A request that has waited for [`QUEUE_TIMEOUT`] gets `Busy`, and its client sends it again.
+//! A request that has waited for [`QUEUE_TIMEOUT`] is *rejected*: its client gets `Busy`, and sends it again.
 //!
 //! Safety does not depend on anything here. The state machine checks its own, replicated locks
 //! (`commit/locks.rs`), so a mistake of the scheduler costs only a retry.
@@ -23,7 +23,7 @@
 //!
 //! 1. `lock_queue.rs`: commands wait for locks, the oldest first.
 //! 2. `blocked_reads.rs`: reads take no lock, and wait for a decision.
-//! 3. `stuck.rs`: a prepared transaction that waits too long is reported. This breaks **deadlocks**.
+//! 3. `stuck.rs`: a prepared transaction that blocks an older one is aborted. This breaks **deadlocks**.
 //!
 //! A first reading can skip the rest. `sweep.rs` repairs the copy of the locks, for example at a new
 //! leader. `timestamps.rs` has all uses of the group's time, `reports.rs` answers operators, and
@@ -47,7 +47,8 @@ use protocol::Time;
 use shardkv::{Group, ShardId};
 
 use crate::{
-    AbortReason, Command, Participant, Query, QueryResult, Response, ShardTxns, TxnId, Vote,
+    AbortReason, Command, Decision, Participant, Query, QueryResult, Response, ShardTxns, TxnId,
+    Vote,
 };
 use blocked_reads::BlockedReads;
 use hot_keys::{Decisions, ProposedWrites};
@@ -99,7 +100,7 @@ impl Scheduler<Participant> for TxnScheduler {
             Event::Wake => self.on_wake(cx),
             Event::Leading(true) => self.on_leader_start(cx),
             Event::Leading(false) => self.on_leader_stop(cx),
-            Event::Skipped(request) => self.on_write_applied(cx, request),
+            Event::Skipped(request) => self.wake_locking_reads(cx, request),
             _ => {}
         }
         match event {
@@ -118,6 +119,7 @@ impl Scheduler<Participant> for TxnScheduler {
             }
             self.start(cx, waiter);
         }
+        // Delayed decisions go in front of whatever this step has proposed.
         self.decisions.propose_if_due(cx);
     }
 
@@ -132,30 +134,35 @@ impl TxnScheduler {
     /// Lets a new write or transaction ask for its locks, and proposes any other command.
     ///
     /// A retry of a request that was applied needs no lock, because it only fetches the recorded result.
-    fn on_command(&mut self, cx: &mut Context<'_>, request: Pending, mut command: Command) {
-        let Some(request) = self.timestamps.fill_in_leader_time(cx, request, &mut command) else {
-            return;
-        };
-        let participant = cx.participant;
+    /// Nor does a write while no key at all is locked, because it would give its locks up at once.
+    fn on_command(&mut self, cx: &mut Context<'_>, mut request: Pending, mut command: Command) {
+        // Only a transaction that lets a key expire asks for the time.
+        if let Command::Exec { leader_time: Some(time), .. }
+        | Command::Prepare { leader_time: Some(time), .. } = &mut command
+        {
+            if self.timestamps.is_expecting_time(cx.now) {
+                return cx.out.push(Action::Reject(request));
+            }
+            *time = timestamps::leader_time(cx);
+            request.bytes = command.to_bytes();
+        }
+        let (participant, is_idle) = (cx.participant, self.queue.is_idle());
         match command {
             Command::Shardkv(shardkv::Command::Write(write)) => {
-                let must_queue =
-                    !self.queue.is_idle() && participant.group.recorded_response(&write).is_none();
+                let needs_no_lock =
+                    is_idle || participant.group.recorded_response(&write).is_some();
                 let mut waiter = Waiter::plain_write(request, write);
-                if !must_queue {
+                if needs_no_lock {
                     return self.start(cx, waiter);
                 }
-                waiter.start = self.timestamps.start_of_plain_write(
-                    cx.now,
-                    waiter.id,
-                    self.queue.latest_start,
-                );
+                let latest = self.queue.latest_start;
+                waiter.start = self.timestamps.start_of_plain_write(cx.now, waiter.id, latest);
                 self.request_locks(cx, waiter);
             }
             Command::Exec { id, body, start, .. } => {
                 let waiter = Waiter::new(request, Kind::Exec, id, start, body.accesses());
-                let must_queue = !self.queue.is_idle() && !participant.has_record(id, &body);
-                if must_queue { self.request_locks(cx, waiter) } else { self.start(cx, waiter) }
+                let needs_no_lock = is_idle || participant.has_record(id, &body);
+                if needs_no_lock { self.start(cx, waiter) } else { self.request_locks(cx, waiter) }
             }
             // A prepare enters even an idle queue, because it keeps its locks.
             Command::Prepare { id, body, participants, start, .. }
@@ -165,9 +172,10 @@ impl TxnScheduler {
                 self.request_locks(cx, Waiter::new(request, kind, id, start, body.accesses()));
             }
             Command::Decide { decisions, can_wait } => {
-                self.release_early(cx, request, &decisions, can_wait)
+                self.decisions.propose_soon(cx.now, request);
+                self.on_decisions_arrived(cx, &decisions, can_wait);
             }
-            // The fence makes the shard vote no, so the transaction's queued prepare need wait no longer.
+            // No prepare is proposed yet, so the fence makes the shard vote no. A queued one need not wait.
             Command::Fence { id, .. } if !self.stuck.is_tracked(id) => {
                 self.release(cx, id);
                 cx.out.push(Action::Propose(request));
@@ -209,6 +217,25 @@ impl TxnScheduler {
         }
     }
 
+    /// Releases the locks of each transaction that these decisions end in this group.
+    ///
+    /// The next holder need not wait until the decision is applied, because its command follows in the log.
+    fn on_decisions_arrived(&mut self, cx: &Context<'_>, decisions: &[Decision], can_wait: bool) {
+        // Each shard gets its own decision, so a transaction may stay prepared in another shard here.
+        for of_txn in decisions.chunk_by(|previous, next| previous.id == next.id) {
+            let Decision { id, ref participants, commit, .. } = of_txn[0];
+            let is_decided = |shard| of_txn.iter().any(|decision| decision.shard == shard);
+            let stays_prepared = |&it| !is_decided(it) && cx.participant.is_prepared_in(id, it);
+            if !participants.iter().any(stays_prepared) {
+                self.decisions.set_in_flight(cx.now, id, commit);
+                self.release(cx, id);
+            }
+        }
+        if !can_wait || self.reads.blockers().any(|id| self.decisions.is_in_flight(cx.now, id)) {
+            self.decisions.end_delay();
+        }
+    }
+
     /// Brings the copy of the locks up to date with an applied command, and passes its response on.
     fn on_applied(&mut self, cx: &mut Context<'_>, request: Pending, response: Response) {
         match &response {
@@ -219,14 +246,14 @@ impl TxnScheduler {
                     decisions.iter().for_each(|decision| self.on_decision_applied(cx, decision.id));
                 }
             }
-            // This is rare: the queue did not know of a lock. It learns of the lock now, and the client
-            // gets `Busy`, so that its next attempt waits in the queue.
+            // This is rare: the queue did not know of a lock. It learns of the lock now. A skipped command
+            // is rejected, and its next attempt waits in the queue.
             Response::Blocked(blocker) => {
-                self.on_write_applied(cx, &request);
+                self.wake_locking_reads(cx, &request);
                 self.on_blocked_by(cx, *blocker);
                 return self.pass_down(cx, Event::Skipped(request));
             }
-            _ => self.on_write_applied(cx, &request),
+            _ => self.wake_locking_reads(cx, &request),
         }
         self.pass_down(cx, Event::Applied(request, response));
     }
@@ -245,9 +272,7 @@ impl TxnScheduler {
         }
     }
 
-    /// Wakes the reads that wait for a transaction, and releases its locks unless `release_early` has.
-    ///
-    /// Each shard gets its own decision, so the transaction may still be prepared in another shard here.
+    /// Wakes the reads that wait for a transaction, and releases its locks if it still has them.
     fn on_decision_applied(&mut self, cx: &mut Context<'_>, id: TxnId) {
         self.decisions.forget(id);
         if self.stuck.is_tracked(id) && cx.participant.intents(id).next().is_none() {
@@ -266,7 +291,10 @@ impl TxnScheduler {
                     return self.hold_read(cx, request, blocker);
                 }
             },
-            QueryResult::Time(_) => return self.timestamps.tell_time(cx, request),
+            QueryResult::Time(_) if self.timestamps.is_expecting_time(cx.now) => {
+                return cx.out.push(Action::Reject(request));
+            }
+            QueryResult::Time(_) => result = QueryResult::Time(timestamps::group_time(cx.now)),
             _ => self.complete_report(cx, &mut result),
         }
         self.pass_down(cx, Event::Evaluated(request, result));

@@ -19,18 +19,15 @@ use crate::{
 };
 
 const NO_MACHINE: &str = "the state machine is not used while a snapshot is decoded";
+const SAME_TYPE: &str = "this application has decoded the value";
 
 /// A decoded command or query, and what the state machine has said about it.
 pub struct Decoded {
-    /// A [`Typed`] request, whose state machine only the [`Application`] knows.
+    /// The command or query, whose type only the [`Application`] knows.
     value: Box<dyn Any>,
+    is_command: bool,
     pub(super) cached_response: Option<Bytes>,
     pub(super) allows_stale_read: bool,
-}
-
-enum Typed<M: StateMachine> {
-    Command(M::Command),
-    Query(M::Query),
 }
 
 /// A type-erased [`StateMachine`] and its [`Scheduler`]. See those traits for the methods that are
@@ -46,17 +43,15 @@ pub trait Application {
     /// Hands a new command or query to the scheduler.
     fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>);
     /// Applies a command and chains its response onto `hash`. Only the proposer has a `responder`.
+    /// Returns the encoded response if a subscriber must learn of it.
     fn apply(
         &mut self,
         responder: Option<Responder>,
         command: &Bytes,
         hash: &mut u64,
+        has_subscriber: bool,
         out: &mut Vec<Action>,
-    ) -> Result<(), CodecError>;
-    /// Makes [`take_executed`](Self::take_executed) return responses from now on.
-    fn subscribe(&mut self);
-    /// Returns the encoded response to the command that was applied last, unless that was a retry.
-    fn take_executed(&mut self) -> Option<Bytes>;
+    ) -> Result<Option<Bytes>, CodecError>;
     /// Evaluates a query. Returns its responder if the query cannot be decoded.
     fn query(&mut self, request: Pending, out: &mut Vec<Action>) -> Result<(), Responder>;
     fn snapshot(&self) -> LazySnapshot;
@@ -86,14 +81,12 @@ pub struct TypedApplication<M: StateMachine> {
     now: Now,
     /// A reused buffer for the encoding of the latest response.
     response: Vec<u8>,
-    has_subscriber: bool,
-    executed: Option<Bytes>,
 }
 
 impl<M: StateMachine> TypedApplication<M> {
     pub(crate) fn boxed(machine: M) -> Box<Self> {
         let (machine, (scheduler, now, response)) = (Some(machine), Default::default());
-        Box::new(Self { machine, scheduler, now, response, has_subscriber: false, executed: None })
+        Box::new(Self { machine, scheduler, now, response })
     }
 
     fn step(&mut self, event: Event<M>, out: &mut Vec<Action>) {
@@ -113,27 +106,28 @@ impl<M: StateMachine> Application for TypedApplication<M> {
             caller.map_or(Ok(()), |caller| M::validate_command(caller, &command))?;
             let cached = self.machine.as_ref().and_then(|it| it.cached_response(&command));
             let cached_response = cached.map(|response| response.to_bytes());
-            let value = Box::new(Typed::<M>::Command(command));
-            Ok(Decoded { value, cached_response, allows_stale_read: false })
+            let value = Box::new(command);
+            Ok(Decoded { value, is_command: true, cached_response, allows_stale_read: false })
         } else {
             let query = M::Query::decode(&request.bytes).ok_or(RequestError::Malformed)?;
             caller.map_or(Ok(()), |caller| M::validate_query(caller, &query))?;
             let allows_stale_read = M::allows_stale_read(&query);
-            let value = Box::new(Typed::<M>::Query(query));
-            Ok(Decoded { value, cached_response: None, allows_stale_read })
+            let value = Box::new(query);
+            Ok(Decoded { value, is_command: false, cached_response: None, allows_stale_read })
         }
     }
 
     fn needs_space(&self, command: &Decoded) -> bool {
         let machine = self.machine.as_ref().expect(NO_MACHINE);
-        matches!(command.value.downcast_ref(), Some(Typed::<M>::Command(it)) if machine.needs_space(it))
+        machine.needs_space(command.value.downcast_ref().expect(SAME_TYPE))
     }
 
     fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>) {
-        match *decoded.value.downcast::<Typed<M>>().expect("the types are the same") {
-            Typed::Command(command) => self.step(Event::Command(request, command), out),
-            Typed::Query(query) => self.step(Event::Query(request, query), out),
-        }
+        let event = match decoded.is_command {
+            true => Event::Command(request, *decoded.value.downcast().expect(SAME_TYPE)),
+            false => Event::Query(request, *decoded.value.downcast().expect(SAME_TYPE)),
+        };
+        self.step(event, out);
     }
 
     fn apply(
@@ -141,29 +135,21 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         responder: Option<Responder>,
         command: &Bytes,
         hash: &mut u64,
+        has_subscriber: bool,
         out: &mut Vec<Action>,
-    ) -> Result<(), CodecError> {
+    ) -> Result<Option<Bytes>, CodecError> {
         let decoded = M::Command::decode(command).ok_or(CodecError(type_name::<M::Command>()))?;
         let machine = self.machine.as_mut().expect(NO_MACHINE);
         // A retry has a cached response, and subscribers have seen its first attempt.
-        let should_report = self.has_subscriber && machine.cached_response(&decoded).is_none();
+        let should_report = has_subscriber && machine.cached_response(&decoded).is_none();
         let response = machine.apply(decoded);
         self.response.clear();
         response.encode(&mut self.response);
         *hash = fingerprint(*hash, &self.response);
-        self.executed = should_report.then(|| Bytes::copy_from_slice(&self.response));
         if let Some(responder) = responder {
             self.step(Event::Applied(Pending::new(responder, command.clone()), response), out);
         }
-        Ok(())
-    }
-
-    fn subscribe(&mut self) {
-        self.has_subscriber = true;
-    }
-
-    fn take_executed(&mut self) -> Option<Bytes> {
-        self.executed.take()
+        Ok(should_report.then(|| Bytes::copy_from_slice(&self.response)))
     }
 
     fn query(&mut self, mut request: Pending, out: &mut Vec<Action>) -> Result<(), Responder> {
@@ -207,7 +193,7 @@ impl<M: StateMachine> Application for TypedApplication<M> {
     }
 
     fn set_machine(&mut self, machine: AnyMachine) {
-        self.machine = Some(*machine.downcast().expect("the types are the same"));
+        self.machine = Some(*machine.downcast().expect(SAME_TYPE));
     }
 
     fn wake(&mut self, now: Now, out: &mut Vec<Action>) {

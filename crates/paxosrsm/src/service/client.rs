@@ -17,6 +17,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
+use super::MAX_REQUESTS;
 use super::Service;
 use crate::{
     clerk::{Attempt, Clerk},
@@ -30,8 +31,6 @@ use crate::{
 
 /// The default of [`Client::timeout`].
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of requests that a client has in flight.
-pub(crate) const MAX_REQUESTS: usize = limits::MAX_CLIENT_IN_FLIGHT;
 
 /// The error of a request. Only after [`OutcomeUnknown`](ClientError::OutcomeUnknown) may a command
 /// have been applied, or still be applied.

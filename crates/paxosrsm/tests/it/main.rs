@@ -18,6 +18,7 @@ mod snapshot_worker;
 
 // The conformance suites
 mod conformance;
+mod decoding;
 mod flawed_state_machines;
 
 // Real servers

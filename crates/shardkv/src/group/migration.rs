@@ -192,7 +192,7 @@ impl<A: Attachment> Group<A> {
             && retired.is_dropped
         {
             self.freed_bytes += retired.shard.free(KEYS_FREED_PER_STEP);
-            if retired.shard.is_empty() {
+            if retired.shard.table.is_empty() {
                 self.retired.remove(&(shard, config));
             }
         }

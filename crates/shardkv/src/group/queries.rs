@@ -91,7 +91,7 @@ impl<A: Attachment> Group<A> {
             self.owned.values().filter(|owned| is_in(&owned.phase)).count() as u64
         };
         GroupStats {
-            keys: self.served_shards().map(|(_, shard)| shard.len() as u64).sum(),
+            keys: self.served_shards().map(|(_, shard)| shard.table.len() as u64).sum(),
             serving: count(|phase| matches!(phase, Phase::Serving)),
             outgoing: count(|phase| matches!(phase, Phase::Outgoing { .. })),
             incoming: count(|phase| matches!(phase, Phase::Incoming { .. })),
@@ -101,7 +101,8 @@ impl<A: Attachment> Group<A> {
     }
 
     pub(crate) fn overview(&self) -> GroupOverview {
-        let serving = self.served_shards().map(|(shard_id, shard)| (shard_id, shard.len() as u64));
+        let serving =
+            self.served_shards().map(|(shard_id, shard)| (shard_id, shard.table.len() as u64));
         GroupOverview { config: self.map.num, serving: serving.collect() }
     }
 }

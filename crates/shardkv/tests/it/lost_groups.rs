@@ -48,7 +48,7 @@ fn shard_of_lost_group_starts_empty_with_higher_versions() {
     harness.change(Change::DeclareLost(Gid(1)));
     migrate_without(&mut harness, 1);
     let shard = harness.group(2).shard_for_key(b"0").unwrap();
-    assert!(shard.is_empty() && shard.last_version() > old_version);
+    assert!(shard.table().is_empty() && shard.last_version() > old_version);
 
     // The lost group returns, long after it has drained.
     harness.assign(0, 3);

@@ -214,7 +214,7 @@ fn dropped_shard_is_freed_in_batches() {
         assert_eq!(group.apply(command), Response::Ok);
         let query = Query::Chunk { shard, config, from: TransferCursor::Start };
         let is_dropped = group.query(query) == QueryResult::NoSuchShard;
-        (group.retired().next().map(|(.., retired)| retired.shard.len()), is_dropped)
+        (group.retired().next().map(|(.., retired)| retired.shard.table().len()), is_dropped)
     };
     assert_eq!(
         apply(Command::Migrator(MigratorCommand::FreeDropped { shard, config })),

@@ -17,7 +17,7 @@ use sim::{Model, event};
 use txn2pc::{
     AckAt, Command, Compare, GlobalTxnStatus, MiniTransaction, Op, Query, QueryResult, Response,
     ShardId, StartTimestamp, TxnId,
-    internals::{ClientExpired, Coordinator, Outcome, OutgoingRequest, RequestResult, Resolver},
+    internals::{Call, ClientExpired, Coordinator, Outcome, RequestResult, Resolver},
     layer::{ShardReply, ShardRequest, TxnStatus},
 };
 
@@ -77,7 +77,7 @@ pub enum Action {
 /// it changes.
 pub struct Active<D> {
     driver: D,
-    pending: Vec<OutgoingRequest>,
+    pending: Vec<Call>,
     hash: u64,
 }
 
@@ -159,9 +159,9 @@ impl<M: GroupMachine> World<M> {
     fn activate<D: Task + Debug>(
         &mut self,
         driver: D,
-        pending: Vec<OutgoingRequest>,
+        pending: Vec<Call>,
     ) -> Option<Rc<Active<D>>> {
-        for OutgoingRequest { id: request_id, request, .. } in &pending {
+        for Call { id: request_id, request, .. } in &pending {
             assert!(request_id.0 < MAX_REQUESTS, "resolution: the requests never end");
             self.send(request);
         }
@@ -185,7 +185,7 @@ impl<M: GroupMachine> World<M> {
         result
     }
 
-    pub fn pending(&self, sender: Sender) -> &[OutgoingRequest] {
+    pub fn pending(&self, sender: Sender) -> &[Call] {
         match sender {
             Sender::Coordinator => self.coordinator.as_ref().map_or(&[], |active| &active.pending),
             Sender::Resolver => self.resolver.as_ref().map_or(&[], |active| &active.pending),
@@ -195,7 +195,7 @@ impl<M: GroupMachine> World<M> {
     /// Ends a pending request with `failure`, or else with the group's reply.
     fn complete(&mut self, sender: Sender, index: usize, failure: Option<RequestResult>) {
         let mut pending = self.pending(sender).to_vec();
-        let OutgoingRequest { id: request_id, request, .. } = pending.remove(index);
+        let Call { id: request_id, request, .. } = pending.remove(index);
         let result = failure.unwrap_or_else(|| self.deliver(request));
         if sender == Sender::Resolver {
             let mut resolver = self.resolver.take().expect("a resolver").driver.clone();
@@ -232,7 +232,7 @@ impl<M: GroupMachine> World<M> {
     fn resolve(&mut self, mut resolver: Resolver) {
         let mut pending = resolver.start(&one_group_per_shard);
         for _ in 0..MAX_REQUESTS {
-            let Some(OutgoingRequest { id: request_id, request, .. }) = pending.pop() else {
+            let Some(Call { id: request_id, request, .. }) = pending.pop() else {
                 break;
             };
             if matches!(request, ShardRequest::Command(_, Command::Forget(_))) {

@@ -22,9 +22,7 @@ use shardkv::{
     task::{CallId, GroupByOwner, Input, PendingCalls, Task},
 };
 
-use crate::{
-    OutgoingRequest, Query, QueryResult, ReadResult, RequestResult, ShardReply, ShardRequest,
-};
+use crate::{Call, Query, QueryResult, ReadResult, RequestResult, ShardReply, ShardRequest};
 
 /// The number of failed validations after which the read gives up.
 const MAX_ROUNDS: u32 = 2;
@@ -83,7 +81,7 @@ impl SnapshotRead {
         self.result.as_ref()
     }
 
-    fn finish(&mut self, result: SnapshotReadResult) -> Vec<OutgoingRequest> {
+    fn finish(&mut self, result: SnapshotReadResult) -> Vec<Call> {
         self.result = Some(result);
         Vec::new()
     }
@@ -94,7 +92,7 @@ impl SnapshotRead {
     }
 
     /// Asks each group for its keys, or whether they are unchanged.
-    fn send_queries(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    fn send_queries(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let max_rounds = if self.is_validation_only { 1 } else { MAX_ROUNDS };
         if self.round > max_rounds {
             return self.finish(SnapshotReadResult::Contended);
@@ -130,7 +128,7 @@ impl SnapshotRead {
         shards_by_group.into_iter().map(send).collect()
     }
 
-    fn read_again(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    fn read_again(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.values.clear();
         self.start(by_owner)
     }
@@ -138,7 +136,7 @@ impl SnapshotRead {
 
 impl SnapshotRead {
     /// Begins the next round.
-    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.round += 1;
         self.send_queries(by_owner)
     }
@@ -149,7 +147,7 @@ impl SnapshotRead {
         request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         let current = self
             .pending
             .take(request_id)
@@ -206,7 +204,7 @@ impl Task for SnapshotRead {
         _: Time,
         input: Input<RequestResult>,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         match input {
             Input::Wake => self.start(by_owner),
             Input::Reply(id, result) => self.on_result(id, result, by_owner),

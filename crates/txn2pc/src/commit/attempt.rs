@@ -21,8 +21,8 @@ use shardkv::{
 
 use super::recovery::RETRY_DELAY;
 use crate::{
-    ClientExpired, Coordinator, GlobalTxnStatus, Limits, Outcome, OutgoingRequest, RequestResult,
-    Resolver, ShardRequest,
+    Call, ClientExpired, Coordinator, GlobalTxnStatus, Limits, Outcome, RequestResult, Resolver,
+    ShardRequest,
 };
 
 /// One attempt at a transaction, from its first request until its id may be closed.
@@ -119,7 +119,7 @@ impl Attempt {
         }
     }
 
-    fn on_wake(&mut self, now: Time, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    fn on_wake(&mut self, now: Time, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let finishing = |from: Time| Stage::Finishing(from.plus(self.limits.finish_timeout));
         let (stage, requests) = match (self.stage, &mut self.driver) {
             (Stage::New, Driver::Coordinator(it)) => (Stage::Voting, it.start(by_owner)),
@@ -142,7 +142,7 @@ impl Task for Attempt {
         now: Time,
         input: Input<RequestResult>,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         let Input::Reply(id, result) = input else { return self.on_wake(now, by_owner) };
         let has_failed = result == RequestResult::Timeout;
         let mut requests = match &mut self.driver {

@@ -22,7 +22,7 @@ use shardkv::{
     task::{CallId, GroupByOwner, Input, PendingCalls, Task},
 };
 
-use super::driver::{OutgoingRequest, RequestResult};
+use super::driver::{Call, RequestResult};
 use crate::{
     AbortReason, AckAt, ClientExpired, Command, GlobalTxnStatus, MiniTransaction, OpResult,
     Outcome, Resolver, Response, ShardReply, ShardRequest, TxnId, TxnStart, Vote,
@@ -97,7 +97,7 @@ impl Coordinator {
     }
 
     /// Phase 1: asks `shards` for their votes, in one request for each group.
-    fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let mut requests = Vec::new();
         for group_shards in by_owner(shards) {
             let body = self.body_for(&group_shards);
@@ -131,7 +131,7 @@ impl Coordinator {
         shards: Vec<ShardId>,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         let votes = match result {
             RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) => votes,
             RequestResult::Reply(ShardReply::Split) => return self.prepare(&shards, by_owner),
@@ -175,7 +175,7 @@ impl Coordinator {
     }
 
     /// Records the outcome and starts phase 2.
-    fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let commit = outcome.is_committed();
         self.outcome = Some(Ok(outcome));
         // An abort is already logged as a no vote.
@@ -187,7 +187,7 @@ impl Coordinator {
     }
 
     /// Determines the decision from the participants' statuses, fencing those that have not voted.
-    fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         // From now on a prepare is sent only to fetch the results of a commit, so no leader should
         // refuse its timestamp.
         self.start.should_check = false;
@@ -198,7 +198,7 @@ impl Coordinator {
 
     /// Stops waiting for votes and resolves the transaction, which aborts unless every shard has
     /// voted yes.
-    pub fn on_deadline(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    pub fn on_deadline(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         if self.is_voting() { self.resolve(by_owner) } else { Vec::new() }
     }
 
@@ -239,11 +239,7 @@ impl Coordinator {
         }
     }
 
-    fn on_exec_result(
-        &mut self,
-        result: RequestResult,
-        by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    fn on_exec_result(&mut self, result: RequestResult, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.outcome = Some(match result {
             RequestResult::Reply(ShardReply::Response(Response::Outcome(outcome))) => Ok(outcome),
             RequestResult::Reply(ShardReply::Response(Response::ClientExpired)) => {
@@ -270,11 +266,7 @@ impl Coordinator {
         key_shards.iter().filter_map(next).collect()
     }
 
-    fn start_resolver(
-        &mut self,
-        resolver: Resolver,
-        by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    fn start_resolver(&mut self, resolver: Resolver, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.resolver_generation += 1;
         let requests = self.resolver.insert(resolver).start(by_owner);
         self.pending
@@ -286,7 +278,7 @@ impl Coordinator {
         request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         let Some(resolver) = &mut self.resolver else { return Vec::new() };
         let requests = resolver.on_result(request_id, result, by_owner);
         let (status, is_finished) = (resolver.status(), resolver.is_finished());
@@ -330,7 +322,7 @@ impl Coordinator {
 
 impl Coordinator {
     /// Sends the prepares, or a single `Exec` if one group serves all shards.
-    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         if by_owner(&self.participants).len() > 1 {
             return self.prepare(&self.participants.clone(), by_owner);
         }
@@ -352,7 +344,7 @@ impl Coordinator {
         request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         match result {
             RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
             RequestResult::NoSpace(node) => self.abort_reason = AbortReason::NoSpace(node),
@@ -384,7 +376,7 @@ impl Task for Coordinator {
         _: Time,
         input: Input<RequestResult>,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         match input {
             Input::Wake => self.start(by_owner),
             Input::Reply(id, result) => self.on_result(id, result, by_owner),

@@ -92,9 +92,9 @@ pub enum GlobalTxnStatus {
 }
 
 /// A request that a coordinator, a resolver or a snapshot read wants to have sent.
-pub type OutgoingRequest = shardkv::task::Call<ShardRequest>;
+pub type Call = shardkv::task::Call<ShardRequest>;
 
-/// The result of an [`OutgoingRequest`].
+/// The result of a [`Call`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum RequestResult {
     /// The group replied, or the request must be [split](ShardReply::Split).

@@ -1,7 +1,7 @@
-//! Resolves transactions whose coordinator has failed. Does no I/O.
+//! Resolves transactions whose coordinator has failed, or that are in a deadlock (`waiting/stuck.rs`). Does no I/O.
 //!
 //! The [`RecoveryManager`] at a group's leader starts a [`Resolver`] for each transaction that the
-//! scheduler reports as stuck. It also cleans up the records of expired clients. ShardTxns never
+//! scheduler reports as stuck. It also cleans up the records of expired clients. Votes never
 //! change, so any number of resolvers can safely run alongside the coordinator.
 //!
 //! A resolver queries every participant and applies the first rule that matches:
@@ -29,7 +29,7 @@ use shardkv::{
     task::{CallId, GroupByOwner, Input, PendingCalls, Task},
 };
 
-use super::driver::{OutgoingRequest, RequestResult};
+use super::driver::{Call, RequestResult};
 use crate::{
     Command, Decision, GlobalTxnStatus, Limits, Query, QueryResult, Response, ShardReply,
     ShardRequest, StuckTxn, TxnId, TxnStatus,
@@ -142,7 +142,7 @@ impl Resolver {
     }
 
     /// Asks `shards` for their statuses. Their earlier replies no longer count.
-    fn query_statuses(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
+    fn query_statuses(&mut self, shards: &[ShardId]) -> Vec<Call> {
         let query = |shard: &ShardId| {
             self.statuses.remove(shard);
             let request = ShardRequest::Query(vec![*shard], Query::TxnStatus(self.id, *shard));
@@ -152,7 +152,7 @@ impl Resolver {
     }
 
     /// Asks `shards` to record a no vote unless they have voted meanwhile.
-    fn fence(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
+    fn fence(&mut self, shards: &[ShardId]) -> Vec<Call> {
         let send = |shard: &ShardId| {
             self.statuses.remove(shard);
             let (id, participants) = (self.id, self.participants.clone());
@@ -169,7 +169,7 @@ impl Resolver {
         shard: ShardId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         let status = match result {
             RequestResult::Reply(ShardReply::QueryResult(QueryResult::TxnStatus(status))) => {
                 Some(status)
@@ -197,7 +197,7 @@ impl Resolver {
     ///
     /// A `Committed` or `Aborted` [concludes](Self::conclude) at once, because another shard may be
     /// unreachable. No other rule concludes while a query or fence is `pending`.
-    fn evaluate(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    fn evaluate(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let any_is = |wanted: TxnStatus| self.statuses.values().any(|status| *status == wanted);
         if any_is(TxnStatus::Committed) {
             return self.conclude(GlobalTxnStatus::Committed, by_owner);
@@ -230,11 +230,7 @@ impl Resolver {
     }
 
     /// Records the status, and starts delivering it if it is a commit or an abort.
-    fn conclude(
-        &mut self,
-        status: GlobalTxnStatus,
-        by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    fn conclude(&mut self, status: GlobalTxnStatus, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.status = Some(status);
         if matches!(status, GlobalTxnStatus::Undecided | GlobalTxnStatus::Forgotten) {
             return Vec::new();
@@ -252,7 +248,7 @@ impl Resolver {
         shards: &[ShardId],
         delay: Duration,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         let (id, commit) = (self.id, self.status == Some(GlobalTxnStatus::Committed));
         let can_wait = self.was_decided && !self.is_logging_decision;
         let send = |group_shards: Vec<ShardId>| {
@@ -277,7 +273,7 @@ impl Resolver {
         mut shards: Vec<ShardId>,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         use TxnStatus::{Aborted, Absent, ClientExpired, Closed, Committed};
         let delay = if matches!(result, RequestResult::Reply(ShardReply::Split)) {
             Duration::ZERO
@@ -321,7 +317,7 @@ impl Resolver {
 
 impl Resolver {
     /// Returns the first requests to send.
-    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+    pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         match self.status {
             Some(status) => self.conclude(status, by_owner),
             None => self.query_statuses(&self.participants.clone()),
@@ -334,7 +330,7 @@ impl Resolver {
         request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         match self.pending.take(request_id) {
             Some(Purpose::Status(shard)) => self.on_status(shard, result, by_owner),
             Some(Purpose::Decide(shards)) => self.on_decision_result(shards, result, by_owner),
@@ -352,7 +348,7 @@ impl Task for Resolver {
         _: Time,
         input: Input<RequestResult>,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         match input {
             Input::Wake => self.start(by_owner),
             Input::Reply(id, result) => self.on_result(id, result, by_owner),
@@ -405,7 +401,7 @@ impl Task for RecoveryManager {
         now: Time,
         input: Input<RequestResult>,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         let mut requests = match input {
             Input::Wake => self.scan_if_due(now),
             Input::Reply(id, result) => self.on_result(id, result, by_owner),
@@ -451,7 +447,7 @@ impl RecoveryManager {
     }
 
     /// Starts an orphan scan if one is due and the local replica is the leader.
-    fn scan_if_due(&mut self, now: Time) -> Vec<OutgoingRequest> {
+    fn scan_if_due(&mut self, now: Time) -> Vec<Call> {
         if now < self.next_scan {
             return Vec::new();
         }
@@ -467,11 +463,7 @@ impl RecoveryManager {
 
     /// Starts `resolver`, unless its transaction has one or too many are running. A transaction that is
     /// skipped is reported again later.
-    fn start_resolver(
-        &mut self,
-        mut resolver: Resolver,
-        by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    fn start_resolver(&mut self, mut resolver: Resolver, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let id = resolver.id;
         if self.resolvers.contains_key(&id) {
             return Vec::new();
@@ -499,7 +491,7 @@ impl RecoveryManager {
         request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         let entry = self.resolvers.get_mut(&id).filter(|(current, _)| *current == generation);
         let Some((_, resolver)) = entry else { return Vec::new() };
         // An unreachable group must not tie up a resolver. When that group is back, its own
@@ -529,7 +521,7 @@ impl RecoveryManager {
         request_id: CallId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
+    ) -> Vec<Call> {
         match (self.pending.take(request_id), result) {
             (Some(ManagerPurpose::Resolve(id, generation, request_id)), result) => {
                 self.on_resolver_result(id, generation, request_id, result, by_owner)

@@ -12,16 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockmgr::StartTimestamp;
-use paxosrsm::{
-    Codec,
-    scheduler::{Action, Now, Pending},
-};
+use paxosrsm::{Codec, scheduler::Now};
 use protocol::Time;
 use shardkv::layer::Map;
 use table::Timestamp;
 
 use super::{Context, Kind, QUEUE_TIMEOUT, Waiter};
-use crate::{Command, LAYER, QueryResult, Response, TxnId, TxnStart};
+use crate::{LAYER, QueryResult, Response, TxnId, TxnStart};
 
 /// How long after one attempt of a plain write the next one still gets the same start.
 const START_LIFETIME: Duration = QUEUE_TIMEOUT.saturating_mul(4);
@@ -70,50 +67,14 @@ impl Timestamps {
         self.starts.retain(|_, (_, until)| *until > now.local);
     }
 
-    /// Use 3. Returns the request, unless it sets a deadline and is rejected until the clocks agree.
-    pub(super) fn fill_in_leader_time(
-        &self,
-        cx: &mut Context<'_>,
-        request: Pending,
-        command: &mut Command,
-    ) -> Option<Pending> {
-        let (Command::Exec { leader_time: Some(time), .. }
-        | Command::Prepare { leader_time: Some(time), .. }) = command
-        else {
-            return Some(request);
-        };
-        let mut request = self.reject_if_time_is_expected(cx, request)?;
-        // This layer only stores deadlines. With no layer above it, the key would never expire.
-        let can_expire = cx.participant.group.top_layer() > LAYER;
-        // With the time 0 the command is logged and aborts, unless an earlier attempt was applied.
-        *time = Timestamp(0).plus(cx.now.group.filter(|_| can_expire).unwrap_or_default());
-        request.bytes = command.to_bytes();
-        Some(request)
-    }
-
-    /// Answers a [`Query::Time`](crate::Query::Time).
-    pub(super) fn tell_time(&self, cx: &mut Context<'_>, request: Pending) {
-        if let Some(request) = self.reject_if_time_is_expected(cx, request) {
-            let time = cx.now.group.map(|time| Timestamp(0).plus(time));
-            cx.out.push(Action::Reply(request, QueryResult::Time(time).to_bytes()));
-        }
-    }
-
     /// Starts [`MAX_TIME_WAIT`] anew, because the leader is new or the group still has a time.
     pub(super) fn expect_time(&mut self, now: Now) {
         self.time_wait_end = now.local.plus(MAX_TIME_WAIT);
     }
 
-    fn reject_if_time_is_expected(
-        &self,
-        cx: &mut Context<'_>,
-        request: Pending,
-    ) -> Option<Pending> {
-        if cx.now.group.is_some() || cx.now.local >= self.time_wait_end {
-            return Some(request);
-        }
-        cx.out.push(Action::Reject(request));
-        None
+    /// Returns whether the group has no time, but will probably have one when the client tries again.
+    pub(super) fn is_expecting_time(&self, now: Now) -> bool {
+        now.group.is_none() && now.local < self.time_wait_end
     }
 }
 
@@ -124,6 +85,18 @@ pub(super) fn check_start(now: Now, Waiter { start, kind, .. }: &Waiter) -> Opti
         Kind::LockingRead => QueryResult::ClockBehind(timestamp(now)).to_bytes(),
         _ => Response::ClockBehind(timestamp(now)).to_bytes(),
     })
+}
+
+/// Use 3. Returns the time for a command that sets a deadline. With the time 0, the command is logged and
+/// aborts, unless an earlier attempt was applied.
+pub(super) fn leader_time(cx: &Context<'_>) -> Timestamp {
+    // This layer only stores deadlines. With no layer above it, the key would never expire.
+    let can_expire = cx.participant.group.top_layer() > LAYER;
+    group_time(cx.now).filter(|_| can_expire).unwrap_or_default()
+}
+
+pub(super) fn group_time(now: Now) -> Option<Timestamp> {
+    now.group.map(|since_1970| Timestamp(0).plus(since_1970))
 }
 
 /// Returns the time since a transaction's first attempt.

@@ -5,7 +5,7 @@ use shardkv::task::Task;
 use testkit::b;
 use txn2pc::{
     AckAt, Command, Compare, MiniTransaction, Op, ShardId, StartTimestamp,
-    internals::{Coordinator, Decision, Outcome, OutgoingRequest},
+    internals::{Call, Coordinator, Decision, Outcome},
     layer::ShardRequest,
 };
 
@@ -44,7 +44,7 @@ fn attempt(
             );
         }
         assert!(!requests.is_empty() && sent.len() < 100, "the coordinator never finishes");
-        let OutgoingRequest { id: request_id, request, .. } = requests.remove(0);
+        let Call { id: request_id, request, .. } = requests.remove(0);
         sent.push(request.clone());
         let result = harness.route(request);
         requests.extend(
@@ -113,7 +113,7 @@ fn classic_commit_is_acknowledged_after_decision_is_logged() {
     // The state before each request: two prepares, then two decisions in sequence.
     for (pending, acknowledged) in [(2, false), (1, false), (1, false), (1, true)] {
         assert_eq!((requests.len(), coordinator.outcome().is_some()), (pending, acknowledged));
-        let OutgoingRequest { id: request_id, request, .. } = requests.remove(0);
+        let Call { id: request_id, request, .. } = requests.remove(0);
         let result = harness.route(request);
         requests.extend(
             coordinator.on_result(request_id, result, &|shards| harness.group_by_owner(shards)),
@@ -131,7 +131,7 @@ fn blocked_multi_key_read_reports_contention() {
         harness.route(prepare.request);
     }
     let mut read = txn2pc::internals::SnapshotRead::new(vec![b("0a"), b("0c")], &map);
-    let OutgoingRequest { id: request_id, request, .. } =
+    let Call { id: request_id, request, .. } =
         read.start(&|shards| harness.group_by_owner(shards)).remove(0);
     let result = harness.route(request);
     read.on_result(request_id, result, &|shards| harness.group_by_owner(shards));
@@ -148,7 +148,7 @@ fn commit_is_finished_although_a_participant_has_lost_its_vote() {
         txn2pc::internals::Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], true);
     let mut requests = resolver.start(&|shards| harness.group_by_owner(shards));
     for _ in 0..10 {
-        let Some(OutgoingRequest { id: request_id, request, .. }) = requests.pop() else { break };
+        let Some(Call { id: request_id, request, .. }) = requests.pop() else { break };
         let result = harness.route(request);
         requests.extend(resolver.on_result(request_id, result, &|it| harness.group_by_owner(it)));
     }

@@ -6,7 +6,7 @@ use testkit::direct::{clerk::first_map, describe_request, describe_result, shard
 use txn2pc::{
     AbortReason, AckAt, GlobalTxnStatus, Op, OpResult, QueryResult, Response, ShardId,
     StartTimestamp,
-    internals::{Coordinator, Outcome, OutgoingRequest, RequestResult, Resolver, Vote},
+    internals::{Call, Coordinator, Outcome, RequestResult, Resolver, Vote},
     layer::{
         ShardReply,
         TxnStatus::{self, Aborted, Absent, ClientExpired, Closed, Committed, Prepared},
@@ -31,7 +31,7 @@ fn run(
     let (mut requests, mut unanswered) =
         (driver.step(Time::ZERO, Input::Wake, &by_owner), Vec::new());
     while !requests.is_empty() {
-        let OutgoingRequest { id: request_id, request, .. } = requests.remove(0);
+        let Call { id: request_id, request, .. } = requests.remove(0);
         assert!(request_id.0 < 30, "the requests never end");
         let (name, shard) = (describe_request(&request), shards_of(&request)[0]);
         let result = answer(name, shard.0.into());

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use txn2pc::{
     AckAt, Error, GlobalTxnStatus, Op, Query, QueryResult, ShardId, StartTimestamp, TxnHandle,
     TxnId,
-    internals::{Coordinator, OutgoingRequest, RecoveryManager, RequestResult, StuckTxn},
+    internals::{Call, Coordinator, RecoveryManager, RequestResult, StuckTxn},
     layer::{ShardRequest, TxnStatus},
 };
 
@@ -38,7 +38,7 @@ fn run_txn(harness: &mut Harness, client: u64, keys: [&str; 2], count: usize) {
         Coordinator::new(id(client, 1), StartTimestamp(1), body, map, AckAt::Votes);
     let mut requests = coordinator.start(&|shards| harness.group_by_owner(shards));
     for _ in 0..count {
-        let OutgoingRequest { id: request_id, request, .. } = requests.remove(0);
+        let Call { id: request_id, request, .. } = requests.remove(0);
         let result = harness.route(request);
         requests.extend(
             coordinator.on_result(request_id, result, &|shards| harness.group_by_owner(shards)),
@@ -60,7 +60,7 @@ fn recover(harness: &mut Harness, gid: u32, away: Option<ShardId>) {
         let mut requests = manager.step(now, Input::Wake, &|shards| harness.group_by_owner(shards));
         for sent in 0.. {
             assert!(sent < 1000, "recovery keeps retrying");
-            let Some(OutgoingRequest { id: request_id, request, .. }) = requests.pop() else {
+            let Some(Call { id: request_id, request, .. }) = requests.pop() else {
                 break;
             };
             let result = match request {

@@ -14,7 +14,7 @@ use shardmaster::Change;
 use testkit::direct::{describe_request, describe_result, shards_of};
 use txn2pc::{
     AckAt, Command, MiniTransaction, Op, ShardId, StartTimestamp, TxnId,
-    internals::{Coordinator, Outcome, OutgoingRequest, Resolver},
+    internals::{Call, Coordinator, Outcome, Resolver},
     layer::ShardRequest,
 };
 
@@ -30,7 +30,7 @@ enum Actor {
 
 struct ScriptRunner {
     harness: Harness,
-    actors: BTreeMap<String, (Actor, Vec<OutgoingRequest>)>,
+    actors: BTreeMap<String, (Actor, Vec<Call>)>,
     /// Each transaction's id, participants and first request, by its name in the script.
     txns: BTreeMap<String, (TxnId, Vec<ShardId>, ShardRequest)>,
     output: String,
@@ -85,7 +85,7 @@ impl ScriptRunner {
         if requests.is_empty() {
             return Ok(false);
         }
-        let OutgoingRequest { id: request_id, request, .. } = requests.remove(0);
+        let Call { id: request_id, request, .. } = requests.remove(0);
         assert!(request_id.0 < 100, "{name} never stops sending requests");
         let owner = self.harness.master.latest().owner(shards_of(&request)[0]);
         let prefix = format!("{name} to {owner}: {}", describe_request(&request));

@@ -479,3 +479,45 @@ fn retried_plain_write_drops_a_start_from_a_fast_clock() {
     leader.commit(2);
     assert_eq!(leader.take_response(retry), Some(write_done(3)));
 }
+
+/// Sends requests for the locked key, and returns how many the leader holds before one gets `Busy`.
+/// Their room must be free again once they have timed out.
+fn capacity(mut send: impl FnMut(&mut Leader, u64) -> u64) -> u64 {
+    let mut leader = Leader::new();
+    let [first, second] = [(); 2].map(|()| {
+        let held = (0..20_000).find(|held| {
+            let request = send(&mut leader, held + 1);
+            leader.0.take_reply(request) == Some(Reply::Error(RequestError::Busy))
+        });
+        leader.0.run_until(leader.0.now.plus(2 * QUEUE_TIMEOUT));
+        held.expect("a limit")
+    });
+    assert_eq!(first, second);
+    first
+}
+
+#[test]
+fn queued_commands_and_blocked_reads_are_bounded() {
+    let large = "v".repeat(MAX_VALUE);
+    let write = |seq| Request::command(write_command(id(2, seq), "0a", &large).to_bytes());
+    assert_eq!(capacity(|leader, seq| leader.0.submit(None, write(seq))), 31);
+    for (other_key, limit) in [("0b", 16_384), (&large, 15)] {
+        let read = Query::Read(vec![b("0a"), b(other_key)]).to_bytes();
+        assert_eq!(capacity(|it, _| it.0.submit(None, Request::query(read.clone()))), limit);
+    }
+}
+
+/// Only a higher layer deletes expired keys.
+#[test]
+fn leader_tells_the_time_but_sets_no_deadline_by_itself() {
+    let mut leader = Leader::new();
+    leader.0.call(None, Request::WallClock(Duration::from_micros(700)));
+    let query = leader.0.submit(None, Request::query(encoded(&Query::Time(ShardId(0)))));
+    assert_eq!(leader.take_result(query), Some(QueryResult::Time(Some(table::Timestamp(700)))));
+    let expire = Op::Expire(txn2pc::Expiry::In(Duration::from_secs(1)));
+    let exec = exec_command(id(2, 1), 1, body(&[("0b", Op::Put(b("v"))), ("0b", expire)]));
+    let exec = leader.0.submit(None, Request::command(encoded(&exec)));
+    leader.0.sync();
+    let aborted = txn2pc::internals::Outcome::Aborted(txn2pc::AbortReason::NoTime);
+    assert_eq!(leader.take_response(exec), Some(Response::Outcome(aborted)));
+}

@@ -100,7 +100,7 @@ rules! {
         "A shard that has not voted could still vote yes on a late Prepare. To abort, a resolver \
          first makes it log a no.";
     QUEUE: "Wound-wait", "Rosenkrantz, Stearns and Lewis, 1978",
-        "txn2pc/src/waiting.rs",
+        "txn2pc/src/waiting/stuck.rs",
         "A request waits at the leader while its keys are locked. If it is older than the holder, \
          the holder is aborted unless it has all its votes, so no cycle lasts.";
 

@@ -1,14 +1,11 @@
-//! Releases a transaction's locks when its decision arrives, and delays the decision itself.
+//! Delays a decision that nothing waits for, so that it shares a log entry with the next command.
 //!
 //! ```text
-//!   without this file   entry 7: [T1: decide]   entry 8: [T2: prepare]
+//!   without the delay   entry 7: [T1: decide]   entry 8: [T2: prepare]
 //!   with it             entry 7: [T1: decide, T2: prepare]
 //! ```
 //!
-//! T2 need not wait until T1's decision is applied, because the log puts T2's prepare behind it.
-//!
-//! Every entry costs a sync on each replica. A decision that nothing waits for therefore starts no entry
-//! of its own, but joins that of the next command.
+//! Every entry costs a sync on each replica. The order of the commands is the same in both cases.
 
 use std::time::Duration;
 
@@ -17,8 +14,8 @@ use protocol::Time;
 use shardkv::layer::Map;
 
 use crate::{
-    Decision, TxnId,
-    waiting::{Context, PROPOSAL_TIMEOUT, TxnScheduler},
+    TxnId,
+    waiting::{Context, PROPOSAL_TIMEOUT},
 };
 
 /// The longest time that a decision waits for another command.
@@ -42,35 +39,19 @@ struct InFlight {
     lost_at: Time,
 }
 
-impl TxnScheduler {
-    /// Takes a `Decide` command, and releases the locks of each transaction that it ends in this group.
-    pub(crate) fn release_early(
-        &mut self,
-        cx: &Context<'_>,
-        request: Pending,
-        decisions: &[Decision],
-        can_wait: bool,
-    ) {
-        self.decisions.delayed.push(request);
-        self.decisions.due.get_or_insert(cx.now.local.plus(MAX_DECISION_DELAY));
-        for of_txn in decisions.chunk_by(|previous, next| previous.id == next.id) {
-            let Decision { id, participants, commit, .. } = &of_txn[0];
-            let is_decided = |shard| of_txn.iter().any(|decision| decision.shard == shard);
-            let stays_prepared =
-                |&shard| !is_decided(shard) && cx.participant.is_prepared_in(*id, shard);
-            if !participants.iter().any(stays_prepared) {
-                let lost_at = cx.now.local.plus(PROPOSAL_TIMEOUT);
-                self.decisions.in_flight.insert(*id, InFlight { is_commit: *commit, lost_at });
-                self.release(cx, *id);
-            }
-        }
-        if !can_wait || self.reads.blockers().any(|id| self.decisions.is_in_flight(cx.now, id)) {
-            self.decisions.end_delay();
-        }
-    }
-}
-
 impl Decisions {
+    /// Proposes a `Decide` within [`MAX_DECISION_DELAY`], and before any later command.
+    pub(crate) fn propose_soon(&mut self, now: Now, decide: Pending) {
+        self.delayed.push(decide);
+        self.due.get_or_insert(now.local.plus(MAX_DECISION_DELAY));
+    }
+
+    /// Notes that a transaction's locks are released, although the state machine still has them.
+    pub(crate) fn set_in_flight(&mut self, now: Now, id: TxnId, is_commit: bool) {
+        let lost_at = now.local.plus(PROPOSAL_TIMEOUT);
+        self.in_flight.insert(id, InFlight { is_commit, lost_at });
+    }
+
     /// Ends a step: proposes the delayed decisions if they are due, or if the step proposes another command.
     ///
     /// They go first, because that command may have got the locks that they have released.

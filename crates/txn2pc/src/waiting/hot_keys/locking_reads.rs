@@ -111,7 +111,7 @@ impl TxnScheduler {
 
     /// Wakes the locking reads that wait for `command`, if it is a write. Commands are applied in the order
     /// of their proposal, so any earlier writes are lost.
-    pub(crate) fn on_write_applied(&mut self, cx: &mut Context<'_>, command: &Pending) {
+    pub(crate) fn wake_locking_reads(&mut self, cx: &mut Context<'_>, command: &Pending) {
         if let Some(index) = self.proposed.writes.iter().position(|it| it.command == command.bytes)
         {
             self.forget_oldest_writes(cx, index + 1);

@@ -12,6 +12,50 @@
 //!   Event::Command → Action::Propose → (log, apply)           → Event::Applied   → Action::Reply
 //!   Event::Query   → Action::Read    → (confirm leader, query) → Event::Evaluated → Action::Reply
 //! ```
+//!
+//! # Example
+//!
+//! This scheduler collects commands for 10 ms, and then proposes them together.
+//!
+//! ```
+//! use paxosrsm::{StateMachine, paxos::Time, scheduler::{Action, Event, Now, Pending, Scheduler}};
+//!
+//! #[derive(Debug, Default)]
+//! struct Collector {
+//!     held: Vec<Pending>,
+//!     due: Option<Time>,
+//! }
+//!
+//! impl<M: StateMachine> Scheduler<M> for Collector {
+//!     fn step(&mut self, now: Now, _: &M, event: Event<M>, out: &mut Vec<Action>) {
+//!         match event {
+//!             Event::Command(request, _) if self.held.len() < 100 => {
+//!                 self.held.push(request);
+//!                 self.due.get_or_insert(now.local.plus(std::time::Duration::from_millis(10)));
+//!             }
+//!             Event::Wake if self.due.is_some_and(|due| due <= now.local) => {
+//!                 self.due = None;
+//!                 out.extend(self.held.drain(..).map(Action::Propose));
+//!             }
+//!             Event::Leading(false) => out.extend(self.held.drain(..).map(Action::Reject)),
+//!             event => event.proceed(out),
+//!         }
+//!     }
+//!
+//!     fn deadline(&self) -> Option<Time> {
+//!         self.due
+//!     }
+//! }
+//! ```
+//!
+//! # What is left to the scheduler
+//!
+//! - **Bounds.** Limit the held requests, and hold none for more than half a second. A client then soon
+//!   repeats its request, and the scheduler is not told that the first attempt has ended.
+//! - **Lost proposals.** A proposal can fail without an event, so a note about it needs a timeout.
+//!   [`Pending::bytes`] tell which proposal was applied.
+//! - **An old state.** The state lacks the commands that are only proposed, and at a new leader even
+//!   committed ones. Reply only with the result in an `Applied` or `Evaluated` event, or reject the request.
 
 use std::{fmt, time::Duration};
 
@@ -84,11 +128,11 @@ impl Pending {
 /// The input of [`Scheduler::step`].
 #[derive(Debug)]
 pub enum Event<M: StateMachine> {
-    /// A valid command has arrived at the leader.
+    /// A valid command without a [cached response](StateMachine::cached_response) has arrived at the leader.
     Command(Pending, M::Command),
     /// A valid query has arrived at the leader.
     Query(Pending, M::Query),
-    /// A command that this replica has proposed was applied. The replica may no longer lead.
+    /// A command that this replica has proposed was just applied. The replica may no longer lead.
     Applied(Pending, M::Response),
     /// A proposed command was committed, but a wrapper of `M` has refused it, so `M` never saw it.
     Skipped(Pending),

@@ -1,0 +1,51 @@
+//! How often a server decodes a client's request.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, Ordering::Relaxed},
+};
+
+use bytes::Bytes;
+use paxosrsm::{Codec, NodeId, Server, Service, net::MemoryNetwork};
+use serde::{Deserialize, Serialize};
+
+static DECODED: AtomicU32 = AtomicU32::new(0);
+
+struct Counted;
+
+impl Codec for Counted {
+    fn encode(&self, _: &mut Vec<u8>) {}
+
+    fn decode(_: &Bytes) -> Option<Self> {
+        DECODED.fetch_add(1, Relaxed);
+        Some(Self)
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Nothing;
+
+impl Service for Nothing {
+    type Command = Counted;
+    type Response = ();
+    type Query = Counted;
+    type QueryResult = ();
+
+    fn apply(&mut self, _: Counted) {}
+
+    fn query(&self, _: Counted) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_is_decoded_once_on_arrival_and_once_for_the_state_machine() {
+    let builder = Server::builder(NodeId(1), "1=node:1".parse().unwrap()).in_memory();
+    let server = builder.network(Arc::new(MemoryNetwork::new())).start(Nothing).await.unwrap();
+    let client = server.client();
+    // The first request may be repeated until there is a leader.
+    client.submit(Counted).await.unwrap();
+    DECODED.store(0, Relaxed);
+    client.submit(Counted).await.unwrap();
+    assert_eq!(DECODED.swap(0, Relaxed), 2, "the command");
+    client.query(Counted).await.unwrap();
+    assert_eq!(DECODED.load(Relaxed), 2, "the query");
+}
