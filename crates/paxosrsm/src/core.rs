@@ -43,7 +43,7 @@ use local_reads::LocalReads;
 use reads::ReadQueue;
 use snapshots::SnapshotState;
 
-pub(crate) use application::{Application, TypedApplication};
+pub(crate) use application::{Application, TypedApplication, decode};
 pub use backlog::Stopwatch;
 pub use clock::{GroupClock, MAX_CLOCK_OFFSET};
 
@@ -174,7 +174,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return fx.reply_immediately(responder, error);
         }
         self.application.admit(Pending::new(responder, request.bytes), decoded, &mut self.actions);
-        self.run_actions(now, fx);
+        self.run_actions(fx);
     }
 
     fn propose(&mut self, now: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>) {
@@ -248,7 +248,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Applies the next committed command, and replies if its client has sent it to this replica.
-    fn apply(&mut self, now: Time, fx: &mut Effects<Self>) {
+    fn apply(&mut self, fx: &mut Effects<Self>) {
         let (index, entry) = (self.applied, &mut self.backlog.entries[0]);
         if let Some(command) = entry.commands.get(entry.position) {
             // `applied_hash` belongs to the index `applied`, so it changes only at the end of the entry.
@@ -265,7 +265,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 Err(_) => return self.stop(Stop::Undecodable(index), fx),
             }
             entry.position += 1;
-            self.run_actions(now, fx);
+            self.run_actions(fx);
         }
         if let Some(entry) =
             self.backlog.entries.pop_front_if(|it| it.position == it.commands.len())

@@ -166,7 +166,7 @@ pub async fn open<E: ConsensusEngine, M: StateMachine>(
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let (mut options, groups) = builder.finish().await?;
     options.clock = options.clock.filter(|_| M::NEEDS_GROUP_TIME);
-    let mut setup = NodeSetup { groups: Vec::new(), options, service: (M::SERVICE, M::LIMITS) };
+    let mut setup = NodeSetup { groups: Vec::new(), options, mount: clients::mount::<E, M> };
     for (engine, storage) in groups {
         if storage.cluster.is_removed(storage.group) {
             continue;
@@ -188,13 +188,13 @@ pub(crate) type StartFuture<E> =
 pub struct NodeSetup<E: ConsensusEngine> {
     groups: Vec<(E, NodeStorage, Restored<BoxedApplication>)>,
     options: Options,
-    /// The name and the limits of the service for clients.
-    service: (&'static str, ConnectionLimits),
+    /// Adds the service for clients.
+    mount: fn(Server, &ReplicaHandles<E>, Option<Arc<wal::Wal>>) -> Server,
 }
 
 /// Runs the part of [`open`] that does not depend on the type of the state machine.
 pub(crate) async fn start<E: ConsensusEngine>(
-    NodeSetup { groups, options, service }: NodeSetup<E>,
+    NodeSetup { groups, options, mount }: NodeSetup<E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let Options { config, members, network, listen, peer_service, mut parent, memory, clock } =
         options;
@@ -246,7 +246,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
     let server = Server::new(identity).mount_per_class(peer_service, serve_peers::<E>(&handles));
-    let mut node = clients::mount::<E>(server, service, &handles, log).start(listener);
+    let mut node = mount(server, &handles, log).start(listener);
     for handle in handles.values() {
         node.tasks.spawn(compare_hashes::<E>(handle.clone()));
         if let Some(clock) = &clock {

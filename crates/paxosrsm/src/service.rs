@@ -21,7 +21,7 @@ pub use membership::MembershipError;
 pub use server::Server;
 
 /// The maximum number of requests that a client has in flight.
-pub(crate) const MAX_REQUESTS: usize = limits::MAX_CLIENT_IN_FLIGHT;
+pub(crate) const MAX_REQUESTS: usize = net::limits::MAX_CLIENT_IN_FLIGHT;
 /// The first byte of the default snapshot.
 const FORMAT_VERSION: u8 = 1;
 

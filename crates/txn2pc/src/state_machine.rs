@@ -120,15 +120,12 @@ impl StateMachine for Participant {
     }
 
     fn validate_query(caller: Caller, query: &Query) -> Result<(), InvalidRequest> {
-        let keys = match query {
-            Query::Read(keys) | Query::ReadForUpdate(_, _, keys) => keys.len(),
-            Query::Validate(expected) => expected.len(),
-            Query::TxnStatus(..) | Query::Participants(_) | Query::Time(_) => 0,
-            Query::PreparedTxns | Query::OldestPrepared => 0,
-            Query::OrphanedTxns(_) => return caller.node.map(drop).ok_or(Malformed.into()),
-            Query::Shardkv(query) => return Group::<ShardTxns>::validate_query(caller, query),
-        };
-        if keys <= MAX_OPERATIONS { Ok(()) } else { Err(TooLarge.into()) }
+        match query {
+            Query::Shardkv(query) => Group::<ShardTxns>::validate_query(caller, query),
+            Query::OrphanedTxns(_) if caller.node.is_none() => Err(Malformed.into()),
+            _ if query.keys().len() > MAX_OPERATIONS => Err(TooLarge.into()),
+            _ => Ok(()),
+        }
     }
 
     fn cached_response(&self, command: &Command) -> Option<Response> {

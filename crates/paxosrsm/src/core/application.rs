@@ -30,15 +30,35 @@ pub struct Decoded {
     pub(super) allows_stale_read: bool,
 }
 
+type Decoding = Result<Decoded, InvalidRequest>;
+
+/// Decodes a request that has just arrived, and validates it if it has a caller.
+pub(crate) fn decode<M: StateMachine>(
+    machine: Option<&M>,
+    caller: Option<Caller>,
+    request: &ClientRequest,
+) -> Decoding {
+    if request.is_command {
+        // Once committed, a command that cannot be decoded would stop every replica.
+        let command = M::Command::decode(&request.bytes).ok_or(RequestError::Malformed)?;
+        caller.map_or(Ok(()), |caller| M::validate_command(caller, &command))?;
+        let cached = machine.and_then(|it| it.cached_response(&command));
+        let cached_response = cached.map(|response| response.to_bytes());
+        let value = Box::new(command);
+        Ok(Decoded { value, is_command: true, cached_response, allows_stale_read: false })
+    } else {
+        let query = M::Query::decode(&request.bytes).ok_or(RequestError::Malformed)?;
+        caller.map_or(Ok(()), |caller| M::validate_query(caller, &query))?;
+        let allows_stale_read = M::allows_stale_read(&query);
+        let value = Box::new(query);
+        Ok(Decoded { value, is_command: false, cached_response: None, allows_stale_read })
+    }
+}
+
 /// A type-erased [`StateMachine`] and its [`Scheduler`]. See those traits for the methods that are
 /// not documented here. A method that takes `out` makes one step of the scheduler.
 pub trait Application {
-    /// Decodes a request that has just arrived, and validates it if it has a caller.
-    fn decode(
-        &self,
-        caller: Option<Caller>,
-        request: &ClientRequest,
-    ) -> Result<Decoded, InvalidRequest>;
+    fn decode(&self, caller: Option<Caller>, request: &ClientRequest) -> Decoding;
     fn needs_space(&self, command: &Decoded) -> bool;
     /// Hands a new command or query to the scheduler.
     fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>);
@@ -95,26 +115,8 @@ impl<M: StateMachine> TypedApplication<M> {
 }
 
 impl<M: StateMachine> Application for TypedApplication<M> {
-    fn decode(
-        &self,
-        caller: Option<Caller>,
-        request: &ClientRequest,
-    ) -> Result<Decoded, InvalidRequest> {
-        if request.is_command {
-            // Once committed, a command that cannot be decoded would stop every replica.
-            let command = M::Command::decode(&request.bytes).ok_or(RequestError::Malformed)?;
-            caller.map_or(Ok(()), |caller| M::validate_command(caller, &command))?;
-            let cached = self.machine.as_ref().and_then(|it| it.cached_response(&command));
-            let cached_response = cached.map(|response| response.to_bytes());
-            let value = Box::new(command);
-            Ok(Decoded { value, is_command: true, cached_response, allows_stale_read: false })
-        } else {
-            let query = M::Query::decode(&request.bytes).ok_or(RequestError::Malformed)?;
-            caller.map_or(Ok(()), |caller| M::validate_query(caller, &query))?;
-            let allows_stale_read = M::allows_stale_read(&query);
-            let value = Box::new(query);
-            Ok(Decoded { value, is_command: false, cached_response: None, allows_stale_read })
-        }
+    fn decode(&self, caller: Option<Caller>, request: &ClientRequest) -> Decoding {
+        decode(self.machine.as_ref(), caller, request)
     }
 
     fn needs_space(&self, command: &Decoded) -> bool {

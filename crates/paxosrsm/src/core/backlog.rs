@@ -106,7 +106,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             if let Some(read) = self.take_ready_read(now) {
                 self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
             } else if may_apply && !self.backlog.entries.is_empty() {
-                self.in_slice(now, fx, |replica, fx| replica.apply(now, fx));
+                self.in_slice(now, fx, |replica, fx| replica.apply(fx));
             } else {
                 break;
             }
@@ -127,7 +127,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             stopwatch.restart();
         }
         call(self, fx);
-        self.run_actions(now, fx);
+        self.run_actions(fx);
         if let Some(elapsed) = self.backlog.stopwatch.as_mut().map(|stopwatch| stopwatch.elapsed())
             && elapsed >= TIME_SLICE
         {

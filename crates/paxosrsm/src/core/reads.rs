@@ -15,7 +15,7 @@ use crate::{
 
 /// A step stops evaluating queries once their results total this many bytes. One confirmation of the
 /// leadership can release thousands of queries with megabytes of results each, which take long to send.
-const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
+pub(super) const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
 pub(super) const MAX_QUEUED_READS: usize = 16_384;
 pub(super) const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
 
@@ -57,23 +57,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         read: Pending,
         fx: &mut Effects<Self>,
     ) {
-        let is_first = self.read_queue.waiting.front().is_none_or(|(other, ..)| *other > index);
-        if is_first && self.try_start_read(now, index) {
+        let position = self.read_queue.waiting.partition_point(|(other, ..)| *other <= index);
+        if position == 0 && self.try_start_read(now, index) {
             return self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
         }
-        self.queue_read(now, index, read, fx);
-    }
-
-    /// Evaluates a query for the scheduler, even within an entry, unless this step has reached its limit of results.
-    pub(super) fn evaluate_or_queue(&mut self, now: Time, read: Pending, fx: &mut Effects<Self>) {
-        if self.read_queue.result_bytes < MAX_RESULT_BYTES_PER_STEP {
-            return self.run_query(read, fx);
-        }
-        self.read_queue.paused_until.get_or_insert(now.plus(PAUSE));
-        self.queue_read(now, self.applied, read, fx);
-    }
-
-    fn queue_read(&mut self, now: Time, index: Slot, read: Pending, fx: &mut Effects<Self>) {
         let queue = &mut self.read_queue;
         let is_full = queue.waiting.len() >= MAX_QUEUED_READS
             || queue.waiting_bytes + read.bytes.len() > MAX_QUEUED_READ_BYTES;
@@ -81,7 +68,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return fx.reply_immediately(read.responder, RequestError::Busy);
         }
         queue.waiting_bytes += read.bytes.len();
-        let position = queue.waiting.partition_point(|(other, ..)| *other <= index);
         queue.waiting.insert(position, (index, now, read));
     }
 

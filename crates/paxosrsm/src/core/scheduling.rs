@@ -1,13 +1,15 @@
 //! Carrying out the actions of the [scheduler](crate::scheduler).
 //!
-//! Replies and evaluations happen right after the scheduler's step. Requests for the consensus core wait
-//! for the end of the replica's step, because the replica may be in the middle of that core's outputs.
+//! Replies and `EvaluateNow` happen right after the scheduler's step. The other requests wait for the end of
+//! the replica's step, because the replica may be in the middle of the consensus core's outputs.
 
 use std::{collections::VecDeque, mem, time::Duration};
 
 use protocol::{Effects, Time};
 
-use super::{Application, ReplicaCore, forwarding::OLD_LEADER_GRACE};
+use super::{
+    Application, ReplicaCore, forwarding::OLD_LEADER_GRACE, reads::MAX_RESULT_BYTES_PER_STEP,
+};
 use crate::{
     consensus::{Consensus, RequestError},
     message::{ClientReply, LocalResult, Output},
@@ -20,31 +22,36 @@ const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
 /// The requests that the scheduler has released.
 #[derive(Debug, Default)]
 pub(super) struct Scheduled {
-    evaluations: VecDeque<Pending>,
-    proposals: VecDeque<Pending>,
-    reads: VecDeque<Pending>,
+    /// The queries of `EvaluateNow`.
+    urgent: VecDeque<Pending>,
+    /// The actions that wait for the end of the step.
+    later: VecDeque<Action>,
     /// The time at which to run the requests that `defer_scheduled` has postponed.
     pub(super) due: Option<Time>,
 }
 
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Carries out the actions of the scheduler's latest step, and of the steps that these cause.
-    pub(super) fn run_actions(&mut self, now: Time, fx: &mut Effects<Self>) {
-        while !self.actions.is_empty() || !self.scheduled.evaluations.is_empty() {
+    pub(super) fn run_actions(&mut self, fx: &mut Effects<Self>) {
+        let max_result_bytes = self.read_queue.result_bytes + MAX_RESULT_BYTES_PER_STEP;
+        while !self.actions.is_empty() || !self.scheduled.urgent.is_empty() {
             let mut actions = mem::take(&mut self.actions);
             actions.drain(..).for_each(|action| self.run_action(action, fx));
             self.actions = actions;
-            if let Some(query) = self.scheduled.evaluations.pop_front() {
-                self.evaluate_or_queue(now, query, fx);
+            let Some(query) = self.scheduled.urgent.pop_front() else { return };
+            match self.read_queue.result_bytes < max_result_bytes {
+                true => self.run_query(query, fx),
+                false => self.scheduled.later.push_back(Action::Evaluate(query)),
             }
         }
     }
 
     fn run_action(&mut self, action: Action, fx: &mut Effects<Self>) {
         match action {
-            Action::Propose(command) => self.scheduled.proposals.push_back(command),
-            Action::Read(query) => self.scheduled.reads.push_back(query),
-            Action::Evaluate(query) => self.scheduled.evaluations.push_back(query),
+            Action::Propose(_) | Action::Read(_) | Action::Evaluate(_) => {
+                self.scheduled.later.push_back(action)
+            }
+            Action::EvaluateNow(query) => self.scheduled.urgent.push_back(query),
             Action::Reply(Pending { responder, is_local, evaluations, .. }, result) => {
                 if evaluations > 0 {
                     self.read_queue.result_bytes += result.len();
@@ -67,7 +74,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     pub(super) fn wake_scheduler(&mut self, now: Time, fx: &mut Effects<Self>) {
         let group = self.group_epoch.map(|epoch| epoch.saturating_add(now.since(Time::ZERO)));
         self.application.wake(Now { local: now, group }, &mut self.actions);
-        self.run_actions(now, fx);
+        self.run_actions(fx);
     }
 
     /// Returns whether this replica leads, and has a state to serve requests from.
@@ -91,25 +98,23 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return;
         }
         self.was_leader = !self.was_leader;
-        if !self.was_leader {
-            let Scheduled { proposals, reads, .. } = &mut self.scheduled;
-            self.actions.extend(proposals.drain(..).chain(reads.drain(..)).map(Action::Reject));
-        }
         self.application.set_leading(self.was_leader, &mut self.actions);
-        self.run_actions(now, fx);
+        self.run_actions(fx);
     }
 
-    /// Passes all released requests to the consensus core. That can release further ones.
+    /// Runs the actions that have waited for the end of the step. They can cause further ones.
     pub(super) fn run_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(now, fx);
         self.scheduled.due = None;
-        loop {
-            if let Some(command) = self.scheduled.proposals.pop_front() {
-                self.propose(now, command.bytes, command.responder, fx);
-            } else if let Some(query) = self.scheduled.reads.pop_front() {
-                self.read(now, query.bytes, query.responder, fx);
-            } else {
-                break;
+        while let Some(action) = self.scheduled.later.pop_front() {
+            match action {
+                Action::Propose(request) | Action::Read(request) if !self.is_leader() => {
+                    self.run_action(Action::Reject(request), fx)
+                }
+                Action::Propose(command) => self.propose(now, command.bytes, command.responder, fx),
+                Action::Read(query) => self.read(now, query.bytes, query.responder, fx),
+                Action::Evaluate(query) => self.read_at(now, self.delivered, query, fx),
+                action => self.run_action(action, fx),
             }
         }
     }
@@ -120,7 +125,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// new batch, which is due immediately.
     pub(super) fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.check_leadership(now, fx);
-        if !self.scheduled.proposals.is_empty() || !self.scheduled.reads.is_empty() {
+        if !self.scheduled.later.is_empty() {
             self.scheduled.due.get_or_insert(now.plus(NEXT_STEP_DELAY));
         }
     }

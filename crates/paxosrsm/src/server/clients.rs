@@ -10,16 +10,21 @@ use std::{
     },
 };
 
-use net::{Caller, ConnectionLimits, Counters, Denied, Role, RpcService, Server};
+use net::{Caller, Counters, Role, RpcService, Server};
 
 use crate::{
-    ConsensusEngine,
+    ConsensusEngine, StateMachine,
     consensus::RequestError,
+    core::decode,
     message::{NodeStatus, ReplicaStatus, Reply, Request},
     server::{ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles},
     wal::Wal,
 };
 use meter::Meter;
+
+/// A larger request is also validated before it enters the replica's inbox. Decoding a million keys takes
+/// long, and a few such requests would keep the replica from sending its heartbeats.
+const MAX_UNCHECKED_BYTES: usize = 4 << 10;
 
 fn role_for<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Role {
     match request {
@@ -33,9 +38,8 @@ fn role_for<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Role {
 }
 
 /// Adds the client service for the replicas in `handles` to `server`. `log` is used for statistics.
-pub(super) fn mount<E: ConsensusEngine>(
+pub(super) fn mount<E: ConsensusEngine, M: StateMachine>(
     server: Server,
-    (name, limits): (&'static str, ConnectionLimits),
     handles: &ReplicaHandles<E>,
     log: Option<Arc<Wal>>,
 ) -> Server {
@@ -43,14 +47,18 @@ pub(super) fn mount<E: ConsensusEngine>(
     let service = ClientService { log, counters, invalid_requests: AtomicU64::new(0) };
     let replicas = handles.iter().map(|(group, it)| (*group, (it.clone(), Meter::new())));
     let shared = Arc::new((BTreeMap::from_iter(replicas), service));
-    let rpc = RpcService::with_roles(limits, role_for::<E>, move |caller, (group, request)| {
+    let rpc = RpcService::with_roles(M::LIMITS, role_for::<E>, move |caller, (group, request)| {
         let shared = Arc::clone(&shared);
         async move {
             let (handles, service) = &*shared;
-            Ok(service.on_request::<E>(caller, handles.get(&group), request).await?)
+            let reply = service.on_request::<E, M>(caller, handles.get(&group), request).await;
+            if let Reply::Error(RequestError::Malformed | RequestError::TooLarge) = reply {
+                service.invalid_requests.fetch_add(1, Relaxed);
+            }
+            if let Reply::Denied(denied) = reply { Err(denied.into()) } else { Ok(reply) }
         }
     });
-    server.mount(name, rpc)
+    server.mount(M::SERVICE, rpc)
 }
 
 /// The node-wide statistics that the service adds to a replica's status.
@@ -65,44 +73,41 @@ impl ClientService {
     ///
     /// The reply is never [`Reply::Consensus`], so clients can decode it without knowing the
     /// consensus protocol.
-    async fn on_request<E: ConsensusEngine>(
+    async fn on_request<E: ConsensusEngine, M: StateMachine>(
         &self,
         caller: Caller,
         replica: Option<&(ReplicaHandle<E>, Meter)>,
         request: Request<ConsensusRequest<E>>,
-    ) -> Result<Reply<ConsensusReply<E>>, Denied> {
+    ) -> Reply<ConsensusReply<E>> {
+        if let Request::Client(request) = &request
+            && request.bytes.len() > MAX_UNCHECKED_BYTES
+            && let Err(invalid) = decode::<M>(None, Some(caller), request)
+        {
+            return invalid.into();
+        }
         // `NotLeader(None)` makes the client try another server.
         let Some((handle, meter)) = replica else {
-            return Ok(Reply::Error(RequestError::NotLeader(None)));
+            return Reply::Error(RequestError::NotLeader(None));
         };
         let is_command = matches!(&request, Request::Client(request) if request.is_command);
         let has_effect = is_command || matches!(request, Request::ChangeMembership { .. });
         let measurement = caller.node.is_none().then(|| meter.begin(is_command));
         let request = match request {
             Request::Client(request) => Request::Unvalidated(caller, request),
-            Request::Consensus(_) => return Ok(self.refuse(RequestError::Malformed)),
+            Request::Consensus(_) => return Reply::Error(RequestError::Malformed),
             request => request,
         };
-        Ok(match handle.request(None, request).await {
+        match handle.request(None, request).await {
             Ok(Reply::Status(it)) => Reply::Status(Box::new(self.status(it.replica, meter))),
             Ok(reply @ Reply::Done(_)) => {
                 measurement.into_iter().for_each(meter::Measurement::succeed);
                 reply
             }
-            Ok(Reply::Denied(denied)) => return Err(denied),
-            Ok(Reply::Error(error @ (RequestError::Malformed | RequestError::TooLarge))) => {
-                self.refuse(error)
-            }
             Ok(reply) => reply,
             // The replica has stopped, possibly after proposing the command.
             Err(_) if has_effect => Reply::Error(RequestError::OutcomeUnknown),
             Err(_) => Reply::Error(RequestError::NotLeader(None)),
-        })
-    }
-
-    fn refuse<R>(&self, error: RequestError) -> Reply<R> {
-        self.invalid_requests.fetch_add(1, Relaxed);
-        Reply::Error(error)
+        }
     }
 
     fn status(&self, replica: ReplicaStatus, meter: &Meter) -> NodeStatus {

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use net::{CallError, ClientError, Identity, Network, NodeAddrs, Retries, TcpNetwork, limits};
+use net::{CallError, ClientError, Identity, Network, NodeAddrs, Retries, TcpNetwork};
 use protocol::{ClusterId, Gid, NodeId};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},

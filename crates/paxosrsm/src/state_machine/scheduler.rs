@@ -110,7 +110,7 @@ pub struct Pending {
     pub bytes: Bytes,
     /// How often the query was evaluated since leadership was confirmed for it.
     pub evaluations: u32,
-    /// A scheduler can note here when it first held the query. [`Action::Evaluate`] keeps the note.
+    /// A scheduler can note here when it first held the query. Only `Propose` and `Read` drop the note.
     pub held_since: Option<Time>,
 }
 
@@ -155,9 +155,12 @@ pub enum Action {
     Propose(Pending),
     /// Confirm the leadership, and then evaluate the query.
     Read(Pending),
-    /// Evaluate the query before the next command is applied, unless this step has produced megabytes of
-    /// results already. The result is linearizable only if the query has been through a `Read`.
+    /// Evaluate the query without confirming the leadership, once the committed entries are applied. The
+    /// result is linearizable only if the query has been through a `Read`.
     Evaluate(Pending),
+    /// Like `Evaluate`, but before the next command is applied, unless the queries that were released with
+    /// this one have produced 4 MiB of results already.
+    EvaluateNow(Pending),
     /// Send this encoded response or query result to the client.
     Reply(Pending, Bytes),
     /// Tell the client to try again: with `Busy`, or with `NotLeader` if this replica does not lead.

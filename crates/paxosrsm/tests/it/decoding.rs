@@ -11,14 +11,17 @@ use serde::{Deserialize, Serialize};
 
 static DECODED: AtomicU32 = AtomicU32::new(0);
 
-struct Counted;
+/// A request of this many bytes.
+struct Counted(usize);
 
 impl Codec for Counted {
-    fn encode(&self, _: &mut Vec<u8>) {}
+    fn encode(&self, buf: &mut Vec<u8>) {
+        buf.resize(buf.len() + self.0, 0);
+    }
 
-    fn decode(_: &Bytes) -> Option<Self> {
+    fn decode(bytes: &Bytes) -> Option<Self> {
         DECODED.fetch_add(1, Relaxed);
-        Some(Self)
+        Some(Self(bytes.len()))
     }
 }
 
@@ -37,15 +40,17 @@ impl Service for Nothing {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_is_decoded_once_on_arrival_and_once_for_the_state_machine() {
+async fn small_request_is_decoded_once_on_arrival_and_once_for_the_state_machine() {
     let builder = Server::builder(NodeId(1), "1=node:1".parse().unwrap()).in_memory();
     let server = builder.network(Arc::new(MemoryNetwork::new())).start(Nothing).await.unwrap();
     let client = server.client();
     // The first request may be repeated until there is a leader.
-    client.submit(Counted).await.unwrap();
+    client.submit(Counted(100)).await.unwrap();
     DECODED.store(0, Relaxed);
-    client.submit(Counted).await.unwrap();
+    client.submit(Counted(100)).await.unwrap();
     assert_eq!(DECODED.swap(0, Relaxed), 2, "the command");
-    client.query(Counted).await.unwrap();
-    assert_eq!(DECODED.load(Relaxed), 2, "the query");
+    client.query(Counted(100)).await.unwrap();
+    assert_eq!(DECODED.swap(0, Relaxed), 2, "the query");
+    client.query(Counted(5000)).await.unwrap();
+    assert_eq!(DECODED.load(Relaxed), 3, "a large request is also checked outside the replica");
 }

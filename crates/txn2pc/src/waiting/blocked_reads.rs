@@ -74,7 +74,7 @@ impl BlockedReads {
         for read in mem::take(&mut self.reads) {
             if read.blocker == id {
                 self.bytes -= read.request.bytes.len();
-                cx.out.push(Action::Evaluate(read.request));
+                cx.out.push(Action::EvaluateNow(read.request));
             } else {
                 self.reads.push_back(read);
             }

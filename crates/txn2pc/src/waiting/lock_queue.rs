@@ -86,8 +86,8 @@ impl LockQueue {
     pub(super) fn enter(&mut self, cx: &mut Context<'_>, mut waiter: Waiter) -> Option<Waiter> {
         let (id, owner) = (waiter.id, lock_owner(waiter.id));
         merge_locks(&mut waiter.locks);
-        if self.is_waiting(id) {
-            return self.enter_again(cx, waiter);
+        if !self.replace_earlier(cx, &waiter) {
+            return Some(waiter);
         }
         let mut reply = self.acquire(cx, id, waiter.start.timestamp, &waiter.locks);
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
@@ -99,21 +99,18 @@ impl LockQueue {
         match reply {
             Reply::Granted(grants) => {
                 self.events.push_front(LockEvent::Granted(LockRequestId { owner, seq }, grants));
-                self.insert(seq, waiter);
             }
-            Reply::Waiting if self.bytes + waiter.size() <= MAX_QUEUED_BYTES => {
-                self.insert(seq, waiter)
-            }
-            Reply::Waiting => {
-                self.release(cx, id);
-                cx.out.push(Action::Reject(waiter.request));
-            }
+            Reply::Waiting if self.bytes + waiter.size() <= MAX_QUEUED_BYTES => {}
+            // The queue is full. The release makes the table refuse the request.
+            Reply::Waiting => self.release(cx, id),
             // The table is full.
             _ => {
                 self.release(cx, id);
                 return Some(waiter);
             }
         }
+        self.bytes += waiter.size();
+        self.waiters.insert(owner, (seq, waiter));
         None
     }
 
@@ -208,25 +205,22 @@ impl LockQueue {
         }
     }
 
-    /// Like [`enter`](Self::enter), for a transaction that has a waiting request already.
-    fn enter_again(&mut self, cx: &mut Context<'_>, waiter: Waiter) -> Option<Waiter> {
+    /// Rejects a waiting request of the same transaction, whose client has given up on it. A retry has the
+    /// same start timestamp, and so gets the same place in the queue.
+    ///
+    /// Returns false if the two are different parts of the transaction, sent while their shards were in
+    /// different groups. The table takes only one of them.
+    fn replace_earlier(&mut self, cx: &mut Context<'_>, waiter: &Waiter) -> bool {
         let owner = lock_owner(waiter.id);
-        let (seq, ref earlier) = self.waiters[&owner];
+        let Some(&(seq, ref earlier)) = self.waiters.get(&owner) else { return true };
         let is_same_kind = mem::discriminant(&earlier.kind) == mem::discriminant(&waiter.kind);
         if is_same_kind && earlier.locks != waiter.locks {
-            // This is another part of the transaction, sent while its shards were in different groups.
-            return Some(waiter);
+            return false;
         }
-        // The client no longer waits for the reply to the earlier request.
         let request_id = LockRequestId { owner, seq };
         cx.out.extend(self.remove(request_id).map(|earlier| Action::Reject(earlier.request)));
-        if is_same_kind {
-            // A retry takes the place of the earlier attempt.
-            self.insert(seq, waiter);
-            return None;
-        }
         self.apply(cx, LockCommand::Cancel { request_id, reason: CancelReason::TimedOut });
-        self.enter(cx, waiter)
+        true
     }
 
     /// Returns the timestamp with which a wounded transaction asks for its locks again.
@@ -264,11 +258,6 @@ impl LockQueue {
         let reply = self.table.apply(cx.now.local, command, &mut events);
         self.events.extend(events);
         reply
-    }
-
-    fn insert(&mut self, seq: SeqNum, waiter: Waiter) {
-        self.bytes += waiter.size();
-        self.waiters.insert(lock_owner(waiter.id), (seq, waiter));
     }
 
     /// Removes a request, unless it is gone or a later request of its transaction has replaced it.

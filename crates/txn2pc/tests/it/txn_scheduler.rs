@@ -501,6 +501,11 @@ fn queued_commands_and_blocked_reads_are_bounded() {
     let large = "v".repeat(MAX_VALUE);
     let write = |seq| Request::command(write_command(id(2, seq), "0a", &large).to_bytes());
     assert_eq!(capacity(|leader, seq| leader.0.submit(None, write(seq))), 31);
+    let grow_in_a_retry = |leader: &mut Leader, seq| {
+        leader.write(seq, "0a");
+        leader.0.submit(None, write(seq))
+    };
+    assert_eq!(capacity(grow_in_a_retry), 31);
     for (other_key, limit) in [("0b", 16_384), (&large, 15)] {
         let read = Query::Read(vec![b("0a"), b(other_key)]).to_bytes();
         assert_eq!(capacity(|it, _| it.0.submit(None, Request::query(read.clone()))), limit);
