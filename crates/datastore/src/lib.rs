@@ -68,18 +68,14 @@ pub use txn2pc::Connections;
 
 /// What only tests and tools need: the leader's scheduler, and the steps of a backup.
 pub mod internals {
-    pub use crate::{
-        backup::{BackupDriver, BackupFailed, BackupRequest},
-        request::{ShardCommand, ShardQuery},
-        store::{
-            Lower,
-            backup::{
-                BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, ShardCopy,
-            },
-            expiry::MAX_KEYS_PER_TICK,
-            scheduler::{IMAGE_IDLE_TIMEOUT, StoreScheduler},
-        },
+    pub use crate::backup::{BackupDriver, BackupFailed, BackupRequest};
+    pub use crate::request::{ShardCommand, ShardQuery};
+    pub use crate::store::Lower;
+    pub use crate::store::backup::{
+        BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, ShardCopy,
     };
+    pub use crate::store::expiry::MAX_KEYS_PER_TICK;
+    pub use crate::store::scheduler::{IMAGE_IDLE_TIMEOUT, StoreScheduler};
 }
 
 // Within this crate, these names have short paths too.

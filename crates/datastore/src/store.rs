@@ -41,14 +41,11 @@ pub struct Store<P = Participant> {
 }
 
 /// The state machine below a [`Store`]: a [`Participant`], or a test's wrapper of one.
-pub trait Lower:
-    StateMachine<Command = txn2pc::Command, Response = txn2pc::Response>
-    + StateMachine<Query = txn2pc::Query, QueryResult = txn2pc::QueryResult>
-    + BorrowMut<Participant>
-    + Clone
-    + Debug
-    + Serialize
-    + DeserializeOwned
+pub trait Lower
+where
+    Self: StateMachine<Command = txn2pc::Command, Response = txn2pc::Response>,
+    Self: StateMachine<Query = txn2pc::Query, QueryResult = txn2pc::QueryResult>,
+    Self: BorrowMut<Participant> + Clone + Debug + Serialize + DeserializeOwned,
 {
 }
 

@@ -76,14 +76,12 @@ pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 
 /// What only tests and tools need: the clerk and the migrator without their I/O, and the chunks of a migration.
 pub mod internals {
-    pub use crate::{
-        clerk::{Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, Step},
-        command::{CloseRequest, IncomingShard, PendingMigrations},
-        migrator::*,
-        request::Get,
-        session::MAX_OPEN_REQUESTS,
-        transfer::{TransferChunk, TransferCursor, TransferItem},
-    };
+    pub use crate::clerk::{Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, Step};
+    pub use crate::command::{CloseRequest, IncomingShard, PendingMigrations};
+    pub use crate::migrator::*;
+    pub use crate::request::Get;
+    pub use crate::session::MAX_OPEN_REQUESTS;
+    pub use crate::transfer::{TransferChunk, TransferCursor, TransferItem};
 }
 
 // Within this crate, these names have short paths too.

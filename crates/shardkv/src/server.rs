@@ -65,12 +65,8 @@ pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
     );
     let master_members = master.watch_members();
     let master_members = master_members.ok_or(OpenError::Config("no shardmaster".to_owned()))?;
-    let other_groups = paxosrsm::client::Connections::<Group>::with_identity(
-        network,
-        identity,
-        BTreeMap::new(),
-        seed,
-    );
+    let addrs = BTreeMap::new();
+    let other_groups = paxosrsm::client::Connections::with_identity(network, identity, addrs, seed);
     let mut contexts = Vec::new();
     for RunningReplica { group: gid, handle, notifications, seed, .. } in replicas {
         let connections = Connections::from_parts(other_groups.clone(), master.clone());

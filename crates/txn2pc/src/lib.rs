@@ -80,36 +80,26 @@ pub use txn::{
 
 /// What a higher layer needs, beside the [`Participant`] that it wraps.
 pub mod layer {
-    pub use crate::{
-        command::LAYER,
-        commit::{
-            locks::{Intent, KeyLocks},
-            votes::{ShardTxns, TxnStatus},
-        },
-        request::{ShardReply, ShardRequest},
-        waiting::TxnScheduler,
-    };
+    pub use crate::command::LAYER;
+    pub use crate::commit::locks::{Intent, KeyLocks};
+    pub use crate::commit::votes::{ShardTxns, TxnStatus};
+    pub use crate::request::{ShardReply, ShardRequest};
+    pub use crate::waiting::TxnScheduler;
 }
 
 /// What only tests and tools need: the parts of two-phase commit without their I/O, and their messages.
 pub mod internals {
-    pub use crate::{
-        client::{
-            clock::wall_clock,
-            snapshot_read::{SnapshotRead, SnapshotReadResult},
-        },
-        command::{Decision, MAX_DECISIONS, PreparedTxn, StuckTxn, TxnStart},
-        commit::{
-            coordinator::Coordinator,
-            driver::{Call, ClientExpired, RequestResult},
-            migration::ShardTxnsItem,
-            records::{Outcome, TxnRecord, TxnRecords},
-            recovery::{RecoveryManager, Resolver},
-            votes::Vote,
-        },
-        txn::{Plan, plan},
-        waiting::QUEUE_TIMEOUT,
-    };
+    pub use crate::client::clock::wall_clock;
+    pub use crate::client::snapshot_read::{SnapshotRead, SnapshotReadResult};
+    pub use crate::command::{Decision, MAX_DECISIONS, PreparedTxn, StuckTxn, TxnStart};
+    pub use crate::commit::coordinator::Coordinator;
+    pub use crate::commit::driver::{Call, ClientExpired, RequestResult};
+    pub use crate::commit::migration::ShardTxnsItem;
+    pub use crate::commit::records::{Outcome, TxnRecord, TxnRecords};
+    pub use crate::commit::recovery::{RecoveryManager, Resolver};
+    pub use crate::commit::votes::Vote;
+    pub use crate::txn::{Plan, plan};
+    pub use crate::waiting::QUEUE_TIMEOUT;
 }
 
 // Within this crate, these names have short paths too.

@@ -115,7 +115,7 @@ impl Scheduler<Participant> for TxnScheduler {
         // Any event may have requested or released locks.
         while let Some(waiter) = self.queue.next_granted(cx) {
             if let Kind::Prepare(participants) = &waiter.kind {
-                self.stuck.track(now, waiter.id, participants.clone(), waiter.start.timestamp);
+                self.stuck.track(now, waiter.id, participants, waiter.start.timestamp);
             }
             self.start(cx, waiter);
         }
@@ -320,12 +320,8 @@ impl TxnScheduler {
                 self.release(cx, id);
                 self.reads.wake(cx, id);
             } else {
-                self.stuck.check(
-                    cx,
-                    id,
-                    self.queue.oldest_waiter_behind(id),
-                    self.reads.waits_for(id),
-                );
+                let waiter = self.queue.oldest_waiter_behind(id);
+                self.stuck.check(cx, id, waiter, self.reads.waits_for(id));
             }
         }
         self.queue.expire(cx);

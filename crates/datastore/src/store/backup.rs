@@ -248,18 +248,9 @@ impl<P: Lower> Store<P> {
         let frozen = frozen.map(|(id, config, copy)| (id, Some((copy.to, config)), &copy.shard));
         let served = self.group().served_shards().map(|(id, shard)| (id, None, shard));
         frozen.chain(served).map(|(shard, frozen_for, state)| {
-            let (keys, has_prepared) =
-                (state.table().len() as u64, !state.attachment.intents.is_empty());
-            (
-                ShardCopy {
-                    shard,
-                    frozen_for,
-                    keys,
-                    has_prepared,
-                    last_version: state.last_version(),
-                },
-                state,
-            )
+            let (keys, last_version) = (state.table().len() as u64, state.last_version());
+            let has_prepared = !state.attachment.intents.is_empty();
+            (ShardCopy { shard, frozen_for, keys, has_prepared, last_version }, state)
         })
     }
 }

@@ -46,9 +46,7 @@ impl<P: Lower> Store<P> {
     }
 
     fn delete(&mut self, keys: Vec<Bytes>) {
-        for key in keys {
-            self.participant.borrow_mut().delete_if_unlocked(&key);
-        }
+        keys.iter().for_each(|key| self.participant.borrow_mut().delete_if_unlocked(key));
     }
 
     /// Returns the time at which a tick would next have an effect.

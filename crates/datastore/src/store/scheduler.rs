@@ -101,7 +101,7 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
         }
         event.pass_down(&mut self.lower, now, &store.participant, out);
         // An entry may have deleted the keys of held reads. Or the group has lost its time, and no entry will.
-        if !self.due_reads.is_empty() && (may_release_reads || self.timer.time_if_due().is_none()) {
+        if may_release_reads || self.timer.time_if_due().is_none() {
             for read in self.due_reads.release(store, self.timer.time_if_due()) {
                 read.pass_down(&mut self.lower, now, &store.participant, out);
             }
@@ -136,10 +136,8 @@ impl<S> StoreScheduler<S> {
         }
         self.timer.set_next_due(store.next_due());
         let (id, phase) = (store.backup.id, store.backup.phase);
-        if self
-            .backup
-            .is_none_or(|(timed_id, timed_phase, _)| (timed_id, timed_phase) != (id, phase))
-        {
+        let is_timed = self.backup.is_some_and(|timed| (timed.0, timed.1) == (id, phase));
+        if !is_timed {
             self.backup = match phase {
                 BackupPhase::Paused(limit) => Some((id, phase, now.plus(limit))),
                 BackupPhase::Resumed => Some((id, phase, now.plus(IMAGE_IDLE_TIMEOUT))),

@@ -59,9 +59,7 @@ impl<P: Lower> Store<P> {
             && let Some(oldest) = budget.intervals.pop_front()
         {
             for (shard, version) in oldest {
-                self.participant
-                    .borrow_mut()
-                    .update_table(shard, TableUpdate::DiscardHistory(version));
+                self.update_tables(&[shard], TableUpdate::DiscardHistory(version));
             }
         }
         if budget.intervals.len() == MAX_INTERVALS {

@@ -101,8 +101,7 @@ impl<A: Attachment> Group<A> {
     }
 
     pub(crate) fn overview(&self) -> GroupOverview {
-        let serving =
-            self.served_shards().map(|(shard_id, shard)| (shard_id, shard.table.len() as u64));
+        let serving = self.served_shards().map(|(id, shard)| (id, shard.table.len() as u64));
         GroupOverview { config: self.map.num, serving: serving.collect() }
     }
 }

@@ -38,7 +38,8 @@ impl Client {
         request: ShardRequest,
     ) -> BoxFuture<'_, Result<ShardReply, Error>> {
         Box::pin(async move {
-            let reply = self.store.request(Call { request, client: self }, self.store.deadline());
+            let reply =
+                self.store.request(OwnRequest { request, client: self }, self.store.deadline());
             Ok(reply.await?.unwrap_or(ShardReply::Split))
         })
     }
@@ -104,12 +105,12 @@ impl Client {
 }
 
 /// A request that corrects its client's clock, and does not queue behind those that wait for its locks.
-struct Call<'a> {
+struct OwnRequest<'a> {
     request: ShardRequest,
     client: &'a Client,
 }
 
-impl Request for Call<'_> {
+impl Request for OwnRequest<'_> {
     type Reply = ShardReply;
 
     fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, ShardReply)> {

@@ -23,12 +23,10 @@ impl TxnScheduler {
             }
             QueryResult::OldestPrepared(oldest) => {
                 let prepared = cx.participant.prepared().into_iter();
-                *oldest = prepared
-                    .filter_map(|id| self.stuck.tracked.get_key_value(&id))
-                    .min_by_key(|(_, txn)| txn.since)
-                    .map(|(id, txn)| {
-                        (*id, txn.participants.clone(), cx.now.local.since(txn.since))
-                    });
+                let tracked = prepared.filter_map(|id| self.stuck.tracked.get_key_value(&id));
+                *oldest = tracked.min_by_key(|(_, txn)| txn.since).map(|(id, txn)| {
+                    (*id, txn.participants.clone(), cx.now.local.since(txn.since))
+                });
             }
             _ => {}
         }

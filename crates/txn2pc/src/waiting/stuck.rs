@@ -59,7 +59,7 @@ pub(super) struct Tracked {
     pub(super) participants: Vec<ShardId>,
     /// When this leader proposed the prepare, or first found it.
     pub(super) since: Time,
-    start_ts: StartTimestamp,
+    start: StartTimestamp,
     /// The time after `since` at which the transaction seems abandoned, even if it blocks no request.
     abandon_timeout: Duration,
     interval: Duration,
@@ -79,7 +79,7 @@ impl StuckDetector {
     ) {
         let txn = &mut self.tracked[&id];
         // Wound-wait. The older transaction has the lower `Priority`, and the id breaks a tie.
-        let priority = Priority { start_ts: txn.start_ts, owner: lock_owner(id) };
+        let priority = Priority { start_ts: txn.start, owner: lock_owner(id) };
         let blocks_older = waiter.is_some_and(|waiter| waiter < priority);
         // A transaction for which clients wait gets less time, and is checked more often.
         let is_blocking = waiter.is_some() || blocks_read;
@@ -106,20 +106,14 @@ impl StuckDetector {
     }
 
     /// Starts the checks of a transaction, unless they are running.
-    pub(super) fn track(
-        &mut self,
-        now: Now,
-        id: TxnId,
-        participants: Vec<ShardId>,
-        start_ts: StartTimestamp,
-    ) {
+    pub(super) fn track(&mut self, now: Now, id: TxnId, shards: &[ShardId], start: StartTimestamp) {
         // With a fixed timeout, a prepare that needs a second to reach another group would be fenced in
         // every attempt. A retry keeps its start timestamp, so this timeout grows with each attempt.
         let abandon_timeout =
-            (2 * timestamps::age(now, start_ts)).clamp(ABANDON_TIMEOUT, MAX_ABANDON_TIMEOUT);
-        let (since, interval) = (now.local, MIN_CHECK_INTERVAL);
+            (2 * timestamps::age(now, start)).clamp(ABANDON_TIMEOUT, MAX_ABANDON_TIMEOUT);
+        let (participants, since, interval) = (shards.to_vec(), now.local, MIN_CHECK_INTERVAL);
         let next_check = since.plus(interval);
-        let new = Tracked { participants, since, start_ts, abandon_timeout, interval, next_check };
+        let new = Tracked { participants, since, start, abandon_timeout, interval, next_check };
         self.checks.insert((self.tracked.entry(id).or_insert(new).next_check, id));
     }
 

@@ -48,6 +48,6 @@ impl TxnScheduler {
             writes.chain(intent.reads.iter().map(|key| lock(key, false)))
         });
         self.queue.adopt(cx, id, first.start_ts, locks.collect());
-        self.stuck.track(cx.now, id, first.participants.clone(), first.start_ts);
+        self.stuck.track(cx.now, id, &first.participants, first.start_ts);
     }
 }

@@ -38,10 +38,6 @@ impl DueReads {
         (!keys.is_empty()).then_some(Command::DeleteDue(keys))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.reads.is_empty()
-    }
-
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Pending> {
         std::mem::take(self).reads.into_iter().map(|read| read.request)
     }
