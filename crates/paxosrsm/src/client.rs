@@ -27,7 +27,7 @@ pub use directory::Lookup;
 /// The time after which a client tries another server. [`net::attempt_timeout`] extends it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// A client of a [`StateMachine`](crate::StateMachine), which sends one request at a time and retries it.
+/// A client of a [`StateMachine`], which sends one request at a time and retries it.
 ///
 /// Results are in the state machine's encoding. A [`ClientError`] tells whether the request may
 /// have been applied.

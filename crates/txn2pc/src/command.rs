@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockmgr::StartTimestamp;
-use paxosrsm::{Codec, SeqNum};
+use paxosrsm::SeqNum;
 use serde::{Deserialize, Serialize};
 use shardkv::{MigratorCommand, ShardId, WrongGroup, impl_layer_codec};
 use table::{Timestamp, Version};

@@ -77,6 +77,7 @@ pub fn round_trip<T: Codec>(bytes: &Bytes) -> Option<T> {
 /// Checks that `machine` can be restored from its snapshot, and then writes the same one.
 pub fn snapshot_round_trip<M: StateMachine>(machine: &M) {
     let snapshot = Bytes::from(machine.snapshot().into_bytes());
-    let restored = paxosrsm::state_machine::restore::<M>(&snapshot).expect("a state machine reads its own snapshot");
+    let restored = paxosrsm::state_machine::restore::<M>(&snapshot)
+        .expect("a state machine reads its own snapshot");
     assert!(restored.snapshot().into_bytes() == snapshot, "{} has changed", type_name::<M>());
 }

@@ -8,7 +8,15 @@ use std::{sync::LazyLock, time::Duration};
 use bytes::Bytes;
 use cluster::registry::Registry;
 use fuzz::{SEPARATOR, golden, round_trip};
-use paxosrsm::{Codec, Service, Slot, StateMachine, core::{Config, Replica}, message::{ClientRequest, Output, Request}, sessions::{self, Sessions}, single_node::SingleNode, snapshot::Restored, state_machine::Raw};
+use paxosrsm::{
+    Codec, Service, Slot, StateMachine,
+    core::{Config, Replica},
+    message::{ClientRequest, Output, Request},
+    sessions::{self, Sessions},
+    single_node::SingleNode,
+    snapshot::Restored,
+    state_machine::Raw,
+};
 use protocol::{Action, DurableCore, Lsn, NodeId, Time};
 use shardkv::MigratorCommand::Install;
 

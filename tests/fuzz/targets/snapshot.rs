@@ -7,7 +7,11 @@ use std::{io, sync::Arc};
 use bytes::Bytes;
 use cluster::registry::Registry;
 use fuzz::golden;
-use paxosrsm::{StateMachine, sessions::{Command, Sessions}, snapshot::Restored};
+use paxosrsm::{
+    StateMachine,
+    sessions::{Command, Sessions},
+    snapshot::Restored,
+};
 use wal::{
     SimDisk, StreamId,
     snapshots::{MAGIC, SnapshotId, SnapshotStore},

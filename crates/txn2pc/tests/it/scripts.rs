@@ -105,7 +105,8 @@ impl ScriptRunner {
         let acknowledgment = acknowledgment.map(|outcome| match outcome {
             Ok(Outcome::Committed(results)) => format!("{name} outcome: committed {results:?}"),
             Ok(Outcome::Aborted(reason)) => format!("{name} outcome: aborted, {reason}"),
-            other => format!("{name} outcome: {other:?}"),
+            Err(expired) if expired.is_forgotten => format!("{name} outcome: Forgotten"),
+            Err(_) => format!("{name} outcome: ClientExpired"),
         });
         requests.extend(next_requests);
         self.print(&format!("{prefix}: {reply}"));

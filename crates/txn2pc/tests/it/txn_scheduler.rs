@@ -167,6 +167,8 @@ fn blocked_reads_beyond_byte_limit_are_still_answered() {
     leader.send(&exec_command(id(2, 1), 1, append("0b", &"v".repeat(MAX_VALUE))));
     let reads = [(); 6].map(|()| leader.read(&["0a", "0b"]));
     leader.commit(1);
+    assert_eq!(leader.take_result(reads[5]), None, "it waits for a later step");
+    leader.0.run_until(leader.0.now.plus(Duration::from_millis(10)));
     for read in reads {
         let Some(QueryResult::Read(found)) = leader.take_result(read) else { panic!("no values") };
         assert_eq!(found[0].value, Some(b("x")));
