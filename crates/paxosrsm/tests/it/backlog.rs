@@ -20,7 +20,7 @@ const ME: NodeId = NodeId(1);
 const CALL_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
-struct SlowCalls;
+pub(super) struct SlowCalls;
 
 impl Stopwatch for SlowCalls {
     fn restart(&mut self) {}

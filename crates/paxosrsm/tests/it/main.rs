@@ -11,6 +11,7 @@ mod backlog;
 mod clock;
 mod read_queue;
 mod replica;
+mod scheduling;
 
 // Snapshots
 mod snapshot_transfer;
