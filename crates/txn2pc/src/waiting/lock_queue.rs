@@ -86,8 +86,14 @@ impl LockQueue {
     pub(super) fn enter(&mut self, cx: &mut Context<'_>, mut waiter: Waiter) -> Option<Waiter> {
         let (id, owner) = (waiter.id, lock_owner(waiter.id));
         merge_locks(&mut waiter.locks);
-        if !self.replace_earlier(cx, &waiter) {
-            return Some(waiter);
+        if let Some(&(seq, ref earlier)) = self.waiters.get(&owner) {
+            if mem::discriminant(&earlier.kind) == mem::discriminant(&waiter.kind) {
+                return self.enter_retry(cx, waiter);
+            }
+            // The client has given up on its earlier request, and gone on to the next one.
+            let request_id = LockRequestId { owner, seq };
+            cx.out.extend(self.remove(request_id).map(|earlier| Action::Reject(earlier.request)));
+            self.apply(cx, LockCommand::Cancel { request_id, reason: CancelReason::TimedOut });
         }
         let mut reply = self.acquire(cx, id, waiter.start.timestamp, &waiter.locks);
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
@@ -117,7 +123,7 @@ impl LockQueue {
     /// Removes the next request that has got its locks. On the way, rejects those that have timed out.
     pub(super) fn next_granted(&mut self, cx: &mut Context<'_>) -> Option<Waiter> {
         loop {
-            let (request_id, is_granted) = match self.events.pop_front()? {
+            let (request_id, mut is_granted) = match self.events.pop_front()? {
                 LockEvent::Granted(request_id, _) => (request_id, true),
                 LockEvent::Refused(request_id, _) => (request_id, false),
                 // A transaction that has lost its locks can still commit, if what it has read is unchanged.
@@ -129,7 +135,9 @@ impl LockQueue {
                 Kind::PlainWrite(_) | Kind::Exec => self.release(cx, waiter.id),
                 // From now on the locks have no lease, and no older request can take them away.
                 Kind::Prepare(_) if is_granted => {
-                    self.apply(cx, LockCommand::Prepare(request_id.owner));
+                    let reply = self.apply(cx, LockCommand::Prepare(request_id.owner));
+                    // An older request of this same step may have taken them already.
+                    is_granted = !matches!(reply, Reply::Refused(Refusal::Wounded { .. }));
                 }
                 // The transaction keeps the locks that it has, until their lease ends.
                 Kind::Prepare(_) | Kind::LockingRead => {}
@@ -205,22 +213,24 @@ impl LockQueue {
         }
     }
 
-    /// Rejects a waiting request of the same transaction, whose client has given up on it. A retry has the
-    /// same start timestamp, and so gets the same place in the queue.
+    /// Puts a retry in the place of its waiting attempt, and rejects that attempt. The table is not told,
+    /// because it would let younger requests pass between the two.
     ///
-    /// Returns false if the two are different parts of the transaction, sent while their shards were in
-    /// different groups. The table takes only one of them.
-    fn replace_earlier(&mut self, cx: &mut Context<'_>, waiter: &Waiter) -> bool {
-        let owner = lock_owner(waiter.id);
-        let Some(&(seq, ref earlier)) = self.waiters.get(&owner) else { return true };
-        let is_same_kind = mem::discriminant(&earlier.kind) == mem::discriminant(&waiter.kind);
-        if is_same_kind && earlier.locks != waiter.locks {
-            return false;
+    /// A request for other locks is returned. It is another part of the transaction, sent while the shards
+    /// were in different groups, and the table takes only one request of each transaction.
+    fn enter_retry(&mut self, cx: &mut Context<'_>, retry: Waiter) -> Option<Waiter> {
+        let (_, earlier) = &mut self.waiters[&lock_owner(retry.id)];
+        if earlier.locks != retry.locks {
+            return Some(retry);
         }
-        let request_id = LockRequestId { owner, seq };
-        cx.out.extend(self.remove(request_id).map(|earlier| Action::Reject(earlier.request)));
-        self.apply(cx, LockCommand::Cancel { request_id, reason: CancelReason::TimedOut });
-        true
+        let bytes = self.bytes - earlier.size() + retry.size();
+        if bytes <= MAX_QUEUED_BYTES {
+            self.bytes = bytes;
+            cx.out.push(Action::Reject(mem::replace(earlier, retry).request));
+        } else {
+            cx.out.push(Action::Reject(retry.request));
+        }
+        None
     }
 
     /// Returns the timestamp with which a wounded transaction asks for its locks again.

@@ -161,6 +161,37 @@ fn retried_write_goes_before_younger_writes() {
     assert_eq!(value(leader.0.core().machine().unwrap(), "0a"), Some(b("x old young")));
 }
 
+/// Returns the prepare of transaction 2, which must wait for `0a`, and also needs the free key `0b`.
+fn prepare_of_two_keys() -> Command {
+    prepare_command(id(1, 2), body(&[("0a", Op::Put(b("2"))), ("0b", Op::Put(b("2")))]), &[0])
+}
+
+#[test]
+fn retry_of_a_waiting_request_lets_no_younger_request_pass() {
+    let mut leader = Leader::new();
+    leader.send(&prepare_of_two_keys());
+    leader.send(&exec_command(id(2, 3), 1, append("0b", "3")));
+    leader.send(&prepare_of_two_keys());
+    leader.commit(1);
+    leader.commit(2);
+    assert_eq!(value(leader.0.core().machine().unwrap(), "0b"), Some(b("23")));
+}
+
+/// The prepare of transaction 2 cancels its waiting read. That grants `0b` to transaction 3 for a moment.
+#[test]
+fn prepare_is_not_proposed_if_it_is_wounded_in_the_step_of_its_grant() {
+    let mut leader = Leader::new();
+    let read = Query::ReadForUpdate(id(1, 2), StartTimestamp(2).into(), vec![b("0a"), b("0b")]);
+    leader.0.submit(None, Request::query(encoded(&read)));
+    leader.prepare(3, "0b");
+    leader.send(&prepare_of_two_keys());
+    leader.commit(1);
+    assert_eq!((leader.is_prepared(2), leader.is_prepared(3)), (true, false));
+    leader.prepare(3, "0b");
+    leader.commit(2);
+    assert!(leader.is_prepared(3), "its retry has waited in the queue");
+}
+
 #[test]
 fn blocked_reads_beyond_byte_limit_are_still_answered() {
     let mut leader = Leader::new();
