@@ -235,6 +235,7 @@ impl Client {
             loop {
                 match self.attempt(body.clone(), start, deadline, None).await {
                     Err(Error::Aborted(AbortReason::Conflict(_) | AbortReason::Preempted)) => {
+                        // The retry keeps its age, so it cannot lose every conflict.
                         start = self.corrected(start).timestamp.into();
                         self.back_off(&mut backoff, deadline).await?;
                     }

@@ -119,7 +119,7 @@ pub struct StuckTxn {
     /// All shards of the transaction, sorted.
     pub participants: Vec<ShardId>,
     /// Whether to abort it on shards that have not voted yet. Set if it seems abandoned or blocks
-    /// an older transaction.
+    /// an older request.
     pub should_fence: bool,
 }
 

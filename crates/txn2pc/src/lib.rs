@@ -42,9 +42,9 @@
 //!
 //! # Where to start reading
 //!
-//! 1. `commit/` is two-phase commit: coordinator, votes, locks and recovery. All guarantees rest on it.
+//! 1. `commit/` is two-phase commit: coordinator, votes, locks and recovery. Safety rests on it alone.
 //!    `state_machine.rs` wraps it around a group of `shardkv`.
-//! 2. `waiting/` decides at the leader who waits for whom, and breaks deadlocks.
+//! 2. `waiting/` decides at the leader who waits for whom, and notices deadlocks and failed coordinators.
 //! 3. `client/` builds consistent reads and interactive transactions on it.
 //!
 //! `txn.rs` says what a transaction is, and `command.rs` lists the messages.

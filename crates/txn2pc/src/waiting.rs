@@ -7,15 +7,16 @@
 //! ```text
 //!   T1: prepare b   `on_command`: T1 gets the lock on `b`, and the prepare is proposed
 //!   put b           `on_command`: the put waits in the queue, and takes no log entry
-//!   T1: decide      `on_decisions_arrived`: the decision is proposed, and T1's lock is released
-//!                   the put gets the lock, and `start` proposes it behind the decision
+//!   T1: decide      `on_decisions_arrived`: T1's lock is released, and the put gets it
+//!                   the end of `step` proposes the decision, and behind it the put
 //!                   `on_applied`: both are applied in that order, and their clients get the replies
 //! ```
 //!
 //! A request that has waited for [`QUEUE_TIMEOUT`] is *rejected*: its client gets `Busy`, and sends it again.
 //!
 //! Safety does not depend on anything here. The state machine checks its own, replicated locks
-//! (`commit/locks.rs`), so a mistake of the scheduler costs only a retry.
+//! (`commit/locks.rs`), so a mistake in the queue costs only a retry. Progress does depend on the
+//! scheduler, because nothing else notices a deadlock or a failed coordinator.
 //!
 //! # The parts
 //!
@@ -23,11 +24,12 @@
 //!
 //! 1. `lock_queue.rs`: commands wait for locks, the oldest first.
 //! 2. `blocked_reads.rs`: reads take no lock, and wait for a decision.
-//! 3. `stuck.rs`: a prepared transaction that blocks an older one is aborted. This breaks **deadlocks**.
+//! 3. `stuck.rs`: a prepared transaction that blocks an older request is aborted, unless all its shards
+//!    have voted yes. This breaks **deadlocks**.
 //!
 //! A first reading can skip the rest. `sweep.rs` repairs the copy of the locks, for example at a new
 //! leader. `timestamps.rs` has all uses of the group's time, `reports.rs` answers operators, and
-//! `hot_keys/` only makes contended keys faster.
+//! `hot_keys/` makes contended keys faster. Decisions pass through it, but keep their place in the log.
 
 mod blocked_reads;
 mod hot_keys;
@@ -175,7 +177,7 @@ impl TxnScheduler {
                 self.decisions.propose_soon(cx.now, request);
                 self.on_decisions_arrived(cx, &decisions, can_wait);
             }
-            // No prepare is proposed yet, so the fence makes the shard vote no. A queued one need not wait.
+            // No prepare is proposed yet, so the fence makes the shard vote no. A queued one is rejected.
             Command::Fence { id, .. } if !self.stuck.is_tracked(id) => {
                 self.release(cx, id);
                 cx.out.push(Action::Propose(request));
@@ -246,8 +248,8 @@ impl TxnScheduler {
                     decisions.iter().for_each(|decision| self.on_decision_applied(cx, decision.id));
                 }
             }
-            // This is rare: the queue did not know of a lock. It learns of the lock now. A skipped command
-            // is rejected, and its next attempt waits in the queue.
+            // This is rare: the queue did not know of a lock. It learns of the lock now. The command has had
+            // no effect, so it counts as skipped: its client gets `Busy`, and the retry waits in the queue.
             Response::Blocked(blocker) => {
                 self.wake_locking_reads(cx, &request);
                 self.on_blocked_by(cx, *blocker);

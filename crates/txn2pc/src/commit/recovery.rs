@@ -55,7 +55,7 @@ enum Purpose {
 pub struct Resolver {
     id: TxnId,
     participants: Vec<ShardId>,
-    /// Whether shards that have not voted are fenced, which aborts the transaction.
+    /// Whether shards that have not voted are fenced. That aborts the transaction, unless they vote first.
     should_fence: bool,
     statuses: BTreeMap<ShardId, TxnStatus>,
     /// Whether the prepared shards were queried a second time. See the module documentation.

@@ -161,8 +161,8 @@ impl ShardTxns {
 
     /// Records a no vote if the transaction is `Absent`, and returns the resulting status.
     ///
-    /// The reason is [`AbortReason::Preempted`]. No limit applies, because the transaction's keys in
-    /// other shards stay locked until this shard has voted.
+    /// The reason is [`AbortReason::Preempted`]. The vote is recorded even if the client's session is full,
+    /// because the transaction's keys in other shards stay locked until this shard has voted.
     pub fn fence(&mut self, id: TxnId, participants: &[ShardId], is_expired: bool) -> TxnStatus {
         let status = self.status(id, is_expired);
         if status != TxnStatus::Absent {

@@ -120,7 +120,7 @@ impl LockQueue {
         None
     }
 
-    /// Removes the next request that has got its locks. On the way, rejects those that have timed out.
+    /// Removes the next request that has got its locks. On the way, rejects those that the table has refused.
     pub(super) fn next_granted(&mut self, cx: &mut Context<'_>) -> Option<Waiter> {
         loop {
             let (request_id, mut is_granted) = match self.events.pop_front()? {
@@ -139,7 +139,7 @@ impl LockQueue {
                     // An older request of this same step may have taken them already.
                     is_granted = !matches!(reply, Reply::Refused(Refusal::Wounded { .. }));
                 }
-                // The transaction keeps the locks that it has, until their lease ends.
+                // The locks of locking reads stay until their lease ends, even after a refused prepare.
                 Kind::Prepare(_) | Kind::LockingRead => {}
             }
             if is_granted {

@@ -1,4 +1,4 @@
-//! Finds stuck transactions: a prepared transaction is fenced if it blocks an older one, or seems abandoned.
+//! Finds stuck transactions: a prepared transaction must end if it blocks an older request, or seems abandoned.
 //!
 //! The first rule breaks every deadlock across groups. T1 is older than T2, and both write `a` and `b`:
 //!
@@ -11,15 +11,18 @@
 //! younger one, and the younger one must give way there (wound-wait). Here that place is group 2:
 //!
 //! 1. Its leader may not just take `b` away. For all that it knows, T2 has every vote and is committed.
-//!    So [`check`](StuckDetector::check) reports T2 as a [`StuckTxn`] that should be *fenced*.
+//!    So [`check`](StuckDetector::check) reports T2 as a [`StuckTxn`], with `should_fence` set.
 //! 2. `server.rs` passes the report to the recovery manager, which starts a resolver (`commit/recovery.rs`).
-//! 3. The resolver finds that the shard of `a` has not voted on T2, and fences it: the shard logs a no vote.
+//! 3. The resolver finds that the shard of `a` has not voted on T2, and *fences* that shard: the shard logs
+//!    a no vote. T2's waiting prepare is rejected, and its retry gets that vote.
 //! 4. T2 can now never commit. The resolver sends the abort to group 2, and T1 gets `b`.
 //!
 //! T2's client tries again with the same start timestamp, so T2 becomes the oldest in the end.
+//! (`client/interactive.rs` makes one exception, for a first attempt with locking reads.)
+//! The rule does not look for the cycle, so it can also abort a transaction that is in no deadlock.
 //!
-//! The leader of group 1 reports T1 too, but without a fence. That resolver finishes T1 only if the votes
-//! have decided it already, which helps if T1's coordinator has failed.
+//! The leader of group 1 reports T1 too, but asks for no fence until T1 seems abandoned. That resolver
+//! finishes T1 only if the votes have decided it already, which helps if T1's coordinator has failed.
 
 use std::{collections::BTreeSet, time::Duration};
 

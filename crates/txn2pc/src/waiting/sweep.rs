@@ -36,6 +36,8 @@ impl TxnScheduler {
         self.stuck.check_soon(cx.now, blocker);
     }
 
+    /// Enters a prepared transaction into the queue and the stuck detector, if they do not know it.
+    ///
     /// If another request holds one of the transaction's locks in the queue, the next call tries again.
     fn adopt(&mut self, cx: &Context<'_>, id: TxnId) {
         let is_known = self.stuck.is_tracked(id) && self.queue.has_locks(id);
