@@ -95,10 +95,12 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 /// It must not depend on a clock, randomness or hash order, and must report failures as responses.
 ///
 /// [`Sessions`](crate::sessions::Sessions) makes one of a [`Service`](crate::Service). Implement this
-/// trait only to schedule requests or to detect retries in another way.
+/// trait only to schedule requests or to detect retries in another way. In both cases there are no
+/// sessions, so `apply` itself must recognize a command that a client has repeated.
 ///
 /// A state machine that wraps another one must pass every method on, because a default would hide that
-/// of the inner machine. Mark its `impl` with `#[deny(clippy::missing_trait_methods)]`.
+/// of the inner machine. Mark its `impl` with `#[deny(clippy::missing_trait_methods)]`. That lint does
+/// not check the three constants, which must be passed on too.
 pub trait StateMachine: Sized + Send + 'static {
     /// A request that may change the state. Commands go through the log.
     type Command: Codec;

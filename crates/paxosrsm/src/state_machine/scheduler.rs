@@ -5,8 +5,8 @@
 //! the leader instead, and proposes it once the key is free. Safety must not depend on that: the
 //! scheduler's state is in memory, and is lost with the leader.
 //!
-//! A request visits the scheduler twice. Each time, the scheduler can take the usual [`Action`], take
-//! another one, or hold the request until a later step.
+//! A request normally visits the scheduler twice. Each time, the scheduler can take the usual [`Action`],
+//! take another one, or hold the request until a later step.
 //!
 //! ```text
 //!   Event::Command → Action::Propose → (log, apply)           → Event::Applied   → Action::Reply
@@ -48,10 +48,23 @@
 //! }
 //! ```
 //!
+//! To make a query wait for a change, hold it at `Evaluated`, and release it with [`Action::Evaluate`] at
+//! `EntryApplied` or `Wake`. It then comes back in another `Evaluated`, with its [`Pending::held_since`].
+//!
+//! # Wrapping another scheduler
+//!
+//! If a state machine wraps another one, its scheduler owns the inner scheduler.
+//!
+//! - `step` ends with [`Event::pass_down`], and `deadline` returns the earlier of the two deadlines.
+//! - An inner request or reply must have the same bytes in the wrapper, because actions carry bytes.
+//!   A derived encoding of `enum { Own, Inner(..) }` adds a tag, so implement [`Codec`] by hand.
+//! - The wrapper needs reply types of its own, whose `TryInto` gives back a reply that is not an inner one.
+//!
 //! # What is left to the scheduler
 //!
 //! - **Bounds.** Limit the held requests, and hold none for more than half a second. A client then soon
-//!   repeats its request, and the scheduler is not told that the first attempt has ended.
+//!   repeats its request, and the scheduler is not told that the first attempt has ended. For a longer
+//!   wait, reply in time and let the client ask again.
 //! - **Lost proposals.** A proposal can fail without an event, so a note about it needs a timeout.
 //!   [`Pending::bytes`] tell which proposal was applied.
 //! - **An old state.** The state lacks the commands that are only proposed, and at a new leader even
