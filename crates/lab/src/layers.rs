@@ -24,7 +24,10 @@ use testkit::{
         workload::WorkloadParams,
     },
 };
-use txn2pc::{Compare, MiniTransaction, Op, internals::Outcome, layer::TxnStatus};
+use txn2pc::{
+    Compare, MiniTransaction, Op,
+    layer::{Outcome, TxnStatus},
+};
 
 use crate::{
     arguments::Arguments,

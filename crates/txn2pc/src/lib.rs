@@ -80,8 +80,9 @@ pub use txn::{
 
 /// What a higher layer needs, beside the [`Participant`] that it wraps.
 pub mod layer {
-    pub use crate::command::LAYER;
+    pub use crate::command::{LAYER, TxnStart};
     pub use crate::commit::locks::{Intent, KeyLocks};
+    pub use crate::commit::records::Outcome;
     pub use crate::commit::votes::{ShardTxns, TxnStatus};
     pub use crate::request::{ShardReply, ShardRequest};
     pub use crate::waiting::TxnScheduler;
@@ -91,11 +92,11 @@ pub mod layer {
 pub mod internals {
     pub use crate::client::clock::wall_clock;
     pub use crate::client::snapshot_read::{SnapshotRead, SnapshotReadResult};
-    pub use crate::command::{Decision, MAX_DECISIONS, PreparedTxn, StuckTxn, TxnStart};
+    pub use crate::command::{Decision, MAX_DECISIONS, PreparedTxn, StuckTxn};
     pub use crate::commit::coordinator::Coordinator;
     pub use crate::commit::driver::{Call, ClientExpired, RequestResult};
     pub use crate::commit::migration::ShardTxnsItem;
-    pub use crate::commit::records::{Outcome, TxnRecord, TxnRecords};
+    pub use crate::commit::records::{TxnRecord, TxnRecords};
     pub use crate::commit::recovery::{RecoveryManager, Resolver};
     pub use crate::commit::votes::Vote;
     pub use crate::txn::{Plan, plan};

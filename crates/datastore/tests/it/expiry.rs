@@ -11,7 +11,7 @@ use protocol::Time;
 use shardkv::{Gid, ShardId};
 use table::Table;
 use testkit::{b, direct::value};
-use txn2pc::{AbortReason, Op, OpResult, internals::Outcome};
+use txn2pc::{AbortReason, Op, OpResult, layer::Outcome};
 
 use crate::fixture::{
     Harness, LoneScheduler, decide, exec, id, outcome, prepare, proposal, put, restarted, write,

@@ -16,10 +16,7 @@ use protocol::{DurableCore, Lsn, NodeId, Time};
 use shardkv::{ConfigNum, MigratorCommand, ShardId, WriteRequest};
 use sim::Driver;
 use testkit::b;
-use txn2pc::{
-    MiniTransaction, Op, StartTimestamp, TxnId,
-    internals::{Decision, Outcome},
-};
+use txn2pc::{MiniTransaction, Op, StartTimestamp, TxnId, internals::Decision, layer::Outcome};
 
 pub type Harness = testkit::direct::Harness<Store>;
 

@@ -17,8 +17,8 @@ use sim::{Model, event};
 use txn2pc::{
     AckAt, Command, Compare, GlobalTxnStatus, MiniTransaction, Op, Query, QueryResult, Response,
     ShardId, StartTimestamp, TxnId,
-    internals::{Call, ClientExpired, Coordinator, Outcome, RequestResult, Resolver},
-    layer::{ShardReply, ShardRequest, TxnStatus},
+    internals::{Call, ClientExpired, Coordinator, RequestResult, Resolver},
+    layer::{Outcome, ShardReply, ShardRequest, TxnStatus},
 };
 
 use super::{Harness, deliver, describe_request, describe_result, shards_of, value};

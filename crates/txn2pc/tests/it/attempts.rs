@@ -5,8 +5,8 @@ use shardkv::task::Task;
 use testkit::b;
 use txn2pc::{
     AckAt, Command, Compare, MiniTransaction, Op, ShardId, StartTimestamp,
-    internals::{Call, Coordinator, Decision, Outcome},
-    layer::ShardRequest,
+    internals::{Call, Coordinator, Decision},
+    layer::{Outcome, ShardRequest},
 };
 
 use crate::fixture::{Harness, id, on_each_key};

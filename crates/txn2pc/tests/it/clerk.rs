@@ -14,8 +14,7 @@ use testkit::{
 };
 use txn2pc::{
     Command, Op, Query, QueryResult, Response, ShardId, StartTimestamp, TxnId,
-    internals::TxnStart,
-    layer::{ShardReply, ShardRequest},
+    layer::{ShardReply, ShardRequest, TxnStart},
 };
 
 use crate::fixture::{append, body, exec_command, id, written};

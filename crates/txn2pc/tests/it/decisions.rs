@@ -6,9 +6,9 @@ use testkit::direct::{clerk::first_map, describe_request, describe_result, shard
 use txn2pc::{
     AbortReason, AckAt, GlobalTxnStatus, Op, OpResult, QueryResult, Response, ShardId,
     StartTimestamp,
-    internals::{Call, Coordinator, Outcome, RequestResult, Resolver, Vote},
+    internals::{Call, Coordinator, RequestResult, Resolver, Vote},
     layer::{
-        ShardReply,
+        Outcome, ShardReply,
         TxnStatus::{self, Aborted, Absent, ClientExpired, Closed, Committed, Prepared},
     },
 };

@@ -7,7 +7,7 @@ use shardmaster::ExpiredClients;
 use testkit::b;
 use txn2pc::{
     Command, MiniTransaction, Op, OpResult, Participant, Query, QueryResult, Response, ShardId,
-    StartTimestamp, TxnId, Version, internals::Outcome,
+    StartTimestamp, TxnId, Version, layer::Outcome,
 };
 
 pub type Harness = testkit::direct::Harness<Participant>;

@@ -16,8 +16,8 @@ use testkit::{add_messages, b, direct::pending_migrations};
 use txn2pc::{
     AbortReason, Command, Compare, Expiry, MiniTransaction, Op, OpResult, Participant, Query,
     QueryResult, ReadResult, Response, ShardId, StartTimestamp, Token, Version,
-    internals::{Decision, Outcome, PreparedTxn, ShardTxnsItem, TxnRecord, Vote},
-    layer::{Intent, TxnStatus},
+    internals::{Decision, PreparedTxn, ShardTxnsItem, TxnRecord, Vote},
+    layer::{Intent, Outcome, TxnStatus},
 };
 
 use crate::fixture::{

@@ -3,7 +3,7 @@
 use paxosrsm::StateMachine;
 use table::MAX_VALUE;
 use testkit::b;
-use txn2pc::{Op, OpResult, Participant, Response, internals::Outcome};
+use txn2pc::{Op, OpResult, Participant, Response, layer::Outcome};
 
 use crate::fixture::{Harness, append, body, exec, exec_command, expire_below, id, value};
 

@@ -19,8 +19,7 @@ use table::{MAX_VALUE, Timestamp};
 use testkit::{Layer, Parts, TestCluster, b};
 use txn2pc::{
     AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, Response, ShardId,
-    StartTimestamp,
-    internals::{Outcome, Vote},
+    StartTimestamp, internals::Vote, layer::Outcome,
 };
 
 use crate::fixture::{Harness, exec, id, prepare_command};

@@ -14,8 +14,8 @@ use shardmaster::Change;
 use testkit::direct::{describe_request, describe_result, shards_of};
 use txn2pc::{
     AckAt, Command, MiniTransaction, Op, ShardId, StartTimestamp, TxnId,
-    internals::{Call, Coordinator, Outcome, Resolver},
-    layer::ShardRequest,
+    internals::{Call, Coordinator, Resolver},
+    layer::{Outcome, ShardRequest},
 };
 
 use crate::fixture::{Harness, expire, id};

@@ -13,8 +13,8 @@ use testkit::b;
 use txn2pc::{
     AbortReason, Command, Compare, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
     Participant, Query, QueryResult, ReadResult, Response, ShardId, TxnId, Version,
-    internals::{Decision, Outcome, Vote},
-    layer::TxnStatus,
+    internals::{Decision, Vote},
+    layer::{Outcome, TxnStatus},
 };
 
 use crate::fixture::{

@@ -556,6 +556,6 @@ fn leader_tells_the_time_but_sets_no_deadline_by_itself() {
     let exec = exec_command(id(2, 1), 1, body(&[("0b", Op::Put(b("v"))), ("0b", expire)]));
     let exec = leader.0.submit(None, Request::command(encoded(&exec)));
     leader.0.sync();
-    let aborted = txn2pc::internals::Outcome::Aborted(txn2pc::AbortReason::NoTime);
+    let aborted = txn2pc::layer::Outcome::Aborted(txn2pc::AbortReason::NoTime);
     assert_eq!(leader.take_response(exec), Some(Response::Outcome(aborted)));
 }

@@ -21,8 +21,7 @@ use sim::{CheckResult, ClusterView, World};
 use table::Version;
 use tokio::sync::mpsc;
 use txn2pc::{
-    Command, OpResult, Participant, TxnId,
-    internals::{Outcome, TxnRecord},
+    Command, OpResult, Participant, TxnId, internals::TxnRecord, layer::Outcome,
     server::run_recovery,
 };
 

@@ -18,10 +18,7 @@ use testkit::{
         sim_cluster::{put, scenario},
     },
 };
-use txn2pc::{
-    MiniTransaction, Op,
-    internals::{Outcome, QUEUE_TIMEOUT},
-};
+use txn2pc::{MiniTransaction, Op, internals::QUEUE_TIMEOUT, layer::Outcome};
 
 use super::faults::poll_until;
 

@@ -19,7 +19,7 @@ use testkit::{
         sim_cluster::{get, put, scenario},
     },
 };
-use txn2pc::{AbortReason, Op, internals::Outcome};
+use txn2pc::{AbortReason, Op, layer::Outcome};
 
 use super::basics::expected_values;
 

@@ -12,7 +12,7 @@ use testkit::{
         sim_cluster::scenario,
     },
 };
-use txn2pc::{Error, GlobalTxnStatus, Limits, Op, TxnHandle, internals::Outcome};
+use txn2pc::{Error, GlobalTxnStatus, Limits, Op, TxnHandle, layer::Outcome};
 
 use super::{basics::expected_values, faults::poll_until};
 use crate::fixture::on_each_key;

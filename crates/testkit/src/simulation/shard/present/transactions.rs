@@ -7,8 +7,8 @@ use paxosrsm::Codec;
 use sim::observation::{Effect, Label, LockView, NodeView, Step, Tone};
 use txn2pc::{
     Command, MiniTransaction, Op, OpResult, Query, QueryResult, Response,
-    internals::{Outcome, Vote},
-    layer::{ShardTxns, TxnStatus},
+    internals::Vote,
+    layer::{Outcome, ShardTxns, TxnStatus},
 };
 
 use super::{

@@ -6,9 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use txn2pc::{
-    AbortReason, Compare, Error, MiniTransaction, Op, OpResult, TxnId, internals::Outcome,
-};
+use txn2pc::{AbortReason, Compare, Error, MiniTransaction, Op, OpResult, TxnId, layer::Outcome};
 
 use super::workload::reads_of;
 use crate::simulation::{
