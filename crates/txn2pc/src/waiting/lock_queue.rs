@@ -88,7 +88,15 @@ impl LockQueue {
         merge_locks(&mut waiter.locks);
         if let Some(&(seq, ref earlier)) = self.waiters.get(&owner) {
             if mem::discriminant(&earlier.kind) == mem::discriminant(&waiter.kind) {
-                return self.enter_retry(cx, waiter);
+                if earlier.locks != waiter.locks {
+                    // This is another part of the transaction, sent while its shards were in different
+                    // groups. The table takes only one request of each transaction.
+                    return Some(waiter);
+                }
+                // This is a retry, for example after a lost connection. The earlier attempt keeps its place,
+                // because younger requests would pass if it were cancelled. A later retry gets its result.
+                cx.out.push(Action::Reject(waiter.request));
+                return None;
             }
             // The client has given up on its earlier request, and gone on to the next one.
             let request_id = LockRequestId { owner, seq };
@@ -211,26 +219,6 @@ impl LockQueue {
             Reply::Granted(_) => _ = self.apply(cx, LockCommand::Prepare(lock_owner(id))),
             _ => self.release(cx, id),
         }
-    }
-
-    /// Puts a retry in the place of its waiting attempt, and rejects that attempt. The table is not told,
-    /// because it would let younger requests pass between the two.
-    ///
-    /// A request for other locks is returned. It is another part of the transaction, sent while the shards
-    /// were in different groups, and the table takes only one request of each transaction.
-    fn enter_retry(&mut self, cx: &mut Context<'_>, retry: Waiter) -> Option<Waiter> {
-        let (_, earlier) = &mut self.waiters[&lock_owner(retry.id)];
-        if earlier.locks != retry.locks {
-            return Some(retry);
-        }
-        let bytes = self.bytes - earlier.size() + retry.size();
-        if bytes <= MAX_QUEUED_BYTES {
-            self.bytes = bytes;
-            cx.out.push(Action::Reject(mem::replace(earlier, retry).request));
-        } else {
-            cx.out.push(Action::Reject(retry.request));
-        }
-        None
     }
 
     /// Returns the timestamp with which a wounded transaction asks for its locks again.

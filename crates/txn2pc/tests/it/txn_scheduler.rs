@@ -538,7 +538,7 @@ fn queued_commands_and_blocked_reads_are_bounded() {
         leader.write(seq, "0a");
         leader.0.submit(None, write(seq))
     };
-    assert_eq!(capacity(grow_in_a_retry), 31);
+    assert_eq!(capacity(grow_in_a_retry), 0, "a retry does not replace its waiting attempt");
     for (other_key, limit) in [("0b", 16_384), (&large, 15)] {
         let read = Query::Read(vec![b("0a"), b(other_key)]).to_bytes();
         assert_eq!(capacity(|it, _| it.0.submit(None, Request::query(read.clone()))), limit);
