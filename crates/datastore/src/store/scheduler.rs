@@ -48,7 +48,8 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
         mut event: Event<Store<P>>,
         out: &mut Vec<Action>,
     ) {
-        let may_release_reads = matches!(event, Event::EntryApplied);
+        let is_entry = matches!(event, Event::EntryApplied);
+        let is_wake = matches!(event, Event::Wake);
         // An arm that keeps the event's request returns. All other events are passed down.
         match event {
             Event::Wake => self.on_wake(now, out),
@@ -101,7 +102,7 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
         }
         event.pass_down(&mut self.lower, now, &store.participant, out);
         // An entry may have deleted the keys of held reads. Or the group has lost its time, and no entry will.
-        if may_release_reads || self.timer.time_if_due().is_none() {
+        if is_entry || (is_wake && self.timer.time_if_due().is_none()) {
             for read in self.due_reads.release(store, self.timer.time_if_due()) {
                 read.pass_down(&mut self.lower, now, &store.participant, out);
             }
