@@ -207,11 +207,11 @@ impl TxnScheduler {
         match kind {
             Kind::PlainWrite(write) => {
                 self.timestamps.forget(id);
-                self.proposed.push(cx, &request, id, locks);
+                self.proposed.push(cx.now.local, &request, id, &locks);
                 self.pass_down(cx, Event::Command(request, shardkv::Command::Write(write).into()));
             }
             Kind::Exec => {
-                self.proposed.push(cx, &request, id, locks);
+                self.proposed.push(cx.now.local, &request, id, &locks);
                 cx.out.push(Action::Propose(request));
             }
             Kind::Prepare(_) => cx.out.push(Action::Propose(request)),

@@ -366,6 +366,23 @@ fn locking_read_waits_for_proposed_write_of_its_key() {
 }
 
 #[test]
+fn locking_read_waits_for_the_first_65_536_proposed_keys() {
+    let mut leader = Leader::new();
+    leader.commit(1);
+    let keys = Vec::from_iter((0..=65_536).map(|number| format!("0-{number}")));
+    for (seq, keys) in (1..).zip(keys.chunks(4096)) {
+        let deletes = Vec::from_iter(keys.iter().map(|key| (&key[..], Op::Delete)));
+        let exec = exec_command(id(2, seq), 1, body(&deletes));
+        leader.0.submit(None, Request::command(exec.to_bytes()));
+    }
+    let (within, beyond) = (leader.lock(2, "0-65535"), leader.lock(3, "0-65536"));
+    assert!(leader.take_result(beyond).is_some());
+    assert_eq!(leader.take_result(within), None);
+    leader.0.sync();
+    assert!(leader.take_result(within).is_some(), "the last key of a command wakes its reads too");
+}
+
+#[test]
 fn only_committed_value_is_passed_on_with_its_lock() {
     for (commit, expected) in [(true, found("new", 0)), (false, found("x", 1))] {
         let mut leader = Leader::new();

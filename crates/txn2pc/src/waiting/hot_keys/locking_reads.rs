@@ -23,6 +23,7 @@ use lockmgr::{LockMode, LockSpec};
 use paxosrsm::{
     Codec,
     scheduler::{Action, Pending},
+    state_machine::fingerprint,
 };
 use protocol::Time;
 use table::{Version, Write};
@@ -34,21 +35,22 @@ use crate::{
 
 /// The largest value that is passed on with its lock. The commit sends it back as a compare.
 const MAX_PASSED_VALUE_BYTES: usize = 4 << 10;
-/// The maximum total size of the proposed commands for which a read can wait.
-const MAX_PROPOSED_BYTES: usize = 16 << 20;
+/// The maximum number of written keys, in all proposed commands, for which a read can wait.
+const MAX_PROPOSED_KEYS: usize = 65_536;
 
-/// The `Exec`s and plain writes that are proposed and not yet applied, in the order of their proposal.
+/// The writes that are proposed and not yet applied, in the order of their proposal. Prepares have none here.
 #[derive(Debug, Default)]
 pub(crate) struct ProposedWrites {
     writes: VecDeque<ProposedWrite>,
-    bytes: usize,
 }
 
+/// The write of one key. Every put makes one, so it has only hashes of the command and the key, and keeps
+/// no buffer alive. If two hashes collide, a read waits in vain, or its transaction has to run again.
 #[derive(Debug)]
 struct ProposedWrite {
-    command: Bytes,
+    command: u64,
+    key: u64,
     id: TxnId,
-    locks: Vec<LockSpec>,
     /// Whether a read waits for this write. Other writes need not search the blocked reads.
     is_awaited: bool,
     /// The time at which the proposal is considered lost.
@@ -57,20 +59,17 @@ struct ProposedWrite {
 
 impl ProposedWrites {
     /// Notes a write for the locking reads. If there is no room, one of them may read an outdated value.
-    pub(crate) fn push(
-        &mut self,
-        cx: &Context<'_>,
-        write: &Pending,
-        id: TxnId,
-        locks: Vec<LockSpec>,
-    ) {
-        let bytes = self.bytes + write.bytes.len() + size_of_val(&locks[..]);
-        if bytes <= MAX_PROPOSED_BYTES {
-            self.bytes = bytes;
-            let (command, lost_at) = (write.bytes.clone(), cx.now.local.plus(PROPOSAL_TIMEOUT));
-            self.writes.push_back(ProposedWrite { command, id, locks, is_awaited: false, lost_at });
+    pub(crate) fn push(&mut self, now: Time, write: &Pending, id: TxnId, locks: &[LockSpec]) {
+        let (command, lost_at) = (fingerprint(0, &write.bytes), now.plus(PROPOSAL_TIMEOUT));
+        let room = MAX_PROPOSED_KEYS - self.writes.len();
+        for key in locks.iter().filter(|lock| lock.mode == LockMode::X).map(key_hash).take(room) {
+            self.writes.push_back(ProposedWrite { command, key, id, is_awaited: false, lost_at });
         }
     }
+}
+
+fn key_hash(lock: &LockSpec) -> u64 {
+    fingerprint(0, &lock.name.0)
 }
 
 impl TxnScheduler {
@@ -100,9 +99,8 @@ impl TxnScheduler {
         read: Pending,
         locks: &[LockSpec],
     ) {
-        let keys = BTreeSet::from_iter(locks.iter().map(|lock| &lock.name));
-        let writes_key = |lock: &LockSpec| lock.mode == LockMode::X && keys.contains(&lock.name);
-        let last = self.proposed.writes.iter_mut().rfind(|it| it.locks.iter().any(writes_key));
+        let keys = BTreeSet::from_iter(locks.iter().map(key_hash));
+        let last = self.proposed.writes.iter_mut().rfind(|write| keys.contains(&write.key));
         let Some(write) = last else { return cx.out.push(Action::Evaluate(read)) };
         write.is_awaited = true;
         let writer = write.id;
@@ -112,9 +110,10 @@ impl TxnScheduler {
     /// Wakes the locking reads that wait for `command`, if it is a write. Commands are applied in the order
     /// of their proposal, so any earlier writes are lost.
     pub(crate) fn wake_locking_reads(&mut self, cx: &mut Context<'_>, command: &Pending) {
-        if let Some(index) = self.proposed.writes.iter().position(|it| it.command == command.bytes)
-        {
-            self.forget_oldest_writes(cx, index + 1);
+        let (command, writes) = (fingerprint(0, &command.bytes), &self.proposed.writes);
+        if let Some(lost) = writes.iter().position(|write| write.command == command) {
+            let applied = writes.range(lost..).take_while(|write| write.command == command).count();
+            self.forget_oldest_writes(cx, lost + applied);
         }
     }
 
@@ -125,7 +124,6 @@ impl TxnScheduler {
 
     fn forget_oldest_writes(&mut self, cx: &mut Context<'_>, count: usize) {
         for write in self.proposed.writes.drain(..count) {
-            self.proposed.bytes -= write.command.len() + size_of_val(&write.locks[..]);
             if write.is_awaited {
                 self.reads.wake(cx, write.id);
             }
