@@ -42,7 +42,7 @@
 //!
 //! # Where to start reading
 //!
-//! 1. `commit/` is two-phase commit: coordinator, votes, locks and recovery. Safety rests on it alone.
+//! 1. `commit/` is two-phase commit: coordinator, votes, locks and recovery. Safety rests on it.
 //!    `state_machine.rs` wraps it around a group of `shardkv`.
 //! 2. `waiting/` decides at the leader who waits for whom, and notices deadlocks and failed coordinators.
 //! 3. `client/` builds consistent reads and interactive transactions on it.

@@ -32,7 +32,7 @@ impl Participant {
     /// Applies a plain write, unless a prepared transaction has read or written its key.
     fn write(&mut self, request: WriteRequest) -> Response {
         let mut blocker = None;
-        // The closure says whether the key may be written. A plain write owns no lock, so it has no `TxnId`.
+        // The closure says whether the key may be written. `NONE` stands for a writer that owns no lock.
         let response = self.group.write(request, |txns, key| {
             blocker = txns.locks.conflicting_txn(key, true, TxnId::NONE);
             blocker.is_none()

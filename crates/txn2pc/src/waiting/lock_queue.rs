@@ -94,7 +94,7 @@ impl LockQueue {
                     return Some(waiter);
                 }
                 // This is a retry, for example after a lost connection. The earlier attempt keeps its place,
-                // because younger requests would pass if it were cancelled. A later retry gets its result.
+                // because younger requests would pass if it were cancelled. A later retry gets the result.
                 cx.out.push(Action::Reject(waiter.request));
                 return None;
             }
@@ -144,7 +144,7 @@ impl LockQueue {
                 // From now on the locks have no lease, and no older request can take them away.
                 Kind::Prepare(_) if is_granted => {
                     let reply = self.apply(cx, LockCommand::Prepare(request_id.owner));
-                    // An older request of this same step may have taken them already.
+                    // An older request of this same step may have taken the locks already.
                     is_granted = !matches!(reply, Reply::Refused(Refusal::Wounded { .. }));
                 }
                 // The locks of locking reads stay until their lease ends, even after a refused prepare.

@@ -38,14 +38,14 @@ const MAX_PASSED_VALUE_BYTES: usize = 4 << 10;
 /// The maximum number of written keys, in all proposed commands, for which a read can wait.
 const MAX_PROPOSED_KEYS: usize = 65_536;
 
-/// The writes that are proposed and not yet applied, in the order of their proposal. Prepares have none here.
+/// The keys of the `Exec`s and plain writes that are proposed and not yet applied, the earliest first.
 #[derive(Debug, Default)]
 pub(crate) struct ProposedWrites {
     writes: VecDeque<ProposedWrite>,
 }
 
-/// The write of one key. Every put makes one, so it has only hashes of the command and the key, and keeps
-/// no buffer alive. If two hashes collide, a read waits in vain, or its transaction has to run again.
+/// The write of one key. `command` and `key` are hashes, because keeping the bytes slows down every put.
+/// If two hashes collide, a read waits in vain, or its transaction has to run again.
 #[derive(Debug)]
 struct ProposedWrite {
     command: u64,
