@@ -128,7 +128,7 @@ fn stepping_back_fetches_the_frames_that_a_long_run_has_skipped() {
 #[ignore = "long"]
 fn keyboard_alone_answers_picks_and_causes_faults() {
     let Some(mut browser) = Browser::start() else { return };
-    let lab = Lab::start(&["--run", "runs/01-election.txt"]);
+    let lab = Lab::start(&["--run", "runs/05-election.txt"]);
     browser.open_lab(&lab.url, 1280, "light");
     browser.tab_to("#guide .primary");
     browser.press("Enter");
@@ -173,7 +173,7 @@ fn indexed_runs_play_from_files_and_fit_a_projector_without_overlaps() {
         }
     }
     let folder = tempfile::tempdir().unwrap();
-    let page = format!("file://{}", export("runs/01-election.txt", folder.path()));
+    let page = format!("file://{}", export("runs/05-election.txt", folder.path()));
     let earlier_requests = browser.requests.len();
     browser.open_lab(&format!("{page}#end"), 1280, "light");
     assert_eq!(browser.evaluate("document.querySelectorAll('.cell.applied').length"), 3);

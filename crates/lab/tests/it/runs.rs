@@ -89,13 +89,13 @@ fn node_at_question(run: &str, id: u16) -> Value {
 
 #[test]
 fn node_without_its_disk_shows_no_log_promise_or_state() {
-    let node = node_at_question("07-replace", 3);
+    let node = node_at_question("20-replace", 3);
     assert_eq!(json!([node["log"], node["facts"], node["state"]]), json!([[], [], []]));
 }
 
 #[test]
 fn crossing_transactions_show_who_holds_and_who_waits() {
-    let [first, second] = [12, 23].map(|id| node_at_question("13-crossing-transactions", id));
+    let [first, second] = [12, 23].map(|id| node_at_question("18-crossing-transactions", id));
     let lock =
         |name, holder, waiter| json!([{ "name": name, "holders": [holder], "waiters": [waiter] }]);
     assert_eq!(first["shards"][1]["locks"], lock("b", "T2.2", "T1.2"));
