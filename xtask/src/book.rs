@@ -24,9 +24,14 @@ const CONTENTS: &str = "docs/README.md";
 /// The extensions of the files that a browser shows or loads as they are.
 const WEB_FILES: [&str; 5] = [".html", ".css", ".js", ".svg", ".png"];
 
-/// The script of the lab that links to source files, and the path in those links.
+/// The lab's links to source files and chapters: a file, a text in it, and that text in the book.
+const LAB_LINKS: [(&str, &str, &str); 3] = [
+    (LAB_SCRIPT, r#"${path.split(":")[0]}"#, r#"${path.split(":")[0]}.html"#),
+    (LAB_SCRIPT, "${chapter}.md", "${chapter}.html"),
+    (LAB_INDEX, ".md\"", ".html\""),
+];
 const LAB_SCRIPT: &str = "crates/lab/page/panels.js";
-const LAB_LINK: &str = r#"../../${path.split(":")[0]}"#;
+const LAB_INDEX: &str = "docs/lab/index.html";
 
 /// Builds the book into `book` in the build folder.
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
@@ -82,9 +87,12 @@ fn write_pages(workspace: &Workspace, folder: &Path) -> Result<()> {
     for path in linked.iter().filter(|path| workspace.root.join(path).is_dir()) {
         write(&folder.join(format!("{path}.html")), folder_page(path, &files))?;
     }
-    let script = read(LAB_SCRIPT)?;
-    ensure!(script.contains(LAB_LINK), "{LAB_SCRIPT} has changed; update LAB_LINK in {}", file!());
-    write(&folder.join(LAB_SCRIPT), script.replace(LAB_LINK, &format!("{LAB_LINK}.html")))
+    for (path, old, new) in LAB_LINKS {
+        let text = fs::read_to_string(folder.join(path)).context(format!("cannot read {path}"))?;
+        ensure!(text.contains(old), "{path} has changed; update LAB_LINKS in {}", file!());
+        write(&folder.join(path), text.replace(old, new))?;
+    }
+    Ok(())
 }
 
 /// Writes the API docs of the libraries in `crates` into `folder`, with a page that lists them.
@@ -209,7 +217,9 @@ mod tests {
     /// Writes the pages of a small repository with these files into its folder `target`.
     fn pages_of(files: &[(&str, &str)]) -> Result<TempDir> {
         let root = tempfile::tempdir()?;
-        let required = [("README.md", ""), (CONTENTS, ""), (LAB_SCRIPT, LAB_LINK)];
+        let links = LAB_LINKS.map(|(_, old, _)| old).concat();
+        let required =
+            [("README.md", ""), (CONTENTS, ""), (LAB_SCRIPT, &links), (LAB_INDEX, &links)];
         for (path, text) in required.iter().chain(files) {
             write(&root.path().join(path), text)?;
         }
@@ -240,6 +250,14 @@ mod tests {
             let error = pages_of(&[file]).unwrap_err().to_string();
             assert!(error.contains("new.md is not in the contents"), "{error}");
         }
+    }
+
+    #[test]
+    fn lab_links_to_the_built_chapters() {
+        let root = pages_of(&[(LAB_INDEX, r#"<a href="../layers/wal.md">"#)]).unwrap();
+        let read = |path| fs::read_to_string(root.path().join("target").join(path)).unwrap();
+        assert_eq!(read(LAB_INDEX), r#"<a href="../layers/wal.html">"#);
+        assert!(read(LAB_SCRIPT).contains("[0]}.html${chapter}.html"));
     }
 
     #[test]

@@ -72,6 +72,8 @@ document.body.insertAdjacentHTML("beforeend", `
   <li>✓ a message that agrees, ✗ one that refuses
   <li>● a routine message, such as a heartbeat
   <li>In the timeline, a bar marks a leader or a waiting client, and dots a node that is down.
+  <li>A shard shows up to two sessions and two votes. It records a no vote as “aborted”.
+  <li>T1.2 is transaction 2 of client 1.
   <li>A group shows the state of its most advanced replica. Select a node to see the logs.
 </ul>
 <dialog id="dialog"><form method="dialog">

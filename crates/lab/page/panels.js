@@ -90,24 +90,32 @@ const Panels = (() => {
       : mutant && html("p", { class: "muted" }, "For its diff, open this run in ", html("code", {}, "cargo xtask lab"), "."));
   }
 
+  // Links the chapter of a run, and the run to watch next.
+  $("#transport").append(html("span", { id: "links" }));
+  function drawLinks({ chapter, next }) {
+    show("#links", chapter && html("a", { href: `../../docs/layers/${chapter}.md` }, "Chapter"),
+      next && [" · ", html("a", { href: IS_LIVE ? `#guided=${next}` : `${next}.html` }, "Next run")]);
+  }
+
   // `answers` maps each question to the index of the reader's latest choice. `proceed` plays to the
   // next stop.
   function drawGuide(guide, isHere, answers, proceed) {
     if (!guide) return show("#guide");
     const { text, choices } = guide, picked = choices[answers.get(text)];
-    const isOpen = isHere && choices.length > 0 && !picked;
+    const isOpen = choices.length > 0 && !picked;
+    const onward = proceed && button("Continue", proceed, { class: "primary" });
+    // An answer is true of one moment, so later events could seem to contradict it.
+    if (!isHere && choices.length > 0) return show("#guide", onward);
     const answer = (choice, i) => {
       const tone = isOpen ? "" : !choice.reason ? "yes" : choice === picked ? "no" : "";
-      // A question that the reader has passed shows only its right answer.
-      return (isHere || !choice.reason) && button((TONES[tone] ?? "") + choice.text, () => {
+      return button((TONES[tone] ?? "") + choice.text, () => {
         answers.set(text, i);
         drawGuide(guide, isHere, answers, proceed);
         $("#guide .primary")?.focus({ preventScroll: true });
       }, { class: `choice ${tone}` });
     };
     show("#guide", html("p", {}, text), choices.map(answer),
-      isHere && picked?.reason && html("p", { class: "reason" }, picked.reason),
-      proceed && !isOpen && button("Continue", proceed, { class: "primary" }));
+      picked?.reason && html("p", { class: "reason" }, picked.reason), !isOpen && onward);
   }
 
   // Returns the faults for a selected node or link, as pairs of a caption and a command.
@@ -175,6 +183,7 @@ const Panels = (() => {
   }
 
   return {
-    drawNodes, drawEvent, drawViolation, drawMutant, drawGuide, drawSelection, drawNext, drawBranches,
+    drawNodes, drawEvent, drawViolation, drawMutant, drawLinks, drawGuide, drawSelection, drawNext,
+    drawBranches,
   };
 })();

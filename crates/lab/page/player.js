@@ -96,7 +96,10 @@ async function post(path, body) {
 async function load(text, branch) {
   const { lines, frames } = await post("run", { run: text });
   if (!frames.length) throw new Error("The run is empty. Begin it with: start paxos");
-  if (!branch) state.branches = [branch = { name: "first run", text }];
+  if (!branch) {
+    state.branches = [branch = { name: "first run", text }];
+    Panels.drawLinks([...DATA.guided, ...DATA.broken].find(script => script.text === text) ?? {});
+  }
   const [, layer] = lines[0].split(" "), [, name] = lines[0].match(/ mutant=(\S+)/) ?? [];
   const mutant = DATA.mutants.find(mutant => mutant.name === name);
   Object.assign(state, { lines, frames, index: frames.length - 1, branch, mutant, selection: {} });
@@ -203,17 +206,19 @@ function menu(selector, caption, groups) {
   };
 }
 
-const layerOf = script => script.text.match(/^start (\w+)/m)?.[1];
 const entry = (caption, text) => [caption, () => begin(text)];
 
 function addMenus() {
   const layers = DATA.layers.map(([name]) => name);
-  const variants = ["paxos replicas=5", "kvpaxos spares=1", "kvpaxos snapshot=200",
-    "kvpaxos replicas=5 load=2", "shardkv load=2"];
+  const variants = ["pbservice durable=1", "paxos replicas=5", "kvpaxos spares=1",
+    "kvpaxos snapshot=200", "kvpaxos replicas=5 load=2", "shardkv load=2", "shardkv groups=3",
+    "txn2pc commit=classic"];
   const starts = names => names.map(name => entry(name, `start ${name}`));
   menu("#layers", "New run", [["Layers", starts(layers)], ["Variants", starts(variants)]]);
-  menu("#guided", "Guided runs", layers.map(layer => [layer, DATA.guided
-    .filter(script => layerOf(script) === layer).map(script => entry(script.title, script.text))]));
+  const chapters = [...Map.groupBy(DATA.guided, script => script.chapter)];
+  menu("#guided", "Guided runs", chapters.map(([chapter, scripts]) =>
+    [chapter, scripts.map(script => entry(script.title, script.text))]));
+  const broken = chapters.flatMap(([chapter]) => DATA.broken.filter(it => it.chapter === chapter));
   // A mutant is enabled in the present layer if that runs its crate, and else in the first that does.
   const enable = ({ name, layer }) => () => {
     const present = state.lines[0]?.split(" ")[1], hosts = HOSTS[layer];
@@ -221,7 +226,7 @@ function addMenus() {
   };
   const others = Map.groupBy(DATA.mutants.filter(it => HOSTS[it.layer]), it => it.layer);
   menu("#mutants", "Break a rule", [
-    ["See the harm", DATA.broken.map(it => entry(`${layerOf(it)}: ${it.title}`, it.text))],
+    ["See the harm", broken.map(it => entry(`${it.chapter}: ${it.title}`, it.text))],
     ...[...others].map(([layer, mutants]) => [`Find the harm yourself: ${layer}`,
       mutants.map(mutant => [mutant.name, enable(mutant)])]),
   ]);
@@ -257,12 +262,14 @@ function addLiveControls() {
   });
 }
 
-// Opens what the address names: a run at its end (`run`) or start (`play`), or a `layer`.
+// Opens what the address names: a run at its end (`run`) or start (`play`), a `guided` run, or the
+// first guided run of a `layer`.
 async function openAddress() {
-  const address = new URLSearchParams(location.hash.slice(1)), layer = address.get("layer") ?? "paxos";
+  const address = new URLSearchParams(location.hash.slice(1));
   if (address.has("run")) return load(address.get("run"));
-  const guided = DATA.guided.find(script => layerOf(script) === layer);
-  return begin(address.get("play") ?? guided?.text ?? `start ${layer}`);
+  const guided = DATA.guided.find(({ name, chapter }) =>
+    name === address.get("guided") || chapter && chapter === address.get("layer"));
+  return begin(address.get("play") ?? (guided ?? DATA.guided[0]).text);
 }
 
 function openExport() {
@@ -274,6 +281,7 @@ function openExport() {
   document.querySelectorAll(".live").forEach(element => element.hidden = true);
   if (!DATA.run.is_alone && location.pathname !== "/") $("h1 a").href = "index.html";
   document.title = $("#title").textContent = DATA.run.title;
+  Panels.drawLinks(DATA.run.links ?? {});
   Panels.drawMutant(state.mutant = DATA.run.mutant);
   seek(location.hash === "#end" ? Infinity : state.frames[1]?.guide ? 1 : 0);
 }

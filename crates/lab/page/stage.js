@@ -13,17 +13,27 @@ const Stage = (() => {
     ...waiters.map(waiter => html("div", { class: "waiter" }, `${waiter} waits for ${name}`)),
   ];
 
-  function shardCard({ id, phase, to, entries, locks }) {
+  const VOTES = { yes: "✓ voted yes on", committed: "✓ committed", aborted: "✗ aborted" };
+
+  function shardCard({ id, phase, to, entries, locks, sessions = [], votes = [] }) {
     const text = { serving: "serving", outgoing: "serving, moving out",
       incoming: "moving in, not serving", frozen: `frozen for ${to}` }[phase];
-    // A shard has the same row in each group, so that its copies stand side by side.
-    return html("div", { class: `shard ${phase}`, style: `--row: ${id + 1}` },
+    return html("div", { class: `shard ${phase}` },
       html("div", {}, html("b", {}, `shard ${id}`), html("code", {}, entries.join(", ") || "empty")),
-      html("small", {}, text), locks.flatMap(lockLines));
+      html("small", {}, text), sessions.map(line => html("div", { class: "record" }, line)),
+      votes.map(({ txn, state }) => html("div", { class: `record ${state}` }, `${VOTES[state]} ${txn}`)),
+      locks.flatMap(lockLines));
   }
+
+  // A shard has the same row in each group, so that its copies stand side by side.
+  const shardRows = (shards, length) => Array.from({ length }, (_, id) =>
+    html("div", { class: "copies" }, shards.filter(shard => shard.id === id).map(shardCard)));
 
   // Draws a box for each group, with an empty area for its nodes. The style sheet places them.
   function drawAreas(groups, hasLocks) {
+    const ids = [...groups.values()].flat().flatMap(node => node.shards ?? []).map(shard => shard.id);
+    // Three groups fit side by side only if each has a single node.
+    const isWide = groups.size > 3 && [...groups.values()].every(nodes => nodes.length === 1);
     const box = ([name, nodes]) => {
       const { state, shards = [], locks = [] } = nodes.reduce((a, b) =>
         (b.is_up - a.is_up || b.applied - a.applied || b.is_leader - a.is_leader) > 0 ? b : a);
@@ -31,12 +41,12 @@ const Stage = (() => {
         style: `--nodes: ${nodes.length}` },
       name && html("h2", {}, name, " ", html("small", {}, state[0])),
       html("div", { class: "area" }),
-      name && html("div", { class: "contents" }, shards.map(shardCard),
+      name && html("div", { class: "contents" }, shardRows(shards, Math.max(-1, ...ids) + 1),
         state.slice(1).map(line => html("div", {}, line))),
       hasLocks && html("div", { class: "contents" }, html("h2", {}, "Locks"),
         locks.map(lock => html("div", { class: "lock" }, lockLines(lock)))));
     };
-    $("#areas").className = groups.size > 1 ? "sharded" : "single";
+    $("#areas").className = isWide ? "sharded wide" : groups.size > 1 ? "sharded" : "single";
     show("#areas", html("div", { class: "clients" }), [...groups].map(box));
   }
 
@@ -55,7 +65,8 @@ const Stage = (() => {
       const { x, y, w, h } = measure(areas[group]), margin = NODE_RADIUS + CLEARANCE;
       const opening = getComputedStyle(areas[group]).getPropertyValue("--opening");
       nodes.forEach((node, i) => {
-        const even = nodes.length > 1 ? 2 * i / (nodes.length - 1) - 1 : 0, depth = 1 - 2 * even ** 2;
+        const even = nodes.length > 1 ? 2 * i / (nodes.length - 1) - 1 : 0;
+        const depth = nodes.length > 1 || groups.size === 1 ? 1 - 2 * even ** 2 : 0;
         // A deep arc has room to move its inner nodes apart.
         const along = groups.size > 1 ? even : Math.cbrt(even);
         const [u, v] = { left: [depth, along], right: [-depth, along], top: [along, depth] }[opening];
@@ -132,7 +143,9 @@ const Stage = (() => {
   function drawLinks(frame, places, select) {
     const isCut = (a, b) => frame.cuts.some(cut => cut.includes(a.id) && cut.includes(b.id));
     const pairs = frame.nodes.flatMap((a, i) => frame.nodes.slice(i + 1).map(b => [a, b]));
-    return pairs.filter(([a, b]) => a.group === b.group).map(([a, b]) => {
+    // Between groups, only a cut link of two leaders is drawn.
+    const isDrawn = ([a, b]) => a.group === b.group || a.is_leader && b.is_leader && isCut(a, b);
+    return pairs.filter(isDrawn).map(([a, b]) => {
       const [from, to] = [a, b].map(node => places.get(nameOf(node)));
       // Not in the middle, where links cross.
       const { x, y } = between(from, to, .3), link = `${nameOf(a)} ${nameOf(b)}`;

@@ -21,6 +21,10 @@ pub struct Script {
     pub name: String,
     /// The text of its first line, if that is a comment, or else its name.
     pub title: String,
+    /// The stem of its chapter in `docs/layers`, from a second line `# Chapter: STEM`.
+    pub chapter: Option<String>,
+    /// The name of the guided run to watch next. Only [`read_course`](Self::read_course) sets it.
+    pub next: Option<String>,
     /// Its contents.
     pub text: String,
 }
@@ -36,7 +40,9 @@ impl Script {
             fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let title = text.lines().next().and_then(|line| line.strip_prefix("# "));
-        Ok(Self { title: title.unwrap_or(&name).to_owned(), name, text })
+        let chapter = text.lines().nth(1).and_then(|line| line.strip_prefix("# Chapter: "));
+        let (title, chapter) = (title.unwrap_or(&name).to_owned(), chapter.map(String::from));
+        Ok(Self { name, title, chapter, next: None, text })
     }
 
     /// Reads the `.txt` files in a folder, in the order of their names.
@@ -51,6 +57,25 @@ impl Script {
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
         paths.sort();
         paths.iter().map(|path| Self::read(path)).collect()
+    }
+
+    /// Reads the guided runs and the runs with a broken rule, from the working tree at `root`.
+    /// A run with a broken rule is followed by the first guided run of its chapter.
+    ///
+    /// # Errors
+    ///
+    /// If a run cannot be read.
+    pub fn read_course(root: &Path) -> Result<(Vec<Self>, Vec<Self>)> {
+        let mut guided = Self::read_all(&root.join(RUNS))?;
+        let mut broken = Self::read_all(&root.join(RUNS).join("broken"))?;
+        for index in 1..guided.len() {
+            guided[index - 1].next = Some(guided[index].name.clone());
+        }
+        for script in &mut broken {
+            let first = guided.iter().find(|run| run.chapter == script.chapter);
+            script.next = first.map(|run| run.name.clone());
+        }
+        Ok((guided, broken))
     }
 }
 
@@ -86,16 +111,17 @@ impl Catalog {
     ///
     /// If a run cannot be read.
     pub fn broken_runs(&self) -> Result<Vec<Script>> {
-        let mut scripts = Script::read_all(&self.root.join(RUNS).join("broken"))?;
+        let (_, mut scripts) = Script::read_course(&self.root)?;
         scripts.retain(|script| self.mutant(&script.text).is_ok());
         Ok(scripts)
     }
 
     /// Reads the runs again, so that a reload of the page shows an edited one.
     pub(crate) fn to_json(&self) -> Result<Value> {
+        let (guided, _) = Script::read_course(&self.root)?;
         Ok(json!({
             "layers": LAYERS,
-            "guided": Script::read_all(&self.root.join(RUNS))?,
+            "guided": guided,
             "broken": self.broken_runs()?,
             "mutants": self.mutants,
         }))

@@ -31,18 +31,18 @@ use crate::{
 
 /// The name of each layer, and commands that the page offers. It replaces `#` by a new number.
 pub const LAYERS: [(&str, &[&str]); 6] = [
+    ("pbservice", &["put A x #", "append A x #", "get B x"]),
     ("paxos", &["propose n1 v#", "propose n2 v#", "propose n3 v#"]),
     ("kvpaxos", &["put A x #", "append A x #", "get B x"]),
-    ("pbservice", &["put A x #", "append A x #", "get B x"]),
     ("shardkv", &["append A a #", "get B a", "move 1 1", "move 1 2"]),
-    ("txn2pc", &["txn A a=# b=#", "txn B a=# b=#", "txn B a b", "kill A", "move 1 1"]),
     ("lockmgr", &["acquire A m", "acquire B m", "acquire B m S", "release A m", "release B m"]),
+    ("txn2pc", &["txn A a=# b=#", "txn B a=# b=#", "txn B a b", "kill A", "move 1 1"]),
 ];
 
 /// The time that a message takes, and a sync. Both are long enough to tell the events apart.
 const DELAY: (Duration, Duration) = (Duration::from_micros(1000), Duration::from_micros(1500));
 const CLIENT_DELAY: Duration = Duration::from_millis(1);
-/// The number of clients that take commands: A and B.
+/// The number of clients that take commands: A and B. Durable servers also have C.
 const CLIENTS: usize = 2;
 /// The longest pause of a client that makes random operations.
 const THINK_TIME: Duration = Duration::from_millis(100);
@@ -82,11 +82,19 @@ pub(crate) fn start(arguments: &mut Arguments<'_>) -> Result<Box<dyn Simulation>
     (workload.mix.keys, workload.mix.has_cas) = (2, false);
     let setup = Setup { plan, group, workload, clients: CLIENTS + load };
     Ok(match layer {
-        "paxos" => Box::new(Replicas::start(setup, false)),
-        "kvpaxos" => Box::new(Replicas::start(setup, true)),
-        "pbservice" => Box::new(Servers::start(setup)),
-        "shardkv" => Box::new(Shards::start(setup, Shardkv)),
-        "txn2pc" => Box::new(Shards::start(setup, Txn2pc)),
+        "pbservice" => {
+            let is_durable = arguments.option("durable", (0, 1))? == Some(1);
+            ensure!(load == 0 || !is_durable, "durable servers have no random clients");
+            Box::new(Servers::start(setup, is_durable))
+        }
+        "paxos" => Box::new(Replicas::start(setup, false, Groups::WithPaxos)),
+        "kvpaxos" => {
+            let hides_paxos = arguments.option("paxos", (0, 1))? == Some(0);
+            let presenter = if hides_paxos { Groups::WithoutPaxos } else { Groups::WithPaxos };
+            Box::new(Replicas::start(setup, true, presenter))
+        }
+        "shardkv" => Box::new(Shards::start(setup, Shardkv, arguments)?),
+        "txn2pc" => Box::new(Shards::start(setup, Txn2pc, arguments)?),
         "lockmgr" => Box::new(Locks::start(setup)),
         _ => bail!("there is no such layer; use {}", LAYERS.map(|(name, _)| name).join(", ")),
     })
@@ -114,8 +122,8 @@ fn submit<S: SimStore>(
     arguments: &mut Arguments<'_>,
     parse: impl FnOnce(&mut Arguments<'_>) -> Result<Invocation>,
 ) -> Result<Option<String>> {
-    let count = cluster.world.system.workload().history.clients.len();
-    let client = client(arguments, count.min(CLIENTS))?;
+    let workload = cluster.world.system.workload();
+    let client = client(arguments, workload.history.clients.len() - workload.random_clients.len())?;
     let name = client_name(client);
     ensure!(!cluster.is_busy(client), "{name} still waits for a reply; let the run go on first");
     cluster.submit(client, parse(arguments)?);
@@ -171,12 +179,16 @@ struct Replicas {
 }
 
 impl Replicas {
-    fn start(Setup { plan, group, workload, clients }: Setup, has_clients: bool) -> Session<Self> {
+    fn start(
+        Setup { plan, group, workload, clients }: Setup,
+        has_clients: bool,
+        presenter: Groups,
+    ) -> Session<Self> {
         let nodes = Vec::from_iter((1..=group.replicas + group.spares).map(NodeId));
         let spare = nodes.last().copied().filter(|_| group.spares > 0);
         let mut cluster =
             KvCluster::new(kv::Params { group, workload, ..kv::Params::new(0) }, plan);
-        cluster.world.present(Box::new(Groups::WithPaxos), CLIENT_DELAY);
+        cluster.world.present(Box::new(presenter), CLIENT_DELAY);
         let mut introduction = "The nodes start with empty logs, and without a leader.";
         if has_clients {
             let members = cluster.members();
@@ -210,6 +222,11 @@ impl Layer for Replicas {
                 cluster.world.with_io(|_, io| io.request(Duration::ZERO, node, id, request));
                 Ok(Some(String::new()))
             }
+            "cas" => submit(cluster, arguments, |rest| {
+                let key = rest.text("a key")?.into();
+                let expect = Some(rest.text("the expected value")?.into());
+                Ok(Invocation::Cas { key, expect, value: rest.text("the new value")?.into() })
+            }),
             "replace" => {
                 let old = arguments.node(&self.nodes)?;
                 let new = self.spare.take_if(|spare| *spare != old);
@@ -234,18 +251,25 @@ impl Layer for Replicas {
     }
 }
 
-/// A view service, and servers that keep their state in memory.
+/// A view service and its servers.
 struct Servers(Linearizability);
 
 impl Servers {
-    fn start(Setup { plan, group, workload, clients }: Setup) -> Session<Self> {
-        let params = pb::Params { workload, ..pb::Params::new(group.replicas.max(2)) };
+    fn start(Setup { plan, group, workload, clients }: Setup, is_durable: bool) -> Session<Self> {
+        let params = pb::Params { workload, is_durable, ..pb::Params::new(group.replicas.max(2)) };
         let mut cluster = PbCluster::paired(params, plan);
         cluster.world.present(Box::new(PrimaryBackup), CLIENT_DELAY);
         let clients = cluster.add_clients(clients);
         cluster.execute(clients[0], put("x", "0"));
         warm_up(&mut cluster);
-        let introduction = "n1 is the primary and n2 its backup. The servers keep no log.";
+        let mut introduction = "n1 is the primary and n2 its backup. The servers keep no log.";
+        if is_durable {
+            // Group commit takes three writers: two append while the sync of the first is running.
+            for client in [clients[1], cluster.add_client()] {
+                cluster.execute(client, put("x", "0"));
+            }
+            introduction = "n1 is the primary and n2 its backup. Each server keeps a log.";
+        }
         Session::new(Self(Linearizability::default()), cluster, introduction)
     }
 }

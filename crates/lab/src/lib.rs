@@ -27,7 +27,7 @@ mod worker;
 
 pub use catalog::{Catalog, Script};
 pub use layers::LAYERS;
-pub use page::{Assets, export, export_broken};
+pub use page::{Assets, export, export_broken, export_guided};
 pub use run::Run;
 pub use server::serve;
 pub use session::Frame;

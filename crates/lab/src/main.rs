@@ -10,8 +10,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use clap::{Parser, builder::PossibleValuesParser};
-use lab::{Assets, Catalog, LAYERS, Script, Worker};
+use clap::Parser;
+use lab::{Assets, Catalog, Script, Worker};
 use serde_json::Value;
 use tokio::net::TcpListener;
 
@@ -22,9 +22,8 @@ const DEFAULT_PORT: u16 = 7070;
 #[derive(Parser)]
 #[command(bin_name = "cargo xtask lab")]
 struct Flags {
-    /// Start with the first guided run of this layer.
-    #[arg(default_value = "paxos", conflicts_with = "run")]
-    #[arg(value_parser = PossibleValuesParser::new(LAYERS.map(|(name, _)| name)))]
+    /// Start with the first guided run of this layer's chapter.
+    #[arg(default_value = "viewservice", conflicts_with = "run")]
     layer: String,
     /// Start with the run in this file.
     #[arg(long, value_name = "FILE")]
@@ -73,6 +72,10 @@ async fn run(flags: Flags) -> Result<()> {
             write_page(&catalog.root.join(format!("docs/lab/broken/{}.html", script.name)), &page)
         });
     }
+    let (guided, _) = Script::read_course(&catalog.root)?;
+    let mut layers = Vec::from_iter(guided.into_iter().filter_map(|script| script.chapter));
+    layers.dedup();
+    ensure!(layers.contains(&flags.layer), "there is no such layer; use {}", layers.join(", "));
     let mut fragment = format!("#layer={}", flags.layer);
     if let Some(path) = &flags.run {
         let script = Script::read(path)?;

@@ -31,7 +31,7 @@ pub enum Assets {
 }
 
 /// Returns a page that plays without a server. `run` has the `frames` of a run or of a recording,
-/// and may have a `mutant`.
+/// and may have a `mutant` and `links`.
 #[must_use]
 pub fn export(title: &str, mut run: Value, assets: Assets) -> String {
     let Value::Array(mut frames) = run["frames"].take() else { return String::new() };
@@ -61,12 +61,18 @@ pub fn export(title: &str, mut run: Value, assets: Assets) -> String {
             .for_each(|it: &mut Map<_, _>| it.retain(|_, v| !v.is_null()));
     }
     let frames = Vec::from_iter(frames.iter().map(Value::to_string)).join(",\n");
-    let (head, parts) = (
-        json!({ "title": title, "mutant": run["mutant"], "is_alone": assets == Assets::Inline }),
-        parts.join(",\n"),
-    );
+    let is_alone = assets == Assets::Inline;
+    let (mutant, links, parts) = (&run["mutant"], &run["links"], parts.join(",\n"));
+    let head = json!({ "title": title, "mutant": mutant, "links": links, "is_alone": is_alone });
     let data = format!("{{\"run\": {head},\n\"parts\": [\n{parts}],\n\"frames\": [\n{frames}]}}");
     document(&data, assets)
+}
+
+/// Returns the page in `docs/lab` for a script and its `run`. It links to the chapter and the next run.
+#[must_use]
+pub fn export_guided(script: &Script, mut run: Value) -> String {
+    run["links"] = json!({ "chapter": script.chapter, "next": script.next });
+    export(&script.title, run, Assets::Linked)
 }
 
 /// Returns the page in `docs/lab/broken` for a script, and for its `run` with the mutant.
@@ -75,7 +81,7 @@ pub fn export(title: &str, mut run: Value, assets: Assets) -> String {
 #[must_use]
 pub fn export_broken(script: &Script, mut run: Value) -> String {
     run["mutant"] = json!({ "name": script.name });
-    export(&script.title, run, Assets::Linked).replacen("<body>", "<base href=\"../\">\n<body>", 1)
+    export_guided(script, run).replacen("<body>", "<base href=\"../\">\n<body>", 1)
 }
 
 /// Returns a page with `data`, which is JSON.

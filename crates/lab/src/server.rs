@@ -48,6 +48,7 @@ pub async fn serve(
     let router = Router::new()
         .route("/", get(page))
         .route("/crates/{*path}", get(file))
+        .route("/docs/layers/{name}", get(chapter))
         .route("/api/run", post(run))
         .route("/api/save", post(save))
         .layer(middleware::from_fn(refuse_other_hosts))
@@ -87,6 +88,12 @@ async fn file(State(lab): State<Arc<Lab>>, Path(path): Path<String>) -> Response
     text.map(|text| ([(header::CONTENT_TYPE, kind)], text))
         .ok_or(StatusCode::NOT_FOUND)
         .into_response()
+}
+
+/// Returns the Markdown text of a chapter.
+async fn chapter(State(lab): State<Arc<Lab>>, Path(name): Path<String>) -> Response {
+    let path = (!name.contains('/')).then(|| lab.catalog.root.join("docs/layers").join(name));
+    path.and_then(|path| fs::read_to_string(path).ok()).ok_or(StatusCode::NOT_FOUND).into_response()
 }
 
 #[derive(Deserialize)]

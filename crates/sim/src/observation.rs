@@ -221,6 +221,21 @@ pub struct ShardView {
     pub entries: Vec<String>,
     /// Its locked keys.
     pub locks: Vec<LockView>,
+    /// The latest write in each of its first sessions, such as `session 1: request 5`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sessions: Vec<String>,
+    /// Some of the transactions on which it has voted, the undecided ones first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub votes: Vec<VoteView>,
+}
+
+/// A shard's record of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct VoteView {
+    /// The transaction's name.
+    pub txn: String,
+    /// `yes` until the decision arrives, then `committed` or `aborted`. A no vote is `aborted`.
+    pub state: &'static str,
 }
 
 /// A lock, with the sessions or transactions that hold it or wait for it.
@@ -344,6 +359,9 @@ pub struct Explanation {
     pub sentence: String,
     /// The name of the node or client to which it happened.
     pub actor: String,
+    /// What has changed at the actor, as clauses of the sentence, such as `votes for x`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<String>,
     /// The rule that the actor has followed.
     pub rule: Option<Rule>,
     /// The [id](PendingEvent::id) of the message that has arrived.

@@ -1,6 +1,6 @@
 //! The simulation of the sharded store, with single keys or with transactions.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use protocol::Gid;
 use shardkv::ShardId;
 use shardmaster::{Change, Scheme};
@@ -10,12 +10,12 @@ use testkit::{
     b,
     simulation::{
         present::{Groups, client_name},
-        shard::{self, ShardedStore, script::ShardedCluster, txn_script},
-        sim_cluster::put,
+        shard::{self, ShardedStore, admin::join_change, script::ShardedCluster, txn_script},
+        sim_cluster::{get, put},
     },
 };
 use txn2pc::{
-    Compare, MiniTransaction, Op,
+    AckAt, Compare, MiniTransaction, Op,
     layer::{Outcome, TxnStatus},
 };
 
@@ -25,10 +25,12 @@ use crate::{
     session::{Layer, Session},
 };
 
-/// The number of shards. Keys that start with `a`, `b`, `c` and `d` are in shards 1, 2, 3 and 0.
-const SHARDS: u16 = 4;
+/// One key for each shard. `a` is in shard 1, `b` in shard 2, and so on. The last key in use is in
+/// shard 0.
+const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+const SHARDS_PER_GROUP: u16 = 2;
 
-/// A shardmaster and two groups, whose clients use either single keys or transactions.
+/// A shardmaster and its groups, whose clients use either single keys or transactions.
 pub(super) struct Shards {
     history: Linearizability,
     /// The store's index of each client that runs transactions, and the id of its latest one.
@@ -39,32 +41,54 @@ impl Shards {
     pub(super) fn start(
         Setup { plan, group, workload, clients }: Setup,
         layer: testkit::Layer,
-    ) -> Session<Self> {
-        let defaults = shard::Params::new(2, 0, SHARDS);
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Session<Self>> {
+        let groups = if layer == Txn2pc { None } else { arguments.option("groups", (2, 3))? };
+        let groups = groups.unwrap_or(2) as u16;
+        let defaults = shard::Params::new(groups.into(), 0, groups * SHARDS_PER_GROUP);
+        let keys = &KEYS[..defaults.shards.into()];
         let params =
             shard::Params { layer, group, workload, scheme: Scheme::FirstByte, ..defaults };
         let mut cluster = ShardedCluster::new(params, plan);
         cluster.world.present(Box::new(Groups::WithoutPaxos), CLIENT_DELAY);
-        cluster.join(&[1, 2]);
+        let introduction = if groups == 2 {
+            cluster.join(&[1, 2]);
+            "Two groups serve four shards, each with one key."
+        } else {
+            // One at a time, as in the shardmaster's script `join_and_drain`.
+            cluster.join(&[1]);
+            cluster.join(&[2]);
+            "Two groups serve six shards. Group 3 runs, but has not joined."
+        };
         cluster.wait_until_installed();
         let mut coordinators = Vec::new();
         if layer == Txn2pc {
-            let zeros = ["a", "b", "c", "d"].map(|key| (key, txn_script::put_op("0")));
-            for client in cluster.add_txn_clients(CLIENTS) {
+            let ack_at = match arguments.0.take_key("commit") {
+                None | Some("votes") => AckAt::Votes,
+                Some("classic") => AckAt::DecisionLogged,
+                Some(_) => bail!("commit must be votes or classic"),
+            };
+            // Each client writes within one group, which leaves no votes. Its read finds both leaders.
+            let clients = cluster.add_txn_clients(CLIENTS);
+            for (client, written) in clients.into_iter().zip([["a", "c"], ["b", "d"]]) {
+                let zeros = written.map(|key| (key, txn_script::put_op("0")));
                 cluster.commit(client, &txn_script::txn_of(&zeros));
+                cluster.snapshot_read(client, keys);
+                cluster.set_ack_at(client, ack_at);
                 coordinators.push((client, 0));
             }
             cluster.world.system.txns.scripted.begun.clear();
         } else {
-            for client in cluster.add_clients(clients) {
-                for key in ["d", "c", "b", "a"] {
-                    cluster.execute(client, put(key, "0"));
+            // Only A writes, so that each shard begins with one session.
+            for (index, client) in cluster.add_clients(clients).into_iter().enumerate() {
+                for key in keys.iter().rev() {
+                    cluster.execute(client, if index == 0 { put(key, "0") } else { get(key) });
                 }
             }
         }
         warm_up(&mut cluster);
         let layer = Self { history: Linearizability::default(), coordinators };
-        Session::new(layer, cluster, "Two groups serve four shards, each with one key.")
+        Ok(Session::new(layer, cluster, introduction))
     }
 
     /// Executes `txn CLIENT KEY=VALUE... if.KEY=VALUE... KEY...`: writes, conditions and reads.
@@ -108,6 +132,17 @@ impl Layer for Shards {
                 cluster.submit_change(Change::Move(shard, gid));
                 cluster.world.with_io(ShardedStore::run_admins);
                 format!("The operator will move {shard} to {gid} next.")
+            }
+            "join" => {
+                let gid = Gid(arguments.number("a group's number")?);
+                let params = &cluster.world.system.params;
+                ensure!(
+                    params.gids().any(|it| it == gid),
+                    "{gid} does not run; `start shardkv groups=3` runs a third group"
+                );
+                cluster.submit_change(join_change(params, &[gid]));
+                cluster.world.with_io(ShardedStore::run_admins);
+                format!("The operator will add {gid} next.")
             }
             _ if self.coordinators.is_empty() => return access_key(cluster, name, arguments),
             "txn" => {

@@ -4,19 +4,23 @@
 //! That command first runs each test with no mutant enabled, in a build that has them all. A worker
 //! can then enable one, so the checks that need a violation take place there.
 
-use std::{fs, path::Path};
+use std::fs;
 
-use lab::{Script, Worker};
+use lab::Worker;
 use serde_json::{Value, json};
 
-use crate::{runs::check_script, server::LAB};
+use crate::{
+    runs::{check_script, course},
+    server::LAB,
+};
 
 /// So many steps that the lab does not explain those up to the violation.
 const LONG_STEP: u64 = 100_000;
 
 fn check(name: &str) {
     let path = format!("runs/broken/{name}.txt");
-    let (intact, script) = (check_script(&path), Script::read(Path::new(&path)).unwrap());
+    let (intact, (_, broken)) = (check_script(&path), course());
+    let script = broken.into_iter().find(|script| script.name == name).unwrap();
     let mut worker = Worker::new(LAB.into());
     let run = worker.execute(&script.text, None).unwrap();
     if run["frames"] == json!(intact) {

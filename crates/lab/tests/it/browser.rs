@@ -70,7 +70,12 @@ fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
     let looks =
         [(1280, "light"), (400, "dark"), (400, "light"), (1280, "dark")].into_iter().cycle();
     for ((layer, _), (width, scheme)) in lab::LAYERS.into_iter().zip(looks) {
-        browser.open_lab(&format!("{}#layer={layer}", origin(&lab)), width, scheme);
+        // The first run of `txn2pc` has one node in each group, and so no link to select.
+        let run = match layer {
+            "txn2pc" => "guided=17-coordinator-fails".into(),
+            _ => format!("layer={layer}"),
+        };
+        browser.open_lab(&format!("{}#{run}", origin(&lab)), width, scheme);
         browser.wait_for("$('#guide .primary')");
         assert!(
             width < 1280 || browser.evaluate("document.body.scrollHeight <= innerHeight") == true
@@ -83,7 +88,7 @@ fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
         browser.click(".link:last-of-type .target");
         browser.click("#selection button");
         let cut = browser.picture();
-        assert_eq!((&before[3], &cut[3]), (&json!(0), &json!(1)), "{layer}");
+        assert_eq!(cut[3], before[3].as_u64().unwrap() + 1, "{layer}");
         browser.click("#forward");
         let later = browser.picture();
         assert_ne!(later[2], cut[2]);
@@ -162,7 +167,7 @@ fn indexed_runs_play_from_files_and_fit_a_projector_without_overlaps() {
     let Some(mut browser) = Browser::start() else { return };
     let index = Path::new("../../docs/lab/index.html").canonicalize().unwrap();
     browser.open(&format!("file://{}", index.display()), 1280, "light");
-    let links = browser.evaluate("[...document.querySelectorAll('li a')].map(it => it.href)");
+    let links = browser.evaluate("[...document.querySelectorAll('td a')].map(it => it.href)");
     let links: Vec<String> = serde_json::from_value(links).unwrap();
     assert!(!links.is_empty());
     for link in links {
@@ -177,8 +182,33 @@ fn indexed_runs_play_from_files_and_fit_a_projector_without_overlaps() {
     let earlier_requests = browser.requests.len();
     browser.open_lab(&format!("{page}#end"), 1280, "light");
     assert_eq!(browser.evaluate("document.querySelectorAll('.cell.applied').length"), 3);
+    assert_eq!(browser.evaluate("document.links.length"), 0);
     assert!(browser.requests[earlier_requests..].iter().all(|url| !url.contains("crates")));
     browser.assert_clean("file://");
+}
+
+#[test]
+#[ignore = "long"]
+fn run_links_to_the_next_run_and_its_chapter_and_hides_a_passed_question() {
+    let Some(mut browser) = Browser::start() else { return };
+    let (lab, folder) = (Lab::start(&["pbservice"]), Path::new("../../docs/lab").canonicalize());
+    let file = |name| format!("file://{}/{name}.html", folder.as_ref().unwrap().display());
+    for (url, next_title, chapter) in [
+        (lab.url.clone(), "Both servers lose power", "wal"),
+        (file("03-two-primaries"), "Both servers lose power", "wal"),
+        (file("broken/ignores-reported-votes"), "An election", "paxos"),
+    ] {
+        browser.open_lab(&url, 1280, "light");
+        browser.click("#links a:last-child");
+        browser
+            .wait_for(&format!("document.querySelector('#title')?.innerText === '{next_title}'"));
+        browser.evaluate("seek(state.frames.findIndex(it => it.guide?.choices.length) + 1)");
+        assert_eq!(browser.evaluate("$('#guide').textContent"), "Continue");
+        browser.click("#links a");
+        let text = fs::read_to_string(format!("../../docs/layers/{chapter}.md")).unwrap();
+        let heading = text.lines().next().unwrap();
+        browser.wait_for(&format!("document.body?.innerText.startsWith({heading:?})"));
+    }
 }
 
 #[test]

@@ -111,7 +111,7 @@ fn reader_keeps_its_clients_under_load() {
 fn mistakes_are_refused_with_a_reason() {
     for (text, reason) in [
         ("crash n1", "begin the run with `start LAYER`"),
-        ("start raft", "no such layer; use paxos, kvpaxos"),
+        ("start raft", "no such layer; use pbservice, paxos"),
         ("start paxos replicas=0", "replicas must be from 1 to 5"),
         ("start paxos speed=3", "speed"),
         ("start paxos\nstart paxos", "begin a new one"),
@@ -122,6 +122,8 @@ fn mistakes_are_refused_with_a_reason() {
         ("start paxos\nrestart n1", "n1 is running already"),
         ("start paxos\nlose-disk n1\nrestart n1", "n1 is down for good"),
         ("start paxos load=1", "no random clients"),
+        ("start pbservice durable=1 load=1", "no random clients"),
+        ("start kvpaxos load=1\nget C x", "C is no client"),
         ("start kvpaxos\npropose n1 x", "no such command"),
         ("start paxos\nfly", "no such command"),
         ("start paxos\npick Promise", "these are: timer of"),

@@ -8,6 +8,7 @@ mod broken_rules;
 mod commands;
 mod recording;
 mod runs;
+mod sharded_runs;
 
 // The program
 mod browser;

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, sync::LazyLock};
 
-use lab::{Assets, Frame, Run, Script};
+use lab::{Frame, Run, Script};
 use serde_json::{Value, json};
 use testkit::simulation::present::rules;
 
@@ -17,18 +17,23 @@ pub(crate) fn check_script(path: &str) -> Vec<Frame> {
     frames
 }
 
-fn check_folder(folder: &str) -> Vec<(Vec<Frame>, Script)> {
-    let scripts = Script::read_all(Path::new(folder)).unwrap();
+/// Returns the guided runs, and the runs with a broken rule.
+pub(crate) fn course() -> (Vec<Script>, Vec<Script>) {
+    Script::read_course(Path::new("../..")).unwrap()
+}
+
+fn check_all(folder: &str, scripts: Vec<Script>) -> Vec<(Vec<Frame>, Script)> {
     assert!(!scripts.is_empty());
     scripts.into_iter().map(|it| (check_script(&format!("{folder}/{}.txt", it.name)), it)).collect()
 }
 
 /// The guided runs, which are executed once for all tests of a process.
-static GUIDED: LazyLock<Vec<(Vec<Frame>, Script)>> = LazyLock::new(|| check_folder("runs"));
+static GUIDED: LazyLock<Vec<(Vec<Frame>, Script)>> =
+    LazyLock::new(|| check_all("runs", course().0));
 
 #[test]
 fn saved_runs_match() {
-    check_folder("tests/scripts");
+    check_all("tests/scripts", Script::read_all(Path::new("tests/scripts")).unwrap());
 }
 
 #[test]
@@ -60,8 +65,8 @@ fn neither_position_nor_length_gives_the_right_answer_away() {
 #[test]
 fn exported_pages_are_current_and_listed() {
     let index = fs::read_to_string("../../docs/lab/index.html").unwrap();
-    for (frames, Script { name, title, .. }) in &*GUIDED {
-        let page = lab::export(title, json!({ "frames": frames }), Assets::Linked);
+    for (frames, script @ Script { name, title, .. }) in &*GUIDED {
+        let page = lab::export_guided(script, json!({ "frames": frames }));
         let path = format!("../../docs/lab/{name}.html");
         if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
             fs::write(&path, &page).unwrap();
@@ -70,6 +75,23 @@ fn exported_pages_are_current_and_listed() {
         assert!(is_current, "{path} is outdated; run `cargo xtask golden exported_pages`");
         let link = format!("{name}.html\">{title}<");
         assert!(index.contains(&link), "docs/lab/index.html lacks {link}");
+    }
+}
+
+#[test]
+fn runs_and_index_follow_the_order_of_the_chapters() {
+    let read = |path| fs::read_to_string(format!("../../docs/{path}")).unwrap();
+    let (contents, index) = (read("README.md"), read("lab/index.html"));
+    let link = |run: &Script| format!("layers/{}.md", run.chapter.as_ref().expect(&run.name));
+    let row_of = |text: &str, separator, part: String| {
+        text.split(separator).skip(1).position(|row| row.contains(&part)).expect(&part)
+    };
+    let (guided, broken) = course();
+    assert!(guided.is_sorted_by_key(|run| row_of(&contents, "\n|", link(run))));
+    assert!(guided.is_sorted_by_key(|run| index.find(&run.name)));
+    for run in guided.iter().chain(&broken) {
+        let row = row_of(&index, "<tr>", format!("{}.html", run.name));
+        assert_eq!(row, row_of(&index, "<tr>", link(run)), "{}", run.name);
     }
 }
 

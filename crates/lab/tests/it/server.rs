@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 pub(crate) const LAB: &str = env!("CARGO_BIN_EXE_lab");
 
-/// A running lab, whose working tree has the guided runs, and an empty folder for saved ones.
+/// A running lab, whose working tree has the docs, the guided runs, and a folder for saved ones.
 pub(crate) struct Lab {
     child: Child,
     /// The address that it has printed.
@@ -28,6 +28,7 @@ impl Lab {
         fs::create_dir_all(root.path().join("crates/lab/tests/scripts")).unwrap();
         symlink(Path::new("runs").canonicalize().unwrap(), root.path().join("crates/lab/runs"))
             .unwrap();
+        symlink(Path::new("../../docs").canonicalize().unwrap(), root.path().join("docs")).unwrap();
         let mut command = Command::new(LAB);
         command.args(["--port", "0", "--root"]).arg(root.path()).args(arguments);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -62,7 +63,7 @@ impl Drop for Lab {
 }
 
 #[test]
-fn only_local_pages_get_only_source_files() {
+fn only_local_pages_get_only_source_files_and_chapters() {
     let lab = Lab::start(&[]);
     assert!(lab.url.starts_with("http://127.0.0.1:"));
     let secret = lab.root.path().join("secret.rs");
@@ -72,9 +73,19 @@ fn only_local_pages_get_only_source_files() {
     let get = |path: &str, host| lab.request(&format!("GET {path}"), host, "");
     assert_eq!(get("/crates/a.rs", "127.0.0.1:1"), ("200".into(), "text".into()));
     assert_eq!(get("/crates/a.rs", "example.org").0, "403");
+    assert_eq!(get("/docs/layers/wal.md", "localhost").0, "200");
+    assert_eq!(get("/docs/layers/..%2fREADME.md", "localhost").0, "404");
     for path in ["a", "../secret.rs", "%2e%2e/secret.rs", secret.to_str().unwrap()] {
         assert_eq!(get(&format!("/crates/{path}"), "localhost").0, "404", "{path}");
     }
+}
+
+#[test]
+fn unknown_layer_is_refused_with_the_layers_of_the_course() {
+    let error = String::from_utf8(Command::new(LAB).arg("raft").output().unwrap().stderr).unwrap();
+    let layers = "viewservice, pbservice, wal, paxos, paxosrsm, kvpaxos, shardmaster, shardkv, \
+                  lockmgr, txn2pc";
+    assert!(error.contains(layers), "{error}");
 }
 
 #[test]

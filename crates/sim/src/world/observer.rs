@@ -259,6 +259,7 @@ impl<S: SystemUnderTest> World<S> {
         let is_routine = effects.is_empty()
             && label.as_ref().is_none_or(|label| label.is_routine || is_own_reply)
             && own.iter().all(|message| self.label(message).is_routine);
+        let changes = effects.iter().map(|effect| effect.clause.clone()).collect();
         effects.extend(self.describe_sends(&own, is_routine));
         let rule = effects.iter().find_map(|it| it.rule).or(label.as_ref().and_then(|it| it.rule));
         let mut clauses = Vec::from_iter(effects.into_iter().map(|effect| effect.clause));
@@ -281,7 +282,7 @@ impl<S: SystemUnderTest> World<S> {
             _ => {}
         }
         let sentence = format!("{actor} {}.", enumerate(&clauses));
-        Some(Explanation { sentence, actor, rule, delivered, is_routine })
+        Some(Explanation { sentence, actor, changes, rule, delivered, is_routine })
     }
 
     fn is_down(&self, name: &str) -> bool {

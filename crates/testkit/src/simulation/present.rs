@@ -61,12 +61,17 @@ pub(crate) fn entries<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     lines
 }
 
+pub(crate) fn cas_text(key: &[u8], old: &[u8], new: &[u8]) -> String {
+    format!("cas {} from {} to {}", text(key), text(old), text(new))
+}
+
 pub(crate) fn operation_text(action: &Invocation) -> String {
     match action {
         Invocation::Get { key } => format!("get {}", text(key)),
         Invocation::Put { key, value } => format!("put {} {}", text(key), text(value)),
         Invocation::Append { key, value } => format!("append {} {}", text(key), text(value)),
         Invocation::Delete { key } => format!("delete {}", text(key)),
+        Invocation::Cas { key, expect: Some(old), value } => cas_text(key, old, value),
         Invocation::Cas { key, value, .. } => format!("cas {} {}", text(key), text(value)),
         Invocation::Txn { .. } => "transaction".into(),
     }

@@ -1,7 +1,7 @@
 //! Describes the key/value store on one group.
 
 use bytes::Bytes;
-use kvpaxos::{Command, Query, QueryResult, Response, Store};
+use kvpaxos::{Command, Expect, Query, QueryResult, Response, Store};
 use paxos::Slot;
 use paxosrsm::{
     Codec,
@@ -13,7 +13,7 @@ use sim::observation::{ClientView, Effect, Label, NodeView, Step, Tone};
 
 use super::KvStore;
 use crate::simulation::present::{
-    client_views, entries,
+    cas_text, client_views, entries,
     groups::{Node, Service},
     operation_text, rules, sender, text, value_text,
 };
@@ -89,6 +89,9 @@ impl Service for KvStore {
             sessions::Response::Done(Response::Written(_) | Response::Existed(_)) => {
                 Label::new(Tone::Yes, "ok").rule(rules::APPLY)
             }
+            sessions::Response::Done(Response::CompareFailed(_)) => {
+                Label::new(Tone::No, "compare failed").rule(rules::APPLY)
+            }
             _ => Label::new(Tone::No, "refused").rule(rules::APPLY),
         };
         Some(label.details(format!("{response:?}")))
@@ -106,12 +109,17 @@ impl Service for KvStore {
     }
 
     fn applied(&self, step: &Step<'_, Node<Self>>, slot: Slot, command: &Bytes) -> Option<Effect> {
-        let sessions::Command::<Command>::Execute { .. } = Codec::decode(command)? else {
+        let sessions::Command::<Command>::Execute { command: write, .. } = Codec::decode(command)?
+        else {
             return None;
         };
         let mut earlier = self.group.checker.log.iter().take(slot.0 as usize).rev();
         if !earlier.any(|entry| entry.commands.contains(command)) {
-            return Some(Effect::new("applies it", rules::APPLY));
+            let is_idle =
+                matches!(write, Command::Cas(..)) && step.before.state == step.after.state;
+            let result = if is_idle { " (no value changes)" } else { "" };
+            let clause = format!("applies “{}”{result}", command_text(&write));
+            return Some(Effect::new(clause, rules::APPLY));
         }
         // With several slots in one step, a change may come from another.
         let is_alone = step.after.applied == step.before.applied + 1;
@@ -127,6 +135,7 @@ pub(crate) fn command_text(command: &Command) -> String {
         Command::Put(key, value) => format!("put {} {}", text(key), text(value)),
         Command::Append(key, value) => format!("append {} {}", text(key), text(value)),
         Command::Delete(key) => format!("delete {}", text(key)),
+        Command::Cas(key, Expect::Value(old), new) => cas_text(key, old, new),
         Command::Cas(key, _, value) => format!("cas {} {}", text(key), text(value)),
         Command::PutMany(pairs) => format!("put {} keys", pairs.len()),
     }

@@ -58,7 +58,7 @@ pub struct PbChecker {
     /// The highest incarnation that the service has announced.
     issued: Incarnation,
     /// The view service's state at the latest check; `None` while it is down.
-    view_state: Option<ViewState>,
+    pub(super) view_state: Option<ViewState>,
     servers: BTreeMap<NodeId, ObservedServer>,
     primary_terms: Vec<PrimaryTerm>,
     streams: Streams,

@@ -83,14 +83,26 @@ rules! {
     OWNER: "Check the owner in the log", "MIT 6.824, lab on sharding", "shardkv/src/group/write.rs",
         "A group checks that it serves a shard when it applies a request, not when it receives it. \
          A client that is refused asks the other group.";
+    SHARD_SESSION: "Sessions move with their shard", "MIT 6.824, lab on sharding",
+        "shardkv/src/group/write.rs",
+        "A shard keeps the response to each write in the client's session. Whichever group serves \
+         the shard can therefore answer a retry without applying the write again.";
+    INSTALLED: "Groups report their progress", "MIT 6.824, lab on sharding",
+        "shardmaster/src/state_machine.rs",
+        "A group has installed a configuration once it has all the shards that the configuration \
+         gives it. Each group reports this to the shardmaster.";
     TXN_VOTE: "A vote is a log entry", "Consensus on Transaction Commit, section 3",
         "txn2pc/src/commit/votes.rs",
         "Each shard votes once, in its group's log. With a yes it locks the keys, and can no longer \
          abort on its own.";
-    DECIDE: "The votes are the decision", "Consensus on Transaction Commit, section 4",
+    DECIDE: "Commit only if all vote yes", "Consensus on Transaction Commit, section 3",
         "txn2pc/src/commit/coordinator.rs",
-        "A transaction is committed exactly if all its shards have voted yes. The coordinator only \
-         passes that on, so it needs no log.";
+        "The decision is to commit if all shards of the transaction have voted yes, and to abort if \
+         any shard has voted no. Every shard is told the decision.";
+    FINISH: "Locks last until the decision", "Consensus on Transaction Commit, section 3",
+        "txn2pc/src/commit/votes.rs",
+        "A shard that has voted yes waits for the decision. It applies the writes after a commit, \
+         discards them after an abort, and only then unlocks the keys.";
     RESOLVE: "Anyone can finish a transaction", "Consensus on Transaction Commit, section 4",
         "txn2pc/src/commit/recovery.rs",
         "If a transaction stays prepared, its group's leader asks the other shards for their votes, \

@@ -9,15 +9,16 @@ use std::{any::Any, fmt::Debug};
 
 use bytes::Bytes;
 use paxos::Slot;
-use paxosrsm::{Codec, message::ClientRequest, sessions};
+use paxosrsm::{Codec, Service as _, message::ClientRequest, sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
-    Command, MigratorCommand, Query, QueryResult, Response, ShardId, internals::TransferCursor,
-    layer::Phase,
+    Command, ConfigNum, MigratorCommand, Query, QueryResult, Response, ShardId, WriteRequest,
+    internals::{TransferChunk, TransferCursor, TransferItem},
+    layer::{Phase, RequestId, ShardSessions},
 };
 use shardmaster::{Change, ShardMaster};
 use sim::observation::{
-    ClientView, Effect, Label, LockView, NodeView, Rule, ShardView, Step, Tone,
+    ClientView, Effect, Label, LockView, NodeView, Rule, ShardView, Step, Tone, VoteView,
 };
 use table::Table;
 
@@ -34,6 +35,9 @@ use crate::simulation::{
     sim_cluster::SimStore,
 };
 
+/// The maximum number of sessions, and of votes, that a shard shows.
+const MAX_SHOWN_RECORDS: usize = 2;
+
 /// Describes the messages and the state of one layer. For those of a higher one it returns nothing.
 #[allow(unused_variables, reason = "the defaults have nothing to say")]
 trait LayerPresenter {
@@ -43,7 +47,7 @@ trait LayerPresenter {
     fn query_result(&self, bytes: &Bytes) -> Option<Label>;
 
     /// Says what a command with this label has done.
-    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<String> {
+    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<Effect> {
         None
     }
 
@@ -54,6 +58,11 @@ trait LayerPresenter {
 
     /// Lists the locks that the layer keeps in a shard, without their waiters.
     fn locks(&self, attachment: &dyn Any) -> Vec<LockView> {
+        Vec::new()
+    }
+
+    /// Lists the votes that the layer keeps in a shard.
+    fn votes(&self, attachment: &dyn Any) -> Vec<VoteView> {
         Vec::new()
     }
 
@@ -154,16 +163,23 @@ impl Service for ShardedStore {
                 }
                 _ => Label::new(Tone::Yes, "ok"),
             },
-            (Gid::NONE, false) => Label::new(Tone::Yes, "a result"),
+            (Gid::NONE, false) => match Codec::decode(result) {
+                Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {
+                    Label::new(Tone::Yes, map.num.to_string()).rule(rules::ASSIGN)
+                }
+                _ => Label::new(Tone::Yes, "a result"),
+            },
             (_, true) => LAYERS.iter().find_map(|layer| layer.response(result))?,
             (_, false) => LAYERS.iter().find_map(|layer| layer.query_result(result))?,
         })
     }
 
     fn applied(&self, step: &Step<'_, Node>, _: Slot, bytes: &Bytes) -> Option<Effect> {
+        if let Some(master) = step.core.machine()?.master() {
+            return master_effect(step, master, bytes);
+        }
         let label = Self::command(step.node, bytes)?;
-        let clause = LAYERS.iter().find_map(|layer| layer.applied(step, bytes, &label))?;
-        Some(Effect::new(clause, label.rule))
+        LAYERS.iter().find_map(|layer| layer.applied(step, bytes, &label))
     }
 
     fn received(step: &Step<'_, Node>, bytes: &Bytes) -> Option<Effect> {
@@ -190,17 +206,17 @@ impl LayerPresenter for Shardkv {
         describe(bytes, result_label)
     }
 
-    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<String> {
+    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<Effect> {
         let group = step.core.machine()?.group()?;
         let serves = |shard| group.served_table(shard).is_some();
-        Some(match Command::decode(bytes)? {
+        let clause = match Command::decode(bytes)? {
             Command::Migrator(MigratorCommand::Reconfigure(map)) => format!("adopts {}", map.num),
             Command::Migrator(MigratorCommand::Freeze { shard, .. }) if !serves(shard) => {
                 format!("stops serving {shard}")
             }
             Command::Migrator(MigratorCommand::Install { shard, .. }) => match serves(shard) {
                 true => format!("serves {shard} from now on"),
-                false => format!("installs a part of {shard}"),
+                false => format!("stores a chunk of {shard}"),
             },
             Command::Migrator(MigratorCommand::Drop { shard, .. }) => {
                 format!("drops its copy of {shard}")
@@ -208,9 +224,29 @@ impl LayerPresenter for Shardkv {
             Command::Write(write) if !serves(group.map().shard_of(write.op.key()?)) => {
                 lacks_shard(label)
             }
+            Command::Write(write) => return write_effect(step, &write, label),
             _ => return None,
-        })
+        };
+        Some(Effect::new(clause, label.rule))
     }
+}
+
+/// Says whether a write was added to its session, or was found there.
+fn write_effect(step: &Step<'_, Node>, write: &WriteRequest, label: &Label) -> Option<Effect> {
+    let (line, seq) = (session_text(write.id), write.id.seq.0);
+    let has_record = |view: &NodeView| view.shards.iter().any(|it| it.sessions.contains(&line));
+    let clause = match (has_record(step.before), has_record(step.after)) {
+        (false, true) => format!("applies “{}” as request {seq}", label.text),
+        (true, _) if step.before.shards == step.after.shards => {
+            format!("finds request {seq} in the session")
+        }
+        _ => return None,
+    };
+    Some(Effect::new(clause, rules::SHARD_SESSION))
+}
+
+fn session_text(id: RequestId) -> String {
+    format!("session {}: request {}", id.client.number, id.seq.0)
 }
 
 /// Decodes a message and labels it, with its `Debug` text as the details.
@@ -233,6 +269,10 @@ fn master_command(bytes: &Bytes) -> Option<Label> {
     let label = match (change_of(bytes), &command) {
         (Some(Change::Move(shard, gid)), _) => {
             Label::new(Tone::Request, format!("Move {shard} to {gid}"))
+        }
+        (Some(Change::Join(groups)), _) => {
+            let names = Vec::from_iter(groups.into_iter().map(|group| group.0.to_string()));
+            Label::new(Tone::Request, format!("Join {}", names.join(", ")))
         }
         (Some(change), _) => Label::new(Tone::Request, other(&format!("{change:?}")).text),
         (_, sessions::Command::Idempotent(command)) => other(&format!("{command:?}")),
@@ -259,7 +299,7 @@ fn other_reply(reply: &impl Debug) -> Label {
 }
 
 fn lacks_shard(command: &Label) -> String {
-    format!("lacks the shard for “{}”", command.text)
+    format!("does not serve the shard for “{}”", command.text)
 }
 
 fn command_label(command: &Command) -> Label {
@@ -307,39 +347,105 @@ fn result_label(result: &QueryResult) -> Label {
             Label::new(Tone::Yes, value_text(found.as_ref().map(|(value, _)| value)))
         }
         QueryResult::WrongGroup(_) => wrong_group(),
-        QueryResult::Chunk(chunk) if chunk.next == TransferCursor::End => {
-            Label::new(Tone::Yes, "the last chunk")
-        }
-        QueryResult::Chunk(_) => Label::new(Tone::Yes, "a chunk"),
+        QueryResult::Chunk(chunk) => Label::new(Tone::Yes, chunk_text(chunk)),
         QueryResult::ConfigNotReached => not_yet(),
         _ => other_reply(result),
+    }
+}
+
+/// Says what a chunk carries, such as `last chunk: a = 1, sessions`.
+fn chunk_text(chunk: &TransferChunk) -> String {
+    let mut parts = entries(chunk.items.iter().filter_map(|item| match item {
+        TransferItem::Key(key, entry) => Some((key, &entry.value)),
+        _ => None,
+    }));
+    if parts.len() > 1 {
+        parts = vec!["keys".into()];
+    }
+    parts.extend(chunk.items.iter().filter_map(|item| match item {
+        TransferItem::Session(_) => Some("sessions".into()),
+        TransferItem::Attachment(_) => Some("votes".into()),
+        _ => None,
+    }));
+    parts.dedup();
+    let name = if chunk.next == TransferCursor::End { "last chunk" } else { "chunk" };
+    if parts.is_empty() { name.into() } else { format!("{name}: {}", parts.join(", ")) }
+}
+
+/// Says that the shardmaster has created a configuration, or has learned that it is installed.
+fn master_effect(step: &Step<'_, Node>, master: &ShardMaster, bytes: &Bytes) -> Option<Effect> {
+    let map = master.latest();
+    if step.before.state == step.after.state {
+        return None;
+    }
+    if change_of(bytes).is_none() {
+        let clause = format!("learns that all groups have installed {}", map.num);
+        return is_installed(master).then(|| Effect::new(clause, rules::INSTALLED));
+    }
+    let previous = master.map(ConfigNum(map.num.0.checked_sub(1)?))?;
+    let moves = map.groups.keys().filter_map(|gid| {
+        let gained = map.shards_of(*gid).filter(|shard| previous.owner(*shard) != *gid);
+        Some(format!(" ({} to {gid})", shards_text(gained)?))
+    });
+    Some(Effect::new(format!("creates {}{}", map.num, String::from_iter(moves)), rules::ASSIGN))
+}
+
+fn is_installed(master: &ShardMaster) -> bool {
+    let overview = master.query(shardmaster::Query::Overview);
+    matches!(overview, shardmaster::QueryResult::Overview(it) if it.is_installed(it.map.num))
+}
+
+fn shards_text(shards: impl Iterator<Item = ShardId>) -> Option<String> {
+    match &Vec::from_iter(shards.map(|shard| shard.0.to_string()))[..] {
+        [] => None,
+        [shard] => Some(format!("shard {shard}")),
+        shards => Some(format!("shards {}", shards.join(", "))),
     }
 }
 
 fn master_state(master: &ShardMaster) -> Vec<String> {
     let map = master.latest();
     let owners = map.groups.keys().map(|gid| {
-        let shards = Vec::from_iter(map.shards_of(*gid).map(|shard| shard.0.to_string()));
-        format!("{gid}: shards {}", shards.join(", "))
+        format!("{gid}: {}", shards_text(map.shards_of(*gid)).unwrap_or("no shards".into()))
     });
-    [map.num.to_string()].into_iter().chain(owners).collect()
+    let progress = if is_installed(master) { ", installed" } else { "" };
+    [format!("{}{progress}", map.num)].into_iter().chain(owners).collect()
+}
+
+fn shard_view(
+    id: ShardId,
+    (phase, to): (&'static str, Option<Gid>),
+    table: &Table,
+    sessions: &ShardSessions<kvpaxos::Response>,
+    attachment: &dyn Any,
+) -> ShardView {
+    let latest = sessions.iter().filter_map(|(client, session)| {
+        Some(RequestId { client, seq: session.records().last()?.0 })
+    });
+    ShardView {
+        id: id.0,
+        phase,
+        to: to.map(|gid| gid.to_string()),
+        entries: entries(table.iter_from(&[]).map(|(key, entry)| (key, entry.value))),
+        locks: LAYERS.iter().flat_map(|layer| layer.locks(attachment)).collect(),
+        sessions: latest.take(MAX_SHOWN_RECORDS).map(session_text).collect(),
+        votes: LAYERS.iter().flat_map(|layer| layer.votes(attachment)).collect(),
+    }
 }
 
 fn group_view(group: &dyn AnyGroup) -> NodeView {
-    let shard = |id: ShardId, phase, to: Option<Gid>, table: &Table, attachment: &dyn Any| {
-        let pairs = table.iter_from(&[]).map(|(key, entry)| (key, entry.value));
-        let locks = LAYERS.iter().flat_map(|layer| layer.locks(attachment)).collect();
-        let to = to.map(|gid| gid.to_string());
-        ShardView { id: id.0, phase, to, entries: entries(pairs), locks }
-    };
-    let owned = group.owned().map(|(id, it)| match it.phase {
-        Phase::Serving => shard(id, "serving", None, it.table, it.attachment),
-        Phase::Outgoing { to, .. } => shard(id, "outgoing", Some(*to), it.table, it.attachment),
-        Phase::Incoming { .. } => shard(id, "incoming", None, it.table, it.attachment),
+    let owned = group.owned().map(|(id, it)| {
+        let phase = match it.phase {
+            Phase::Serving => ("serving", None),
+            Phase::Outgoing { to, .. } => ("outgoing", Some(*to)),
+            Phase::Incoming { .. } => ("incoming", None),
+        };
+        shard_view(id, phase, it.table, it.sessions, it.attachment)
     });
     let frozen = group.retired().filter(|(.., retired)| !retired.is_dropped);
-    let frozen =
-        frozen.map(|(id, _, it)| shard(id, "frozen", Some(it.to), it.table, it.attachment));
+    let frozen = frozen.map(|(id, _, it)| {
+        shard_view(id, ("frozen", Some(it.to)), it.table, it.sessions, it.attachment)
+    });
     let shards = owned.chain(frozen).collect();
     NodeView { state: vec![group.map().num.to_string()], shards, ..NodeView::default() }
 }

@@ -7,7 +7,7 @@ use paxosrsm::{Codec, LazySnapshot, state_machine::fingerprint};
 use protocol::Gid;
 use shardkv::{
     Command, ConfigNum, MigratorCommand, ShardId,
-    layer::{OwnedShard, Phase, RequestId, RetiredShard, Shard},
+    layer::{OwnedShard, Phase, RequestId, RetiredShard, Shard, ShardSessions},
 };
 use shardmaster::ShardMap;
 use table::Table;
@@ -39,6 +39,7 @@ pub trait AnyGroup: Debug + Send {
 pub struct Owned<'a> {
     pub phase: &'a Phase,
     pub table: &'a Table,
+    pub sessions: &'a ShardSessions<kvpaxos::Response>,
     pub attachment: &'a dyn Any,
 }
 
@@ -47,6 +48,7 @@ pub struct Retired<'a> {
     pub to: Gid,
     pub is_dropped: bool,
     pub table: &'a Table,
+    pub sessions: &'a ShardSessions<kvpaxos::Response>,
     pub attachment: &'a dyn Any,
 }
 
@@ -147,7 +149,8 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
 
     fn owned(&self) -> Box<dyn Iterator<Item = (ShardId, Owned<'_>)> + '_> {
         Box::new(self.machine.group().owned().map(|(id, OwnedShard { phase, shard })| {
-            (id, Owned { phase, table: shard.table(), attachment: &shard.attachment })
+            let (table, attachment) = (shard.table(), &shard.attachment);
+            (id, Owned { phase, table, sessions: shard.sessions(), attachment })
         }))
     }
 
@@ -155,7 +158,7 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
         Box::new(self.machine.group().retired().map(|(id, config, retired)| {
             let RetiredShard { to, is_dropped, ref shard } = *retired;
             let (table, attachment) = (shard.table(), &shard.attachment);
-            (id, config, Retired { to, is_dropped, table, attachment })
+            (id, config, Retired { to, is_dropped, table, sessions: shard.sessions(), attachment })
         }))
     }
 

@@ -4,15 +4,16 @@ use std::{any::Any, collections::BTreeMap};
 
 use bytes::Bytes;
 use paxosrsm::Codec;
-use sim::observation::{Effect, Label, LockView, NodeView, Step, Tone};
+use sim::observation::{Effect, Label, LockView, NodeView, Step, Tone, VoteView};
 use txn2pc::{
-    Command, MiniTransaction, Op, OpResult, Query, QueryResult, Response,
-    internals::Vote,
+    Command, MiniTransaction, Op, OpResult, Query, QueryResult, Response, TxnId,
+    internals::{TxnRecord, Vote},
     layer::{Outcome, ShardTxns, TxnStatus},
 };
 
 use super::{
-    LayerPresenter, Node, ShardedStore, describe, lacks_shard, other_reply, request, wrong_group,
+    LayerPresenter, MAX_SHOWN_RECORDS, Node, ShardedStore, describe, lacks_shard, other_reply,
+    request, wrong_group,
 };
 use crate::simulation::present::{other, rules, text, value_text};
 
@@ -35,17 +36,25 @@ impl LayerPresenter for Txn2pc {
         describe(bytes, result_label)
     }
 
-    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<String> {
-        let participant = step.core.machine()?.participant()?;
-        let group = participant.group();
+    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<Effect> {
+        let group = step.core.machine()?.participant()?.group();
         let serves = |shard| group.serving(shard).is_some();
-        let has_changed = step.before.shards != step.after.shards;
-        Some(match Command::decode(bytes)? {
-            Command::Prepare { id, body, .. }
-                if has_changed && participant.prepared().contains(&id) =>
-            {
-                let keys = Vec::from_iter(body.keys().map(|key| text(key)));
-                format!("locks {} for T{id}", keys.join(", "))
+        let status = |id, shard| Some(group.serving(shard)?.attachment.status(id, false));
+        let clause = match Command::decode(bytes)? {
+            Command::Prepare { id, body, .. } => {
+                match (
+                    status(id, group.map().shard_of(body.keys().next()?))?,
+                    locked_keys(step.after, id),
+                ) {
+                    (TxnStatus::Prepared, Some(keys)) if locked_keys(step.before, id).is_none() => {
+                        format!("votes yes on T{id}, locks {keys}")
+                    }
+                    (TxnStatus::Aborted, _) => no_vote(step, id),
+                    _ => return None,
+                }
+            }
+            Command::Fence { id, shard, .. } if status(id, shard)? == TxnStatus::Aborted => {
+                no_vote(step, id)
             }
             Command::Exec { body, .. }
                 if !body.keys().all(|key| serves(group.map().shard_of(key))) =>
@@ -57,8 +66,18 @@ impl LayerPresenter for Txn2pc {
             {
                 lacks_shard(label)
             }
+            Command::Decide { decisions, .. } => {
+                let (id, shard) = decisions.first().map(|it| (it.id, it.shard))?;
+                let clause = match (status(id, shard)?, locked_keys(step.before, id)) {
+                    (TxnStatus::Committed, Some(keys)) => format!("commits T{id}, unlocks {keys}"),
+                    (TxnStatus::Aborted, Some(keys)) => format!("aborts T{id}, unlocks {keys}"),
+                    _ => already_decided(step, id)?,
+                };
+                return Some(Effect::new(clause, rules::FINISH));
+            }
             _ => return None,
-        })
+        };
+        Some(Effect::new(clause, label.rule))
     }
 
     fn received(&self, step: &Step<'_, Node>, bytes: &Bytes) -> Option<Effect> {
@@ -72,7 +91,7 @@ impl LayerPresenter for Txn2pc {
             let mut intents = group.shard_for_key(key)?.attachment.intents.iter();
             intents.find(|(other, it)| **other != id && it.writes.iter().any(|(k, _)| k == key))
         });
-        let clause = format!("queues it behind the lock of T{}", holder?.0);
+        let clause = format!("queues the request behind the lock of T{}", holder?.0);
         step.saved.is_empty().then(|| Effect::new(clause, rules::QUEUE))
     }
 
@@ -92,6 +111,23 @@ impl LayerPresenter for Txn2pc {
             waiters: Vec::new(),
         });
         locks.collect()
+    }
+
+    fn votes(&self, attachment: &dyn Any) -> Vec<VoteView> {
+        let Some(txns) = attachment.downcast_ref::<ShardTxns>() else { return Vec::new() };
+        let decided = txns.records.sessions().iter().filter_map(|(client, session)| {
+            let (seq, TxnRecord::Finished { outcome, participants, .. }) =
+                session.records().last()?
+            else {
+                return None;
+            };
+            let state = if outcome.is_committed() { "committed" } else { "aborted" };
+            // A transaction within one group has no participants, and needs no votes.
+            (!participants.is_empty()).then_some((TxnId { client, seq: *seq }, state))
+        });
+        let votes = txns.intents.keys().map(|id| (*id, "yes")).chain(decided);
+        let view = |(id, state)| VoteView { txn: format!("T{id}"), state };
+        votes.take(MAX_SHOWN_RECORDS).map(view).collect()
     }
 
     // The leader's queue is private to its scheduler, so the waiters follow from the requests.
@@ -127,6 +163,24 @@ impl LayerPresenter for Txn2pc {
         };
         Some((format!("T{txn} {}{result}", body_text(body)), result.is_empty()))
     }
+}
+
+/// Lists the keys that a transaction has locked at a node, if there are any.
+fn locked_keys(view: &NodeView, id: TxnId) -> Option<String> {
+    let (txn, locks) = (format!("T{id}"), view.shards.iter().flat_map(|shard| &shard.locks));
+    let keys = Vec::from_iter(locks.filter(|it| it.holders.contains(&txn)).map(|it| &*it.name));
+    (!keys.is_empty()).then(|| keys.join(", "))
+}
+
+/// Returns a clause if the node knew the outcome of a transaction before the event.
+fn already_decided(step: &Step<'_, Node>, id: TxnId) -> Option<String> {
+    let (txn, mut votes) = (format!("T{id}"), step.before.shards.iter().flat_map(|it| &it.votes));
+    let vote = votes.find(|vote| vote.txn == txn && vote.state != "yes")?;
+    Some(format!("has already {} {txn}", vote.state))
+}
+
+fn no_vote(step: &Step<'_, Node>, id: TxnId) -> String {
+    already_decided(step, id).unwrap_or_else(|| format!("votes no on T{id}"))
 }
 
 fn command_label(command: &Command) -> Label {
@@ -167,6 +221,7 @@ fn status_label(status: TxnStatus) -> Label {
         if let TxnStatus::Prepared | TxnStatus::Committed = status { Tone::Yes } else { Tone::No };
     match status {
         TxnStatus::WrongGroup => wrong_group(),
+        TxnStatus::Prepared => Label::new(tone, "voted yes"),
         TxnStatus::Absent => Label::new(tone, "no vote yet"),
         _ => Label::new(tone, format!("{status:?}").to_lowercase()),
     }

@@ -6,7 +6,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use txn2pc::{AbortReason, Compare, Error, MiniTransaction, Op, OpResult, TxnId, layer::Outcome};
+use txn2pc::{
+    AbortReason, AckAt, Compare, Error, MiniTransaction, Op, OpResult, TxnId, layer::Outcome,
+};
 
 use super::workload::reads_of;
 use crate::simulation::{
@@ -118,6 +120,11 @@ impl ShardedStore {
 impl SimCluster<ShardedStore> {
     pub fn add_txn_clients(&mut self, count: usize) -> Vec<usize> {
         (0..count).map(|_| self.world.system.add_client(None)).collect()
+    }
+
+    /// Chooses when the later commits of `client` are acknowledged.
+    pub fn set_ack_at(&mut self, client: usize, ack_at: AckAt) {
+        self.world.system.clients[client].txn2pc.ack_at = ack_at;
     }
 
     /// Runs `script` in the process of `client`, with its client for transactions, and returns the result.
