@@ -54,6 +54,8 @@ struct Exercise {
     #[serde(skip)]
     root: PathBuf,
     title: String,
+    #[serde(default)]
+    read: Vec<String>,
     write: BTreeMap<String, Vec<String>>,
     #[serde(default)]
     remove: BTreeMap<String, Vec<String>>,
@@ -102,7 +104,12 @@ pub(crate) fn build_copy(workspace: &Workspace, layer: &str) -> Result<Workspace
 /// Finds exercises that no longer apply to the source, and what their handouts would give away.
 pub(crate) fn findings(workspace: &Workspace) -> Result<Vec<String>> {
     let all = load(&workspace.root)?;
-    Ok(handout::leaks(workspace, &all).unwrap_or_else(|it| vec![format!("{MANIFEST}: {it:#}")]))
+    let mut findings =
+        handout::leaks(workspace, &all).unwrap_or_else(|it| vec![format!("{MANIFEST}: {it:#}")]);
+    let files = all.iter().flat_map(Exercise::files_to_read);
+    let missing = files.filter(|path| !workspace.root.join(path).is_file());
+    findings.extend(missing.map(|path| format!("{MANIFEST}: there is no {path} to read")));
+    Ok(findings)
 }
 
 /// Reads the exercises, in the order of study.
@@ -205,9 +212,10 @@ impl Exercise {
 
     fn print_task(&self) {
         let Self { layer, title, .. } = self;
-        println!(
-            "{layer}: {title}\n\nRead docs/layers/{layer}.md. Then write these functions, as their docs say:\n"
-        );
+        println!("{layer}: {title}\n\nRead the chapter, and the files whose types you will use:\n");
+        println!("  docs/layers/{layer}.md");
+        self.files_to_read().for_each(|path| println!("  {path}"));
+        println!("\nThen read these files, and write these functions as their docs say:\n");
         for (path, write, _) in self.files() {
             println!("  {path}\n      {}", write.join(", "));
         }
@@ -217,6 +225,13 @@ impl Exercise {
             println!("See the solution:   cargo xtask exercise {layer} --solution");
             println!("Put it back:        cargo xtask exercise {layer} --restore");
         }
+    }
+
+    fn files_to_read(&self) -> impl Iterator<Item = String> {
+        self.read.iter().map(|file| match file.starts_with("crates/") {
+            true => file.clone(),
+            false => format!("crates/{}/src/{file}", self.layer),
+        })
     }
 
     /// Returns the path of each file, the functions to write in it, and the helpers to remove.

@@ -6,6 +6,7 @@ mod bench;
 mod book;
 mod exercise;
 mod failure;
+mod figures;
 mod lab;
 mod lint;
 mod mutants;
@@ -33,18 +34,18 @@ use clap::Parser;
 use process::{cargo, run_inherited, stdout};
 use serde_json::Value;
 
-/// The layers in the order of study, each after those that it depends on.
+/// The layers in the order of study, which is that of the book.
 const LAYERS: [&str; 10] = [
+    "viewservice",
+    "pbservice",
     "wal",
     "paxos",
     "paxosrsm",
     "kvpaxos",
     "shardmaster",
-    "lockmgr",
     "shardkv",
+    "lockmgr",
     "txn2pc",
-    "viewservice",
-    "pbservice",
 ];
 
 /// The package in `xtask/features`, which says what it is for.
@@ -65,10 +66,12 @@ enum Command {
     TestAll(test_all::Options),
     /// Check the formatting, and run `tidy`, clippy and rustdoc.
     Lint,
-    /// Check crate dependencies, file lengths, imports, links, quotes, exercises and doc comments.
+    /// Check crate dependencies, file lengths, imports, links, quotes, figures, exercises and doc comments.
     Tidy,
     /// Build the book with the API docs and the lab into `target/book`. Needs `mdbook`.
     Book,
+    /// Rewrite the figures of the book from their runs and scripts.
+    Figures,
     /// Build and check the registry packages of `cluster` and the crates below it. Publish nothing.
     Package,
     /// Format the code and apply clippy's suggestions.
@@ -204,6 +207,7 @@ fn run(command: Command) -> Result<bool> {
         Command::Lint => lint::run(&workspace),
         Command::Tidy => tidy::run(&workspace),
         Command::Book => book::run(&workspace).map(|()| true),
+        Command::Figures => figures::run(&workspace),
         Command::Package => package::run(&workspace),
         Command::Fix => fix(&workspace),
         Command::Golden { name } => golden(&workspace, name),

@@ -1,4 +1,4 @@
-//! The lines of code that a page quotes, as links in tables marked `<!-- quotes -->`.
+//! The code that a page quotes: links in tables marked `<!-- quotes -->`, and excerpts.
 
 /// Returns each quote of `page` with its link.
 pub(crate) fn find(page: &str) -> impl Iterator<Item = (&str, &str)> {
@@ -8,5 +8,35 @@ pub(crate) fn find(page: &str) -> impl Iterator<Item = (&str, &str)> {
     links.filter_map(|rest| {
         let (quote, rest) = rest.split_once("`](")?;
         Some((quote, rest.split(')').next()?))
+    })
+}
+
+/// A block of Rust in a page.
+pub(crate) struct Excerpt<'a> {
+    /// The file that a first line such as `// crates/wal/src/scan.rs` names.
+    pub(crate) path: Option<&'a str>,
+    /// The other lines. A line `// ...` stands for any number of lines.
+    pub(crate) code: &'a str,
+}
+
+impl Excerpt<'_> {
+    /// Returns whether `source` has these lines in this order, with any indentation.
+    pub(crate) fn is_in(&self, source: &str) -> bool {
+        let unindent = |text: &str| Vec::from_iter(text.trim().lines().map(str::trim)).join("\n");
+        let source = format!("\n{}\n", unindent(source));
+        let mut rest = &*source;
+        for part in self.code.split("// ...\n").map(unindent).filter(|part| !part.is_empty()) {
+            let Some(start) = rest.find(&format!("\n{part}\n")) else { return false };
+            rest = &rest[start + 1 + part.len()..];
+        }
+        true
+    }
+}
+
+pub(crate) fn excerpts(page: &str) -> impl Iterator<Item = Excerpt<'_>> {
+    let blocks = page.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next());
+    blocks.map(|block| match block.strip_prefix("// ").and_then(|rest| rest.split_once('\n')) {
+        Some((path, code)) if path.ends_with(".rs") => Excerpt { path: Some(path), code },
+        _ => Excerpt { path: None, code: block },
     })
 }

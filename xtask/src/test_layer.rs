@@ -24,8 +24,12 @@ use crate::{
 };
 
 /// Returns the crates that get a verdict: the layers, the map below them and the store above.
+/// Each comes after those that it depends on.
 pub(crate) fn judged_crates() -> Vec<&'static str> {
-    [&["table"][..], &LAYERS, &["datastore"]].concat()
+    let mut layers = LAYERS;
+    // The book explains the log only after the first layers that use it.
+    layers.sort_by_key(|layer| *layer != "wal");
+    [&["table"][..], &layers, &["datastore"]].concat()
 }
 
 /// The packages that test several layers together.

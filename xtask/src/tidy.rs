@@ -2,15 +2,18 @@
 
 mod features;
 mod imports;
+mod pages;
 mod prose;
 mod test_builds;
 
-use std::{fs, path::Path};
+use std::fs;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::{Workspace, exercise, programs::LONG, quotes, test_layer::judged_crates};
+use crate::{
+    Workspace, exercise, figures, programs::LONG, test_layer::judged_crates, tree::read_tree,
+};
 
 /// The longest Rust file, in lines.
 const MAX_LINES: usize = 800;
@@ -37,19 +40,13 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         for machine in MACHINE_PATHS.iter().filter(|known| mentions_path(&text, known)) {
             findings.push(format!("{path}: {machine} is a machine-specific path"));
         }
-        if path.ends_with(".md") {
-            findings.extend(broken_links(&workspace.root, path, &text));
-            let read =
-                |link: &str| fs::read_to_string(workspace.root.join(path).with_file_name(link));
-            findings.extend(stale_quotes(path, &text, |link| read(link).unwrap_or_default()));
-        }
         findings.extend(prose::check(path, &text));
         files.push((path.to_owned(), text));
     }
     findings.extend(imports::mutual_imports(&files));
     findings.extend(exercise::findings(workspace)?);
-    findings.extend(stale_scripts(&files));
-    findings.extend(uncompiled_snippets(&files));
+    findings.extend(pages::check(&workspace.root, &files));
+    findings.extend(figures::findings(&read_tree(workspace)?));
     findings.extend(unreachable_tests(&files));
     findings.extend(long_tests_of_verdicts(&files));
     let page = fs::read_to_string(workspace.root.join(ARCHITECTURE)).context(ARCHITECTURE)?;
@@ -72,48 +69,6 @@ fn text_after<'a>(files: &'a Files, suffix: &str, marker: &str) -> Vec<(&'a str,
     files
         .flat_map(|(path, text)| text.split(marker).skip(1).map(|rest| (path.as_str(), rest)))
         .collect()
-}
-
-/// Finds Rust blocks of the guide to replacing a layer that are in no source file.
-fn uncompiled_snippets(files: &Files) -> Vec<String> {
-    let unindent = |text: &str| Vec::from_iter(text.lines().map(str::trim)).join("\n");
-    let sources = files.iter().filter(|(path, _)| path.ends_with(".rs"));
-    let sources = Vec::from_iter(sources.map(|(_, text)| unindent(text)));
-    let uncompiled = |(page, rest): (&str, &str)| {
-        let snippet = unindent(rest.split("```").next()?);
-        (!sources.iter().any(|source| source.contains(&snippet)))
-            .then(|| format!("{page}: no source file has the snippet {snippet:?}"))
-    };
-    text_after(files, "docs/guides/swap.md", "```rust\n")
-        .into_iter()
-        .filter_map(uncompiled)
-        .collect()
-}
-
-/// Finds blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.
-fn stale_scripts(files: &Files) -> Vec<String> {
-    let stale = |(page, rest): (&str, &str)| {
-        let (line, rest) = rest.split_once('\n')?;
-        let name = line.trim_end().strip_suffix(" -->")?;
-        let Some(rest) = rest.trim_start().strip_prefix("```text\n") else {
-            return Some(format!("{page}: no text block follows the marker of {name}"));
-        };
-        let shown = rest.split("```").next()?.trim_end();
-        let mut scripts = files.iter().filter(|(path, _)| path.ends_with(&format!("/{name}.txt")));
-        (!scripts.any(|(_, script)| script.contains(shown)))
-            .then(|| format!("{page}: {name}.txt has changed"))
-    };
-    text_after(files, ".md", "<!-- script: ").into_iter().filter_map(stale).collect()
-}
-
-/// Finds links in tables marked `<!-- quotes -->` whose text is not in the linked file exactly once.
-fn stale_quotes(page: &str, text: &str, read: impl Fn(&str) -> String) -> Vec<String> {
-    let stale = |(quote, link): (&str, &str)| {
-        let count = read(link).matches(quote).count();
-        (count != 1)
-            .then(|| format!("{page}: {link} has `{quote}` {count} times; update the quote"))
-    };
-    quotes::find(text).filter_map(stale).collect()
 }
 
 /// Finds unit tests in crates with `test = false`.
@@ -145,17 +100,6 @@ fn mentions_path(text: &str, folder: &str) -> bool {
     text.match_indices(folder).any(|(start, _)| {
         !text[..start].ends_with(|c: char| c.is_alphanumeric() || ".-_".contains(c))
     })
-}
-
-/// Finds relative links to files that do not exist.
-fn broken_links(root: &Path, page: &str, text: &str) -> Vec<String> {
-    let folder = root.join(page).parent().unwrap_or(root).to_owned();
-    let outside_code = text.split("```").step_by(2);
-    let links = outside_code.flat_map(|part| part.split("](").skip(1));
-    let links = links.filter_map(|rest| rest.split([')', ' ', '#']).next());
-    let local = links.filter(|link| !link.is_empty() && !link.contains(':'));
-    let broken = local.filter(|link| !folder.join(link).exists());
-    broken.map(|link| format!("{page}: the link to {link} is broken")).collect()
 }
 
 /// Finds dependencies between crates that the table in the documentation does not allow.
@@ -237,25 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn stale_scripts_and_unreachable_tests_are_found() {
+    fn unreachable_tests_are_found() {
         let files = [
             ("a/Cargo.toml", "[lib]\ntest = false"),
             ("a/src/lib.rs", "#[cfg(test)]"),
             ("a/tests/it.rs", "#[cfg(test)]"),
-            ("a/s.txt", "new\n"),
-            ("new.md", "<!-- script: s -->\n```text\nnew\n```"),
-            ("old.md", "<!-- script: s -->\n\n```text\nold\n```"),
         ];
         let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
-        assert_eq!(stale_scripts(&files), ["old.md: s.txt has changed"]);
         assert_eq!(unreachable_tests(&files).len(), 1);
-    }
-
-    #[test]
-    fn quote_must_occur_exactly_once() {
-        let page = "<!-- quotes -->\n\n| [`f(x)`](a.rs) |\n\n[`no quote`](a.rs)";
-        let findings = |code: &str| stale_quotes("a.md", page, |_| code.to_owned()).len();
-        assert_eq!(["f(y)", "f(x)", "f(x) f(x)"].map(findings), [1, 0, 1]);
     }
 
     #[test]

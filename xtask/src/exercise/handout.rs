@@ -8,6 +8,7 @@ use super::{Exercise, MANIFEST, write_files};
 use crate::{
     Workspace, mutants,
     process::stdout,
+    quotes,
     tree::{Tree, read_tree, text},
 };
 
@@ -95,15 +96,21 @@ fn without_mutants(file: &str, names: &[String]) -> String {
     file.split_inclusive('\n').filter(keeps).collect()
 }
 
-/// Replaces the quotes in a page that are not in `tree`.
+/// Replaces the quotes and the excerpts in a page that are not in `tree`.
 fn without_quotes(page: &str, tree: &Tree) -> String {
-    let is_stale = |(quote, link): &(&str, &str)| {
-        text(tree, link.trim_start_matches("../")).is_ok_and(|source| !source.contains(quote))
-    };
-    let stale = crate::quotes::find(page).filter(is_stale);
-    stale.fold(page.to_owned(), |page, (quote, _)| {
-        page.replace(&format!("[`{quote}`]"), "[yours to write]")
-    })
+    let mut edited = page.to_owned();
+    for (quote, link) in quotes::find(page) {
+        if text(tree, link.trim_start_matches("../")).is_ok_and(|source| !source.contains(quote)) {
+            edited = edited.replace(&format!("[`{quote}`]"), "[yours to write]");
+        }
+    }
+    for excerpt in quotes::excerpts(page) {
+        if excerpt.path.is_some_and(|path| text(tree, path).is_ok_and(|it| !excerpt.is_in(it))) {
+            let remark = "// ...\n```\n\n*This code is yours to write.*";
+            edited = edited.replace(&format!("{}```", excerpt.code), remark);
+        }
+    }
+    edited
 }
 
 /// Finds the lines of solutions that a handout would still have in its pages and mutants.

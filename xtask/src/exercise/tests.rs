@@ -4,7 +4,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-const FILE: &str = "crates/wal/src/lib.rs";
+const FILE: &str = "crates/viewservice/src/lib.rs";
 const SOLVED: &str = "impl A {
     /// Does it.
     fn idea(
@@ -38,26 +38,29 @@ const BLANK: &str = "impl A {
 }
 ";
 
-/// Returns a repository in which only `wal` has something to write.
+/// Returns a repository in which only the first layer has something to write.
 fn repository() -> Result<(TempDir, Workspace, Vec<Exercise>)> {
     let mut manifest = String::from_iter(
         LAYERS[1..].iter().map(|it| format!("[{it}]\ntitle = ''\nwrite = {{}}\n")),
     );
-    manifest += "[wal]\ntitle = ''\nwrite.'lib.rs' = ['idea']\nremove.'lib.rs' = ['helper']\n";
+    manifest +=
+        "[viewservice]\ntitle = ''\nwrite.'lib.rs' = ['idea']\nremove.'lib.rs' = ['helper']\n";
     let mutant = |find| {
         format!(
             "[{find}]\nwhy = ''\nfile = 'src/lib.rs'\nfind = '{find}'\nreplace = 'MUTANT'\ncaught_by = ''\n"
         )
     };
+    let excerpt = |code| format!("```rust\n// {FILE}\n{code}```\n");
     let files = [
         (".gitignore", include_str!("../../../.gitignore").into()),
         (MANIFEST, manifest),
         (FILE, SOLVED.into()),
-        ("tests/mutants/wal.toml", mutant("is_the_solution") + &mutant("kept")),
+        ("tests/mutants/viewservice.toml", mutant("is_the_solution") + &mutant("kept")),
         (
-            "docs/layers/wal.md",
+            "docs/layers/viewservice.md",
             format!("<!-- quotes -->\n[`is_the_solution`](../{FILE}) [`kept`](../{FILE})"),
         ),
+        ("docs/excerpts.md", excerpt(SOLVED) + &excerpt("kept\n")),
     ];
     let folder = tempfile::tempdir()?;
     let root = folder.path().join("repository");
@@ -90,7 +93,7 @@ fn no_command_destroys_an_edit() -> Result<()> {
 fn solution_survives_a_change_of_the_manifest_and_yields_to_a_newer_one() -> Result<()> {
     let (_folder, Workspace { root, .. }, mut all) = repository()?;
     all[0].start()?;
-    fs::write(root.join("crates/wal/src/more.rs"), SOLVED)?;
+    fs::write(root.join("crates/viewservice/src/more.rs"), SOLVED)?;
     all[0].write.insert("more.rs".into(), vec!["idea".into()]);
     assert!(!all[0].start()?);
     assert_eq!(all[0].solved()?[FILE], SOLVED.as_bytes());
@@ -106,13 +109,16 @@ fn solution_survives_a_change_of_the_manifest_and_yields_to_a_newer_one() -> Res
 fn handout_has_no_trace_of_the_solution_and_keeps_the_readers_work() -> Result<()> {
     let (folder, workspace, all) = repository()?;
     all[0].start()?;
-    let (root, layers) = (folder.path().join("handout"), ["wal".to_owned()]);
+    let (root, layers) = (folder.path().join("handout"), ["viewservice".to_owned()]);
     handout::export(&workspace, &all, &layers, &root)?;
     assert!(!root.join(COPIES).exists());
     let handout = Workspace { target: root.join("target"), root: root.clone() };
     let texts = String::from_utf8(read_tree(&handout)?.into_values().flatten().collect())?;
     assert!(!texts.contains("is_the_solution"), "{texts}");
-    assert!([BLANK, "[kept]", "[`kept`]"].iter().all(|it| texts.contains(it)), "{texts}");
+    assert!(
+        [BLANK, "[kept]", "[`kept`]", "kept\n```"].iter().all(|it| texts.contains(it)),
+        "{texts}"
+    );
     assert_eq!(unwritten_layers(&handout)?, layers);
 
     fs::write(root.join(FILE), SOLVED)?;
@@ -134,5 +140,14 @@ fn renamed_function_and_quoted_solution_are_found() -> Result<()> {
     fs::write(workspace.root.join(FILE), SOLVED.replace("fn idea(", "fn other("))?;
     assert!(findings(&workspace)?[0].contains("`fn idea` occurs 0 times"));
     assert!(all[0].start().is_err() && !all[0].is_started());
+    Ok(())
+}
+
+#[test]
+fn missing_file_to_read_is_found() -> Result<()> {
+    let (_folder, workspace, _) = repository()?;
+    let manifest = workspace.root.join(MANIFEST);
+    fs::write(&manifest, fs::read_to_string(&manifest)? + "read = ['lib.rs', 'gone.rs']\n")?;
+    assert!(matches!(&findings(&workspace)?[..], [only] if only.contains("src/gone.rs")));
     Ok(())
 }

@@ -1,0 +1,95 @@
+//! `cargo xtask figures`: draws the figures of the book from the runs that the tests execute.
+//!
+//! A page declares a [`Figure`] in a comment above its image. The tests fail if the figure's source
+//! differs from what the code does, and `tidy` fails if the image differs from its source.
+
+mod messages;
+mod run;
+mod states;
+mod svg;
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+
+use crate::{
+    Workspace,
+    tree::{Tree, read_tree, text},
+};
+
+/// The folder of the images. It has no other files.
+const FOLDER: &str = "docs/figures/";
+
+/// The TOML in a comment that begins with `<!-- figure`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Figure {
+    /// The path of a page of the lab, or of a golden script. A script needs no other field.
+    source: String,
+    /// The columns: a name such as `n1`, or a title with its members, such as `store: n1 n2`.
+    lanes: Vec<String>,
+    /// A part of the sentence of the first event to draw, or of the remark before that event.
+    from: Option<String>,
+    /// The same for the last event.
+    to: Option<String>,
+    /// Leaves out each row whose text contains one of these.
+    hide: Vec<String>,
+}
+
+/// Writes all images. Returns false if one cannot be drawn.
+pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
+    let (images, errors) = draw_all(&read_tree(workspace)?);
+    fs::create_dir_all(workspace.root.join(FOLDER))?;
+    for (path, image) in images {
+        fs::write(workspace.root.join(&path), image).context(path)?;
+    }
+    errors.iter().for_each(|error| eprintln!("{error}"));
+    Ok(errors.is_empty())
+}
+
+/// Finds the images that cannot be drawn, are outdated, or belong to no figure.
+pub(crate) fn findings(tree: &Tree) -> Vec<String> {
+    let (images, mut findings) = draw_all(tree);
+    for (path, _) in images.iter().filter(|(path, image)| tree.get(*path) != Some(image)) {
+        findings
+            .push(format!("{path} is outdated; run `cargo xtask figures`, and reread its page"));
+    }
+    for path in tree.keys().filter(|path| path.starts_with(FOLDER) && !images.contains_key(*path)) {
+        findings.push(format!("{path}: no page draws this figure"));
+    }
+    findings
+}
+
+/// Returns the images that the chapters declare, and an error for each that cannot be drawn.
+fn draw_all(tree: &Tree) -> (Tree, Vec<String>) {
+    let (mut images, mut errors) = (Tree::new(), Vec::new());
+    for page in tree.keys().filter(|path| path.starts_with("docs/layers/")) {
+        for declaration in text(tree, page).unwrap_or_default().split("<!-- figure\n").skip(1) {
+            match draw(declaration, tree) {
+                Ok((path, image)) => _ = images.insert(path, image.into_bytes()),
+                Err(error) => errors.push(format!("{page}: {error:#}")),
+            }
+        }
+    }
+    (images, errors)
+}
+
+/// Returns the path and the image for the `declaration` of a figure, which the image's link follows.
+fn draw(declaration: &str, tree: &Tree) -> Result<(String, String)> {
+    let (settings, rest) =
+        declaration.split_once("-->").context("a figure's comment has no end")?;
+    let link = rest.split("](").nth(1).and_then(|rest| rest.split(')').next()).unwrap_or_default();
+    let path = link.replacen("../", "docs/", 1);
+    ensure!(Path::new(&path).parent() == Some(FOLDER.as_ref()), "{link} is not in {FOLDER}");
+    let figure: Figure = toml::from_str(settings).context(path.clone())?;
+    let source = text(tree, &figure.source)?;
+    let image = match figure.source.ends_with(".html") {
+        true => run::rows(source, &figure).and_then(|rows| messages::draw(&rows, &figure)),
+        false => states::draw(source),
+    };
+    Ok((path.clone(), image.context(path)?))
+}
+
+#[cfg(test)]
+mod tests;

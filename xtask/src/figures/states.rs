@@ -1,0 +1,74 @@
+//! Draws the states that a golden script prints, each as a row of boxes.
+
+use anyhow::{Result, ensure};
+
+use super::svg::{Svg, wrap};
+
+/// The widths of a box with its margin, and of the text beside a row, in pixels.
+const BOX_WIDTH: usize = 100;
+const CAPTION_WIDTH: usize = 170;
+
+/// The class and the lines of each box of a row.
+type Boxes = Vec<(&'static str, Vec<String>)>;
+
+pub(super) fn draw(script: &str) -> Result<String> {
+    let rows = [logs(script), configurations(script)].concat();
+    ensure!(!rows.is_empty(), "the script prints neither a log nor a configuration");
+    let (mut svg, mut y, mut width) = (Svg::default(), 16, 0);
+    for (caption, boxes) in rows {
+        let caption = wrap(&caption, CAPTION_WIDTH - 20).0;
+        let mut height = svg.text("title", (CAPTION_WIDTH / 2, y + 4), &caption);
+        for ((class, lines), left) in boxes.iter().zip((CAPTION_WIDTH..).step_by(BOX_WIDTH)) {
+            height = height.max(svg.boxed(class, (left + BOX_WIDTH / 2, y), BOX_WIDTH - 6, lines));
+            width = width.max(left + BOX_WIDTH + 10);
+        }
+        y += height + 16;
+    }
+    Ok(svg.finish(width, y))
+}
+
+/// Returns the last dump of the log before each restart in a script of `wal`, with the result.
+fn logs(script: &str) -> Vec<(String, Boxes)> {
+    let (mut rows, mut records, mut damaged) = (Vec::new(), Boxes::new(), None);
+    for line in script.lines() {
+        if let Some((_, record)) = line.split_once(": position=")
+            && let Some((position, rest)) = record.split_once(" durable_mark=")
+            && let Some((mark, data)) = rest.split_once(' ')
+        {
+            if position == "1" {
+                records.clear();
+            }
+            let data = if data.starts_with('(') { "no data" } else { data };
+            records.push((
+                "plain",
+                vec![format!("position {position}"), data.into(), format!("mark {mark}")],
+            ));
+        } else if let Some(position) = line.strip_prefix("flip_bit ") {
+            damaged = Some(format!("position {position}"));
+        } else if line.starts_with("recovered ") || line.starts_with("corruption ") {
+            for (class, lines) in records.iter_mut().filter(|it| it.1.first() == damaged.as_ref()) {
+                *class = "no dashed";
+                lines[1] += ", damaged";
+            }
+            let result = line.split(':').next().unwrap_or(line);
+            rows.push((result.to_owned(), std::mem::take(&mut records)));
+        }
+    }
+    rows
+}
+
+/// Returns the owners in each configuration in a script of `shardmaster`, and marks the new ones.
+fn configurations(script: &str) -> Vec<(String, Boxes)> {
+    let (mut rows, mut previous) = (Vec::new(), Vec::new());
+    for (name, rest) in script.lines().filter_map(|line| line.split_once(": owners [")) {
+        let owners = Vec::from_iter(rest.split(']').next().unwrap_or(rest).split(", "));
+        let boxes = owners.iter().enumerate().map(|(shard, owner)| {
+            let has_moved = previous.get(shard).is_some_and(|previous| previous != owner);
+            let class = if has_moved { "request title" } else { "plain" };
+            (class, vec![format!("shard {shard}"), format!("group {owner}")])
+        });
+        rows.push((name.to_owned(), boxes.collect()));
+        previous = owners;
+    }
+    rows
+}

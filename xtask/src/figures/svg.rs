@@ -1,0 +1,92 @@
+//! The few shapes of which the figures consist. All lengths are in pixels.
+
+/// The height of a line of text.
+pub(super) const LINE: usize = 18;
+
+/// The colors are the lab's. An image has its own background, so that it stays legible on a page
+/// whose theme differs from the system's.
+const STYLE: &str = "\
+svg{--back:#fff;--panel:#f3f4f6;--text:#16181d;--line:#c9cdd5;--blue:#1f5fd0;--green:#17753f;--red:#c01832}
+@media(prefers-color-scheme:dark){
+svg{--back:#14161a;--panel:#262a32;--text:#e7e9ee;--line:#535a68;--blue:#7fadff;--green:#56cd93;--red:#ff7085}}
+svg{color:var(--text);font:14px Helvetica,Arial,sans-serif}
+text{fill:currentColor;text-anchor:middle}
+path{stroke:currentColor;stroke-width:1.5;fill:none}
+rect{stroke:currentColor;fill:var(--panel)}
+.back{stroke:none;fill:var(--back)}
+rect.plain,path.plain{stroke:var(--line)}
+.title{font-weight:bold}.request{color:var(--blue)}.yes{color:var(--green)}.no{color:var(--red)}
+.dashed{stroke-dasharray:5 4}";
+
+/// The elements of an image. A `class` is one or more of those in [`STYLE`].
+#[derive(Default)]
+pub(super) struct Svg(pub(super) String);
+
+impl Svg {
+    pub(super) fn path(&mut self, class: &str, steps: &str) {
+        self.0 += &format!("<path class=\"{class}\" d=\"{steps}\"/>\n");
+    }
+
+    /// Draws a rectangle whose top edge has its middle at (`x`, `y`).
+    pub(super) fn rect(
+        &mut self,
+        class: &str,
+        (x, y): (usize, usize),
+        width: usize,
+        height: usize,
+    ) {
+        let x = x.saturating_sub(width / 2);
+        self.0 += &format!(
+            "<rect class=\"{class}\" x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" rx=\"4\"/>\n"
+        );
+    }
+
+    /// Writes centered lines below (`x`, `y`), and returns their height.
+    pub(super) fn text(&mut self, class: &str, (x, y): (usize, usize), lines: &[String]) -> usize {
+        for (number, line) in (1..).zip(lines) {
+            let (y, line) =
+                (y + number * LINE - 4, line.replace('&', "&amp;").replace('<', "&lt;"));
+            self.0 += &format!("<text class=\"{class}\" x=\"{x}\" y=\"{y}\">{line}</text>\n");
+        }
+        lines.len() * LINE
+    }
+
+    /// Writes lines in a rectangle, and returns its height.
+    pub(super) fn boxed(
+        &mut self,
+        class: &str,
+        (x, y): (usize, usize),
+        width: usize,
+        lines: &[String],
+    ) -> usize {
+        self.rect(class, (x, y), width, lines.len() * LINE + 8);
+        self.text(class, (x, y + 4), lines) + 8
+    }
+
+    pub(super) fn finish(self, width: usize, height: usize) -> String {
+        let size = format!("width=\"{width}\" height=\"{height}\"");
+        format!(
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" {size} viewBox=\"0 0 {width} {height}\">\n\
+             <style>\n{STYLE}\n</style>\n<rect class=\"back\" {size} rx=\"6\"/>\n{}</svg>\n",
+            self.0
+        )
+    }
+}
+
+/// Estimates the width of a line with its margins. The reader's font is unknown, so this is generous.
+fn line_width(line: &str) -> usize {
+    line.chars().count() * 15 / 2 + 12
+}
+
+/// Breaks `text` into lines that fit into `room`. Also returns the width of the longest line.
+pub(super) fn wrap(text: &str, room: usize) -> (Vec<String>, usize) {
+    let mut lines = Vec::<String>::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if line_width(&format!("{line} {word}")) <= room => line.extend([" ", word]),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    let width = lines.iter().map(|line| line_width(line)).max().unwrap_or(0);
+    (lines, width)
+}

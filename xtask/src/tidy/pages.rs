@@ -1,0 +1,179 @@
+//! Checks of the Markdown pages: their links, what they quote, and the shape of the chapters.
+
+use std::{fs, path::Path};
+
+use super::{Files, text_after};
+use crate::{LAYERS, quotes};
+
+/// The heading that ends the part of a chapter that every reader needs.
+const IN_PRODUCTION: &str = "\n## In production\n";
+/// The maximum number of words in that part, with its code and its answers.
+const MAX_CHAPTER_WORDS: usize = 3000;
+
+/// The pages that link to all chapters, which they must do in the order of study.
+const COURSE_PAGES: [&str; 3] = ["README.md", "crates/README.md", "docs/README.md"];
+
+/// As in the chapters of the layers, each block of Rust in these pages must come from the source.
+const OTHER_PAGES_WITH_EXCERPTS: [&str; 2] = ["docs/layers/foundations.md", "docs/guides/swap.md"];
+
+pub(super) fn check(root: &Path, files: &Files) -> Vec<String> {
+    let mut findings = stale_scripts(files);
+    for (page, text) in files.iter().filter(|(path, _)| path.ends_with(".md")) {
+        let read = |link: &str| fs::read_to_string(root.join(page).with_file_name(link));
+        findings.extend(broken_links(root, page, text));
+        findings.extend(stale_quotes(page, text, |link| read(link).unwrap_or_default()));
+        let is_layer = LAYERS.iter().any(|layer| *page == format!("docs/layers/{layer}.md"));
+        if is_layer || OTHER_PAGES_WITH_EXCERPTS.contains(&&**page) {
+            findings.extend(stale_excerpts(page, text, files));
+        }
+        if is_layer {
+            findings.extend(long_chapter(page, text));
+        }
+        if COURSE_PAGES.contains(&&**page) && !is_in_order_of_study(text) {
+            findings
+                .push(format!("{page}: link to the chapters in the order {}", LAYERS.join(", ")));
+        }
+    }
+    findings
+}
+
+/// Finds relative links to files or headings that do not exist.
+fn broken_links(root: &Path, page: &str, text: &str) -> Vec<String> {
+    let exists = |link: &str| {
+        let (file, heading) = link.split_once('#').unwrap_or((link, ""));
+        let path =
+            if file.is_empty() { root.join(page) } else { root.join(page).with_file_name(file) };
+        if heading.is_empty() || path.extension().is_none_or(|extension| extension != "md") {
+            return path.exists();
+        }
+        fs::read_to_string(path).is_ok_and(|target| anchors(&target).any(|it| it == heading))
+    };
+    let links = outside_code(text).flat_map(|part| part.split("](").skip(1));
+    let links = links.filter_map(|rest| rest.split([')', ' ']).next());
+    let broken = links.filter(|link| !link.contains(':') && !exists(link));
+    broken.map(|link| format!("{page}: the link to {link} is broken")).collect()
+}
+
+/// Returns the names that code hosts and mdBook give to the headings of a page.
+fn anchors(text: &str) -> impl Iterator<Item = String> {
+    let headings = outside_code(text).flat_map(str::lines).filter(|line| line.starts_with('#'));
+    headings.map(|line| {
+        let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        title.replace(|c: char| !c.is_alphanumeric() && c != '-' && c != '_', "")
+    })
+}
+
+fn outside_code(text: &str) -> impl Iterator<Item = &str> {
+    text.split("```").step_by(2)
+}
+
+/// Finds blocks of Rust that are not in the file that they name or, if they name none, in any file.
+fn stale_excerpts(page: &str, text: &str, files: &Files) -> Vec<String> {
+    let is_current = |excerpt: &quotes::Excerpt<'_>| {
+        let is_source = |path: &str| excerpt.path.map_or(path.ends_with(".rs"), |it| it == path);
+        files.iter().any(|(path, source)| is_source(path) && excerpt.is_in(source))
+    };
+    let stale = quotes::excerpts(text).filter(|excerpt| !is_current(excerpt));
+    stale
+        .map(|it| {
+            format!("{page}: {} lacks the excerpt {:?}", it.path.unwrap_or("the source"), it.code)
+        })
+        .collect()
+}
+
+/// Finds blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.
+fn stale_scripts(files: &Files) -> Vec<String> {
+    let stale = |(page, rest): (&str, &str)| {
+        let (line, rest) = rest.split_once('\n')?;
+        let name = line.trim_end().strip_suffix(" -->")?;
+        let Some(rest) = rest.trim_start().strip_prefix("```text\n") else {
+            return Some(format!("{page}: no text block follows the marker of {name}"));
+        };
+        let shown = rest.split("```").next()?.trim_end();
+        let mut scripts = files.iter().filter(|(path, _)| path.ends_with(&format!("/{name}.txt")));
+        (!scripts.any(|(_, script)| script.contains(shown)))
+            .then(|| format!("{page}: {name}.txt has changed"))
+    };
+    text_after(files, ".md", "<!-- script: ").into_iter().filter_map(stale).collect()
+}
+
+/// Finds links in tables marked `<!-- quotes -->` whose text is not in the linked file exactly once.
+fn stale_quotes(page: &str, text: &str, read: impl Fn(&str) -> String) -> Vec<String> {
+    let stale = |(quote, link): (&str, &str)| {
+        let count = read(link).matches(quote).count();
+        (count != 1)
+            .then(|| format!("{page}: {link} has `{quote}` {count} times; update the quote"))
+    };
+    quotes::find(text).filter_map(stale).collect()
+}
+
+fn long_chapter(page: &str, text: &str) -> Option<String> {
+    let words = text.split(IN_PRODUCTION).next()?.split_whitespace().count();
+    (words > MAX_CHAPTER_WORDS).then(|| {
+        format!("{page}: {words} words precede \"In production\", and {MAX_CHAPTER_WORDS} may; move a topic there")
+    })
+}
+
+fn is_in_order_of_study(text: &str) -> bool {
+    let places = LAYERS.map(|layer| text.find(&format!("layers/{layer}.md")));
+    places.iter().all(Option::is_some) && places.is_sorted()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stale_script_is_found() {
+        let files = [
+            ("a/s.txt", "new\n"),
+            ("new.md", "<!-- script: s -->\n```text\nnew\n```"),
+            ("old.md", "<!-- script: s -->\n\n```text\nold\n```"),
+        ];
+        let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
+        assert_eq!(stale_scripts(&files), ["old.md: s.txt has changed"]);
+    }
+
+    #[test]
+    fn quote_must_occur_exactly_once() {
+        let page = "<!-- quotes -->\n\n| [`f(x)`](a.rs) |\n\n[`no quote`](a.rs)";
+        let findings = |code: &str| stale_quotes("a.md", page, |_| code.to_owned()).len();
+        assert_eq!(["f(y)", "f(x)", "f(x) f(x)"].map(findings), [1, 0, 1]);
+    }
+
+    #[test]
+    fn excerpt_needs_its_whole_lines_in_order_in_its_file() {
+        let page = "```rust\n// a.rs\na\nb\n// ...\nc\n```";
+        let count = |path: &str, code: &str| {
+            stale_excerpts("a.md", page, &[(path.into(), code.into())]).len()
+        };
+        assert_eq!(["a.rs", "b.rs"].map(|path| count(path, "  a\n  b\nx\nc")), [0, 1]);
+        assert_eq!(["a\nx\nb\nc", "c\na\nb", "!a\nb\nc"].map(|code| count("a.rs", code)), [1; 3]);
+    }
+
+    #[test]
+    fn link_needs_its_file_and_its_heading() -> anyhow::Result<()> {
+        let root = tempfile::tempdir()?;
+        fs::write(root.path().join("a.md"), "## Why, `b`?\n```\n# c\n```")?;
+        let count = |link| broken_links(root.path(), "a.md", &format!("[x]({link})")).len();
+        assert_eq!(["a.md", "#why-b", "a.md#why-b", "a.md#c", "b.md"].map(count), [0, 0, 0, 1, 1]);
+        Ok(())
+    }
+
+    #[test]
+    fn only_the_words_before_in_production_are_limited() {
+        let is_long =
+            |words| long_chapter("a.md", &("a ".repeat(words) + IN_PRODUCTION + "b")).is_some();
+        assert_eq!([MAX_CHAPTER_WORDS, MAX_CHAPTER_WORDS + 1].map(is_long), [false, true]);
+    }
+
+    #[test]
+    fn missing_or_misplaced_chapter_is_found() {
+        let mut links = LAYERS.map(|layer| format!("layers/{layer}.md"));
+        assert!(
+            is_in_order_of_study(&links.concat()) && !is_in_order_of_study(&links[1..].concat())
+        );
+        links.swap(2, 3);
+        assert!(!is_in_order_of_study(&links.concat()));
+    }
+}
