@@ -19,6 +19,7 @@
 //! it *skips* this group, and the pull ends in `Abandon`.
 
 mod lost;
+mod old_copies;
 
 use std::time::Duration;
 
@@ -159,7 +160,7 @@ enum Purpose {
     /// Carries the expired client ids that the group already knows, and whether it can advance.
     NextConfig(ExpiredClients, bool),
     LatestConfig,
-    Installed(Vec<MigrationId>),
+    Installed(Vec<old_copies::FrozenCopy>),
     /// A `Reconfigure` or `ExpireClients` command.
     Reconfigure,
     Pull(PullId, PullStep),
@@ -300,16 +301,10 @@ impl Migrator {
                     self.on_next_config(map, can_reconfigure, &mut requests);
                 }
             }
-            (Purpose::Installed(migrations), MigratorReply::Installed(installed)) => {
-                for (MigrationId { shard, config }, is_installed) in
-                    migrations.into_iter().zip(installed)
-                {
-                    if is_installed {
-                        let drop = MigratorRequest::LocalCommand(Command::Migrator(
-                            MigratorCommand::Drop { shard, config },
-                        ));
-                        self.send(Purpose::Drop, drop, &mut requests);
-                    }
+            (Purpose::Installed(frozen), reply) => {
+                for command in old_copies::drop_commands(&frozen, reply) {
+                    let drop = MigratorRequest::LocalCommand(Command::Migrator(command));
+                    self.send(Purpose::Drop, drop, &mut requests);
                 }
             }
             (Purpose::LatestConfig, MigratorReply::LatestConfig(map)) => self.on_latest_config(map),
@@ -369,11 +364,8 @@ impl Migrator {
         migrations: PendingMigrations,
         requests: &mut Requests,
     ) {
-        // A configuration counts as installed once the group waits for none of its shards.
-        let installed = match migrations.can_reconfigure {
-            true => migrations.config,
-            false => ConfigNum(migrations.config.0.saturating_sub(1)),
-        };
+        let installed = old_copies::installed_config(&migrations);
+        let questions = old_copies::drop_questions(&migrations);
         let is_settled = migrations.can_reconfigure
             && migrations.frozen.is_empty()
             && migrations.dropped.is_empty();
@@ -389,14 +381,8 @@ impl Migrator {
         let is_dropping =
             |purpose: &Purpose| matches!(purpose, Purpose::Installed(_) | Purpose::Drop);
         if !migrations.frozen.is_empty() && !self.in_flight.values().any(is_dropping) {
-            let new_owners =
-                migrations.frozen.iter().map(|(_, config, to)| (*to, *config)).collect();
-            let ids = migrations
-                .frozen
-                .iter()
-                .map(|&(shard, config, _)| MigrationId { shard, config })
-                .collect();
-            self.send(Purpose::Installed(ids), MigratorRequest::Installed(new_owners), requests);
+            let request = MigratorRequest::Installed(questions);
+            self.send(Purpose::Installed(migrations.frozen), request, requests);
         }
         for (shard, config) in migrations.dropped {
             let purpose = Purpose::FreeDropped(MigrationId { shard, config });

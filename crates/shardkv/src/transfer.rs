@@ -17,7 +17,7 @@ use bytes::Bytes;
 use paxosrsm::state_machine::{decode, encode};
 use protocol::codec;
 use serde::{Deserialize, Serialize};
-use shardmaster::ExpiredClients;
+use shardmaster::{ExpiredClients, ShardId, ShardMap};
 use table::{Change, Entry, History, MAX_KEY, MAX_VALUE, Version};
 
 use crate::{Attachment, SessionItem, Shard};
@@ -83,22 +83,14 @@ pub struct TransferChunk {
 }
 
 impl<A: Attachment> Shard<A> {
-    /// Returns the chunk that starts at `from`. Only a frozen shard can be copied beyond
-    /// [`TransferCursor::Changes`].
+    /// Returns the chunk that starts at `from`.
     pub(crate) fn chunk(
         &self,
         from: TransferCursor,
         is_frozen: bool,
         max_bytes: usize,
     ) -> TransferChunk {
-        let mut writer = ChunkWriter {
-            items: Vec::new(),
-            bytes_left: max_bytes,
-            is_full: false,
-            is_caught_up: false,
-        };
-        // Without a change tracker, there are no changes to send after the keys.
-        let tracked_since = self.changes.since.unwrap_or(self.last_version());
+        let tracked_since = self.tracked_since();
         let is_outdated = match from {
             TransferCursor::History(_, since) | TransferCursor::Keys(_, since) => {
                 since != tracked_since
@@ -110,28 +102,69 @@ impl<A: Attachment> Shard<A> {
             // The tracker overflowed and was reset, so the copy must restart.
             return TransferChunk { next: TransferCursor::Start, ..TransferChunk::default() };
         }
-        let mut next = from;
-        while !writer.is_full && !writer.is_caught_up && next != TransferCursor::End {
+        let mut writer = ChunkWriter { items: Vec::new(), bytes_left: max_bytes, is_full: false };
+        let next = self.fill_chunk(from, is_frozen, &mut writer);
+        let is_caught_up = !writer.is_full && matches!(next, TransferCursor::Changes(..));
+        TransferChunk { items: writer.items, next, is_caught_up, ..TransferChunk::default() }
+    }
+
+    /// Decides what the chunk that starts at `from` carries, and returns the cursor after that chunk.
+    ///
+    /// The new owner serves the shard as soon as it has installed a chunk that ends at
+    /// [`End`](TransferCursor::End). Its copy must then have every write that this group has applied to the
+    /// shard or will ever apply, and the final sessions and attachment. The freeze can come between any
+    /// two chunks, and until then clients can write between any two chunks.
+    ///
+    /// [`copy_table`](Self::copy_table), [`copy_sessions`](Self::copy_sessions) and
+    /// [`copy_attachment`](Self::copy_attachment) add the three parts of a shard to `writer`. Only the
+    /// changes of the table are tracked: an item of the other two parts is never sent again. Each chunk
+    /// costs a round trip, so it carries all that is safe to send, until `writer.is_full`.
+    fn fill_chunk(
+        &self,
+        from: TransferCursor,
+        is_frozen: bool,
+        writer: &mut ChunkWriter,
+    ) -> TransferCursor {
+        let mut next = self.copy_table(from, writer);
+        // While the shard is served, each write changes a session, so the sessions have to wait.
+        while is_frozen && !writer.is_full {
             next = match next {
-                TransferCursor::Start => TransferCursor::History(Version(0), tracked_since),
+                TransferCursor::Changes(..) => TransferCursor::Sessions(0),
+                TransferCursor::Sessions(copied) => self.copy_sessions(copied, writer),
+                TransferCursor::Attachment(copied) => self.copy_attachment(copied, writer),
+                _ => break,
+            };
+        }
+        next
+    }
+
+    /// Copies the keys and their changes, and returns the cursor that the copy has reached.
+    ///
+    /// Unless `writer` is full afterwards, the copy has all writes so far, and the cursor is
+    /// [`Changes`](TransferCursor::Changes). A cursor of a later stage is returned as it is.
+    fn copy_table(&self, mut next: TransferCursor, writer: &mut ChunkWriter) -> TransferCursor {
+        while !writer.is_full {
+            next = match next {
+                TransferCursor::Start => TransferCursor::History(Version(0), self.tracked_since()),
                 TransferCursor::History(after, since) => {
-                    match self.copy_history(after, since, &mut writer) {
+                    match self.copy_history(after, since, writer) {
                         copied if writer.is_full => TransferCursor::History(copied, since),
                         _ => TransferCursor::Keys(Bytes::new(), since),
                     }
                 }
-                TransferCursor::Keys(start, since) => self.copy_keys(&start, since, &mut writer),
+                TransferCursor::Keys(start, since) => self.copy_keys(&start, since, writer),
                 TransferCursor::Changes(since, history) => {
-                    self.copy_changes((since, history), is_frozen, &mut writer)
+                    return self.copy_changes((since, history), writer);
                 }
-                _ if !is_frozen => break,
-                TransferCursor::Sessions(copied) => self.copy_sessions(copied, &mut writer),
-                TransferCursor::Attachment(copied) => self.copy_attachment(copied, &mut writer),
-                TransferCursor::End => TransferCursor::End,
+                _ => break,
             };
         }
-        let ChunkWriter { items, is_caught_up, .. } = writer;
-        TransferChunk { items, next, is_caught_up, ..TransferChunk::default() }
+        next
+    }
+
+    fn tracked_since(&self) -> Version {
+        // Without a change tracker, there are no changes to send after the keys.
+        self.changes.since.unwrap_or(self.last_version())
     }
 
     fn copy_keys(&self, start: &[u8], since: Version, writer: &mut ChunkWriter) -> TransferCursor {
@@ -146,7 +179,6 @@ impl<A: Attachment> Shard<A> {
     fn copy_changes(
         &self,
         (mut last_copied, history): (Version, Version),
-        is_frozen: bool,
         writer: &mut ChunkWriter,
     ) -> TransferCursor {
         for (version, key) in self.changes.after(last_copied) {
@@ -156,10 +188,6 @@ impl<A: Attachment> Shard<A> {
             last_copied = *version;
         }
         let history = self.copy_history(history, self.last_version(), writer);
-        if is_frozen && !writer.is_full {
-            return TransferCursor::Sessions(0);
-        }
-        writer.is_caught_up = !writer.is_full;
         TransferCursor::Changes(last_copied, history)
     }
 
@@ -174,6 +202,8 @@ impl<A: Attachment> Shard<A> {
         copied.last().map_or(after, |change| change.version)
     }
 
+    /// Copies the sessions, without their first `copied` items. Returns the cursor at which `writer`
+    /// became full, or else the start of the attachment.
     fn copy_sessions(&self, mut copied: usize, writer: &mut ChunkWriter) -> TransferCursor {
         for item in self.sessions.items(copied) {
             if !writer.try_push(codec::size(&item) as usize, || TransferItem::Session(item)) {
@@ -184,7 +214,8 @@ impl<A: Attachment> Shard<A> {
         TransferCursor::Attachment(0)
     }
 
-    /// Copies the attachment, and then the last versions, which are the last item.
+    /// Copies the attachment, without its first `copied` items, and then the shard's last versions.
+    /// Returns the cursor at which `writer` became full, or else [`End`](TransferCursor::End).
     fn copy_attachment(&self, mut copied: usize, writer: &mut ChunkWriter) -> TransferCursor {
         for item in self.attachment.items(copied) {
             let mut bytes = Vec::new();
@@ -203,12 +234,15 @@ impl<A: Attachment> Shard<A> {
         TransferCursor::End
     }
 
-    /// Applies a chunk. Returns `false` and changes nothing if any item is invalid.
+    /// Adds a chunk's items to this copy of shard `id`. Returns `false` and changes nothing if any item
+    /// is invalid.
     pub(crate) fn install_chunk(
         &mut self,
         chunk: &TransferChunk,
-        owns_key: impl Fn(&[u8]) -> bool,
+        id: ShardId,
+        map: &ShardMap,
     ) -> bool {
+        let owns_key = |key: &[u8]| map.shard_of(key) == id;
         if chunk.next == TransferCursor::Start {
             // The old owner's change tracking overflowed, so the copy restarts from scratch.
             if !chunk.items.is_empty() {
@@ -263,8 +297,8 @@ impl<A: Attachment> Shard<A> {
 struct ChunkWriter {
     items: Vec<TransferItem>,
     bytes_left: usize,
+    /// Whether an item did not fit. The chunk must end before that item.
     is_full: bool,
-    is_caught_up: bool,
 }
 
 impl ChunkWriter {

@@ -31,6 +31,9 @@ impl<A: Attachment> Group<A> {
         match command {
             MigratorCommand::Reconfigure(map) => self.reconfigure(*map),
             MigratorCommand::Freeze { shard, config } => self.freeze_shard(shard, config),
+            MigratorCommand::Install { chunk, .. } if chunk.top_layer != self.top_layer => {
+                Response::Refused
+            }
             MigratorCommand::Install { shard, config, from, chunk } => {
                 let was_serving = self.is_serving(shard);
                 let response = self.install(shard, config, from, &chunk);
@@ -48,11 +51,20 @@ impl<A: Attachment> Group<A> {
         }
     }
 
-    /// Adopts the next configuration, unless a shard is incoming, and handles each shard that it
-    /// [reassigns](Self::on_reassigned). The current or an earlier one gets `Ok`, and changes nothing.
+    /// Adopts `map` as the group's configuration, if that is safe now.
     ///
-    /// A group that serves no shard also adopts the one in which it [joins](ShardMap::since), even if a
-    /// shard is incoming. It [drops](Self::drop_all_copies) what it had. Anything else is `Refused`.
+    /// Configurations can arrive twice, late or too early. `Ok` tells the migrator that the group is now at
+    /// `map` or beyond. `Refused` tells it that nothing has changed.
+    ///
+    /// Other groups rely on this group to [act](Self::on_reassigned) exactly once on each reassignment of a
+    /// shard, in the order of the configurations. The group cannot pass on a shard that it has not received,
+    /// so it must not leave a configuration while a shard is incoming. Nothing else may hold the group
+    /// back, because the new owner of an outgoing shard may be dead.
+    ///
+    /// The configurations before the one in which the group [joins](ShardMap::since) do not concern it, and
+    /// it is not sent them. It starts afresh there: what an earlier membership has left behind, even an
+    /// incoming shard, is [dropped](Self::drop_all_copies). But a served shard may hold writes that exist
+    /// nowhere else. A group that serves a shard therefore treats that configuration like any other.
     fn reconfigure(&mut self, map: ShardMap) -> Response {
         if map.num <= self.map.num {
             return Response::Ok;
@@ -81,17 +93,20 @@ impl<A: Attachment> Group<A> {
         self.owned.values().all(|owned| owned.phase.is_serving())
     }
 
-    /// Handles a shard that the configuration just adopted [assigns anew](ShardAssignment::since).
+    /// Gives `shard` its [`Phase`] in this group, after the configuration just adopted has
+    /// [changed its owner](ShardAssignment::since).
     ///
-    /// The group *holds* the shard if it serves it, or has [kept](Self::take_unassigned) it for lack of
-    /// an owner. It notes that in `last_held`, and a group that was copying can no longer freeze it.
+    /// Every group runs this function, whether or not it is the old or the new owner. Configurations can
+    /// change faster than shards move, so the shard need not be at `previous_owner`. This group *holds* the
+    /// shard if it serves it, or has [kept](Self::take_unassigned) it for lack of an owner. A copy that is
+    /// frozen for another group does not count, because that group may have applied writes since.
     ///
-    /// | held | new owner | the shard is |
-    /// |---|---|---|
-    /// | yes | this group | served, without tracking |
-    /// | yes | another group | outgoing, with its changes [tracked](ChangeTracker::start) |
-    /// | yes | none | retired, but not dropped |
-    /// | no | this group | incoming, or served without keys if it never had an owner |
+    /// - No write is lost. A shard starts without keys only if it never had an owner. While its owner is
+    ///   [`Gid::NONE`], nobody serves the shard, and its holder keeps it as a [retired](Self::retire) copy.
+    /// - A shard that has an owner is served by its holder until the freeze. Its changes are
+    ///   [tracked](ChangeTracker::start) while it is outgoing, so that the copy misses none.
+    /// - Only the latest owner can get the shard from its holder. A group that was copying the shard under
+    ///   an earlier configuration waits until the holder has the [proof](Self::is_superseded) of that.
     fn on_reassigned(&mut self, shard: ShardId, assignment: ShardAssignment) {
         let ShardAssignment { gid: to, since: config, previous_owner } = assignment;
         if let Some(retired) = self.take_unassigned(shard) {
@@ -115,10 +130,16 @@ impl<A: Attachment> Group<A> {
         }
     }
 
-    /// Stops serving an outgoing shard, so that the new owner can copy its final state.
+    /// Handles the request of the group that `config` made the owner of `shard`, to make the shard's
+    /// state final.
     ///
-    /// Answers `Ok` if the shard is outgoing or already frozen under `config`, `ConfigNotReached` if
-    /// the group has yet to adopt `config`, and otherwise `Refused`.
+    /// The sender can be ahead of this group or far behind it, and repeats the request if the reply is lost.
+    /// It concludes from the answer:
+    ///
+    /// - `Ok`: this group no longer serves the shard, and [keeps](Self::retire) its final state for the
+    ///   sender alone, until the sender has installed it.
+    /// - `ConfigNotReached`: this group has yet to adopt `config`, and nothing has changed.
+    /// - `Refused`: this group has no copy to hand over under `config`, and nothing has changed.
     fn freeze_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if config > self.map.num {
             return Response::ConfigNotReached;
@@ -135,14 +156,19 @@ impl<A: Attachment> Group<A> {
         }
     }
 
-    /// Adds a chunk to an incoming shard. The last chunk atomically starts serving it.
+    /// [Adds](Shard::install_chunk) a chunk, which the old owner has read at cursor `from`, to the copy of
+    /// an incoming shard.
     ///
-    /// The shard must be incoming under `config` with its cursor at `from`, and the chunk must be
-    /// [valid](Shard::install_chunk) and have this group's top layer. Any other chunk changes nothing
-    /// and is `Refused`, so that the migrator reads the cursor again. A duplicate may get `Ok`.
+    /// Chunks can be lost, repeated or delayed, even until the shard is served, or is incoming again under
+    /// another configuration. The copy must get the chunks of its own migration without a gap or a
+    /// repetition, and the group serves the shard from the moment that the copy is complete.
     ///
-    /// The group also [expires](Self::expire_clients) the chunk's expired clients. The old owner has
-    /// forgotten their responses, so a late retry would be applied a second time.
+    /// `Ok` tells the migrator that the copy has reached `chunk.next`. `Refused` makes the migrator read the
+    /// cursor again. A chunk that is invalid, or is not the next one, changes nothing in the group.
+    ///
+    /// The old owner has discarded the records of the clients in `chunk.expired`. By the time that this group
+    /// serves the shard, it must have [expired](Self::expire_clients) them too, or it would apply their
+    /// retries a second time.
     fn install(
         &mut self,
         shard: ShardId,
@@ -150,19 +176,18 @@ impl<A: Attachment> Group<A> {
         from: TransferCursor,
         chunk: &TransferChunk,
     ) -> Response {
-        let map = &self.map;
         let Some(owned) = self.owned.get_mut(&shard) else { return Response::Refused };
         let Phase::Incoming { config: expected_config, ref cursor } = owned.phase else {
             return Response::Refused;
         };
-        if expected_config != config || chunk.top_layer != self.top_layer {
+        if expected_config != config {
             return Response::Refused;
         }
         if *cursor != from {
             let is_duplicate = *cursor == chunk.next;
             return if is_duplicate { Response::Ok } else { Response::Refused };
         }
-        if !owned.shard.install_chunk(chunk, |key| map.shard_of(key) == shard) {
+        if !owned.shard.install_chunk(chunk, shard, &self.map) {
             return Response::Refused;
         }
         owned.phase = Phase::Incoming { config, cursor: chunk.next.clone() };
@@ -175,7 +200,14 @@ impl<A: Attachment> Group<A> {
         Response::Ok
     }
 
-    /// Marks a frozen shard for deletion. The new owner has durably installed it.
+    /// Gives up the copy of `shard` that was frozen under `config`, which its new owner has installed.
+    ///
+    /// The command can be repeated or delayed, even until the shard has returned and is served or frozen
+    /// here again. Freeing a large shard at once would delay other commands, so the copy is only
+    /// [marked](RetiredShard::is_dropped), and `FreeDropped` removes it later.
+    ///
+    /// `Ok` tells the migrator that the copy is marked or gone. A group that has yet to adopt `config` answers
+    /// `ConfigNotReached`.
     fn drop_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if config > self.map.num {
             return Response::ConfigNotReached;

@@ -6,43 +6,45 @@
 
 use super::Group;
 use crate::{
-    Attachment, CloseRequest, ClosedRequests, Response, Shard, WriteRequest, session::keep_none,
+    Attachment, CloseRequest, ClosedRequests, RequestId, Response, SeqNum, WriteRequest,
+    session::{Session, keep_none},
 };
 
-impl<A: Attachment> Shard<A> {
-    /// [Applies](kvpaxos::Command::apply_to) a new write and records its response, whatever that is.
-    /// A retry gets that response.
-    ///
-    /// A write without a record is not applied if it is `Closed`, else if it gets `SessionFull`, else if
-    /// `is_allowed` has it `Refused`. One that is applied closes the requests below `first_incomplete`,
-    /// is [tracked](crate::shard::ChangeTracker::track) for a migration, and is
-    /// [counted](Self::count_operation) as load.
-    fn write_once(
-        &mut self,
-        key: &[u8],
-        WriteRequest { id, first_incomplete, op }: WriteRequest,
-        max_records: usize,
-        is_allowed: impl FnOnce(&A, &[u8]) -> bool,
-    ) -> Response {
-        let session = self.sessions.open(id.client);
-        if let Some(response) = session.record(id.seq) {
-            return Response::Done(response.clone());
-        }
-        if session.is_closed(id.seq) {
-            return Response::Closed;
-        }
-        if session.is_full(id.seq, first_incomplete, max_records) {
-            return Response::SessionFull;
-        }
-        if !is_allowed(&self.attachment, key) {
-            return Response::Refused;
-        }
-        let response = self.changes.track(&mut self.table, key, |table| op.apply_to(table));
-        session.close(&ClosedRequests::below(first_incomplete), keep_none);
-        session.insert(id.seq, response.clone());
-        self.count_operation();
-        Response::Done(response)
+/// Handles one attempt of write `id`, so that all its attempts together take effect at most once.
+///
+/// `apply` performs the write and returns its response. If a higher layer holds the write back, `apply`
+/// changes nothing and returns `None`. A client's requests can arrive in any order, and an attempt can
+/// arrive long after the client has finished that request. The client concludes from the answer:
+///
+/// - `Done`: the write was performed exactly once, and this was its response, even if a compare failed.
+/// - `Refused`: the write was held back, and a retry can succeed.
+/// - `SessionFull`: no attempt was performed, because the session has [no room](Session::is_full) for
+///   another record. A retry can succeed.
+/// - `Closed`: this attempt was not performed, because the client had declared the request finished.
+///
+/// The session must not grow forever. With `first_incomplete`, the client declares all lower sequence
+/// numbers finished. Once this write is performed, those requests must be [closed](Session::close),
+/// and [none of their records kept](keep_none).
+fn write_once(
+    session: &mut Session<kvpaxos::Response>,
+    id: RequestId,
+    first_incomplete: SeqNum,
+    max_records: usize,
+    apply: impl FnOnce() -> Option<kvpaxos::Response>,
+) -> Response {
+    if let Some(response) = session.record(id.seq) {
+        return Response::Done(response.clone());
     }
+    if session.is_closed(id.seq) {
+        return Response::Closed;
+    }
+    if session.is_full(id.seq, first_incomplete, max_records) {
+        return Response::SessionFull;
+    }
+    let Some(response) = apply() else { return Response::Refused };
+    session.close(&ClosedRequests::below(first_incomplete), keep_none);
+    session.insert(id.seq, response.clone());
+    Response::Done(response)
 }
 
 impl<A: Attachment> Group<A> {
@@ -56,10 +58,18 @@ impl<A: Attachment> Group<A> {
         is_allowed: impl FnOnce(&A, &[u8]) -> bool,
     ) -> Response {
         let Some(key) = request.key().cloned() else { return Response::Refused };
-        let (is_expired, max_records) = (self.is_expired(request.id.client), self.max_records);
-        self.update_if_serving(self.map.shard_of(&key), |shard| match is_expired {
-            true => Response::ClientExpired,
-            false => shard.write_once(&key, request, max_records, is_allowed),
+        let WriteRequest { id, first_incomplete, op } = request;
+        let (is_expired, max_records) = (self.is_expired(id.client), self.max_records);
+        self.update_if_serving(self.map.shard_of(&key), |shard| {
+            if is_expired {
+                return Response::ClientExpired;
+            }
+            write_once(shard.sessions.open(id.client), id, first_incomplete, max_records, || {
+                is_allowed(&shard.attachment, &key).then(|| {
+                    shard.op_count.increment();
+                    shard.changes.track(&mut shard.table, &key, |table| op.apply_to(table))
+                })
+            })
         })
         .unwrap_or_else(Response::WrongGroup)
     }
