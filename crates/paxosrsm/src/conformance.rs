@@ -61,6 +61,17 @@ fn snapshot<M: StateMachine>(machine: &M) -> Bytes {
     Bytes::from(machine.snapshot().into_bytes())
 }
 
+/// Shows only the bytes around the first difference. A state machine need not implement `Debug`.
+#[track_caller]
+fn assert_same_snapshot(found: &[u8], expected: &[u8], message: &str) {
+    if found != expected {
+        let at = found.iter().zip(expected).take_while(|(a, b)| a == b).count();
+        let [found, expected] = [found, expected]
+            .map(|bytes| bytes[at.saturating_sub(32)..bytes.len().min(at + 32)].escape_ascii());
+        panic!("{message}, first at byte {at}\n   found: {found}\nexpected: {expected}");
+    }
+}
+
 /// Returns the encoded result of each query.
 fn query_all<M: StateMachine>(machine: &M, queries: &[M::Query]) -> Vec<Bytes> {
     let run_query = |query: &M::Query| {
@@ -81,7 +92,11 @@ fn equal_commands_give_equal_snapshots<M: StateMachine>(
         assert_eq!(expected, actual, "equal states gave different responses");
         assert_canonical_encoding::<M::Response>(&expected[0]);
     }
-    assert_eq!(snapshot(&first), snapshot(&second), "equal states gave different snapshots");
+    assert_same_snapshot(
+        &snapshot(&first),
+        &snapshot(&second),
+        "equal states gave different snapshots",
+    );
 }
 
 fn restored_machine_behaves_like_original<M: StateMachine>(
@@ -96,7 +111,11 @@ fn restored_machine_behaves_like_original<M: StateMachine>(
         let bytes = snapshot(&original);
         let mut restored =
             crate::state_machine::restore::<M>(&bytes).expect("the snapshot is valid");
-        assert_eq!(snapshot(&restored), bytes, "restored after {cut} commands: snapshots differ");
+        assert_same_snapshot(
+            &snapshot(&restored),
+            &bytes,
+            &format!("restored after {cut} commands: snapshots differ"),
+        );
         let expected = query_all(&original, queries);
         assert_eq!(
             query_all(&restored, queries),
@@ -109,10 +128,10 @@ fn restored_machine_behaves_like_original<M: StateMachine>(
             apply_all(&mut original, after),
             "restored after {cut} commands: responses differ"
         );
-        assert_eq!(
-            snapshot(&restored),
-            snapshot(&original),
-            "restored after {cut} commands: final states differ"
+        assert_same_snapshot(
+            &snapshot(&restored),
+            &snapshot(&original),
+            &format!("restored after {cut} commands: final states differ"),
         );
     }
 }
@@ -132,7 +151,7 @@ fn queries_do_not_change_state<M: StateMachine>(
             "a query changed the state"
         );
     }
-    assert_eq!(snapshot(&queried), snapshot(&control), "a query changed the state");
+    assert_same_snapshot(&snapshot(&queried), &snapshot(&control), "a query changed the state");
 }
 
 fn snapshot_ignores_later_commands<M: StateMachine>(initial: &impl Fn() -> M, commands: &[Bytes]) {
@@ -142,7 +161,7 @@ fn snapshot_ignores_later_commands<M: StateMachine>(initial: &impl Fn() -> M, co
     let (eager, lazy) = (machine.snapshot(), machine.snapshot());
     let eager = eager.into_bytes();
     apply_all(&mut machine, after);
-    assert_eq!(lazy.into_bytes(), eager, "later commands changed a snapshot");
+    assert_same_snapshot(&lazy.into_bytes(), &eager, "later commands changed a snapshot");
 }
 
 fn truncated_snapshot_is_not_taken_as_complete<M: StateMachine>(

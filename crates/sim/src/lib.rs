@@ -49,8 +49,9 @@
 //! [`observation`] let the lab show a run. The other tools do not use the
 //! simulator: [`ScriptRunner`] for golden scripts, [`Golden`] for golden bytes, [`seeds()`] for
 //! seeds, [`Driver`] for a single core, and [`explore()`] for model checks. With [`event!`], a
-//! test says what led to its failure.
+//! test says what led to its failure, and with [`assert_same!`], where two states differ.
 
+mod difference;
 mod driver;
 mod explore;
 mod fault_plan;
@@ -63,6 +64,7 @@ mod seeds;
 mod trace;
 mod world;
 
+pub use difference::{difference, text_difference};
 pub use driver::Driver;
 pub use explore::{Model, explore};
 pub use fault_plan::{

@@ -145,7 +145,11 @@ fn scan_returns_every_key_once_in_byte_order() {
                 "exact scan: key {at} of the page is {found:?}, not {expected:?}"
             );
             for (key, entry) in &page.entries {
-                assert!(entry.value == model[key], "map semantics: {key:?} has another value");
+                sim::assert_same!(
+                    entry.value,
+                    model[key],
+                    "map semantics: {key:?} has another value"
+                );
             }
             pages += 1;
             next = page.next;
@@ -168,7 +172,11 @@ fn scan_returns_every_key_once_in_byte_order() {
             assert!(is_kept, "map semantics: the final snapshot lacks the value of {key:?}");
         }
         let is_equal = restored.snapshot().into_bytes() == snapshot;
-        assert!(is_equal, "deterministic apply: a restore has changed the state");
+        assert!(
+            is_equal,
+            "deterministic apply: a restore has changed the state\n{}",
+            sim::difference(&restored, &store)
+        );
     });
     let is_varied = pages > 2 * runs.len() && deleted > 0;
     sim::assert_choice(is_varied || sim::is_replay(), "these seeds delete the key of a cursor");

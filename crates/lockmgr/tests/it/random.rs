@@ -175,9 +175,10 @@ impl Run {
                 (holders, lock.queue.iter().map(|waiter| (waiter.owner, waiter.mode)).collect())
             });
             let expected = (count > 0).then_some((holders, queue));
-            assert!(
-                actual == expected,
-                "lock outcomes: the holders and queue of `{name}` must be {expected:?}"
+            sim::assert_same!(
+                actual,
+                expected,
+                "lock outcomes: the holders and queue of `{name}` are wrong"
             );
         }
         let counted = state.entry_count();
@@ -297,8 +298,9 @@ impl Run {
             &self.machine.snapshot().into_bytes().into(),
         )
         .expect("a snapshot");
-        assert!(
-            restored == self.machine,
+        sim::assert_same!(
+            restored,
+            self.machine,
             "lock outcomes: the restored table differs; it derives `locks`, and has nothing in `freed`"
         );
         self.machine = restored;

@@ -275,8 +275,11 @@ impl World {
             }
         }
         let longest = self.logs.iter().max_by_key(|log| log.len()).expect("nodes");
-        if self.logs.iter().any(|log| !longest.starts_with(log)) {
-            return Err("apply order: two nodes have delivered different logs".into());
+        if let Some(log) = self.logs.iter().find(|log| !longest.starts_with(log)) {
+            let difference = sim::difference(log, longest);
+            return Err(format!(
+                "apply order: two nodes have delivered different logs\n{difference}"
+            ));
         }
         let (first, second) = (self.acked_slot(FIRST), self.acked_slot(SECOND));
         if second.is_some_and(|second| first.is_none_or(|first| second <= first)) {

@@ -151,7 +151,7 @@ fn snapshot_is_replaced_only_by_a_whole_newer_one() {
     write(&mut snapshots, 7, "");
     only_file(&path);
     assert_eq!(restored(snapshots, &path), Some((7, String::new())));
-    assert!(io::read_to_string(in_transfer).unwrap() == large);
+    sim::assert_same!(io::read_to_string(in_transfer).unwrap(), large);
 }
 
 #[test]

@@ -197,6 +197,10 @@ fn eviction_is_identical_on_all_replicas() {
             }
         }
         let is_equal = first.snapshot().into_bytes() == second.snapshot().into_bytes();
-        assert!(is_equal, "deterministic apply: the final snapshots differ");
+        assert!(
+            is_equal,
+            "deterministic apply: the final snapshots differ\n{}",
+            sim::difference(&second, &first)
+        );
     });
 }

@@ -119,7 +119,7 @@ fn attachment_moves_with_its_shard() {
         }
         new.is_serving(SHARD)
     });
-    assert!(reservations(&new) == expected, "the attachment differs at the new owner");
+    sim::assert_same!(reservations(&new), expected, "the attachment differs at the new owner");
     assert!(chunks >= Some(3), "{chunks:?}");
 }
 
@@ -136,7 +136,7 @@ fn chunk_with_an_invalid_attachment_item_is_refused_whole() {
         let mut chunk = valid.clone();
         chunk.items.push(TransferItem::Attachment(item));
         assert_eq!(install(&mut new, chunk), Response::Refused);
-        assert!(new == before, "the refused chunk has changed the group");
+        sim::assert_same!(new, before, "the refused chunk has changed the group");
     }
     assert_eq!(install(&mut new, valid), Response::Ok);
     assert_eq!(reservations(&new).len(), 1);

@@ -87,7 +87,7 @@ fn request_to_wrong_group_changes_nothing() {
     let before = group.clone();
     for key in ["1k", "3k"] {
         assert_eq!(write(&mut group, id(1, 1), put(key, "x")), wrong_group(1), "{key}");
-        assert!(group == before, "the write of {key} has changed the group");
+        sim::assert_same!(group, before, "the write of {key} has changed the group");
         assert!(matches!(group.query(Query::Get(b(key))), QueryResult::WrongGroup(_)));
     }
     assert_eq!(write(&mut group, id(1, 1), append("0k", "a")), written(1));
@@ -140,7 +140,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
     ];
     for (index, command) in invalid.into_iter().enumerate() {
         assert_eq!(group.apply(command), Response::Refused, "case {index}");
-        assert!(group == before, "case {index} has changed the group");
+        sim::assert_same!(group, before, "case {index} has changed the group");
     }
     assert_eq!(write(&mut group, id(1, 1), Op::Put(long(MAX_KEY), long(MAX_VALUE))), written(1));
 }

@@ -64,9 +64,9 @@ impl Writers {
     }
 }
 
-fn random_migration(seed: u64, snapshots: bool) -> Vec<Vec<u8>> {
+fn random_migration(seed: u64, snapshots: bool) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
-    testkit::direct::random_migration(seed, snapshots, |harness| writers.write(harness))
+    testkit::direct::random_migration(seed, snapshots, move |harness| writers.write(harness))
 }
 
 #[test]
@@ -295,13 +295,13 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         // The valid item before it must not be installed either.
         let response = install(&mut group, &cursor, TransferCursor::End, vec![key("0b", 2), item]);
         assert_eq!(response, Response::Refused, "case {index}");
-        assert!(group == before, "case {index} changed something");
+        sim::assert_same!(group, before, "case {index} changed something");
     }
     assert_eq!(
         install(&mut group, &cursor, TransferCursor::Start, vec![key("1a", 2)]),
         Response::Refused
     );
-    assert!(group == before, "a refused restart discarded the copy");
+    sim::assert_same!(group, before, "a refused restart discarded the copy");
     let valid = vec![key("0b", 2), TransferItem::LastVersions(Version(3), Version(3), None)];
     assert_eq!(install(&mut group, &cursor, TransferCursor::End, valid), Response::Ok);
     assert_eq!(value(&group, "0b"), Some(b("v")));
@@ -349,7 +349,7 @@ fn replayed_migration_commands_change_nothing() {
         let name = describe_command(&command);
         let response = harness.group(gid).apply(command);
         assert!(matches!(response, Response::Ok | Response::Refused), "{name}: {response:?}");
-        assert!(harness.groups == before, "{name} has changed group {gid} again");
+        sim::assert_same!(harness.groups, before, "{name} has changed group {gid} again");
     }
     assert_eq!(value(harness.group(2), "0k"), Some(b("x")));
 }
@@ -410,7 +410,11 @@ fn shard_arrives_intact_despite_writes_and_reordering() {
 #[test]
 fn restoring_snapshot_during_migration_changes_nothing() {
     sim::seeds(3, |seed| {
-        let is_same = random_migration(seed, false) == random_migration(seed, true);
-        assert!(is_same, "deterministic apply: without the restarts, the groups end differently");
+        let [found, expected] = [true, false].map(|snapshots| random_migration(seed, snapshots));
+        sim::assert_same!(
+            found,
+            expected,
+            "deterministic apply: restarts change how the groups end"
+        );
     });
 }

@@ -86,7 +86,7 @@ fn every_small_assignment_is_balanced_with_the_fewest_moves() {
                 sim::event!("  {replica} replica gets {:?}", ids(&owners));
                 owners
             });
-            assert!(after == again, "{REPLICAS_DIFFER}");
+            sim::assert_same!(after, again, "{REPLICAS_DIFFER}");
             assert_balanced(&before, &after, &groups);
         }
     }
@@ -120,15 +120,19 @@ fn balancing_is_deterministic_even_and_minimal() {
                 Response::Refused(refusal) => sim::event!("  refused: {refusal}"),
                 _ => sim::event!("  the owners are {:?}", ids(&after)),
             }
-            let is_same = apply(&mut replica, change.clone()) == response;
-            assert!(is_same && owners(replica.latest()) == after, "{REPLICAS_DIFFER}");
+            sim::assert_same!(apply(&mut replica, change.clone()), response, "{REPLICAS_DIFFER}");
+            sim::assert_same!(owners(replica.latest()), after, "{REPLICAS_DIFFER}");
             match (response, change) {
                 (Response::Refused(_), _) => {
-                    assert!(after == before, "fewest moves: a refused change has moved a shard")
+                    sim::assert_same!(
+                        after,
+                        before,
+                        "fewest moves: a refused change has moved a shard"
+                    )
                 }
                 (_, Change::Move(shard, to)) => {
                     before[usize::from(shard.0)] = to;
-                    assert!(after == before, "fewest moves: exactly {shard} had to move");
+                    sim::assert_same!(after, before, "fewest moves: exactly {shard} had to move");
                 }
                 _ => {
                     // An accepted join adds all of `gids`, and an accepted leave removes them all.
@@ -138,6 +142,10 @@ fn balancing_is_deterministic_even_and_minimal() {
             }
             assert!(master.latest().groups.keys().eq(&groups));
         }
-        assert!(master == replica, "deterministic apply: two replicas end in different states");
+        sim::assert_same!(
+            master,
+            replica,
+            "deterministic apply: two replicas end in different states"
+        );
     });
 }

@@ -304,7 +304,7 @@ fn invalid_and_stale_reports_are_ignored() {
     assert_applied(&mut master, join(&[1]));
     let before = master.clone();
     report(&mut master, 9, 1, &[(0, 7)]);
-    assert_eq!(master, before, "reports of an unknown group are ignored");
+    sim::assert_same!(master, before, "reports of an unknown group are ignored");
     report(&mut master, 1, 1, &[]);
     report(&mut master, 1, 0, &[]);
     let QueryResult::Overview(overview) = master.query(Query::Overview) else {

@@ -182,7 +182,10 @@ fn encodings_match_golden_bytes() {
     golden.section("snapshot of a shardmaster, without the session table");
     let master = master();
     let snapshot = master.snapshot().into_bytes();
-    assert_eq!(conformance::restore::<ShardMaster>(&Bytes::from(snapshot.clone())), Some(master));
+    sim::assert_same!(
+        conformance::restore::<ShardMaster>(&Bytes::from(snapshot.clone())),
+        Some(master)
+    );
     for corrupted in [&snapshot[1..], &snapshot[..snapshot.len() - 1], &[]] {
         assert_eq!(conformance::restore::<ShardMaster>(&Bytes::copy_from_slice(corrupted)), None);
     }

@@ -228,7 +228,8 @@ fn check_equal(original: &impl std::fmt::Debug, twin: &impl std::fmt::Debug) -> 
     if original == twin {
         return Ok(());
     }
-    Err(format!("determinism: the same inputs produced {original} and {twin}"))
+    let difference = crate::text_difference(&twin, &original);
+    Err(format!("determinism: the same inputs produced two results\n{difference}"))
 }
 
 /// Counts of the effects that faults had, so that a test can check that it exercised them.

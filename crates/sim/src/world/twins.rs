@@ -48,7 +48,11 @@ impl<S: SystemUnderTest> World<S> {
             self.stats.repeated_requests += 1;
             return Ok(());
         }
-        let message = format!("idempotence: the repeated request {description} had an effect");
+        let effect = match before == after {
+            true => "saved a record".into(),
+            false => format!("changed the state\n{}", crate::text_difference(&after, &before)),
+        };
+        let message = format!("idempotence: the repeated request {description} {effect}");
         Err(Violation { at: now, node: to, message })
     }
 
@@ -68,8 +72,8 @@ impl<S: SystemUnderTest> World<S> {
         if original == twin_state {
             return Ok(());
         }
-        let message =
-            format!("determinism: the same inputs led to the states {original} and {twin_state}");
+        let difference = crate::text_difference(&twin_state, &original);
+        let message = format!("determinism: the same inputs led to two states\n{difference}");
         Err(Violation { at: self.now, node, message })
     }
 }

@@ -226,3 +226,20 @@ fn watchdog_stops_loop_at_single_instant() {
     let violation = world.run(WATCHDOG_TIMEOUT).expect_err("time never advances");
     assert!(violation.message.starts_with("livelock"), "{}", violation.message);
 }
+
+#[test]
+fn difference_of_large_states_is_short_and_names_its_place() {
+    let state = |version| {
+        let filler = r#""a \" {": Entry { version: 1 }, "#.repeat(1000);
+        format!(r#"Shard {{ keys: {{{filler}"é": Entry {{ size: 1, version: {version} }}}} }}"#)
+    };
+    let expected = [
+        r#"      in: Shard > keys > "é": Entry"#,
+        "   found: version: 12 }} }",
+        "expected: version: 13 }} }",
+    ];
+    assert_eq!(sim::text_difference(&state(12), &state(13)), expected.join("\n"));
+    let value = |middle| format!("{0}{middle}{0}", "é".repeat(10_000));
+    let text = sim::difference(&value("old"), &value("new"));
+    assert!(text.len() < 1000 && text.contains("old") && text.contains("new"), "{text}");
+}

@@ -9,7 +9,7 @@ use shardkv::{
 use sim::event;
 
 use super::{Harness, migration::difference, pending_migrations};
-use crate::GroupMachine;
+use crate::{GroupMachine, saved_state::SavedState};
 
 /// Migrates a shard from group 1 to group 2 between calls of `write`, and asserts that it arrives
 /// intact. Returns the final snapshots of the groups.
@@ -20,7 +20,7 @@ pub fn random_migration<M: GroupMachine>(
     seed: u64,
     snapshots: bool,
     mut write: impl FnMut(&mut Harness<M>),
-) -> Vec<Vec<u8>> {
+) -> impl PartialEq + std::fmt::Debug {
     sim::begin_run();
     let mut harness = Harness::new(1, &[1, 2]);
     (0..40).for_each(|_| write(&mut harness));
@@ -71,7 +71,7 @@ pub fn random_migration<M: GroupMachine>(
         let is_refused = install(&mut harness, incoming, chunk) == Response::Refused;
         sim::assert_choice(is_refused, "a chunk of a shard that is already served is refused");
     }
-    harness.groups.values().map(|group| group.snapshot().into_bytes()).collect()
+    Vec::from_iter(harness.groups.values().map(SavedState::of))
 }
 
 /// Sends group 2 a chunk. One with the wrong cursor must change nothing.
@@ -90,7 +90,7 @@ fn install(
     if is_at_cursor {
         assert!(response == Response::Ok, "complete migration: the next chunk was not installed");
     } else {
-        assert!(*harness.group(2) == before, "exact transfer: a late chunk was installed");
+        sim::assert_same!(*harness.group(2), before, "exact transfer: a late chunk was installed");
     }
     response
 }

@@ -5,7 +5,7 @@ mod invariants;
 mod memory_worker;
 mod snapshots;
 
-use std::time::Duration;
+use std::{fmt::Debug, time::Duration};
 
 use paxosrsm::{
     ConsensusEngine, MultiPaxos, Slot, StateMachine,
@@ -17,6 +17,7 @@ use paxosrsm::{
 use protocol::{Action, NodeId, Rng};
 use sim::{CheckResult, ClusterView, Io, Payload, Record};
 
+use crate::saved_state::SavedState;
 use crate::simulation::{
     code_probes::CodeProbes,
     hosts::{Hosts, Timers},
@@ -189,7 +190,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
 
     /// Runs a job of the snapshot worker, unless the node has crashed since it submitted the job.
     /// Ignores timers that do not belong to this group.
-    pub fn on_timer<M: StateMachine>(
+    pub fn on_timer<M: StateMachine + Debug>(
         &mut self,
         token: u64,
         hosts: &Hosts,
@@ -284,7 +285,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
     }
 
     /// Checks that all replicas follow one leader, have its state, and have nothing left to do.
-    pub fn check_quiescent<M: StateMachine>(
+    pub fn check_quiescent<M: StateMachine + Debug>(
         &self,
         view: &ClusterView<'_, Node<E, M>>,
     ) -> CheckResult {
@@ -293,7 +294,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         let state = |core: &Node<E, M>| {
             let machine =
                 core.machine().ok_or("a replica is applying an entry or decoding a snapshot");
-            machine.map(|machine| (core.applied_hash(), machine.snapshot().into_bytes()))
+            machine.map(|machine| (SavedState::of(machine), core.applied_hash()))
         };
         for node in &self.members {
             let core = view.core(*node).ok_or("a replica is down")?;
@@ -305,10 +306,13 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
                 return Err(format!("{node} has {applied} of {end} entries, or follows no leader"));
             }
             self.checker.check_quiescent(*node, &self.params)?;
-            assert!(
-                leader.applied() != core.applied() || state(core)? == state(leader)?,
-                "deterministic apply: the state of {node} differs from the leader's"
-            );
+            if leader.applied() == core.applied() {
+                sim::assert_same!(
+                    state(core)?,
+                    state(leader)?,
+                    "deterministic apply: the state of {node} differs from the leader's"
+                );
+            }
         }
         Ok(())
     }

@@ -172,8 +172,12 @@ pub fn replay<E: ConsensusEngine>(kv: &KvStore<E>) -> (CodeProbes, Sessions<Stor
         if let Some((_, snapshot)) = snapshots.next_if(|(upto, _)| upto.0 == end) {
             let saved = Restored::<Sessions<Store>>::from_snapshot(snapshot);
             let saved = saved.expect("a valid snapshot").machine;
-            let is_equal = saved.snapshot().into_bytes() == machine.snapshot().into_bytes();
-            assert!(is_equal, "deterministic apply: the snapshot of {end} entries differs");
+            let [saved, replayed] = [&saved, &machine].map(crate::saved_state::SavedState::of);
+            sim::assert_same!(
+                saved,
+                replayed,
+                "deterministic apply: the snapshot of {end} entries differs"
+            );
         }
     }
     assert!(snapshots.next().is_none(), "apply order: a snapshot covers entries that do not exist");

@@ -397,7 +397,10 @@ fn quiescent_primary<'a>(nodes: &'a ClusterView<'_, Node>) -> Result<&'a Replica
             return Err("the backup has not caught up".into());
         }
         if backup.state() != primary.state() {
-            return Err("stream agreement: primary and backup differ at quiescence".into());
+            let difference = sim::difference(backup.state(), primary.state());
+            return Err(format!(
+                "stream agreement: primary and backup differ at quiescence\n{difference}"
+            ));
         }
     }
     Ok(primary)

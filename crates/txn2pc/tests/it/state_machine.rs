@@ -152,7 +152,7 @@ fn request_to_wrong_group_changes_nothing() {
     for keys in [["1k", "3k"], ["0k", "1k"], ["3k", "2k"]] {
         let ops = keys.map(|key| (key, Op::Put(b("x"))));
         assert_eq!(exec(&mut group, id(1, 1), body(&ops)), wrong_group(1), "{keys:?}");
-        assert!(group == before, "the write of {keys:?} has changed the group");
+        sim::assert_same!(group, before, "the write of {keys:?} has changed the group");
         let keys = keys.map(b).to_vec();
         assert!(matches!(group.query(Query::Read(keys)), QueryResult::WrongGroup(_)));
     }
@@ -273,7 +273,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
     ];
     for (index, command) in invalid.into_iter().enumerate() {
         assert_eq!(group.apply(command), Response::Refused, "case {index}");
-        assert!(group == before, "case {index} has changed the group");
+        sim::assert_same!(group, before, "case {index} has changed the group");
     }
     assert!(matches!(group.apply(prepare_with(&[0, 1])), Response::Votes(_)));
     let mut harness = Harness::with_scheme(Scheme::HashTag, 512, &[1]);

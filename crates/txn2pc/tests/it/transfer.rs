@@ -89,9 +89,9 @@ impl Writers {
     }
 }
 
-fn random_migration(seed: u64, snapshots: bool) -> Vec<Vec<u8>> {
+fn random_migration(seed: u64, snapshots: bool) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
-    testkit::direct::random_migration(seed, snapshots, |harness| writers.write(harness))
+    testkit::direct::random_migration(seed, snapshots, move |harness| writers.write(harness))
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
         // The valid item before it must not be installed either.
         let chunk = chunk(vec![valid.clone(), invalid]);
         assert_eq!(harness.install(Gid(2), &incoming, &chunk), shardkv::Response::Refused);
-        assert!(*harness.group(2) == before, "the refused chunk has changed the group");
+        sim::assert_same!(*harness.group(2), before, "the refused chunk has changed the group");
     }
     assert_eq!(harness.install(Gid(2), &incoming, &chunk(vec![valid])), shardkv::Response::Ok);
     for key in ["0w", "0r"] {
@@ -187,7 +187,11 @@ fn shard_arrives_intact_despite_writes_and_reordering() {
 #[test]
 fn restoring_snapshot_during_migration_changes_nothing() {
     sim::seeds(3, |seed| {
-        let is_same = random_migration(seed, false) == random_migration(seed, true);
-        assert!(is_same, "deterministic apply: without the restarts, the groups end differently");
+        let [found, expected] = [true, false].map(|snapshots| random_migration(seed, snapshots));
+        sim::assert_same!(
+            found,
+            expected,
+            "deterministic apply: restarts change how the groups end"
+        );
     });
 }

@@ -117,7 +117,7 @@ fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     assert_eq!(DiskIdentity::peek(&disk).ok(), DiskIdentity::peek(&sample.disk).ok());
     let opens = if reopen { 2 } else { 0 };
     for _ in 0..opens {
-        assert!(try_open_sim(&disk, tiny_config()).expect("open log").1 == recovered);
+        sim::assert_same!(try_open_sim(&disk, tiny_config()).expect("open log").1, recovered);
         assert_eq!(verify(&disk).unwrap().verdict, Integrity::Clean);
     }
     if recovered == sample.expected {

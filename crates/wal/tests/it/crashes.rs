@@ -60,8 +60,9 @@ pub(super) fn assert_matches_models(recovered: &[RecoveredStream], models: &[Mod
             "Truncation: stream {id} needs record {first_needed}, but recovery starts at {first}"
         );
         let written = submitted.get(first as usize - 1..last as usize);
-        assert!(
-            written == Some(records),
+        sim::assert_same!(
+            written,
+            Some(records),
             "Intact: stream {id} has records that were never written"
         );
     }
@@ -240,7 +241,9 @@ fn crash_during_recovery(
         let found = opened(read_records(second_image));
         assert_matches_models(&found, models);
         // Once `open` has returned, the caller may have acted on the recovered records.
-        assert!(!is_last || found == recovered, "Durable: the second recovery finds other records");
+        if is_last {
+            sim::assert_same!(found, recovered, "Durable: the second recovery finds other records");
+        }
         images += 1;
     });
     images

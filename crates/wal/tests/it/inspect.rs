@@ -134,7 +134,7 @@ fn inspection_takes_no_lock_and_modifies_nothing() {
     let before = read_files(dir.path());
     let report = inspect_dir(dir.path(), &mut |_| ()).unwrap();
     assert_eq!(report.verdict, Integrity::Clean);
-    assert_eq!(read_files(dir.path()), before);
+    sim::assert_same!(read_files(dir.path()), before);
     let missing = dir.path().join("none");
     assert!(matches!(inspect_dir(&missing, &mut |_| ()), Err(OpenError::Empty { .. })));
     assert!(!missing.exists(), "inspection created the directory");

@@ -54,8 +54,9 @@ fn run_concurrent_puts(seed: u64, loss: u64) {
         }
         cluster.wait_until_idle(&clients[..3], Duration::from_secs(60));
         let read = |client: usize| cluster.last_read(client);
-        let is_equal = read(clients[0]) == read(clients[1]) && read(clients[1]) == read(clients[2]);
-        assert!(is_equal, "round {round}: the servers differ");
+        for client in &clients[1..3] {
+            sim::assert_same!(read(*client), read(clients[0]), "round {round}: the servers differ");
+        }
     }
     cluster.quiesce_and_verify();
 }

@@ -140,7 +140,7 @@ fn out_of_order_chunks_are_rejected() {
                 Err(ForwardError::Malformed),
                 "{chunk:?}"
             );
-            assert_eq!(backup.core().state(), &before, "{chunk:?}: nothing has changed");
+            sim::assert_same!(backup.core().state(), &before, "{chunk:?}: nothing has changed");
         }
         assert_eq!(
             backup.deliver_items(position, vec![valid.clone()]),
@@ -157,7 +157,7 @@ fn assert_limit(position: usize, limit: &str, good: Vec<StreamItem>, bad: Vec<St
     let mut backup = backup_at(position);
     let (before, next) = (backup.core().state().clone(), position as u64 + 1);
     assert_eq!(backup.deliver_items(next, bad), Err(ForwardError::Malformed), "{limit}");
-    assert_eq!(backup.core().state(), &before, "{limit}: nothing has changed");
+    sim::assert_same!(backup.core().state(), &before, "{limit}: nothing has changed");
     let up_to = Position(position as u64 + good.len() as u64);
     assert_eq!(backup.deliver_items(next, good), Ok(up_to), "{limit}");
 }
@@ -278,8 +278,9 @@ fn random_forwards_never_crash_backup() {
             let items = (0..rng.below(5)).map(|_| random_item(&mut rng)).collect();
             match backup.deliver_items(first, items) {
                 Ok(_) => {}
-                Err(ForwardError::Malformed) => assert!(
-                    backup.core().state() == &before,
+                Err(ForwardError::Malformed) => sim::assert_same!(
+                    backup.core().state(),
+                    &before,
                     "stream agreement: a rejected forward has changed the backup's state"
                 ),
                 Err(other) => panic!("valid role: the backup tells its primary: {other}"),

@@ -76,7 +76,8 @@ fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
                 sim::begin_run();
                 records.iter().for_each(|(lsn, it)| sim::event!("record {}: {it:?}", lsn.0));
                 panic!(
-                    "durability: this log recovers another state than the server had at its end"
+                    "durability: this log recovers another state than the server had at its end\n{}",
+                    sim::difference(restarted.state(), history.state_at(*up_to))
                 );
             }
         }
@@ -319,8 +320,9 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
     for (up_to, _) in &server.disk[start..] {
         let restarted = Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&server, *up_to));
         assert_eq!(restarted.last_ping().inherited, []);
-        assert!(
-            restarted.core().last_complete_state() == Some(&old_copy),
+        sim::assert_same!(
+            restarted.core().last_complete_state(),
+            Some(&old_copy),
             "the log up to {up_to:?} lacks the old copy"
         );
     }
@@ -378,7 +380,7 @@ fn old_copy_is_not_logged_again_without_space_for_it() {
             ForwardBatch { view: ViewNum(number), from: member(2), first: Position(1), items };
         server.deliver_forward(Some(NodeId(2)), forward).expect("the forward is accepted");
     }
-    assert!(server.core().last_complete_state() == Some(&old_copy));
+    sim::assert_same!(server.core().last_complete_state(), Some(&old_copy));
     server.send(Request::Space(0));
     assert!(log_bytes(&server) < 31_000, "a full disk must keep only the current transfer");
 }
@@ -415,7 +417,11 @@ fn checkpoint_resumes_after_restart() {
         let log = retained(&primary, Lsn(u64::MAX));
         assert_eq!(log[0].0, start_lsn, "no space was freed after a crash at {crash_lsn:?}");
         let restarted = Harness::durable(third, CHECKPOINT_BYTES, log);
-        assert!(restarted.core().state() == state, "wrong state after a crash at {crash_lsn:?}");
+        sim::assert_same!(
+            restarted.core().state(),
+            state,
+            "wrong state after a crash at {crash_lsn:?}"
+        );
         assert_eq!(restarted.last_ping().inherited, [Incarnation(1), Incarnation(7)]);
     }
 }

@@ -208,7 +208,7 @@ fn append_forwards_only_its_argument() {
         let cost = cluster.world.system.checker.forwarded_bytes() - before;
         assert!(cost < 64 << 10, "100 appends cost {cost} bytes");
         let values = (cluster.get(client, "a"), cluster.local_value(2, "a"));
-        assert!(values.0 == values.1, "the backup's value differs");
+        sim::assert_same!(values.0, values.1, "the backup's value differs");
         let len = values.1.map_or(0, |value| value.len());
         assert!(len == (1 << 20) - 1000, "the value has {len} bytes");
     });

@@ -50,7 +50,7 @@ fn past_configurations_are_stable_with_any_replica_down() {
             cluster.crash(node);
             for (num, before) in (0..).zip(&configs) {
                 let after = query_config(cluster, num);
-                assert!(after == *before, "configuration {num} was {before:?}, is {after:?}");
+                sim::assert_same!(after, *before, "configuration {num} has changed");
             }
             cluster.restart(node);
         }

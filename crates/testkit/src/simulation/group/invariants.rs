@@ -110,8 +110,9 @@ impl ReplicaChecker {
         );
         assert!(
             hash == first.hash,
-            "deterministic apply: up to entry {index}, {node} gave other responses than {} did",
-            first.node
+            "deterministic apply: {node} gave other responses than {} to entry {index}: {:.200}",
+            first.node,
+            format!("{commands:?}")
         );
     }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use paxosrsm::{
     Slot, StateMachine,
     message::MAX_CHUNK_BYTES,
-    snapshot::{Job, JobResult},
+    snapshot::{Job, JobResult, Restored},
 };
 use protocol::{NodeId, Rng};
 
@@ -81,7 +81,7 @@ impl SimSnapshots {
     }
 
     /// Runs the first job of a queue.
-    pub(crate) fn run_next<M: StateMachine>(
+    pub(crate) fn run_next<M: StateMachine + std::fmt::Debug>(
         &mut self,
         queue: QueueId,
         params: &GroupParams,
@@ -104,7 +104,12 @@ impl SimSnapshots {
             probes.hit("snapshot taken");
             let file = &worker.files[&upto];
             let first = self.all_snapshots.entry(upto).or_insert_with(|| file.clone());
-            assert!(*first == *file, "deterministic apply: the snapshot of {node} differs");
+            let decode = |file| (Restored::<M>::from_snapshot(file), file);
+            assert!(
+                *first == *file,
+                "deterministic apply: the snapshot of {node} differs\n{}",
+                sim::difference(&decode(file), &decode(first))
+            );
             self.max_bytes = self.max_bytes.max(file.len() as u64);
         }
         Some(result).filter(|_| !self.loses_reports)

@@ -73,8 +73,12 @@ impl ShadowDisks {
     /// Asserts that a server recovered its durable state, however its log was truncated.
     pub(super) fn assert_recovered(&self, node: NodeId, state: &State) {
         let on_disk = &self.shadows[&node].state;
-        let is_equal = on_disk.is_complete() == state.is_complete()
-            && (!on_disk.is_complete() || on_disk == state);
-        assert!(is_equal, "durability: the recovered state of {node} differs from its disk");
+        if on_disk.is_complete() || state.is_complete() {
+            sim::assert_same!(
+                state,
+                on_disk,
+                "durability: the recovered state of {node} differs from its disk"
+            );
+        }
     }
 }

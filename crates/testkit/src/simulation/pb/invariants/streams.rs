@@ -150,17 +150,20 @@ fn check_states_match(primary: &State, backup: &State) -> CheckResult {
         if primary == backup {
             return Ok(());
         }
-        let mut keys = primary.iter().chain(backup.iter()).map(|(key, _)| key);
-        return Err(match keys.find(|key| primary.get(key) != backup.get(key)) {
-            Some(key) => format!("primary and backup have different values for {key:?}"),
-            None => "primary and backup have different sessions".into(),
-        });
+        return Err(format!(
+            "the backup differs from the primary\n{}",
+            sim::difference(backup, primary)
+        ));
     }
     let upto = match backup.progress() {
         TransferProgress::Keys(upto) => Some(upto),
         TransferProgress::Sessions(_) | TransferProgress::Complete => None,
     };
-    let transferred = primary.iter().take_while(|(key, _)| upto.is_none_or(|upto| *key < upto));
-    let is_equal = transferred.eq(backup.iter());
-    if is_equal { Ok(()) } else { Err("the transferred part differs".into()) }
+    let transferred = || primary.iter().take_while(|(key, _)| upto.is_none_or(|upto| *key < upto));
+    if transferred().eq(backup.iter()) {
+        return Ok(());
+    }
+    let difference =
+        sim::difference(&Vec::from_iter(backup.iter()), &Vec::from_iter(transferred()));
+    Err(format!("the transferred part differs\n{difference}"))
 }

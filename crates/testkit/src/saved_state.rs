@@ -1,0 +1,28 @@
+//! Compares state machines by their snapshots.
+
+use std::{fmt, marker::PhantomData};
+
+use bytes::Bytes;
+use paxosrsm::{StateMachine, state_machine::restore};
+
+/// A snapshot that is compared byte by byte, but printed as the state that it holds.
+pub(crate) struct SavedState<M>(Bytes, PhantomData<M>);
+
+impl<M: StateMachine> SavedState<M> {
+    pub(crate) fn of(machine: &M) -> Self {
+        Self(machine.snapshot().into_bytes().into(), PhantomData)
+    }
+}
+
+impl<M> PartialEq for SavedState<M> {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
+impl<M: StateMachine + fmt::Debug> fmt::Debug for SavedState<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Equal states can have different bytes, for example if they contain a `HashMap`.
+        write!(f, "{:?}, snapshot: {:?}", restore::<M>(&self.0), self.0)
+    }
+}
