@@ -69,11 +69,15 @@ impl<A: Attachment> Shard<A> {
     }
 
     /// Formats all migrating state in a canonical order, so that tests can compare two copies.
+    ///
+    /// It leaves out what only `expired` clients needed, which a new owner may discard at once or later.
     #[cfg(feature = "testing")]
     #[must_use]
-    pub fn debug_dump(&self) -> String {
-        let Self { table, sessions, attachment, .. } = self;
-        format!("{table:?} {sessions:?} {attachment:?}")
+    pub fn debug_dump(&self, expired: shardmaster::ExpiredClients) -> String {
+        let Self { table, mut sessions, mut attachment, .. } = self.clone();
+        sessions.expire(expired, crate::session::keep_none);
+        attachment.expire_clients(expired);
+        format!("table: {table:?}, sessions: {sessions:?}, attachment: {attachment:?}")
     }
 
     /// Removes at most `max_keys` keys from a dropped shard and returns the number of bytes freed.

@@ -202,6 +202,47 @@ fn client_expiry_migrates_with_shard() {
 }
 
 #[test]
+fn chunk_expires_clients_in_the_whole_group_and_revives_none() {
+    for informed in [1, 2] {
+        let mut harness = Harness::new(2, &[1, 2]);
+        write(harness.group(2), id(1, 1), append("1k", "x"));
+        harness
+            .group(informed)
+            .apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
+        harness.assign(0, 2);
+        harness.finish_migrations();
+        assert_eq!(write(harness.group(2), id(1, 1), append("1k", "x")), Response::ClientExpired);
+        let sessions = harness.group(2).shard_for_key(b"1k").expect("served").sessions();
+        assert_eq!(sessions.iter().count(), 0, "the session of an expired client is kept");
+    }
+}
+
+/// The client expires after the freeze, so its session is in the chunk that also has its expiry.
+#[test]
+fn client_that_expires_during_the_copy_is_refused_by_the_new_owner() {
+    let mut harness = Harness::new(1, &[1, 2]);
+    write(harness.group(1), id(1, 1), append("0k", "x"));
+    harness.begin_migration(0);
+    harness.step_migration(Gid(2));
+    harness.group(1).apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
+    harness.finish_migrations();
+    assert_eq!(write(harness.group(2), id(1, 1), append("0k", "x")), Response::ClientExpired);
+}
+
+#[test]
+fn last_changes_move_in_several_chunks_before_the_sessions() {
+    let mut harness = Harness::new(1, &[1, 2]);
+    harness.begin_migration(0);
+    harness.copy_chunk();
+    let large = "v".repeat(shardkv::Limits::DEFAULT.max_chunk_bytes / 2);
+    write_all(harness.group(1), ["0a", "0b", "0c"].map(|key| put(key, &large)));
+    let freeze = MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) };
+    harness.group(1).apply(Command::Migrator(freeze));
+    harness.finish_migrations();
+    assert!(value(harness.group(2), "0c").is_some());
+}
+
+#[test]
 fn dropped_shard_is_freed_in_batches() {
     let mut harness = Harness::new(1, &[1, 2]);
     write_all(harness.group(1), (0..2500).map(|number| put(&format!("0/{number}"), "x")));
@@ -246,7 +287,7 @@ fn install(
     next: TransferCursor,
     items: Vec<TransferItem>,
 ) -> Response {
-    let chunk = TransferChunk { items, next, ..TransferChunk::default() };
+    let chunk = TransferChunk { items, next, expired: expired(2), ..TransferChunk::default() };
     group.apply(Command::Migrator(MigratorCommand::Install {
         shard: ShardId(0),
         config: ConfigNum(2),
@@ -396,9 +437,9 @@ fn copy_is_exact_despite_chunks_read_at_different_versions() {
         assert_eq!(harness.install(Gid(2), &incoming, &first), Response::Ok);
         let is_ok = harness.install(Gid(2), &incoming, &second) == Response::Ok;
         sim::assert_choice(is_ok, "a chunk that ends at the copy's cursor gets Ok");
+        // This also compares the two copies.
         harness.finish_migrations();
-        let (old, new) = harness.old_and_new_copy(Gid(2), &incoming);
-        assert!(old.debug_dump() == new.debug_dump(), "the copies differ");
+        assert!(harness.group(2).is_serving(ShardId(0)));
     }
 }
 

@@ -7,7 +7,6 @@ use shardkv::{
         IncomingShard, MigratorReply, MigratorRequest, PendingMigrations, TransferChunk,
         TransferCursor,
     },
-    layer::{Attachment, Shard},
 };
 use shardmaster::Change;
 
@@ -19,18 +18,6 @@ pub fn pending_migrations(group: &impl GroupMachine) -> PendingMigrations {
         QueryResult::PendingMigrations(migrations) => *migrations,
         other => panic!("expected pending migrations: {other:?}"),
     }
-}
-
-/// Says how the installed copy of a shard differs from the frozen one.
-pub(super) fn difference<A: Attachment>(old: &Shard<A>, new: &Shard<A>) -> String {
-    let mut entries = old.table().iter_from(b"").chain(new.table().iter_from(b""));
-    let part = match entries.find(|(key, _)| old.table().get(key) != new.table().get(key)) {
-        Some((key, _)) => format!("key {}", key.escape_ascii()),
-        None if old.sessions() != new.sessions() => "the sessions".into(),
-        None if old.attachment != new.attachment => "the attachment".into(),
-        None => "the clocks or the history".into(),
-    };
-    format!("the new owner's copy differs from the frozen one in {part}")
 }
 
 /// Migrates shards step by step, without a migrator.
@@ -123,26 +110,29 @@ impl<M: GroupMachine> Harness<M> {
             assert_eq!(response, Response::Ok, "{from} gets the freeze of {shard}");
         }
         if chunk.next == TransferCursor::End {
-            let (old, new) = self.old_and_new_copy(to, &incoming);
-            assert!(new.debug_dump() == old.debug_dump(), "{}", difference(old, new));
+            self.assert_exact_transfer(to, &incoming);
         }
         true
     }
 
-    /// Returns the old owner's frozen copy of a shard and the new owner's copy.
+    /// Asserts that the new owner's copy of a shard equals the old owner's frozen copy.
     #[track_caller]
-    pub fn old_and_new_copy(
-        &self,
-        to: Gid,
-        incoming: &IncomingShard,
-    ) -> (&Shard<M::Attachment>, &Shard<M::Attachment>) {
+    pub(super) fn assert_exact_transfer(&self, to: Gid, incoming: &IncomingShard) {
         let key = (incoming.shard, incoming.config);
         let mut retired = self.groups[&incoming.from].group().retired();
-        let (.., old) =
-            retired.find(|(shard, config, _)| (*shard, *config) == key).expect("the old copy");
+        let (.., old) = retired
+            .find(|(shard, config, _)| (*shard, *config) == key)
+            .expect("exact transfer: the old owner must have a frozen copy when the copy ends");
         let mut owned = self.groups[&to].group().owned();
         let (_, new) = owned.find(|(shard, _)| *shard == incoming.shard).expect("the new copy");
-        (&old.shard, &new.shard)
+        let expired = pending_migrations(&self.groups[&to]).expired;
+        let [old, new] = [&old.shard, &new.shard].map(|shard| shard.debug_dump(expired));
+        assert!(
+            new == old,
+            "exact transfer: {} changed on its way to {to}\n{}",
+            incoming.shard,
+            sim::text_difference(&new, &old)
+        );
     }
 
     /// Reconfigures all groups and copies shards until nothing changes.

@@ -8,7 +8,7 @@ use shardkv::{
 };
 use sim::event;
 
-use super::{Harness, migration::difference, pending_migrations};
+use super::{Harness, pending_migrations};
 use crate::{GroupMachine, saved_state::SavedState};
 
 /// Migrates a shard from group 1 to group 2 between calls of `write`, and asserts that it arrives
@@ -65,8 +65,7 @@ pub fn random_migration<M: GroupMachine>(
         }
     }
     assert!(harness.group(2).group().is_serving(ShardId(0)), "complete migration: group 2 waits");
-    let (old, new) = harness.old_and_new_copy(Gid(2), &fetched[0].0);
-    assert!(old.debug_dump() == new.debug_dump(), "exact transfer: {}", difference(old, new));
+    harness.assert_exact_transfer(Gid(2), &fetched[0].0);
     for (incoming, chunk) in &fetched {
         let is_refused = install(&mut harness, incoming, chunk) == Response::Refused;
         sim::assert_choice(is_refused, "a chunk of a shard that is already served is refused");

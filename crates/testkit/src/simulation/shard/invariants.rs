@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use paxosrsm::Slot;
-use protocol::Gid;
+use protocol::{Gid, NodeId};
 use shardkv::{ConfigNum, ShardId, layer::Phase};
 use shardmaster::ShardMap;
 use sim::{CheckResult, ClusterView, World};
@@ -31,7 +31,7 @@ use table::Version;
 
 use super::{
     Node, ShardedStore,
-    node::{AnyGroup, Transfers},
+    node::{AnyGroup, AnyShard, Transfers},
 };
 use crate::simulation::{
     code_probes::CodeProbes,
@@ -55,8 +55,10 @@ struct GroupShards {
 #[derive(Debug, Default)]
 pub(crate) struct MigrationChecker {
     groups: BTreeMap<Gid, GroupShards>,
-    /// The digest of each shard when it was frozen.
-    frozen_digests: BTreeMap<(ShardId, ConfigNum), u64>,
+    /// The state of each shard when it was frozen.
+    frozen: BTreeMap<(ShardId, ConfigNum), Box<dyn AnyShard>>,
+    /// The installs that have been compared with their frozen state.
+    compared: BTreeSet<(NodeId, ShardId, ConfigNum)>,
     versions: BTreeMap<ShardId, Version>,
     ever_served: BTreeSet<ShardId>,
     /// The successive owners of each shard.
@@ -126,15 +128,27 @@ impl MigrationChecker {
 
     /// Checks that each shard that this replica installed equals the one that its previous owner
     /// froze.
-    pub(crate) fn check_transfers(&mut self, gid: Gid, transfers: &Transfers) -> CheckResult {
-        for (shard, config, digest) in &transfers.frozen {
-            self.frozen_digests.entry((*shard, *config)).or_insert(*digest);
+    pub(crate) fn check_transfers(
+        &mut self,
+        node: NodeId,
+        gid: Gid,
+        transfers: &Transfers,
+    ) -> CheckResult {
+        for (shard, config, frozen) in &transfers.frozen {
+            self.frozen.entry((*shard, *config)).or_insert_with(|| frozen.boxed());
         }
-        for (shard, config, digest) in &transfers.installed {
+        for (shard, config, installed, expired) in &transfers.installed {
             // The freeze may not have been observed yet.
-            let frozen = self.frozen_digests.get(&(*shard, *config));
-            if frozen.is_some_and(|frozen| frozen != digest) {
-                return Err(format!("exact transfer: {shard} changed on its way to {gid}"));
+            if let Some(frozen) = self.frozen.get(&(*shard, *config))
+                && self.compared.insert((node, *shard, *config))
+            {
+                let [old, new] = [frozen, installed].map(|copy| copy.debug_dump(*expired));
+                if new != old {
+                    let difference = sim::text_difference(&new, &old);
+                    return Err(format!(
+                        "exact transfer: {shard} changed on its way to {gid}\n{difference}"
+                    ));
+                }
             }
         }
         Ok(())

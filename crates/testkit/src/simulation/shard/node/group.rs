@@ -3,17 +3,17 @@
 use std::{any::Any, collections::BTreeSet, fmt::Debug};
 
 use bytes::Bytes;
-use paxosrsm::{Codec, LazySnapshot, state_machine::fingerprint};
+use paxosrsm::{Codec, LazySnapshot};
 use protocol::Gid;
 use shardkv::{
     Command, ConfigNum, MigratorCommand, ShardId,
-    layer::{OwnedShard, Phase, RequestId, RetiredShard, Shard, ShardSessions},
+    layer::{Attachment, OwnedShard, Phase, RequestId, RetiredShard, Shard, ShardSessions},
 };
-use shardmaster::ShardMap;
+use shardmaster::{ExpiredClients, ShardMap};
 use table::Table;
 
 use super::{Raw, apply, cached_response, query};
-use crate::GroupMachine;
+use crate::{GroupMachine, direct::pending_migrations};
 
 /// The methods of a state machine and of its [`shardkv::Group`], without type parameters.
 pub trait AnyGroup: Debug + Send {
@@ -52,13 +52,29 @@ pub struct Retired<'a> {
     pub attachment: &'a dyn Any,
 }
 
+/// A [`Shard`] of any layer.
+pub trait AnyShard: Debug + Send {
+    fn debug_dump(&self, expired: ExpiredClients) -> String;
+    fn boxed(&self) -> Box<dyn AnyShard>;
+}
+
+impl<A: Attachment> AnyShard for Shard<A> {
+    fn debug_dump(&self, expired: ExpiredClients) -> String {
+        Self::debug_dump(self, expired)
+    }
+
+    fn boxed(&self) -> Box<dyn AnyShard> {
+        Box::new(self.clone())
+    }
+}
+
 /// The shards that have left or reached a replica since it was started or restored.
 #[derive(Debug, Default)]
 pub struct Transfers {
-    /// The shard, configuration and digest of each freeze.
-    pub frozen: Vec<(ShardId, ConfigNum, u64)>,
-    /// The shard, configuration and digest of each completed install.
-    pub installed: Vec<(ShardId, ConfigNum, u64)>,
+    /// The shard, configuration and state of each freeze.
+    pub frozen: Vec<(ShardId, ConfigNum, Box<dyn AnyShard>)>,
+    /// The same for each completed install, with the clients that the group had expired by then.
+    pub installed: Vec<(ShardId, ConfigNum, Box<dyn AnyShard>, ExpiredClients)>,
     /// The writes whose session records arrived with a shard.
     migrated_requests: BTreeSet<RequestId>,
     /// The number of retries of `migrated_requests` at this group.
@@ -80,14 +96,14 @@ impl<M: GroupMachine> Observed<M> {
     /// Records a transfer, if the latest command has started or stopped the service of `shard`.
     fn record_transfer(&mut self, shard: ShardId, config: ConfigNum, was_serving: bool) {
         let (group, transfers) = (self.machine.group(), &mut self.transfers);
-        let digest = |shard: &Shard<M::Attachment>| fingerprint(0, shard.debug_dump().as_bytes());
         let retired = group.retired().find(|(id, num, _)| (*id, *num) == (shard, config));
         match (was_serving, group.serving(shard), retired) {
             (true, None, Some((.., retired))) => {
-                transfers.frozen.push((shard, config, digest(&retired.shard)));
+                transfers.frozen.push((shard, config, retired.shard.boxed()));
             }
             (false, Some(served), _) => {
-                transfers.installed.push((shard, config, digest(served)));
+                let expired = pending_migrations(&self.machine).expired;
+                transfers.installed.push((shard, config, served.boxed(), expired));
                 let clients = served.sessions().iter();
                 transfers.migrated_requests.extend(clients.flat_map(|(client, session)| {
                     session.records().iter().map(move |(seq, _)| RequestId { client, seq: *seq })
