@@ -9,9 +9,10 @@ use shardkv::{
     Command, ConfigNum, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
     WriteRequest,
     internals::{TransferChunk, TransferCursor, TransferItem},
-    layer::{Attachment, LAYER, RequestId},
+    layer::{Attachment, LAYER, RequestId, TableUpdate},
 };
-use shardmaster::ExpiredClients;
+use shardmaster::{Change, ExpiredClients};
+use testkit::direct::joining;
 
 use crate::fixture::{
     Harness, append, b, expired, id, pending_migrations, value, write, write_command, written,
@@ -123,6 +124,28 @@ fn attachment_moves_with_its_shard() {
     assert!(chunks >= Some(3), "{chunks:?}");
 }
 
+/// The shard is assigned to group 2, back to group 1, to no group, and to group 3.
+#[test]
+fn shard_keeps_its_whole_state_while_it_is_reassigned() {
+    let [mut group, _] = old_and_new_owner();
+    _ = group.update_if_serving(SHARD, |shard| shard.update_table(TableUpdate::StartHistory));
+    write(&mut group, id(1, 1), append("0k", "a"));
+    reserve(&mut group, 1, "0k");
+    let state = |group: &Group<Reservations>| {
+        let shard = group.serving(SHARD).expect("the shard is served");
+        (shard.table().clone(), shard.sessions().clone(), shard.attachment.clone())
+    };
+    let before = state(&group);
+    let mut harness = Harness::new(2, &[1, 2]);
+    harness.assign(SHARD.0, 2);
+    let all_leave = Change::Leave { gids: [Gid(1), Gid(2)].into(), allow_empty: true };
+    for change in [Change::Move(SHARD, Gid(1)), all_leave, joining(&[3])] {
+        harness.change(change);
+        apply(&mut group, MigratorCommand::Reconfigure(Box::new(harness.master.latest().clone())));
+    }
+    sim::assert_same!(state(&group), before);
+}
+
 #[test]
 fn chunk_with_an_invalid_attachment_item_is_refused_whole() {
     let [mut old, mut new] = old_and_new_owner();
@@ -188,6 +211,10 @@ fn held_back(group: &mut Group, id: RequestId, key: &str) -> Result<Response, By
         asked = Some(Bytes::copy_from_slice(key));
         false
     });
+    assert!(
+        asked.is_none() || response == Response::Refused,
+        "a write that is held back gets {response:?}"
+    );
     asked.map_or(Ok(response), Err)
 }
 

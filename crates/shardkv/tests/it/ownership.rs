@@ -12,11 +12,12 @@ use shardkv::{
     },
     layer::Phase,
 };
+use shardmaster::Change;
 use table::Write;
-use testkit::direct::joining;
+use testkit::direct::{drive, joining};
 
 use crate::{
-    fixture::{Harness, b, pending_migrations, value},
+    fixture::{Harness, b, expired, pending_migrations, value},
     migrator::{NOW, only, poll},
 };
 
@@ -114,6 +115,24 @@ fn new_group_starts_at_the_configuration_in_which_it_joins() {
     assert_eq!(offer_latest(&mut harness, 4), (Response::Ok, 3));
 }
 
+/// A copy of group 1 has missed that the group has left, handed its shard over and joined again.
+#[test]
+fn group_that_serves_a_shard_does_not_start_afresh_when_it_joins() {
+    let mut harness = Harness::new(1, &[1, 2]);
+    let mut at_first = harness.group(1).clone();
+    harness.change(Change::Leave { gids: [Gid(1)].into(), allow_empty: false });
+    offer_latest(&mut harness, 1);
+    let mut at_second = harness.group(1).clone();
+    harness.migrate();
+    harness.change(joining(&[1]));
+    let third = harness.master.latest();
+    assert_eq!(third.since(Gid(1)), Some(ConfigNum(3)));
+    assert_eq!(offer(&mut at_first, third.clone()), (Response::Refused, 1));
+    assert_eq!(phase(&at_first), Some(Phase::Serving));
+    assert_eq!(offer(&mut at_second, third.clone()), (Response::Ok, 3));
+    assert_eq!(phase(&at_second), outgoing(2, 2), "the group has dropped a shard that it served");
+}
+
 #[test]
 fn freeze_ends_the_service_and_keeps_the_copy() {
     let mut harness = moving_from_1_to_2();
@@ -149,6 +168,18 @@ fn frozen_shard_that_is_assigned_back_must_be_copied_back() {
 }
 
 #[test]
+fn copy_does_not_get_past_the_changes_before_the_freeze() {
+    let mut harness = moving_from_1_to_2();
+    for _ in 0..2 {
+        let next = harness.copy_chunk().next;
+        assert!(
+            matches!(next, TransferCursor::Changes(..)),
+            "a write after {next:?} would be lost"
+        );
+    }
+}
+
+#[test]
 fn chunk_advances_the_cursor_and_only_the_last_starts_the_service() {
     let mut harness = moving_from_1_to_2();
     let first = harness.copy_chunk();
@@ -162,12 +193,17 @@ fn chunk_advances_the_cursor_and_only_the_last_starts_the_service() {
 fn chunk_of_another_configuration_or_cursor_is_refused() {
     let mut harness = moving_from_1_to_2();
     let awaited = pending_migrations(harness.group(2)).incoming.remove(0);
-    let last = TransferChunk { next: TransferCursor::End, ..TransferChunk::default() };
+    let before = harness.group(2).clone();
+    let last = TransferChunk {
+        next: TransferCursor::End,
+        expired: expired(2),
+        ..TransferChunk::default()
+    };
     let other_config = IncomingShard { config: ConfigNum(1), ..awaited.clone() };
     assert_eq!(harness.install(Gid(2), &other_config, &last), Response::Refused);
     let other_cursor = IncomingShard { cursor: TransferCursor::Sessions(1), ..awaited };
     assert_eq!(harness.install(Gid(2), &other_cursor, &last), Response::Refused);
-    assert_eq!(phase(harness.group(2)), incoming(2, TransferCursor::Start));
+    sim::assert_same!(*harness.group(2), before, "a refused chunk has changed the group");
 }
 
 #[test]
@@ -200,4 +236,53 @@ fn shard_is_dropped_only_after_new_owner_installs() {
             config: ConfigNum(3)
         }))
     );
+}
+
+#[test]
+fn group_reports_the_latest_configuration_of_which_it_needs_no_chunk() {
+    let reported = |harness: &mut Harness, gid| {
+        let migrations = pending_migrations(harness.group(gid));
+        let requests = poll(&mut Migrator::new(Gid(gid)), &migrations);
+        requests.into_iter().find_map(|(_, request)| match request {
+            MigratorRequest::Report(report) => Some(report.installed.0),
+            _ => None,
+        })
+    };
+    let mut harness = moving_from_1_to_2();
+    freeze(harness.group(1), 2);
+    assert_eq!(reported(&mut harness, 1), Some(2), "group 1 only keeps a frozen copy");
+    assert_eq!(reported(&mut harness, 2), Some(1), "group 2 still needs that copy");
+    harness.copy_chunk();
+    assert_eq!(reported(&mut harness, 2), Some(2), "group 2 has the last chunk");
+}
+
+#[test]
+fn frozen_copy_is_kept_while_the_shardmaster_does_not_answer() {
+    let mut harness = moving_from_1_to_2();
+    freeze(harness.group(1), 2);
+    drive(&mut harness.migrator(Gid(1)), |request| match request {
+        MigratorRequest::Installed(_) => MigratorReply::Timeout,
+        request => harness.run(Gid(1), request),
+    });
+    assert_eq!(pending_migrations(harness.group(1)).frozen, [(SHARD, ConfigNum(2), Gid(2))]);
+}
+
+/// The shard leaves group 1 in configuration 2, returns in 3, and leaves again in 4.
+#[test]
+fn drop_affects_only_the_copy_of_its_own_configuration() {
+    let drop_copy = |group: &mut Group, config| {
+        let config = ConfigNum(config);
+        group.apply(Command::Migrator(MigratorCommand::Drop { shard: SHARD, config }))
+    };
+    let mut harness = moving_from_1_to_2();
+    harness.migrate();
+    harness.assign(0, 1);
+    harness.migrate();
+    assert_eq!(drop_copy(harness.group(1), 4), Response::ConfigNotReached);
+    assert_eq!(drop_copy(harness.group(1), 2), Response::Ok, "that copy is gone");
+    assert_eq!(phase(harness.group(1)), Some(Phase::Serving));
+    harness.begin_migration(0);
+    freeze(harness.group(1), 4);
+    assert_eq!(drop_copy(harness.group(1), 2), Response::Ok);
+    assert_eq!(pending_migrations(harness.group(1)).frozen, [(SHARD, ConfigNum(4), Gid(2))]);
 }
