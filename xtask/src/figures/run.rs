@@ -117,6 +117,11 @@ impl Page {
         }
         rows.extend(cut_off(&frame.event).into_iter().map(Row::Message));
         if let Some(invariant) = frame.violation["invariant"][0].as_str() {
+            // The run ends here, before the wrong reply can arrive.
+            let sent = self
+                .pending(frame)
+                .filter(|(id, it)| it.from == *actor && !in_flight.contains_key(id));
+            rows.extend(sent.map(|(_, message)| Row::Message(message)));
             rows.push(Row::Fault(format!("The check of “{invariant}” fails.")));
         }
         rows

@@ -75,7 +75,7 @@ impl Svg {
 
 /// Estimates the width of a line with its margins. The reader's font is unknown, so this is generous.
 fn line_width(line: &str) -> usize {
-    line.chars().count() * 15 / 2 + 12
+    line.chars().count() * 15 / 2 + 18
 }
 
 /// Breaks `text` into lines that fit into `room`. Also returns the width of the longest line.

@@ -30,6 +30,13 @@ fn message_over_a_cut_link_is_lost() -> Result<()> {
 }
 
 #[test]
+fn reply_that_violates_an_invariant_is_drawn() -> Result<()> {
+    let rows = rows("broken/answers-a-get-without-its-backup", "A sends", "value 0")?;
+    assert_eq!(rows, ["A -> n1", "n1 -> A", "fault"]);
+    Ok(())
+}
+
+#[test]
 fn event_that_the_run_lacks_is_an_error() {
     let error = rows("07-surviving-value", "n2 proposes", "n9 wins").unwrap_err();
     assert!(error.to_string().contains("no event with \"n9 wins\""), "{error}");

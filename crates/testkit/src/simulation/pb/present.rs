@@ -5,7 +5,7 @@ use pbservice::{
     internals::{ClientReply, Command, ForwardError, Reply, Request, RequestError, StreamItem},
 };
 use protocol::NodeId;
-use sim::observation::{ClientView, Effect, Label, Message, NodeView, Presenter, Rule, Step, Tone};
+use sim::observation::{ClientView, Effect, Label, Message, NodeView, Presenter, Step, Tone};
 use viewservice::{MemberAddr, Ping, View};
 
 use super::{Node, PbStore, node::Record};
@@ -15,15 +15,6 @@ use crate::simulation::present::{
 
 /// The end of each line of a server's state that says which value is durable.
 const ON_DISK: &str = " on disk";
-
-/// The rule that only durable servers follow.
-const SYNC: Rule = Rule {
-    name: "Persist before send",
-    text: "A reply waits until the records before it are durable. One sync covers all records that \
-           were appended before the sync began.",
-    paper: "Gray and Reuter, Transaction Processing, chapter 9",
-    file: "wal/src/writer.rs",
-};
 
 /// The presenter of the primary/backup store.
 pub struct PrimaryBackup;
@@ -103,7 +94,9 @@ impl Presenter<PbStore> for PrimaryBackup {
                 "primary, copying" => {
                     Effect::new("copies its state to the backup", rules::TRANSFER)
                 }
-                "primary" => Effect::new("makes every reply wait for the backup", rules::REPLICATE),
+                "primary" => {
+                    Effect::new("knows that the backup has the whole state", rules::REPLICATE)
+                }
                 "deposed" => Effect::new("stops serving", rules::STALE_VIEW),
                 "backup" => Effect::new("now has the whole state", rules::TRANSFER),
                 "idle" => Effect::new("becomes idle", rules::VIEW),
@@ -140,7 +133,7 @@ fn state_changes(before: &NodeView, after: &NodeView) -> Vec<Effect> {
     }
     if !synced.is_empty() {
         let values = synced.join(" and ").replace(ON_DISK, "");
-        effects.push(Effect::new(format!("now has {values}{ON_DISK}"), SYNC));
+        effects.push(Effect::new(format!("now has {values}{ON_DISK}"), rules::SYNC));
     }
     effects
 }
@@ -163,7 +156,7 @@ fn saved(before: &NodeView, record: &Record) -> Option<Effect> {
             Effect::new(format!("issues incarnation {incarnation}"), rules::VIEW)
         }
         Record::Server(pbservice::internals::Record::Items(items)) => {
-            Effect::new(format!("appends “{}” to its log", commands_text(items)?), SYNC)
+            Effect::new(format!("appends “{}” to its log", commands_text(items)?), rules::SYNC)
         }
         _ => return None,
     })

@@ -12,6 +12,9 @@ macro_rules! rules {
 }
 
 rules! {
+    SYNC: "Persist before send", "Gray and Reuter, Transaction Processing, chapter 9", "wal/src/writer.rs",
+        "A reply waits until the records before it are durable. One sync covers all records that \
+         were appended before the sync began.";
     PREPARE: "Phase 1a: prepare", "Paxos Made Simple, sections 2.2 and 2.5",
         "paxos/src/agreement/proposer.rs",
         "A candidate picks a ballot above all that it has seen, and saves it before it asks for \
