@@ -233,7 +233,7 @@ impl ShardedStore {
             return Ok(());
         }
         let Some(group) = machine.group() else { return Ok(()) };
-        self.migration_checker.check_transfers(node, gid, group.transfers())?;
+        self.migration_checker.check_transfers(gid, group.transfers())?;
         let map = self.maps.get(&group.map().num);
         self.migration_checker.check(gid, upto, group, map, &mut self.probes)
     }

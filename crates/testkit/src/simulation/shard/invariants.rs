@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use paxosrsm::Slot;
-use protocol::{Gid, NodeId};
+use protocol::Gid;
 use shardkv::{ConfigNum, ShardId, layer::Phase};
 use shardmaster::ShardMap;
 use sim::{CheckResult, ClusterView, World};
@@ -31,7 +31,7 @@ use table::Version;
 
 use super::{
     Node, ShardedStore,
-    node::{AnyGroup, AnyShard, Transfers},
+    node::{AnyGroup, AnyShard, Installed, Transfers},
 };
 use crate::simulation::{
     code_probes::CodeProbes,
@@ -57,8 +57,6 @@ pub(crate) struct MigrationChecker {
     groups: BTreeMap<Gid, GroupShards>,
     /// The state of each shard when it was frozen.
     frozen: BTreeMap<(ShardId, ConfigNum), Box<dyn AnyShard>>,
-    /// The installs that have been compared with their frozen state.
-    compared: BTreeSet<(NodeId, ShardId, ConfigNum)>,
     versions: BTreeMap<ShardId, Version>,
     ever_served: BTreeSet<ShardId>,
     /// The successive owners of each shard.
@@ -128,21 +126,16 @@ impl MigrationChecker {
 
     /// Checks that each shard that this replica installed equals the one that its previous owner
     /// froze.
-    pub(crate) fn check_transfers(
-        &mut self,
-        node: NodeId,
-        gid: Gid,
-        transfers: &Transfers,
-    ) -> CheckResult {
+    pub(crate) fn check_transfers(&mut self, gid: Gid, transfers: &Transfers) -> CheckResult {
         for (shard, config, frozen) in &transfers.frozen {
             self.frozen.entry((*shard, *config)).or_insert_with(|| frozen.boxed());
         }
-        for (shard, config, installed, expired) in &transfers.installed {
+        for Installed { shard, config, state, expired, is_compared } in &transfers.installed {
             // The freeze may not have been observed yet.
             if let Some(frozen) = self.frozen.get(&(*shard, *config))
-                && self.compared.insert((node, *shard, *config))
+                && !is_compared.replace(true)
             {
-                let [old, new] = [frozen, installed].map(|copy| copy.debug_dump(*expired));
+                let [old, new] = [frozen, state].map(|copy| copy.debug_dump(*expired));
                 if new != old {
                     let difference = sim::text_difference(&new, &old);
                     return Err(format!(

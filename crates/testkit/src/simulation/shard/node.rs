@@ -15,7 +15,7 @@ use shardmaster::ShardMaster;
 
 use crate::{GroupMachine, Layer, StoreLimits};
 use group::Observed;
-pub use group::{AnyGroup, AnyShard, Owned, Retired, Transfers};
+pub use group::{AnyGroup, AnyShard, Installed, Owned, Retired, Transfers};
 
 /// Creates the state machine of one layer, empty or from a snapshot.
 struct Factory {

@@ -1,6 +1,6 @@
 //! A group of any layer behind one interface, so that the simulation is compiled only once.
 
-use std::{any::Any, collections::BTreeSet, fmt::Debug};
+use std::{any::Any, cell::Cell, collections::BTreeSet, fmt::Debug};
 
 use bytes::Bytes;
 use paxosrsm::{Codec, LazySnapshot};
@@ -68,13 +68,24 @@ impl<A: Attachment> AnyShard for Shard<A> {
     }
 }
 
+/// A shard at the moment when a replica has installed its last chunk.
+#[derive(Debug)]
+pub struct Installed {
+    pub shard: ShardId,
+    pub config: ConfigNum,
+    pub state: Box<dyn AnyShard>,
+    /// The clients that the group had expired by then.
+    pub expired: ExpiredClients,
+    /// Whether the checker has compared `state` with the frozen shard, which is too slow for each step.
+    pub is_compared: Cell<bool>,
+}
+
 /// The shards that have left or reached a replica since it was started or restored.
 #[derive(Debug, Default)]
 pub struct Transfers {
     /// The shard, configuration and state of each freeze.
     pub frozen: Vec<(ShardId, ConfigNum, Box<dyn AnyShard>)>,
-    /// The same for each completed install, with the clients that the group had expired by then.
-    pub installed: Vec<(ShardId, ConfigNum, Box<dyn AnyShard>, ExpiredClients)>,
+    pub installed: Vec<Installed>,
     /// The writes whose session records arrived with a shard.
     migrated_requests: BTreeSet<RequestId>,
     /// The number of retries of `migrated_requests` at this group.
@@ -103,7 +114,8 @@ impl<M: GroupMachine> Observed<M> {
             }
             (false, Some(served), _) => {
                 let expired = pending_migrations(&self.machine).expired;
-                transfers.installed.push((shard, config, served.boxed(), expired));
+                let (state, is_compared) = (served.boxed(), Cell::new(false));
+                transfers.installed.push(Installed { shard, config, state, expired, is_compared });
                 let clients = served.sessions().iter();
                 transfers.migrated_requests.extend(clients.flat_map(|(client, session)| {
                     session.records().iter().map(move |(seq, _)| RequestId { client, seq: *seq })
