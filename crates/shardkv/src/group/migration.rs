@@ -106,7 +106,8 @@ impl<A: Attachment> Group<A> {
     /// - A shard that has an owner is served by its holder until the freeze. Its changes are
     ///   [tracked](ChangeTracker::start) while it is outgoing, so that the copy misses none.
     /// - Only the latest owner can get the shard from its holder. A group that was copying the shard under
-    ///   an earlier configuration waits until the holder has the [proof](Self::is_superseded) of that.
+    ///   an earlier configuration waits forever, unless the holder records the
+    ///   [proof](Self::is_superseded) that the shard has skipped that group.
     fn on_reassigned(&mut self, shard: ShardId, assignment: ShardAssignment) {
         let ShardAssignment { gid: to, since: config, previous_owner } = assignment;
         if let Some(retired) = self.take_unassigned(shard) {
@@ -136,8 +137,8 @@ impl<A: Attachment> Group<A> {
     /// The sender can be ahead of this group or far behind it, and repeats the request if the reply is lost.
     /// It concludes from the answer:
     ///
-    /// - `Ok`: this group no longer serves the shard, and [keeps](Self::retire) its final state for the
-    ///   sender alone, until the sender has installed it.
+    /// - `Ok`: this group has stopped serving the shard under `config`, and [keeps](Self::retire) that
+    ///   final state for the sender alone, until the sender has installed it.
     /// - `ConfigNotReached`: this group has yet to adopt `config`, and nothing has changed.
     /// - `Refused`: this group has no copy to hand over under `config`, and nothing has changed.
     fn freeze_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {

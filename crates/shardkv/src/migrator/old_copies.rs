@@ -26,7 +26,7 @@ pub(super) type FrozenCopy = (ShardId, ConfigNum, Gid);
 pub(super) fn installed_config(migrations: &PendingMigrations) -> ConfigNum {
     match migrations.can_reconfigure {
         true => migrations.config,
-        // The group waited for no shard when it adopted its current configuration.
+        // Incoming shards always belong to the current configuration.
         false => ConfigNum(migrations.config.0.saturating_sub(1)),
     }
 }
