@@ -239,7 +239,7 @@ pub struct PendingMigrations {
     /// The shards to pull. A shard has one entry for each old owner that may have it.
     pub incoming: Vec<IncomingShard>,
     /// Frozen shards that await dropping, each with the configuration that reassigned it and its
-    /// new owner.
+    /// new owner. A copy that is kept for lack of an owner is not listed, and never gets a `Drop`.
     pub frozen: Vec<(ShardId, ConfigNum, Gid)>,
     /// Dropped shards whose memory has not been freed yet.
     pub dropped: Vec<(ShardId, ConfigNum)>,

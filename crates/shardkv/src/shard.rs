@@ -104,7 +104,7 @@ pub enum TableUpdate {
     SkipTo(Version),
 }
 
-/// The keys written or deleted since the shard began to migrate.
+/// The keys written or deleted since the shard began to migrate. The default tracks nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangeTracker {
     /// The shard's last version when tracking began. `None` while the shard is not migrating.

@@ -141,6 +141,8 @@ impl<A: Attachment> Group<A> {
     ///   final state for the sender alone, until the sender has installed it.
     /// - `ConfigNotReached`: this group has yet to adopt `config`, and nothing has changed.
     /// - `Refused`: this group has no copy to hand over under `config`, and nothing has changed.
+    ///
+    /// Once the copy is dropped, nobody waits for the answer, which may be `Ok` or `Refused`.
     fn freeze_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if config > self.map.num {
             return Response::ConfigNotReached;
@@ -166,6 +168,7 @@ impl<A: Attachment> Group<A> {
     ///
     /// `Ok` tells the migrator that the copy has reached `chunk.next`. `Refused` makes the migrator read the
     /// cursor again. A chunk that is invalid, or is not the next one, changes nothing in the group.
+    /// There is no other answer, because the group asks for chunks only after it has adopted `config`.
     ///
     /// The old owner has discarded the records of the clients in `chunk.expired`. By the time that this group
     /// serves the shard, it must have [expired](Self::expire_clients) them too, or it would apply their
