@@ -106,7 +106,8 @@ fn without_quotes(page: &str, tree: &Tree) -> String {
     }
     for excerpt in quotes::excerpts(page) {
         if excerpt.path.is_some_and(|path| text(tree, path).is_ok_and(|it| !excerpt.is_in(it))) {
-            let remark = "// ...\n```\n\n*This code is yours to write.*";
+            let remark = "// ...\n```\n\n*This code is yours to write. The text below may use the names \
+                          in Synod's solution.*";
             edited = edited.replace(&format!("{}```", excerpt.code), remark);
         }
     }

@@ -115,13 +115,12 @@ impl Page {
         if !changes.is_empty() {
             rows.push(Row::Change { node: actor.clone(), text: changes.join(", ") });
         }
-        rows.extend(cut_off(&frame.event).into_iter().map(Row::Message));
-        if let Some(invariant) = frame.violation["invariant"][0].as_str() {
-            // The run ends here, before the wrong reply can arrive.
-            let sent = self
-                .pending(frame)
-                .filter(|(id, it)| it.from == *actor && !in_flight.contains_key(id));
-            rows.extend(sent.map(|(_, message)| Row::Message(message)));
+        // Two kinds of messages are never in flight: those over a cut link, and a wrong reply at
+        // which the run ends.
+        let invariant = frame.violation["invariant"][0].as_str();
+        let sent = sent(&frame.event).into_iter().filter(|it| it.is_lost || invariant.is_some());
+        rows.extend(sent.map(Row::Message));
+        if let Some(invariant) = invariant {
             rows.push(Row::Fault(format!("The check of “{invariant}” fails.")));
         }
         rows
@@ -142,16 +141,18 @@ impl Page {
     }
 }
 
-/// Returns the messages that `event` has sent over cut links. They are never in flight, so only the
-/// sentence has them, as in `n1 sends “State” to n2 and n3 (cut off)`.
-fn cut_off(event: &Event) -> Vec<Message> {
+/// Returns the messages in a sentence such as `n1 sends “State” to n2 and n3 (cut off)`.
+fn sent(event: &Event) -> Vec<Message> {
     let mut messages = Vec::new();
-    let sends = event.sentence.split("sends “").skip(1).filter_map(|send| send.split_once('”'));
+    let sends = event.sentence.split("sends “").skip(1).filter_map(|send| send.split_once("” to "));
     for (text, receivers) in sends {
-        for (end, _) in receivers.match_indices(" (cut off)") {
-            let to = receivers[..end].rsplit(' ').next().unwrap_or_default();
-            let [from, to, text, tone] = [&event.actor, to, text, "request"].map(String::from);
-            messages.push(Message { from, to, text, tone, is_lost: true });
+        let receivers = receivers.split(" and ").flat_map(|part| part.split([',', '.']));
+        for receiver in receivers.map(str::trim).filter(|receiver| !receiver.is_empty()) {
+            let to = receiver.trim_end_matches(" (cut off)");
+            let is_lost = to != receiver;
+            let tone = if is_lost { "request" } else { "no" };
+            let [from, to, text, tone] = [&event.actor, to, text, tone].map(String::from);
+            messages.push(Message { from, to, text, tone, is_lost });
         }
     }
     messages

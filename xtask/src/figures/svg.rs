@@ -80,6 +80,15 @@ fn line_width(line: &str) -> usize {
 
 /// Breaks `text` into lines that fit into `room`. Also returns the width of the longest line.
 pub(super) fn wrap(text: &str, room: usize) -> (Vec<String>, usize) {
+    // The least room that needs no more lines leaves no short word alone in the last line.
+    let count = fill(text, room).len();
+    let least = (0..room).find(|less| fill(text, *less).len() == count).unwrap_or(room);
+    let lines = fill(text, least);
+    let width = lines.iter().map(|line| line_width(line)).max().unwrap_or(0);
+    (lines, width)
+}
+
+fn fill(text: &str, room: usize) -> Vec<String> {
     let mut lines = Vec::<String>::new();
     for word in text.split(' ') {
         match lines.last_mut() {
@@ -87,6 +96,5 @@ pub(super) fn wrap(text: &str, room: usize) -> (Vec<String>, usize) {
             _ => lines.push(word.to_owned()),
         }
     }
-    let width = lines.iter().map(|line| line_width(line)).max().unwrap_or(0);
-    (lines, width)
+    lines
 }
