@@ -90,11 +90,26 @@ pub(super) fn wrap(text: &str, room: usize) -> (Vec<String>, usize) {
 
 fn fill(text: &str, room: usize) -> Vec<String> {
     let mut lines = Vec::<String>::new();
-    for word in text.split(' ') {
+    for phrase in phrases(text) {
         match lines.last_mut() {
-            Some(line) if line_width(&format!("{line} {word}")) <= room => line.extend([" ", word]),
-            _ => lines.push(word.to_owned()),
+            Some(line) if line_width(&format!("{line} {phrase}")) <= room => {
+                line.extend([" ", &phrase]);
+            }
+            _ => lines.push(phrase),
         }
     }
     lines
+}
+
+/// Splits `text` into words, but keeps a number with its name, as in `shard 5` and `x = 1`.
+fn phrases(text: &str) -> Vec<String> {
+    let mut phrases = Vec::<String>::new();
+    for word in text.split(' ') {
+        let is_value = word.starts_with(|c: char| c.is_ascii_digit() || c == '=');
+        match phrases.last_mut() {
+            Some(phrase) if is_value => phrase.extend([" ", word]),
+            _ => phrases.push(word.to_owned()),
+        }
+    }
+    phrases
 }

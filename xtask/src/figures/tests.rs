@@ -43,6 +43,11 @@ fn event_that_the_run_lacks_is_an_error() {
 }
 
 #[test]
+fn line_does_not_break_between_a_name_and_its_number() {
+    assert_eq!(svg::wrap("shard 5 has x = 1", 0).0, ["shard 5", "has", "x = 1"]);
+}
+
+#[test]
 fn image_must_match_its_source_and_have_a_page() {
     let page = "<!-- figure\nsource = 's.txt'\n-->\n![Owners](../figures/a.svg)";
     let files = [("docs/layers/a.md", page), ("s.txt", "configuration 1: owners [1, 1]")];
