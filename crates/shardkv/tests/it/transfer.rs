@@ -238,6 +238,8 @@ fn last_changes_move_in_several_chunks_before_the_sessions() {
     write_all(harness.group(1), ["0a", "0b", "0c"].map(|key| put(key, &large)));
     let freeze = MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) };
     harness.group(1).apply(Command::Migrator(freeze));
+    let next = harness.copy_chunk().next;
+    assert!(matches!(next, TransferCursor::Changes(..)), "changes are left behind at {next:?}");
     harness.finish_migrations();
     assert!(value(harness.group(2), "0c").is_some());
 }

@@ -109,13 +109,20 @@ impl<M: GroupMachine> Harness<M> {
                 .apply_shardkv(Command::Migrator(MigratorCommand::Freeze { shard, config }));
             assert_eq!(response, Response::Ok, "{from} gets the freeze of {shard}");
         }
-        if chunk.next == TransferCursor::End {
+        let is_complete = chunk.next == TransferCursor::End;
+        let is_serving = self.groups[&to].group().is_serving(shard);
+        assert_eq!(
+            is_serving, is_complete,
+            "{to} must serve {shard} exactly from the last chunk on"
+        );
+        if is_complete {
             self.assert_exact_transfer(to, &incoming);
         }
         true
     }
 
-    /// Asserts that the new owner's copy of a shard equals the old owner's frozen copy.
+    /// Asserts that the new owner's copy of a shard equals the old owner's frozen copy, except for what
+    /// only expired clients needed.
     #[track_caller]
     pub(super) fn assert_exact_transfer(&self, to: Gid, incoming: &IncomingShard) {
         let key = (incoming.shard, incoming.config);

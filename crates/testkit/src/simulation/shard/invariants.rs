@@ -4,7 +4,8 @@
 //!
 //! - **Single owner:** at most one group serves a shard.
 //! - **Assigned owner:** a group starts serving only shards that the shardmaster assigned to it.
-//! - **Exact transfer:** an installed shard equals the frozen one.
+//! - **Exact transfer:** an installed shard equals the frozen one, except for what only expired
+//!   clients needed.
 //! - **Configuration order:** a group skips no configuration.
 //! - **No lost shards:** at least one group has the data of each shard.
 //! - **Monotonic versions:** a shard's version clock never decreases.
@@ -125,7 +126,7 @@ impl MigrationChecker {
     }
 
     /// Checks that each shard that this replica installed equals the one that its previous owner
-    /// froze.
+    /// froze, except for what only expired clients needed.
     pub(crate) fn check_transfers(&mut self, gid: Gid, transfers: &Transfers) -> CheckResult {
         for (shard, config, frozen) in &transfers.frozen {
             self.frozen.entry((*shard, *config)).or_insert_with(|| frozen.boxed());
