@@ -74,8 +74,8 @@ pub struct TransferChunk {
     pub next: TransferCursor,
     /// Whether nothing is left to copy until the next write or the freeze.
     pub is_caught_up: bool,
-    /// The expired clients. The old owner has discarded their responses, so the new owner must
-    /// refuse their retries too.
+    /// The expired clients. The old owner may have discarded their responses, so the new owner
+    /// must refuse their retries too.
     pub expired: ExpiredClients,
     /// The old owner's highest layer. A group with a different top layer refuses the first chunk, so
     /// that the shard is not frozen for it.

@@ -170,9 +170,9 @@ impl<A: Attachment> Group<A> {
     /// cursor again. A chunk that is invalid, or is not the next one, changes nothing in the group.
     /// There is no other answer, because the group asks for chunks only after it has adopted `config`.
     ///
-    /// The old owner has discarded the records of the clients in `chunk.expired`. By the time that this group
-    /// serves the shard, it must have [expired](Self::expire_clients) them too, or it would apply their
-    /// retries a second time.
+    /// The old owner may have discarded the records of the clients in `chunk.expired`. By the time that this
+    /// group serves the shard, it must have [expired](Self::expire_clients) those clients too, or it could
+    /// apply their retries a second time.
     fn install(
         &mut self,
         shard: ShardId,

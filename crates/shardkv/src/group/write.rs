@@ -14,10 +14,10 @@ use crate::{
 ///
 /// `apply` performs the write and returns its response. If a higher layer holds the write back, `apply`
 /// changes nothing and returns `None`. A client's requests can arrive in any order, and an attempt can
-/// arrive long after the client has finished that request. The client concludes from the answer:
+/// arrive long after the client has finished that request. The answer means:
 ///
 /// - `Done`: the write was performed exactly once, and this was its response, even if a compare failed.
-/// - `Refused`: the write was held back, and a retry can succeed.
+/// - `Refused`: the write was held back, and a retry can succeed. The higher layer tells the client why.
 /// - `SessionFull`: no attempt was performed, because the session has [no room](Session::is_full) for
 ///   another record. A retry can succeed.
 /// - `Closed`: this attempt was not performed, because the client had declared the request finished.
@@ -51,7 +51,8 @@ impl<A: Attachment> Group<A> {
     /// Applies a write, or repeats its response if it was applied before.
     ///
     /// A higher layer can refuse a new write with `is_allowed`, which gets the key. Nothing is then
-    /// recorded, so a retry can succeed.
+    /// recorded, so a retry can succeed. The client takes `Refused` as final, so that layer must replace
+    /// the answer with one of its own.
     pub fn write(
         &mut self,
         request: WriteRequest,
