@@ -66,8 +66,8 @@ pub struct RetiredShard<A = ()> {
     pub to: Gid,
     /// The shard's data when it was frozen.
     pub shard: Shard<A>,
-    /// Whether this copy can be freed: the new owner has installed the shard, or the copy is an
-    /// abandoned partial one.
+    /// Whether this copy can be freed. That is so if the new owner has installed the shard, if the copy
+    /// is an abandoned partial one, or if the group has joined afresh.
     pub is_dropped: bool,
 }
 

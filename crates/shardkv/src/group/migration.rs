@@ -98,11 +98,12 @@ impl<A: Attachment> Group<A> {
     ///
     /// Every group runs this function, whether or not it is the old or the new owner. Configurations can
     /// change faster than shards move, so the shard need not be at `previous_owner`. This group *holds* the
-    /// shard if it serves it, or has [kept](Self::take_unassigned) it for lack of an owner. A copy that is
-    /// frozen for another group does not count, because that group may have applied writes since.
+    /// shard if it serves it, or if it has kept the shard for lack of an owner and can
+    /// [take it back](Self::take_unassigned). A copy that is frozen for another group does not count,
+    /// because that group may have applied writes since.
     ///
     /// - No write is lost. A shard starts without keys only if it never had an owner. While its owner is
-    ///   [`Gid::NONE`], nobody serves the shard, and its holder keeps it as a [retired](Self::retire) copy.
+    ///   [`Gid::NONE`], nobody serves the shard, and its holder [retires](Self::retire) it for that owner.
     /// - A shard that has an owner is served by its holder until the freeze. Its changes are
     ///   [tracked](ChangeTracker::start) while it is outgoing, so that the copy misses none.
     /// - Only the latest owner can get the shard from its holder. A group that was copying the shard under
@@ -168,6 +169,7 @@ impl<A: Attachment> Group<A> {
     ///
     /// `Ok` tells the migrator that the copy has reached `chunk.next`. `Refused` makes the migrator read the
     /// cursor again. A chunk that is invalid, or is not the next one, changes nothing in the group.
+    /// Both answers fit a repeat of the latest chunk, for which `Ok` saves the migrator a query.
     /// There is no other answer, because the group asks for chunks only after it has adopted `config`.
     ///
     /// The old owner may have discarded the records of the clients in `chunk.expired`. By the time that this
