@@ -211,6 +211,20 @@ fn run_links_to_the_next_run_and_its_chapter_and_hides_a_passed_question() {
     }
 }
 
+/// After a click on a link, the next page may arrive before or after the test has begun to wait.
+/// Here the condition itself leaves the page, so that the wait always begins first.
+#[test]
+#[ignore = "long"]
+fn wait_goes_on_in_the_next_page() {
+    let Some(mut browser) = Browser::start() else { return };
+    let page = Path::new("../../docs/lab/03-two-primaries.html").canonicalize().unwrap();
+    browser.open(&format!("file://{}", page.display()), 1280, "light");
+    let has_arrived = "location.pathname.endsWith('/index.html')";
+    let leave = "window.hasLeft ??= (location.assign('index.html'), false)";
+    browser.wait_for(&format!("{has_arrived} || ({leave})"));
+    assert_eq!(browser.evaluate(has_arrived), true);
+}
+
 #[test]
 #[ignore = "long"]
 fn violation_and_diff_of_a_mutant_are_shown() {

@@ -5,7 +5,7 @@ use std::{
     process::{Child, ChildStdin, Command, Stdio},
     sync::mpsc::{self, Receiver},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use serde_json::{Value, json};
@@ -13,6 +13,8 @@ use tempfile::TempDir;
 
 /// The time limit for a reply, and for a condition in the page.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time between two looks at a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The height of a window: that of a projector's picture.
 const HEIGHT_PIXELS: u32 = 720;
 /// The last two flags spare Chromium its own pages, which cost about as much as a short test.
@@ -60,7 +62,15 @@ impl Browser {
         Some(Self { child, input, output, last_id, session, errors, requests, _profile: profile })
     }
 
+    /// Returns the result of a call that must succeed.
     fn call(&mut self, method: &str, params: Value) -> Value {
+        let mut reply = self.try_call(method, &params);
+        assert!(reply["error"].is_null(), "{method}: {reply} for {params}");
+        reply["result"].take()
+    }
+
+    /// Returns the whole reply to a call, which has a `result` or an `error`.
+    fn try_call(&mut self, method: &str, params: &Value) -> Value {
         self.last_id += 1;
         let mut call = json!({ "id": self.last_id, "method": method, "params": params });
         if !method.starts_with("Target.") {
@@ -70,10 +80,7 @@ impl Browser {
         loop {
             let mut message = self.output.recv_timeout(TIMEOUT).expect(method);
             match message["method"].as_str() {
-                None if message["id"] == self.last_id => {
-                    assert!(message["error"].is_null(), "{call}: {message}");
-                    return message["result"].take();
-                }
+                None if message["id"] == self.last_id => return message,
                 Some("Runtime.exceptionThrown" | "Runtime.consoleAPICalled" | "Log.entryAdded") => {
                     self.errors.push(message["params"].take());
                 }
@@ -126,14 +133,24 @@ impl Browser {
         result["result"]["value"].take()
     }
 
+    /// Waits until a JavaScript expression is true, in this page or in one that replaces it.
+    ///
+    /// The loop runs here and not in the page, because a click on a link ends the page's scripts at
+    /// a moment that the test does not know. For the same reason, an error only means "not yet".
     pub(crate) fn wait_for(&mut self, condition: &str) {
-        let limit = TIMEOUT.as_millis() / 2;
-        self.evaluate(&format!(
-            "(async () => {{ for (const end = Date.now() + {limit}; !({condition});) {{
-                if (Date.now() > end) throw new Error(document.body.innerText);
-                await new Promise(resolve => setTimeout(resolve, 5));
-            }} }})()"
-        ));
+        let deadline = Instant::now() + TIMEOUT;
+        let params = json!({ "expression": format!("Boolean({condition})") });
+        loop {
+            let reply = self.try_call("Runtime.evaluate", &params);
+            if reply["result"]["result"]["value"] == true {
+                return;
+            }
+            if Instant::now() > deadline {
+                let text = self.evaluate("document.body.innerText");
+                panic!("{condition} never held. The last reply: {reply}. The page: {text}");
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Clicks with the mouse on the middle of an element.
