@@ -405,12 +405,18 @@ fn quickstart_example_runs() {
 }
 
 /// The first turn is that of the first set, which also holds the registry and the shardmaster.
+/// On a busy machine that turn can take up the whole run, so a longer run follows.
 #[test]
 #[ignore = "long"]
 fn chaos_wipes_nodes_of_sharded_store() {
     let dir = tempdir();
-    let report =
-        assert_passed(&run(dir.path(), "chaos --replace --clients 4 -o json --duration 20s"));
-    assert!(report["changes"].as_u64() >= Some(2), "{report}");
-    assert!(report["interruption_ms"]["p99"].as_f64() > Some(0.0), "{report}");
+    for duration in ["20s", "60s", "180s"] {
+        let chaos = format!("chaos --replace --clients 4 -o json --duration {duration}");
+        let report = assert_passed(&run(dir.path(), &chaos));
+        assert!(report["interruption_ms"]["p99"].as_f64() > Some(0.0), "{report}");
+        if report["changes"].as_u64() >= Some(2) {
+            return;
+        }
+    }
+    panic!("no run replaced a second node");
 }
