@@ -134,6 +134,14 @@ impl<P: Lower> StateMachine for Store<P> {
         matches!(command, Command::Txn2pc(command) if self.participant.needs_space(command))
     }
 
+    /// Writes wait while a backup has paused the group.
+    fn is_urgent(command: &Command) -> bool {
+        match command {
+            Command::Txn2pc(command) => P::is_urgent(command),
+            command => matches!(command, Command::Backup(_)),
+        }
+    }
+
     fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
         let own = (self.history_bytes() as u64 > max_bytes).then_some(Command::Shrink(max_bytes));
         let lower = || self.participant.shrink_command(max_bytes).map(Command::Txn2pc);

@@ -17,12 +17,13 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
 use paxosrsm::memory::MemoryLimit;
 use rustix::process::{Resource, getrlimit};
-use tokio::task::yield_now;
+use tokio::{task::yield_now, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -54,6 +55,12 @@ const MAX_COUNTED_READS: usize = 8;
 /// The bytes of requests and replies that a connection handles before it waits for its next turn.
 pub(crate) const TURN_BYTES: usize = 8 << 10;
 
+/// The time between two checks whether the [`Limits`] have changed.
+const LIMITS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A function that returns a gateway's limits, which change with its process's memory.
+pub type CurrentLimits = Arc<dyn Fn() -> Limits + Send + Sync>;
+
 /// The name of a user. It is empty if no login is needed.
 pub(crate) type UserName = Arc<str>;
 
@@ -73,26 +80,33 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the limits for a process with `memory_bytes`. From 4 GiB down to 256 MiB they shrink in
-    /// proportion.
+    /// Returns the present limits for a process with this `memory`. From a limit of 4 GiB down to 256 MiB
+    /// they shrink in proportion. Those on requests [shrink further](MemoryLimit::bytes_for_budgets) while
+    /// little memory is free.
     #[must_use]
-    pub fn within(memory_bytes: u64) -> Self {
-        let bytes = memory_bytes.clamp(MemoryLimit::MIN_BYTES, LARGE_PROCESS_BYTES);
-        let scale = |max: u64| (max * bytes / LARGE_PROCESS_BYTES) as usize;
+    pub fn within(memory: &MemoryLimit) -> Self {
+        let bytes = (memory.bytes)().max(MemoryLimit::MIN_BYTES);
+        Self::scaled(bytes, memory.bytes_for_budgets().max(MemoryLimit::MIN_BYTES / 4))
+    }
+
+    fn scaled(limit_bytes: u64, bytes_for_budgets: u64) -> Self {
+        let scale = |max: u64, bytes: u64| {
+            (max * bytes.min(LARGE_PROCESS_BYTES) / LARGE_PROCESS_BYTES) as usize
+        };
         // The node's own connections may take 3/4 of the open files, and its logs need some.
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 10;
         Self {
-            connections: scale(MAX_CONNECTIONS).min(files as usize),
-            memory_bytes: scale(MAX_MEMORY_BYTES),
-            store_permits: scale(MAX_STORE_PERMITS),
-            scripts: scale(MAX_SCRIPTS).max(MIN_SCRIPTS),
+            connections: scale(MAX_CONNECTIONS, limit_bytes).min(files as usize),
+            memory_bytes: scale(MAX_MEMORY_BYTES, bytes_for_budgets),
+            store_permits: scale(MAX_STORE_PERMITS, bytes_for_budgets),
+            scripts: scale(MAX_SCRIPTS, limit_bytes).max(MIN_SCRIPTS),
         }
     }
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self::within(u64::MAX)
+        Self::scaled(u64::MAX, u64::MAX)
     }
 }
 
@@ -119,6 +133,17 @@ impl Budget {
         let store = FairSemaphore::new(limits.store_permits, "requests");
         let scripts = FairSemaphore::new(limits.scripts, "scripts");
         Self { table, store, scripts, turn: <_>::default(), outages: <_>::default() }
+    }
+
+    /// Applies each change of the limits. Connections beyond a lowered number stay open.
+    pub(crate) async fn follow(&self, limits: CurrentLimits) {
+        loop {
+            sleep(LIMITS_INTERVAL).await;
+            let limits = limits();
+            lock(&self.table).set_limits(limits);
+            self.store.resize(limits.store_permits);
+            self.scripts.resize(limits.scripts);
+        }
     }
 
     /// Opens the account of a new connection. The caller must [close](Account::close) it.

@@ -42,7 +42,7 @@ mod server;
 mod shared;
 pub mod users;
 
-pub use budget::Limits;
+pub use budget::{CurrentLimits, Limits};
 pub use monitor::Monitor;
 pub use server::{Config, Gateway, InProcess};
 pub use shared::Store;

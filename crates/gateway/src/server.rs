@@ -13,7 +13,7 @@ use net::{
     limits::{HANDSHAKE_TIMEOUT, MIN_ACCEPT_BACKOFF},
     tls::Certificates,
 };
-use socket2::{SockRef, TcpKeepalive};
+use socket2::SockRef;
 use tokio::{
     io::AsyncWriteExt,
     net::TcpStream,
@@ -28,7 +28,7 @@ use tokio_util::{
 
 use crate::{
     Monitor, Store,
-    budget::{Account, Budget, Limits},
+    budget::{Account, Budget, CurrentLimits, Limits},
     http,
     metrics::{Metrics, Protocol},
     redis,
@@ -38,12 +38,6 @@ use crate::{
 
 /// The connections that may wait to be accepted. Beyond them, a client tries again only after 1 s.
 const BACKLOG: i32 = 4096;
-/// The unsent bytes that the kernel takes for a client. By default it takes megabytes, and clients that
-/// do not read could use up the memory of all sockets, also of those between the nodes.
-#[cfg(target_os = "linux")]
-const MAX_KERNEL_UNSENT_BYTES: u32 = 32 << 10;
-/// The idle time before TCP probes whether a client still exists.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// The stack of a thread for scripts, in bytes. Lua nests up to 200 calls of 9 KiB each.
 const SCRIPT_STACK_BYTES: usize = 8 << 20;
 /// The first byte of a TLS connection.
@@ -67,8 +61,8 @@ pub struct Config {
     pub certificates: Option<Arc<Certificates>>,
     /// The clients that are admitted.
     pub users: Users,
-    /// The limits of their connections.
-    pub limits: Limits,
+    /// Returns the limits of their connections. The gateway asks ten times a second.
+    pub limits: CurrentLimits,
     /// The source of the probes, the metrics and the console.
     pub monitor: Arc<dyn Monitor>,
 }
@@ -130,7 +124,8 @@ impl InProcess {
     /// Starts a gateway. The arguments are those of a [`Config`].
     #[must_use]
     pub fn start(store: Store, users: Users, limits: Limits, monitor: Arc<dyn Monitor>) -> Self {
-        let (servers, _shutdown) = Servers::start(Some(store), users, limits, monitor);
+        let (servers, _shutdown) =
+            Servers::start(Some(store), users, Arc::new(move || limits), monitor);
         Self { servers, _shutdown }
     }
 
@@ -170,11 +165,11 @@ impl Servers {
     fn start(
         store: Option<Store>,
         users: Users,
-        limits: Limits,
+        limits: CurrentLimits,
         monitor: Arc<dyn Monitor>,
     ) -> (Arc<Self>, DropGuard) {
         let (shutdown, metrics) = (CancellationToken::new(), Arc::<Metrics>::default());
-        let budget = Arc::new(Budget::new(limits, Arc::clone(&metrics)));
+        let budget = Arc::new(Budget::new(limits(), Arc::clone(&metrics)));
         let shared = Arc::new(Shared { store, users, metrics, budget, shutdown: shutdown.clone() });
         let redis = redis::Server::new(Arc::clone(&shared));
         let http = http::Server::new(Arc::clone(&shared), monitor);
@@ -184,7 +179,7 @@ impl Servers {
                 let Some(store) = &shared.store else { return };
                 tokio::join!(store.keep_client_ready(), shared.budget.outages.follow(store));
             };
-            tokio::join!(shared.users.follow_file(), follow_store);
+            tokio::join!(shared.users.follow_file(), shared.budget.follow(limits), follow_store);
         }));
         (servers, shutdown.drop_guard())
     }
@@ -254,11 +249,6 @@ async fn open(
     certificates: Option<Arc<Certificates>>,
 ) -> io::Result<(Connection, Endpoints)> {
     let endpoints = Endpoints { peer: stream.peer_addr()?, local: stream.local_addr()? };
-    stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE))?;
-    // Not every kernel has the option.
-    #[cfg(target_os = "linux")]
-    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(MAX_KERNEL_UNSENT_BYTES);
     let mut first_byte = [0];
     if certificates.is_some()
         && stream.peek(&mut first_byte).await? > 0
@@ -274,7 +264,7 @@ async fn open(
         stream.write_all(refusal.as_bytes()).await?;
         return Err(io::ErrorKind::InvalidData.into());
     }
-    let stream: Connection = Box::new(stream);
+    let stream = net::configure_accepted(stream)?;
     match certificates {
         Some(certificates) => Ok((certificates.accept_anonymous(stream).await?, endpoints)),
         None => Ok((stream, endpoints)),

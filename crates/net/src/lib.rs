@@ -54,9 +54,9 @@
 //! # Limits
 //!
 //! A server closes idle client connections. At its connection limit, it closes an old connection to
-//! admit a new one; see `admission.rs`. Unread replies are bounded only per connection. Calls may be
-//! reordered, and there are no one-way messages. Performance is measured with one current-thread
-//! runtime per node.
+//! admit a new one; see `admission.rs`. Requests and unread replies are bounded only per connection,
+//! unless the service counts them in a [`budget`]. Calls may be reordered, and there are no one-way
+//! messages. Performance is measured with one current-thread runtime per node.
 //!
 //! # Where to start reading
 //!
@@ -70,6 +70,7 @@
 
 mod addresses;
 mod admission;
+pub mod budget;
 mod cluster;
 pub mod codec;
 #[cfg(feature = "testing")]
@@ -104,7 +105,8 @@ pub use fault_injection::{FaultInjector, FaultyNetwork};
 pub use identity::Identity;
 pub use limits::ConnectionLimits;
 pub use network::{
-    Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork, unread,
+    Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork, configure_accepted,
+    unread,
 };
 pub use peers::{
     ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig, PerClassTransport,

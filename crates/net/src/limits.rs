@@ -47,12 +47,20 @@ pub const MIN_RESERVED_FILES: usize = 32;
 /// The time without a request after which a server closes a client's connection.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The size in bytes above which an incoming frame counts toward [`FRAME_BUDGET`].
+/// The size in bytes above which an incoming frame counts toward the [budget](crate::budget).
 pub const LARGE_FRAME: usize = 64 * 1024;
 
-/// The total size in bytes of the large frames that a server receives from clients at one time.
-/// Nodes have a second budget of this size.
-pub const FRAME_BUDGET: usize = 64 * 1024 * 1024;
+/// The largest size of each pool of a [budget](crate::budget), in bytes. The frames of nodes have a pool
+/// of their own, which always has this size.
+pub const MAX_POOL_BYTES: usize = 64 * 1024 * 1024;
+
+/// The number of unwritten replies at which a server stops reading their connection. It also reads at
+/// most this many requests before it looks for replies again.
+pub const MAX_UNWRITTEN_REPLIES: usize = 64;
+
+/// A server closes a connection whose caller has read nothing for this long, if the
+/// [budget](crate::budget) has refused a message in that time.
+pub const UNREAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time added to a call's timeout for every [`LARGE_FRAME`] bytes of its request: 2 s per MiB.
 pub const TIME_PER_LARGE_FRAME: Duration = Duration::from_millis(125);

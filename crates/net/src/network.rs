@@ -192,13 +192,30 @@ impl Listener for TcpAcceptor {
     }
 
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Connection>> {
-        Box::pin(async move { configure_socket(self.listener.accept().await?.0) })
+        Box::pin(async move { configure_accepted(self.listener.accept().await?.0) })
     }
 }
 
 /// The idle time before TCP keepalive probes start. Without them, a peer that lost power would
 /// occupy a connection slot forever.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+
+/// The unsent bytes that the kernel takes for a caller. By default it takes megabytes, which count toward
+/// a container's memory, but toward no budget.
+#[cfg(target_os = "linux")]
+const MAX_KERNEL_UNSENT_BYTES: u32 = 32 << 10;
+
+/// Sets the options of a socket that a server has accepted.
+///
+/// # Errors
+///
+/// If the connection has failed already.
+pub fn configure_accepted(stream: TcpStream) -> io::Result<Connection> {
+    // Not every kernel has the option.
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(MAX_KERNEL_UNSENT_BYTES);
+    configure_socket(stream)
+}
 
 fn configure_socket(stream: TcpStream) -> io::Result<Connection> {
     stream.set_nodelay(true)?;

@@ -24,7 +24,6 @@ use tarpc::{
 };
 use tokio::{
     io::AsyncWriteExt,
-    sync::Semaphore,
     task::JoinSet,
     time::{interval, sleep, timeout},
 };
@@ -35,11 +34,12 @@ use crate::{
     Caller, Connection, ConnectionLimits, Counters, Denied, Identity, Inbox, Listener, Role,
     RunningNode,
     admission::{Admission, Permit, Pool, WarningLimiter},
+    budget::Budget,
     codec::{Decode, FrameError, Handler, Incoming, ServerCodec},
     handshake::{self, ConnectionRefusal, HandshakeError, Hello, NodeInfo},
     limits::{
-        FRAME_BUDGET, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, MAX_ACCEPT_BACKOFF, MAX_CONNECTIONS,
-        MIN_ACCEPT_BACKOFF,
+        HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, MAX_ACCEPT_BACKOFF, MAX_CONNECTIONS,
+        MAX_UNWRITTEN_REPLIES, MIN_ACCEPT_BACKOFF,
     },
 };
 
@@ -52,8 +52,9 @@ pub struct Server {
     max_connections: usize,
     services: BTreeMap<String, RpcService>,
     counters: Arc<Counters>,
-    client_frame_budget: Arc<Semaphore>,
-    node_frame_budget: Arc<Semaphore>,
+    budget: Budget,
+    /// Only its pool for frames is used, so that a node never waits for the frames of clients.
+    node_frames: Budget,
     refusal_warnings: WarningLimiter,
 }
 
@@ -66,8 +67,8 @@ impl Server {
             max_connections: MAX_CONNECTIONS,
             services: BTreeMap::new(),
             counters: Arc::new(Counters::default()),
-            client_frame_budget: Arc::new(Semaphore::new(FRAME_BUDGET)),
-            node_frame_budget: Arc::new(Semaphore::new(FRAME_BUDGET)),
+            budget: Budget::default(),
+            node_frames: Budget::default(),
             refusal_warnings: WarningLimiter::default(),
         }
     }
@@ -85,6 +86,12 @@ impl Server {
     pub fn max_connections(mut self, limit: usize) -> Self {
         self.max_connections = limit;
         self
+    }
+
+    /// Counts the frames of clients, and all unwritten replies, in `budget`.
+    #[must_use]
+    pub fn budget(self, budget: Budget) -> Self {
+        Self { budget, ..self }
     }
 
     /// Returns the connection statistics.
@@ -173,15 +180,15 @@ async fn serve_connection(server: Arc<Server>, mut stream: Connection, mut permi
         Ok(Err(error)) => return counters.record_handshake_error(&error),
         Err(_) => return Counters::increment(&counters.slow_hello),
     };
-    let (pool, budget) = if hello.node.is_some() {
-        (Pool::Nodes, &server.node_frame_budget)
+    let (pool, frames) = if hello.node.is_some() {
+        (Pool::Nodes, &server.node_frames)
     } else {
-        (Pool::Clients, &server.client_frame_budget)
+        (Pool::Clients, &server.budget)
     };
     permit.move_to(pool);
     let caller = Caller { node: hello.node, role: stream.role() };
     let codec = ServerCodec::new(service.limits.max_frame, service.decode);
-    let transport = ServerTransport::new(stream, codec, Arc::clone(budget));
+    let transport = ServerTransport::new(stream, codec, frames.clone(), server.budget.clone());
     let outcome = serve_requests(service, caller, transport, &permit).await;
     if let Err(error) = &outcome {
         tracing::debug!(node = ?hello.node, service = hello.service, %error, "connection closed");
@@ -381,7 +388,7 @@ async fn serve_requests(
             let _ = channel.as_mut().poll_flush(cx)?;
             let running = handlers.len();
             // Stop reading from a caller that does not read its replies.
-            while replies.len() < limits.max_in_flight
+            while replies.len() + (handlers.len() - running) < MAX_UNWRITTEN_REPLIES
                 && let Poll::Ready(next) = channel.as_mut().poll_next(cx)?
             {
                 let Some(TrackedRequest { request, abort_registration, .. }) = next else {

@@ -25,7 +25,7 @@ use directory::Directory;
 pub use directory::Lookup;
 
 /// The time after which a client tries another server. [`net::attempt_timeout`] extends it.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// A client of a [`StateMachine`], which sends one request at a time and retries it.
 ///

@@ -136,7 +136,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return fx.reply_immediately(responder, members.clone());
         }
         if let Some(response) = decoded.cached_response {
-            return fx.reply_immediately(responder, ClientReply::local(response));
+            return self.reply_cached(responder, response, fx);
         }
         if decoded.allows_stale_read {
             return match self.is_overloaded(now) {
@@ -500,7 +500,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
         if self.has_missed_command {
             return;
         }
-        self.read_queue.result_bytes = 0;
+        self.backlog.on_step(now);
         self.consensus.set_behind(self.is_behind(now));
         self.wake_scheduler(now, fx);
         match input {
@@ -535,7 +535,6 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                 self.run_scheduled(now, fx);
                 self.step_consensus(now, Input::Wake, fx);
                 self.backlog.paused_until.take_if(|until| *until <= now);
-                self.read_queue.paused_until.take_if(|until| *until <= now);
                 self.run_backlog(now, fx);
                 self.ask_for_read_index(fx);
                 return self.defer_scheduled(now, fx);
@@ -549,7 +548,6 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
         let deadlines = [
             self.consensus.deadline(),
             self.backlog.paused_until,
-            self.read_queue.paused_until,
             self.application.deadline(),
             self.scheduled.due,
             self.forwards_due,

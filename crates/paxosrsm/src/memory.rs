@@ -6,17 +6,20 @@
 
 use std::sync::Arc;
 
+use net::budget::Budget;
 use serde::{Deserialize, Serialize};
 
 /// The memory for the program and its buffers, in bytes.
 const BASE_BYTES: u64 = 128 << 20;
+/// Each pool of the budget for clients has [`MemoryLimit::bytes_for_budgets`] divided by this.
+const POOL_DIVISOR: u64 = 32;
 
-/// The memory that a process may use.
+/// The memory that a process may use. Both functions are called for every request, and must be fast.
 #[derive(Clone)]
 pub struct MemoryLimit {
-    /// The limit in bytes, which should be at least [`MIN_BYTES`](Self::MIN_BYTES).
-    pub bytes: u64,
-    /// Returns the resident memory of the process in bytes. It is called ten times a second.
+    /// Returns the limit in bytes, which may change and should be at least [`MIN_BYTES`](Self::MIN_BYTES).
+    pub bytes: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// Returns the resident memory of the process in bytes.
     pub resident_bytes: Arc<dyn Fn() -> u64 + Send + Sync>,
 }
 
@@ -24,13 +27,35 @@ impl MemoryLimit {
     /// The smallest limit that a node can keep.
     pub const MIN_BYTES: u64 = 2 * BASE_BYTES;
 
+    /// Returns the memory of which budgets for clients take their shares. That is the limit while a quarter
+    /// of it is free. Then it falls with the free memory, down to a quarter of the limit.
+    ///
+    /// Writes may fill 7/8 of the limit. The rest is too little for whole budgets, because a request takes
+    /// several times its size: it is copied, and the allocator keeps freed memory for a while.
+    #[must_use]
+    pub fn bytes_for_budgets(&self) -> u64 {
+        let limit = (self.bytes)();
+        limit.saturating_sub((self.resident_bytes)()).saturating_mul(4).clamp(limit / 4, limit)
+    }
+
+    /// Returns a new budget for the requests of clients and their replies. Each of its pools has 1/32 of
+    /// [`bytes_for_budgets`](Self::bytes_for_budgets).
+    #[must_use]
+    pub fn budget(&self) -> Budget {
+        let limit = self.clone();
+        Budget::new(move || {
+            usize::try_from(limit.bytes_for_budgets() / POOL_DIVISOR).unwrap_or(usize::MAX)
+        })
+    }
+
     /// Measures a process whose state machines have `data_bytes`.
     pub(crate) fn measure(&self, data_bytes: u64) -> MemoryUse {
+        let limit_bytes = (self.bytes)();
         MemoryUse {
             resident_bytes: (self.resident_bytes)(),
-            limit_bytes: self.bytes,
+            limit_bytes,
             data_bytes,
-            data_limit_bytes: self.bytes.saturating_sub(BASE_BYTES) / 3 * 2,
+            data_limit_bytes: limit_bytes.saturating_sub(BASE_BYTES) / 3 * 2,
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! [`open`] is the call below [`Builder::start`], for a state machine that is no [`Service`](crate::Service).
 
+mod budget;
 mod builder;
 mod clients;
 mod clock;
@@ -17,7 +18,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use net::{
     Addr, CallError, ConnectionClass, ConnectionLimits, DriverConfig, Identity, IdentityError,
     Inbox, Network, Parent, PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode,
-    Server, drive, handshake::INFO_SERVICE, inbox, limits,
+    Server, budget::Charged, drive, handshake::INFO_SERVICE, inbox, limits,
 };
 use protocol::{Core, Gid, NodeId, record};
 use tokio::{
@@ -41,6 +42,7 @@ use crate::{
     snapshot_worker::SnapshotWorker,
     state_machine::StateMachine,
 };
+use budget::ClientBudget;
 pub use builder::Builder;
 use builder::Options;
 pub use clock::WallClock;
@@ -166,7 +168,9 @@ pub async fn open<E: ConsensusEngine, M: StateMachine>(
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let (mut options, groups) = builder.finish().await?;
     options.clock = options.clock.filter(|_| M::NEEDS_GROUP_TIME);
-    let mut setup = NodeSetup { groups: Vec::new(), options, mount: clients::mount::<E, M> };
+    let budget = ClientBudget::new::<M>(options.budget.clone());
+    let mut setup =
+        NodeSetup { groups: Vec::new(), options, budget, mount: clients::mount::<E, M> };
     for (engine, storage) in groups {
         if storage.cluster.is_removed(storage.group) {
             continue;
@@ -188,16 +192,21 @@ pub(crate) type StartFuture<E> =
 pub struct NodeSetup<E: ConsensusEngine> {
     groups: Vec<(E, NodeStorage, Restored<BoxedApplication>)>,
     options: Options,
-    /// Adds the service for clients.
-    mount: fn(Server, &ReplicaHandles<E>, Option<Arc<wal::Wal>>) -> Server,
+    budget: Arc<ClientBudget>,
+    mount: MountClients<E>,
 }
+
+/// Adds the service for clients.
+type MountClients<E> =
+    fn(Server, &ReplicaHandles<E>, Option<Arc<wal::Wal>>, Arc<ClientBudget>) -> Server;
 
 /// Runs the part of [`open`] that does not depend on the type of the state machine.
 pub(crate) async fn start<E: ConsensusEngine>(
-    NodeSetup { groups, options, mount }: NodeSetup<E>,
+    NodeSetup { groups, options, budget, mount }: NodeSetup<E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let Options { config, members, network, listen, peer_service, mut parent, memory, clock } =
-        options;
+    let Options {
+        config, members, network, listen, peer_service, mut parent, memory, clock, ..
+    } = options;
     let (engine, first, _) = groups.first().ok_or(OpenError::Removed)?;
     let (me, mut addrs, seed, log) = (config.me, members.0, first.seed, first.wal.clone());
     let file = Arc::clone(&first.cluster);
@@ -245,8 +254,9 @@ pub(crate) async fn start<E: ConsensusEngine>(
 
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
-    let server = Server::new(identity).mount_per_class(peer_service, serve_peers::<E>(&handles));
-    let mut node = mount(server, &handles, log).start(listener);
+    let server = Server::new(identity).budget(budget.budget.clone());
+    let server = server.mount_per_class(peer_service, serve_peers::<E>(&handles, budget.clone()));
+    let mut node = mount(server, &handles, log, budget).start(listener);
     for handle in handles.values() {
         node.tasks.spawn(compare_hashes::<E>(handle.clone()));
         if let Some(clock) = &clock {
@@ -418,14 +428,30 @@ fn restore<M: StateMachine>(
     Ok(restored)
 }
 
-fn serve_peers<E: ConsensusEngine>(handles: &ReplicaHandles<E>) -> RpcService {
+fn serve_peers<E: ConsensusEngine>(
+    handles: &ReplicaHandles<E>,
+    budget: Arc<ClientBudget>,
+) -> RpcService {
     let handles = handles.clone();
     RpcService::from_fn(ConnectionLimits::PEER, move |peer, (group, request): GroupRequest<E>| {
         let handle = handles.get(&group).cloned();
+        // Only a forwarded request counts toward the budget, as that of a client.
+        let admitted = matches!(request, Request::Client(_)).then(|| budget.admit(&request, false));
+        let admitted = admitted.transpose().map(|it| (it, request));
         async move {
             // A stopped replica must not let calls time out: that closes the shared connection.
-            let reply = handle.ok_or_else(net::no_such_group)?.request(peer, request).await;
-            reply.map_err(|_| net::no_such_group())
+            let handle = handle.ok_or_else(net::no_such_group)?;
+            let stopped = |_| net::no_such_group();
+            Ok(match admitted {
+                Ok((None, request)) => {
+                    Charged(handle.request(peer, request).await.map_err(stopped)?, None)
+                }
+                Ok((Some(mut admitted), request)) => {
+                    let reply = admitted.send(&handle, peer, request).await.map_err(stopped)?;
+                    admitted.finish(reply).await
+                }
+                Err(refused) => refused.reply().await,
+            })
         }
     })
     .for_peers()

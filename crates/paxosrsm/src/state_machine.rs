@@ -159,6 +159,13 @@ pub trait StateMachine: Sized + Send + 'static {
         false
     }
 
+    /// Returns whether other requests wait for this command. It is then admitted even if they have used up
+    /// the node's [budget](crate::Builder::budget).
+    #[must_use]
+    fn is_urgent(_command: &Self::Command) -> bool {
+        false
+    }
+
     /// Captures the current state, to be serialized later on another thread.
     ///
     /// The replica waits for this call, so keep large data in a persistent collection, such as

@@ -12,13 +12,14 @@ use clap::Args;
 use cluster::DEFAULT_ADDR;
 use gateway::{Config, Gateway, Limits, Monitor, Store, users::Users};
 use net::{Addr, HostPort};
+use paxosrsm::memory::MemoryLimit;
 use wal::OpenError;
 
 use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::Format,
-    monitor, security,
+    memory, monitor, security,
     signals::Signals,
 };
 
@@ -81,7 +82,8 @@ pub(crate) struct Ports {
     redis: Option<TcpListener>,
     http: Option<TcpListener>,
     users: Users,
-    pub(crate) limits: Limits,
+    /// The memory of the node in this process, if there is one.
+    pub(crate) memory: Option<MemoryLimit>,
     /// Why a default port is missing, as in "runs without Redis: ...".
     pub(crate) remarks: Vec<String>,
 }
@@ -139,8 +141,7 @@ impl Ports {
             None if security::certificates().is_some() => Users::nobody(),
             None => Users::everybody(),
         };
-        let limits = Limits::within(crate::memory::system_bytes());
-        Ok(Self { redis: None, http: None, users, limits, remarks: Vec::new() })
+        Ok(Self { redis: None, http: None, users, memory: None, remarks: Vec::new() })
     }
 
     /// Starts the gateway, if it has a port, and says where it is. It serves the keys of the cluster at
@@ -150,7 +151,7 @@ impl Ports {
         store: Option<&str>,
         monitor: impl Monitor,
     ) -> Result<Option<Gateway>, CliError> {
-        let (Self { redis, http, users, limits, remarks }, certificates) =
+        let (Self { redis, http, users, memory, remarks }, certificates) =
             (self, security::server_certificates());
         remarks.iter().for_each(|remark| eprintln!("this process {remark}"));
         if redis.is_none() && http.is_none() {
@@ -167,7 +168,9 @@ impl Ports {
             eprintln!("without users, only /health and /ready answer: {hint}");
         }
         let store = store.map(|addrs| Store::new(security::network(), addrs));
-        let monitor = Arc::new(monitor);
+        let (monitor, memory) =
+            (Arc::new(monitor), memory.unwrap_or_else(|| memory::limit_up_to(u64::MAX)));
+        let limits = Arc::new(move || Limits::within(&memory));
         let config = Config { redis, http, store, certificates, users, limits, monitor };
         Ok(Some(Gateway::start(config)?))
     }

@@ -1,6 +1,9 @@
 //! The memory that a server may use: `--memory`, or that of its container or machine.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
 
 use bytesize::ByteSize;
 use clap::Args;
@@ -11,6 +14,10 @@ use crate::{error::CliError, flags::parse_size};
 
 /// The free memory below which even a small process does without huge pages, in bytes.
 const MIN_FREE_FOR_HUGE_PAGES: u64 = 1 << 30;
+/// The time between two readings of the container's limit.
+const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two readings of the resident memory.
+const RESIDENT_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Args)]
 pub(crate) struct MemoryFlag {
@@ -22,7 +29,8 @@ pub(crate) struct MemoryFlag {
 
 impl MemoryFlag {
     pub(crate) fn limit(&self) -> Result<MemoryLimit, CliError> {
-        let bytes = self.memory.unwrap_or(u64::MAX).min(system_bytes());
+        let limit = limit_up_to(self.memory.unwrap_or(u64::MAX));
+        let bytes = (limit.bytes)();
         if bytes < MemoryLimit::MIN_BYTES {
             let (has, needs) = (ByteSize(bytes), ByteSize(MemoryLimit::MIN_BYTES));
             let limit =
@@ -30,25 +38,54 @@ impl MemoryFlag {
             let message = format!("a node needs {needs} of memory, and has {has}: raise {limit}");
             return Err(CliError::usage(message));
         }
-        let system = Mutex::new(System::new().ok());
-        let resident_bytes = Arc::new(move || {
-            let mut system = system.lock().unwrap_or_else(PoisonError::into_inner);
-            let resident = system.as_mut().and_then(this_process).map_or(0, Process::memory);
-            limit_huge_pages(bytes, resident);
-            resident
-        });
-        limit_huge_pages(bytes, 0);
-        Ok(MemoryLimit { bytes, resident_bytes })
+        Ok(limit)
     }
 }
 
-/// Returns the memory of this process's container or machine, or `u64::MAX` if it is unknown.
-pub(crate) fn system_bytes() -> u64 {
-    let Ok(mut system) = System::new() else { return u64::MAX };
+/// Returns the memory of this process's container or machine, but at most `max_bytes`. The result follows
+/// the container's limit, which an operator can change at any time.
+pub(crate) fn limit_up_to(max_bytes: u64) -> MemoryLimit {
+    let initial = container_bytes().or_else(machine_bytes).unwrap_or(u64::MAX);
+    let bytes = cached(LIMIT_INTERVAL, initial.min(max_bytes), move || {
+        Some(container_bytes()?.min(max_bytes))
+    });
+    let (mut system, limit) = (System::new().ok(), Arc::clone(&bytes));
+    let mut read_resident = move || {
+        let resident = this_process(system.as_mut()?)?.memory();
+        limit_huge_pages(limit(), resident);
+        Some(resident)
+    };
+    let resident_bytes = cached(RESIDENT_INTERVAL, read_resident().unwrap_or(0), read_resident);
+    MemoryLimit { bytes, resident_bytes }
+}
+
+/// Returns a function that calls `read` at most once in each `interval`, and returns its latest result. A
+/// reading can fail for a moment, for example for lack of file descriptors.
+fn cached(
+    interval: Duration,
+    initial: u64,
+    read: impl FnMut() -> Option<u64> + Send + 'static,
+) -> Arc<dyn Fn() -> u64 + Send + Sync> {
+    let state = Mutex::new((read, Instant::now(), initial));
+    Arc::new(move || {
+        let (read, read_at, value) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
+        if read_at.elapsed() >= interval {
+            (*read_at, *value) = (Instant::now(), read().unwrap_or(*value));
+        }
+        *value
+    })
+}
+
+/// Returns the limit of this process's control group, which is at most the memory of the machine.
+fn container_bytes() -> Option<u64> {
+    let limits = this_process(&mut System::new().ok()?)?.cgroup_limits()?;
+    Some(limits.total_memory).filter(|bytes| *bytes > 0)
+}
+
+fn machine_bytes() -> Option<u64> {
+    let mut system = System::new().ok()?;
     system.refresh_memory();
-    let container = this_process(&mut system).and_then(Process::cgroup_limits);
-    let bytes = container.map_or(system.total_memory(), |limits| limits.total_memory);
-    if bytes == 0 { u64::MAX } else { bytes }
+    Some(system.total_memory()).filter(|bytes| *bytes > 0)
 }
 
 /// Turns transparent huge pages off once half of the memory is in use. They make a node faster, but Linux

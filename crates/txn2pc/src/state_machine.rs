@@ -163,6 +163,15 @@ impl StateMachine for Participant {
         }
     }
 
+    fn is_urgent(command: &Command) -> bool {
+        match command {
+            // These two release the locks for which other requests wait.
+            Command::Decide { .. } | Command::Fence { .. } => true,
+            Command::Shardkv(command) => Group::<ShardTxns>::is_urgent(command),
+            _ => false,
+        }
+    }
+
     fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
         let own = self.cap(read_bytes, max_bytes).map(|_| Command::Shrink(max_bytes));
         own.or_else(|| self.group.shrink_command(max_bytes).map(Command::Shardkv))

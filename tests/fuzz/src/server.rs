@@ -48,7 +48,7 @@ impl Server {
             store: Some(store),
             certificates: None,
             users: Users::everybody(),
-            limits: Limits::default(),
+            limits: Arc::new(Limits::default),
             monitor: Arc::new(Healthy),
         };
         Self { redis, http, _gateway: Gateway::start(config).unwrap() }

@@ -9,7 +9,8 @@ use std::{
     time::Duration,
 };
 
-use net::{Addr, Identity};
+use net::{Addr, Identity, budget::Budget};
+use paxosrsm::memory::MemoryLimit;
 use protocol::{DiskId, NodeId};
 use tokio::{
     sync::watch,
@@ -39,6 +40,9 @@ pub(super) struct Host {
     pub(super) identity: Identity,
     pub(super) router: Arc<Router>,
     pub(super) connections: Connections,
+    /// The budget for the clients of the node itself, the registry and the shardmaster. The keys and the
+    /// locks each have their own, so that their clients cannot keep others from finding a group.
+    pub(super) budget: Budget,
     /// The newest registry that this node has seen.
     pub(super) registry: watch::Sender<Registry>,
     instance: u64,
@@ -65,6 +69,7 @@ impl Host {
         let identity = Identity::fixed(file.registry.cluster, file.id);
         Self {
             connections: Connections::new(&config.network, &identity),
+            budget: config.memory.as_ref().map(MemoryLimit::budget).unwrap_or_default(),
             config,
             id: file.id,
             identity,

@@ -223,10 +223,10 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
     if let GroupId::Shards(_) = group {
         storage.quota_bytes = options.quota_bytes;
     }
-    let mut builder = Server::builder(me, NodeAddrs(addrs));
+    let mut builder = Server::builder(me, NodeAddrs(addrs)).budget(host.budget.clone());
     // Clients cannot fill the other groups.
     if let (GroupId::Shards(_) | GroupId::Locks, Some(memory)) = (group, &options.memory) {
-        engine = engine.tuning(paxos::Tuning::for_memory(memory.bytes));
+        engine = engine.tuning(paxos::Tuning::for_memory((memory.bytes)()));
         builder = builder.memory(memory.clone());
     }
     let builder = builder

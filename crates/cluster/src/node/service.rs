@@ -23,7 +23,8 @@ pub(super) fn start(host: &Arc<Host>) -> RunningNode {
                 Ok(serve(&host, caller.node, request).await.unwrap_or_else(Reply::Unavailable))
             }
         });
-    Server::new(host.identity.clone()).mount(SERVICE, service).start(host.router.listener(SERVICE))
+    let server = Server::new(host.identity.clone()).budget(host.budget.clone());
+    server.mount(SERVICE, service).start(host.router.listener(SERVICE))
 }
 
 /// An error is the reason why the caller should try again, or elsewhere.

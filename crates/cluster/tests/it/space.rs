@@ -63,8 +63,10 @@ async fn values_kept_for_retries_do_not_fill_the_quota() {
 async fn start_with_memory(small: u16) -> (Simulation, Client, Arc<AtomicU64>) {
     let resident = Arc::new(AtomicU64::new(0));
     let gauge = Arc::clone(&resident);
-    let limit =
-        MemoryLimit { bytes: MEMORY_BYTES, resident_bytes: Arc::new(move || gauge.load(Relaxed)) };
+    let limit = MemoryLimit {
+        bytes: Arc::new(|| MEMORY_BYTES),
+        resident_bytes: Arc::new(move || gauge.load(Relaxed)),
+    };
     let (simulation, client) =
         start_with(|machine, it| it.memory = (machine == small).then(|| limit.clone())).await;
     (simulation, client, resident)
@@ -160,6 +162,26 @@ async fn writes_that_a_backup_has_stopped_resume_after_it() {
     resident.store(MEMORY_BYTES / 100 * 85, Relaxed);
     assert_full(&simulation, &client, 3).await;
     while backup.next_page().await.unwrap().is_some() {}
+    sleep(Duration::from_secs(1)).await;
+    client.put("k", "v").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_follows_a_change_of_its_memory_limit() {
+    let bytes = Arc::new(AtomicU64::new(MemoryLimit::MIN_BYTES));
+    let current = Arc::clone(&bytes);
+    let limit = MemoryLimit {
+        bytes: Arc::new(move || current.load(Relaxed)),
+        resident_bytes: Arc::new(|| 0),
+    };
+    let (simulation, client) =
+        start_with(|machine, it| it.memory = (machine == 2).then(|| limit.clone())).await;
+    for key in 0..30 {
+        client.put(key.to_string(), VALUE).await.unwrap();
+    }
+    bytes.store(MEMORY_BYTES, Relaxed);
+    assert_full(&simulation, &client, 2).await;
+    bytes.store(MemoryLimit::MIN_BYTES, Relaxed);
     sleep(Duration::from_secs(1)).await;
     client.put("k", "v").await.unwrap();
 }

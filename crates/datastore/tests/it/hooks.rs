@@ -103,6 +103,10 @@ impl StateMachine for Spy {
         called("needs_space", false)
     }
 
+    fn is_urgent(_: &Command) -> bool {
+        called("is_urgent", true)
+    }
+
     fn checksum(&self) -> Option<u64> {
         called("checksum", Some(1))
     }
@@ -215,5 +219,6 @@ fn store_reports_what_the_lower_layer_says_of_its_state() {
     let mut store = store();
     assert_eq!((store.checksum(), store.take_freed_bytes(), store.memory_bytes()), (Some(1), 2, 3));
     assert!(store.keeps_old_version());
+    assert!(Store::<Spy>::is_urgent(&Command::Forget(Vec::new()).into()));
     assert_eq!(store.shrink_command(0), Some(Command::Forget(Vec::new()).into()));
 }

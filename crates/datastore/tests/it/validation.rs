@@ -148,3 +148,19 @@ fn truncated_requests_are_malformed() {
         }
     }
 }
+
+#[test]
+fn only_commands_that_let_others_go_on_are_urgent() {
+    let (id, first_incomplete) = (txn2pc::TxnId::NONE, shardkv::SeqNum(0));
+    let fence =
+        txn2pc::Command::Fence { id, first_incomplete, shard: ShardId(0), participants: shards(1) };
+    for (command, is_urgent) in [
+        (decide(1, true), true),
+        (fence.into(), true),
+        (Command::Backup(BackupCommand::End(BackupId::default())), true),
+        (write(1, kvpaxos::Command::Delete(b("k"))), false),
+        (Command::StartWatch(shards(1)), false),
+    ] {
+        assert_eq!(<datastore::Store>::is_urgent(&command), is_urgent, "{command:?}");
+    }
+}

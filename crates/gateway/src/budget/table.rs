@@ -61,13 +61,18 @@ impl Table {
         Self { limits, metrics, last_id: 0, open, open_bytes: 0, ids, refused, evicted }
     }
 
+    pub(super) fn set_limits(&mut self, limits: Limits) {
+        self.limits = limits;
+        self.evict_for_memory();
+    }
+
     /// Adds a connection. Returns its id, and a token that is cancelled when it must end.
     pub(super) fn insert(&mut self, port: Protocol, peer: SocketAddr) -> (u64, CancellationToken) {
-        if self.is_full(port) {
-            let anonymous = &self.ids[port as usize][&None];
+        // After the limit was lowered, all connections of a full port may have logged in.
+        if let Some(anonymous) = self.ids[port as usize].get(&None).filter(|_| self.is_full(port)) {
             let not_probing = anonymous.iter().find(|id| !self.open[id].is_probing);
             let oldest = self.refused[port as usize].first().or(not_probing).or(anonymous.first());
-            self.evict(*oldest.expect("no spare connection can log in"), Refusal::Connections);
+            self.evict(*oldest.expect("no set of ids is empty"), Refusal::Connections);
         }
         self.last_id += 1;
         let (id, eviction) = (self.last_id, CancellationToken::new());
@@ -105,6 +110,10 @@ impl Table {
         self.open_bytes -= connection.budgeted_bytes();
         connection.bytes = connection.bytes - before + after;
         self.open_bytes += connection.budgeted_bytes();
+        self.evict_for_memory();
+    }
+
+    fn evict_for_memory(&mut self) {
         while self.open_bytes > self.limits.memory_bytes {
             let largest = self.open.iter().max_by_key(|(_, connection)| connection.bytes);
             self.evict(*largest.expect("some connection has the bytes").0, Refusal::Memory);

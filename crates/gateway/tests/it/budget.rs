@@ -1,6 +1,6 @@
 //! The limits on the number of connections and on their memory, on both ports.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use datastore::MAX_VALUE;
 use gateway::{
@@ -154,4 +154,25 @@ async fn pipeline_that_is_sent_whole_is_served_within_the_budget_and_closed_beyo
     within_timeout(async { while redis.0.write_all(&pipeline).await.is_ok() {} }).await;
     let mut http = Http::connect(served.http).await;
     assert_eq!(metric(&mut http, r#""redis",cause="memory"}"#).await, 1);
+}
+
+#[tokio::test]
+async fn lowered_limits_close_what_holds_too_much_and_refuse_new_connections() {
+    let (cluster, limits) = (Cluster::start().await, Arc::new(Mutex::new(Limits::default())));
+    let current = Arc::clone(&limits);
+    let current = Arc::new(move || *current.lock().unwrap());
+    let served = cluster.gateway_following(Arc::new(TcpNetwork), Users::everybody(), current);
+    let mut held = Vec::new();
+    for _ in 0..2 * LIMITS.connections {
+        held.push(Redis::connect(served.redis).await);
+        assert_eq!(held.last_mut().unwrap().call("ping").await, "+PONG");
+    }
+    let echo = format!("echo {}", "v".repeat(MAX_VALUE));
+    assert_eq!(held[0].pipeline(&["multi", &echo]).await, ["+OK", "+QUEUED"]);
+
+    *limits.lock().unwrap() = Limits { memory_bytes: MAX_VALUE / 2, store_permits: 4, ..LIMITS };
+    within_timeout(async { while held[0].reply().await.is_some() {} }).await;
+    assert_eq!(held[1].call("set k v").await, "+OK");
+    let refusal = Redis::connect(served.redis).await.call("ping").await;
+    assert_eq!(refusal, "-ERR max number of clients reached");
 }

@@ -80,6 +80,16 @@ impl Cluster {
 
     /// Starts a gateway that reaches the nodes over `network`.
     pub fn gateway_over(&self, network: Arc<dyn Network>, users: Users, limits: Limits) -> Served {
+        self.gateway_following(network, users, Arc::new(move || limits))
+    }
+
+    /// Starts a gateway whose limits may change.
+    pub fn gateway_following(
+        &self,
+        network: Arc<dyn Network>,
+        users: Users,
+        limits: gateway::CurrentLimits,
+    ) -> Served {
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [redis, http] = listeners.each_ref().map(|it| it.local_addr().unwrap());
         let [redis_listener, http_listener] = listeners.map(Some);

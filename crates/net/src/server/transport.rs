@@ -1,8 +1,8 @@
-//! A server's end of a connection: bounds the time and memory that unfinished frames may take.
+//! A server's end of a connection: bounds the time and memory that unfinished frames and unread
+//! replies may take.
 
 use std::{
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -10,8 +10,8 @@ use bytes::BytesMut;
 use futures_util::{Sink, Stream, StreamExt};
 use tarpc::{ClientMessage, Response};
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Instant, Sleep},
+    sync::OwnedSemaphorePermit,
+    time::{Instant, Sleep, sleep},
 };
 use tokio_util::{
     codec::{Decoder, Encoder, Framed},
@@ -20,8 +20,9 @@ use tokio_util::{
 
 use crate::{
     Connection,
+    budget::{Budget, Charge, Pool},
     codec::{FrameError, Incoming, Outgoing, PREFIX_LEN, ServerCodec},
-    limits::{FLUSH_THRESHOLD, FRAME_BUDGET, FRAME_TIMEOUT, LARGE_FRAME, READ_BUFFER_SIZE},
+    limits::{FLUSH_THRESHOLD, FRAME_TIMEOUT, LARGE_FRAME, READ_BUFFER_SIZE, UNREAD_TIMEOUT},
 };
 
 /// A codec that stops at the start of a large frame until memory is reserved for it.
@@ -70,20 +71,52 @@ impl Encoder<Response<Outgoing>> for BudgetedCodec {
 /// The requests and replies of one connection.
 pub(super) struct ServerTransport {
     framed: Framed<Connection, BudgetedCodec>,
-    /// The unreserved bytes of a [`FRAME_BUDGET`].
-    budget: PollSemaphore,
+    /// The budget for the frames of this caller.
+    frames: Budget,
+    frame_pool: PollSemaphore,
+    /// The permits for which a large frame waits. Asking for another number would lose its place.
+    wanted_permits: Option<u32>,
     /// The time at which the incomplete frame in the read buffer was first seen.
     frame_start: Option<Instant>,
     /// Not reset for each frame, because most reads on a busy connection end inside a frame.
     timer: Option<Pin<Box<Sleep>>>,
+    /// The budget for replies.
+    replies: Budget,
+    /// The write buffer, if it is larger than [`READ_BUFFER_SIZE`].
+    unwritten: Option<Charge>,
+    stall: Option<Stall>,
+}
+
+/// A period in which the caller has read nothing.
+struct Stall {
+    unwritten_bytes: usize,
+    /// The budget's count of refusals at the start of the period.
+    refusals: u64,
+    timer: Pin<Box<Sleep>>,
 }
 
 impl ServerTransport {
-    pub(super) fn new(stream: Connection, codec: ServerCodec, budget: Arc<Semaphore>) -> Self {
+    pub(super) fn new(
+        stream: Connection,
+        codec: ServerCodec,
+        frames: Budget,
+        replies: Budget,
+    ) -> Self {
         let codec = BudgetedCodec { codec, reservation: None };
-        let mut framed = Framed::with_capacity(stream, codec, READ_BUFFER_SIZE);
-        framed.set_backpressure_boundary(FLUSH_THRESHOLD);
-        Self { framed, budget: PollSemaphore::new(budget), frame_start: None, timer: None }
+        let framed = Framed::with_capacity(stream, codec, READ_BUFFER_SIZE);
+        let frame_pool = PollSemaphore::new(frames.frames());
+        let (wanted_permits, frame_start, timer, unwritten, stall) = Default::default();
+        Self {
+            framed,
+            frames,
+            frame_pool,
+            wanted_permits,
+            frame_start,
+            timer,
+            replies,
+            unwritten,
+            stall,
+        }
     }
 
     /// Reads the next message. A large frame reserves its whole length at once, because frames with
@@ -95,8 +128,11 @@ impl ServerTransport {
                 Some(Frame::Complete(message)) => return Poll::Ready(Some(Ok(message))),
                 Some(Frame::Large(length)) => length,
             };
-            let bytes = length.min(FRAME_BUDGET) as u32;
-            self.framed.codec_mut().reservation = ready!(self.budget.poll_acquire_many(cx, bytes));
+            let permits =
+                *self.wanted_permits.get_or_insert_with(|| self.frames.frame_permits(length));
+            self.framed.codec_mut().reservation =
+                ready!(self.frame_pool.poll_acquire_many(cx, permits));
+            self.wanted_permits = None;
             let buffer = self.framed.read_buffer_mut();
             buffer.reserve(PREFIX_LEN + length - buffer.len());
         }
@@ -121,6 +157,26 @@ impl ServerTransport {
             self.timer = None;
         }
     }
+
+    /// Becomes ready when the caller has read nothing for [`UNREAD_TIMEOUT`], while others were refused.
+    /// A client that is paused with many replies would otherwise keep their memory for ever.
+    fn poll_unread_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let (unwritten_bytes, refusals) =
+            (self.framed.write_buffer().len(), self.replies.refusals());
+        self.stall.take_if(|stall| stall.unwritten_bytes != unwritten_bytes);
+        loop {
+            let stall = self.stall.get_or_insert_with(|| Stall {
+                unwritten_bytes,
+                refusals,
+                timer: Box::pin(sleep(UNREAD_TIMEOUT)),
+            });
+            ready!(stall.timer.as_mut().poll(cx));
+            if stall.refusals != refusals {
+                return Poll::Ready(());
+            }
+            self.stall = None;
+        }
+    }
 }
 
 impl Stream for ServerTransport {
@@ -140,19 +196,33 @@ impl Stream for ServerTransport {
 impl Sink<Response<Outgoing>> for ServerTransport {
     type Error = FrameError;
 
-    fn poll_ready(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        Pin::new(&mut self.framed).poll_ready(cx)
+    fn poll_ready(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
+        let has_room = self.framed.write_buffer().len() < FLUSH_THRESHOLD;
+        if has_room { Poll::Ready(Ok(())) } else { self.poll_flush(cx) }
     }
 
     fn start_send(
         mut self: Pin<&mut Self>,
         response: Response<Outgoing>,
     ) -> Result<(), FrameError> {
-        Pin::new(&mut self.framed).start_send(response)
+        Pin::new(&mut self.framed).start_send(response)?;
+        let bytes = self.framed.write_buffer().len();
+        if bytes > READ_BUFFER_SIZE {
+            self.unwritten = Some(self.replies.charge(Pool::Replies, bytes));
+        }
+        Ok(())
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        Pin::new(&mut self.framed).poll_flush(cx)
+        if Pin::new(&mut self.framed).poll_flush(cx)?.is_pending() {
+            return self.poll_unread_timeout(cx).map(|()| Err(FrameError::Unread));
+        }
+        self.stall = None;
+        if self.unwritten.take().is_some() {
+            // An idle connection must not keep a large buffer.
+            *self.framed.write_buffer_mut() = BytesMut::new();
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use net::{
     Addr, Connection, ConnectionLimits, MemoryNetwork, Network, RunningNode, Server, handshake,
     handshake::Hello,
-    limits::{FRAME_BUDGET, IDLE_TIMEOUT, MAX_CLIENT_FRAME, MAX_CONNECTIONS, MAX_HANDSHAKES},
+    limits::{IDLE_TIMEOUT, MAX_CLIENT_FRAME, MAX_CONNECTIONS, MAX_HANDSHAKES, MAX_POOL_BYTES},
 };
 use tokio::{
     io::AsyncWriteExt,
@@ -102,7 +102,7 @@ async fn unfinished_frames_share_one_budget() {
     let fixture = Fixture::new(MAX_CONNECTIONS).await;
     // More than the network buffers, so a write completes only if the server reads it.
     let data = vec![0; 512 << 10];
-    let fitting = FRAME_BUDGET / MAX_CLIENT_FRAME;
+    let fitting = MAX_POOL_BYTES / MAX_CLIENT_FRAME;
     let mut senders = Vec::new();
     for number in 0..fitting + 2 {
         let mut stream = fixture.idle_client().await;

@@ -4,6 +4,7 @@
 
 mod admission;
 mod broken_networks;
+mod budget;
 mod cluster;
 mod codec;
 mod driver;

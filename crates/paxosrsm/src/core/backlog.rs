@@ -5,6 +5,10 @@
 //! The replica applies commands and evaluates queries until [`TIME_SLICE`] is used up, and then handles
 //! only messages for a moment. A fast state machine empties the backlog in the step that has filled it.
 //!
+//! A slice also ends once its replies have [`MAX_RESULT_BYTES`]. One entry, or one confirmation of the
+//! leadership, can release a thousand small requests with a megabyte of results each. The pause lets the
+//! server send or drop each part before the next one is in memory.
+//!
 //! A slice can end in the middle of an entry. That state belongs to no index, so queries, snapshots and
 //! checksums wait for the end of the entry.
 
@@ -14,12 +18,17 @@ use bytes::Bytes;
 use protocol::{Effects, Responder, Time};
 
 use super::{Application, ReplicaCore};
-use crate::consensus::{Consensus, RequestError, Slot};
+use crate::{
+    consensus::{Consensus, RequestError, Slot},
+    message::ClientReply,
+};
 
 /// How long the state machine runs without a pause. The last call of a slice may exceed it.
 const TIME_SLICE: Duration = Duration::from_millis(20);
+/// The size of the responses and query results at which a slice ends.
+pub(super) const MAX_RESULT_BYTES: usize = 4 << 20;
 /// The pause after a slice, in which the driver sends and receives messages.
-pub(super) const PAUSE: Duration = Duration::from_millis(1);
+const PAUSE: Duration = Duration::from_millis(1);
 /// While an entry or a query has waited for longer than this, the leader answers new requests with `Busy`.
 /// Otherwise it would fall ever further behind, with work whose clients have long given up.
 const MAX_DELAY: Duration = Duration::from_secs(2);
@@ -60,16 +69,25 @@ pub(super) struct Backlog {
     pub(super) bytes: usize,
     /// The end of the entries that were known to be committed at the start.
     recovered: Slot,
-    /// Without a stopwatch, a slice never ends.
+    /// Without a stopwatch, only its results end a slice.
     pub(super) stopwatch: Option<Box<dyn Stopwatch>>,
     /// The driver passes one `now` to a whole batch of inputs, so these steps share a slice.
     slice_start: Option<Time>,
+    /// The size of the replies of all steps at the time `latest_step`.
+    pub(super) result_bytes: usize,
+    latest_step: Time,
     pub(super) paused_until: Option<Time>,
 }
 
 impl Backlog {
     pub(super) fn new(recovered: Slot) -> Self {
         Self { recovered, ..Self::default() }
+    }
+
+    pub(super) fn on_step(&mut self, now: Time) {
+        if std::mem::replace(&mut self.latest_step, now) != now {
+            self.result_bytes = 0;
+        }
     }
 
     /// Returns whether the state has some commands of an entry, but not all.
@@ -103,7 +121,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         while !self.has_missed_command {
             let Backlog { paused_until, bytes, .. } = self.backlog;
             let may_apply = paused_until.is_none() || bytes > MAX_BACKLOG_BYTES;
-            if let Some(read) = self.take_ready_read(now) {
+            if let Some(read) = self.take_ready_read() {
                 self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
             } else if may_apply && !self.backlog.entries.is_empty() {
                 self.in_slice(now, fx, |replica, fx| replica.apply(fx));
@@ -128,11 +146,24 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
         call(self, fx);
         self.run_actions(fx);
-        if let Some(elapsed) = self.backlog.stopwatch.as_mut().map(|stopwatch| stopwatch.elapsed())
-            && elapsed >= TIME_SLICE
-        {
+        let elapsed = self.backlog.stopwatch.as_mut().map_or(Duration::ZERO, |it| it.elapsed());
+        if elapsed >= TIME_SLICE || self.backlog.result_bytes >= MAX_RESULT_BYTES {
             self.backlog.paused_until = Some(now.plus(elapsed + PAUSE));
         }
+    }
+
+    /// Answers the retry of an applied command. It waits in no queue, so a full slice refuses it.
+    pub(super) fn reply_cached(
+        &mut self,
+        responder: Responder,
+        response: Bytes,
+        fx: &mut Effects<Self>,
+    ) {
+        if self.backlog.result_bytes >= MAX_RESULT_BYTES {
+            return fx.reply_immediately(responder, RequestError::Busy);
+        }
+        self.backlog.result_bytes += response.len();
+        fx.reply_immediately(responder, ClientReply::local(response));
     }
 
     /// Returns whether the replica still applies the log that it has recovered, or an entry has waited for

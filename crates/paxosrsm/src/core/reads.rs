@@ -7,15 +7,12 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use protocol::{Effects, Responder, Time};
 
-use super::{Application, ReplicaCore, backlog::PAUSE};
+use super::{Application, ReplicaCore};
 use crate::{
     consensus::{Consensus, RequestError, Slot},
     scheduler::Pending,
 };
 
-/// A step stops evaluating queries once their results total this many bytes. One confirmation of the
-/// leadership can release thousands of queries with megabytes of results each, which take long to send.
-pub(super) const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
 pub(super) const MAX_QUEUED_READS: usize = 16_384;
 pub(super) const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
 
@@ -25,10 +22,6 @@ pub(super) struct ReadQueue {
     /// Each read with its index and its time of arrival, ordered by index.
     waiting: VecDeque<(Slot, Time, Pending)>,
     waiting_bytes: usize,
-    /// The size of the results produced in the current step.
-    pub(super) result_bytes: usize,
-    /// The time at which reads continue, after a step has reached its limit of results.
-    pub(super) paused_until: Option<Time>,
 }
 
 impl ReadQueue {
@@ -58,7 +51,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx: &mut Effects<Self>,
     ) {
         let position = self.read_queue.waiting.partition_point(|(other, ..)| *other <= index);
-        if position == 0 && self.try_start_read(now, index) {
+        if position == 0 && self.can_read(index) {
             return self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
         }
         let queue = &mut self.read_queue;
@@ -72,9 +65,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Removes the first queued read, if it can be evaluated now.
-    pub(super) fn take_ready_read(&mut self, now: Time) -> Option<Pending> {
+    pub(super) fn take_ready_read(&mut self) -> Option<Pending> {
         let &(index, ..) = self.read_queue.waiting.front()?;
-        if !self.try_start_read(now, index) {
+        if !self.can_read(index) {
             return None;
         }
         let (.., read) = self.read_queue.waiting.pop_front()?;
@@ -82,16 +75,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         Some(read)
     }
 
-    /// Returns whether a read with this index can be evaluated now. Pauses the reads if this step has
-    /// reached its limit of results.
-    fn try_start_read(&mut self, now: Time, index: Slot) -> bool {
-        if self.applied < index || self.backlog.is_within_entry() {
-            return false;
-        }
-        if self.read_queue.result_bytes >= MAX_RESULT_BYTES_PER_STEP {
-            self.read_queue.paused_until.get_or_insert(now.plus(PAUSE));
-        }
-        self.read_queue.paused_until.is_none() && self.backlog.paused_until.is_none()
+    /// Returns whether a read with this index can be evaluated now.
+    fn can_read(&self, index: Slot) -> bool {
+        self.applied >= index
+            && !self.backlog.is_within_entry()
+            && self.backlog.paused_until.is_none()
     }
 
     /// Evaluates a query on the current state. The reply is among the actions that the caller must run.

@@ -7,9 +7,7 @@ use std::{collections::VecDeque, mem, time::Duration};
 
 use protocol::{Effects, Time};
 
-use super::{
-    Application, ReplicaCore, forwarding::OLD_LEADER_GRACE, reads::MAX_RESULT_BYTES_PER_STEP,
-};
+use super::{Application, ReplicaCore, backlog::MAX_RESULT_BYTES, forwarding::OLD_LEADER_GRACE};
 use crate::{
     consensus::{Consensus, RequestError},
     message::{ClientReply, LocalResult, Output},
@@ -33,13 +31,13 @@ pub(super) struct Scheduled {
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Carries out the actions of the scheduler's latest step, and of the steps that these cause.
     pub(super) fn run_actions(&mut self, fx: &mut Effects<Self>) {
-        let max_result_bytes = self.read_queue.result_bytes + MAX_RESULT_BYTES_PER_STEP;
+        let max_result_bytes = self.backlog.result_bytes + MAX_RESULT_BYTES;
         while !self.actions.is_empty() || !self.scheduled.urgent.is_empty() {
             let mut actions = mem::take(&mut self.actions);
             actions.drain(..).for_each(|action| self.run_action(action, fx));
             self.actions = actions;
             let Some(query) = self.scheduled.urgent.pop_front() else { return };
-            match self.read_queue.result_bytes < max_result_bytes {
+            match self.backlog.result_bytes < max_result_bytes {
                 true => self.run_query(query, fx),
                 false => self.scheduled.later.push_back(Action::Evaluate(query)),
             }
@@ -52,10 +50,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 self.scheduled.later.push_back(action)
             }
             Action::EvaluateNow(query) => self.scheduled.urgent.push_back(query),
-            Action::Reply(Pending { responder, is_local, evaluations, .. }, result) => {
-                if evaluations > 0 {
-                    self.read_queue.result_bytes += result.len();
-                }
+            Action::Reply(Pending { responder, is_local, .. }, result) => {
+                self.backlog.result_bytes += result.len();
                 match is_local {
                     true => fx.reply_immediately(responder, LocalResult(result, self.applied)),
                     false => fx.reply_immediately(responder, ClientReply::local(result)),

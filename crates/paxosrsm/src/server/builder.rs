@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use net::{Addr, Network, NodeAddrs, Parent, TcpNetwork};
+use net::{Addr, Network, NodeAddrs, Parent, TcpNetwork, budget::Budget};
 use protocol::NodeId;
 use wal::{NodeStorage, OpenError, RealDisk, directory::DiskIdentity};
 
@@ -41,6 +41,7 @@ pub(super) struct Options {
     pub(super) peer_service: &'static str,
     pub(super) parent: Option<Parent>,
     pub(super) memory: Option<MemoryLimit>,
+    pub(super) budget: Budget,
     /// `None` if the state machine does not need the group's time.
     pub(super) clock: Option<super::WallClock>,
 }
@@ -55,6 +56,7 @@ impl Builder {
             peer_service: super::SERVICE,
             parent: None,
             memory: None,
+            budget: Budget::default(),
             clock: Some(Arc::new(std::time::SystemTime::now)),
         };
         let new_engine: NewEngine<_> = Box::new(MultiPaxos::new);
@@ -126,8 +128,17 @@ impl<E> Builder<E> {
 
     /// Lets the group refuse commands that [need space](crate::Service::needs_space) before this process
     /// reaches `limit`. Like the quota, it needs the built-in log on a disk. Default: no limit.
+    ///
+    /// This also sets the [`budget`](Self::budget) to [that of the limit](MemoryLimit::budget).
     pub fn memory(mut self, limit: MemoryLimit) -> Self {
-        self.options.memory = Some(limit);
+        (self.options.budget, self.options.memory) = (limit.budget(), Some(limit));
+        self
+    }
+
+    /// Sets the memory for the requests of clients and their replies, which several servers can share.
+    /// Beyond it, a client is told to retry. Default: pools of 64 MiB.
+    pub fn budget(mut self, budget: Budget) -> Self {
+        self.options.budget = budget;
         self
     }
 

@@ -17,7 +17,10 @@ use crate::{
     consensus::RequestError,
     core::decode,
     message::{NodeStatus, ReplicaStatus, Reply, Request},
-    server::{ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles},
+    server::{
+        ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles,
+        budget::{Admitted, ClientBudget},
+    },
     wal::Wal,
 };
 use meter::Meter;
@@ -42,6 +45,7 @@ pub(super) fn mount<E: ConsensusEngine, M: StateMachine>(
     server: Server,
     handles: &ReplicaHandles<E>,
     log: Option<Arc<Wal>>,
+    budget: Arc<ClientBudget>,
 ) -> Server {
     let counters = server.counters();
     let service = ClientService { log, counters, invalid_requests: AtomicU64::new(0) };
@@ -49,13 +53,23 @@ pub(super) fn mount<E: ConsensusEngine, M: StateMachine>(
     let shared = Arc::new((BTreeMap::from_iter(replicas), service));
     let rpc = RpcService::with_roles(M::LIMITS, role_for::<E>, move |caller, (group, request)| {
         let shared = Arc::clone(&shared);
+        let admitted = budget.admit(&request, caller.node.is_some()).map(|it| (it, request));
         async move {
+            let (mut admitted, request) = match admitted {
+                Ok(admitted) => admitted,
+                Err(refused) => return Ok(refused.reply().await),
+            };
             let (handles, service) = &*shared;
-            let reply = service.on_request::<E, M>(caller, handles.get(&group), request).await;
+            let replica = handles.get(&group);
+            let reply = service.on_request::<E, M>(caller, replica, &mut admitted, request).await;
             if let Reply::Error(RequestError::Malformed | RequestError::TooLarge) = reply {
                 service.invalid_requests.fetch_add(1, Relaxed);
             }
-            if let Reply::Denied(denied) = reply { Err(denied.into()) } else { Ok(reply) }
+            if let Reply::Denied(denied) = reply {
+                Err(denied.into())
+            } else {
+                Ok(admitted.finish(reply).await)
+            }
         }
     });
     server.mount(M::SERVICE, rpc)
@@ -77,6 +91,7 @@ impl ClientService {
         &self,
         caller: Caller,
         replica: Option<&(ReplicaHandle<E>, Meter)>,
+        admitted: &mut Admitted,
         request: Request<ConsensusRequest<E>>,
     ) -> Reply<ConsensusReply<E>> {
         if let Request::Client(request) = &request
@@ -97,7 +112,7 @@ impl ClientService {
             Request::Consensus(_) => return Reply::Error(RequestError::Malformed),
             request => request,
         };
-        match handle.request(None, request).await {
+        match admitted.send(handle, None, request).await {
             Ok(Reply::Status(it)) => Reply::Status(Box::new(self.status(it.replica, meter))),
             Ok(reply @ Reply::Done(_)) => {
                 measurement.into_iter().for_each(meter::Measurement::succeed);

@@ -4,6 +4,7 @@
 mod sessions;
 
 // The clerk
+mod budget;
 mod clerk;
 
 // One replica

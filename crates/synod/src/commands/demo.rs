@@ -97,7 +97,7 @@ fn start_console(testbed: &Testbed) -> Result<Gateway, CliError> {
         store: None,
         certificates: None,
         users: Users::everybody(),
-        limits: gateway::Limits::default(),
+        limits: Arc::new(gateway::Limits::default),
         monitor: Arc::new(monitor::of_gateway(endpoints.addrs())),
     })?;
     testbed.recorder.log(&format!("watch it in a browser: http://{addr}/"));

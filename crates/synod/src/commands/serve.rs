@@ -381,7 +381,7 @@ impl ReplicaFlags {
     ) -> Result<(StartingNode<'_>, Builder), CliError> {
         let memory = self.memory.limit()?;
         let id = NodeId(self.id);
-        let engine = self.engine(service)?.tuning(paxos::Tuning::for_memory(memory.bytes));
+        let engine = self.engine(service)?.tuning(paxos::Tuning::for_memory((memory.bytes)()));
         let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
         let role = Role { id, service, groups, quota_bytes: self.quota };
         let (node, storages) = self.node.open(role, listen).await?;

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use ::gateway::{Limits, monitor::LocalNode};
+use ::gateway::monitor::LocalNode;
 use clap::{Args, builder::FalseyValueParser};
 use cluster::{
     Client, Config, DEFAULT_ADDR, Node, NodeError,
@@ -98,7 +98,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     security::check_listen(&config.listen)?;
     data_dir::check_creatable(&flags.data)?;
     let mut ports = flags.gateway.bind(&config.listen)?;
-    ports.limits = Limits::within(memory.bytes);
+    ports.memory = Some(memory);
     let signals = Signals::install(None)?;
     let explain = |error| node_error(error, &flags.data);
     let remarks = ports.remarks.clone();

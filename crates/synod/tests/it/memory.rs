@@ -1,5 +1,7 @@
 //! Nodes that reach their memory limit.
 
+mod large_values;
+
 use testbed::Topology;
 
 use crate::harness::{
@@ -10,8 +12,13 @@ use crate::harness::{
 fn assert_peaks_below_limit(store: &TestCluster) {
     for pid in store.pids() {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let peak = status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap();
-        assert!(peak.parse::<u64>().unwrap() < 256 << 10, "a node has taken {peak} KiB");
+        let kib = |name| -> u64 {
+            status.split_once(name).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+        };
+        // The system drops the pages of the program's file before it kills a process.
+        let peak = kib("VmHWM:") - kib("RssFile:");
+        println!("a node has taken {} MiB", peak >> 10);
+        assert!(peak < 256 << 10, "a node has taken {peak} KiB");
     }
 }
 

@@ -72,7 +72,7 @@ async fn monitor_at(addr: SocketAddr) -> (Gateway, Http) {
         store: None,
         certificates: None,
         users: Users::everybody(),
-        limits: gateway::Limits::default(),
+        limits: Arc::new(gateway::Limits::default),
         monitor: Arc::new(Healthy),
     };
     (Gateway::start(config).unwrap(), http)
