@@ -11,6 +11,9 @@ x-node: &node
     --certs=/etc/synod --users=/etc/synod/users.toml
   # A removed node exits with 0, and stays down. The limit ends the restarts of a wrong command line.
   restart: on-failure:10
+  # A node refuses writes before it reaches this limit, which holds 256 MiB of data. Without one, each
+  # node would plan with the memory of the whole host.
+  mem_limit: 512m
   stop_grace_period: 30s
   ulimits:
     nofile: 65536
