@@ -8,7 +8,7 @@ use paxosrsm::{Codec, client::RetryingClient};
 use protocol::NodeId;
 
 use crate::{
-    Command, LockStateMachine, Name, Refusal, Reply, TableView,
+    Command, LockStateMachine, Name, Refusal, Reply, TableView, Token,
     message::{LockServiceReply, LogEntry, Query},
     table::LockView,
 };
@@ -79,6 +79,20 @@ impl Connections {
     pub async fn view(&self, timeout: Duration) -> Result<TableView, Error> {
         match Client::new(&self.calls, 0).query(Query::View, timeout).await? {
             LockServiceReply::View(view) => Ok(view),
+            _ => Err(Error::OutcomeUnknown),
+        }
+    }
+
+    /// Makes all later tokens higher than `token`, so that this service can take the place of another.
+    /// Returns the highest token that was issued or skipped; with token 0, that is the only effect.
+    ///
+    /// # Errors
+    ///
+    /// If the caller is no administrator, `token` exceeds 2⁶², or no leader replies within `timeout`.
+    pub async fn skip_tokens(&self, token: Token, timeout: Duration) -> Result<Token, Error> {
+        let (mut client, entry) = (Client::new(&self.calls, 0), LogEntry::SkipTokens(token));
+        match decode(client.0.submit_without_session(entry.to_bytes(), timeout).await)? {
+            LockServiceReply::LastToken(token) => Ok(token),
             _ => Err(Error::OutcomeUnknown),
         }
     }

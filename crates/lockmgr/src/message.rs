@@ -21,6 +21,8 @@ pub enum LogEntry {
         /// The commands of the fired timers.
         commands: Vec<Command>,
     },
+    /// Makes all later tokens higher than this one.
+    SkipTokens(Token),
 }
 
 /// A request that is confirmed like a linearizable read and never logged.
@@ -57,4 +59,6 @@ pub enum LockServiceReply {
     /// The reply to `Timeouts`: the owners whose requests were refused to break deadlocks. Long
     /// lists are truncated.
     Victims(Vec<(Owner, Refusal)>),
+    /// The reply to `SkipTokens`: the highest token that was issued or skipped.
+    LastToken(Token),
 }

@@ -4,7 +4,7 @@
 
 mod leader;
 
-use net::{Caller, ConnectionLimits};
+use net::{Caller, ConnectionLimits, Role};
 use paxosrsm::{
     LazySnapshot,
     RequestError::Malformed,
@@ -14,13 +14,15 @@ use paxosrsm::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CancelReason, Command, LockEvent, OwnerOptions, Policy, Refusal, Reply, TableState,
+    CancelReason, Command, LockEvent, OwnerOptions, Policy, Refusal, Reply, TableState, Token,
     message::{LockServiceReply, LogEntry, Query},
 };
 pub use leader::LockScheduler;
 
 /// The maximum number of deadlock victims in one reply.
 const MAX_VICTIMS: usize = 16;
+/// The highest token to which a client may skip. Later tokens then still fit a signed 64-bit integer.
+const MAX_SKIPPED_TOKEN: Token = Token(1 << 62);
 /// The format of a snapshot of the service.
 const FORMAT_VERSION: u8 = 2;
 
@@ -124,13 +126,23 @@ impl StateMachine for LockStateMachine {
                 });
                 LockServiceReply::Victims(victims.take(MAX_VICTIMS).collect())
             }
+            LogEntry::SkipTokens(token) => {
+                LockServiceReply::LastToken(self.state.skip_tokens(token))
+            }
         };
         Response { reply, applied }
     }
 
-    /// Clients cannot expire sessions, or create owners that never expire.
-    fn validate_command(_: Caller, entry: &LogEntry) -> Result<(), InvalidRequest> {
-        let LogEntry::Client(command) = entry else { return Err(Malformed.into()) };
+    /// Clients cannot expire sessions, or create owners that never expire. Only an administrator can
+    /// skip tokens.
+    fn validate_command(caller: Caller, entry: &LogEntry) -> Result<(), InvalidRequest> {
+        let command = match entry {
+            LogEntry::Client(command) => command,
+            LogEntry::SkipTokens(token) if *token <= MAX_SKIPPED_TOKEN => {
+                return Ok(caller.require(Role::Admin)?);
+            }
+            _ => return Err(Malformed.into()),
+        };
         match command {
             Command::Open { options: OwnerOptions { lease: Some(_), .. }, .. }
             | Command::Acquire(_)

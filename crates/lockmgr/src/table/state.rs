@@ -119,6 +119,12 @@ impl TableState {
         }
     }
 
+    /// Makes all later tokens higher than `token`. Returns the highest that was issued or skipped.
+    pub(crate) fn skip_tokens(&mut self, token: Token) -> Token {
+        self.last_token = self.last_token.map(|latest| latest.max(token));
+        self.last_token.unwrap_or(token)
+    }
+
     /// Expires every owner, and skips `count` tokens.
     pub(crate) fn revoke_all(&mut self, count: u64) {
         self.last_token = self.last_token.map(|latest| Token(latest.0.saturating_add(count)));

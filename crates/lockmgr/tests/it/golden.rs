@@ -1,7 +1,7 @@
 //! Golden bytes of log entries, queries, replies and a snapshot.
 
 use lockmgr::{
-    CancelReason, Command, LockStateMachine, Owner, OwnerOptions, Policy,
+    CancelReason, Command, LockStateMachine, Owner, OwnerOptions, Policy, Token,
     internals::{LockServiceReply, LogEntry, Query},
     limits::MAX_DURATION,
 };
@@ -35,6 +35,7 @@ fn golden_bytes_are_unchanged() {
             reason: CancelReason::Requested,
         }),
         LogEntry::Client(Command::Close(Owner::session(3))),
+        LogEntry::SkipTokens(Token(1)),
     ];
     let queries = [
         Query::Renew(older),
@@ -53,6 +54,7 @@ fn golden_bytes_are_unchanged() {
         "client" => LogEntry::Client(_),
         "new epoch" => LogEntry::NewEpoch(_),
         "timeouts" => LogEntry::Timeouts { .. },
+        "skip tokens" => LogEntry::SkipTokens(_),
     );
     golden.add_messages(&entries, names);
     golden.section("Queries");
@@ -72,6 +74,7 @@ fn golden_bytes_are_unchanged() {
         "view reply" => LockServiceReply::View(_),
         "policy" => LockServiceReply::Policy(_),
         "victims" => LockServiceReply::Victims(_),
+        "last token" => LockServiceReply::LastToken(_),
     );
     golden.add_messages(&replies, names);
     golden.section("The resulting state");

@@ -229,6 +229,17 @@ fn restart_keeps_queue_and_reuses_no_token() {
 }
 
 #[test]
+fn skipping_tokens_never_lowers_the_next_one() {
+    let mut node = Harness::with_waiter();
+    for token in [100, 0] {
+        node.submit(&LogEntry::SkipTokens(Token(token)));
+    }
+    assert_eq!(node.holder(), (1, Some(Token(1))));
+    node.submit(&LogEntry::Client(release(1, 2, "k")));
+    assert_eq!(node.holder(), (2, Some(Token(101))));
+}
+
+#[test]
 fn long_poll_ends_on_timeout_or_next_poll() {
     let mut node = Harness::with_waiter();
     let poll = Query::AwaitOutcome(request_id(2, 1)).to_bytes();

@@ -369,6 +369,16 @@ fn clients_cannot_submit_leader_entries_or_invalid_commands() {
     }
 }
 
+#[test]
+fn only_an_administrator_skips_tokens_and_none_uses_them_up() {
+    let is_valid = |role, token| {
+        let caller = net::Caller { node: None, role };
+        LockStateMachine::validate_command(caller, &LogEntry::SkipTokens(Token(token))).is_ok()
+    };
+    assert!(is_valid(net::Role::Admin, 1 << 62));
+    assert!(!is_valid(net::Role::Admin, (1 << 62) + 1) && !is_valid(net::Role::Client, 1));
+}
+
 /// Clients with short leases compete for one lock while replicas and clients are cut off.
 #[test]
 fn mutual_exclusion_holds_under_partitions() {

@@ -69,6 +69,7 @@ impl Service for LockService {
             }
             LogEntry::Client(command) => (other(&format!("{command:?}")).text, rules::GRANT),
             LogEntry::NewEpoch(_) => ("restart leases".into(), rules::LEASE),
+            LogEntry::SkipTokens(_) => ("skip tokens".into(), rules::GRANT),
             LogEntry::Timeouts { commands, .. } => match commands.first()? {
                 Command::BreakDeadlocks(_) => ("break deadlocks".into(), rules::DEADLOCK),
                 Command::Cancel { .. } => ("end a wait".into(), rules::GRANT),
