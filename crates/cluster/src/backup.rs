@@ -25,7 +25,9 @@
 //! let mut backup = client.store().backup().await?;
 //! let (time, summary) = (std::time::SystemTime::now().into(), backup.summary());
 //! let mut file = Vec::new();
-//! let mut writer = Writer::new(&mut file, Header { cluster: Default::default(), time, summary })?;
+//! let last_token = client.locks().skip_tokens(lockmgr::Token(0), timeout).await?;
+//! let header = Header { cluster: Default::default(), time, summary, last_token };
+//! let mut writer = Writer::new(&mut file, header)?;
 //! while let Some(page) = backup.next_page().await? {
 //!     for (key, entry) in page {
 //!         writer.add(&(key, entry.value, entry.deadline))?;
@@ -44,6 +46,7 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 
 use bytes::Bytes;
 use datastore::{BackupSummary, MAX_KEY, MAX_VALUE, Timestamp};
+use lockmgr::Token;
 use protocol::{ClusterId, codec};
 
 /// A key, its value, and its deadline if it expires.
@@ -66,6 +69,24 @@ pub struct Header {
     pub time: Timestamp,
     /// The number of keys, and the highest version that the store had issued.
     pub summary: BackupSummary,
+    /// The highest fencing token that the store had issued, or 0 if it has no lock service.
+    pub last_token: Token,
+}
+
+impl Header {
+    /// Returns the token above which a store continues if this backup is restored into it at `now`.
+    ///
+    /// The result is at least [`last_token`](Self::last_token), whatever the clocks say. Resources may
+    /// have seen later tokens too, from the old store or after another restore. No store issues a token
+    /// in every microsecond, so the time in microseconds has outrun these.
+    ///
+    /// The time is not added to `last_token`, or five restores in a row would pass 2⁵³, beyond which
+    /// JavaScript and Lua cannot tell tokens apart.
+    #[must_use]
+    pub fn token_floor(&self, now: Timestamp) -> Token {
+        let age = now.0.saturating_sub(self.time.0);
+        Token(self.last_token.0.saturating_add(age).max(now.0))
+    }
 }
 
 /// What has been written or read so far.
@@ -99,12 +120,13 @@ pub struct Writer<W: Write> {
 
 impl<W: Write> Writer<W> {
     /// Begins a backup with its header.
-    pub fn new(output: W, Header { cluster, time, summary }: Header) -> io::Result<Self> {
+    pub fn new(output: W, header: Header) -> io::Result<Self> {
+        let Header { cluster, time, summary, last_token } = header;
         let output = BufWriter::with_capacity(BUFFER_BYTES, output);
         let mut writer = Self { output, totals: Totals::default() };
         writer.write(MAGIC)?;
         writer.write(&FORMAT_VERSION.to_le_bytes())?;
-        let header = codec::encode(&(cluster, time, summary), MAX_RECORD_BYTES);
+        let header = codec::encode(&(cluster, time, summary, last_token), MAX_RECORD_BYTES);
         writer.write_record(&header.map_err(io::Error::other)?)?;
         Ok(writer)
     }
@@ -193,8 +215,8 @@ impl<R: Read> Reader<R> {
             return Err(ReadError::OtherVersion(version));
         }
         let header = codec::decode(&reader.read_record()?, MAX_RECORD_BYTES);
-        let (cluster, time, summary) = header.map_err(|_| INVALID_RECORD)?;
-        Ok((reader, Header { cluster, time, summary }))
+        let (cluster, time, summary, last_token) = header.map_err(|_| INVALID_RECORD)?;
+        Ok((reader, Header { cluster, time, summary, last_token }))
     }
 
     /// Returns the next key, or `None` after the last. Do not call it again after that.

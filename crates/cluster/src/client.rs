@@ -244,6 +244,12 @@ impl Client {
         Ok(self.transactions.run(body).await?)
     }
 
+    /// Returns the connections to the lock service, which also list locks and skip tokens.
+    #[must_use]
+    pub fn locks(&self) -> &lockmgr::Connections {
+        &self.locks
+    }
+
     /// Opens a session of the lock service. It renews itself, and its locks are released `lease` after
     /// this program has died.
     pub async fn lock_session(&self, lease: Duration) -> Result<Session, Error> {

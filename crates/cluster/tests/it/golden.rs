@@ -258,7 +258,8 @@ fn files_match_golden_bytes() {
 
     golden.section("a backup: magic, version, header, a key without and with a deadline, trailer");
     let summary = datastore::BackupSummary { keys: 2, last_version: Version(300) };
-    let header = Header { cluster: ClusterId(8), time: Timestamp(9), summary };
+    let last_token = lockmgr::Token(7);
+    let header = Header { cluster: ClusterId(8), time: Timestamp(9), summary, last_token };
     let mut backup = Vec::new();
     let mut writer = Writer::new(&mut backup, header).unwrap();
     writer.add(&("a".into(), "v".into(), None)).unwrap();

@@ -7,6 +7,7 @@ mod model;
 mod simulation;
 
 // The parts that are free of I/O
+mod backup;
 mod founding;
 mod golden;
 mod planner;

@@ -214,8 +214,9 @@ async fn prepare(client: &Client, part: &str) {
 
 async fn write_backup(client: &Client, registry: &Registry, path: &Path) {
     let mut backup = client.store().backup().await.unwrap();
-    let header =
-        Header { cluster: registry.cluster, time: Timestamp(0), summary: backup.summary() };
+    let last_token = client.locks().skip_tokens(lockmgr::Token(0), TIMEOUT).await.unwrap();
+    let (cluster, summary) = (registry.cluster, backup.summary());
+    let header = Header { cluster, time: Timestamp(0), summary, last_token };
     let mut writer = Writer::new(fs::File::create(path).unwrap(), header).unwrap();
     while let Some(page) = backup.next_page().await.unwrap() {
         for (key, entry) in page {

@@ -2,16 +2,17 @@
 
 use std::{
     path::{Path, PathBuf},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use bytesize::ByteSize;
 use clap::Args;
 use cluster::backup::{Header, Totals, Writer};
+use lockmgr::Token;
 use serde_json::json;
 
 use crate::{
-    error::CliError,
+    error::{CliError, Exit},
     features::Feature,
     flags::{ClientFlags, Format},
     output,
@@ -63,7 +64,9 @@ async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals)
     let mut backup = store.backup().await?;
     let cluster = store.shardkv().cluster();
     let (cluster, summary) = (cluster.unwrap_or_default(), backup.summary());
-    let header = Header { cluster, time: SystemTime::now().into(), summary };
+    // Asking after the backup's moment covers every token that its keys hold.
+    let last_token = skip_tokens(&store_addr, Token(0), flags.client.timeout).await?;
+    let header = Header { cluster, time: SystemTime::now().into(), summary, last_token };
     let failed = |error| file.error(&error);
     let mut draft = file.begin()?;
     let mut writer = Writer::new(&mut draft, header).map_err(failed)?;
@@ -77,6 +80,22 @@ async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals)
     let totals = writer.finish().map_err(failed)?;
     draft.finish()?;
     Ok((header, totals))
+}
+
+/// Makes the store's later fencing tokens higher than `token`, and returns its highest token so far.
+pub(crate) async fn skip_tokens(
+    store_addr: &StoreAddr,
+    token: Token,
+    timeout: Duration,
+) -> Result<Token, CliError> {
+    // A store of `synod serve` has no lock service.
+    let StoreAddr::Cluster { .. } = store_addr else { return Ok(token) };
+    let locks = store_addr.connect_locks(std::process::id().into());
+    locks.skip_tokens(token, timeout).await.map_err(|error| {
+        let hint = "check `synod status`, and repeat the command";
+        let message = format!("nothing was written: the lock service has failed ({error}): {hint}");
+        CliError::new(Exit::Environment, message)
+    })
 }
 
 fn describe(header: &Header, Totals { keys, bytes, checksum }: Totals) -> String {

@@ -16,7 +16,7 @@ use datastore::{KeyRange, Timestamp, Version};
 
 use crate::{
     commands::{
-        backup::{DEFAULT_TIMEOUT, print_summary},
+        backup::{DEFAULT_TIMEOUT, print_summary, skip_tokens},
         load::{self, Batches, WriterFlags},
     },
     error::{CliError, Exit},
@@ -56,6 +56,8 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
     // So may an earlier restore of the same file, which the time in microseconds has outrun.
     let skipped = Timestamp::from(SystemTime::now()).0;
     store.skip_versions(Version(header.summary.last_version.0.saturating_add(skipped))).await?;
+    let token = header.token_floor(SystemTime::now().into());
+    skip_tokens(&store_addr, token, flags.writers.client.timeout).await?;
     let read = move |batches: &mut Batches| {
         let failed = |error| read_error(&path, error);
         let (mut reader, _) = Reader::open(file).map_err(failed)?;
@@ -171,7 +173,7 @@ Start a new store first; it may have any number of nodes. The whole backup is ve
 anything is written, so a pipe is first copied to a temporary file.
 
 A restore is not atomic: admit clients afterwards, and repeat it with --force after a failure. Keys
-keep their deadlines, and get versions above those of the old store.";
+keep their deadlines, and versions and fencing tokens continue above those of the old store.";
 
 pub(crate) const CHECK_HELP: &str = "\
 Examples:

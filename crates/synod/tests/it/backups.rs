@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{
     harness::{
-        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE,
+        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, SYNOD,
         TestCluster, assert_fails, assert_ok, exit_code, json_lines, wait_until,
     },
     sharded::start_two_groups,
@@ -51,6 +51,33 @@ fn backup_is_restored_into_stores_of_other_kinds_and_sizes() {
         assert!(versions.iter().all(|version| *version > lost_version));
         old = new;
     }
+}
+
+#[test]
+fn fencing_tokens_rise_across_restores() {
+    // The job fails if the key holds a higher token than its own.
+    let job = |store: &TestCluster| -> u64 {
+        let script =
+            r#""$0" txn run "token guard $SYNOD_LOCK_TOKEN" >&2 && echo $SYNOD_LOCK_TOKEN"#;
+        store.run_ok(&format!("lock with k -- sh -c '{script}' {SYNOD:?}")).parse().unwrap()
+    };
+    let old = TestCluster::one_node();
+    let restored = |name: &str| {
+        let new = TestCluster::one_node();
+        new.run_ok(&format!("restore {:?}", old.dir.path().join(name)));
+        new
+    };
+    let mut tokens = vec![job(&old), job(&old)];
+    old.run_ok("backup first");
+    tokens.extend([job(&old), job(&restored("first"))]);
+    let again = restored("first");
+    tokens.push(job(&again));
+    again.run_ok(&format!("backup {:?}", old.dir.path().join("second")));
+    tokens.push(job(&restored("second")));
+    assert!(tokens.is_sorted_by(|a, b| a < b) && tokens[5] < 1 << 53, "{tokens:?}");
+    // The clock alone would raise the tokens, so the file must show that it has the highest one.
+    let file = fs::File::open(old.dir.path().join("second")).unwrap();
+    assert_eq!(cluster::backup::Reader::open(file).unwrap().1.last_token.0, tokens[4]);
 }
 
 #[test]
