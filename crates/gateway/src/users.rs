@@ -14,9 +14,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, fs,
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    fmt, fs, io,
     path::{Path, PathBuf},
     sync::{Arc, PoisonError, RwLock},
     time::Duration,
@@ -77,7 +75,7 @@ impl Permissions {
 /// The reason why a file of users cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file cannot be read or written.
+    /// The file cannot be read.
     #[error("cannot use the users file {}: {}", .0.display(), .1)]
     Io(PathBuf, #[source] io::Error),
     /// The file is not a list of users.
@@ -112,28 +110,41 @@ struct Entry {
 
 fn read(path: &Path) -> Result<File, Error> {
     let text = fs::read_to_string(path).map_err(|error| Error::Io(path.into(), error))?;
-    toml::from_str(&text).map_err(|error| Error::Malformed(path.into(), error.message().into()))
+    parse(path, &text)
+}
+
+fn parse(path: &Path, text: &str) -> Result<File, Error> {
+    toml::from_str(text).map_err(|error| Error::Malformed(path.into(), error.message().into()))
 }
 
 fn sha256(password: &[u8]) -> [u8; 32] {
     digest(&SHA256, password).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// Appends a user to the file at `path`, which is created with mode 0600 if it is missing. Returns
-/// the generated password, which is not stored.
+/// The result of [`add`].
+pub struct Added {
+    /// The text of the file with the new user at its end.
+    pub text: String,
+    /// The generated password, which the text lacks.
+    pub password: String,
+}
+
+/// Adds a user to the text of the file at `path`, which may be missing. The caller writes the file.
 ///
 /// # Errors
 ///
 /// If the name is taken or invalid, or the file cannot be used.
-pub fn add(path: &Path, name: &str, permissions: Permissions) -> Result<String, Error> {
+pub fn add(path: &Path, name: &str, permissions: Permissions) -> Result<Added, Error> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if name.is_empty() || !name.bytes().all(is_allowed) {
         return Err(Error::BadName);
     }
     let io_error = |error| Error::Io(path.into(), error);
-    let file = fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path);
-    let mut file = file.map_err(io_error)?;
-    if read(path)?.users.contains_key(name) {
+    let old = match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        text => text.map_err(io_error)?,
+    };
+    if parse(path, &old)?.users.contains_key(name) {
         return Err(Error::Exists(name.into()));
     }
     let random = ring::rand::generate::<[u8; PASSWORD_BYTES]>(&SystemRandom::new());
@@ -141,9 +152,11 @@ pub fn add(path: &Path, name: &str, permissions: Permissions) -> Result<String, 
     let password = hex::encode(random.expose());
     let Permissions { role, prefixes, scripts } = permissions;
     let entry = Entry { password_sha256: sha256(password.as_bytes()), role, prefixes, scripts };
-    let text = toml::to_string(&File { users: [(name.into(), entry)].into() });
-    write!(file, "\n{}", text.expect("a user is valid TOML")).map_err(io_error)?;
-    Ok(password)
+    let section = toml::to_string(&File { users: [(name.into(), entry)].into() });
+    let text = format!("{old}\n{}", section.expect("a user is valid TOML"));
+    // No section can be added to a table that is written as `users = { ... }`.
+    parse(path, &text)?;
+    Ok(Added { text, password })
 }
 
 /// A name and the digest of a password, as a client gave them.

@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex};
 use datastore::MAX_VALUE;
 use gateway::{
     Limits,
-    users::{self, Permissions, Role, Users},
+    users::{Permissions, Role, Users},
 };
 use net::TcpNetwork;
 use tokio::io::AsyncWriteExt;
 
 use crate::{
-    fixture::{Cluster, Served, within_timeout},
+    fixture::{Cluster, Served, save_user, within_timeout},
     http::client::Http,
     redis_client::{Redis, encode},
 };
@@ -76,7 +76,7 @@ async fn neither_anonymous_clients_nor_another_user_keep_a_user_out() {
     let path = cluster.dir.path().join("users");
     let [greedy, other] = ["greedy", "other"].map(|name| {
         let permissions = Permissions { role: Role::Read, prefixes: Vec::new(), scripts: false };
-        format!("auth {name} {}", users::add(&path, name, permissions).unwrap())
+        format!("auth {name} {}", save_user(&path, name, permissions))
     });
     let served = gateway(&cluster, Users::load(&path).unwrap());
     let connect = async |first: &str, count, expected| {

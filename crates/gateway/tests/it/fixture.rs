@@ -2,13 +2,18 @@
 
 use std::{
     net::{SocketAddr, TcpListener},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 
 use cluster::{Admin, Client, Config, Node, registry::FIRST_SET};
 use futures_util::future::{BoxFuture, select_all};
-use gateway::{Gateway, Limits, Monitor, Store, monitor::Samples, users::Users};
+use gateway::{
+    Gateway, Limits, Monitor, Store,
+    monitor::Samples,
+    users::{self, Permissions, Users},
+};
 use net::{Network, TcpNetwork};
 use tempfile::TempDir;
 use tokio::{
@@ -27,6 +32,13 @@ static CLUSTER_SLOTS: Semaphore = Semaphore::const_new(4);
 /// Waits for `event`, and fails the test after [`TIMEOUT`].
 pub async fn within_timeout<T>(event: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, event).await.expect("the expected event happens in time")
+}
+
+/// Adds a user to the file at `path`, and returns its password.
+pub fn save_user(path: &Path, name: &str, permissions: Permissions) -> String {
+    let added = users::add(path, name, permissions).unwrap();
+    std::fs::write(path, added.text).unwrap();
+    added.password
 }
 
 pub struct Cluster {

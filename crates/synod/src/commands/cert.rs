@@ -1,9 +1,7 @@
 //! `synod cert`: creates a certificate authority, and the certificates of nodes and clients.
 
 use std::{
-    fs::{self, DirBuilder, Permissions},
-    io::{self, Write},
-    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    fs,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -24,6 +22,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{Format, parse_duration},
     output,
+    output_file::{self, OutputFile, PRIVATE_MODE},
 };
 
 /// The algorithm of all keys. With rcgen's default, P-384, a handshake takes milliseconds, on the
@@ -37,7 +36,6 @@ const CA_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);
 const BACKDATING: Duration = Duration::from_secs(3600);
 /// The names by which a node is reached from its own machine.
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-const KEY_MODE: u32 = 0o600;
 const CERTIFICATE_MODE: u32 = 0o644;
 
 /// The subcommands of `synod cert`.
@@ -115,10 +113,10 @@ pub(crate) fn run(
 }
 
 fn create_ca(dir: &Path) -> anyhow::Result<PathBuf> {
-    let [path, key_path] = [CA_FILE, CA_KEY_FILE].map(|name| dir.join(name));
-    if let Some(found) = [&path, &key_path].into_iter().find(|it| it.symlink_metadata().is_ok()) {
+    let path = dir.join(CA_FILE);
+    if path.symlink_metadata().is_ok() {
         let hint = "for another authority, use another directory";
-        let message = format!("not applied: {} exists: {hint}", found.display());
+        let message = format!("not applied: {} exists: {hint}", path.display());
         return Err(CliError::new(Exit::Refused, message).into());
     }
     // Authorities with the same name could not be told apart.
@@ -126,8 +124,8 @@ fn create_ca(dir: &Path) -> anyhow::Result<PathBuf> {
     let mut params = params(&name, Vec::new(), CA_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate_for(ALGORITHM)?;
-    write(&key_path, &key.serialize_pem(), KEY_MODE, false)?;
+    // An interrupted command may have left a key without its certificate.
+    let key = read_or_create_key(&dir.join(CA_KEY_FILE))?;
     write(&path, &params.self_signed(&key)?.pem(), CERTIFICATE_MODE, false)?;
     Ok(path)
 }
@@ -153,12 +151,7 @@ fn issue(
     let target = flags.to.as_deref().unwrap_or(dir);
     let [path, key_path] = file_names(role).map(|name| target.join(name));
     // A renewal keeps the key. It thus replaces a single file, and no reader sees half of it.
-    if !key_path.exists() {
-        write(&key_path, &KeyPair::generate_for(ALGORITHM)?.serialize_pem(), KEY_MODE, false)?;
-    }
-    let hint = || format!("cannot use {}; delete it to get a new key", key_path.display());
-    let key =
-        KeyPair::from_pem(&fs::read_to_string(&key_path).with_context(hint)?).with_context(hint)?;
+    let key = read_or_create_key(&key_path)?;
     // During a change of the authority, the target trusts both.
     let trusted = fs::read_to_string(target.join(CA_FILE)).unwrap_or_default();
     if trusted.is_empty() {
@@ -171,6 +164,17 @@ fn issue(
     }
     write(&path, &params.signed_by(&key, &issuer)?.pem(), CERTIFICATE_MODE, true)?;
     Ok(path)
+}
+
+/// Returns the key in the file at `path`. Creates the file and its directory if they are missing.
+fn read_or_create_key(path: &Path) -> anyhow::Result<KeyPair> {
+    if !path.exists() {
+        let dir = path.parent().unwrap_or(path);
+        output_file::create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        write(path, &KeyPair::generate_for(ALGORITHM)?.serialize_pem(), PRIVATE_MODE, false)?;
+    }
+    let hint = || format!("cannot use {}; delete it to get a new key", path.display());
+    KeyPair::from_pem(&fs::read_to_string(path).with_context(hint)?).with_context(hint)
 }
 
 /// Returns the text of the authority's certificate, and its signer.
@@ -201,19 +205,9 @@ fn params(
     Ok(params)
 }
 
-/// Writes a whole file under another name, and then renames it.
-fn write(path: &Path, text: &str, mode: u32, can_replace: bool) -> anyhow::Result<()> {
-    let write = || -> io::Result<()> {
-        let dir = path.parent().unwrap_or(path);
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
-        file.as_file().sync_all()?;
-        if can_replace { file.persist(path) } else { file.persist_noclobber(path) }?;
-        fs::File::open(dir)?.sync_all()
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+fn write(path: &Path, text: &str, mode: u32, can_replace: bool) -> Result<(), CliError> {
+    let file = OutputFile::open(path, can_replace)?.with_mode(mode);
+    file.write(|output| output.write_all(text.as_bytes()))
 }
 
 pub(crate) const HELP: &str = "\

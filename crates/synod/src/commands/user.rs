@@ -1,15 +1,16 @@
 //! `synod user`: creates the users of Redis and HTTP.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
-use gateway::users::{self, Error, Permissions, Role};
+use gateway::users::{self, Added, Error, Permissions, Role};
 use serde_json::json;
 
 use crate::{
     error::{CliError, Exit},
     flags::Format,
     output,
+    output_file::{self, OutputFile},
 };
 
 /// The subcommands of `synod user`.
@@ -54,14 +55,29 @@ pub(crate) fn run(command: UserCommand, format: Format) -> Result<(), CliError> 
         RoleName::Write => Role::Write,
         RoleName::Admin => Role::Admin,
     };
-    let added = users::add(&users, &name, Permissions { role, prefixes: prefix, scripts });
-    let password = added.map_err(|error| match error {
-        Error::BadName => CliError::usage(error),
-        Error::Exists(_) => CliError::new(Exit::Refused, error),
-        _ => CliError::new(Exit::Environment, error),
-    })?;
+    let password = add(&users, &name, &Permissions { role, prefixes: prefix, scripts })?;
     let table = format!("the password of {name}, which is not shown again: {password}");
     output::print_result(format, &json!({ "user": name, "password": password }), &password, &table)
+}
+
+/// Adds a user to the file at `path`, and returns its password.
+fn add(path: &Path, name: &str, permissions: &Permissions) -> Result<String, CliError> {
+    loop {
+        let lock = output_file::lock(path)?;
+        let added = users::add(path, name, permissions.clone());
+        let Added { text, password } = added.map_err(|error| match error {
+            Error::BadName => CliError::usage(error),
+            Error::Exists(_) => CliError::new(Exit::Refused, error),
+            _ => CliError::new(Exit::Environment, error),
+        })?;
+        let can_replace = lock.is_some();
+        let file = OutputFile::open(path, can_replace);
+        match file.and_then(|file| file.write(|output| output.write_all(text.as_bytes()))) {
+            // Another command has created the file meanwhile, and its user must stay.
+            Err(error) if error.exit == Exit::Refused => {}
+            result => return result.map(|()| password),
+        }
+    }
 }
 
 const ADD_HELP: &str = "\

@@ -163,6 +163,7 @@ fn export(dir: &Path) -> Result<(), CliError> {
     for (key, value) in state.iter() {
         output::print_json(&json!({"key": bytes_to_json(key), "value": bytes_to_json(value)}))?;
     }
+    crate::output_file::sync_stdout()?;
     let (_, operations) = state.sessions().counters();
     eprintln!(
         "exported {} keys, the result of {operations} operations; unless this server was the last \

@@ -1,15 +1,16 @@
-//! Commands that write to a file that the user names: pipes, links, descriptors and `-`.
+//! Commands that write to a file that the user names: pipes, links, descriptors, `-` and interruptions.
 
 use std::{
     fs,
-    os::unix::fs::{FileTypeExt, PermissionsExt, symlink},
+    os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink},
+    process::Stdio,
 };
 
 use testbed::Topology;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TestCluster, assert_fails,
-    assert_ok, program,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, SYNOD, TestCluster,
+    assert_fails, assert_ok, program,
 };
 
 /// The commands up to the name of their output, and a text that the output contains.
@@ -109,4 +110,85 @@ fn unusable_output_is_refused_before_the_work() {
         assert_fails(&host.run(&format!("{line} absent/file")), EXIT_ENVIRONMENT, "absent/file");
     }
     assert_fails(&host.run("shell --history-file -"), EXIT_USAGE, "--history-file");
+}
+
+#[test]
+fn replaced_file_is_a_new_one_with_the_old_permissions_and_link() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    let path = |name: &str| host.dir.path().join(name);
+    host.run_ok("cert create-ca --certs ca");
+    for (first, second, name) in [
+        ("user add a --role read --users users", "user add b --role read --users users", "users"),
+        ("cert create-client --certs ca", "cert create-client --certs ca", "ca/client.crt"),
+    ] {
+        host.run_ok(first);
+        fs::rename(path(name), path("target")).unwrap();
+        symlink(path("target"), path(name)).unwrap();
+        fs::set_permissions(path("target"), fs::Permissions::from_mode(0o640)).unwrap();
+        let old = path("target").metadata().unwrap();
+        host.run_ok(second);
+        let new = path("target").metadata().unwrap();
+        // A power cut could leave half of a change that is made in place.
+        assert!(path(name).is_symlink() && new.ino() != old.ino(), "{name}");
+        assert_eq!(new.mode(), old.mode(), "{name}");
+    }
+}
+
+#[test]
+fn concurrent_commands_add_each_user_once() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    let add = |number| {
+        let line = format!("user add user-{} --role read --users users", number / 2);
+        host.command(&line).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    };
+    let commands = Vec::from_iter((0..16).map(add));
+    let mut exits = Vec::from_iter(commands.into_iter().map(|mut it| it.wait().unwrap().code()));
+    exits.sort();
+    assert_eq!(exits, [[Some(0); 8], [Some(EXIT_REFUSED); 8]].concat());
+    assert_eq!(read(&host, "users").matches("[users.user-").count(), 8);
+}
+
+#[test]
+fn user_is_not_added_to_a_file_that_it_would_make_invalid() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    fs::write(host.dir.path().join("users"), "users = {}").unwrap();
+    assert_fails(&host.run("user add a --role read --users users"), EXIT_ENVIRONMENT, "users file");
+    assert_eq!(read(&host, "users"), "users = {}");
+}
+
+#[test]
+fn certificate_command_that_has_written_only_the_key_can_be_repeated() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    for (line, name) in [("create-ca", "a/b/ca"), ("create-node db1 --to c/d", "c/d/node")] {
+        let line = format!("cert {line} --certs a/b");
+        host.run_ok(&line);
+        let key = read(&host, &format!("{name}.key"));
+        let certificate = host.dir.path().join(format!("{name}.crt"));
+        fs::remove_file(&certificate).unwrap();
+        host.run_ok(&line);
+        assert_eq!(read(&host, &format!("{name}.key")), key);
+        assert_eq!(certificate.metadata().unwrap().mode() & 0o777, 0o644);
+    }
+}
+
+#[test]
+fn next_command_deletes_the_file_of_a_killed_command_but_not_of_a_running_one() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    let files = || Vec::from_iter(fs::read_dir(host.dir.path().join("sub")).unwrap().flatten());
+    fs::create_dir(host.dir.path().join("sub")).unwrap();
+    // The first write to a file kills this command with SIGXFSZ.
+    let script = "ulimit -c 0; ulimit -f 0; exec \"$0\" user add a --role read --users sub/users";
+    let mut killed = program("sh");
+    killed.args(["-c", script, SYNOD]).current_dir(&host.dir);
+    assert_eq!(killed.output().unwrap().status.code(), None);
+    let [left] = &files()[..] else { panic!("{:?}", files()) };
+    assert_ne!(left.file_name(), "users");
+
+    let as_if_running = fs::File::open(left.path()).unwrap();
+    as_if_running.lock().unwrap();
+    host.run_ok("user add a --role read --users sub/users");
+    assert_eq!(files().len(), 2);
+    as_if_running.unlock().unwrap();
+    host.run_ok("cert create-ca --certs sub");
+    assert!(!left.path().exists() && files().len() == 3, "{:?}", files());
 }

@@ -10,14 +10,14 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use gateway::{
     Config, Gateway,
-    users::{self, Permissions, Role, Users},
+    users::{Permissions, Role, Users},
 };
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{client::Http, start};
 use crate::{
-    fixture::{Cluster, Healthy, within_timeout},
+    fixture::{Cluster, Healthy, save_user, within_timeout},
     redis_client::Redis,
 };
 
@@ -28,7 +28,7 @@ fn basic(name: &str, password: &str) -> String {
 /// Adds a user to `file`, and returns the header with its login.
 fn add_user(file: &Path, name: &str, role: Role, prefixes: &[&str]) -> String {
     let prefixes = prefixes.iter().map(ToString::to_string).collect();
-    basic(name, &users::add(file, name, Permissions { role, prefixes, scripts: false }).unwrap())
+    basic(name, &save_user(file, name, Permissions { role, prefixes, scripts: false }))
 }
 
 #[tokio::test]

@@ -2,12 +2,12 @@
 
 use std::{fs, time::Duration};
 
-use gateway::users::{self, Permissions, Role, Users};
+use gateway::users::{Permissions, Role, Users};
 use tokio::time::sleep;
 
 use super::check;
 use crate::{
-    fixture::{Cluster, Served, within_timeout},
+    fixture::{Cluster, Served, save_user, within_timeout},
     redis_client::Redis,
 };
 
@@ -17,7 +17,7 @@ async fn start(role: Role, prefixes: &[&str], scripts: bool) -> (Cluster, Served
     let (path, prefixes) =
         (cluster.dir.path().join("users"), prefixes.iter().map(|it| it.to_string()));
     let permissions = Permissions { role, prefixes: prefixes.collect(), scripts };
-    let password = users::add(&path, "app", permissions).unwrap();
+    let password = save_user(&path, "app", permissions);
     let served = cluster.gateway(Users::load(&path).unwrap());
     (cluster, served, password)
 }

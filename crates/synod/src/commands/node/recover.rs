@@ -77,7 +77,9 @@ pub(super) fn export(directory: &Directory, format: Format) -> Result<(), CliErr
     let keys = read_keys(directory.storage()?).map_err(|error| directory.explain(error))?;
     keys.iter().try_for_each(|(key, entry)| {
         output::print_data(&format_entry(key, entry, Projection::Values, format))
-    })
+    })?;
+    // The operator deletes the directory next, so the output may become the only copy.
+    crate::output_file::sync_stdout()
 }
 
 impl Directory {
