@@ -82,6 +82,8 @@ spec:
             - --data=/var/lib/synod
             - --certs=/etc/synod
             - --users=/etc/synod/users.toml
+            # The service sends new connections to a pod for a moment after its SIGTERM.
+            - --shutdown-delay=5s
           env:
             - name: POD
               valueFrom:
@@ -129,7 +131,12 @@ spec:
             - name: certs
               mountPath: /etc/synod
               readOnly: true
+            # `synod restore -` copies its input there.
+            - name: tmp
+              mountPath: /tmp
       volumes:
+        - name: tmp
+          emptyDir: {}
         - name: certs
           secret:
             secretName: synod

@@ -102,6 +102,9 @@ async fn health(State(routes): State<Arc<Routes>>) -> Response {
 }
 
 async fn ready(State(routes): State<Arc<Routes>>) -> Response {
+    if routes.shared.stopping.is_cancelled() {
+        return verdict(&["it is stopping".to_owned()]);
+    }
     let (monitor, shared) = (Arc::clone(&routes.monitor), Arc::clone(&routes.shared));
     let obstacles = async move {
         let of_node = monitor.readiness().await;

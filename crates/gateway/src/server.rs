@@ -70,6 +70,7 @@ pub struct Config {
 /// A running gateway. Dropping it begins the shutdown.
 pub struct Gateway {
     shutdown: DropGuard,
+    stopping: CancellationToken,
     /// Closed once the thread has ended its connections.
     stopped: oneshot::Receiver<()>,
 }
@@ -95,6 +96,7 @@ impl Gateway {
         };
         let (redis, http) = (redis.map(register).transpose()?, http.map(register).transpose()?);
         let (servers, shutdown) = Servers::start(store, users, limits, monitor);
+        let stopping = servers.shared.stopping.clone();
         let acceptor = Acceptor { servers, certificates, tasks: <_>::default() };
         let (sender, stopped) = oneshot::channel();
         thread::Builder::new().name("gateway".into()).spawn(move || {
@@ -103,7 +105,12 @@ impl Gateway {
             runtime.shutdown_background();
             drop(sender);
         })?;
-        Ok(Self { shutdown, stopped })
+        Ok(Self { shutdown, stopping, stopped })
+    }
+
+    /// Makes `/ready` fail from now on, so that load balancers choose other nodes. All else still serves.
+    pub fn announce_shutdown(&self) {
+        self.stopping.cancel();
     }
 
     /// Stops accepting, answers the running requests for up to 5 s, and closes all connections.
@@ -170,7 +177,15 @@ impl Servers {
     ) -> (Arc<Self>, DropGuard) {
         let (shutdown, metrics) = (CancellationToken::new(), Arc::<Metrics>::default());
         let budget = Arc::new(Budget::new(limits(), Arc::clone(&metrics)));
-        let shared = Arc::new(Shared { store, users, metrics, budget, shutdown: shutdown.clone() });
+        let stopping = shutdown.child_token();
+        let shared = Arc::new(Shared {
+            store,
+            users,
+            metrics,
+            budget,
+            shutdown: shutdown.clone(),
+            stopping,
+        });
         let redis = redis::Server::new(Arc::clone(&shared));
         let http = http::Server::new(Arc::clone(&shared), monitor);
         let servers = Arc::new(Self { shared: Arc::clone(&shared), redis, http });

@@ -33,6 +33,8 @@ pub(crate) struct Shared {
     pub(crate) budget: Arc<Budget>,
     /// Tells connections to finish their running requests and close.
     pub(crate) shutdown: CancellationToken,
+    /// Makes `/ready` fail. It is cancelled with `shutdown` at the latest.
+    pub(crate) stopping: CancellationToken,
 }
 
 /// The cluster whose keys a gateway serves. A gateway can start before its cluster, and connects once

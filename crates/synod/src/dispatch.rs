@@ -19,7 +19,7 @@ use crate::{
     config,
     error::{CliError, Exit},
     flags::ClientFlags,
-    logging, output, security, supervisor,
+    logging, output, security, signals, supervisor,
 };
 
 /// Runs the command line of this process.
@@ -43,6 +43,10 @@ fn run() -> Result<(), CliError> {
     }
     security::init(&matches)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
+    // This comes before a server reads its log, which can take minutes.
+    if let Some("start" | "serve") = matches.subcommand_name() {
+        runtime.block_on(async { signals::ignore_reload_requests() })?;
+    }
     let result = dispatch(&matches, &runtime);
     // A thread may still be blocked on standard input.
     runtime.shutdown_background();

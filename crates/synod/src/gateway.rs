@@ -6,6 +6,7 @@ use std::{
     path::PathBuf,
     str::FromStr,
     sync::Arc,
+    time::Duration,
 };
 
 use clap::Args;
@@ -18,7 +19,7 @@ use wal::OpenError;
 use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
-    flags::Format,
+    flags::{Format, parse_duration},
     memory, monitor, security,
     signals::Signals,
 };
@@ -54,6 +55,10 @@ pub(crate) struct GatewayFlags {
     /// Admit only the users in this file, which `synod user add` writes.
     #[arg(long, env = "SYNOD_USERS", value_name = "FILE")]
     users: Option<PathBuf>,
+    /// Serve on for this long after SIGTERM, while /ready fails, so that a load balancer can notice.
+    #[arg(long, env = "SYNOD_SHUTDOWN_DELAY", default_value = "0s")]
+    #[arg(value_name = "DURATION", value_parser = parse_duration)]
+    shutdown_delay: Duration,
 }
 
 /// The flags of a layer that runs alone, whose HTTP port only monitors.
@@ -108,6 +113,16 @@ impl GatewayFlags {
         let redis = bind(&self.redis, "Redis", DEFAULT_PORTS.1)?;
         let http = bind(&self.http, "HTTP", DEFAULT_PORTS.2)?;
         Ok(Ports { redis, http, ..ports })
+    }
+
+    /// Lets `/ready` fail, and then the gateway answer its running requests. Its node must still run
+    /// meanwhile.
+    pub(crate) async fn stop(&self, gateway: Option<Gateway>) {
+        if let Some(gateway) = gateway {
+            gateway.announce_shutdown();
+            tokio::time::sleep(self.shutdown_delay).await;
+            gateway.shutdown().await;
+        }
     }
 }
 
@@ -176,13 +191,6 @@ impl Ports {
     }
 }
 
-/// Lets the gateway answer its running requests. Its node must still run meanwhile.
-pub(crate) async fn stop(gateway: Option<Gateway>) {
-    if let Some(gateway) = gateway {
-        gateway.shutdown().await;
-    }
-}
-
 /// Returns the address at which a client on this machine reaches a node that is bound to `bound`.
 pub(crate) fn local_addr(bound: &str) -> Addr {
     match bound.parse::<SocketAddr>() {
@@ -205,7 +213,7 @@ pub(crate) async fn serve(flags: &ServeFlags, format: Format) -> Result<(), CliE
     let gateway = ports.start(Some(&store), monitor::of_gateway(nodes))?;
     signals.announce(&addr, format)?;
     signals.wait().await;
-    stop(gateway).await;
+    flags.gateway.stop(gateway).await;
     Ok(())
 }
 

@@ -16,6 +16,17 @@ use crate::{error::Exit, flags::Format, output};
 /// The time that a client command has to clean up after a signal.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Lets a server survive the signals that other daemons take as a request to reload. A closed terminal
+/// sends SIGHUP too, and systemd does not restart a service that has died of it.
+///
+/// A server needs no such request, because it notices new certificates and users by itself. Rust
+/// programs ignore SIGPIPE anyway.
+pub(crate) fn ignore_reload_requests() -> io::Result<()> {
+    let kinds = [SignalKind::hangup(), SignalKind::user_defined1(), SignalKind::user_defined2()];
+    // A handler stays installed after its stream is dropped.
+    kinds.into_iter().try_for_each(|kind| signal(kind).map(drop))
+}
+
 /// Takes over SIGTERM and SIGINT for a client command, and returns a future of the exit code.
 ///
 /// The command may be blocked on a pipe that nothing reads, so another thread receives the signal.

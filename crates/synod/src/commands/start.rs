@@ -19,7 +19,7 @@ use crate::{
     data_dir,
     error::{CliError, Exit},
     flags::{Format, parse_duration, parse_size},
-    gateway::{self, GatewayFlags, local_addr},
+    gateway::{GatewayFlags, local_addr},
     memory::MemoryFlag,
     monitor, security,
     signals::Signals,
@@ -115,9 +115,14 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     signals.announce(node.addr(), format)?;
     let ready = report_ready(addr, &remarks);
     tokio::select! {
-        result = node.wait() => result.map_err(explain).and(Err(removed(&flags.data))),
+        result = node.wait() => {
+            result.map_err(explain)?;
+            // The gateway of a removed node still reaches the other nodes.
+            flags.gateway.stop(gateway).await;
+            Err(removed(&flags.data))
+        }
         () = signals.wait() => {
-            gateway::stop(gateway).await;
+            flags.gateway.stop(gateway).await;
             node.shutdown().await.map_err(explain)
         }
         never = ready => match never {},
@@ -210,4 +215,4 @@ Every three nodes hold one group of shards. The others are spares, which replace
 down. `synod node list` shows them.
 
 The node runs until SIGTERM or Ctrl-C, until it is removed (exit code 0), or until its disk fails
-(exit code 7). SYNOD_LOG=info shows the log lines of all layers.";
+(exit code 7). It ignores SIGHUP. SYNOD_LOG=info shows the log lines of all layers.";

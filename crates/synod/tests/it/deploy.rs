@@ -11,8 +11,9 @@ const FILES: [&str; 4] = [
     include_str!("../../../../docs/deploy/kubernetes.yaml"),
 ];
 
-/// What the files name, and what the test uses instead: a free port, and hosts that do not exist.
-const REPLACEMENTS: [(&str, &str); 7] = [
+/// What the files name, and what the test uses instead: no delay, a free port, and hosts that do not exist.
+const REPLACEMENTS: [(&str, &str); 8] = [
+    ("--shutdown-delay=5s", "--shutdown-delay=0s"),
     ("0.0.0.0:7001", "0.0.0.0:0"),
     ("127.0.0.1:7001", "127.0.0.1:1"),
     (":7001", ".invalid:1"),
@@ -52,5 +53,14 @@ fn each_command_line_starts_a_node_that_stops_on_sigterm() {
         signal(node.child.id(), Signal::TERM);
         let (exit, output) = node.wait_for_exit();
         assert_eq!(exit, 0, "{flags}: {output}");
+    }
+}
+
+/// `synod restore -` needs a temporary file.
+#[test]
+fn container_with_a_read_only_root_has_a_volume_for_temporary_files() {
+    for file in FILES {
+        let is_read_only = file.contains("readOnlyRootFilesystem: true");
+        assert!(!is_read_only || file.contains("mountPath: /tmp\n"), "{file}");
     }
 }

@@ -39,6 +39,7 @@ mod rolling_restarts;
 mod self_repair;
 mod sharded;
 mod shell;
+mod signals;
 mod snapshots;
 mod start;
 mod start_recovery;

@@ -344,3 +344,18 @@ fn gateway_stays_ready_without_the_node_that_it_was_given() {
     let fresh_at = Instant::now() + Duration::from_secs(1);
     wait_until("it is ready", || Instant::now() > fresh_at && nodes.get(4, "/ready").0 == 200);
 }
+
+#[test]
+fn stopping_node_is_not_ready_while_it_still_serves() {
+    let mut nodes = Nodes::unstarted();
+    let line = format!("start --listen {} --data 1 --shutdown-delay 10m", nodes.addr(1));
+    nodes.spawn(1, &line);
+    nodes.wait_for(1, "/ready", 200, "ok");
+    signal(nodes.running[&1].child.id(), Signal::TERM);
+    nodes.wait_for(1, "/ready", 503, "it is stopping");
+    nodes.run_ok("put k served");
+    nodes.wait_for(1, "/v1/kv/k", 200, "served");
+    nodes.wait_for(1, "/health", 200, "ok");
+    signal(nodes.running[&1].child.id(), Signal::TERM);
+    assert_eq!(nodes.running.remove(&1).unwrap().wait_for_exit().0, 143);
+}
