@@ -25,7 +25,7 @@
 //! - **Expiry by the log.** All replicas delete an expired key at the same position, and never before
 //!   its deadline by the clocks of a majority.
 //! - **Complete watches.** A [`Watch`] returns each change once and in order, or says
-//!   that it has fallen behind.
+//!   that it has fallen behind. A transaction makes one change for each key that it writes.
 //! - **Consistent backups.** A [`Backup`] is the whole store at one moment, with each transaction
 //!   wholly or not at all.
 //!

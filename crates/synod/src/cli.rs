@@ -97,7 +97,7 @@ pub(crate) enum CliCommand {
     /// Read or write keys. [`command`] adds [`ClientFlags`] to these commands.
     #[command(flatten)]
     KeyValue(KvCommand),
-    /// Print each change of the keys with a prefix.
+    /// Print the changes of the keys with a prefix.
     #[command(after_help = watch::HELP)]
     Watch(WatchFlags),
     /// Run, inspect or resolve transactions in a sharded store.

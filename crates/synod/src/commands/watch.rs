@@ -1,4 +1,4 @@
-//! `synod watch`: prints each change of the keys with a prefix.
+//! `synod watch`: prints the changes of the keys with a prefix.
 //!
 //! A position is saved only after the changes before it are printed. A watch that is killed may
 //! therefore repeat changes when it resumes, but never skips one. With `--initial` there is no
@@ -28,7 +28,7 @@ use crate::{
     features::Feature,
     flags::{ClientFlags, Format},
     output,
-    output_file::OutputFile,
+    output_file::{self, OutputFile},
     signals,
     store::{Client, Need, StoreAddr},
 };
@@ -222,6 +222,8 @@ impl PositionFile {
 
     fn save(&mut self, position: &Position) -> Result<(), CliError> {
         if self.saved.as_ref() != Some(position) {
+            // After a power cut, the position must not be ahead of the file that has the changes.
+            output_file::sync_stdout()?;
             self.file.write(|output| output.write_all(format!("{position}\n").as_bytes()))?;
             self.saved = Some(position.clone());
         }
@@ -270,9 +272,13 @@ Examples:
   synod watch service/ --initial --position service.position -o json
   synod watch job/7 --count 1          wait for one change
 
-Prints each change once, in order for each key: put, append, expire (a new deadline) or delete. A
-key that expires is a delete. Plain output has the change, key, value and version, separated by
-tabs and with control characters escaped; use -o json for the exact bytes.
+Prints one change for each key that a commit writes, in order for each key: put, append, expire (a
+new deadline) or delete. A key that expires is a delete. If a commit writes a key several times, only
+the result is printed. That holds for a transaction, and for Redis commands and scripts that share a
+commit, even those of different clients.
+
+Plain output has the change, key, value and version, separated by tabs and with control characters
+escaped; use -o json for the exact bytes.
 
 The watch goes on through failovers and outages. It exits with 4 if it has fallen so far behind
 that the store has discarded changes, and after `synod node recover`.";
