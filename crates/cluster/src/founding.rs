@@ -6,6 +6,9 @@
 //!
 //! All nodes of the list may be empty by mistake, as when their volumes are not mounted yet. The other
 //! nodes of their cluster then keep calling them, and nothing is founded as long as one does.
+//!
+//! Each group is founded by one node of its set. That node must not do so again after its machine was put
+//! back from an image of its days as a spare.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -14,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use protocol::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::registry::Registry;
+use crate::registry::{Phase, Registry};
 
 /// What a node says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,5 +100,28 @@ pub fn decide(me: &Description, answers: &Answers) -> Decision {
         _ => Decision::Found(
             BTreeSet::from_iter(nodes().map(|(_, node)| node.instance)).len().max(1),
         ),
+    }
+}
+
+/// What the founder of a set does while it has no replica of the set's group.
+pub(crate) enum GroupDecision {
+    /// Found the group.
+    Found,
+    /// Ask the other nodes of the set again.
+    Wait,
+    /// Exit, because the node has founded the group, and its directory is from before.
+    OlderCopy,
+}
+
+/// Decides for the founder of a set in `phase`. `has_members` says whether another node of the set has
+/// answered that it is a member of the group.
+///
+/// A founder saves its replica before it adds members, so a crash never leads to `OlderCopy`.
+pub(crate) fn decide_group(phase: Phase, has_members: bool) -> GroupDecision {
+    match (phase, has_members) {
+        (_, true) | (Phase::Serving, _) => GroupDecision::OlderCopy,
+        (Phase::Founding, false) => GroupDecision::Found,
+        // The group either exists, or was abandoned before its founding and is about to be dropped.
+        (Phase::Draining, false) => GroupDecision::Wait,
     }
 }

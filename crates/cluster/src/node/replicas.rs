@@ -25,6 +25,7 @@ use super::host::Host;
 use crate::{
     NodeError,
     connections::addrs_of,
+    founding::{GroupDecision, decide_group},
     registry::{FIRST_SET, GroupId, Registry},
     router::services,
     storage::{DataDir, NodeFile},
@@ -87,6 +88,11 @@ impl Replicas {
         let own = registry.set_of(self.file.id).filter(|_| registry.is_staying(self.file.id));
         let mut missing = Vec::from_iter(own.into_iter().flat_map(GroupId::of_set));
         missing.retain(|group| !self.file.replicas.contains(group));
+        if let Some(&group) = missing.first()
+            && !self.may_create(&registry, group).await?
+        {
+            missing.clear();
+        }
         if registry.version == self.file.registry.version && missing.is_empty() {
             return Ok(());
         }
@@ -113,6 +119,27 @@ impl Replicas {
         };
         self.file = self.dir.spawn_blocking(save).await?;
         Ok(())
+    }
+
+    /// Returns whether to create the missing replica of `group` now. Fails if this node would found the
+    /// group a second time. Any other old copy is refused by the group, which knows the node by another disk.
+    async fn may_create(&self, registry: &Registry, group: GroupId) -> Result<bool, NodeError> {
+        let (set, me) = (&registry.sets[&group.set()], self.file.id);
+        if set.founder != me {
+            return Ok(true);
+        }
+        let book = self.host.address_book();
+        let others = set.nodes.iter().filter(|node| **node != me);
+        let statuses = others.map(|node| self.host.connections.status(&book, group, *node));
+        let mut statuses = join_all(statuses).await.into_iter().flatten();
+        match decide_group(set.phase, statuses.any(|it| it.consensus.membership.is_some())) {
+            GroupDecision::Found => Ok(true),
+            GroupDecision::Wait => Ok(false),
+            GroupDecision::OlderCopy => Err(NodeError::Damaged(format!(
+                "this data directory is an older copy and must not vote, because it lacks {group}, \
+                 which its node has founded"
+            ))),
+        }
     }
 
     async fn start_missing(&mut self) -> Result<(), NodeError> {

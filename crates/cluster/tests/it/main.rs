@@ -17,6 +17,7 @@ mod registry;
 // Real nodes in virtual time
 mod clients;
 mod clocks;
+mod images;
 mod nodes;
 mod partitions;
 mod recovery;
