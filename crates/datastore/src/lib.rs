@@ -62,7 +62,7 @@ pub use shardkv::{Error, Expect};
 pub use store::{Store, backup::MAX_PAUSE, watch::MAX_HISTORY_BYTES};
 pub use table::{
     Change, Entry, Expiry, KeyRange, MAX_KEY, MAX_PAGE_BYTES, MAX_PAGE_KEYS, MAX_VALUE, Page,
-    Projection, Scan, Timestamp, Version, Write,
+    Projection, Scan, Timestamp, Version, Write, entry_bytes,
 };
 pub use txn2pc::Connections;
 

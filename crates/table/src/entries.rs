@@ -170,6 +170,17 @@ impl Packed {
     }
 }
 
+/// Returns what a table's [memory](crate::Table::memory_bytes) and its snapshot grow by, in bytes, when it
+/// gets a new key. The size in a snapshot is a lower bound.
+#[must_use]
+pub fn entry_bytes(key: &[u8], entry: &Entry) -> (usize, usize) {
+    let packed = Packed::new(key, entry, None);
+    let large = packed.is_large().then_some(&entry.value);
+    let key_copies = usize::from(packed.is_large()) + usize::from(packed.has_deadline());
+    let in_snapshot = packed.0.len() + large.map_or(0, Bytes::len) + key_copies * key.len();
+    (packed.memory_bytes(large), in_snapshot)
+}
+
 /// Returns the size of the block in which an allocator puts `bytes`. mimalloc and jemalloc have four
 /// sizes between two powers of two.
 fn allocated(bytes: usize) -> usize {

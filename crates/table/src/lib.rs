@@ -30,8 +30,8 @@ use imbl::OrdSet;
 use serde::{Deserialize, Deserializer, Serialize};
 
 pub use deadline::{Expiry, Timestamp};
-pub use entries::append;
 use entries::{Entries, detach, detach_if_large};
+pub use entries::{append, entry_bytes};
 pub use history::{Change, History};
 pub use scan::{KeyRange, MAX_PAGE_BYTES, MAX_PAGE_KEYS, Page, Projection, Scan};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use protocol::{Rng, codec};
-use table::{Change, MAX_VALUE, Table, Timestamp, Write};
+use table::{Change, MAX_VALUE, Table, Timestamp, Write, entry_bytes};
 
 use crate::b;
 
@@ -35,6 +35,10 @@ fn values_of_all_sizes_match_a_plain_map_also_in_earlier_clones() {
             assert!(table.iter_from(&[]).eq(map) && decoded == table);
             assert_eq!(decoded.memory_bytes(), table.memory_bytes());
             assert!(table.memory_bytes() >= table.bytes());
+            let sizes = table.iter_from(&[]).map(|(key, entry)| entry_bytes(&key, &entry));
+            let (memory, snapshot) = sizes.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
+            assert_eq!(memory, table.memory_bytes());
+            assert!((snapshot..snapshot + 16 * (table.len() + 1)).contains(&encoded.len()));
             table.free(usize::MAX);
             assert_eq!(table.memory_bytes(), 0);
         }
