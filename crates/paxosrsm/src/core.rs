@@ -181,6 +181,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if command.len() > MAX_COMMAND_BYTES {
             return fx.reply_immediately(responder, RequestError::TooLarge);
         }
+        self.space.proposed_bytes += command.len();
         self.with_consensus(now, fx, |core, fx| core.propose(now, command, responder, fx));
     }
 
@@ -226,6 +227,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 }
             }
             consensus::Output::Failed { responder, error } => {
+                self.space.proposed_bytes = 0;
                 self.local_reads.end_confirmation(&responder);
                 fx.reply_immediately(responder, error)
             }

@@ -27,6 +27,12 @@ impl MemoryLimit {
     /// The smallest limit that a node can keep.
     pub const MIN_BYTES: u64 = 2 * BASE_BYTES;
 
+    /// Returns the size of the data at which writes are refused.
+    #[must_use]
+    pub fn data_limit_bytes(&self) -> u64 {
+        self.measure(0).data_limit_bytes
+    }
+
     /// Returns the memory of which budgets for clients take their shares. That is the limit while a quarter
     /// of it is free. Then it falls with the free memory, down to a quarter of the limit.
     ///

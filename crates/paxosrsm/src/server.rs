@@ -204,9 +204,7 @@ type MountClients<E> =
 pub(crate) async fn start<E: ConsensusEngine>(
     NodeSetup { groups, options, budget, mount }: NodeSetup<E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let Options {
-        config, members, network, listen, peer_service, mut parent, memory, clock, ..
-    } = options;
+    let Options { config, members, network, listen, peer_service, mut parent, clock, .. } = options;
     let (engine, first, _) = groups.first().ok_or(OpenError::Removed)?;
     let (me, mut addrs, seed, log) = (config.me, members.0, first.seed, first.wal.clone());
     let file = Arc::clone(&first.cluster);
@@ -274,7 +272,8 @@ pub(crate) async fn start<E: ConsensusEngine>(
         node.tasks.spawn_uncancelled(worker);
     }
     if !monitored.is_empty() {
-        node.tasks.spawn_fallible(Box::pin(crate::space_monitor::run(monitored, memory)));
+        let monitor = crate::space_monitor::run(monitored, options.memory, options.may_overfill);
+        node.tasks.spawn_fallible(Box::pin(monitor));
     }
     Ok((node, replicas))
 }

@@ -16,6 +16,9 @@ use crate::{
 /// A replica's handle, its log, and its quota in bytes.
 pub(crate) type MonitoredReplica<Q, R> = (Inbox<Request<Q>, Reply<R>>, Arc<Wal>, u64);
 
+/// See [`Builder::overfill_while`](crate::Builder::overfill_while).
+pub(crate) type MayOverfill = Box<dyn Fn() -> bool + Send + Sync>;
+
 /// Returns the bytes left on a disk whose replicas have `state_bytes` of state in total.
 ///
 /// Space is reserved for three snapshots, because two are kept while a third is written. A further
@@ -30,10 +33,11 @@ fn disk_headroom(space: Space, state_bytes: u64) -> u64 {
 pub(crate) async fn run<Q, R>(
     mut replicas: Vec<MonitoredReplica<Q, R>>,
     memory: Option<MemoryLimit>,
+    may_overfill: MayOverfill,
 ) -> io::Result<()> {
     let mut full_intervals = 0_u8;
     while !replicas.is_empty() {
-        let limit = report(&mut replicas, memory.as_ref()).await;
+        let limit = report(&mut replicas, memory.as_ref(), may_overfill()).await;
         if limit.is_none() && full_intervals >= GRACE_INTERVALS {
             tracing::info!("this node has space again");
         }
@@ -51,6 +55,7 @@ pub(crate) async fn run<Q, R>(
 async fn report<Q, R>(
     replicas: &mut Vec<MonitoredReplica<Q, R>>,
     memory: Option<&MemoryLimit>,
+    may_overfill: bool,
 ) -> Option<&'static str> {
     let (mut sizes, mut data_bytes) = (Vec::new(), 0);
     for replica in std::mem::take(replicas) {
@@ -60,10 +65,14 @@ async fn report<Q, R>(
             replicas.push(replica);
         }
     }
-    let (total_bytes, memory) = (sizes.iter().sum(), memory.map(|it| it.measure(data_bytes)));
+    let (total_bytes, mut memory) = (sizes.iter().sum(), memory.map(|it| it.measure(data_bytes)));
+    if may_overfill && let Some(memory) = &mut memory {
+        memory.data_limit_bytes = memory.resident_limit_bytes();
+    }
     let mut limit = memory.filter(|it| it.headroom() == 0).map(|_| "memory");
     for ((handle, wal, quota_bytes), state_bytes) in replicas.iter().zip(sizes) {
         let on_disk = disk_headroom(wal.space(), total_bytes).div_ceil(replicas.len() as u64);
+        let quota_bytes = if may_overfill { u64::MAX } else { *quota_bytes };
         let headroom = on_disk.min(quota_bytes.saturating_sub(state_bytes));
         if headroom == 0 {
             limit = Some(if on_disk == 0 { "disk" } else { "quota" });

@@ -109,6 +109,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         assert!(index == next, "order: consensus output entry {index}, but {next} is next");
         self.delivered = index.next();
         let bytes = commands.iter().map(|command| command.len() + COMMAND_OVERHEAD_BYTES).sum();
+        self.space.proposed_bytes = self.space.proposed_bytes.saturating_sub(bytes);
         let responders = responders.into_iter();
         let entry = Entry { commands, responders, position: 0, hash: None, bytes, arrived_at: now };
         self.backlog.bytes += bytes;

@@ -57,6 +57,9 @@ pub(super) struct SpaceState {
     reported: (Situation, u8),
     /// The number of consecutive intervals in which this leader lacked the report of a voter.
     unreported_intervals: u8,
+    /// Bytes of the commands that this leader has proposed, and that are not yet committed. A failed request
+    /// does not tell its size, so the count then starts anew.
+    pub(super) proposed_bytes: usize,
     /// Bytes of commands since the latest snapshot started.
     applied_bytes: u64,
     /// Bytes that these commands have freed.
@@ -148,6 +151,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // A follower's budget never counts as full. If elected, the replica then delays writes
         // until the reports of the others arrive, instead of refusing them.
         self.space.budget.refill(if self.is_leader() { bytes } else { bytes.max(1) });
+        // No measurement includes the commands that wait for a slow disk or network. Admitting more in each
+        // interval would take the data far beyond its limit.
+        if self.is_leader() && (self.space.proposed_bytes + self.backlog.bytes) as u64 > bytes {
+            self.space.budget.try_spend(usize::MAX);
+        }
         self.shrink(now, bytes, fx);
         // A replica with a hung disk must not count toward the majority.
         if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me)

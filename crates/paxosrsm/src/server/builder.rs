@@ -15,6 +15,7 @@ use crate::{
     core::Config,
     memory::MemoryLimit,
     sessions::Sessions,
+    space_monitor::MayOverfill,
     survivor::{Survivor, SurvivorError, check_others_are_down},
 };
 
@@ -42,6 +43,7 @@ pub(super) struct Options {
     pub(super) parent: Option<Parent>,
     pub(super) memory: Option<MemoryLimit>,
     pub(super) budget: Budget,
+    pub(super) may_overfill: MayOverfill,
     /// `None` if the state machine does not need the group's time.
     pub(super) clock: Option<super::WallClock>,
 }
@@ -57,6 +59,7 @@ impl Builder {
             parent: None,
             memory: None,
             budget: Budget::default(),
+            may_overfill: Box::new(|| false),
             clock: Some(Arc::new(std::time::SystemTime::now)),
         };
         let new_engine: NewEngine<_> = Box::new(MultiPaxos::new);
@@ -139,6 +142,13 @@ impl<E> Builder<E> {
     /// Beyond it, a client is told to retry. Default: pools of 64 MiB.
     pub fn budget(mut self, budget: Budget) -> Self {
         self.options.budget = budget;
+        self
+    }
+
+    /// Lets the data pass the quota and its share of the [memory](Self::memory) while `is_allowed` returns
+    /// true. The resident memory and the disk still limit writes. Default: never.
+    pub fn overfill_while(mut self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        self.options.may_overfill = Box::new(is_allowed);
         self
     }
 
