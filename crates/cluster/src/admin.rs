@@ -24,6 +24,8 @@ use crate::{
 
 /// How long [`Admin::overview`] looks for the registry's leader. It is long enough for an election.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How often a restore tells the nodes that it is running. A node that has restarted waits for that.
+const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Asks every node for its copy of the registry, and returns the newest with what its nodes report.
 ///
@@ -131,6 +133,34 @@ impl Admin {
     /// If its replacement has gone too far, the registry has no leader, or the caller is no admin.
     pub async fn cancel_removal(&mut self, node: NodeId) -> Result<(), AdminError> {
         self.change_removal(|| Request::CancelRemoval(node)).await
+    }
+
+    /// Runs `restore`, and meanwhile lets the groups take data beyond their quota and their memory for data.
+    ///
+    /// A full group has passed one of these limits by a few percent, so its backup would not fit without
+    /// that. Check first that the data [fits](crate::room::Room::shortage). This needs the role `admin`.
+    pub async fn while_restoring<T>(&mut self, restore: impl Future<Output = T>) -> T {
+        self.announce_restore(true).await;
+        let repeat = async {
+            loop {
+                sleep(RESTORE_INTERVAL).await;
+                // This finds the nodes that have joined since.
+                self.overview().await;
+                self.announce_restore(true).await;
+            }
+        };
+        let result = tokio::select! {
+            result = restore => result,
+            never = repeat => never,
+        };
+        self.announce_restore(false).await;
+        result
+    }
+
+    async fn announce_restore(&self, is_running: bool) {
+        let request = || Request::Restoring(is_running);
+        let call = |node: &NodeId| self.connections.call(&self.registry, *node, request());
+        join_all(self.registry.nodes.keys().map(call)).await;
     }
 
     async fn change_removal(&mut self, request: impl Fn() -> Request) -> Result<(), AdminError> {

@@ -27,6 +27,7 @@ use crate::{
     message::{self, CALL_TIMEOUT, Failure, Reply, Request},
     overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
     registry::{Command, FIRST_SET, GroupId, Refusal, Registry},
+    room::Room,
 };
 
 /// One connection to each service of each node, opened on first use. Each call takes the addresses
@@ -207,7 +208,7 @@ impl Connections {
             Some(gid) if registry.is_staying(node) => GroupId::of_set(gid)
                 .map(|group| groups[&group].activity(node))
                 .fold(Activity::Current, Ord::min),
-            _ if polls[&node] == Poll::Answered => Activity::Current,
+            _ if polls[&node].room().is_some() => Activity::Current,
             _ => Activity::Failing,
         };
         let round = polls.keys().map(|node| (*node, activity(*node))).collect();
@@ -225,6 +226,7 @@ impl Connections {
             contacts: contacts.update(Time::ZERO.plus(self.created_at.elapsed()), &round),
             emptied: polls.keys().copied().filter(|node| polls[node] == Poll::Emptied).collect(),
             groups: groups.iter().map(|(id, group)| (*id, report(group))).collect(),
+            rooms: polls.iter().filter_map(|(node, poll)| Some((*node, poll.room()?))).collect(),
             ..Overview::default()
         };
         view.shards = self.shards(&view, book).await;
@@ -237,9 +239,9 @@ impl Connections {
         let is_behind = versions().get(&node).is_none_or(|version| *version < registry.version);
         let news = (is_behind && me.is_some()).then(|| registry.clone());
         match self.call(book, node, Request::Poll(news)).await {
-            Ok(Reply::Version(version)) => {
+            Ok(Reply::Polled(version, room)) => {
                 versions().insert(node, version);
-                return Poll::Answered;
+                return Poll::Answered(room);
             }
             Err(error @ CallError::NotConnected(_)) if !error.is_connect_timeout() => {}
             _ => return Poll::Silent,
@@ -279,10 +281,16 @@ impl Connections {
 /// The result of polling a node.
 #[derive(PartialEq)]
 enum Poll {
-    Answered,
+    Answered(Room),
     /// A node with a newer or empty data directory has answered at its address.
     Emptied,
     Silent,
+}
+
+impl Poll {
+    fn room(&self) -> Option<Room> {
+        if let Self::Answered(room) = self { Some(*room) } else { None }
+    }
 }
 
 /// Returns what the planner needs to know of a group.

@@ -71,6 +71,7 @@ pub mod planner;
 pub mod probe;
 pub mod recovery;
 pub mod registry;
+pub mod room;
 mod router;
 pub mod storage;
 

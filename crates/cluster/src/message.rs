@@ -20,6 +20,7 @@ use crate::{
     overview::Overview,
     planner::RemovalRefusal,
     registry::{GroupId, NodeEntry, Registry},
+    room::Room,
 };
 
 /// The name of the service in the handshake. It tells a node of a cluster from a server of one layer.
@@ -30,6 +31,8 @@ pub(crate) const NO_ID: NodeId = NodeId(0);
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit of a call that changes the registry.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node goes by [`Request::Restoring`]. A restore that is killed does not say that it has ended.
+pub(crate) const RESTORE_LEASE: Duration = Duration::from_secs(30);
 /// The time limit for finding out who is at an address. It covers a dead name server, which costs 5 s.
 pub(crate) const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -53,6 +56,8 @@ pub enum Request {
     CancelRemoval(NodeId),
     /// Asks which groups the node cannot reach now.
     Unreached,
+    /// Tells the node that a restore is running (`true`), or has ended.
+    Restoring(bool),
 }
 
 impl Request {
@@ -64,7 +69,7 @@ impl Request {
             | Self::Overview
             | Self::Remarks
             | Self::Unreached => Role::Client,
-            Self::Remove(_) | Self::CancelRemoval(_) => Role::Admin,
+            Self::Remove(_) | Self::CancelRemoval(_) | Self::Restoring(_) => Role::Admin,
             Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) => Role::Node,
         }
     }
@@ -79,8 +84,8 @@ pub enum Reply {
     Registered(Registry),
     /// The node will never be registered here, for this reason.
     NotAdmitted(String),
-    /// The version of the node's registry.
-    Version(u64),
+    /// The version of the node's registry, and the node's room for data.
+    Polled(u64, Room),
     /// What the registry's leader has last seen.
     Overview(Box<Overview>),
     /// Whether the removal has begun, or was cancelled.
@@ -91,6 +96,8 @@ pub enum Reply {
     Remarks(Vec<String>),
     /// The groups that the node cannot reach.
     Unreached(BTreeSet<GroupId>),
+    /// The node has noted the request.
+    Noted,
 }
 
 /// Returns connections to this service.

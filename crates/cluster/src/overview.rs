@@ -17,6 +17,7 @@ use shardmaster::ConfigNum;
 use crate::{
     health::{Activity, MemberState},
     registry::{GroupId, Phase, Registry},
+    room::{Room, Shortage, disk_bytes_for},
 };
 
 /// A node that has not worked for this long is down. A shorter gap may be a busy machine.
@@ -39,8 +40,8 @@ pub struct Overview {
     pub shards: Option<ShardsReport>,
     /// The downtime after which a spare replaces a node.
     pub down_after: Duration,
-    /// The size of a group's data beyond which it refuses writes.
-    pub quota_bytes: u64,
+    /// The room of each node that has answered. Only a spare measures its disk here.
+    pub rooms: BTreeMap<NodeId, Room>,
 }
 
 /// Whether a node works. A node of a set works if all its replicas do, and a spare if it answers.
@@ -160,6 +161,41 @@ impl Overview {
         let mut others = self.registry.sharing_address(node);
         let spare = others.find(|other| self.registry.is_spare(*other) && self.is_up(*other));
         spare.filter(|_| self.emptied.contains(&node))
+    }
+
+    /// Returns the room that `node` has for the data of a group, including the data that it holds now.
+    #[must_use]
+    pub fn room(&self, node: NodeId) -> Room {
+        let room = self.rooms.get(&node).copied().unwrap_or(Room::UNLIMITED);
+        let group = self.registry.set_of(node).map(GroupId::Shards);
+        let Some(replica) = group.and_then(|group| self.replica(group, node)) else { return room };
+        Room {
+            disk_bytes: replica.available_bytes.saturating_add(disk_bytes_for(replica.bytes)),
+            ..room
+        }
+    }
+
+    /// Returns the room that a node needs for the data of a set. A node with the limits of the present ones
+    /// has that room, even if their data is far beyond these limits.
+    #[must_use]
+    pub fn needed_room(&self, gid: Gid) -> Room {
+        let of_replica = |node| {
+            let replica = self.replica(GroupId::Shards(gid), node)?;
+            let memory_bytes = replica.memory.map(|it| it.data_bytes);
+            // The size of the state counts each overwrite since the latest snapshot, and the memory does not.
+            let bytes = replica.bytes.min(memory_bytes.unwrap_or(u64::MAX));
+            let (memory_bytes, disk_bytes) = (memory_bytes.unwrap_or(bytes), disk_bytes_for(bytes));
+            let needed = Room { memory_bytes, quota_bytes: bytes, disk_bytes };
+            Some(needed.zip_with(self.room(node).with_tolerance(), u64::min))
+        };
+        let replicas = self.registry.nodes_of(gid).filter_map(of_replica);
+        replicas.fold(Room::default(), |most, needed| most.zip_with(needed, u64::max))
+    }
+
+    /// Returns what `node` clearly lacks to hold the data of a set.
+    #[must_use]
+    pub fn shortage(&self, node: NodeId, gid: Gid) -> Option<Shortage> {
+        self.room(node).shortage(self.needed_room(gid))
     }
 
     /// Counts the nodes that answer, and become spares once their sets have drained.

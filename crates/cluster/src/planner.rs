@@ -12,6 +12,7 @@
 mod findings;
 mod members;
 mod removal;
+mod room;
 
 use std::{cmp::Reverse, collections::BTreeSet, fmt, time::Duration};
 
@@ -151,13 +152,14 @@ fn take_back(view: &Overview) -> Option<Change> {
     })
 }
 
-/// Returns the spare whose zone is rarest among the nodes of a set, not counting `leaving`.
+/// Returns the spare whose zone is rarest among the nodes of a set, not counting `leaving`. A spare that is
+/// too small for the set's data comes last.
 fn choose_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<NodeId> {
     let others = view.registry.staying(gid).filter(|node| Some(*node) != leaving);
     let rank = |spare: &NodeId| {
         (count_in_zone(view, others.clone(), *spare), Reverse(uptime(view, *spare)))
     };
-    free_spares(view, leaving).min_by_key(rank)
+    free_spares(view, leaving).min_by_key(|it| (view.shortage(*it, gid).is_some(), rank(it)))
 }
 
 /// Iterates over the spares, except those on the machine of a node of a set other than `leaving`. Such a
@@ -199,6 +201,8 @@ fn form(view: &Overview) -> Option<Change> {
     let registry = &view.registry;
     let mut spares =
         BTreeSet::from_iter(free_spares(view, None).filter(|it| uptime(view, *it) >= FORM_AFTER));
+    let needed = room::for_new_set(view);
+    spares.retain(|spare| view.room(*spare).shortage(needed).is_none());
     let in_sets = registry.sets.keys().flat_map(|gid| registry.staying(*gid));
     let down = in_sets.filter(|node| !view.is_up(*node)).count();
     let is_settled = registry.sets.values().all(|set| set.phase != Phase::Founding);

@@ -242,6 +242,11 @@ impl DataDir {
         Ok(self.storage.adapt(NodeStorage { group: group.gid(), ..storage }))
     }
 
+    /// Returns the free bytes of the disk, if they can be measured.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        Some(self.root.usage()?.free_bytes)
+    }
+
     /// Runs `work` on another thread, so that the node's replicas go on meanwhile.
     pub(crate) async fn spawn_blocking<T: Send + 'static>(
         &self,

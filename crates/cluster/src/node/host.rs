@@ -24,6 +24,7 @@ use crate::{
     message::{Failure, describe_all},
     overview::{MAX_SILENCE, Overview},
     registry::{Build, Change, Command, FIRST_SET, MAX_NAME_BYTES, MAX_NODES, Registry},
+    room::Room,
     router::Router,
     storage::NodeFile,
 };
@@ -45,6 +46,8 @@ pub(super) struct Host {
     pub(super) budget: Budget,
     /// The newest registry that this node has seen.
     pub(super) registry: watch::Sender<Registry>,
+    /// The time until which a restore may take the data beyond the node's limits.
+    pub(super) restoring_until: watch::Sender<Option<Instant>>,
     instance: u64,
     disk: DiskId,
     pub(super) address: String,
@@ -57,6 +60,8 @@ pub(super) struct State {
     pub(super) polled_at: Option<Instant>,
     /// What this node has last seen as the registry's leader, while it leads.
     pub(super) overview: Option<Overview>,
+    /// The free bytes of the disk, while the node has no replica that reports them.
+    pub(super) free_bytes: Option<u64>,
     /// For each node that a search has found: its address in the registry, and the one that it gave.
     /// An entry ends when the registry's address changes.
     moved: BTreeMap<NodeId, (String, String)>,
@@ -75,6 +80,7 @@ impl Host {
             identity,
             router,
             registry: watch::Sender::new(file.registry.clone()),
+            restoring_until: watch::Sender::new(None),
             instance,
             disk: file.disk,
             address: file.address.clone(),
@@ -84,6 +90,14 @@ impl Host {
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn room(&self) -> Room {
+        Room {
+            memory_bytes: self.config.memory.as_ref().map_or(u64::MAX, |it| it.data_limit_bytes()),
+            quota_bytes: self.config.quota_bytes,
+            disk_bytes: self.state().free_bytes.unwrap_or(u64::MAX),
+        }
     }
 
     /// Takes a registry if it is a newer one of this cluster.

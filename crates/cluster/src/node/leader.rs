@@ -9,7 +9,6 @@ use tokio::time::sleep;
 
 use super::host::Host;
 use crate::{
-    Config,
     overview::{Contact, Contacts, MAX_SILENCE, Overview},
     planner::{Severity, Step, findings, plan},
     registry::{Change, Command, FIRST_SET, GroupId, Registry},
@@ -58,8 +57,7 @@ async fn round(host: &Host, contacts: &mut Contacts) -> Option<bool> {
     if connections.read(&book, me).await?.version != registry.version {
         return None;
     }
-    let Config { down_after, quota_bytes, .. } = host.config;
-    let view = Overview { down_after, quota_bytes, ..seen };
+    let view = Overview { down_after: host.config.down_after, ..seen };
     let steps = plan(&view);
     let is_busy = findings(&view).iter().any(|finding| finding.severity == Severity::InProgress);
     let previous = host.state().overview.replace(view.clone());

@@ -17,7 +17,7 @@ use protocol::NodeId;
 use shardmaster::{DEFAULT_SHARDS, ShardMaster};
 use tokio::{
     sync::watch,
-    time::{MissedTickBehavior, interval},
+    time::{Instant, MissedTickBehavior, interval},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -70,6 +70,10 @@ impl Replicas {
                 return if was_in_contact { Ok(()) } else { Err(NodeError::Retired(self.file.id)) };
             }
             self.start_missing().await?;
+            self.host.state().free_bytes = match self.file.replicas.is_empty() {
+                true => self.dir.spawn_blocking(|dir| dir.free_bytes()).await,
+                false => None,
+            };
             tokio::select! {
                 () = shutdown.cancelled() => return Ok(()),
                 _ = changes.changed() => {}
@@ -247,10 +251,13 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
     let (name, peer_service) = services(group);
     let mut addrs = addrs_of(&book, group.set());
     addrs.insert(me, Addr::from(host.address.as_str()));
+    let mut builder = Server::builder(me, NodeAddrs(addrs)).budget(host.budget.clone());
     if let GroupId::Shards(_) = group {
         storage.quota_bytes = options.quota_bytes;
+        let until = host.restoring_until.subscribe();
+        builder =
+            builder.overfill_while(move || until.borrow().is_some_and(|it| Instant::now() < it));
     }
-    let mut builder = Server::builder(me, NodeAddrs(addrs)).budget(host.budget.clone());
     // Clients cannot fill the other groups.
     if let (GroupId::Shards(_) | GroupId::Locks, Some(memory)) = (group, &options.memory) {
         engine = engine.tuning(paxos::Tuning::for_memory((memory.bytes)()));

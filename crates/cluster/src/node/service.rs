@@ -8,7 +8,7 @@ use protocol::NodeId;
 use super::{handover, host::Host};
 use crate::{
     SERVICE,
-    message::{Reply, Request, describe},
+    message::{RESTORE_LEASE, Reply, Request, describe},
     overview::Overview,
     planner::{RemovalRefusal, Step, plan_cancellation, plan_removal},
     registry::{Change, Command, NodeEntry, Refusal},
@@ -41,11 +41,17 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
                 news.inspect(|registry| host.adopt(registry));
                 host.state().polled_at = Some(tokio::time::Instant::now());
             }
-            Reply::Version(host.registry.borrow().version)
+            let room = host.room();
+            Reply::Polled(host.registry.borrow().version, room)
         }
         Request::Overview => Reply::Overview(Box::new(overview()?)),
         Request::Remarks => Reply::Remarks(host.config.remarks.clone()),
         Request::Unreached => Reply::Unreached(handover::unreached(host).await),
+        Request::Restoring(is_running) => {
+            let until = is_running.then(|| tokio::time::Instant::now() + RESTORE_LEASE);
+            host.restoring_until.send_replace(until);
+            Reply::Noted
+        }
         Request::Remove(node) => {
             let view = overview()?;
             change_removal(host, &view, plan_removal(&view, node)).await?

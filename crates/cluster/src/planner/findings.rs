@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use protocol::{Gid, NodeId};
 
-use super::{choose_spare, members, missing_founder, name_nodes, needs_repair};
+use super::{choose_spare, members, missing_founder, name_nodes, needs_repair, room};
 use crate::{
     health::MemberState,
     overview::{Contact, Overview},
@@ -47,7 +47,8 @@ pub fn findings(view: &Overview) -> Vec<Finding> {
         };
         found.into_iter().map(move |(severity, text)| Finding { set, severity, text })
     };
-    view.registry.sets.keys().flat_map(of_set).collect()
+    let remark = |(set, text)| Finding { set, severity: Severity::Remark, text };
+    view.registry.sets.keys().flat_map(of_set).chain(room::remarks(view).map(remark)).collect()
 }
 
 /// Explains a new set that waits for a node. It holds no keys, so the store does not depend on it.

@@ -7,10 +7,11 @@ use paxos::Membership;
 use protocol::{Gid, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{choose_spare, findings::missing_voters_of_set, members};
+use super::{choose_spare, findings::missing_voters_of_set, members, room};
 use crate::{
     overview::{Overview, ReplicaReport},
     registry::{Change, FIRST_SET, GroupId, Phase, Registry},
+    room::{Resource, Room, Shortage},
 };
 
 /// The bytes of disk that one byte of data needs: it is in the log and in three snapshots.
@@ -42,9 +43,10 @@ pub enum RemovalRefusal {
     Joining(Gid),
     /// Without a spare the first group would drain, and its keys would overfill the second.
     #[error(
-        "there is no spare, and the keys of {0} would not fit into {1}: start another node with --join first"
+        "there is no spare, and the keys of {0} would not fit into {1}, which {2}: start another node with \
+         --join first"
     )]
-    NoRoom(Gid, Gid),
+    NoRoom(Gid, Gid, Shortage),
     /// The node's groups have removed it, or are being copied to its successor.
     #[error(
         "node {} is already being replaced: once it has stopped, start it with an empty directory", .0.0
@@ -53,6 +55,14 @@ pub enum RemovalRefusal {
     /// The shardmaster has not begun to drain this group, or does not answer.
     #[error("the shardmaster has yet to let {0} go: see `synod status`, and repeat the command")]
     Leaving(Gid),
+    /// The node that would take over is too small for the data of this set.
+    #[error(
+        "node {id} would take over, but is too small for {1}: it {2}; restart it with {remedy}, or start a \
+         larger node with --join",
+        id = .0.0,
+        remedy = .2.resource.remedy()
+    )]
+    SmallSuccessor(NodeId, Gid, Shortage),
 }
 
 /// Returns the change that begins to remove `node`, or `None` if that has begun before.
@@ -79,6 +89,7 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
     }
     memberships(view, gid)?;
     if let Some(spare) = choose_spare(view, gid, Some(node)) {
+        check_successors(view, [spare], gid, view.needed_room(gid))?;
         return leave(Some(spare), None);
     }
     // An odd number of nodes has as many voters as the next even number.
@@ -86,7 +97,13 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
     let is_surplus = others.clone().count() % 2 == 1
         && registry.nodes_of(gid).all(|other| registry.is_staying(other))
         && others.all(|other| view.is_up(other));
-    if is_surplus || has_future_spare {
+    if is_surplus {
+        return leave(None, None);
+    }
+    if has_future_spare {
+        let draining = registry.sets.iter().filter(|(_, set)| set.phase == Phase::Draining);
+        let nodes = draining.flat_map(|(gid, _)| registry.staying(*gid));
+        check_successors(view, nodes, gid, view.needed_room(gid))?;
         return leave(None, None);
     }
     let can_drain =
@@ -99,37 +116,56 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
     if registry.sets[&drain].phase == Phase::Serving && !has_joined {
         return Err(RemovalRefusal::Joining(drain));
     }
-    check_room(view, drain, |it| {
-        let disk = it.available_bytes.saturating_add(it.bytes) / DISK_BYTES_PER_BYTE;
-        (it.bytes, disk.min(view.quota_bytes))
+    check_room(view, drain, Resource::Memory, |it, room| {
+        (it.memory.map_or(0, |it| it.data_bytes), room.memory_bytes)
     })?;
-    check_room(view, drain, |it| {
-        it.memory.map_or((0, u64::MAX), |it| (it.data_bytes, it.data_limit_bytes))
+    check_room(view, drain, Resource::Quota, |it, room| (it.bytes, room.quota_bytes))?;
+    check_room(view, drain, Resource::Disk, |it, _| {
+        (it.bytes * DISK_BYTES_PER_BYTE, it.available_bytes.saturating_add(it.bytes))
     })?;
+    if drain != gid {
+        check_successors(view, registry.staying(drain), gid, room::after_drain(view, gid, drain))?;
+    }
     leave(None, Some(drain))
 }
 
+/// Fails if each of the working `nodes` is too small for `gid`, whose data will need `needed`.
+fn check_successors(
+    view: &Overview,
+    nodes: impl IntoIterator<Item = NodeId>,
+    gid: Gid,
+    needed: Room,
+) -> Result<(), RemovalRefusal> {
+    let refusal =
+        |node| Some(RemovalRefusal::SmallSuccessor(node, gid, view.room(node).shortage(needed)?));
+    let refusals: Option<Vec<_>> =
+        nodes.into_iter().filter(|it| view.is_up(*it)).map(refusal).collect();
+    refusals.and_then(|all| all.first().copied()).map_or(Ok(()), Err)
+}
+
 /// Fails unless the groups that stay have room for equal shares of the keys of all others. `space`
-/// returns the used bytes and the capacity of a replica.
+/// returns the used bytes and the capacity of a replica whose node has the given room.
 fn check_room(
     view: &Overview,
     drain: Gid,
-    space: impl Fn(&ReplicaReport) -> (u64, u64),
+    resource: Resource,
+    space: impl Fn(&ReplicaReport, Room) -> (u64, u64),
 ) -> Result<(), RemovalRefusal> {
     let replicas = |gid: Gid| {
-        view.groups.get(&GroupId::Shards(gid)).into_iter().flat_map(|it| it.replicas.values())
+        let all = view.groups.get(&GroupId::Shards(gid)).into_iter().flat_map(|it| &it.replicas);
+        all.map(|(node, replica)| space(replica, view.room(*node)))
     };
-    let bytes = |gid: Gid| replicas(gid).map(|it| space(it).0).max().unwrap_or_default();
-    let capacity = |it| space(it).1;
+    let bytes = |gid: Gid| replicas(gid).map(|it| it.0).max().unwrap_or_default();
     let sets = &view.registry.sets;
     let (staying, leaving): (Vec<Gid>, Vec<Gid>) =
         sets.keys().partition(|gid| **gid != drain && sets[gid].phase == Phase::Serving);
     let share = leaving.into_iter().map(bytes).sum::<u64>() / staying.len().max(1) as u64;
     for gid in staying {
         memberships(view, gid)?;
-        let limit = replicas(gid).map(capacity).min().unwrap_or_default() / 100 * MAX_FILL_PERCENT;
+        let limit = replicas(gid).map(|it| it.1).min().unwrap_or_default() / 100 * MAX_FILL_PERCENT;
         if share > 0 && bytes(gid) + share > limit {
-            return Err(RemovalRefusal::NoRoom(drain, gid));
+            let shortage = Shortage { resource, needed_bytes: bytes(gid) + share, bytes: limit };
+            return Err(RemovalRefusal::NoRoom(drain, gid, shortage));
         }
     }
     Ok(())

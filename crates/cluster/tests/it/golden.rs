@@ -13,6 +13,7 @@ use cluster::{
     registry::{
         Build, Change, Command, FIRST_SET, GroupId, NodeEntry, Phase, Refusal, Registry, Response,
     },
+    room::{Resource, Room, Shortage},
     storage::NodeFile,
 };
 use net::handshake::VersionRange;
@@ -39,6 +40,9 @@ fn registry() -> Registry {
     registry.dropped = [GID].into();
     registry
 }
+
+const ROOM: Room = Room { memory_bytes: 6, quota_bytes: 7, disk_bytes: 8 };
+const SHORTAGE: Shortage = Shortage { resource: Resource::Disk, needed_bytes: 9, bytes: 8 };
 
 fn description() -> Description {
     Description {
@@ -87,7 +91,7 @@ fn overview() -> Overview {
         groups: [(GroupId::Locks, group)].into(),
         shards: Some(shards),
         down_after: time,
-        quota_bytes: 6,
+        rooms: [(NODE, ROOM)].into(),
     }
 }
 
@@ -160,6 +164,7 @@ fn messages_match_golden_bytes() {
             Request::Remarks,
             Request::CancelRemoval(NODE),
             Request::Unreached,
+            Request::Restoring(true),
         ],
         variants!(Request:
             "describe" => Request::Describe(..),
@@ -170,6 +175,7 @@ fn messages_match_golden_bytes() {
             "remarks" => Request::Remarks,
             "cancel removal" => Request::CancelRemoval(..),
             "unreached" => Request::Unreached,
+            "restoring" => Request::Restoring(..),
         ),
     );
     golden.section("replies");
@@ -178,23 +184,25 @@ fn messages_match_golden_bytes() {
             Reply::Description(description()),
             Reply::Registered(registry()),
             Reply::NotAdmitted("why".into()),
-            Reply::Version(300),
+            Reply::Polled(300, ROOM),
             Reply::Overview(Box::new(overview())),
             Reply::Removal(Ok(())),
             Reply::Unavailable("why".into()),
             Reply::Remarks(vec!["a".into()]),
             Reply::Unreached(GroupId::of_set(FIRST_SET).collect()),
+            Reply::Noted,
         ],
         variants!(Reply:
             "reply description" => Reply::Description(..),
             "reply registered" => Reply::Registered(..),
             "reply not admitted" => Reply::NotAdmitted(..),
-            "reply version" => Reply::Version(..),
+            "reply polled" => Reply::Polled(..),
             "reply overview" => Reply::Overview(..),
             "reply removal" => Reply::Removal(..),
             "reply unavailable" => Reply::Unavailable(..),
             "reply remarks" => Reply::Remarks(..),
             "reply unreached" => Reply::Unreached(..),
+            "reply noted" => Reply::Noted,
         ),
     );
     add_parts_of_replies(&mut golden);
@@ -210,9 +218,10 @@ fn add_parts_of_replies(golden: &mut Golden) {
             RemovalRefusal::Electing(GID),
             RemovalRefusal::NoSpare(NODE),
             RemovalRefusal::Joining(GID),
-            RemovalRefusal::NoRoom(GID, FIRST_SET),
+            RemovalRefusal::NoRoom(GID, FIRST_SET, SHORTAGE),
             RemovalRefusal::TooLate(NODE),
             RemovalRefusal::Leaving(GID),
+            RemovalRefusal::SmallSuccessor(NODE, GID, SHORTAGE),
         ],
         variants!(RemovalRefusal:
             "no such node" => RemovalRefusal::NoSuchNode(..),
@@ -223,6 +232,16 @@ fn add_parts_of_replies(golden: &mut Golden) {
             "no room" => RemovalRefusal::NoRoom(..),
             "too late" => RemovalRefusal::TooLate(..),
             "leaving" => RemovalRefusal::Leaving(..),
+            "small successor" => RemovalRefusal::SmallSuccessor(..),
+        ),
+    );
+    golden.section("resources of a shortage");
+    golden.add_messages(
+        &[Resource::Memory, Resource::Quota, Resource::Disk],
+        variants!(Resource:
+            "memory" => Resource::Memory,
+            "quota" => Resource::Quota,
+            "disk" => Resource::Disk,
         ),
     );
     golden.section("states of a replica");

@@ -22,6 +22,7 @@ mod nodes;
 mod partitions;
 mod recovery;
 mod releases;
+mod room;
 mod search;
 mod silent_leader;
 mod space;

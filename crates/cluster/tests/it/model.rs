@@ -12,6 +12,7 @@ use cluster::{
     overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
     planner::{RemovalRefusal, Step, plan, plan_cancellation, plan_removal},
     registry::{Change, Command, GroupId, NodeEntry, Registry},
+    room::Room,
 };
 use paxos::{Member, Membership, MembershipChange, PeerHealth};
 use paxosrsm::Service;
@@ -34,6 +35,8 @@ pub struct Model {
     pub group_bytes: u64,
     pub available_bytes: u64,
     pub memory: Option<paxosrsm::memory::MemoryUse>,
+    /// The nodes that have other limits than `QUOTA_BYTES` and `memory`.
+    pub rooms: BTreeMap<NodeId, Room>,
     pub contacts: Contacts,
     pub now: Time,
     last_disk: u64,
@@ -138,6 +141,9 @@ impl Model {
         let is_emptied = |node: &NodeId| {
             self.registry.sharing_address(*node).any(|other| other > *node && self.is_up(other))
         };
+        let memory_bytes = self.memory.map_or(u64::MAX, |it| it.data_limit_bytes);
+        let usual = Room { memory_bytes, quota_bytes: QUOTA_BYTES, disk_bytes: u64::MAX };
+        let room = |node: &NodeId| (*node, self.rooms.get(node).copied().unwrap_or(usual));
         Overview {
             registry: self.registry.clone(),
             contacts,
@@ -145,7 +151,7 @@ impl Model {
             groups,
             shards,
             down_after: DOWN_AFTER,
-            quota_bytes: QUOTA_BYTES,
+            rooms: self.registry.nodes.keys().map(room).collect(),
         }
     }
 

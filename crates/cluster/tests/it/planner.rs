@@ -4,6 +4,7 @@ use cluster::{
     overview::{Contacts, MAX_SILENCE},
     planner::{FORM_AFTER, RemovalRefusal, Severity, Step, findings, plan},
     registry::{Change, FIRST_SET, GroupId},
+    room::{Resource, Shortage},
 };
 use paxos::MembershipChange;
 use paxosrsm::memory::MemoryUse;
@@ -378,15 +379,19 @@ fn set_with_too_few_nodes_asks_for_one() {
 
 #[test]
 fn drain_that_would_not_fit_is_refused() {
-    let refusal = Err(RemovalRefusal::NoRoom(Gid(2), FIRST_SET));
-    for (percent, available_bytes, expected) in
-        [(40, u64::MAX, Ok(())), (60, u64::MAX, refusal), (40, QUOTA_BYTES, refusal)]
-    {
+    let refusal = |resource, needed_bytes, bytes| {
+        Err(RemovalRefusal::NoRoom(Gid(2), FIRST_SET, Shortage { resource, needed_bytes, bytes }))
+    };
+    for (percent, available_bytes, expected) in [
+        (40, u64::MAX, Ok(())),
+        (60, u64::MAX, refusal(Resource::Quota, 1200, 900)),
+        (40, QUOTA_BYTES, refusal(Resource::Disk, 3200, 1260)),
+    ] {
         let mut model = Model::settled(3, "------");
         (model.group_bytes, model.available_bytes) = (QUOTA_BYTES * percent / 100, available_bytes);
         assert_eq!(model.remove(NodeId(6)), expected, "{percent} % with {available_bytes} free");
     }
-    for (data_bytes, expected) in [(400, Ok(())), (600, refusal)] {
+    for (data_bytes, expected) in [(400, Ok(())), (600, refusal(Resource::Memory, 1200, 900))] {
         let mut model = Model::settled(3, "------");
         let (resident_bytes, limit_bytes, data_limit_bytes) = (0, 2000, 1000);
         model.memory =

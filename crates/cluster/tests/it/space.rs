@@ -8,13 +8,15 @@ use std::{
     time::Duration,
 };
 
-use cluster::{Client, Config, KeyRange, Node};
+use cluster::{Client, Config, KeyRange, Node, room::Room};
+use futures_util::future::join_all;
 use paxosrsm::memory::MemoryLimit;
 use protocol::Gid;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use txn2pc::Op;
+use wal::SimDisk;
 
-use crate::simulation::Simulation;
+use crate::simulation::{Simulation, TIMEOUT};
 
 const QUOTA_BYTES: usize = 200_000;
 /// A limit that leaves as much for the data as the quota does.
@@ -184,4 +186,84 @@ async fn node_follows_a_change_of_its_memory_limit() {
     bytes.store(MemoryLimit::MIN_BYTES, Relaxed);
     sleep(Duration::from_secs(1)).await;
     client.put("k", "v").await.unwrap();
+}
+
+/// Starts three nodes whose data is limited by their memory, or else by their quota.
+async fn start_limited(by_memory: bool) -> (Simulation, Client) {
+    let memory = MemoryLimit { bytes: Arc::new(|| MEMORY_BYTES), resident_bytes: Arc::new(|| 0) };
+    match by_memory {
+        true => start_with(|_, config| config.memory = Some(memory.clone())).await,
+        false => start().await,
+    }
+}
+
+/// The writes wait for a slow link, so the leader's measurements lack them.
+#[tokio::test(start_paused = true)]
+async fn keys_of_a_store_that_many_clients_have_filled_fit_into_its_nodes() {
+    for by_memory in [true, false] {
+        let (simulation, client) = start_limited(by_memory).await;
+        for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
+            let delay = Duration::from_millis(200);
+            simulation.faults.delay(&format!("db{from}"), &format!("db{to}"), delay);
+        }
+        sleep(Duration::from_secs(5)).await;
+        let client = client.with_timeout(TIMEOUT);
+        join_all((0..45).map(|key| client.put(key.to_string(), &VALUE[..7000]))).await;
+        simulation.faults.clear();
+        let mut needed = Room::default();
+        for (key, entry) in client.list(KeyRange::default()).await.unwrap() {
+            needed += Room::for_key(&(key, entry.value, None));
+        }
+        assert!(needed.memory_bytes > QUOTA_BYTES as u64 * 9 / 10, "{needed:?}");
+        let view = simulation.admin().await.overview().await;
+        assert_eq!(view.room(simulation.id(1).await).shortage(needed), None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn limits_of_the_data_are_lifted_only_while_a_restore_runs() {
+    for by_memory in [true, false] {
+        let (simulation, client) = start_limited(by_memory).await;
+        let restore = async {
+            for key in 0..22 {
+                client.put(key.to_string(), VALUE).await.unwrap();
+            }
+        };
+        simulation.admin().await.while_restoring(restore).await;
+        sleep(Duration::from_secs(2)).await;
+        assert!(client.put("k", "v").await.is_err());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn limits_stay_lifted_during_a_long_restore_and_return_after_it_is_killed() {
+    const BEYOND_LEASE: Duration = Duration::from_secs(32);
+    let mut simulation = Simulation::new(0).await;
+    let config =
+        Config { join: Vec::new(), is_single_node: true, quota_bytes: 1, ..simulation.config(1) };
+    simulation.nodes.insert(1, Node::start(config).await.unwrap());
+    simulation.wait_for_layout(1, 1).await;
+    let (mut admin, client) = (simulation.admin().await, simulation.client().await);
+    timeout(BEYOND_LEASE, admin.while_restoring(std::future::pending::<()>())).await.unwrap_err();
+    client.put("k", "v").await.unwrap();
+    sleep(BEYOND_LEASE).await;
+    assert!(client.put("k", "v").await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn spare_reports_that_its_disk_is_too_small() {
+    let (mut simulation, client) = start().await;
+    for key in 0..10 {
+        client.put(key.to_string(), VALUE).await.unwrap();
+    }
+    let disk = SimDisk::new();
+    disk.set_quota(Some(100_000));
+    simulation.storages.entry(4).or_default().disks.lock().unwrap().insert(String::new(), disk);
+    simulation.start(4).await;
+    simulation.wait_for_layout(4, 1).await;
+    sleep(Duration::from_secs(1)).await;
+    let status = simulation.status().await;
+    assert!(status.starts_with("healthy") && status.contains("a spare, is too small"), "{status}");
+    let error = simulation.admin().await.remove(simulation.id(3).await).await.unwrap_err();
+    assert!(error.to_string().contains("of disk space"), "{error}");
 }

@@ -1,0 +1,103 @@
+//! The planner and nodes that are too small for the data of a set.
+
+use cluster::{
+    planner::{RemovalRefusal, findings},
+    registry::{FIRST_SET, GroupId},
+    room::Room,
+};
+use paxosrsm::memory::MemoryUse;
+use protocol::{Gid, NodeId};
+
+use crate::model::{Model, QUOTA_BYTES};
+
+const GROUP_1: GroupId = GroupId::Shards(FIRST_SET);
+const SMALL: Room = Room { memory_bytes: 300, ..Room::UNLIMITED };
+
+/// Returns a settled cluster whose groups each have `bytes` of data, and memory for 1,000.
+fn filled(zones: &str, bytes: u64) -> Model {
+    let mut model = Model::settled(3, zones);
+    let (resident_bytes, limit_bytes, data_limit_bytes) = (0, 2000, QUOTA_BYTES);
+    model.memory =
+        Some(MemoryUse { resident_bytes, limit_bytes, data_bytes: bytes, data_limit_bytes });
+    model.group_bytes = bytes;
+    model
+}
+
+fn texts(model: &mut Model) -> String {
+    Vec::from_iter(findings(&model.observe()).into_iter().map(|it| it.text)).join("\n")
+}
+
+#[test]
+fn removal_is_refused_with_both_sizes_if_the_spare_is_too_small() {
+    for (room, expected) in [
+        (SMALL, "needs 800 B of memory for data, and has 300 B; restart it with more memory"),
+        (Room { quota_bytes: 500, ..Room::UNLIMITED }, "needs 800 B of quota, and has 500 B"),
+        (Room { disk_bytes: 999, ..Room::UNLIMITED }, "needs 2.5 KiB of disk space, and has 999 B"),
+    ] {
+        let mut model = filled("----", 800);
+        model.rooms.insert(NodeId(4), room);
+        let refusal = model.remove(NodeId(3)).unwrap_err().to_string();
+        assert!(refusal.contains("node 4") && refusal.contains(expected), "{refusal}");
+        let texts = texts(&mut model);
+        assert!(texts.starts_with("node 4, a spare, is too small") && texts.contains(expected));
+        model.remove(NodeId(4)).expect("the spare itself can go");
+    }
+}
+
+#[test]
+fn spare_with_the_same_limits_replaces_a_node_of_a_full_set() {
+    for bytes in [QUOTA_BYTES + 50, 2 * QUOTA_BYTES] {
+        let mut model = filled("----", bytes);
+        assert_eq!((texts(&mut model), model.remove(NodeId(3))), (String::new(), Ok(())));
+    }
+}
+
+#[test]
+fn repair_prefers_a_spare_that_fits_to_one_in_the_right_zone() {
+    let mut model = filled("abcca", 800);
+    model.rooms.insert(NodeId(4), SMALL);
+    model.down.insert(NodeId(3));
+    model.settle();
+    assert_eq!(model.voters(GROUP_1), [1, 2, 5]);
+}
+
+#[test]
+fn repair_takes_the_only_spare_and_says_that_it_is_too_small() {
+    let mut model = filled("----", 800);
+    model.rooms.insert(NodeId(4), SMALL);
+    model.down.insert(NodeId(3));
+    while model.registry.is_spare(NodeId(4)) {
+        model.run(crate::model::ROUND);
+    }
+    assert!(texts(&mut model).contains("node 4 is too small for group 1"));
+    model.settle();
+    assert_eq!(model.voters(GROUP_1), [1, 2, 4]);
+}
+
+#[test]
+fn spares_form_a_set_only_if_its_share_of_the_keys_fits() {
+    for (bytes, sets) in [(600, 2), (800, 1)] {
+        let mut model = filled("---", bytes);
+        for _ in 0..3 {
+            let spare = model.join("");
+            model.rooms.insert(spare, SMALL);
+        }
+        model.settle();
+        assert_eq!(model.registry.sets.len(), sets, "with {bytes} bytes");
+    }
+}
+
+#[test]
+fn drain_is_refused_if_none_of_its_nodes_could_take_over() {
+    let mut model = filled("------", 250);
+    model.rooms.extend([4, 5, 6].map(|node| (NodeId(node), SMALL)));
+    let refusal = model.remove(NodeId(3)).unwrap_err();
+    assert!(
+        matches!(refusal, RemovalRefusal::SmallSuccessor(_, Gid(1), it) if it.needed_bytes == 500)
+    );
+    model.rooms.remove(&NodeId(6));
+    model.remove(NodeId(3)).unwrap();
+    model.memory.as_mut().unwrap().data_bytes = 500;
+    model.settle();
+    assert_eq!(model.voters(GROUP_1), [1, 2, 6]);
+}
