@@ -9,7 +9,7 @@ use std::{
     io::{BufRead, BufReader, BufWriter, Read, Seek, Write},
     mem,
     path::{Path, PathBuf},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -36,6 +36,8 @@ const _: () = assert!(2 * MAX_BATCH_LINES <= txn2pc::MAX_OPERATIONS);
 const _: () = assert!(2 * MAX_BATCH_BYTES <= MAX_VALUE);
 /// The capacity of each client's queue.
 const MAX_QUEUED_BATCHES: usize = 2;
+/// The pause before a refused batch is sent again.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(200);
 /// Enough for the largest key and value as JSON, with every byte escaped as `\u00XX`.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
@@ -81,7 +83,7 @@ pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliErro
     let layer = store_addr.client(flags.writers.client.timeout)?.layer().await?;
     let (file, input_format) = (flags.file.clone(), flags.format);
     let read = move |batches: &mut Batches| read_lines(&file, input_format, layer, batches);
-    let written = write_all(&store_addr, &flags.writers, read).await;
+    let written = write_all(&store_addr, &flags.writers, Duration::ZERO, read).await;
     let Written { count: lines, input } = written.map_err(|error| {
         let message =
             format!("a batch failed ({error}); others may have been applied: repeat the load");
@@ -108,10 +110,12 @@ pub(crate) struct Written {
     pub(crate) input: Result<(), CliError>,
 }
 
-/// Runs `read` on a thread, and writes the keys that it pushes. Fails if a batch does.
+/// Runs `read` on a thread, and writes the keys that it pushes. Fails if a batch does. A batch that
+/// the store refuses is sent again for up to `patience`.
 pub(crate) async fn write_all(
     store_addr: &StoreAddr,
     flags: &WriterFlags,
+    patience: Duration,
     read: impl FnOnce(&mut Batches) -> Result<(), CliError> + Send + 'static,
 ) -> Result<Written, CliError> {
     // The low bits are left free for each client's number.
@@ -123,7 +127,7 @@ pub(crate) async fn write_all(
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
         let client =
             store_addr.client_over(&connections, seed + u64::from(number), flags.client.timeout);
-        writers.spawn(write_batches(client, receiver));
+        writers.spawn(write_batches(client, receiver, patience));
         batches.0.push(Queue { sender, unsent: Batch::new(), unsent_bytes: 0 });
     }
     let reader = std::thread::Builder::new().spawn(move || {
@@ -177,11 +181,18 @@ impl Queue {
 async fn write_batches(
     mut client: Client,
     mut batches: mpsc::Receiver<Batch>,
+    patience: Duration,
 ) -> Result<usize, CliError> {
     let mut lines = 0;
     while let Some(batch) = batches.recv().await {
         lines += batch.len();
-        client.put_batch(batch).await?;
+        let start = Instant::now();
+        while let Err(error) = client.put_batch(batch.clone()).await {
+            if error.exit != Exit::Refused || start.elapsed() >= patience {
+                return Err(error);
+            }
+            tokio::time::sleep(REFUSAL_PAUSE).await;
+        }
     }
     client.drain().await;
     Ok(lines)

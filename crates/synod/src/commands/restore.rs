@@ -1,6 +1,9 @@
 //! `synod restore` and `synod check backup`: verify a backup, and write it into a running store.
 //!
-//! A restore reads its input twice, so that it writes nothing of a file whose end is damaged.
+//! A restore reads all its input first, so that it writes nothing of a file whose end is damaged, or
+//! whose keys do not fit.
+
+mod room;
 
 use std::{
     fs::File,
@@ -45,12 +48,19 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
     let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
     let mut client = store_addr.client(flags.writers.client.timeout)?;
     let store = client.require(Feature::Backups).await?.clone();
-    if !flags.force && client.first_entry(KeyRange::default()).await?.is_some() {
+    let has_keys = client.first_entry(KeyRange::default()).await?.is_some();
+    if has_keys && !flags.force {
         let hint = "restore into a new store, or use --force to write over its keys";
         return Err(CliError::new(
             Exit::Refused,
             format!("not applied: the store has keys: {hint}"),
         ));
+    }
+    let mut admin = room::admin(&store_addr, flags.writers.client.timeout).await?;
+    if let Some(admin) = &mut admin {
+        let map = store.shardkv().latest_map().await?;
+        let needs = room::Needs::of_backup(&file, totals, map, has_keys);
+        needs.map_err(|error| read_error(&path, error))?.check(&mut client, admin).await?;
     }
     // The old store may have issued versions after the backup, which clients may still compare.
     // So may an earlier restore of the same file, which the time in microseconds has outrun.
@@ -77,7 +87,12 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
         }
         Ok(())
     };
-    let written = load::write_all(&store_addr, &flags.writers, read).await;
+    // A node whose memory or disk is full of its log has room again after its next snapshot.
+    let write = load::write_all(&store_addr, &flags.writers, flags.writers.client.timeout, read);
+    let written = match &mut admin {
+        Some(admin) => admin.while_restoring(write).await,
+        None => write.await,
+    };
     written.and_then(|written| written.input).map_err(|error| {
         let message = format!("the restore is incomplete ({error}): repeat it with --force");
         CliError::new(Exit::Unknown, message)
@@ -170,7 +185,8 @@ Examples:
   zcat monday.backup.gz | synod restore -
 
 Start a new store first; it may have any number of nodes. The whole backup is verified before
-anything is written, so a pipe is first copied to a temporary file.
+anything is written, so a pipe is first copied to a temporary file. A backup that clearly does not
+fit into the memory, the quota or the disk of a node is refused, with exit code 4.
 
 A restore is not atomic: admit clients afterwards, and repeat it with --force after a failure. Keys
 keep their deadlines, and versions and fencing tokens continue above those of the old store.";

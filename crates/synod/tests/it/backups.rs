@@ -4,6 +4,7 @@ use std::{fs, process::Stdio};
 
 use datastore::{MAX_KEY, MAX_VALUE};
 use serde_json::Value;
+use testbed::Topology;
 
 use crate::{
     harness::{
@@ -94,6 +95,35 @@ fn existing_file_or_keys_need_force() {
     store.run_ok("restore saved --force");
     assert_eq!(store.run_ok("scan"), "k\told\nother\tkept");
     assert_eq!(store.run_json("backup saved --force")["keys"], 2);
+}
+
+#[test]
+fn restore_refuses_what_cannot_fit_and_finishes_in_a_store_that_it_fills() {
+    let start = |quota: &str| {
+        let mut store = TestCluster::unstarted(Topology::Start(1));
+        store.variables.push(("SYNOD_QUOTA", quota.into()));
+        store.started()
+    };
+    let lines = |prefix: &str, count| {
+        String::from_iter((0..count).map(|key| format!("{prefix}{key}\t{}\n", "v".repeat(100_000))))
+    };
+    let (old, new) = (start("1GiB"), start("4MB"));
+    let restore = |flags| new.run(&format!("restore {:?} {flags}", old.dir.path().join("saved")));
+    assert_ok(&old.run_with_stdin("load -", lines("k", 50)));
+    old.run_ok("backup saved");
+    assert_fails(&restore(""), EXIT_REFUSED, "needs 4.8 MiB of quota, and has 3.8 MiB");
+    assert_eq!(new.run_ok("scan --count-only"), "0");
+
+    // The remaining keys exceed the quota by a tenth.
+    (44..50).for_each(|key| drop(old.run_ok(&format!("delete k{key}"))));
+    old.run_ok("backup saved --force");
+    assert_ok(&new.run_with_stdin("load -", lines("other", 5)));
+    assert_fails(&restore("--force"), EXIT_REFUSED, "the store's other keys");
+    new.run_ok("delete --prefix other");
+    assert_ok(&restore("--clients 1"));
+    new.wait_for_status("out of space");
+    assert_ok(&restore("--force"));
+    assert_eq!(new.run_ok("scan --count-only"), "44");
 }
 
 #[test]
