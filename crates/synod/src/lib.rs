@@ -57,6 +57,7 @@ mod help;
 mod history_page;
 mod inspection;
 mod line_editor;
+mod loading;
 mod local_cluster;
 mod logging;
 mod memory;

@@ -45,8 +45,7 @@ impl MemoryFlag {
 /// Returns the memory of this process's container or machine, but at most `max_bytes`. The result follows
 /// the container's limit, which an operator can change at any time.
 pub(crate) fn limit_up_to(max_bytes: u64) -> MemoryLimit {
-    let initial = container_bytes().or_else(machine_bytes).unwrap_or(u64::MAX);
-    let bytes = cached(LIMIT_INTERVAL, initial.min(max_bytes), move || {
+    let bytes = cached(LIMIT_INTERVAL, system_bytes().min(max_bytes), move || {
         Some(container_bytes()?.min(max_bytes))
     });
     let (mut system, limit) = (System::new().ok(), Arc::clone(&bytes));
@@ -76,6 +75,11 @@ fn cached(
     })
 }
 
+/// Returns the memory of this process's container or machine, or `u64::MAX` if it is unknown.
+pub(crate) fn system_bytes() -> u64 {
+    container_bytes().or_else(machine_bytes).unwrap_or(u64::MAX)
+}
+
 /// Returns the limit of this process's control group, which is at most the memory of the machine.
 fn container_bytes() -> Option<u64> {
     let limits = this_process(&mut System::new().ok()?)?.cgroup_limits()?;
@@ -97,7 +101,7 @@ fn limit_huge_pages(limit: u64, resident: u64) {
     }
 }
 
-fn this_process(system: &mut System) -> Option<&Process> {
+pub(crate) fn this_process(system: &mut System) -> Option<&Process> {
     let pid = Pid::from_u32(std::process::id());
     let memory = ProcessRefreshKind::nothing().without_tasks().with_memory();
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory);

@@ -20,6 +20,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{Format, parse_duration, parse_size},
     gateway::{GatewayFlags, local_addr},
+    loading::LoadGuard,
     memory::MemoryFlag,
     monitor, security,
     signals::Signals,
@@ -98,13 +99,15 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     security::check_listen(&config.listen)?;
     data_dir::check_creatable(&flags.data)?;
     let mut ports = flags.gateway.bind(&config.listen)?;
-    ports.memory = Some(memory);
+    ports.memory = Some(memory.clone());
     let signals = Signals::install(None)?;
     let explain = |error| node_error(error, &flags.data);
     let remarks = ports.remarks.clone();
     let config = Config { remarks: remarks.clone(), ..config };
+    let guard = LoadGuard::new(&flags.data, (memory.bytes)())?;
     let mut node = Node::start(config).await.map_err(explain)?;
     let addr = local_addr(node.addr());
+    tokio::spawn(guard.end_when_loaded(security::network(), addr.clone()));
     let monitor = monitor::of_node(LocalNode {
         addr: addr.clone(),
         hosted: Hosted::ByRegistry,

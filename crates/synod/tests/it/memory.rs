@@ -5,8 +5,8 @@ mod large_values;
 use testbed::Topology;
 
 use crate::harness::{
-    EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, exit_code, lacks_linux, run,
-    stderr, stdout, wait_until,
+    EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok, exit_code, lacks_linux,
+    run, stderr, stdout, tempdir, wait_until,
 };
 
 fn assert_peaks_below_limit(store: &TestCluster) {
@@ -55,4 +55,37 @@ fn full_nodes_stay_within_their_memory_restart_and_delete() {
 #[test]
 fn too_little_memory_is_refused() {
     assert_fails(&run("start --memory 100MiB"), EXIT_USAGE, "raise --memory");
+}
+
+#[test]
+fn snapshot_that_is_larger_than_the_memory_is_refused_before_it_is_read() {
+    let dir = tempdir();
+    let replica = dir.path().join("group-1");
+    std::fs::create_dir(&replica).unwrap();
+    let snapshot = std::fs::File::create(replica.join("snap-001-00000000000000000017")).unwrap();
+    snapshot.set_len(300 << 20).unwrap();
+    let output =
+        run(&format!("start --listen 127.0.0.1:0 --memory 256MiB --data {:?}", dir.path()));
+    for part in ["300.0 MiB of snapshots", "the memory limit is 256.0 MiB", "raise --memory"] {
+        assert_fails(&output, EXIT_USAGE, part);
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn node_stops_with_a_sentence_if_its_log_does_not_fit_and_loses_nothing() {
+    let mut store = TestCluster::unstarted(Topology::Start(1));
+    store.variables.push(("SYNOD_SNAPSHOT_SIZE", "1GiB".into()));
+    let mut store = store.started();
+    let value = "v".repeat(100_000);
+    let lines = String::from_iter((0..2400).map(|key| format!("{key}\t{value}\n")));
+    assert_ok(&store.run_with_stdin("load -", lines));
+    store.kill(NODES[0]).unwrap();
+    store.variables.push(("SYNOD_MEMORY", "256MiB".into()));
+    store.start(NODES[0]).unwrap();
+    assert_eq!(store.wait_for_exit(NODES[0]), Some(EXIT_USAGE));
+    assert!(store.log(NODES[0]).contains("the data does not fit"));
+    store.variables.pop();
+    store.start(NODES[0]).unwrap();
+    assert_eq!(store.run_ok("scan --count-only"), "2400");
 }

@@ -18,7 +18,8 @@ use crate::{
     entries::format_entry,
     error::{CliError, Exit},
     flags::{ClientFlags, Format},
-    output, security,
+    loading::LoadGuard,
+    memory, output, security,
 };
 
 /// The directory of a stopped node.
@@ -45,7 +46,7 @@ pub(super) async fn run(
     format: Format,
 ) -> Result<(), CliError> {
     let explain = |error| flags.directory.explain(error);
-    let node = StoppedNode::open(flags.directory.storage()?).map_err(explain)?;
+    let node = flags.directory.load(StoppedNode::open)?;
     let id = node.id().0;
     for ReplicaSummary { group, applied, membership } in node.replicas() {
         let object = json!({
@@ -74,7 +75,7 @@ pub(super) async fn run(
 }
 
 pub(super) fn export(directory: &Directory, format: Format) -> Result<(), CliError> {
-    let keys = read_keys(directory.storage()?).map_err(|error| directory.explain(error))?;
+    let keys = directory.load(read_keys)?;
     keys.iter().try_for_each(|(key, entry)| {
         output::print_data(&format_entry(key, entry, Projection::Values, format))
     })?;
@@ -83,6 +84,16 @@ pub(super) fn export(directory: &Directory, format: Format) -> Result<(), CliErr
 }
 
 impl Directory {
+    /// Calls `read`, which loads all data of the directory into memory.
+    fn load<T>(
+        &self,
+        read: impl FnOnce(Arc<dyn Storage>) -> Result<T, RecoveryError>,
+    ) -> Result<T, CliError> {
+        let storage = self.storage()?;
+        let _guard = LoadGuard::new(&self.data, memory::system_bytes())?;
+        read(storage).map_err(|error| self.explain(error))
+    }
+
     /// Fails unless `--data` is the directory of a node of `synod start`.
     fn storage(&self) -> Result<Arc<dyn Storage>, CliError> {
         let data = self.data.display();
