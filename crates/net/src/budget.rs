@@ -9,8 +9,8 @@
 //! | [`Replies`](Pool::Replies) | replies that are not written yet | the service drops the reply |
 //! | [`Reserve`](Pool::Reserve) | urgent messages that did not fit into those two | the same |
 //!
-//! A connection waits only for other frames to arrive, and never for a request to finish. Otherwise a
-//! request for which others wait could be stuck behind a frame that waits for those others.
+//! A large frame, and whatever follows it on its connection, waits only for other frames to arrive. It never
+//! waits for a request to finish, because that request may itself wait for one behind the frame.
 //!
 //! The server counts frames and its write buffers. The service counts the rest, because only the service
 //! knows which requests are urgent, and how to tell a client to try again.
@@ -63,7 +63,7 @@ impl Budget {
     }
 
     /// Takes `bytes` from `pool`. If that is full, takes them from the reserve if `is_urgent` says so, and
-    /// otherwise returns `None`. An empty pool admits any size, so that no message is refused for ever.
+    /// otherwise returns `None`. An empty pool admits even a message that is larger than the pool.
     pub fn try_charge(
         &self,
         pool: Pool,

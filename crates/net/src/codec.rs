@@ -64,10 +64,10 @@ pub enum FrameError {
     /// byte.
     #[error("timed out waiting for the rest of a frame")]
     TimedOut,
-    /// The caller has left its replies unread for [`UNREAD_TIMEOUT`](crate::limits::UNREAD_TIMEOUT), while
-    /// others needed their memory.
-    #[error("the caller does not read its replies")]
-    Unread,
+    /// The caller has made no progress for [`STALL_TIMEOUT`](crate::limits::STALL_TIMEOUT), while others
+    /// needed its memory.
+    #[error("the caller has stalled, and its memory is needed")]
+    Stalled,
 }
 
 /// A serializable value of any type.

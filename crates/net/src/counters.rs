@@ -63,8 +63,8 @@ counters! {
     truncated,
     /// Closed: a partly received frame timed out.
     slow_frame,
-    /// Closed: the caller read no replies, and their memory was needed.
-    unread,
+    /// Closed: the caller made no progress, and its memory was needed.
+    stalled,
     /// Closed: an I/O error occurred.
     io_errors,
     /// Closed: a decoder panicked, because of malicious input or a bug in a message type.
@@ -118,7 +118,7 @@ impl Counters {
             Err(FrameError::Malformed(_)) => &self.malformed,
             Err(FrameError::Panicked) => &self.decoder_panics,
             Err(FrameError::TimedOut) => &self.slow_frame,
-            Err(FrameError::Unread) => &self.unread,
+            Err(FrameError::Stalled) => &self.stalled,
         });
     }
 }

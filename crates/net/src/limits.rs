@@ -58,9 +58,9 @@ pub const MAX_POOL_BYTES: usize = 64 * 1024 * 1024;
 /// most this many requests before it looks for replies again.
 pub const MAX_UNWRITTEN_REPLIES: usize = 64;
 
-/// A server closes a connection whose caller has read nothing for this long, if the
-/// [budget](crate::budget) has refused a message in that time.
-pub const UNREAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time after which a server closes a stalled connection, if others need its part of the
+/// [budget](crate::budget). A caller stalls if it reads no replies, or sends no more of a large frame.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time added to a call's timeout for every [`LARGE_FRAME`] bytes of its request: 2 s per MiB.
 pub const TIME_PER_LARGE_FRAME: Duration = Duration::from_millis(125);

@@ -22,7 +22,7 @@ use crate::{
     Connection,
     budget::{Budget, Charge, Pool},
     codec::{FrameError, Incoming, Outgoing, PREFIX_LEN, ServerCodec},
-    limits::{FLUSH_THRESHOLD, FRAME_TIMEOUT, LARGE_FRAME, READ_BUFFER_SIZE, UNREAD_TIMEOUT},
+    limits::{FLUSH_THRESHOLD, FRAME_TIMEOUT, LARGE_FRAME, READ_BUFFER_SIZE, STALL_TIMEOUT},
 };
 
 /// A codec that stops at the start of a large frame until memory is reserved for it.
@@ -84,15 +84,45 @@ pub(super) struct ServerTransport {
     replies: Budget,
     /// The write buffer, if it is larger than [`READ_BUFFER_SIZE`].
     unwritten: Option<Charge>,
-    stall: Option<Stall>,
+    read_stall: Stall,
+    write_stall: Stall,
 }
 
-/// A period in which the caller has read nothing.
-struct Stall {
-    unwritten_bytes: usize,
+/// Notices a caller that makes no progress while others need its memory. A client that is paused in the
+/// middle of a transfer would otherwise keep that memory for a long time.
+#[derive(Default)]
+struct Stall(Option<Period>);
+
+/// A period in which a buffer has not changed.
+struct Period {
+    buffered_bytes: usize,
     /// The budget's count of refusals at the start of the period.
     refusals: u64,
     timer: Pin<Box<Sleep>>,
+}
+
+impl Stall {
+    /// Becomes ready once `buffered_bytes` have not changed for [`STALL_TIMEOUT`], if others need the memory.
+    /// They do if the count of `refusals` has grown in that time, or if the caller `blocks_frames`.
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffered_bytes: usize,
+        refusals: u64,
+        blocks_frames: bool,
+    ) -> Poll<()> {
+        self.0.take_if(|period| period.buffered_bytes != buffered_bytes);
+        loop {
+            let start =
+                || Period { buffered_bytes, refusals, timer: Box::pin(sleep(STALL_TIMEOUT)) };
+            let period = self.0.get_or_insert_with(start);
+            ready!(period.timer.as_mut().poll(cx));
+            if period.refusals != refusals || blocks_frames {
+                return Poll::Ready(());
+            }
+            self.0 = None;
+        }
+    }
 }
 
 impl ServerTransport {
@@ -105,7 +135,8 @@ impl ServerTransport {
         let codec = BudgetedCodec { codec, reservation: None };
         let framed = Framed::with_capacity(stream, codec, READ_BUFFER_SIZE);
         let frame_pool = PollSemaphore::new(frames.frames());
-        let (wanted_permits, frame_start, timer, unwritten, stall) = Default::default();
+        let (wanted_permits, frame_start, timer, unwritten, read_stall, write_stall) =
+            Default::default();
         Self {
             framed,
             frames,
@@ -115,7 +146,8 @@ impl ServerTransport {
             timer,
             replies,
             unwritten,
-            stall,
+            read_stall,
+            write_stall,
         }
     }
 
@@ -158,24 +190,10 @@ impl ServerTransport {
         }
     }
 
-    /// Becomes ready when the caller has read nothing for [`UNREAD_TIMEOUT`], while others were refused.
-    /// A client that is paused with many replies would otherwise keep their memory for ever.
-    fn poll_unread_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let (unwritten_bytes, refusals) =
-            (self.framed.write_buffer().len(), self.replies.refusals());
-        self.stall.take_if(|stall| stall.unwritten_bytes != unwritten_bytes);
-        loop {
-            let stall = self.stall.get_or_insert_with(|| Stall {
-                unwritten_bytes,
-                refusals,
-                timer: Box::pin(sleep(UNREAD_TIMEOUT)),
-            });
-            ready!(stall.timer.as_mut().poll(cx));
-            if stall.refusals != refusals {
-                return Poll::Ready(());
-            }
-            self.stall = None;
-        }
+    /// Returns whether this connection has a place in the pool for frames, and that pool is used up.
+    fn blocks_frames(&self) -> bool {
+        let has_place = self.framed.codec().reservation.is_some() || self.wanted_permits.is_some();
+        has_place && self.frame_pool.available_permits() == 0
     }
 }
 
@@ -183,13 +201,18 @@ impl Stream for ServerTransport {
     type Item = Result<ClientMessage<Incoming>, FrameError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        match self.poll_message(cx) {
-            Poll::Ready(item) => {
-                self.frame_start = None;
-                Poll::Ready(item)
-            }
-            Poll::Pending => self.poll_frame_timeout(cx).map(|()| Some(Err(FrameError::TimedOut))),
+        if let Poll::Ready(item) = self.poll_message(cx) {
+            (self.frame_start, self.read_stall) = (None, Stall::default());
+            return Poll::Ready(item);
         }
+        // A frame that waits for its reservation is not read, so its sender cannot make progress.
+        if self.framed.codec().reservation.is_some() {
+            let (bytes, blocks_frames) = (self.framed.read_buffer().len(), self.blocks_frames());
+            if self.read_stall.poll(cx, bytes, 0, blocks_frames).is_ready() {
+                return Poll::Ready(Some(Err(FrameError::Stalled)));
+            }
+        }
+        self.poll_frame_timeout(cx).map(|()| Some(Err(FrameError::TimedOut)))
     }
 }
 
@@ -215,9 +238,15 @@ impl Sink<Response<Outgoing>> for ServerTransport {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
         if Pin::new(&mut self.framed).poll_flush(cx)?.is_pending() {
-            return self.poll_unread_timeout(cx).map(|()| Err(FrameError::Unread));
+            let (bytes, refusals) = (self.framed.write_buffer().len(), self.replies.refusals());
+            // Unwritten replies also stop the reading, perhaps in the middle of a frame.
+            let blocks_frames = self.blocks_frames();
+            return self
+                .write_stall
+                .poll(cx, bytes, refusals, blocks_frames)
+                .map(|()| Err(FrameError::Stalled));
         }
-        self.stall = None;
+        self.write_stall = Stall::default();
         if self.unwritten.take().is_some() {
             // An idle connection must not keep a large buffer.
             *self.framed.write_buffer_mut() = BytesMut::new();

@@ -13,7 +13,7 @@ use net::{
     Server,
     budget::{Budget, Pool},
     handshake::{self, Hello},
-    limits::{MAX_POOL_BYTES, MAX_UNWRITTEN_REPLIES, UNREAD_TIMEOUT},
+    limits::{MAX_POOL_BYTES, MAX_UNWRITTEN_REPLIES, STALL_TIMEOUT},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -94,11 +94,11 @@ fn only_an_urgent_message_gets_past_a_full_pool() {
 async fn caller_that_reads_nothing_is_closed_once_its_memory_is_needed() {
     let fixture = Fixture::new().await;
     let _paused = fixture.ask(1, MIB).await;
-    sleep(10 * UNREAD_TIMEOUT).await;
+    sleep(10 * STALL_TIMEOUT).await;
     assert_eq!(fixture.server.count("open"), 1, "nobody has needed the memory");
     assert!(!fixture.has_room_for_reply());
-    sleep(UNREAD_TIMEOUT).await;
-    assert_eq!(fixture.server.count("unread"), 1);
+    sleep(STALL_TIMEOUT).await;
+    assert_eq!(fixture.server.count("stalled"), 1);
     assert!(fixture.has_room_for_reply());
 }
 
@@ -108,7 +108,7 @@ async fn slow_reader_gets_its_reply_although_others_are_refused() {
     let (mut slow, mut part) = (fixture.ask(1, MIB).await, vec![0; MIB / 16]);
     assert!(!fixture.has_room_for_reply());
     for _ in 0..16 {
-        sleep(UNREAD_TIMEOUT * 3 / 4).await;
+        sleep(STALL_TIMEOUT * 3 / 4).await;
         fixture.has_room_for_reply();
         slow.read_exact(&mut part).await.unwrap();
     }
@@ -137,4 +137,18 @@ async fn pool_for_frames_follows_the_size_of_the_budget() {
         assert_eq!(timeout(MOMENT, stream.write_all(&data)).await.is_ok(), is_read);
         senders.push(stream);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sender_that_pauses_inside_a_frame_is_closed_once_another_frame_waits() {
+    let (fixture, data) = (Fixture::new().await, vec![0; MIB / 2]);
+    fixture.pool_bytes.store(3 * MIB / 2, Relaxed);
+    let mut paused = fixture.ask(0, 0).await;
+    paused.write_u32(MIB as u32).await.unwrap();
+    sleep(5 * STALL_TIMEOUT).await;
+    assert_eq!(fixture.server.count("open"), 1, "nobody has needed the memory");
+    let mut next = fixture.ask(0, 0).await;
+    next.write_u32(MIB as u32).await.unwrap();
+    timeout(STALL_TIMEOUT + MOMENT, next.write_all(&data)).await.unwrap().unwrap();
+    assert_eq!(fixture.server.count("stalled"), 1);
 }
