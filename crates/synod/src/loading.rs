@@ -6,15 +6,16 @@
 //! the rest, a thread watches the resident memory until the data is loaded. Loading keeps the runtime's
 //! thread busy, so a task could not do that.
 
-use std::{convert::Infallible, fs, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, fs, path::Path, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
 use cluster::{
     inspect::RETRY_INTERVAL,
-    probe::{Hosted, Probe},
+    probe::{Hosted, Probe, Replica},
 };
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use net::{Addr, Network};
+use paxosrsm::message::NodeStatus;
 use sysinfo::{Process, System};
 
 use crate::{
@@ -55,8 +56,10 @@ impl LoadGuard {
             true => "raise --memory",
             false => "give the container or machine more memory",
         };
-        let error =
-            CliError::usage(format!("the data does not fit: {sizes}; nothing is lost: {step}"));
+        let error = CliError::new(
+            Exit::Environment,
+            format!("the data does not fit: {sizes}; nothing is lost: {step}"),
+        );
         if snapshot_bytes > limit {
             return Err(error);
         }
@@ -72,7 +75,7 @@ impl LoadGuard {
                     error.report();
                     logging::flush();
                     // A directory survives a crash at any point.
-                    std::process::exit(Exit::Usage as i32);
+                    std::process::exit(Exit::Environment as i32);
                 }
                 warning.take_if(|_| resident > limit / 2).inspect(|text| eprintln!("{text}"));
             }
@@ -80,19 +83,22 @@ impl LoadGuard {
         Ok(Self(Some(guard)))
     }
 
-    /// Stops watching once the node at `addr` has applied its own logs. It is never stopped while it
-    /// catches up from its peers.
+    /// Stops watching once the node at `addr` has applied what its replicas knew to be committed when they
+    /// first answered. What they fetch from their peers after that is never refused.
     pub(crate) async fn end_when_loaded(self, network: Arc<dyn Network>, addr: Addr) {
+        let mut first_committed = BTreeMap::new();
+        let mut is_loaded = |replica: &Replica| {
+            replica.status.as_ref().is_some_and(|NodeStatus { replica: status, .. }| {
+                let end = first_committed.entry(replica.group.clone());
+                status.applied >= *end.or_insert(status.consensus.committed)
+            })
+        };
         while self.0.is_some() {
-            if let Ok(Probe { replicas, .. }) =
-                Probe::ask(&network, &addr, &Hosted::ByRegistry).await
+            // A starting node lists no replicas yet. Nor does a spare, but it has no files to watch for.
+            if let Ok(probe) = Probe::ask(&network, &addr, &Hosted::ByRegistry).await
+                && probe.replicas.iter().map(&mut is_loaded).min() == Some(true)
             {
-                let statuses = replicas.iter().map(|it| Some(&it.status.as_ref()?.replica));
-                let loaded =
-                    statuses.map(|it| it.is_some_and(|it| it.applied >= it.consensus.committed));
-                if loaded.min() == Some(true) {
-                    return;
-                }
+                return;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
