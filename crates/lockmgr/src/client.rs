@@ -20,7 +20,7 @@ pub type Error = ClientError<Refusal>;
 #[derive(Clone)]
 pub struct Connections {
     pub(crate) calls: paxosrsm::client::Connections<LockStateMachine>,
-    /// Long polls have connections of their own, so that they cannot delay a renewal or a release.
+    /// Long polls have connections of their own, so that no renewal or release queues behind them.
     pub(crate) polls: paxosrsm::client::Connections<LockStateMachine>,
 }
 

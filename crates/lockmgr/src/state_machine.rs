@@ -157,6 +157,12 @@ impl StateMachine for LockStateMachine {
         matches!(command, LogEntry::Client(Command::Open { .. } | Command::Acquire(_)))
     }
 
+    /// The long polls of those who wait for a lock must not keep its holder from releasing it.
+    fn is_urgent(command: &LogEntry) -> bool {
+        use Command::{Cancel, Close, Release};
+        matches!(command, LogEntry::Client(Release(_) | Cancel { .. } | Close { .. }))
+    }
+
     fn query(&self, query: Query) -> LockServiceReply {
         match query {
             Query::Renew(owner) => match self.state.revoked_up_to(owner) {

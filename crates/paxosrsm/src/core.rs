@@ -353,8 +353,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Lets the replica pause a slow state machine, to send heartbeats. Without a stopwatch, it applies
-    /// each entry in the step in which it learns of the commit.
+    /// Lets the replica pause a slow state machine, to send heartbeats. Without a stopwatch, it pauses
+    /// only after large results.
     #[must_use]
     pub fn with_stopwatch(mut self, stopwatch: impl Stopwatch + 'static) -> Self {
         self.backlog.stopwatch = Some(Box::new(stopwatch));

@@ -140,7 +140,9 @@ fn reply(
                 }
             }
             if !command.reads().iter().all(|key| keyspace.knows(key)) {
-                return Reply::Error("UNKNOWN applied, but a failover has lost the reply".into());
+                return Reply::Error(
+                    "UNKNOWN applied, but a failover or overload has lost the reply".into(),
+                );
             }
             match (command, now) {
                 (Command::Read(..), Err(error)) if keyspace.time_needed(command).is_some() => {

@@ -288,3 +288,10 @@ fn leader_renews_nothing_in_another_leaders_epoch() {
         "the leader must start a new epoch"
     );
 }
+
+#[test]
+fn release_is_urgent_and_acquisition_is_not() {
+    let is_urgent = |command| LockStateMachine::is_urgent(&LogEntry::Client(command));
+    assert!(is_urgent(release(1, 2, "k")) && is_urgent(Command::Close(Owner::session(1))));
+    assert!(!is_urgent(acquire(1, 1, exclusive("k"))));
+}

@@ -58,7 +58,7 @@ pub(super) struct SpaceState {
     /// The number of consecutive intervals in which this leader lacked the report of a voter.
     unreported_intervals: u8,
     /// Bytes of the commands that this leader has proposed, and that are not yet committed. A failed request
-    /// does not tell its size, so the count then starts anew.
+    /// does not tell its size, so the count then starts anew. It may thus be too low, but never stays too high.
     pub(super) proposed_bytes: usize,
     /// Bytes of commands since the latest snapshot started.
     applied_bytes: u64,

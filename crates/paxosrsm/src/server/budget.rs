@@ -5,8 +5,9 @@
 //! too. A command has been applied by then, so its client gets `OutcomeUnknown`, and the retry fetches the
 //! response as it does after any lost reply.
 //!
-//! The messages of the consensus protocol are not counted. [Urgent](StateMachine::is_urgent) commands, the
-//! requests of other nodes and questions about the status may use the reserve.
+//! Consensus is not counted, and a node's question about the status is never refused. The reserve is for
+//! [urgent](StateMachine::is_urgent) commands, for a client's question about the status, and for the requests
+//! of other nodes. A forwarded request does not say who has sent it, so it counts as that of a client.
 //!
 //! Refusing a large message is costly, because the node has received or produced all of it. If 200 clients
 //! each repeated 1 MiB ten times a second, the node would do nothing else. So such a `Busy` is sent late.
@@ -78,7 +79,8 @@ impl ClientBudget {
         let (bytes, is_command) = client.map_or((0, false), |it| (it.bytes.len(), it.is_command));
         let is_urgent = || is_from_node || client.is_none_or(self.is_urgent);
         match self.budget.try_charge(Pool::Requests, bytes + OVERHEAD_BYTES, is_urgent) {
-            None => Err(self.refuse(bytes, bytes)),
+            // The other nodes would take a replica for dead that does not tell its status.
+            None if client.is_some() || !is_from_node => Err(self.refuse(bytes, bytes)),
             charge => {
                 Ok(Admitted { budget: Arc::clone(self), charge, bytes, is_command, is_from_node })
             }
