@@ -56,23 +56,23 @@ impl LoadGuard {
             true => "raise --memory",
             false => "give the container or machine more memory",
         };
-        let error = CliError::new(
-            Exit::Environment,
-            format!("the data does not fit: {sizes}; nothing is lost: {step}"),
-        );
+        // Other programs on the machine may leave less than the limit, so a kill remains possible.
+        let mut warning = Some(format!("loading the data takes over half of the memory: {sizes}"));
+        let refusal = move |needed| {
+            let needed = ByteSize(needed);
+            let problem = format!("the data does not fit, as it takes over {needed} in memory");
+            CliError::new(Exit::Environment, format!("{problem}: {sizes}; nothing is lost: {step}"))
+        };
         if snapshot_bytes > limit {
-            return Err(error);
+            return Err(refusal(snapshot_bytes));
         }
         let (guard, dropped) = bounded(0);
         std::thread::Builder::new().name("load-guard".to_owned()).spawn(move || {
             let Ok(mut system) = System::new() else { return };
-            // Other programs on the machine may leave less than the limit, so a kill remains possible.
-            let mut warning =
-                Some(format!("loading the data takes over half of the memory: {sizes}"));
             while dropped.recv_timeout(MEASURE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let resident = memory::this_process(&mut system).map_or(0, Process::memory);
                 if resident > max_resident {
-                    error.report();
+                    refusal(resident).report();
                     logging::flush();
                     // A directory survives a crash at any point.
                     std::process::exit(Exit::Environment as i32);

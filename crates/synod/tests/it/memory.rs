@@ -5,8 +5,8 @@ mod large_values;
 use testbed::Topology;
 
 use crate::harness::{
-    EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok, exit_code, lacks_linux,
-    run, stderr, stdout, tempdir, wait_until,
+    EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
+    exit_code, lacks_linux, run, stderr, stdout, tempdir, wait_until,
 };
 
 fn assert_peaks_below_limit(store: &TestCluster) {
@@ -67,7 +67,7 @@ fn snapshot_that_is_larger_than_the_memory_is_refused_before_it_is_read() {
     let output =
         run(&format!("start --listen 127.0.0.1:0 --memory 256MiB --data {:?}", dir.path()));
     for part in ["300.0 MiB of snapshots", "the memory limit is 256.0 MiB", "raise --memory"] {
-        assert_fails(&output, EXIT_USAGE, part);
+        assert_fails(&output, EXIT_ENVIRONMENT, part);
     }
 }
 
@@ -83,7 +83,7 @@ fn node_stops_with_a_sentence_if_its_log_does_not_fit_and_loses_nothing() {
     store.kill(NODES[0]).unwrap();
     store.variables.push(("SYNOD_MEMORY", "256MiB".into()));
     store.start(NODES[0]).unwrap();
-    assert_eq!(store.wait_for_exit(NODES[0]), Some(EXIT_USAGE));
+    assert_eq!(store.wait_for_exit(NODES[0]), Some(EXIT_ENVIRONMENT));
     assert!(store.log(NODES[0]).contains("the data does not fit"));
     store.variables.pop();
     store.start(NODES[0]).unwrap();
