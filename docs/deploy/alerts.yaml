@@ -17,13 +17,15 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} voters of group {{ $labels.group }} do not answer the leader"
-      - alert: SynodFewVoters
-        expr: max without (instance, pod) (synod_server_voters_possible - synod_server_voters) > 0
+      - alert: SynodLowTolerance
+        expr: >
+          max without (instance, pod)
+          (synod_server_tolerated_failures_wanted - synod_server_tolerated_failures) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "group {{ $labels.group }} lacks {{ $value }} voters"
+          summary: "group {{ $labels.group }} survives fewer {{ $labels.domain }} failures than asked for"
       - alert: SynodSlowDisk
         expr: >
           histogram_quantile(0.99, rate(synod_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.25

@@ -7,6 +7,7 @@
 #![deny(clippy::disallowed_methods)]
 
 mod clocks;
+mod stopping;
 mod transactions;
 mod whole_store;
 
@@ -23,7 +24,8 @@ use protocol::{Gid, NodeId};
 use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 
-use crate::registry::GroupId;
+use crate::{registry::GroupId, tolerance::Tolerance};
+pub use stopping::{StopObstacle, check_stop};
 pub use transactions::stuck_transactions;
 pub(crate) use whole_store::of_cluster;
 
@@ -53,14 +55,16 @@ pub struct Report {
     pub down: Option<Vec<NodeId>>,
     /// The nodes of a cluster that run no replica.
     pub idle: Vec<IdleNode>,
+    /// The further failures that a cluster survives. `None` for a single layer.
+    pub tolerance: Option<Tolerance>,
 }
 
 impl Report {
     /// Returns a report that has only a verdict.
     #[must_use]
     pub fn new(health: Health) -> Self {
-        let (findings, groups, idle) = <_>::default();
-        Self { health, findings, is_changing: false, groups, shards: None, down: None, idle }
+        let (findings, groups, shards, down, idle, tolerance) = <_>::default();
+        Self { health, findings, is_changing: false, groups, shards, down, idle, tolerance }
     }
 
     /// Returns the report on a store that cannot be asked, because of `error`.

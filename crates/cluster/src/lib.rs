@@ -74,6 +74,7 @@ pub mod registry;
 pub mod room;
 mod router;
 pub mod storage;
+pub mod tolerance;
 
 pub use admin::Admin;
 pub use bytes::Bytes;

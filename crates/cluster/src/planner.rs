@@ -31,6 +31,9 @@ use crate::{
 /// How long spares must be up before they form a set. Nodes that are started together then get the
 /// chance to be spread over zones, or to take the place of a dead one.
 pub const FORM_AFTER: Duration = Duration::from_secs(10);
+/// How long a spare must be up before it brings another zone to the first set. Nodes that are started
+/// together register within this time, and the choice among all of them spreads the later sets best.
+const NEW_ZONE_AFTER: Duration = Duration::from_secs(2);
 
 /// One request that the registry's leader sends.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,7 +117,21 @@ fn fill(view: &Overview, gid: Gid) -> Option<Change> {
     if !has_room || registry.missing_founders() > 0 {
         return None;
     }
-    Some(Change::Assign(choose_spare(view, gid, None)?, gid))
+    let spare = choose_spare(view, gid, None)?;
+    (uptime(view, spare) >= delay_for_zones(view, gid, spare)).then_some(Change::Assign(spare, gid))
+}
+
+/// Returns how long a set waits for a better node than `spare`. The first nodes to register may share a
+/// zone, and a replica never moves by itself. A repair does not wait.
+fn delay_for_zones(view: &Overview, gid: Gid, spare: NodeId) -> Duration {
+    let registry = &view.registry;
+    let is_repair =
+        !registry.retired.is_empty() || registry.nodes_of(gid).any(|it| !registry.is_staying(it));
+    match count_in_zone(view, registry.staying(gid), spare) {
+        _ if is_repair || !registry.has_zones() => Duration::ZERO,
+        0 => NEW_ZONE_AFTER,
+        _ => FORM_AFTER,
+    }
 }
 
 /// Lets a node leave that has lost its disk or has been down for too long, if a spare can take its place.
@@ -152,14 +169,17 @@ fn take_back(view: &Overview) -> Option<Change> {
     })
 }
 
-/// Returns the spare whose zone is rarest among the nodes of a set, not counting `leaving`. A spare that is
-/// too small for the set's data comes last.
+/// Returns the spare whose zone is rarest among the nodes of a set, not counting `leaving`. Of equally rare
+/// zones it takes the one with the most spares, which leaves the best choice for later sets.
+/// A spare that is too small for the set's data comes last.
 fn choose_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<NodeId> {
     let others = view.registry.staying(gid).filter(|node| Some(*node) != leaving);
+    let spares = Vec::from_iter(free_spares(view, leaving));
     let rank = |spare: &NodeId| {
-        (count_in_zone(view, others.clone(), *spare), Reverse(uptime(view, *spare)))
+        let supply = count_in_zone(view, spares.iter().copied(), *spare);
+        (count_in_zone(view, others.clone(), *spare), Reverse((supply, uptime(view, *spare))))
     };
-    free_spares(view, leaving).min_by_key(|it| (view.shortage(*it, gid).is_some(), rank(it)))
+    spares.iter().copied().min_by_key(|it| (view.shortage(*it, gid).is_some(), rank(it)))
 }
 
 /// Iterates over the spares, except those on the machine of a node of a set other than `leaving`. Such a
@@ -176,8 +196,10 @@ fn uptime(view: &Overview, node: NodeId) -> Duration {
     if let Contact::Up(time) = view.contact(node) { time } else { Duration::ZERO }
 }
 
+/// Counts the `nodes` that may be in the zone of `like`. A node without a zone may be in any.
 fn count_in_zone(view: &Overview, nodes: impl Iterator<Item = NodeId>, like: NodeId) -> usize {
-    nodes.filter(|node| view.registry.zone(*node) == view.registry.zone(like)).count()
+    let zone = view.registry.zone(like);
+    nodes.filter(|node| zone.is_empty() || [zone, ""].contains(&view.registry.zone(*node))).count()
 }
 
 /// Retires a leaving node once none of its groups needs it.
@@ -199,14 +221,14 @@ fn retire(view: &Overview) -> Option<Change> {
 /// Makes a new set of spares, keeping one back for each node that may need a successor.
 fn form(view: &Overview) -> Option<Change> {
     let registry = &view.registry;
-    let mut spares =
-        BTreeSet::from_iter(free_spares(view, None).filter(|it| uptime(view, *it) >= FORM_AFTER));
+    let mut spares = BTreeSet::from_iter(free_spares(view, None));
+    let has_waited = |spare: &NodeId| uptime(view, *spare) >= FORM_AFTER;
     let needed = room::for_new_set(view);
     spares.retain(|spare| view.room(*spare).shortage(needed).is_none());
     let in_sets = registry.sets.keys().flat_map(|gid| registry.staying(*gid));
     let down = in_sets.filter(|node| !view.is_up(*node)).count();
     let is_settled = registry.sets.values().all(|set| set.phase != Phase::Founding);
-    if !is_settled || spares.len() < registry.replicas + down {
+    if !is_settled || spares.iter().copied().filter(has_waited).count() < registry.replicas + down {
         return None;
     }
     let mut nodes = BTreeSet::new();
@@ -215,13 +237,15 @@ fn form(view: &Overview) -> Option<Change> {
         let rank = |spare: &NodeId| {
             let count =
                 |nodes: &BTreeSet<NodeId>| count_in_zone(view, nodes.iter().copied(), *spare);
-            (count(&nodes), Reverse((count(&spares), uptime(view, *spare))))
+            let has_no_zone = registry.zone(*spare).is_empty();
+            (has_no_zone, count(&nodes), Reverse((count(&spares), uptime(view, *spare))))
         };
         let best = spares.iter().copied().min_by_key(rank)?;
         spares.remove(&best);
         nodes.insert(best);
     }
-    Some(Change::Form(nodes))
+    // The spares that have waited first may all be in one zone, so the choice includes the others.
+    nodes.iter().all(has_waited).then_some(Change::Form(nodes))
 }
 
 /// Moves a set on to its next phase, once the present one is over.
@@ -348,7 +372,7 @@ impl fmt::Display for Step {
 }
 
 /// Returns `node 2` or `nodes 2, 3`.
-fn name_nodes(nodes: impl Iterator<Item = NodeId>) -> String {
-    let ids = Vec::from_iter(nodes.map(|node| node.0.to_string()));
+pub(crate) fn name_nodes(nodes: impl IntoIterator<Item = NodeId>) -> String {
+    let ids = Vec::from_iter(nodes.into_iter().map(|node| node.0.to_string()));
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(", "))
 }

@@ -46,8 +46,8 @@ pub struct Probe {
     pub id: NodeId,
     /// The replicas that it should run.
     pub replicas: Vec<Replica>,
-    /// The number of voters that each group could have with the nodes of the cluster, if it is one.
-    pub possible_voters: Option<usize>,
+    /// Its copy of the registry, if it is a node of a cluster.
+    pub registry: Option<Registry>,
     /// Whether the planner keeps a node of this set a learner, because the set has an even size.
     may_learn: bool,
     /// Why the node does not serve yet, apart from the state of its replicas.
@@ -103,7 +103,7 @@ impl Probe {
                 let set = registry.set_of(self.id);
                 let groups = set.into_iter().flat_map(GroupId::of_set);
                 groups.for_each(|group| self.add_group(network, addr, group));
-                self.possible_voters = Some(registry.possible_voters());
+                self.registry = Some(registry.clone());
                 self.may_learn = set.is_some_and(|gid| {
                     let (nodes, staying) = (registry.nodes_of(gid), registry.staying(gid).count());
                     nodes.count() == staying && staying.is_multiple_of(2)

@@ -402,6 +402,12 @@ impl Registry {
         self.nodes.get(&node).map_or("", |entry| &entry.zone)
     }
 
+    /// Returns whether any node that stays has a zone.
+    #[must_use]
+    pub fn has_zones(&self) -> bool {
+        self.nodes.values().any(|entry| !entry.is_leaving && !entry.zone.is_empty())
+    }
+
     /// Returns the number of voters that each group could have with the nodes that stay.
     #[must_use]
     pub fn possible_voters(&self) -> usize {

@@ -11,6 +11,7 @@ use crate::{
     overview::{Contact, MAX_SILENCE, Overview},
     planner::{self, Severity},
     registry::{GroupId, Phase},
+    tolerance::{Tolerance, tolerance},
 };
 
 type Groups = BTreeMap<GroupId, GroupStatus>;
@@ -95,9 +96,10 @@ fn judge(
     let can_repair = view.leader(GroupId::Registry).is_some();
     findings.retain(|(severity, _)| can_repair || *severity != Severity::Waiting);
     findings.extend(replica_findings(view, groups));
+    let tolerance = tolerated(view, groups);
     // The planner's view is older than the replies, and may lack a change that has just begun.
     if findings.iter().all(|(severity, _)| *severity == Severity::Remark)
-        && tolerated(view, groups) < view.registry.possible_voters().min(3) / 2
+        && tolerance.nodes < view.registry.possible_voters() / 2
     {
         findings.push((Severity::InProgress, "a group is changing its members".to_owned()));
     }
@@ -116,7 +118,8 @@ fn judge(
         HealthLevel::Healthy
     };
     let level = outages.iter().map(|(level, _)| *level).fold(level, Ord::max);
-    let mut report = Report::new(Health(level, headline(view, groups, shards, level)));
+    let mut report = Report::new(Health(level, headline(view, tolerance, shards, level)));
+    report.tolerance = Some(tolerance);
     report.is_changing = findings.iter().any(|(severity, _)| *severity == Severity::InProgress)
         || !planner::plan(view).is_empty()
         || (level == HealthLevel::Healthy && shards.moving > Some(0));
@@ -151,29 +154,43 @@ fn set_findings(
     planned.chain(cuts.map(|(from, to)| cut(GroupId::Shards(*from), to.set()))).collect()
 }
 
-fn headline(view: &Overview, groups: &Groups, shards: ShardCounts, level: HealthLevel) -> String {
+fn headline(
+    view: &Overview,
+    tolerance: Tolerance,
+    shards: ShardCounts,
+    level: HealthLevel,
+) -> String {
     let nodes = &view.registry.nodes;
     let up = nodes.keys().filter(|node| view.is_up(**node)).count();
     let count = format!("{up} of {} nodes up", nodes.len());
     if level >= HealthLevel::NotServing {
         return count;
     }
-    let margin = match tolerated(view, groups) {
+    let margin = match tolerance.nodes {
         0 if up == nodes.len() => "one failure stops it".to_owned(),
         0 => "one more failure stops it".to_owned(),
         tolerated if view.registry.sets.len() == 1 => format!("{tolerated} more can fail"),
         tolerated => format!("in each group {tolerated} more can fail"),
     };
+    let zones = match tolerance.zones {
+        _ if tolerance.nodes == 0 || tolerance.wanted_zones == 0 => String::new(),
+        0 => ", but not a whole zone".to_owned(),
+        1 => ", or any one zone".to_owned(),
+        zones => format!(", or any {zones} zones"),
+    };
     let moving = shards.moving.filter(|count| *count > 0);
     let moving = moving.map_or(String::new(), |count| format!("; shards moving: {count}"));
-    format!("{count}, {margin}{moving}")
+    format!("{count}, {margin}{zones}{moving}")
 }
 
-/// Returns how many nodes can fail, whichever they are. A group without keys does not count.
-fn tolerated(view: &Overview, groups: &Groups) -> usize {
+/// Returns the further failures that the store survives. A group without keys does not count.
+fn tolerated(view: &Overview, groups: &Groups) -> Tolerance {
     let has_keys = |gid| view.shards.as_ref().is_none_or(|it| it.has_keys(gid));
     let needed = groups.values().filter(|group| !group.gid.is_some() || has_keys(group.gid));
-    needed.map(GroupStatus::tolerated).min().unwrap_or_default()
+    let voters = |group: &GroupStatus| {
+        group.voters().into_iter().map(|it| (it, group.state(it) == MemberState::Up)).collect()
+    };
+    tolerance(&view.registry, needed.map(voters))
 }
 
 /// Returns the faults of single replicas, that are too recent for the planner to count their node as down.
@@ -202,11 +219,14 @@ fn replica_findings(view: &Overview, groups: &Groups) -> Vec<(Severity, String)>
 /// Returns advice about a cluster that works as intended.
 fn remarks(view: &Overview) -> impl Iterator<Item = (Severity, String)> {
     let registry = &view.registry;
-    let is_small =
-        registry.nodes.len() < registry.replicas.min(3) && registry.missing_founders() == 0;
+    let is_small = registry.nodes.len() < registry.replicas && registry.missing_founders() == 0;
     let growth = registry.nodes.values().next().filter(|_| is_small).map(|entry| {
         let command = format!("synod start --join {}", entry.address);
-        format!("it takes three nodes to survive a failure: add nodes with `{command}`")
+        let need = match registry.replicas {
+            5 => "five nodes to survive two failures, as --replicas 5 asks",
+            _ => "three nodes to survive a failure",
+        };
+        format!("it takes {need}: add nodes with `{command}`")
     });
     let dead_spares =
         registry.nodes.keys().filter(|it| registry.is_spare(**it) && !view.is_up(**it));

@@ -4,11 +4,15 @@ use std::collections::BTreeSet;
 
 use protocol::{Gid, NodeId};
 
-use super::{choose_spare, members, missing_founder, name_nodes, needs_repair, room};
+use super::{
+    choose_spare, count_in_zone, free_spares, members, missing_founder, name_nodes, needs_repair,
+    room,
+};
 use crate::{
     health::MemberState,
     overview::{Contact, Overview},
     registry::{FIRST_SET, GroupId, Phase, voters_among},
+    tolerance::{Tolerance, tolerance},
 };
 
 /// One sentence about a replica set.
@@ -41,10 +45,14 @@ pub fn findings(view: &Overview) -> Vec<Finding> {
     let of_set = |&set: &Gid| {
         let down = view.registry.staying(set).filter_map(move |node| down(view, set, node));
         let step = progress(view, set).or_else(|| too_few_nodes(view, set));
-        let found = match stalled_founding(view, set).or_else(|| no_leader(view, set)) {
+        let mut found = match stalled_founding(view, set).or_else(|| no_leader(view, set)) {
             Some(finding) => vec![finding],
-            None => down.chain(step).chain(shared_zone(view, set)).collect(),
+            None => down.chain(step).collect(),
         };
+        // No node should be removed for the sake of zones while its set has a fault or is changing.
+        if found.is_empty() {
+            found.extend(poor_spread(view, set));
+        }
         found.into_iter().map(move |(severity, text)| Finding { set, severity, text })
     };
     let remark = |(set, text)| Finding { set, severity: Severity::Remark, text };
@@ -77,10 +85,10 @@ fn no_leader(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
         missing.into_iter().partition(|node| view.emptied.contains(node));
     let mut steps = Vec::new();
     if !stopped.is_empty() {
-        steps.push(format!("start {}", name_nodes(stopped.into_iter())));
+        steps.push(format!("start {}", name_nodes(stopped)));
     }
     if !emptied.is_empty() {
-        let nodes = name_nodes(emptied.into_iter());
+        let nodes = name_nodes(emptied);
         steps.push(format!("restart {nodes} with the original --data in place of an empty one"));
     }
     let hint = "or, if the disks are lost, see `synod node recover --help`";
@@ -198,9 +206,55 @@ fn too_few_nodes(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
     (voters_among(nodes) < view.registry.possible_voters()).then_some((Severity::Blocked, text))
 }
 
-fn shared_zone(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
-    let mut seen = BTreeSet::new();
-    let mut zones = view.registry.staying(gid).map(|node| view.registry.zone(node));
-    let zone = zones.find(|zone| !zone.is_empty() && !seen.insert(*zone))?;
-    Some((Severity::Remark, format!("{gid} has several nodes in zone {zone}")))
+/// Explains a set that would lose its majority with one zone, and names the next step that spreads it.
+fn poor_spread(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
+    let registry = &view.registry;
+    let membership = &view.leader(GroupId::Shards(gid))?.membership;
+    let voters = || membership.voters.keys().copied();
+    let Tolerance { nodes, zones, wanted_zones, .. } =
+        tolerance(registry, [voters().map(|node| (node, true)).collect()]);
+    // A set that survives no failure at all needs nodes first, in whichever zone.
+    if zones >= wanted_zones || nodes == 0 {
+        return None;
+    }
+    let candidates = registry.staying(gid).chain(free_spares(view, None));
+    let unknown = Vec::from_iter(candidates.filter(|node| registry.zone(*node).is_empty()));
+    let text = if unknown.is_empty() {
+        let crowded = voters().max_by_key(|node| count_in_zone(view, voters(), *node))?;
+        let (zone, step) = (registry.zone(crowded), spreading_step(view, gid, crowded));
+        format!("{gid} does not survive the loss of zone {zone}: {step}")
+    } else {
+        let nodes = name_nodes(unknown);
+        format!("{gid} may not survive the loss of a zone: restart {nodes} with --zone")
+    };
+    Some((Severity::Remark, text))
+}
+
+/// Returns the next step for a set that has too many voters in the zone of the node `crowded`.
+fn spreading_step(view: &Overview, gid: Gid, crowded: NodeId) -> String {
+    let (registry, id) = (&view.registry, crowded.0);
+    // A zone may have a minority of a complete set: one of three nodes, or two of five.
+    let is_full =
+        |node: &NodeId| count_in_zone(view, registry.staying(gid), *node) >= registry.replicas / 2;
+    let full = registry.staying(gid).filter(is_full).map(|node| registry.zone(node));
+    let add = match Vec::from_iter(BTreeSet::from_iter(full)).join(" and ") {
+        zones if zones.is_empty() => "add a node".to_owned(),
+        zones => format!("add a node in a zone other than {zones}"),
+    };
+    if registry.staying(gid).count() < registry.replicas {
+        return add;
+    }
+    if let Some(spare) = choose_spare(view, gid, Some(crowded)).filter(|it| !is_full(it)) {
+        let (zone, spare) = (registry.zone(spare), spare.0);
+        return format!(
+            "run `synod node remove {id}`, so that node {spare} in zone {zone} takes over"
+        );
+    }
+    match free_spares(view, None).nth(registry.replicas.saturating_sub(2)) {
+        Some(NodeId(spare)) => format!(
+            "run `synod node remove {spare}`, because one more spare would form a new group, and then \
+             start a node in another zone"
+        ),
+        None => format!("{add}, and run `synod node remove {id}` once the new node is a spare"),
+    }
 }

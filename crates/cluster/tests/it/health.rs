@@ -1,6 +1,9 @@
 //! The verdicts on a group and on a sharded store.
 
-use cluster::health::{self, GroupStatus, ShardCounts};
+use cluster::{
+    health::{self, GroupStatus, Report, ShardCounts, check_stop},
+    registry::{GroupId, Registry},
+};
 use paxos::{Member, Membership, PeerHealth};
 use paxosrsm::{consensus::Role, message::NodeStatus};
 use protocol::{DiskId, Gid, NodeId};
@@ -95,6 +98,27 @@ fn replica_is_ready_only_if_it_votes_under_a_leader_that_has_replied() {
     ] {
         assert_eq!(group(0, letters).obstacle(NodeId(3), may_learn), obstacle, "{letters}");
     }
+}
+
+#[test]
+fn node_is_safe_to_stop_if_the_other_voters_that_have_caught_up_are_a_majority() {
+    let is_safe = |group| {
+        let groups = vec![(Some(GroupId::Locks), group)];
+        let report = Report { groups, ..Report::unreachable("") };
+        check_stop(&Registry::default(), &report, NodeId(2)).is_ok()
+    };
+    for letters in ["uuu", "fff", "udu", "ulud", "uuuud", "uuubu"] {
+        assert!(is_safe(group(0, letters)), "{letters}");
+    }
+    for letters in ["uu", "uud", "uu?", "uub", "uuc", "uuh", "uuw", "uudl", "uuudb", "duuuu"] {
+        assert!(!is_safe(group(0, letters)), "{letters}");
+    }
+    // The leader still remembers node 3 as caught up.
+    let mut returned = group(0, "uuu");
+    let leader = &mut returned.nodes[0].1.as_mut().unwrap().replica;
+    (leader.consensus.committed.0, leader.applied.0) = (1000, 1000);
+    assert!(!is_safe(returned));
+    assert!(check_stop(&Registry::default(), &Report::unreachable(""), NodeId(2)).is_err());
 }
 
 #[test]

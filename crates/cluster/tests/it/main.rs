@@ -10,6 +10,7 @@ mod simulation;
 mod backup;
 mod founding;
 mod golden;
+mod placement;
 mod planner;
 mod random_plans;
 mod registry;
@@ -26,6 +27,7 @@ mod room;
 mod search;
 mod silent_leader;
 mod space;
+mod stopping;
 mod stuck_transactions;
 
 // A node on a real disk and port

@@ -249,7 +249,7 @@ fn sets_span_the_zones_but_repair_does_not_wait_for_one() {
     assert_eq!(model.registry.set_of(same_zone), Some(FIRST_SET));
     model.down.insert(NodeId(5));
     model.settle();
-    assert_finding(&mut model, Severity::Remark, "group 1 has several nodes in zone a");
+    assert_finding(&mut model, Severity::Remark, "group 1 does not survive the loss of zone a");
 }
 
 #[test]

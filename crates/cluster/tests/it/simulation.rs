@@ -12,6 +12,7 @@ use std::{
 
 use cluster::{
     Admin, Client, Config, Node, NodeError,
+    health::{Report, StopObstacle, check_stop},
     overview::Overview,
     planner::{Severity, findings, plan},
     registry::GroupId,
@@ -224,10 +225,20 @@ impl Simulation {
 
     /// Returns the verdict and the findings of `synod status`.
     pub async fn status(&self) -> String {
+        self.inspect().await.summary()
+    }
+
+    async fn inspect(&self) -> Report {
         let time_limit = Duration::from_secs(3);
-        cluster::inspect::cluster(&self.network("admin"), &self.addrs(), None, time_limit)
-            .await
-            .summary()
+        cluster::inspect::cluster(&self.network("admin"), &self.addrs(), None, time_limit).await
+    }
+
+    /// Judges once, as `synod node safe-to-stop` does, whether the node on a machine can be stopped.
+    pub async fn check_stop(&self, machine: u16) -> Result<(), StopObstacle> {
+        let admin = self.admin().await;
+        let mut nodes = admin.registry().nodes.iter();
+        let (node, _) = nodes.rfind(|(_, entry)| entry.address == addr(machine).as_str()).unwrap();
+        check_stop(admin.registry(), &self.inspect().await, *node)
     }
 
     /// Returns the id of the node that runs on a machine.

@@ -8,7 +8,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{Client, Config, KeyRange, Node, room::Room};
+use cluster::{
+    Client, Config, KeyRange, Node,
+    probe::{Hosted, Probe, client_obstacle},
+    room::Room,
+};
 use futures_util::future::join_all;
 use paxosrsm::memory::MemoryLimit;
 use protocol::Gid;
@@ -16,7 +20,10 @@ use tokio::time::{Instant, sleep, timeout};
 use txn2pc::Op;
 use wal::SimDisk;
 
-use crate::simulation::{Simulation, TIMEOUT};
+use crate::{
+    simulation::{Simulation, TIMEOUT, addr},
+    stopping::restart_each,
+};
 
 const QUOTA_BYTES: usize = 200_000;
 /// A limit that leaves as much for the data as the quota does.
@@ -101,6 +108,24 @@ async fn node_with_the_least_memory_limits_the_data_until_keys_are_deleted() {
             client.put("k", VALUE).await.expect("neither overwrites nor their history add up");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_store_is_ready_and_is_restarted_with_more_room() {
+    let (mut simulation, client) = start().await;
+    for key in 0..40 {
+        drop(client.put(key.to_string(), VALUE).await);
+    }
+    for machine in 1..=3 {
+        sleep(Duration::from_secs(2)).await;
+        assert!(simulation.status().await.starts_with("alarm"));
+        let network = simulation.network("admin");
+        let probe = Probe::ask(&network, &addr(machine), &Hosted::ByRegistry).await.unwrap();
+        assert_eq!((probe.obstacles().await, client_obstacle(&client).await), (vec![], None));
+        restart_each(&mut simulation, &[machine]).await;
+    }
+    simulation.wait_for_layout(3, 1).await;
+    client.put("k", VALUE).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -46,6 +46,7 @@ async fn status_names_the_step_that_resolves_a_stuck_transaction() {
     sleep(LONG_TIME).await;
     let status = simulation.status().await;
     assert!(status.starts_with("degraded") && status.contains("keys of group 2"), "{status}");
+    assert_eq!(simulation.check_stop(1).await, Ok(()), "a locked key keeps no node from stopping");
     let handle = status.split_once(STEP).unwrap().1.split('`').next().unwrap().parse().unwrap();
     let operator = cluster::Client::connect_over(simulation.network("admin"), "db1:7001").await;
     let outcome = operator.unwrap().transactions().resolve(&handle).await;

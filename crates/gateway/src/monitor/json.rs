@@ -36,6 +36,9 @@ pub fn report(report: &Report) -> String {
     if let Some(down) = &report.down {
         details["down"] = json!(down);
     }
+    if let Some(tolerance) = &report.tolerance {
+        details["tolerance"] = json!(tolerance);
+    }
     lines(rows, details, report)
 }
 

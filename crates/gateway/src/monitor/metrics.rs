@@ -10,6 +10,8 @@ use std::{
 use cluster::{
     health::{GroupStatus, is_leader},
     probe::{CALL_TIMEOUT, Probe, Replica},
+    registry::Registry,
+    tolerance::tolerance,
 };
 use futures_util::future::{join, join_all};
 use paxosrsm::{Codec, memory::MemoryUse, message::NodeStatus, wal};
@@ -49,11 +51,10 @@ pub(super) async fn add_node(
         let has_leader = replica.status.iter().any(|it| it.replica.consensus.leader.is_some());
         let help = "1 if the replica is in contact with a leader.";
         samples.gauge("synod_server_has_leader", help, labels, has_leader.into());
-        if let Some(count) = node.possible_voters {
-            let help = "Voters that the group could have with the nodes of the cluster.";
-            samples.gauge("synod_server_voters_possible", help, labels, count as f64);
+        if let Some(status) = &replica.status {
+            add_replica(samples, labels, status);
+            add_voters_up(samples, &replica.group, status, node.registry.as_ref());
         }
-        replica.status.iter().for_each(|status| add_replica(samples, labels, status));
         if let Some(QueryResult::Stats(stats)) = stats {
             add_shards(samples, &replica.group, stats);
         }
@@ -75,6 +76,36 @@ pub(super) async fn add_node(
         let name = "synod_network_peer_round_trip_time_seconds";
         let help = "Round trips to a peer, one for each scrape.";
         samples.histogram(name, help, &[("peer", &peer.0.to_string())], histogram);
+    }
+}
+
+/// Adds the voters that work and the failures that the group survives, if the replica leads. Only a
+/// leader is in contact with all members.
+fn add_voters_up(
+    samples: &mut Samples,
+    group: &str,
+    status: &NodeStatus,
+    registry: Option<&Registry>,
+) {
+    let Some(membership) =
+        status.replica.consensus.membership.as_ref().filter(|_| is_leader(status))
+    else {
+        return;
+    };
+    let seen = GroupStatus::of_replies(vec![(status.replica.me, Ok(status.clone()))]);
+    let voters = Vec::from_iter(membership.voters.keys().map(|it| (*it, seen.is_working(*it))));
+    let up = voters.iter().filter(|(_, is_up)| *is_up).count();
+    let help = "Voters that work, as far as this leader knows, including itself.";
+    samples.gauge("synod_server_voters_up", help, &[("group", group)], up as f64);
+    let Some(it) = registry.map(|registry| tolerance(registry, [voters])) else { return };
+    for (domain, count, wanted) in
+        [("node", it.nodes, it.wanted_nodes), ("zone", it.zones, it.wanted_zones)]
+    {
+        let labels = &[("group", group), ("domain", domain)];
+        let help = "Further nodes, or whole zones, whose failure the group survives.";
+        samples.gauge("synod_server_tolerated_failures", help, labels, count as f64);
+        let help = "The failures that --replicas and --zone ask the group to survive.";
+        samples.gauge("synod_server_tolerated_failures_wanted", help, labels, wanted as f64);
     }
 }
 
@@ -120,20 +151,13 @@ async fn measure(replica: &Replica, peer: NodeId) -> (NodeId, Option<Duration>) 
 fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {
     let NodeStatus { replica, log, requests, .. } = status;
     let consensus = &replica.consensus;
-    let voters = Vec::from_iter(consensus.membership.iter().flat_map(|it| it.voters.keys()));
+    let voters = consensus.membership.as_ref().map_or(0, |it| it.voters.len());
     for (name, help, value) in [
         ("synod_server_is_leader", "1 if the replica leads.", is_leader(status).into()),
-        ("synod_server_voters", "Voters of the group.", voters.len() as u64),
+        ("synod_server_voters", "Voters of the group.", voters as u64),
         ("synod_server_proposals_pending", "Commands that wait.", requests.pending_commands),
     ] {
         samples.gauge(name, help, labels, value as f64);
-    }
-    // Only a leader is in contact with all members.
-    if is_leader(status) {
-        let group = GroupStatus::of_replies(vec![(replica.me, Ok(status.clone()))]);
-        let up = voters.iter().filter(|node| group.is_working(***node)).count();
-        let help = "Voters that work, as far as this leader knows, including itself.";
-        samples.gauge("synod_server_voters_up", help, labels, up as f64);
     }
     for (name, help, value) in [
         ("synod_server_leader_changes_seen_total", "Leaders seen.", replica.leader_changes),

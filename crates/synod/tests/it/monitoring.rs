@@ -218,6 +218,11 @@ fn metrics_follow_writes_and_a_failover() {
     );
     wait_until("no write waits", || nodes.total("synod_server_proposals_pending") == 0.0);
     wait_until("all voters are up", || nodes.total("synod_server_voters_up") == 3.0);
+    let tolerated = |nodes: &Nodes, suffix: &str| {
+        let name = format!(r#"synod_server_tolerated_failures{suffix}{{group="1",domain="node"}}"#);
+        nodes.metric(nodes.leader("1"), &name)
+    };
+    wait_until("a node can fail", || tolerated(&nodes, "") == Some(1.0));
     assert_eq!(nodes.metric(1, "synod_quota_bytes"), Some(f64::from(1 << 30)));
     assert_eq!(nodes.metric(1, "synod_memory_limit_bytes"), Some(f64::from(512 << 20)));
     assert_eq!(nodes.metric(1, "synod_memory_data_limit_bytes"), Some(f64::from(256 << 20)));
@@ -233,6 +238,8 @@ fn metrics_follow_writes_and_a_failover() {
     wait_until("the change is counted", || nodes.metric(follower, changes) > Some(before));
     wait_until("a voter is missing", || nodes.total("synod_server_voters_up") == 2.0);
     assert_eq!(nodes.total("synod_server_voters"), 6.0);
+    let both = || ["", "_wanted"].map(|suffix| tolerated(&nodes, suffix));
+    wait_until("no node can fail", || both() == [Some(0.0), Some(1.0)]);
 }
 
 #[test]

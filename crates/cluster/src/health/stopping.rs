@@ -1,0 +1,74 @@
+//! Judges whether a node can be stopped, as in a rolling restart.
+//!
+//! The verdict on the store cannot say so: a full store stays an *alarm* until its last node has been
+//! restarted, and a dead node of one set makes it *degraded* for the nodes of all others.
+
+use protocol::NodeId;
+
+use super::{GroupStatus, MAX_LAG_SLOTS, MemberState, Report};
+use crate::{
+    planner::name_nodes,
+    registry::{FIRST_SET, GroupId, Phase, Registry},
+};
+
+/// The reason why stopping a node could stop one of its groups.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StopObstacle {
+    /// The other voters may be up or catch up later.
+    #[error("{0}")]
+    NotYet(String),
+    /// Waiting cannot help, because the cluster's groups have only one voter.
+    #[error("{0}")]
+    Never(String),
+}
+
+/// Checks that each group in which `node` votes has a majority of other voters that have caught up.
+///
+/// Only the replies of the replicas count. The registry's leader needs two seconds to notice that the
+/// previous node has stopped.
+pub fn check_stop(registry: &Registry, report: &Report, node: NodeId) -> Result<(), StopObstacle> {
+    if report.groups.is_empty() {
+        return Err(StopObstacle::NotYet(report.summary()));
+    }
+    // A new set has no keys yet, and may wait for a dead node for ever.
+    let is_new = |id: GroupId| {
+        let phase = registry.sets.get(&id.set()).map(|set| set.phase);
+        id.set() != FIRST_SET && phase == Some(Phase::Founding)
+    };
+    let groups = report.groups.iter().filter_map(|(id, group)| Some(((*id)?, group)));
+    let mut own = groups.filter(|(id, group)| !is_new(*id) && group.voters().contains(&node));
+    own.try_for_each(|(id, group)| check_group(registry, id, group, node))
+}
+
+fn check_group(
+    registry: &Registry,
+    id: GroupId,
+    group: &GroupStatus,
+    node: NodeId,
+) -> Result<(), StopObstacle> {
+    if group.voters() == [node] && registry.possible_voters() < 3 {
+        let step = match registry.replicas {
+            1 => "the cluster has --replicas 1, so stop the node when clients can wait",
+            _ => "add nodes until there are three, or stop the node when clients can wait",
+        };
+        return Err(StopObstacle::Never(format!("it is the only voter of {id}: {step}")));
+    }
+    let Some(leader) = group.leader_status().filter(|_| group.can_read) else {
+        return Err(StopObstacle::NotYet(format!("{id} has no leader that answers")));
+    };
+    // What the leader knows of a node that has just returned may date from before its outage.
+    let has_caught_up = |other: &NodeId| {
+        let applied = group.replica(*other).map_or(0, |it| it.applied.0);
+        group.state(*other) == MemberState::Up
+            && leader.consensus.committed.0.saturating_sub(applied) <= MAX_LAG_SLOTS
+    };
+    let (current, missing): (Vec<NodeId>, Vec<NodeId>) =
+        group.voters().into_iter().filter(|other| *other != node).partition(has_caught_up);
+    if current.len() >= group.majority() {
+        return Ok(());
+    }
+    Err(StopObstacle::NotYet(match missing.is_empty() {
+        true => format!("{id} has too few voters to go on without it"),
+        false => format!("{id} waits for {} to be up and to catch up", name_nodes(missing)),
+    }))
+}

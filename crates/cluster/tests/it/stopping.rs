@@ -1,0 +1,83 @@
+//! Whether a node is safe to stop, with real nodes in virtual time.
+
+use std::time::Duration;
+
+use cluster::{Config, Node, health::StopObstacle};
+use protocol::Gid;
+use tokio::time::{Instant, sleep};
+
+use crate::simulation::{Simulation, TIMEOUT};
+
+/// Restarts each of `machines` as soon as it is safe to stop. The store must serve without it.
+pub async fn restart_each(simulation: &mut Simulation, machines: &[u16]) {
+    for &machine in machines {
+        let deadline = Instant::now() + TIMEOUT;
+        while let Err(obstacle) = simulation.check_stop(machine).await {
+            assert!(Instant::now() < deadline, "db{machine}: {obstacle}");
+            sleep(Duration::from_millis(20)).await;
+        }
+        simulation.kill(machine).await;
+        simulation.client().await.get("key").await.unwrap();
+        simulation.start(machine).await;
+    }
+}
+
+async fn assert_waits(simulation: &Simulation, machine: u16) {
+    let result = simulation.check_stop(machine).await;
+    assert!(matches!(result, Err(StopObstacle::NotYet(_))), "db{machine}: {result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_is_not_safe_to_stop_the_moment_that_another_has_stopped() {
+    let mut simulation = Simulation::with(3, 1).await;
+    for (stopped, next) in [(1, 2), (2, 3), (3, 1)] {
+        simulation.kill(stopped).await;
+        assert_waits(&simulation, next).await;
+        simulation.start(stopped).await;
+        restart_each(&mut simulation, &[next]).await;
+        simulation.wait_for_layout(3, 1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_own_set_keeps_a_node_from_stopping() {
+    let mut simulation = Simulation::with(7, 2).await;
+    let registry = simulation.admin().await.overview().await.registry;
+    let mut sets = [const { Vec::new() }; 3];
+    for machine in 1..=7 {
+        let Gid(set) = registry.set_of(simulation.id(machine).await).unwrap_or(Gid::NONE);
+        sets[set as usize].push(machine);
+    }
+    let [spares, first, second] = sets;
+    simulation.kill(spares[0]).await;
+    simulation.kill(second[0]).await;
+    assert_waits(&simulation, second[1]).await;
+    assert_eq!(simulation.check_stop(second[0]).await, Ok(()), "it is down already");
+    assert_eq!(simulation.check_stop(spares[0]).await, Ok(()));
+    restart_each(&mut simulation, &first).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_of_five_replicas_may_be_stopped() {
+    let mut simulation = Simulation::new(0).await;
+    for machine in 1..=5 {
+        let config = Config { replicas: Some(5), ..simulation.config(machine) };
+        simulation.nodes.insert(machine, Node::start(config).await.unwrap());
+    }
+    simulation.wait_for_layout(5, 1).await;
+    simulation.kill(5).await;
+    restart_each(&mut simulation, &[1, 2, 3, 4]).await;
+    simulation.kill(4).await;
+    assert_waits(&simulation, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_voter_is_never_safe_to_stop() {
+    let mut simulation = Simulation::new(0).await;
+    simulation.join.truncate(2);
+    simulation.start(1).await;
+    simulation.start(2).await;
+    simulation.wait_for_layout(2, 1).await;
+    assert!(matches!(simulation.check_stop(1).await, Err(StopObstacle::Never(_))));
+    assert_eq!(simulation.check_stop(2).await, Ok(()), "it is a learner");
+}
