@@ -1,4 +1,4 @@
-//! `synod node`: lists, removes and recovers the nodes of a cluster of `synod start`.
+//! `synod node`: lists, checks, removes and recovers the nodes of a cluster of `synod start`.
 
 mod recover;
 
@@ -8,6 +8,7 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use cluster::{
     Admin, AdminError,
+    health::{StopObstacle, check_stop},
     inspect::{PROBE_TIMEOUT, group_overview},
     overview::Overview,
     planner::{Finding, RemovalRefusal, Severity, findings},
@@ -23,6 +24,7 @@ use crate::{
     endpoints::NodeKind,
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
+    inspection::Inspection,
     output::{self, row},
     security,
 };
@@ -37,6 +39,8 @@ const MIN_WRAPPED_WIDTH: usize = "shardmaster*,".len();
 const MAX_WIDTH: usize = 100;
 /// The time between two looks at a removal.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time between two inspections for `safe-to-stop`.
+const INSPECTION_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a removal may be blocked before the command gives up. It covers a restart or an election.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -56,6 +60,17 @@ pub(crate) enum NodeCommand {
     /// List the nodes with their replicas, and the repair in progress.
     #[command(after_help = LIST_HELP)]
     List,
+    /// Wait until the store can do without a node, as before its restart.
+    #[command(after_help = SAFE_TO_STOP_HELP)]
+    SafeToStop {
+        /// Check the node with this id or address.
+        #[arg(value_name = "ID|ADDR")]
+        node: NodeName,
+        /// Wait up to this long for the other nodes to be up and to catch up.
+        #[arg(long, default_value = "10m", value_parser = parse_duration)]
+        #[arg(value_name = "DURATION")]
+        wait: Duration,
+    },
     /// Move a node's replicas to other nodes, and remove it for good.
     #[command(after_help = REMOVE_HELP)]
     Remove {
@@ -100,6 +115,7 @@ pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError
     let NodeArgs { command, client } = flags;
     match command {
         NodeCommand::List => list(&connect(client).await?.overview().await, format).await,
+        NodeCommand::SafeToStop { node, wait } => safe_to_stop(client, node, *wait, format).await,
         NodeCommand::Remove { node, cancel: true, .. } => {
             cancel_removal(&mut connect(client).await?, node, format).await
         }
@@ -249,6 +265,62 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines.iter().map(|line| line.trim_end().to_owned()).collect()
 }
 
+/// Prints each new obstacle, until the node is safe to stop or `wait` has passed.
+async fn safe_to_stop(
+    client: &ClientFlags,
+    name: &NodeName,
+    wait: Duration,
+    format: Format,
+) -> Result<(), CliError> {
+    let (start, mut shown) = (Instant::now(), String::new());
+    loop {
+        let (reason, error) = match inspect_for_stop(client, name).await {
+            Ok((NodeId(id), Ok(()))) => {
+                let (object, text) = (
+                    json!({"node": id, "safe_to_stop": true}),
+                    format!("node {id} is safe to stop"),
+                );
+                return output::print_result(format, &object, "", &text);
+            }
+            Ok((NodeId(id), Err(StopObstacle::Never(reason)))) => {
+                let message = format!("node {id} is never safe to stop, because {reason}");
+                return Err(CliError::new(Exit::Refused, message));
+            }
+            Ok((NodeId(id), Err(StopObstacle::NotYet(reason)))) => {
+                let message =
+                    format!("node {id} is not safe to stop: {reason}; see `synod status`");
+                (reason, CliError::new(Exit::CheckFailed, message))
+            }
+            // The only given address may be that of the node that has just been restarted.
+            Err(error) if error.exit == Exit::Environment => (error.message.clone(), error),
+            Err(error) => return Err(error),
+        };
+        if start.elapsed() >= wait {
+            return Err(error);
+        }
+        if reason != shown {
+            eprintln!("{}", reason.trim_start_matches("not applied: "));
+            shown = reason;
+        }
+        sleep(INSPECTION_INTERVAL).await;
+    }
+}
+
+async fn inspect_for_stop(
+    client: &ClientFlags,
+    name: &NodeName,
+) -> Result<(NodeId, Result<(), StopObstacle>), CliError> {
+    let view = connect(client).await?.overview().await;
+    let (node, registry) = (find(&view, name)?, &view.registry);
+    // An id with a typing error votes in no group, and would be safe.
+    if !registry.nodes.contains_key(&node) {
+        return Err(AdminError::from(RemovalRefusal::NoSuchNode(node)).into());
+    }
+    let inspection =
+        Inspection::of(&client.endpoints(), Some(registry.cluster), client.timeout).await?;
+    Ok((node, check_stop(registry, &inspection.report, node)))
+}
+
 async fn remove(
     admin: &mut Admin,
     name: &NodeName,
@@ -358,6 +430,18 @@ Examples:
 A node is up, down, a spare without replicas, a learner that does not vote yet, or leaving. * marks
 the leader of a group. VERSION and WIRE are the release and the wire versions that it last reported.
 The lines below the table name the step in progress, or why none is possible.";
+
+const SAFE_TO_STOP_HELP: &str = "\
+Examples:
+  synod node safe-to-stop db2:7001 && ssh db2 systemctl restart synod
+  synod node safe-to-stop 2 --wait 0s
+
+A node is safe to stop if each group in which it votes has a majority of other voters that are up
+and have caught up. The verdict of `synod status` does not matter, so this also works in a full
+store. The command stops nothing and reserves nothing: stop one node at a time.
+
+Exit codes: 0 safe, 1 not safe when --wait has passed, 3 no such node, 4 never safe because the node
+is the only voter, 6 no node answers.";
 
 const REMOVE_HELP: &str = "\
 Examples:

@@ -19,11 +19,12 @@ const PAGES: &str = concat!(
     include_str!("../../../../docs/guides/serve.md"),
 );
 
-/// Runs before a session. Stubs out `cargo`, and records the process id and the arguments of each
+/// Runs before a session. Stubs out `cargo` and `ssh`, and records the process id and the arguments of each
 /// node. The nodes exit when the shell's standard input closes. As the manual says, a removal waits
 /// until the newest node is a spare.
 const PROLOGUE: &str = r#"set -e; exec 3<&0; top=$PWD; trap 'echo "session ended with $?"' EXIT
 cargo() { :; }
+ssh() { echo "ssh $*"; }
 synod() {
     case "$1" in
     serve | start)

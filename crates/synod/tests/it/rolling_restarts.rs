@@ -119,8 +119,7 @@ fn restart_all<const N: usize>(
     cluster.leader_lease = leader_lease;
     cluster.variables.push(("SYNOD_LOG", "info,tarpc=off".into()));
     let mut cluster = cluster.started();
-    let wait_until_healthy = |cluster: &TestCluster| cluster.wait_for_status("healthy");
-    wait_until_healthy(&cluster);
+    cluster.wait_for_status("healthy");
     let (loads, endpoints) = (Arc::new([(); N].map(|()| Load::default())), cluster.endpoints());
     let shared = Arc::clone(&loads);
     let clients = std::thread::spawn(move || {
@@ -138,10 +137,10 @@ fn restart_all<const N: usize>(
     loads.iter().for_each(|load| load.slowest_micros.store(0, Relaxed));
     let mut handovers = 0;
     for node in cluster.running().repeat(2) {
+        cluster.run_ok(&format!("node safe-to-stop {}", node.0));
         handovers += terminate(&mut cluster, node);
         wait_for_requests();
         cluster.start(node).unwrap();
-        wait_until_healthy(&cluster);
     }
     loads.iter().for_each(|load| load.is_over.store(true, Relaxed));
     clients.join().unwrap();

@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, process::Output};
 
 use net::Addr;
 use protocol::NodeId;
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::{
     harness::{
-        BackgroundProcess, assert_not_serving, assert_ok, command, json_lines, run, stdout,
-        tempdir, wait_until,
+        BackgroundProcess, EXIT_CHECK_FAILED, EXIT_NOT_FOUND, EXIT_REFUSED, assert_fails,
+        assert_not_serving, assert_ok, command, json_lines, run, stdout, tempdir, wait_until,
     },
     status::assert_fits,
 };
@@ -49,6 +50,10 @@ impl Nodes {
         run(&format!("status -o table --addr {} {flags}", self.addr(first)))
     }
 
+    fn safe_to_stop(&self, arguments: &str) -> Output {
+        run(&format!("node safe-to-stop {arguments} --addr {}", self.addr(1)))
+    }
+
     /// Returns the lines above the table, once the cluster serves and has finished its changes.
     #[track_caller]
     fn verdict(&self) -> Vec<String> {
@@ -62,14 +67,27 @@ impl Nodes {
 fn cluster_is_healthy_at_each_size_and_says_what_stops_it() {
     let mut nodes = Nodes::launch(0);
     for id in [1, 2] {
-        nodes.add(id, "--zone a");
+        nodes.add(id, "");
         let verdict = nodes.verdict();
         assert_eq!(verdict[0], format!("healthy: {id} of {id} nodes up, one failure stops it"));
         assert!(verdict.last().unwrap().contains("`synod start --join "), "{verdict:?}");
     }
-    nodes.add(3, "--zone b");
-    let remark = "  group 1 has several nodes in zone a";
-    assert_eq!(nodes.verdict(), ["healthy: 3 of 3 nodes up, 1 more can fail", remark]);
+    assert_fails(&nodes.safe_to_stop("1"), EXIT_REFUSED, "it is the only voter of");
+    nodes.add(3, "");
+    assert_eq!(nodes.verdict(), ["healthy: 3 of 3 nodes up, 1 more can fail"]);
+    // A node that joins with a zone would wait for nodes of other zones.
+    for (id, zone) in [(2, "a"), (3, "b"), (1, "a")] {
+        assert_ok(&nodes.safe_to_stop(nodes.addr(id).as_str()));
+        nodes.running.remove(&id);
+        nodes.add(id, &format!("--zone {zone}"));
+    }
+    let verdict = "healthy: 3 of 3 nodes up, 1 more can fail, but not a whole zone";
+    let remark = "  group 1 does not survive the loss of zone a: add a node in a zone other than a and b, \
+        and run `synod node remove 2` once the new node is a spare";
+    wait_until("the zones are known", || nodes.verdict() == [verdict, remark]);
+    let tolerance = json!({"nodes": 1, "zones": 0, "wanted_nodes": 1, "wanted_zones": 1});
+    let lines = json_lines(&assert_ok(&run(&format!("status -o json --addr {}", nodes.addr(1)))));
+    assert_eq!(lines.last().unwrap()["tolerance"], tolerance);
 
     nodes.add(4, "");
     let text = assert_ok(&run(&format!("status --addr {}", nodes.addr(4))));
@@ -92,6 +110,8 @@ fn dead_node_is_named_once_with_the_next_step() {
     let advice = "  node 3 is down: start it again, or add a node to replace it";
     assert_eq!(nodes.verdict(), [degraded, advice]);
     assert_eq!(stdout(&nodes.status("")).matches("no reply from node 3").count(), 1);
+    assert_fails(&nodes.safe_to_stop("2 --wait 0s"), EXIT_CHECK_FAILED, "waits for node 3");
+    assert_fails(&nodes.safe_to_stop("9"), EXIT_NOT_FOUND, "there is no node 9");
 
     nodes.add(4, "");
     let verdict = nodes.verdict();

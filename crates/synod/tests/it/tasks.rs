@@ -61,8 +61,10 @@ fn readme_starts_three_machines() {
 }
 
 #[test]
-fn dead_node_is_replaced() {
+fn nodes_are_safe_to_restart_and_a_dead_one_is_replaced() {
     let mut manual = start_store();
+    let restarts = manual.run_session("restart the nodes", 0);
+    assert_eq!(restarts.matches("systemctl restart").count(), 3, "{restarts}");
     manual.lose_machine("db3");
     manual.run_session("replace a node", 1);
     assert_store_is_on(&mut manual, ["db1", "db2", "db4"]);
