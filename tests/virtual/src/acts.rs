@@ -75,19 +75,25 @@ impl World {
         }
     }
 
-    pub fn add_node(&self) {
-        let machine = self.add_machine(self.empty_volume());
-        tell(&format!("the operator adds {machine}"));
+    /// Adds a node that is in none of the zones `excluded`.
+    pub fn add_node(&self, excluded: &[&str]) {
+        let machine = self.add_machine(self.new_zone(excluded), self.empty_volume());
+        tell(&format!("the operator adds {machine} in zone {:?}", machine.zone.get()));
         self.start(&machine);
     }
 
     async fn add(&self) {
         for _ in 0..self.pick(&[1, 3]).min(MAX_MACHINES.saturating_sub(self.machines().len())) {
-            self.add_node();
+            self.add_node(&[]);
             self.wait_up_to(1000).await;
         }
-        // Three spares form a set after this time, which the faults should meet.
-        self.wait_up_to(if self.machines_of(None).len() >= 3 { 12_000 } else { 0 }).await;
+        // Enough spares form a set after this time, which the faults should meet.
+        self.wait_up_to(if self.machines_of(None).len() >= self.placement.replicas {
+            12_000
+        } else {
+            0
+        })
+        .await;
     }
 
     /// Removes up to three nodes without waiting, dead or alive, and may have second thoughts.
@@ -114,8 +120,9 @@ impl World {
         let count = self.pick(&[1, usize::MAX]).min(self.machines().len());
         let old = self.some_of(self.machines(), count, count);
         join_all(old.iter().map(|machine| self.discard(machine))).await;
-        let new =
-            Vec::from_iter(old.iter().map(|it| self.add_machine(it.volume.borrow().cut_power())));
+        let new = Vec::from_iter(
+            old.iter().map(|it| self.add_machine(it.zone.get(), it.volume.borrow().cut_power())),
+        );
         tell(&format!("the operator moves {} to {}", names(&old), names(&new)));
         self.update_join();
         for machine in &new {
@@ -140,7 +147,11 @@ impl World {
                 let others = join_all(others.map(async |it| it.obstacles().await)).await;
                 others.concat().is_empty() && machine.obstacles().await.is_empty()
             };
-            if !within(REBUILD_TIME, are_ready).await {
+            let is_rebuilt = tokio::select! {
+                is_rebuilt = within(REBUILD_TIME, are_ready) => is_rebuilt,
+                never = machine.check_votes_when_ready() => match never {},
+            };
+            if !is_rebuilt {
                 return tell(&format!("the operator gives up: {:?}", machine.obstacles().await));
             }
         }
@@ -173,7 +184,9 @@ impl World {
     /// Lets one node fail until a spare has replaced it.
     async fn break_node(&self) {
         if self.machines_of(None).is_empty() {
-            self.add_node();
+            // Only a complete set leaves a spare.
+            let missing = self.placement.replicas.saturating_sub(self.machines().len());
+            (0..=missing).for_each(|_| self.add_node(&[]));
         }
         let machine = self.pick(&self.machines_of(Some(self.random_set())));
         let node = machine.node().expect("a node of a set has an id");
@@ -215,11 +228,15 @@ impl World {
         self.partition(&machine, &others, (true, true), check).await;
     }
 
-    /// Destroys two disks of a set, or all of a later set. The survivor may have been down for a while.
+    /// Destroys the majority of the disks of a set, or all of a later set. The survivor may have been down for a while.
     async fn lose_majority(&self) {
         let set = self.random_set();
-        let mut lost = self.some_of(self.machines_of(Some(set)), 3, 3);
+        let count = self.machines_of(Some(set)).len();
+        let mut lost = self.some_of(self.machines_of(Some(set)), count, count);
         let survivor = lost.pop().expect("a set has nodes");
+        if count == 5 && self.chance(500) {
+            lost.pop();
+        }
         if set != FIRST_SET && self.chance(250) {
             lost.push(survivor);
         } else if self.chance(500) {

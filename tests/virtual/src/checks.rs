@@ -2,7 +2,10 @@
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
-use cluster::{Bytes, Client, Error};
+use cluster::{
+    Bytes, Client, Error,
+    health::{Report, check_stop},
+};
 use futures_util::future::join_all;
 use net::Addr;
 use tokio::{
@@ -10,7 +13,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{event_log::tell, machine::Machine, world::World};
+use crate::{
+    event_log::tell,
+    machine::Machine,
+    world::{World, names},
+};
 
 /// The number of keys that are written once, and must outlive everything but the loss of their group.
 pub const CONSTANT_KEYS: usize = 96;
@@ -89,27 +96,40 @@ impl World {
         check(format!("a program that knows {:?}", remote.addrs), remote.client.clone()).await;
     }
 
-    /// Requires a healthy store to survive the loss of a node, and to have lost no key.
-    pub async fn check_survives_one_loss(&self) {
-        // If any loss is fatal, it is one in the smallest set.
-        let count = self.machines().len();
-        let mut machines = self.some_of(self.machines(), count, count);
-        machines.retain(|machine| machine.set().is_some());
-        let victim =
-            machines.iter().min_by_key(|it| self.machines_of(it.set()).len()).expect("a set");
-        let client = self.operator_client().await;
-        tell(&format!("{victim} crashes, which the store must survive"));
-        victim.crash().await;
+    /// Requires a healthy store to survive the loss that its `report` claims, and to have lost no key.
+    pub async fn check_survives_loss(&self, report: &Report) {
+        let victims = self.tolerated_victims(report);
+        let (client, lost_names) = (self.operator_client().await, names(&victims));
+        tell(&format!("the store must survive the crash of {lost_names}"));
+        join_all(victims.iter().map(|victim| victim.crash())).await;
         let read = async || {
             self.workload.check(&client).await?;
             join_all(constant_keys().map(|key| client.get(key))).await.into_iter().collect()
         };
         let values: Vec<_> = retry(read).await.unwrap_or_else(|error| {
-            panic!("truth: the store was healthy, but fails without {victim}: {error}")
+            panic!("truth: the store was healthy, but fails without {lost_names}: {error}")
         });
         let lost = values.iter().filter(|value| value.is_none()).count();
         assert!(lost == 0 || self.has_lost_keys.get(), "{lost} constant keys are lost");
-        self.start(victim);
+        self.check_safe_to_stop().await;
+        victims.iter().for_each(|victim| self.start(victim));
+    }
+
+    /// Requires each node that is called safe to stop to leave a majority of each of its groups running.
+    async fn check_safe_to_stop(&self) {
+        let (admin, report) = (self.admin().await.expect("a node"), self.status().await);
+        let replies = report.groups.iter().flat_map(|(_, group)| &group.nodes);
+        for (node, status) in replies.filter_map(|(node, it)| Some((*node, it.as_ref().ok()?))) {
+            let remains =
+                |other| other != node && self.machine_of(other).is_some_and(|it| it.is_running());
+            let consensus = &status.replica.consensus;
+            let is_safe = consensus.membership.iter().all(|it| it.is_quorum(remains));
+            assert!(
+                is_safe || check_stop(admin.registry(), &report, node).is_err(),
+                "truth: node {} is called safe to stop, but its group needs it",
+                node.0
+            );
+        }
     }
 
     pub async fn operator_client(&self) -> Client {

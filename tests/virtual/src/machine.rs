@@ -2,6 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    convert::Infallible,
     fmt,
     rc::Rc,
     sync::{
@@ -31,9 +32,13 @@ use crate::{
 
 /// The time after which a process is started again that has exited with an error.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// The time between two probes of a node that is being rebuilt.
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Machine {
     pub addr: Addr,
+    /// Its `--zone`, or empty.
+    pub zone: Cell<&'static str>,
     pub network: Arc<dyn Network>,
     pub volume: RefCell<Arc<Volume>>,
     /// How many seconds the clock is ahead.
@@ -47,10 +52,16 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub fn new(addr: Addr, network: Arc<dyn Network>, volume: Arc<Volume>) -> Rc<Self> {
+    pub fn new(
+        addr: Addr,
+        zone: &'static str,
+        network: Arc<dyn Network>,
+        volume: Arc<Volume>,
+    ) -> Rc<Self> {
         let (clock_error, client, is_removed, process) = <_>::default();
         Rc::new(Self {
             addr,
+            zone: zone.into(),
             network,
             volume: volume.into(),
             clock_error,
@@ -62,6 +73,11 @@ impl Machine {
 
     pub fn is_running(&self) -> bool {
         self.process.borrow().as_ref().is_some_and(|(task, _)| !task.is_finished())
+    }
+
+    /// Returns whether the machine is in `zone`, or nobody has said where it is.
+    pub fn may_be_in(&self, zone: &str) -> bool {
+        [zone, ""].contains(&self.zone.get())
     }
 
     /// Returns the id of the node in the directory.
@@ -86,6 +102,7 @@ impl Machine {
         };
         let config = Config {
             listen: self.addr.clone(),
+            zone: self.zone.get().to_owned(),
             storage: self.volume.borrow().clone(),
             network: Arc::clone(&self.network),
             clock: Arc::new(clock),
@@ -170,6 +187,23 @@ impl Machine {
         let process = self.process.take();
         process.iter().for_each(|(task, _)| task.abort());
         sleep(Duration::from_millis(1)).await;
+    }
+
+    /// Keeps requiring that the node is not ready as a learner of a set that has no use for one. It is a
+    /// learner so briefly that the operator rarely acts at that moment.
+    pub async fn check_votes_when_ready(&self) -> Infallible {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let probe = Probe::ask(&self.network, &self.addr, &Hosted::ByRegistry).await;
+            let Ok(probe @ Probe { registry: Some(registry), id, .. }) = &probe else { continue };
+            let is_odd =
+                registry.set_of(*id).is_some_and(|it| registry.staying(it).count() % 2 == 1);
+            let statuses = probe.replicas.iter().flat_map(|replica| &replica.status);
+            let mut memberships = statuses.flat_map(|it| &it.replica.consensus.membership);
+            if is_odd && memberships.any(|it| !it.is_voter(*id)) {
+                assert!(!probe.obstacles().await.is_empty(), "truth: {self} is a ready learner");
+            }
+        }
     }
 
     /// Returns the reasons for which `/ready` answers 503.

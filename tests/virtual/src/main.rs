@@ -10,6 +10,7 @@ mod checks;
 mod faults;
 mod gateway_users;
 mod operator;
+mod placement;
 mod run;
 mod workload;
 

@@ -22,10 +22,16 @@ const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
 const PATIENCE: Duration = Duration::from_secs(3);
 /// The time between two runs of `status`.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+/// Parts of the sentences about a placement that survives less than was asked for.
+const PLACEMENT_ADVICE: [&str; 2] = ["survive the loss of", "it takes five nodes"];
+/// The most steps that a machine can need: it is given a zone, another is added, and it is removed.
+const MENDING_STEPS_PER_MACHINE: usize = 3;
 
 enum Step {
     Start(Rc<Machine>),
-    AddNode,
+    /// Adds a node in none of these zones.
+    AddNode(Vec<String>),
+    GiveZone(Rc<Machine>),
     Remove(NodeId),
     Recover(Gid),
 }
@@ -36,46 +42,68 @@ impl World {
     }
 
     /// Follows `status` until it says healthy, and has no change under way and no step to suggest.
-    pub async fn converge(&self) {
-        let (start, mut last, mut named_since) = (Instant::now(), String::new(), None);
+    /// Returns that report.
+    pub async fn converge(&self) -> Report {
+        let (mut start, mut last, mut named_since) = (Instant::now(), String::new(), None);
+        let mut mending_steps = 0;
         loop {
             let report = self.status().await;
             if report.summary() != last {
                 last = report.summary();
                 tell(&format!("status: {last}"));
             }
-            let step = self.named_step(&last);
-            // Three spares are about to form a set.
-            let is_final = !report.is_changing && report.idle.len() < 3 && step.is_none();
+            let (advice, others): (Vec<&str>, Vec<&str>) = last
+                .split("; ")
+                .partition(|it| PLACEMENT_ADVICE.iter().any(|key| it.contains(key)));
+            let (repair, mending) = (self.named_step(&others), self.named_step(&advice));
+            // Enough spares are about to form a set.
+            let is_at_rest = !report.is_changing
+                && report.idle.len() < self.placement.replicas
+                && repair.is_none();
             let members = report.groups.iter().flat_map(|(_, it)| &it.nodes).map(|(node, _)| *node);
             let listed = Vec::from_iter(members.chain(report.idle.iter().map(|it| it.node)));
             // A process that is not listed is about to register, or to learn of its removal.
             let is_listed = |it: &Rc<Machine>| it.node().is_some_and(|node| listed.contains(&node));
-            if report.health.0 == HealthLevel::Healthy
-                && is_final
-                && self.machines().iter().all(is_listed)
-            {
-                return;
+            let is_settled = report.health.0 == HealthLevel::Healthy
+                && is_at_rest
+                && self.machines().iter().all(is_listed);
+            if is_settled {
+                self.check_placement(&report, mending.is_some());
             }
+            // Even a careless operator wants to survive one failure.
+            let is_fragile = report.tolerance.is_some_and(|it| it.nodes == 0);
+            let mending =
+                mending.filter(|_| is_settled && (self.placement.is_mended || is_fragile));
+            if is_settled && mending.is_none() {
+                return report;
+            }
+            let step = repair.or(mending);
             assert!(start.elapsed() < CONVERGENCE_TIME, "convergence: the store stays {last}");
             named_since = step.as_ref().map(|_| named_since.unwrap_or_else(Instant::now));
             if let Some(step) = step
                 && named_since.take_if(|since| since.elapsed() >= PATIENCE).is_some()
             {
                 self.take_step(step).await;
+                // A poor placement can take many steps, and each is a change of its own.
+                if is_settled {
+                    self.placement.mending_steps.update(|count| count + 1);
+                    (start, mending_steps) = (Instant::now(), mending_steps + 1);
+                    let limit = MENDING_STEPS_PER_MACHINE * self.machines().len();
+                    assert!(mending_steps <= limit, "placement: the steps do not mend it: {last}");
+                }
             }
             sleep(STATUS_INTERVAL).await;
         }
     }
 
-    /// Returns the first step in `summary` that is possible.
-    fn named_step(&self, summary: &str) -> Option<Step> {
+    /// Returns the first step in `sentences` that is possible.
+    fn named_step(&self, sentences: &[&str]) -> Option<Step> {
         let stopped = |node| self.machine_of(node).filter(|machine| !machine.is_running());
         // A store that cannot be reached at all needs no advice.
-        if summary.contains("cannot reach a node") {
+        if sentences.iter().any(|it| it.contains("cannot reach a node")) {
             return self.machines().into_iter().find(|it| !it.is_running()).map(Step::Start);
         }
-        summary.split("; ").find_map(|sentence| {
+        sentences.iter().find_map(|sentence| {
             let to_start = match sentence.split_once(": start ") {
                 Some((subject, rest)) if rest.starts_with("it again") => {
                     numbers(subject).last().copied().into_iter().collect()
@@ -89,7 +117,11 @@ impl World {
                 let set = Gid(numbers(sentence)[0].into());
                 (self.lost_set.get() == Some(set)).then_some(Step::Recover(set))
             } else if sentence.contains("add a node") || sentence.contains("add nodes") {
-                Some(Step::AddNode)
+                let zones = sentence.split_once("other than ").unwrap_or_default().1;
+                let zones = zones.split(',').next()?.split(" and ");
+                Some(Step::AddNode(zones.map(str::to_owned).collect()))
+            } else if let Some(text) = sentence.strip_suffix(" with --zone") {
+                self.machine_of(NodeId(*numbers(text).last()?)).map(Step::GiveZone)
             } else {
                 let (_, rest) = sentence.split_once("`synod node remove ")?;
                 Some(Step::Remove(NodeId(numbers(rest)[0])))
@@ -103,7 +135,16 @@ impl World {
                 tell(&format!("the operator starts {machine}"));
                 self.start(&machine);
             }
-            Step::AddNode => self.add_node(),
+            Step::AddNode(zones) => {
+                self.add_node(&Vec::from_iter(zones.iter().map(String::as_str)))
+            }
+            Step::GiveZone(machine) => {
+                machine.zone.set(self.new_zone(&[]));
+                tell(&format!("the operator restarts {machine} in zone {}", machine.zone.get()));
+                machine.stop().await;
+                machine.crash().await;
+                self.start(&machine);
+            }
             Step::Remove(node) => {
                 let result = self.admin().await.expect("a node").remove(node).await;
                 tell(&format!("the operator removes node {}: {result:?}", node.0));

@@ -25,6 +25,7 @@ use crate::{
     checks::{CONSTANT_KEYS, RemoteClient},
     disk::INTERRUPTED_SYNCS,
     event_log::{HASH, IS_TRACING, START, hash, now, tell},
+    placement::Placement,
     world::{DOWN_AFTER, World},
 };
 
@@ -75,20 +76,34 @@ async fn run_episodes(seed: u64) {
         Act::MoveAddresses => 4,
         _ => [3, 3, 4, 4, 6, 7][rng.below(6) as usize],
     };
+    // With five replicas there is mostly one set, and it would survive a disk that is replaced too early.
+    let mut draws = rng.fork(3);
+    let has_five = draws.chance(if nodes == 6 { 150 } else { 500 }) && first != Act::ReplaceDisks;
+    let replicas = if has_five { 5 } else { 3 };
+    let placement = Placement::draw(&mut draws, nodes, replicas);
+    let zones = placement.first_zones.clone();
+    tell(&format!("{replicas} replicas, on machines in the zones {zones:?}"));
     // The keys of a large store do not fit into one group.
-    let is_large = nodes >= 6 && rng.chance(if first == Act::Remove { 800 } else { 150 });
+    let is_large =
+        zones.len() >= 2 * replicas && rng.chance(if first == Act::Remove { 800 } else { 150 });
     let options = Config {
+        replicas: Some(replicas),
         down_after: DOWN_AFTER,
         leader_lease: rng.chance(250),
         quota_bytes: QUOTA_BYTES as u64,
         snapshot_bytes: if is_large { 256 << 10 } else { 16 << 10 },
         ..Config::new("")
     };
-    let world = World::new(options, rng);
-    let machines = Vec::from_iter((0..nodes).map(|_| world.add_machine(world.empty_volume())));
+    let world = World::new(options, placement, rng);
+    let machines =
+        Vec::from_iter(zones.iter().map(|zone| world.add_machine(zone, world.empty_volume())));
     world.update_join();
     machines.iter().for_each(|machine| world.start(machine));
-    world.converge().await;
+    let report = world.converge().await;
+    let Placement { is_balanced, mending_steps, losses, .. } = &world.placement;
+    let is_spread = mending_steps.get() == 0 && report.tolerance.is_some_and(|it| it.zones > 0);
+    assert!(is_spread || !is_balanced, "placement: the founding has not used the zones");
+    world.update_join();
     let value_bytes = if is_large { QUOTA_BYTES * 11 / 10 / CONSTANT_KEYS } else { 10 };
     world.write_constant_keys(&world.operator_client().await, value_bytes).await;
     let mut remote = world.remote_client().await;
@@ -115,21 +130,24 @@ async fn run_episodes(seed: u64) {
     world.workload.end_history();
     let (acknowledged, unknown) = world.workload.counts.get();
     println!(
-        "seed {seed} hash {:016x} seconds {} acknowledged {acknowledged} unknown {unknown} interrupted_syncs {} long_outages {}",
+        "seed {seed} hash {:016x} seconds {} acknowledged {acknowledged} unknown {unknown} interrupted_syncs {} long_outages {} mending_steps {} zone_losses {} double_losses {}",
         HASH.load(Relaxed),
         now().as_secs(),
         INTERRUPTED_SYNCS.load(Relaxed),
         u8::from(has_long_outage),
+        mending_steps.get(),
+        losses.get().0,
+        losses.get().1,
     );
 }
 
 /// Lets the operator get the store healthy, and checks it.
 async fn end_episode(world: &World, remote: &mut RemoteClient) {
-    world.converge().await;
+    let report = world.converge().await;
     world.update_join();
     world.workload.resume_history();
     world.check_clients_work(remote).await;
-    world.check_survives_one_loss().await;
+    world.check_survives_loss(&report).await;
     world.converge().await;
 }
 

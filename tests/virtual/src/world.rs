@@ -12,7 +12,10 @@ use net::{Addr, FaultInjector, MemoryNetwork, Network};
 use protocol::{Gid, NodeId, Rng};
 use tokio::time::sleep;
 
-use crate::{disk::Volume, machine::Machine, network::HashedNetwork, workload::Workload};
+use crate::{
+    disk::Volume, machine::Machine, network::HashedNetwork, placement::Placement,
+    workload::Workload,
+};
 
 /// The `--down-after` of all nodes.
 pub const DOWN_AFTER: Duration = Duration::from_secs(10);
@@ -28,6 +31,7 @@ pub struct World {
     pub workload: Rc<Workload>,
     /// The options with which the operator starts each node.
     pub options: RefCell<Config>,
+    pub placement: Placement,
     /// The network of the operator, which no fault affects.
     pub network: Arc<dyn Network>,
     /// The set that has lost its majority for good, until the operator has dealt with it.
@@ -41,11 +45,12 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(options: Config, rng: Rng) -> Self {
+    pub fn new(options: Config, placement: Placement, rng: Rng) -> Self {
         Self {
             links: FaultInjector::new(),
             workload: Rc::new(Workload::new(rng.fork(1))),
             options: options.into(),
+            placement,
             network: Arc::new(MemoryNetwork::new()),
             lost_set: Cell::new(None),
             has_lost_keys: Cell::new(false),
@@ -103,10 +108,10 @@ impl World {
     }
 
     /// Adds a machine with a new address. It does not run yet.
-    pub fn add_machine(&self, volume: Arc<Volume>) -> Rc<Machine> {
+    pub fn add_machine(&self, zone: &'static str, volume: Arc<Volume>) -> Rc<Machine> {
         self.last_machine.update(|number| number + 1);
         let addr = format!("db{}:7001", self.last_machine.get());
-        let machine = Machine::new(addr.as_str().into(), self.add_host(&addr), volume);
+        let machine = Machine::new(addr.as_str().into(), zone, self.add_host(&addr), volume);
         self.machines.borrow_mut().push(Rc::clone(&machine));
         machine
     }

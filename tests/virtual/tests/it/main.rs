@@ -54,7 +54,8 @@ fn store_tells_the_truth_and_gets_healthy_again() {
     });
     let hashes = BTreeSet::from_iter(summaries.iter().map(|line| line.split(' ').nth(3)));
     assert_eq!(hashes.len(), summaries.len(), "the hash must depend on the run");
-    for name in ["acknowledged", "unknown", "interrupted_syncs", "long_outages"] {
+    let of_faults = ["acknowledged", "unknown", "interrupted_syncs", "long_outages"];
+    for name in of_faults.into_iter().chain(["mending_steps", "zone_losses", "double_losses"]) {
         let is_reached = summaries.iter().any(|line| !line.contains(&format!("{name} 0")));
         assert!(is_reached || sim::is_replay(), "no run had any {name}: {summaries:?}");
     }
