@@ -117,7 +117,7 @@ fn fill(view: &Overview, gid: Gid) -> Option<Change> {
     if !has_room || registry.missing_founders() > 0 {
         return None;
     }
-    let spare = choose_spare(view, gid, None)?;
+    let spare = fitting_spare(view, gid, None)?;
     (uptime(view, spare) >= delay_for_zones(view, gid, spare)).then_some(Change::Assign(spare, gid))
 }
 
@@ -180,6 +180,12 @@ fn choose_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<No
         (count_in_zone(view, others.clone(), *spare), Reverse((supply, uptime(view, *spare))))
     };
     spares.iter().copied().min_by_key(|it| (view.shortage(*it, gid).is_some(), rank(it)))
+}
+
+/// Like [`choose_spare`], but never returns a spare that is too small. Only the repair of a dead node takes
+/// such a spare: a set that grows by small nodes would refuse writes, and depend on nodes that cannot start.
+fn fitting_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<NodeId> {
+    choose_spare(view, gid, leaving).filter(|spare| view.shortage(*spare, gid).is_none())
 }
 
 /// Iterates over the spares, except those on the machine of a node of a set other than `leaving`. Such a

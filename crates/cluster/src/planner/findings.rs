@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use protocol::{Gid, NodeId};
 
 use super::{
-    choose_spare, count_in_zone, free_spares, members, missing_founder, name_nodes, needs_repair,
-    room,
+    choose_spare, count_in_zone, fitting_spare, free_spares, members, missing_founder, name_nodes,
+    needs_repair, room,
 };
 use crate::{
     health::MemberState,
@@ -45,18 +45,28 @@ pub fn findings(view: &Overview) -> Vec<Finding> {
     let of_set = |&set: &Gid| {
         let down = view.registry.staying(set).filter_map(move |node| down(view, set, node));
         let step = progress(view, set).or_else(|| too_few_nodes(view, set));
-        let mut found = match stalled_founding(view, set).or_else(|| no_leader(view, set)) {
+        let found = match stalled_founding(view, set).or_else(|| no_leader(view, set)) {
             Some(finding) => vec![finding],
             None => down.chain(step).collect(),
         };
-        // No node should be removed for the sake of zones while its set has a fault or is changing.
-        if found.is_empty() {
-            found.extend(poor_spread(view, set));
-        }
         found.into_iter().map(move |(severity, text)| Finding { set, severity, text })
     };
+    let mut all = Vec::from_iter(view.registry.sets.keys().flat_map(of_set));
+    // Only one set is told to use the spares for its spread, and only if no repair needs them. An operator
+    // who removed a second node for the same spare would dissolve a group.
+    let mut has_turn = all.iter().all(|it| it.severity == Severity::Remark);
     let remark = |(set, text)| Finding { set, severity: Severity::Remark, text };
-    view.registry.sets.keys().flat_map(of_set).chain(room::remarks(view).map(remark)).collect()
+    for &set in view.registry.sets.keys() {
+        if all.iter().all(|it| it.set != set)
+            && let Some((fault, step)) = poor_spread(view, set)
+        {
+            let is_next = std::mem::take(&mut has_turn);
+            let step = if is_next { &step } else { "mend the other findings first" };
+            all.push(remark((set, format!("{fault}: {step}"))));
+        }
+    }
+    all.extend(room::remarks(view).map(remark));
+    all
 }
 
 /// Explains a new set that waits for a node. It holds no keys, so the store does not depend on it.
@@ -176,7 +186,7 @@ fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
         }
         _ if has_newcomer => format!("{gid} is being copied to {}", name_nodes(new)),
         (_, Some(NodeId(id))) if !is_changing && is_voter(NodeId(id)) => {
-            if choose_spare(view, gid, None).is_none() && view.future_spares() == 0 {
+            if fitting_spare(view, gid, None).is_none() && view.future_spares() == 0 {
                 return Some((
                     Severity::Blocked,
                     format!(
@@ -190,7 +200,7 @@ fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
         (phase, None) if phase == Phase::Founding || !has_joined => {
             format!("{gid} is joining the store")
         }
-        _ if staying < registry.replicas && choose_spare(view, gid, None).is_some() => {
+        _ if staying < registry.replicas && fitting_spare(view, gid, None).is_some() => {
             format!("{gid} is getting another node")
         }
         _ if is_changing => format!("{gid} is changing its members"),
@@ -206,8 +216,8 @@ fn too_few_nodes(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
     (voters_among(nodes) < view.registry.possible_voters()).then_some((Severity::Blocked, text))
 }
 
-/// Explains a set that would lose its majority with one zone, and names the next step that spreads it.
-fn poor_spread(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
+/// Returns the fault of a set that would lose its majority with one zone, and the next step that spreads it.
+fn poor_spread(view: &Overview, gid: Gid) -> Option<(String, String)> {
     let registry = &view.registry;
     let membership = &view.leader(GroupId::Shards(gid))?.membership;
     let voters = || membership.voters.keys().copied();
@@ -219,15 +229,13 @@ fn poor_spread(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
     }
     let candidates = registry.staying(gid).chain(free_spares(view, None));
     let unknown = Vec::from_iter(candidates.filter(|node| registry.zone(*node).is_empty()));
-    let text = if unknown.is_empty() {
-        let crowded = voters().max_by_key(|node| count_in_zone(view, voters(), *node))?;
-        let (zone, step) = (registry.zone(crowded), spreading_step(view, gid, crowded));
-        format!("{gid} does not survive the loss of zone {zone}: {step}")
-    } else {
-        let nodes = name_nodes(unknown);
-        format!("{gid} may not survive the loss of a zone: restart {nodes} with --zone")
-    };
-    Some((Severity::Remark, text))
+    if !unknown.is_empty() {
+        let step = format!("restart {} with --zone", name_nodes(unknown));
+        return Some((format!("{gid} may not survive the loss of a zone"), step));
+    }
+    let crowded = voters().max_by_key(|node| count_in_zone(view, voters(), *node))?;
+    let fault = format!("{gid} does not survive the loss of zone {}", registry.zone(crowded));
+    Some((fault, spreading_step(view, gid, crowded)))
 }
 
 /// Returns the next step for a set that has too many voters in the zone of the node `crowded`.
@@ -244,13 +252,25 @@ fn spreading_step(view: &Overview, gid: Gid, crowded: NodeId) -> String {
     if registry.staying(gid).count() < registry.replicas {
         return add;
     }
-    if let Some(spare) = choose_spare(view, gid, Some(crowded)).filter(|it| !is_full(it)) {
+    if let Some(spare) = fitting_spare(view, gid, Some(crowded)).filter(|it| !is_full(it)) {
         let (zone, spare) = (registry.zone(spare), spare.0);
         return format!(
             "run `synod node remove {id}`, so that node {spare} in zone {zone} takes over"
         );
     }
-    match free_spares(view, None).nth(registry.replicas.saturating_sub(2)) {
+    let with_shortage = |spare| Some((spare, view.shortage(spare, gid)?));
+    if let Some((NodeId(spare), shortage)) =
+        free_spares(view, None).filter(|it| !is_full(it)).find_map(with_shortage)
+    {
+        return format!(
+            "restart node {spare} with {}, so that it can take over",
+            shortage.resource.remedy()
+        );
+    }
+    let needed = room::for_new_set(view);
+    let mut forming =
+        free_spares(view, None).filter(|it| view.room(*it).shortage(needed).is_none());
+    match forming.nth(registry.replicas.saturating_sub(2)) {
         Some(NodeId(spare)) => format!(
             "run `synod node remove {spare}`, because one more spare would form a new group, and then \
              start a node in another zone"

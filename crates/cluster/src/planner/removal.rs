@@ -39,7 +39,7 @@ pub enum RemovalRefusal {
     #[error("no spare could take over from node {}: start another node with --join first", .0.0)]
     NoSpare(NodeId),
     /// This group is joining, or the shardmaster cannot say whether it is.
-    #[error("{0} is joining the store: repeat the command once `synod status` is healthy")]
+    #[error("{0} is joining the store: repeat the command once it has joined")]
     Joining(Gid),
     /// Without a spare the first group would drain, and its keys would overfill the second.
     #[error(

@@ -121,7 +121,7 @@ fn named_steps_mend_every_spread() {
         let zones = String::from_iter(zones.chain(['a']));
         let mut model = Model::settled(replicas, &zones);
         let (sets, mut steps) = (model.registry.sets.len(), Vec::new());
-        while let Some(finding) = findings(&model.observe()).pop() {
+        while let Some(finding) = findings(&model.observe()).into_iter().next() {
             follow(&mut model, &finding.text);
             model.settle();
             steps.push(finding.text);
@@ -130,6 +130,23 @@ fn named_steps_mend_every_spread() {
         let found = (tolerance_of(&model).zones, model.registry.sets.len());
         assert_eq!(found, (1, sets), "{replicas} replicas in {zones}: {steps:#?}");
     });
+}
+
+/// A second removal would find no spare, and dissolve the second set.
+#[test]
+fn only_one_set_is_told_to_use_the_only_spare_and_none_while_a_repair_needs_it() {
+    let mut model = Model::settled(3, "aabaab");
+    let spare = model.join("c");
+    model.settle();
+    let takers = |model: &mut Model| {
+        let all = findings(&model.observe());
+        assert_eq!(all.len(), 2, "{all:?}");
+        all.iter().filter(|it| it.text.contains(&format!("so that node {}", spare.0))).count()
+    };
+    assert_eq!(takers(&mut model), 1);
+    model.down.extend(model.registry.nodes_of(protocol::Gid(2)).next());
+    model.run(cluster::overview::MAX_SILENCE + ROUND);
+    assert_eq!(takers(&mut model), 0);
 }
 
 #[tokio::test(start_paused = true)]

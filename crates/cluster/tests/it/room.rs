@@ -101,3 +101,31 @@ fn drain_is_refused_if_none_of_its_nodes_could_take_over() {
     model.settle();
     assert_eq!(model.voters(GROUP_1), [1, 2, 6]);
 }
+
+#[test]
+fn store_does_not_grow_by_nodes_that_are_too_small_until_they_have_room() {
+    let mut model = filled("-", 800);
+    for _ in 0..2 {
+        let node = model.join("");
+        model.rooms.insert(node, SMALL);
+    }
+    model.settle();
+    assert_eq!(model.voters(GROUP_1), [1]);
+    assert!(texts(&mut model).contains("node 2, a spare, is too small"));
+    model.rooms.clear();
+    model.settle();
+    assert_eq!(model.voters(GROUP_1), [1, 2, 3]);
+}
+
+#[test]
+fn step_for_a_poor_spread_names_the_small_spare_of_the_missing_zone() {
+    for others in ["", "a"] {
+        let mut model = filled(&format!("aab{others}"), 800);
+        let spare = model.join("c");
+        model.rooms.insert(spare, SMALL);
+        model.settle();
+        let (texts, step) =
+            (texts(&mut model), format!("zone a: restart node {} with more memory", spare.0));
+        assert!(texts.contains(&step), "{texts}");
+    }
+}

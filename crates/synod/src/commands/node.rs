@@ -438,7 +438,8 @@ Examples:
 
 A node is safe to stop if each group in which it votes has a majority of other voters that are up
 and have caught up. The verdict of `synod status` does not matter, so this also works in a full
-store. The command stops nothing and reserves nothing: stop one node at a time.
+store. The command stops nothing and reserves nothing: stop one node at a time. A node that is
+stopping counts as up, so wait until its process has exited.
 
 Exit codes: 0 safe, 1 not safe when --wait has passed, 3 no such node, 4 never safe because the node
 is the only voter, 6 no node answers.";

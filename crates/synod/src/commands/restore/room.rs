@@ -93,13 +93,17 @@ impl Needs {
             client.scan(Scan::new(KeyRange::default()), &mut add_kept).await?;
         }
         let view = admin.overview().await;
+        let other_way = match view.spares().count() >= view.registry.replicas {
+            true => "repeat the command once the spares have formed a group",
+            false => "add a group",
+        };
         for (gid, needed) in self.groups {
             for node in view.registry.staying(gid) {
                 let Some(shortage) = view.room(node).shortage(needed) else { continue };
                 let (id, remedy) = (node.0, shortage.resource.remedy());
                 let message = format!(
                     "not applied: {subject} not fit into {gid}: node {id} {shortage}; restart the nodes \
-                     with {remedy}, or add a group"
+                     with {remedy}, or {other_way}"
                 );
                 return Err(CliError::new(Exit::Refused, message));
             }
