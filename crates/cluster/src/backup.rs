@@ -78,7 +78,8 @@ impl Header {
     ///
     /// The result is at least [`last_token`](Self::last_token), whatever the clocks say. Resources may
     /// have seen later tokens too, from the old store or after another restore. No store issues a token
-    /// in every microsecond, so the time in microseconds has outrun these.
+    /// in every microsecond, so the time in microseconds has outrun these, unless a
+    /// [recovery](crate::recovery) has skipped tokens after a restore.
     ///
     /// The time is not added to `last_token`, or five restores in a row would pass 2⁵³, beyond which
     /// JavaScript and Lua cannot tell tokens apart.

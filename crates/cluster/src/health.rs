@@ -503,6 +503,8 @@ pub struct ShardCounts {
     pub stuck: usize,
     /// The shards that are still migrating to a group in which a node is out of space.
     pub without_space: usize,
+    /// One of these shards.
+    pub example_without_space: Option<ShardId>,
     /// The shards that their new owner has not installed yet, if the shardmaster has replied.
     pub moving: Option<usize>,
 }
@@ -516,8 +518,10 @@ impl ShardCounts {
             let text = format!("no group serves {} of the shards: {hint}", self.stuck);
             findings.push((HealthLevel::NotServing, text));
         }
-        if self.without_space > 0 {
-            let (count, hint) = (self.without_space, "add space, or assign them to another group");
+        if let Some(ShardId(shard)) = self.example_without_space {
+            let command = format!("synod shard move --shard {shard} --group N");
+            let hint = format!("add space, or assign them to another group, as with `{command}`");
+            let count = self.without_space;
             let text =
                 format!("the new owner of {count} of the shards has no space for them: {hint}");
             findings.push((HealthLevel::Alarm, text));

@@ -244,9 +244,9 @@ async fn inspect_groups(
             groups.push(group);
             if let Some(QueryResult::Overview(own)) = result.as_ref().and_then(Codec::decode) {
                 let serving = BTreeSet::from_iter(own.serving.iter().map(|(shard, _)| *shard));
-                if is_full {
-                    counts.without_space +=
-                        map.shards_of(gid).filter(|shard| !serving.contains(shard)).count();
+                for shard in map.shards_of(gid).filter(|it| is_full && !serving.contains(it)) {
+                    counts.without_space += 1;
+                    counts.example_without_space.get_or_insert(shard);
                 }
                 shards.keys.insert(gid, own.serving.iter().map(|(_, keys)| keys).sum());
                 shards

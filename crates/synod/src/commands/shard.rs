@@ -10,7 +10,7 @@ use std::{
 
 use clap::{Args, Subcommand, ValueEnum, builder::BoolishValueParser};
 use cluster::{
-    health::check_quorum,
+    health::{check_quorum, out_of_space},
     inspect::{PROBE_TIMEOUT, RETRY_INTERVAL, group_overview, replica_statuses},
     overview::format_ranges,
     registry::FIRST_SET,
@@ -204,6 +204,7 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
                 }
                 None => ShardId(shard.unwrap_or_default()),
             };
+            admin.check_space(shard, Gid(group)).await?;
             admin.reconfigure(Change::Move(shard, Gid(group)), wait).await
         }
         ShardCommand::Rebalance { automatic: Some(is_enabled), .. } => {
@@ -262,6 +263,26 @@ impl Admin {
             }
         }
         self.print_changed(num, wait)
+    }
+
+    /// Refuses to copy `shard` to a group that is out of space. That group would wait for the shard, and
+    /// hand over none of its own meanwhile. A move that only takes such a move back needs no space.
+    async fn check_space(&mut self, shard: ShardId, gid: Gid) -> Result<(), CliError> {
+        let map = self.master.map(None).await?;
+        // The shardmaster refuses an unknown group, and a move that was made before.
+        if map.members(gid).is_none() || map.shards_of(gid).any(|it| it == shard) {
+            return Ok(());
+        }
+        let group = self.store.group(gid, &map);
+        let nodes = replica_statuses(&group, PROBE_TIMEOUT).await;
+        let mut statuses = nodes.iter().flat_map(|(_, status)| status);
+        let Some(full) = statuses.find(|it| it.replica.is_full) else { return Ok(()) };
+        let serving = group_overview(group, PROBE_TIMEOUT).await.unwrap_or_default().serving;
+        if serving.iter().any(|(served, _)| *served == shard) {
+            return Ok(());
+        }
+        let message = format!("not applied: in {gid}, {}", out_of_space(full.replica.me));
+        Err(CliError::new(Exit::Refused, message))
     }
 
     /// Declares groups lost, and waits until the others serve their shards.

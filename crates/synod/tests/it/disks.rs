@@ -116,6 +116,13 @@ fn group_at_its_quota_aborts_transactions_and_accepts_deletes() {
     for key in ["a", "b", "c", "d", "e", "f"] {
         assert_eq!(exit_code(&store.run(&format!("get {key}"))), EXIT_NOT_FOUND);
     }
+    // Nodes 1 to 3 hold group 1.
+    let refusal = stderr(&store.run(&mset));
+    let full = if (1..=3).any(|id| refusal.contains(&format!("node {id} is"))) { 1 } else { 2 };
+    let owners = store.run_json("shard config")["shards"].clone();
+    let shard = owners.as_array().unwrap().iter().position(|owner| *owner != full).unwrap();
+    let moved = store.run(&format!("shard move --shard {shard} --group {full}"));
+    assert_fails(&moved, EXIT_REFUSED, "out of space");
     delete_until_writable(&store, keys);
     wait_until("both groups accept writes", || exit_code(&store.run(&mset)) == 0);
 }

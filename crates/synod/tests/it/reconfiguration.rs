@@ -120,6 +120,7 @@ fn group_without_space_for_its_shard_is_reported_and_can_leave() {
     let line = "shard move --shard 0 --group 2";
     store.run_ok(line);
     store.wait_for_status("the new owner of 1 of the shards has no space");
+    store.wait_for_status("`synod shard move --shard 0 --group N`");
     store.run_ok("append k w");
     // The first progress line takes ten seconds.
     if sim::is_soak() {
