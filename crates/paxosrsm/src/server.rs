@@ -255,12 +255,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let server = Server::new(identity).budget(budget.budget.clone());
     let server = server.mount_per_class(peer_service, serve_peers::<E>(&handles, budget.clone()));
     let mut node = mount(server, &handles, log, budget).start(listener);
-    for handle in handles.values() {
-        node.tasks.spawn(compare_hashes::<E>(handle.clone()));
-        if let Some(clock) = &clock {
-            node.tasks.spawn(clock::run_clock::<E>(handle.clone(), Arc::clone(clock)));
-        }
-    }
+    handles.values().for_each(|handle| spawn_timers::<E>(&mut node, handle, clock.clone()));
     node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
     let Host { network, book, .. } = host;
     let startup = Startup { network, book, file, parent, replicas: starting };
@@ -376,6 +371,18 @@ impl<E: ConsensusEngine> Host<E> {
             publications,
         };
         Ok(RecoveredReplica { replica, is_member, driver, worker })
+    }
+}
+
+/// Starts the tasks that make a replica send its hashes and, if it needs the time, read the clock.
+fn spawn_timers<E: ConsensusEngine>(
+    node: &mut RunningNode,
+    handle: &ReplicaHandle<E>,
+    clock: Option<WallClock>,
+) {
+    node.tasks.spawn(compare_hashes::<E>(handle.clone()));
+    if let Some(clock) = clock {
+        node.tasks.spawn(clock::run_clock::<E>(handle.clone(), clock));
     }
 }
 
