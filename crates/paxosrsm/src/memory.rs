@@ -33,8 +33,9 @@ impl MemoryLimit {
         self.measure(0).data_limit_bytes
     }
 
-    /// Returns the memory of which budgets for clients take their shares. That is the limit while a quarter
-    /// of it is free. Then it falls with the free memory, down to a quarter of the limit.
+    /// Returns the memory of which budgets for clients take their shares. The result is four times the free
+    /// memory, but between a quarter of the limit and the whole limit. With a limit of 256 MiB, it is 256 MiB
+    /// until 192 MiB are resident, and 128 MiB when 224 MiB are.
     ///
     /// Writes may fill 7/8 of the limit. The rest is too little for whole budgets, because a request takes
     /// several times its size: it is copied, and the allocator keeps freed memory for a while.

@@ -69,7 +69,7 @@ pub(super) struct Backlog {
     pub(super) bytes: usize,
     /// The end of the entries that were known to be committed at the start.
     recovered: Slot,
-    /// Without a stopwatch, only its results end a slice.
+    /// Without a stopwatch, a slice ends only at [`MAX_RESULT_BYTES`].
     pub(super) stopwatch: Option<Box<dyn Stopwatch>>,
     /// The driver passes one `now` to a whole batch of inputs, so these steps share a slice.
     slice_start: Option<Time>,
@@ -153,7 +153,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Answers the retry of an applied command. It waits in no queue, so a full slice refuses it.
+    /// Answers the retry of an applied command. A retry has no queue in which it could wait for the next
+    /// slice, so it gets `Busy` once this slice has [`MAX_RESULT_BYTES`].
     pub(super) fn reply_cached(
         &mut self,
         responder: Responder,

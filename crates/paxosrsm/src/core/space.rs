@@ -152,7 +152,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // until the reports of the others arrive, instead of refusing them.
         self.space.budget.refill(if self.is_leader() { bytes } else { bytes.max(1) });
         // No measurement includes the commands that wait for a slow disk or network. Admitting more in each
-        // interval would take the data far beyond its limit.
+        // interval would take the data far beyond its limit, so this interval's write budget is used up at once.
         if self.is_leader() && (self.space.proposed_bytes + self.backlog.bytes) as u64 > bytes {
             self.space.budget.try_spend(usize::MAX);
         }
