@@ -95,6 +95,11 @@ impl WriteBudget {
         is_admitted
     }
 
+    /// Admits no more writes in this interval. The store does not count as out of space for that.
+    pub fn spend_all(&mut self) {
+        self.bytes = 0;
+    }
+
     /// Returns whether the store is out of space. If not, a rejected write should be retried.
     #[must_use]
     pub fn is_full(&self) -> bool {

@@ -154,7 +154,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // No measurement includes the commands that wait for a slow disk or network. Admitting more in each
         // interval would take the data far beyond its limit, so this interval's write budget is used up at once.
         if self.is_leader() && (self.space.proposed_bytes + self.backlog.bytes) as u64 > bytes {
-            self.space.budget.try_spend(usize::MAX);
+            self.space.budget.spend_all();
         }
         self.shrink(now, bytes, fx);
         // A replica with a hung disk must not count toward the majority.

@@ -147,6 +147,9 @@ impl<E> Builder<E> {
 
     /// Lets the data pass the quota and its share of the [memory](Self::memory) while `is_allowed` returns
     /// true. The resident memory and the disk still limit writes. Default: never.
+    ///
+    /// This is for loading a backup. A full group ends slightly beyond its limit, so its data would not
+    /// quite fit into a new group with the same limit.
     pub fn overfill_while(mut self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         self.options.may_overfill = Box::new(is_allowed);
         self
