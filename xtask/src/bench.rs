@@ -307,7 +307,8 @@ mod tests {
 
     #[test]
     fn every_topic_replaces_only_its_own_section() -> Result<()> {
-        let mut page = fs::read_to_string(Workspace::find()?.root.join(PAGE))?;
+        let mut page =
+            fs::read_to_string(Workspace::containing(&std::env::current_dir()?)?.root.join(PAGE))?;
         for topic in TOPICS.iter().chain(TOPICS) {
             page = report::replace(&page, topic.name, "NEW TABLE")?;
         }

@@ -70,9 +70,7 @@ mod tests {
     fn record_script(script: &str, timeout: Duration) -> Result<()> {
         let root = tempfile::tempdir()?;
         fs::write(root.path().join("script"), script)?;
-        let (name, folder) = ("wal".to_owned(), root.path().to_owned());
-        let program =
-            Program { package: name.clone(), name, path: "sh".into(), folder, is_library: false };
+        let program = Program::of_scripts(root.path());
         record(&TestRun::new(&program, "script"), &root.path().join("recording"), timeout)
     }
 

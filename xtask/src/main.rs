@@ -119,9 +119,14 @@ struct Workspace {
 }
 
 impl Workspace {
-    fn find() -> Result<Self> {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent();
-        let root = root.context("xtask has a parent folder")?.to_owned();
+    /// Finds the repository that contains `folder`.
+    ///
+    /// The path must not be compiled in. Cargo builds nothing again for a copy of a built tree, so
+    /// the commands of the copy would change the files of the original.
+    fn containing(folder: &Path) -> Result<Self> {
+        let root = folder.ancestors().find(|root| root.join("xtask/Cargo.toml").is_file());
+        let root = root.context("this folder is not in a copy of Synod; run xtask inside one")?;
+        let root = root.to_owned();
         let target = std::env::var_os("CARGO_TARGET_DIR");
         let target = target.map_or_else(|| root.join("target"), |folder| root.join(folder));
         Ok(Self { root, target })
@@ -195,7 +200,7 @@ fn main() -> ExitCode {
 
 /// Runs one command. Returns false if a check failed.
 fn run(command: Command) -> Result<bool> {
-    let workspace = Workspace::find()?;
+    let workspace = Workspace::containing(&std::env::current_dir()?)?;
     process::raise_open_file_limit();
     match command {
         Command::Demo(rest) => {
@@ -234,4 +239,25 @@ fn golden(workspace: &Workspace, name: Option<String>) -> Result<bool> {
     let mut test = cargo(&workspace.root);
     test.args(["test", "--workspace", "--tests", "--no-fail-fast", "--"]).args(name);
     run_inherited(test.env("UPDATE_GOLDENFILES", "1"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn workspace_is_the_innermost_tree_around_the_folder() -> Result<()> {
+        let folder = tempfile::tempdir()?;
+        let original = folder.path().join("original");
+        let copy = original.join("target/copy");
+        for root in [&original, &copy] {
+            fs::create_dir_all(root.join("xtask"))?;
+            fs::write(root.join("xtask/Cargo.toml"), "")?;
+        }
+
+        assert_eq!(Workspace::containing(&original)?.root, original);
+        assert_eq!(Workspace::containing(&copy.join("crates/wal"))?.root, copy);
+        assert!(Workspace::containing(folder.path()).is_err());
+        Ok(())
+    }
 }

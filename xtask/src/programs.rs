@@ -1,7 +1,7 @@
 //! The test programs of the workspace, and the commands that run them with other seeds.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -35,13 +35,31 @@ pub(crate) struct Program {
     pub(crate) folder: PathBuf,
     /// Whether the program has the unit tests of a library.
     pub(crate) is_library: bool,
+    /// The binaries of the package by their names, which its tests may start.
+    pub(crate) binaries: BTreeMap<String, PathBuf>,
 }
 
 impl Program {
+    /// Returns a program whose tests are the shell scripts in `folder`.
+    #[cfg(test)]
+    pub(crate) fn of_scripts(folder: &Path) -> Self {
+        Self {
+            name: "wal".to_owned(),
+            package: "wal".to_owned(),
+            path: "sh".into(),
+            folder: folder.to_owned(),
+            is_library: false,
+            binaries: BTreeMap::new(),
+        }
+    }
+
     /// Returns a command that runs the program as cargo would.
     pub(crate) fn command(&self) -> Command {
         let mut command = isolated(&self.path);
         command.current_dir(&self.folder).env("CARGO_MANIFEST_DIR", &self.folder);
+        for (name, path) in &self.binaries {
+            command.env(format!("CARGO_BIN_EXE_{name}"), path);
+        }
         command
     }
 
@@ -118,8 +136,9 @@ pub(crate) fn build_with(mut build: Command, shows_warnings: bool) -> Result<Vec
     let texts = diagnostics.filter_map(|it| it["rendered"].as_str());
     texts.filter(|text| shown.insert(*text)).for_each(|text| eprint!("{text}"));
     ensure!(output.status.success(), "the tests could not be built");
-    let tests = messages.into_iter().filter(|message| message["profile"]["test"] == true);
-    let program = |message: Value| {
+
+    let tests = messages.iter().filter(|message| message["profile"]["test"] == true);
+    let program = |message: &Value| {
         let path = PathBuf::from(message["executable"].as_str()?);
         let folder = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
         let name = folder.file_name()?.to_str()?.to_owned();
@@ -127,9 +146,25 @@ pub(crate) fn build_with(mut build: Command, shows_warnings: bool) -> Result<Vec
         let (_, id) = message["package_id"].as_str()?.rsplit_once('#')?;
         let package = id.split_once('@').map_or(&*name, |(package, _)| package).to_owned();
         let is_library = message["target"]["kind"][0] == "lib";
-        Some(Program { name, package, path, folder, is_library })
+        let binaries = binaries_of(&message["package_id"], &messages);
+        Some(Program { name, package, path, folder, is_library, binaries })
     };
     Ok(tests.filter_map(program).collect())
+}
+
+/// Finds the binaries of one package in the messages of a build.
+fn binaries_of(package_id: &Value, messages: &[Value]) -> BTreeMap<String, PathBuf> {
+    let mut binaries = BTreeMap::new();
+    for message in messages {
+        if message["package_id"] == *package_id
+            && message["profile"]["test"] == false
+            && let Some(name) = message["target"]["name"].as_str()
+            && let Some(path) = message["executable"].as_str()
+        {
+            binaries.insert(name.to_owned(), PathBuf::from(path));
+        }
+    }
+    binaries
 }
 
 /// Runs rounds of all tests until `hours` have passed, and keeps the output of each failure.

@@ -22,6 +22,9 @@ const MAX_LINES: usize = 800;
 const MACHINE_PATHS: [&str; 3] =
     [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/")];
 
+/// The variables in which cargo gives the compiler a path within the tree.
+const PATH_VARIABLES: [&str; 3] = ["CARGO_MANIFEST_", "CARGO_BIN_EXE_", "CARGO_TARGET_TMPDIR"];
+
 /// The page with the table of allowed dependencies.
 const ARCHITECTURE: &str = "docs/layers/architecture.md";
 
@@ -39,6 +42,12 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         }
         for machine in MACHINE_PATHS.iter().filter(|known| mentions_path(&text, known)) {
             findings.push(format!("{path}: {machine} is a machine-specific path"));
+        }
+        if path.ends_with(".rs") && compiles_path_in(&text) {
+            findings.push(format!(
+                "{path}: a copy of the built tree would keep this tree's path from `env!`; \
+                 use a relative path, or `sim::binary_path`"
+            ));
         }
         findings.extend(prose::check(path, &text));
         files.push((path.to_owned(), text));
@@ -93,6 +102,11 @@ fn long_tests_of_verdicts(files: &Files) -> Vec<String> {
             format!("{path}: a layer's verdict would skip a long test; use virtual time")
         })
         .collect()
+}
+
+/// Whether `source` reads a path within the tree when it is compiled.
+fn compiles_path_in(source: &str) -> bool {
+    PATH_VARIABLES.iter().any(|variable| source.contains(&format!("env!(\"{variable}")))
 }
 
 /// Whether a text names an absolute path below `folder`. Addresses on the web do not count.
@@ -189,6 +203,14 @@ mod tests {
         ];
         let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
         assert_eq!(unreachable_tests(&files).len(), 1);
+    }
+
+    #[test]
+    fn path_is_found_only_if_it_is_read_at_compile_time() {
+        assert!(compiles_path_in("Path::new(env!(\"CARGO_MANIFEST_DIR\"))"));
+        assert!(compiles_path_in("option_env!(\"CARGO_BIN_EXE_synod\")"));
+        assert!(!compiles_path_in("env::var(\"CARGO_MANIFEST_DIR\")"));
+        assert!(!compiles_path_in("env!(\"CARGO_PKG_VERSION\")"));
     }
 
     #[test]

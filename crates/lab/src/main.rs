@@ -38,7 +38,7 @@ struct Flags {
     #[arg(long)]
     port: Option<u16>,
     /// Use this working tree.
-    #[arg(long, hide = true, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))]
+    #[arg(long, hide = true, default_value = ".")]
     root: PathBuf,
     /// Read the mutants that this build has from this file.
     #[arg(long, hide = true)]

@@ -24,12 +24,10 @@ pub struct Golden {
 }
 
 impl Golden {
-    /// Starts a check of the file at `path`, relative to `manifest`, the crate's
-    /// `CARGO_MANIFEST_DIR`.
+    /// Starts a check of the file at `path`, relative to the crate's folder, in which its tests run.
     #[must_use]
-    pub fn new(manifest: &str, path: &str) -> Self {
-        let path = PathBuf::from(manifest).join(path);
-        Self { path, text: String::new(), names: Vec::new() }
+    pub fn new(path: &str) -> Self {
+        Self { path: PathBuf::from(path), text: String::new(), names: Vec::new() }
     }
 
     /// Starts a section with `comment` as its heading.

@@ -73,8 +73,8 @@ pub use fault_plan::{
 pub use golden::Golden;
 pub use hardware::{BusyTime, CpuCosts, Hardware};
 pub use runner::{
-    assert_choice, in_own_process, is_replay, is_soak, panic_message, panic_text, report_skipped,
-    run_test, scratch_dir, seed_range,
+    assert_choice, binary_path, in_own_process, is_replay, is_soak, panic_message, panic_text,
+    report_skipped, run_test, scratch_dir, seed_range,
 };
 pub use script_runner::{ScriptRunner, run_scripts};
 pub use seeds::seeds;

@@ -77,6 +77,22 @@ pub fn scratch_dir() -> PathBuf {
     if free < MIN_TMPFS_BYTES || is_soak() { env::temp_dir() } else { "/dev/shm".into() }
 }
 
+/// Returns the path of the binary `name` of the package under test.
+///
+/// The path is read when the test runs. If it were compiled in, a copy of a built tree would test
+/// the binary of the original, because cargo builds nothing again for the copy.
+///
+/// # Panics
+///
+/// If the test was not started by cargo or xtask, which set the variable.
+#[must_use]
+pub fn binary_path(name: &str) -> String {
+    let variable = format!("CARGO_BIN_EXE_{name}");
+    env::var(&variable).unwrap_or_else(|_| {
+        panic!("{variable} is not set; start the test with cargo, or set it to the path of {name}")
+    })
+}
+
 /// Returns the path of the running test, which the test harness uses as the thread name.
 fn test_name() -> String {
     thread::current().name().expect("called from the test's own thread").to_owned()

@@ -7,7 +7,8 @@ use std::{any::type_name, fs, path::Path};
 use bytes::Bytes;
 use paxosrsm::{Codec, StateMachine};
 
-const FUZZ_DIR: &str = env!("CARGO_MANIFEST_DIR");
+/// The folder of this package. The targets run in the root of the repository.
+const FUZZ_DIR: &str = "tests/fuzz";
 
 /// Separates the parts of an input. Unlike a length, it stays valid when a mutation inserts bytes.
 pub const SEPARATOR: &[u8] = b"\n--\n";
@@ -51,7 +52,7 @@ pub fn seed(target: &str, inputs: impl IntoIterator<Item: AsRef<[u8]>>) {
 
 /// Returns the golden bytes of the crate `layer` whose names contain `name`.
 pub fn golden(layer: &str, name: &str) -> Vec<Vec<u8>> {
-    let dir = fs::read_dir(format!("{FUZZ_DIR}/../../crates/{layer}/tests/golden")).unwrap();
+    let dir = fs::read_dir(format!("crates/{layer}/tests/golden")).unwrap();
     let mut files = Vec::from_iter(dir.map(|entry| entry.unwrap().path()));
     files.sort();
     let text = String::from_iter(files.iter().flat_map(fs::read_to_string));

@@ -42,7 +42,7 @@ fn first_word(text: &str) -> &str {
 
 #[test]
 fn variants_keep_their_numbers() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "data/variants.txt");
+    let mut golden = Golden::new("data/variants.txt");
     for name in CRATES.split(' ') {
         golden.section(name);
         add_enums(&mut golden, &Path::new("../crates").join(name).join("src"));

@@ -36,9 +36,7 @@ fn verdict(tests: &[(&str, &str)], timeout_ms: u64) -> Result<Value> {
         fs::create_dir_all(path.with_file_name(""))?;
         fs::write(path, text)?;
     }
-    let (name, folder) = ("wal".to_owned(), root.path().to_owned());
-    let program =
-        &Program { package: name.clone(), name, path: "sh".into(), folder, is_library: false };
+    let program = &Program::of_scripts(root.path());
     let test = |&(stage, name): &(&str, &str)| Test {
         program,
         name: name.into(),

@@ -26,7 +26,7 @@ const NODE: NodeId = NodeId(300);
 const GID: Gid = Gid(7);
 
 fn golden(name: &str) -> Golden {
-    Golden::new(env!("CARGO_MANIFEST_DIR"), &format!("tests/golden/{name}.txt"))
+    Golden::new(&format!("tests/golden/{name}.txt"))
 }
 
 fn entry() -> NodeEntry {

@@ -202,7 +202,7 @@ fn mid_migration() -> Harness {
 
 #[test]
 fn encodings_match_golden_bytes() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
+    let mut golden = Golden::new("tests/golden/formats.txt");
     check_commands(&mut golden);
     check_queries(&mut golden);
     golden.section("snapshots of two groups during a migration");

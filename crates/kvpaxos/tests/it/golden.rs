@@ -101,7 +101,7 @@ fn decode<T: Codec>(bytes: &[u8]) -> T {
 
 #[test]
 fn encodings_match_golden_bytes() {
-    let mut golden = sim::Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
+    let mut golden = sim::Golden::new("tests/golden/formats.txt");
     golden.section("commands, as logged inside a session command");
     let variants = sim::variants!(Command:
         "put" => Command::Put(..),

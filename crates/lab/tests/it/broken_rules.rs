@@ -9,10 +9,7 @@ use std::fs;
 use lab::Worker;
 use serde_json::{Value, json};
 
-use crate::{
-    runs::{check_script, course},
-    server::LAB,
-};
+use crate::runs::{check_script, course};
 
 /// So many steps that the lab does not explain those up to the violation.
 const LONG_STEP: u64 = 100_000;
@@ -21,7 +18,7 @@ fn check(name: &str) {
     let path = format!("runs/broken/{name}.txt");
     let (intact, (_, broken)) = (check_script(&path), course());
     let script = broken.into_iter().find(|script| script.name == name).unwrap();
-    let mut worker = Worker::new(LAB.into());
+    let mut worker = Worker::new(sim::binary_path("lab").into());
     let run = worker.execute(&script.text, None).unwrap();
     if run["frames"] == json!(intact) {
         // This build lacks the mutant.

@@ -12,7 +12,15 @@ use std::{
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-pub(crate) const LAB: &str = env!("CARGO_BIN_EXE_lab");
+/// The working tree of this repository, seen from the crate's folder, in which its tests run.
+const REPOSITORY: &str = "../..";
+
+/// Returns a command that starts the lab on the working tree at `root`.
+fn lab_command(root: &Path) -> Command {
+    let mut command = Command::new(sim::binary_path("lab"));
+    command.arg("--root").arg(root);
+    command
+}
 
 /// A running lab, whose working tree has the docs, the guided runs, and a folder for saved ones.
 pub(crate) struct Lab {
@@ -29,8 +37,8 @@ impl Lab {
         symlink(Path::new("runs").canonicalize().unwrap(), root.path().join("crates/lab/runs"))
             .unwrap();
         symlink(Path::new("../../docs").canonicalize().unwrap(), root.path().join("docs")).unwrap();
-        let mut command = Command::new(LAB);
-        command.args(["--port", "0", "--root"]).arg(root.path()).args(arguments);
+        let mut command = lab_command(root.path());
+        command.args(["--port", "0"]).args(arguments);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
@@ -82,7 +90,8 @@ fn only_local_pages_get_only_source_files_and_chapters() {
 
 #[test]
 fn unknown_layer_is_refused_with_the_layers_of_the_course() {
-    let error = String::from_utf8(Command::new(LAB).arg("raft").output().unwrap().stderr).unwrap();
+    let output = lab_command(Path::new(REPOSITORY)).arg("raft").output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
     let layers = "viewservice, pbservice, wal, paxos, paxosrsm, kvpaxos, shardmaster, shardkv, \
                   lockmgr, txn2pc";
     assert!(error.contains(layers), "{error}");
@@ -120,6 +129,7 @@ fn broken_run_is_offered_only_if_its_mutant_exists() {
 /// Exports a run with the program, and returns the page's file.
 pub(crate) fn export(run: &str, folder: &Path) -> String {
     let page = folder.join("run.html").display().to_string();
-    assert!(Command::new(LAB).args(["--run", run, "--export", &page]).status().unwrap().success());
+    let mut command = lab_command(Path::new(REPOSITORY));
+    assert!(command.args(["--run", run, "--export", &page]).status().unwrap().success());
     page
 }

@@ -48,7 +48,7 @@ fn golden_bytes_are_unchanged() {
     let mut replies = entries.clone().map(|entry| machine.apply(entry).reply).to_vec();
     replies.extend(queries.clone().map(|query| machine.query(query)));
 
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
+    let mut golden = Golden::new("tests/golden/formats.txt");
     golden.section("Log entries");
     let names = variants!(LogEntry:
         "client" => LogEntry::Client(_),

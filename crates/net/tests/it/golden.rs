@@ -16,7 +16,7 @@ use crate::codec::{self, request, server};
 
 #[tokio::test]
 async fn handshakes_and_frames_match_golden_bytes() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/wire.txt");
+    let mut golden = Golden::new("tests/golden/wire.txt");
     golden.section("Hello: magic, versions, length, cluster, node, service");
     let client = net::Identity::client().hello("kv");
     let node = Hello {

@@ -38,7 +38,7 @@ fn membership() -> Arc<Membership> {
 
 #[test]
 fn records_match_golden_bytes() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/records.txt");
+    let mut golden = Golden::new("tests/golden/records.txt");
     golden.section("a version byte, then the record; a value is a no-op, a batch or a membership");
     let (ballot, slot, committed) = (ballot(), Slot(70_000), Slot(5));
     let values = [
@@ -83,7 +83,7 @@ fn records_match_golden_bytes() {
 
 #[test]
 fn peer_messages_match_golden_bytes() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/calls.txt");
+    let mut golden = Golden::new("tests/golden/calls.txt");
     let (ballot, slot, value) = (ballot(), Slot(70_000), data());
     let watermark = Watermark {
         start: Slot(1),

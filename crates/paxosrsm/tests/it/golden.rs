@@ -21,7 +21,7 @@ use paxosrsm::{
 };
 
 fn golden_file(name: &str) -> Golden {
-    Golden::new(env!("CARGO_MANIFEST_DIR"), &format!("tests/golden/{name}.txt"))
+    Golden::new(&format!("tests/golden/{name}.txt"))
 }
 
 fn encode<T: Codec>(value: &T) -> Vec<u8> {

@@ -14,7 +14,7 @@ use testkit::b;
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
 fn file(name: &str) -> Golden {
-    Golden::new(env!("CARGO_MANIFEST_DIR"), &format!("tests/golden/{name}.txt"))
+    Golden::new(&format!("tests/golden/{name}.txt"))
 }
 
 /// Large enough to need a multi-byte encoding.

@@ -130,7 +130,7 @@ fn query_results() -> Vec<QueryResult> {
 
 #[test]
 fn encodings_match_golden_bytes() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
+    let mut golden = Golden::new("tests/golden/formats.txt");
     golden.section("commands, as logged inside a session command");
     let variants = sim::variants!(Command:
         "join" => Command::Change(Change::Join(_)),

@@ -242,7 +242,7 @@ fn quickstart_runs() {
 #[should_panic(expected = "no golden bytes")]
 fn variant_without_golden_bytes_is_detected() {
     let variants = sim::variants!(Option<u8>: "some" => Some(_), "none" => None);
-    sim::Golden::new("", "never").add_messages(&[Some(1)], variants);
+    sim::Golden::new("never").add_messages(&[Some(1)], variants);
 }
 
 #[test]

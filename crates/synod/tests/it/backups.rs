@@ -8,8 +8,8 @@ use testbed::Topology;
 
 use crate::{
     harness::{
-        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, SYNOD,
-        TestCluster, assert_fails, assert_ok, exit_code, json_lines, wait_until,
+        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE,
+        TestCluster, assert_fails, assert_ok, exit_code, json_lines, synod_path, wait_until,
     },
     sharded::start_two_groups,
 };
@@ -60,7 +60,10 @@ fn fencing_tokens_rise_across_restores() {
     let job = |store: &TestCluster| -> u64 {
         let script =
             r#""$0" txn run "token guard $SYNOD_LOCK_TOKEN" >&2 && echo $SYNOD_LOCK_TOKEN"#;
-        store.run_ok(&format!("lock with k -- sh -c '{script}' {SYNOD:?}")).parse().unwrap()
+        store
+            .run_ok(&format!("lock with k -- sh -c '{script}' {:?}", synod_path()))
+            .parse()
+            .unwrap()
     };
     let old = TestCluster::one_node();
     let restored = |name: &str| {

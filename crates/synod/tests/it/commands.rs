@@ -106,7 +106,7 @@ fn version_and_completions_need_no_store() {
         let script = assert_ok(&run(&format!("completions {shell}")));
         assert!(["scan", "snapshot-size"].iter().all(|word| script.contains(word)), "{shell}");
     }
-    let check = ["-c", r#""$0" completions bash | bash -n"#, crate::harness::SYNOD];
+    let check = ["-c", r#""$0" completions bash | bash -n"#, crate::harness::synod_path()];
     assert_ok(&program("bash").args(check).output().unwrap());
 }
 

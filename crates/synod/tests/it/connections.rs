@@ -15,8 +15,8 @@ use rustix::process::Signal;
 use testbed::Topology;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, NODES, SYNOD, TIMEOUT, TestCluster, assert_fails,
-    assert_ok, program, run, signal, tempdir, wait_until,
+    BackgroundProcess, EXIT_ENVIRONMENT, NODES, TIMEOUT, TestCluster, assert_fails, assert_ok,
+    program, run, signal, synod_path, tempdir, wait_until,
 };
 
 /// The limit of open files for the nodes of these tests.
@@ -25,7 +25,7 @@ const OPEN_FILES: usize = 64;
 /// Builds the command for a node that may open [`OPEN_FILES`] files and takes frequent snapshots.
 fn node_command(store: &TestCluster, node: NodeId) -> Command {
     let (mut command, data) = (program("sh"), store.data_dir(node));
-    command.args(["-c", &format!("ulimit -n {OPEN_FILES} && exec \"$0\" \"$@\""), SYNOD]);
+    command.args(["-c", &format!("ulimit -n {OPEN_FILES} && exec \"$0\" \"$@\""), synod_path()]);
     command.args(["serve", "kvpaxos"]);
     command.args(["--id", &node.0.to_string(), "--peers", &store.endpoints().to_string()]);
     command.args(["--snapshot-size", "1000B", "--data"]).arg(&data);
@@ -58,7 +58,7 @@ async fn idle_clients(store: &TestCluster, node: NodeId) -> Vec<Connection> {
 fn node_warns_once_of_a_low_limit_of_open_files() {
     let dir = tempdir();
     let mut command = program("sh");
-    command.args(["-c", "ulimit -n 256 && exec \"$0\" start --listen 127.0.0.1:0", SYNOD]);
+    command.args(["-c", "ulimit -n 256 && exec \"$0\" start --listen 127.0.0.1:0", synod_path()]);
     let mut node = BackgroundProcess::start(command.current_dir(&dir));
     node.wait_for_output("the store is ready");
     assert_eq!(node.output().matches("256 open files").count(), 1, "{}", node.output());

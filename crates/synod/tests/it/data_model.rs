@@ -9,7 +9,7 @@ use testbed::{Connections, RunOptions, Testbed, Topology, cluster};
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 
 use crate::{
-    harness::{MAX_OUTAGE, SYNOD, TIMEOUT, assert_ok, command, tempdir},
+    harness::{MAX_OUTAGE, TIMEOUT, assert_ok, command, synod_path, tempdir},
     start::Machines,
 };
 
@@ -73,7 +73,7 @@ async fn backups_have_the_right_total_and_a_mirror_equals_the_store() {
     let options =
         RunOptions { clients: 4, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
     let mut testbed = Testbed::new(Topology::Start(6), options, dir.path()).unwrap();
-    testbed.nodes = testbed.nodes.with_program(Path::new(SYNOD));
+    testbed.nodes = testbed.nodes.with_program(Path::new(synod_path()));
     let run = async {
         let workload = testbed.start(ACCOUNTS).await.unwrap();
         testbed.wait_for_groups(2).await.unwrap();

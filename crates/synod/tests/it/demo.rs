@@ -16,8 +16,8 @@ use testbed::{Partition, Processes, REPLICAS, Recorder, Workload, cluster};
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_ENVIRONMENT, MAX_OUTAGE, SYNOD, assert_fails, assert_ok, exit_code,
-        lacks_linux, stderr, stdout, tempdir, wait_until,
+        BackgroundProcess, EXIT_ENVIRONMENT, MAX_OUTAGE, assert_fails, assert_ok, exit_code,
+        lacks_linux, stderr, stdout, synod_path, tempdir, wait_until,
     },
     monitoring::get,
 };
@@ -82,7 +82,7 @@ fn assert_demo_matches_docs(dir: &Path, flags: &str, page: &str, session: &str) 
         .rsplit_once("pass: ")
         .and_then(|(_, summary)| summary.split(' ').next()?.parse().ok());
     assert!(ops >= Some(2 * MIN_OPS_PER_CLIENT), "{printed}");
-    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page));
+    let text = fs::read_to_string(Path::new("../..").join(page));
     let text = text.expect("the page exists");
     let (_, rest) = text.split_once(&format!("<!-- session: {session} -->")).expect("a session");
     // Take the code block without its language tag and its command line.
@@ -333,7 +333,7 @@ async fn waiting_for_dead_cluster_times_out() {
 async fn unrecorded_write_fails_checks() {
     let dir = tempdir();
     let mut nodes =
-        Processes::new(dir.path(), REPLICAS).expect("ports").with_program(Path::new(SYNOD));
+        Processes::new(dir.path(), REPLICAS).expect("ports").with_program(Path::new(synod_path()));
     cluster::start(&mut nodes, 1, None).await.expect("a store");
     let connections = cluster::connect(&nodes, SEED);
     let recorder = Recorder::new();
@@ -365,7 +365,8 @@ async fn unrecorded_write_fails_checks() {
 #[tokio::test]
 async fn partition_stalls_clients_until_it_heals() {
     let dir = tempdir();
-    let mut nodes = Processes::new(dir.path(), 1).expect("a port").with_program(Path::new(SYNOD));
+    let mut nodes =
+        Processes::new(dir.path(), 1).expect("a port").with_program(Path::new(synod_path()));
     nodes.use_proxy(Duration::ZERO, None).expect("a proxy");
     cluster::start(&mut nodes, 1, None).await.expect("a store");
     let mut client = Client::new(&cluster::connect(&nodes, SEED), SEED, cluster::TIMEOUT);
@@ -401,7 +402,7 @@ fn outage_beyond_limit_fails_run() {
 
 #[test]
 fn quickstart_example_runs() {
-    quickstart::quickstart(Path::new(SYNOD)).expect("the example succeeds");
+    quickstart::quickstart(Path::new(synod_path())).expect("the example succeeds");
 }
 
 /// The first turn is that of the first set, which also holds the registry and the shardmaster.

@@ -12,8 +12,8 @@ use testbed::Topology;
 
 use crate::files::paths_below;
 use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, EXIT_USAGE, NODES, SYNOD, TestCluster,
-    assert_fails, program,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, EXIT_USAGE, NODES, TestCluster,
+    assert_fails, program, synod_path,
 };
 
 /// Each service, up to the address on which it listens.
@@ -113,7 +113,7 @@ fn failed_write_of_the_first_log_leaves_no_directory() {
     let host = TestCluster::unstarted(Topology::Kv);
     let line = "serve kvpaxos --id 1 --peers 1=127.0.0.1:0 --bootstrap";
     let script = format!("trap '' XFSZ; ulimit -f 8; exec \"$0\" {line} --data new/node");
-    let output = program("sh").args(["-c", &script, SYNOD]).current_dir(&host.dir).output();
+    let output = program("sh").args(["-c", &script, synod_path()]).current_dir(&host.dir).output();
     assert_fails(&output.unwrap(), EXIT_STORAGE, "File too large");
     assert!(!host.dir.path().join("new").exists());
 }
@@ -170,7 +170,7 @@ fn error_names_a_read_only_file_system() {
         );
         let mut command = program("unshare");
         let output =
-            command.args(["-m", "sh", "-c", &script, SYNOD]).current_dir(&host.dir).output();
+            command.args(["-m", "sh", "-c", &script, synod_path()]).current_dir(&host.dir).output();
         let Some(output) = output.ok().filter(|output| !output.stdout.is_empty()) else {
             return sim::report_skipped("mounting a file system is refused");
         };

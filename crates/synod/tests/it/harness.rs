@@ -8,6 +8,7 @@ use std::{
     os::{fd::OwnedFd, unix::net::UnixStream},
     path::Path,
     process::{Child, ChildStdin, Command, Output, Stdio},
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
@@ -18,8 +19,6 @@ use sim::scratch_dir;
 use tempfile::{NamedTempFile, TempDir};
 use testbed::{Processes, REPLICAS, Topology};
 
-/// The binary under test.
-pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 /// The time limit for any expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit for any outage. Other tests can keep a node from running for seconds.
@@ -37,6 +36,12 @@ pub(crate) const EXIT_REFUSED: i32 = 4;
 pub(crate) const EXIT_UNKNOWN: i32 = 5;
 pub(crate) const EXIT_ENVIRONMENT: i32 = 6;
 pub(crate) const EXIT_STORAGE: i32 = 7;
+
+/// Returns the path of the binary under test.
+pub(crate) fn synod_path() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| sim::binary_path("synod"));
+    &PATH
+}
 
 /// Returns whether the test lacks a prerequisite, and then reports it as skipped.
 pub(crate) fn lacks(is_present: bool, reason: &str) -> bool {
@@ -93,7 +98,7 @@ pub(crate) fn with_default_signals(name: &str) -> Command {
 
 /// Builds a `synod` command from shell-quoted arguments.
 pub(crate) fn command(line: &str) -> Command {
-    let mut command = program(SYNOD);
+    let mut command = program(synod_path());
     command.args(shlex::split(line).unwrap());
     command
 }
@@ -201,7 +206,7 @@ impl TestCluster {
     pub(crate) fn unstarted(topology: Topology) -> Self {
         let dir = tempdir();
         let nodes = Processes::with_topology(topology, dir.path(), REPLICAS).unwrap();
-        Self { nodes: nodes.with_program(Path::new(SYNOD)), dir }
+        Self { nodes: nodes.with_program(Path::new(synod_path())), dir }
     }
 
     pub(crate) fn launch(topology: Topology) -> Self {
@@ -398,7 +403,7 @@ impl BackgroundProcess {
             return None;
         }
         let mut script = with_default_signals("script");
-        script.args(["-qefc", &format!("exec '{SYNOD}' {line}"), "/dev/null"]);
+        script.args(["-qefc", &format!("exec '{}' {line}", synod_path()), "/dev/null"]);
         script.env("TERM", "xterm").env_remove("NO_COLOR").env("SHELL", "/bin/sh");
         Some(Self::start(script.envs(variables.iter().copied())))
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use protocol::NodeId;
 use testbed::free_addresses;
 
-use crate::harness::{BackgroundProcess, SYNOD, assert_ok, command, program, run, tempdir};
+use crate::harness::{BackgroundProcess, assert_ok, command, program, run, synod_path, tempdir};
 
 /// The limit for the time until the first write in a soak run, which uses a real disk.
 const MAX_START_TIME: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ fn named_hosts_listen_on_all_interfaces_and_change_their_addresses() {
     // All processes of the script end with it, because it is the first of their namespace.
     let mut unshare = program("unshare");
     unshare.args(["--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc"]);
-    unshare.args(["sh", "-c", include_str!("hosts.sh"), SYNOD]).current_dir(&dir);
+    unshare.args(["sh", "-c", include_str!("hosts.sh"), synod_path()]).current_dir(&dir);
     let Some(output) = unshare.output().ok().filter(|it| it.stdout.starts_with(b"connected"))
     else {
         return sim::report_skipped("network namespaces are not available");

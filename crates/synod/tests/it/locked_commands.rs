@@ -6,8 +6,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use testbed::Topology;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_UNKNOWN, NODES, SYNOD, TestCluster, lacks_gnu_env, program, signal,
-    wait_until,
+    BackgroundProcess, EXIT_UNKNOWN, NODES, TestCluster, lacks_gnu_env, program, signal,
+    synod_path, wait_until,
 };
 
 /// Starts a child, and an orphan in another session, and notes their ids and its own.
@@ -23,7 +23,7 @@ fn start_with(
     script: &str,
 ) -> BackgroundProcess {
     let mut command = program("env");
-    command.args([signals, SYNOD, "lock", "with", "k"]).args(flags.split_whitespace());
+    command.args([signals, synod_path(), "lock", "with", "k"]).args(flags.split_whitespace());
     command.args(["--addr", &service.client_addr(), "--", "sh", "-c", script]);
     let mut holder = BackgroundProcess::start(command.current_dir(&service.dir));
     holder.wait_for_output("started");

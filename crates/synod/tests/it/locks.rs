@@ -16,8 +16,9 @@ use testbed::Topology;
 use tokio::time::sleep;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, SYNOD, TIMEOUT, TestCluster,
-    assert_fails, exit_code, json_lines, lacks_gnu_env, signal, wait_until, with_default_signals,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TIMEOUT, TestCluster,
+    assert_fails, exit_code, json_lines, lacks_gnu_env, signal, synod_path, wait_until,
+    with_default_signals,
 };
 
 /// Starts `synod lock with` and waits until it holds the lock. Its command exits with the code that
@@ -36,7 +37,7 @@ fn finish_holder(mut holder: BackgroundProcess, exit: i32) -> (i32, String) {
 
 fn start_waiter(service: &TestCluster) -> BackgroundProcess {
     let line = format!("lock with k --mode S --wait 1m --addr {} -- true", service.endpoints());
-    let waiter = BackgroundProcess::start(with_default_signals(SYNOD).args(line.split(' ')));
+    let waiter = BackgroundProcess::start(with_default_signals(synod_path()).args(line.split(' ')));
     wait_until("the request waits", || service.run_ok("lock list").contains("waits\tS"));
     waiter
 }
@@ -108,7 +109,7 @@ fn waiter_that_hangs_up_withdraws_its_request_unless_under_nohup() {
     let holder = start_holder(&service, "k");
     let start_and_hang_up = |disposition: &str| {
         let mut command = crate::harness::program("env");
-        command.args([disposition, SYNOD, "lock", "with", "k", "--wait", "1m"]);
+        command.args([disposition, synod_path(), "lock", "with", "k", "--wait", "1m"]);
         command.args(["--addr", &service.endpoints().to_string(), "--", "true"]);
         let waiter = BackgroundProcess::start(&mut command);
         wait_until("the request waits", || service.run_ok("lock list").contains("waits"));

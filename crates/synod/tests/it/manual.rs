@@ -10,7 +10,8 @@ use tempfile::TempDir;
 use testbed::free_addresses;
 
 use crate::harness::{
-    BackgroundProcess, SYNOD, assert_ok, command, pid, program, signal, stdout, tempdir, wait_until,
+    BackgroundProcess, assert_ok, command, pid, program, signal, stdout, synod_path, tempdir,
+    wait_until,
 };
 
 const PAGES: &str = concat!(
@@ -114,10 +115,10 @@ impl Manual {
         let (_, rest) = PAGES.split_once(&format!("<!-- session: {name} -->\n```text")).unwrap();
         let block = String::from_iter(rest.split_once("```").unwrap().0.lines().map(on_machine));
         let block = self.with_free_addresses(&block);
-        let bin = Path::new(SYNOD).parent().unwrap();
+        let bin = Path::new(synod_path()).parent().unwrap();
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
         let mut bash = self.in_session(program("bash"));
-        bash.args(["-c", &format!("{PROLOGUE}{block}{EPILOGUE}"), SYNOD]).env("PATH", path);
+        bash.args(["-c", &format!("{PROLOGUE}{block}{EPILOGUE}"), synod_path()]).env("PATH", path);
         let mut shell = BackgroundProcess::start(&mut bash);
         // A node that fails would let the session's next command wait for its timeout.
         wait_until("the session has ended", || {

@@ -138,7 +138,7 @@ fn value_of(scrape: &str, series: &str) -> Option<f64> {
 }
 
 fn doc(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name)
+    Path::new("../../docs").join(name)
 }
 
 #[test]

@@ -9,8 +9,8 @@ use std::{
 use testbed::Topology;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, SYNOD, TestCluster,
-    assert_fails, assert_ok, program,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TestCluster, assert_fails,
+    assert_ok, program, synod_path,
 };
 
 /// The commands up to the name of their output, and a text that the output contains.
@@ -179,7 +179,7 @@ fn next_command_deletes_the_file_of_a_killed_command_but_not_of_a_running_one() 
     // The first write to a file kills this command with SIGXFSZ.
     let script = "ulimit -c 0; ulimit -f 0; exec \"$0\" user add a --role read --users sub/users";
     let mut killed = program("sh");
-    killed.args(["-c", script, SYNOD]).current_dir(&host.dir);
+    killed.args(["-c", script, synod_path()]).current_dir(&host.dir);
     assert_eq!(killed.output().unwrap().status.code(), None);
     let [left] = &files()[..] else { panic!("{:?}", files()) };
     assert_ne!(left.file_name(), "users");

@@ -9,7 +9,7 @@ use ::cluster::{planner::FORM_AFTER, registry::FIRST_SET};
 use protocol::NodeId;
 use testbed::{RunOptions, Testbed, Topology, cluster};
 
-use crate::harness::{MAX_OUTAGE, SYNOD, assert_ok, command, tempdir};
+use crate::harness::{MAX_OUTAGE, assert_ok, command, synod_path, tempdir};
 
 /// A new node counts as down until it has created its replicas, which takes seconds beside other tests.
 const DOWN_AFTER: Duration = Duration::from_secs(10);
@@ -124,7 +124,7 @@ async fn store_grows_repairs_itself_and_shrinks_under_load() {
     let options =
         RunOptions { clients: 4, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
     let mut testbed = Testbed::new(Topology::Start(1), options, dir.path()).unwrap();
-    testbed.nodes = testbed.nodes.with_program(Path::new(SYNOD));
+    testbed.nodes = testbed.nodes.with_program(Path::new(synod_path()));
     testbed.nodes.down_after = Some(DOWN_AFTER);
     let run = async {
         let workload = testbed.start(ACCOUNTS).await.unwrap();

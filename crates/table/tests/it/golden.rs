@@ -17,7 +17,7 @@ fn encodings_match_golden_bytes() {
     table.write(b"k", &Write::Deadline(Some(Timestamp(900))));
     let bytes = codec::encode(&table, u64::MAX).expect("the table encodes");
     assert_eq!(codec::decode(&bytes, u64::MAX).ok(), Some(table));
-    let mut golden = sim::Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
+    let mut golden = sim::Golden::new("tests/golden/formats.txt");
     golden.section("entries, their size, clock, last deletion, deadlines, history");
     golden.add("table", &bytes);
     golden.finish();

@@ -35,7 +35,7 @@ fn view_without_backup() -> View {
 
 #[test]
 fn golden_bytes_of_every_record() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/records.txt");
+    let mut golden = Golden::new("tests/golden/records.txt");
     golden.section("a version byte, then the record");
     let state = ViewState {
         last_incarnation: Incarnation(70_000),
@@ -106,7 +106,7 @@ fn corrupt_records_round_trip_or_fail_to_decode() {
 
 #[test]
 fn golden_bytes_of_every_message() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/calls.txt");
+    let mut golden = Golden::new("tests/golden/calls.txt");
     let minimal = Ping {
         server: server(2, 70_000),
         view: ViewNum(0),

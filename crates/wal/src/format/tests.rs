@@ -27,7 +27,7 @@ fn sample_record_header(kind: RecordKind, stream: u32, lsn: u64, payload: &[u8])
 /// Covers every kind of file and record.
 #[test]
 fn disk_format_matches_golden_bytes() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/disk.txt");
+    let mut golden = Golden::new("tests/golden/disk.txt");
     golden.section("the header of each kind of record");
     let (name_of, all_names) = sim::variants!(RecordKind:
         "data" => RecordKind::Data,

@@ -14,8 +14,8 @@ const SEEDS: u64 = 10;
 struct Run(Child, std::fs::File);
 
 fn start(seed: u64, configure: fn(&mut Command)) -> Run {
-    let (mut command, file) =
-        (Command::new(env!("CARGO_BIN_EXE_synod-virtual")), tempfile::tempfile().unwrap());
+    let mut command = Command::new(sim::binary_path("synod-virtual"));
+    let file = tempfile::tempfile().unwrap();
     configure(command.args(["--seed", &seed.to_string()]));
     command.stdout(file.try_clone().unwrap()).stderr(file.try_clone().unwrap());
     Run(command.spawn().expect("the program starts"), file)

@@ -119,7 +119,7 @@ fn same_seeds_give_the_same_messages() {
 
 #[test]
 fn envelopes_match_golden_bytes() {
-    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/node.txt");
+    let mut golden = Golden::new("tests/golden/node.txt");
     let (mut group, _) = Group::elect(|_| {});
     golden.section("messages: version, sender, recipient, group, reply address, body");
     for kind in ["Roster", "Probe", "ProbeReply"] {

@@ -19,7 +19,7 @@ use testbed::{Connections, RunOptions, Testbed, Topology, cluster};
 use tokio::time::{interval, sleep};
 
 use super::{client::Redis, start_gateway};
-use crate::harness::{MAX_OUTAGE, SYNOD, tempdir};
+use crate::harness::{MAX_OUTAGE, synod_path, tempdir};
 
 const KILL_INTERVAL: Duration = Duration::from_secs(2);
 /// The shards that hold the lists are those of the hash tags `{0}` to `{5}`.
@@ -147,7 +147,7 @@ async fn counters_are_exact_and_transactions_are_strictly_serializable() {
     let options =
         RunOptions { clients: 1, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
     let mut testbed = Testbed::new(Topology::Start(6), options, dir.path()).unwrap();
-    testbed.nodes = testbed.nodes.with_program(Path::new(SYNOD));
+    testbed.nodes = testbed.nodes.with_program(Path::new(synod_path()));
     let test = async {
         let _workload = testbed.start(LISTS).await.unwrap();
         testbed.wait_for_groups(2).await.unwrap();
