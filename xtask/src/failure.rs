@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::{
     mutants,
-    process::{ProcessOutput, run_with_timeout},
+    process::{ProcessOutput, run_with_timeout, with_cpu_limit},
     programs::Program,
 };
 
@@ -24,8 +24,10 @@ pub(crate) const DIFFERS: &str = "differs: ";
 /// The page whose tables say what each invariant requires.
 const INVARIANTS: &str = "docs/reference/testing.md";
 
-/// The timeout of the run that prints the events.
-const TRACE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The CPU time of the run that prints the events.
+const TRACE_CPU_LIMIT: Duration = Duration::from_secs(60);
+/// The timeout of that run. Only a run that waits, or that gets little of a busy machine, reaches it.
+const TRACE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The number of events that a verdict shows. A random run has many thousands.
 const SHOWN_EVENTS: usize = 100;
 /// The most lines that are shown of a statement.
@@ -45,7 +47,7 @@ pub(crate) struct TestRun<'a> {
 }
 
 /// Why a test has failed.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct Failure {
     /// The broken rule, as a sentence.
     pub(crate) rule: String,
@@ -58,8 +60,18 @@ pub(crate) struct Failure {
     events: Vec<String>,
     pub(crate) replay: String,
     lab: Option<String>,
-    /// Whether the test passed when it ran again. A busy machine can make a test of real servers fail.
-    pub(crate) has_passed_again: bool,
+    /// Why this failure does not show that the code is wrong.
+    pub(crate) doubt: Option<Doubt>,
+}
+
+/// A sign that a busy machine may have caused a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Doubt {
+    /// The test passed when it ran again. Tests of real servers depend on timing.
+    PassedAgain,
+    /// The test was killed at its timeout, before it had used up its CPU time.
+    TimedOut,
 }
 
 impl<'a> TestRun<'a> {
@@ -83,20 +95,24 @@ impl<'a> TestRun<'a> {
     /// Describes the failure in `output`. Unless that has events, runs the test again to get them.
     pub(crate) fn explain(&self, output: &ProcessOutput) -> Result<Failure> {
         let mut failure = self.describe(output);
-        if !failure.events.is_empty() || output.status.is_none() {
+        if !failure.events.is_empty() || output.was_cut_off() {
             return Ok(failure);
         }
         let mut command = Self { seed: failed_seed(output).or(self.seed), ..*self }.command();
         // A recorded simulation tells its events in the words of the lab.
         command.env("SYNOD_TRACE", "1").env("SYNOD_RECORDING", "/dev/null");
+        let mut command = with_cpu_limit(&command, TRACE_CPU_LIMIT);
         let traced = run_with_timeout(&mut command, TRACE_TIMEOUT)?;
+
         if has_passed(&traced) {
-            failure.has_passed_again = true;
-        } else if traced.status.is_some() {
-            failure = Failure { lab: failure.lab, ..self.describe(&traced) };
-        } else {
+            failure.doubt = Some(Doubt::PassedAgain);
+        } else if traced.status.is_none() {
+            failure.doubt = Some(Doubt::TimedOut);
+        } else if traced.has_reached_cpu_limit() {
             // The run is too long to record.
             failure = Failure { replay: failure.replay + " --trace", lab: None, ..failure };
+        } else {
+            failure = Failure { lab: failure.lab, ..self.describe(&traced) };
         }
         Ok(failure)
     }
@@ -116,9 +132,10 @@ impl<'a> TestRun<'a> {
         replay.extend(failed_seed(output).or(self.seed).map(|seed| format!(" --seed {seed}")));
         replay.extend(self.mutant.map(|name| format!(" --mutant {name}")));
         // Otherwise a replay prints nothing before the test ends.
-        replay.extend(output.status.is_none().then_some(" --trace"));
+        replay.extend(output.was_cut_off().then_some(" --trace"));
         let lab = output.stderr.contains(LAB).then(|| format!("{replay} --lab"));
-        Failure { rule, message, source, events, replay, lab, ..Failure::default() }
+        let doubt = output.status.is_none().then_some(Doubt::TimedOut);
+        Failure { rule, message, source, earlier_events: 0, events, replay, lab, doubt }
     }
 
     /// Quotes the test as far as it has run, and the statement at `place` if that is elsewhere.
@@ -191,10 +208,15 @@ impl<'a> Printed<'a> {
         let mut lines = Vec::from_iter(lines.filter(is_message).map(abbreviate));
         match output.status {
             None => lines.push(format!(
-                "The test was killed after {} s. Look for an endless loop, or a request without a \
-                 reply. On a slow machine, raise --timeout.",
+                "The test was killed after {} s, in which it had not used up its CPU time. Look \
+                 for a deadlock, or a request without a reply.",
                 output.elapsed.as_secs()
             )),
+            Some(_) if output.has_reached_cpu_limit() => lines.push(
+                "The test has used up its CPU time. Look for an endless loop. If the code is only \
+                 slow, raise --cpu-limit."
+                    .to_owned(),
+            ),
             Some(status) if !output.stdout.contains(" 1 failed;") => {
                 lines.push(format!("The test ended its process: {status}."));
             }
@@ -266,12 +288,26 @@ impl Failure {
     }
 }
 
+impl fmt::Display for Doubt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::PassedAgain => {
+                "The test passed when it ran again, so it depends on timing or chance."
+            }
+            Self::TimedOut => {
+                "A run of the test has timed out, which a busy machine can cause too."
+            }
+        })
+    }
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "Broken rule: {}", self.rule)?;
+        let label = if self.doubt.is_some() { "Unconfirmed rule" } else { "Broken rule" };
+        writeln!(f, "{label}: {}", self.rule)?;
         self.message.lines().try_for_each(|line| writeln!(f, "  {line}"))?;
-        if self.has_passed_again {
-            writeln!(f, "  The test passed when it ran again, so it depends on timing or chance.")?;
+        if let Some(doubt) = self.doubt {
+            writeln!(f, "  {doubt}")?;
         }
         if !self.source.is_empty() {
             write!(f, "\n{}", self.source)?;

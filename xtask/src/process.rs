@@ -1,8 +1,8 @@
-//! Runs child processes, with a timeout and captured output.
+//! Runs child processes, with limits on their time, and captures their output.
 
 use std::{
     io::Read,
-    os::unix::process::CommandExt,
+    os::unix::process::{CommandExt, ExitStatusExt},
     path::Path,
     process::{Child, Command, ExitStatus, Stdio},
     sync::{
@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process_group, setrlimit};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGXCPU};
 
 /// The time between two checks whether a child has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -84,6 +84,33 @@ pub(crate) fn isolate(mut command: Command) -> Command {
     command
 }
 
+/// Returns a command like `command`, which the system ends after it has used `cpu_time`, in whole
+/// seconds. Each process that the command starts gets the same limit for itself.
+///
+/// Unlike a timeout, this limit does not depend on what else runs on the machine.
+pub(crate) fn with_cpu_limit(command: &Command, cpu_time: Duration) -> Command {
+    // Without a shell, only unsafe code could set a child's limit on macOS. The soft limit ends the
+    // program with SIGXCPU, by which we recognize it. `-c 0` prevents that signal's core file.
+    let seconds = cpu_time.as_secs().max(1);
+    let script = format!(r#"ulimit -c 0; ulimit -S -t {seconds}; exec env "$@""#);
+    let mut limited = Command::new("sh");
+    limited.args(["-c", &script, "sh"]);
+    if let Some(folder) = command.get_current_dir() {
+        limited.current_dir(folder);
+    }
+
+    // Some shells drop a variable such as `CARGO_BIN_EXE_synod-virtual`, so `env` sets the variables.
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => limited.arg([name, value].join("=".as_ref())),
+            None => limited.env_remove(name),
+        };
+    }
+    // `nice` changes nothing here. It keeps `env` from taking a path with `=` for one more variable.
+    limited.args(["nice", "-n", "0"]).arg(command.get_program()).args(command.get_args());
+    limited
+}
+
 /// Runs a program and returns its standard output. Fails if the program fails.
 pub(crate) fn stdout(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
@@ -111,6 +138,16 @@ pub(crate) struct ProcessOutput {
 impl ProcessOutput {
     pub(crate) fn succeeded(&self) -> bool {
         self.status.is_some_and(|status| status.success())
+    }
+
+    /// Returns whether the program has reached the limit of [`with_cpu_limit`].
+    pub(crate) fn has_reached_cpu_limit(&self) -> bool {
+        self.status.and_then(|status| status.signal()) == Some(SIGXCPU)
+    }
+
+    /// Returns whether the program was killed at its timeout or at its limit of CPU time.
+    pub(crate) fn was_cut_off(&self) -> bool {
+        self.status.is_none() || self.has_reached_cpu_limit()
     }
 
     /// Returns standard output followed by standard error.
@@ -185,7 +222,22 @@ fn join_reader(reader: Option<Reader>) -> String {
 mod tests {
     use std::{process::Command, time::Duration};
 
-    use super::run_with_timeout;
+    use super::{run_with_timeout, stdout, with_cpu_limit};
+
+    #[test]
+    fn program_with_a_cpu_limit_starts_from_any_path_and_gets_any_variable() {
+        let folder = tempfile::tempdir().unwrap();
+        let odd_folder = folder.path().join("label=linux");
+        std::fs::create_dir(&odd_folder).unwrap();
+        let program = odd_folder.join("env");
+        std::os::unix::fs::symlink("/usr/bin/env", &program).unwrap();
+
+        let mut command = Command::new(program);
+        command.env("WITH-HYPHEN", "a b").env_remove("HOME");
+        let printed = stdout(&mut with_cpu_limit(&command, Duration::from_secs(60))).unwrap();
+        assert!(printed.lines().any(|line| line == "WITH-HYPHEN=a b"), "{printed}");
+        assert!(!printed.lines().any(|line| line.starts_with("HOME=")), "{printed}");
+    }
 
     #[test]
     fn output_and_exit_code_are_captured_although_a_child_remains() {

@@ -2,6 +2,9 @@
 //!
 //! All of the layer's tests run, from the simplest to the hardest. If they pass, those of the layers
 //! above follow. Each test has its own process, so one that hangs can be killed.
+//!
+//! The load of the machine must not make a layer *wrong*. So a test counts as endless only when it
+//! has used up its CPU time. A test that reaches its timeout first makes the verdict *incomplete*.
 
 mod report;
 
@@ -17,9 +20,9 @@ use serde_json::Value;
 
 use crate::{
     LAYERS, Workspace, exercise,
-    failure::{DIFFERS, TestRun, has_passed},
+    failure::{DIFFERS, Doubt, TestRun, has_passed},
     parallel,
-    process::{ProcessOutput, catch_interrupt, is_interrupted, run_until},
+    process::{ProcessOutput, catch_interrupt, is_interrupted, run_until, with_cpu_limit},
     programs::{self, Program, TIMING_PREFIX},
 };
 
@@ -38,11 +41,14 @@ const TEST_PACKAGES: [&str; 2] = ["synod-tests", "synod-virtual"];
 /// Starts the title of a stage whose tests follow Synod step by step. If one fails, it only differs.
 const CHOICES: &str = "Choices: ";
 
-/// The default timeout of one test.
-const TIMEOUT: &str = "2m";
+/// The default CPU time of one test.
+const CPU_LIMIT: &str = "2m";
 
-/// Multiplies the timeout for the tests of the layers above, some of which take over a minute.
-const TIMEOUT_FACTOR: u32 = 5;
+/// The default timeout of one test.
+const TIMEOUT: &str = "10m";
+
+/// Multiplies both limits for the tests of the layers above, some of which take over a minute.
+const FACTOR_ABOVE: u32 = 5;
 
 /// The arguments of `cargo xtask test`.
 #[derive(Debug, clap::Args)]
@@ -52,13 +58,16 @@ pub(crate) struct Options {
     /// Run no tests of the layers above.
     #[arg(long)]
     only: bool,
-    /// Stop at the first broken rule.
+    /// Stop at the first broken rule or timeout.
     #[arg(long)]
     fail_fast: bool,
     /// Print the verdict as JSON, and the progress to standard error.
     #[arg(long)]
     json: bool,
-    /// Kill a test after this long (above the layer, five times as long), and skip the rest of its stage.
+    /// Kill a test after this much CPU time, and count it as wrong. Above the layer, five times as much.
+    #[arg(long, default_value = CPU_LIMIT, value_parser = humantime::parse_duration)]
+    cpu_limit: Duration,
+    /// Kill a test after this long, and leave the verdict incomplete. Above the layer, five times as long.
     #[arg(long, default_value = TIMEOUT, value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -93,8 +102,10 @@ pub(crate) fn check_exercises(workspace: &Workspace, only: &[String]) -> Result<
         LAYERS.map(String::from).into_iter().filter(|it| only.is_empty() || only.contains(it))
     {
         let copy = exercise::build_copy(workspace, &layer)?;
+        let cpu_limit = humantime::parse_duration(CPU_LIMIT)?;
         let timeout = humantime::parse_duration(TIMEOUT)?;
-        let options = Options { layer, only: true, fail_fast: true, json: true, timeout };
+        let options =
+            Options { layer, only: true, fail_fast: true, json: true, cpu_limit, timeout };
         let Report { layer, verdict, reason, .. } = judge_layer(&copy, &options)?;
         let result = if verdict == Verdict::Wrong { "ok    " } else { "FAILED" };
         println!("{result} the unsolved exercise of {layer} is {verdict}: {reason}");
@@ -117,11 +128,12 @@ fn judge_layer(workspace: &Workspace, options: &Options) -> Result<Report> {
         for package in packages {
             let tests = ordered_tests(programs.iter().filter(|it| it.package == *package))?;
             ensure!(!tests.is_empty(), "{package} has no tests");
-            // The layers above a failure would only repeat it.
-            tests.iter().for_each(|test| test.is_skipped.store(report.has_failed(), SeqCst));
+            // The layers above a failure or a deadlock would only repeat it.
+            let is_skipped = report.has_failed() || report.has_timed_out();
+            tests.iter().for_each(|test| test.is_skipped.store(is_skipped, SeqCst));
             run_tests(&tests, options, &mut report)?;
         }
-        Ok(!report.has_failed() && !is_interrupted())
+        Ok(!report.has_failed() && !report.has_timed_out() && !is_interrupted())
     };
     let metadata = workspace.metadata()?;
     let blocked =
@@ -162,9 +174,10 @@ fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Resu
     let skip = |test: &Test<'_>| test.is_skipped.store(true, SeqCst);
     let work = |test: &Test<'_>| {
         let is_skipped = || test.is_skipped.load(SeqCst) || is_interrupted();
-        let factor = if test.program.package == options.layer { 1 } else { TIMEOUT_FACTOR };
+        let factor = if test.program.package == options.layer { 1 } else { FACTOR_ABOVE };
         let must_stop = |elapsed| elapsed / factor >= options.timeout || is_skipped();
-        let mut command = TestRun::new(test.program, &test.name).command();
+        let command = TestRun::new(test.program, &test.name).command();
+        let mut command = with_cpu_limit(&command, options.cpu_limit.saturating_mul(factor));
         let output = (!is_skipped()).then(|| run_until(&mut command, must_stop));
         output.filter(|_| !is_skipped()).transpose()
     };
@@ -173,8 +186,9 @@ fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Resu
         let outcome = match output? {
             None => Outcome::NotRun,
             Some(output) if let Some(outcome) = unless_failed(&output) => outcome,
-            Some(ProcessOutput { status: Some(_), .. })
-                if let Some(what) = test.stage.strip_prefix(CHOICES) =>
+            Some(output)
+                if !output.was_cut_off()
+                    && let Some(what) = test.stage.strip_prefix(CHOICES) =>
             {
                 Outcome::Differs { differences: [what.to_owned()].into() }
             }
@@ -182,8 +196,8 @@ fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Resu
                 let is_first = !report.has_failed();
                 let failure = if is_first { run.explain(&output)? } else { run.describe(&output) };
                 // The other tests of the stage would probably hang too.
-                let may_hang = |it: &Test<'_>| output.status.is_none() && it.stage == test.stage;
-                let must_stop = options.fail_fast && !failure.has_passed_again;
+                let may_hang = |it: &Test<'_>| output.was_cut_off() && it.stage == test.stage;
+                let must_stop = options.fail_fast && failure.doubt != Some(Doubt::PassedAgain);
                 tests.iter().filter(|it| must_stop || may_hang(it)).for_each(skip);
                 if is_interrupted() {
                     Outcome::NotRun

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt};
 use serde::Serialize;
 
 use crate::{
-    failure::{Failure, behavior},
+    failure::{Doubt, Failure, behavior},
     process::is_interrupted,
 };
 
@@ -19,7 +19,7 @@ pub(super) enum Verdict {
     Correct,
     /// A rule is broken.
     Wrong,
-    /// No rule is broken so far, but some tests could not run, or have failed only once.
+    /// No rule is broken so far, but some tests could not run, have timed out, or have failed only once.
     #[default]
     Incomplete,
 }
@@ -81,9 +81,17 @@ impl Report {
         self.first_failure().is_some()
     }
 
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.failures().any(|failure| failure.doubt == Some(Doubt::TimedOut))
+    }
+
     fn first_failure(&self) -> Option<&Failure> {
-        self.stages.iter().flat_map(|stage| &stage.tests).find_map(|test| match &test.outcome {
-            Outcome::Failed(failure) if !failure.has_passed_again => Some(failure),
+        self.failures().find(|failure| failure.doubt.is_none())
+    }
+
+    fn failures(&self) -> impl Iterator<Item = &Failure> {
+        self.stages.iter().flat_map(|stage| &stage.tests).filter_map(|test| match &test.outcome {
+            Outcome::Failed(failure) => Some(failure),
             _ => None,
         })
     }
@@ -160,6 +168,10 @@ impl Report {
             (Verdict::Wrong, format!("{count}; {first}"))
         } else if !self.uncompiled.is_empty() {
             (Verdict::Incomplete, format!("the build of {} has failed", self.uncompiled.join(", ")))
+        } else if self.has_timed_out() {
+            let advice =
+                "look for a deadlock, or try on an idle machine or with a longer --timeout";
+            (Verdict::Incomplete, format!("{count}; a test has timed out, so {advice}"))
         } else if sum(|it| it.failed) > 0 {
             (
                 Verdict::Incomplete,

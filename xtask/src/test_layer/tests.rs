@@ -7,12 +7,14 @@ use serde_json::json;
 use super::*;
 
 /// `sh` runs the file that has the name of the test.
-const TESTS: [(&str, &str); 7] = [
+const TESTS: [(&str, &str); 9] = [
     ("fails_once", "test $SYNOD_TRACE && echo ' 1 passed;'"),
     ("passes", "echo ' 1 passed;'"),
     ("differs", "test $SYNOD_OTHER_CHOICES && echo 'differs: a tie' >&2 && echo ' 1 passed;'"),
     ("exits_early", "exit 0"),
     ("hangs", "echo 'differs: a tie' >&2; sleep 1000"),
+    ("spins", "while :; do :; done"),
+    ("waits_longer_than_its_cpu_limit", "sleep 2; echo ' 1 passed;'"),
     ("sum_is_kept", "printf 't panicked at tests/it/main.rs:3:5:\\nno\\n' >&2; echo ' 1 failed;'; false"),
     (
         "random",
@@ -43,8 +45,14 @@ fn verdict(tests: &[(&str, &str)], timeout_ms: u64) -> Result<Value> {
         stage: stage.into(),
         is_skipped: false.into(),
     };
-    let (layer, timeout) = ("wal".into(), Duration::from_millis(timeout_ms));
-    let options = Options { layer, only: true, fail_fast: false, json: true, timeout };
+    let options = Options {
+        layer: "wal".into(),
+        only: true,
+        fail_fast: false,
+        json: true,
+        cpu_limit: Duration::from_secs(1),
+        timeout: Duration::from_millis(timeout_ms),
+    };
     let mut report = Report::new("wal", true);
     run_tests(&Vec::from_iter(tests.iter().map(test)), &options, &mut report)?;
     report.conclude(&[], &[]);
@@ -68,7 +76,31 @@ fn stages_after_a_failure_are_counted() -> Result<()> {
 fn only_a_finished_test_passes_or_differs() -> Result<()> {
     assert_eq!(verdict(&[("a", "passes"), ("a", "differs")], 60_000)?["verdict"], "correct");
     assert_eq!(verdict(&[("a", "exits_early")], 60_000)?["verdict"], "wrong");
-    assert_eq!(verdict(&[("a", "hangs")], 50)?["verdict"], "wrong");
+    Ok(())
+}
+
+#[test]
+fn test_that_uses_up_its_cpu_time_is_wrong_even_in_a_stage_of_choices() -> Result<()> {
+    let found = verdict(&[("Choices: sums", "spins")], 600_000)?;
+    assert_eq!(found["verdict"], "wrong");
+    let message = found["stages"][0]["tests"][0]["message"].to_string();
+    assert!(message.contains("has used up its CPU time"), "{message}");
+    Ok(())
+}
+
+#[test]
+fn waiting_uses_no_cpu_time() -> Result<()> {
+    let found = verdict(&[("a", "waits_longer_than_its_cpu_limit")], 60_000)?;
+    assert_eq!(found["verdict"], "correct");
+    Ok(())
+}
+
+#[test]
+fn test_that_times_out_is_neither_wrong_nor_correct() -> Result<()> {
+    let found = verdict(&[("a", "hangs")], 50)?;
+    assert_eq!(found["verdict"], "incomplete");
+    assert_eq!(found["stages"][0]["tests"][0]["doubt"], "timed_out");
+    assert!(found["reason"].to_string().contains("a test has timed out"), "{}", found["reason"]);
     Ok(())
 }
 
