@@ -66,18 +66,14 @@ impl Config {
     }
 }
 
-/// An I/O-free replica of the state machine `M` over the consensus core `C`.
-pub type Replica<C, M> = ReplicaCore<C, TypedApplication<M>>;
-
-/// The implementation of [`Replica`]. `S` is the state machine with its scheduler, which servers
-/// pass as a trait object.
-#[derive(Debug)]
-pub struct ReplicaCore<C, S: ?Sized> {
+/// An I/O-free replica of a state machine over the consensus core `C`.
+pub struct Replica<C> {
     config: Config,
     consensus: C,
     /// The members for clients, or `None` until this replica has a membership.
     members: Option<Members>,
-    application: Box<S>,
+    /// The state machine, with its scheduler.
+    application: Box<dyn Application>,
     /// The next index that the consensus core outputs.
     delivered: Slot,
     /// The entries from `applied` to `delivered`. Empty, unless the state machine is slow.
@@ -116,7 +112,7 @@ pub struct ReplicaCore<C, S: ?Sized> {
     scheduled: scheduling::Scheduled,
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Handles a command or query. A follower forwards it to the leader, unless it comes from a
     /// peer and so was forwarded already. Only a request with a `caller` has yet to be validated.
     fn on_client_request(
@@ -297,25 +293,31 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 }
 
-impl<C: Consensus, M: StateMachine> Replica<C, M> {
+impl<C: Consensus> Replica<C> {
     /// Creates a replica. `consensus` must have been recovered with the index `restored.applied`.
-    pub fn new(config: Config, consensus: C, restored: Restored<M>) -> Self {
+    pub fn new<M: StateMachine>(config: Config, consensus: C, restored: Restored<M>) -> Self {
         Self::with_application(config, consensus, restored.map(TypedApplication::boxed))
     }
 
     /// Returns the state machine, or `None` while an entry is partly applied or a downloaded snapshot is
     /// being decoded.
+    ///
+    /// # Panics
+    ///
+    /// If the replica was created with another state machine than an `M`.
     #[must_use]
-    pub fn machine(&self) -> Option<&M> {
-        self.application.machine.as_ref().filter(|_| !self.backlog.is_within_entry())
+    pub fn machine<M: StateMachine>(&self) -> Option<&M> {
+        if self.backlog.is_within_entry() {
+            return None;
+        }
+        let machine = self.application.machine()?;
+        Some(machine.downcast_ref().expect("the replica runs a state machine of this type"))
     }
-}
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     pub(crate) fn with_application(
         config: Config,
         consensus: C,
-        restored: Restored<Box<S>>,
+        restored: Restored<Box<dyn Application>>,
     ) -> Self {
         let Restored { machine: application, applied, applied_hash, size } = restored;
         let consensus::Status { floor, committed, .. } = consensus.status();
@@ -492,7 +494,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 }
 
-impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
+impl<C: Consensus> Core for Replica<C> {
     type Request = Request<C::Request>;
     type Reply = Reply<C::Reply>;
     type Record = C::Record;

@@ -35,7 +35,7 @@ use wal::{
 
 use crate::{
     consensus::{Consensus, Level, RequestError, Slot, Stop, UndecodableCommand},
-    core::{Application, Config, ReplicaCore, TypedApplication},
+    core::{Application, Config, Replica, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
     notice::log_notice,
     snapshot::Restored,
@@ -45,6 +45,7 @@ use crate::{
 use budget::ClientBudget;
 pub use builder::Builder;
 use builder::Options;
+use clients::ClientInterface;
 pub use clock::WallClock;
 pub use engine::{ConsensusEngine, RecoveredRecords};
 pub use members::MembershipWatch;
@@ -169,8 +170,8 @@ pub async fn open<E: ConsensusEngine, M: StateMachine>(
     let (mut options, groups) = builder.finish().await?;
     options.clock = options.clock.filter(|_| M::NEEDS_GROUP_TIME);
     let budget = ClientBudget::new::<M>(options.budget.clone());
-    let mut setup =
-        NodeSetup { groups: Vec::new(), options, budget, mount: clients::mount::<E, M> };
+    let interface = ClientInterface::of::<M>();
+    let mut setup = NodeSetup { groups: Vec::new(), options, budget, interface };
     for (engine, storage) in groups {
         if storage.cluster.is_removed(storage.group) {
             continue;
@@ -178,34 +179,36 @@ pub async fn open<E: ConsensusEngine, M: StateMachine>(
         let storage = storage.check_log()?;
         let restored =
             restore(&storage.snapshots, StreamId(storage.group.0), initial(storage.group))?;
-        let restored = restored.map(|machine| TypedApplication::boxed(machine) as BoxedApplication);
-        setup.groups.push((engine, storage, restored));
+        let restored = restored.map(TypedApplication::boxed);
+        setup.groups.push(GroupSetup { engine, storage, restored });
     }
     E::start(setup).await
 }
 
-type BoxedApplication = Box<dyn Application + Send>;
 pub(crate) type StartFuture<E> =
     BoxFuture<'static, Result<(RunningNode, Vec<RunningReplica<E>>), OpenError>>;
 
 /// The input of [`ConsensusEngine::start`]: a node's options and restored state machines.
 pub struct NodeSetup<E: ConsensusEngine> {
-    groups: Vec<(E, NodeStorage, Restored<BoxedApplication>)>,
+    groups: Vec<GroupSetup<E>>,
     options: Options,
     budget: Arc<ClientBudget>,
-    mount: MountClients<E>,
+    interface: ClientInterface,
 }
 
-/// Adds the service for clients.
-type MountClients<E> =
-    fn(Server, &ReplicaHandles<E>, Option<Arc<wal::Wal>>, Arc<ClientBudget>) -> Server;
+/// What the replica of one group starts from.
+struct GroupSetup<E> {
+    engine: E,
+    storage: NodeStorage,
+    restored: Restored<Box<dyn Application>>,
+}
 
 /// Runs the part of [`open`] that does not depend on the type of the state machine.
 pub(crate) async fn start<E: ConsensusEngine>(
-    NodeSetup { groups, options, budget, mount }: NodeSetup<E>,
+    NodeSetup { groups, options, budget, interface }: NodeSetup<E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let Options { config, members, network, listen, peer_service, mut parent, clock, .. } = options;
-    let (engine, first, _) = groups.first().ok_or(OpenError::Removed)?;
+    let GroupSetup { engine, storage: first, .. } = groups.first().ok_or(OpenError::Removed)?;
     let (me, mut addrs, seed, log) = (config.me, members.0, first.seed, first.wal.clone());
     let file = Arc::clone(&first.cluster);
     if parent.is_none() && file.id().is_none() && engine.is_joining() {
@@ -231,14 +234,14 @@ pub(crate) async fn start<E: ConsensusEngine>(
         seed,
     };
     let connections = PerClassTransport::new(&network, peers, connection_class::<E>);
-    let members = groups.iter().map(|(_, storage, _)| (storage.group, addrs.clone())).collect();
+    let members = groups.iter().map(|group| (group.storage.group, addrs.clone())).collect();
     let book = Arc::new(AddressBook::new(identity.clone(), connections.pools(), members));
     let (running, mut all_stopped) = mpsc::channel(1);
     let host = Host::<E> { me, config, network, addrs, connections, book, running };
 
     let (mut replicas, mut tasks, mut monitored) = (Vec::new(), Vec::new(), Vec::new());
     let mut starting = Vec::new();
-    for (engine, storage, restored) in groups {
+    for GroupSetup { engine, storage, restored } in groups {
         let (wal, quota_bytes) = (storage.wal.clone(), storage.quota_bytes);
         let is_joining = engine.is_joining();
         let RecoveredReplica { replica, is_member, driver, worker } =
@@ -254,7 +257,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
     let server = Server::new(identity).budget(budget.budget.clone());
     let server = server.mount_per_class(peer_service, serve_peers::<E>(&handles, budget.clone()));
-    let mut node = mount(server, &handles, log, budget).start(listener);
+    let mut node = clients::mount::<E>(server, interface, &handles, log, budget).start(listener);
     handles.values().for_each(|handle| spawn_timers::<E>(&mut node, handle, clock.clone()));
     node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
     let Host { network, book, .. } = host;
@@ -299,7 +302,7 @@ impl<E: ConsensusEngine> Host<E> {
         &self,
         mut engine: E,
         storage: NodeStorage,
-        restored: Restored<BoxedApplication>,
+        restored: Restored<Box<dyn Application>>,
     ) -> Result<RecoveredReplica<E>, OpenError> {
         let NodeStorage { group, log, recovered, snapshots, cluster, seed, wal, .. } = storage;
         let (records, saved) = record::replay(recovered, |records| records.collect())?;
@@ -309,7 +312,7 @@ impl<E: ConsensusEngine> Host<E> {
         let is_member = consensus.membership().is_some();
         let (decoder, executor) = (restored.machine.decoder(), storage.snapshot_executor);
         let has_threads = matches!(executor, SnapshotExecutor::Thread);
-        let core = ReplicaCore::with_application(self.config.clone(), consensus, restored)
+        let core = Replica::with_application(self.config.clone(), consensus, restored)
             .with_stopwatch(Instant::now());
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
         let (stream, store) = (StreamId(group.0), Arc::clone(&snapshots));

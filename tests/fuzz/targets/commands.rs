@@ -98,7 +98,7 @@ fn run<M: StateMachine>(machine: M, parts: &[&[u8]]) {
             }
         }
     }
-    fuzz::snapshot_round_trip(replica.core().machine().unwrap());
+    fuzz::snapshot_round_trip(replica.core().machine::<M>().unwrap());
 }
 
 /// Applies the items that a primary makes of its clients' commands, and transfers the state.

@@ -100,7 +100,7 @@ pub fn restarted(group: &Store) -> Store {
 }
 
 /// The only replica of a group, with its scheduler.
-pub struct Leader(pub Driver<Replica<SingleNode, Store>>);
+pub struct Leader(pub Driver<Replica<SingleNode>>);
 
 impl Leader {
     pub fn new(group: &Store) -> Self {
@@ -111,7 +111,7 @@ impl Leader {
     }
 
     pub fn store(&self) -> &Store {
-        self.0.core().machine().expect("no snapshot is being installed")
+        self.0.core().machine::<Store>().expect("no snapshot is being installed")
     }
 
     /// Sends a command, and returns the id to pass to `take_reply`.

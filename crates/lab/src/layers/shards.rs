@@ -10,7 +10,10 @@ use testkit::{
     b,
     simulation::{
         present::{Groups, client_name},
-        shard::{self, ShardedStore, admin::join_change, script::ShardedCluster, txn_script},
+        shard::{
+            self, ShardedStore, admin::join_change, node::Machine, script::ShardedCluster,
+            txn_script,
+        },
         sim_cluster::{get, put},
     },
 };
@@ -166,7 +169,8 @@ impl Layer for Shards {
         let view = cluster.world.view();
         let latest = cluster.world.system.txns.scripted.begun.iter().rev().take(2 * CLIENTS);
         for (id, (.., txn)) in latest {
-            let participants = view.cores().filter_map(|(_, core)| core.machine()?.participant());
+            let participants =
+                view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.participant());
             let shards = participants.flat_map(|it| it.group().owned());
             let mut known =
                 Vec::from_iter(shards.map(|(_, it)| it.shard.attachment.status(*txn, false)));

@@ -29,7 +29,7 @@ const OPEN: LogEntry =
 const RENEWED: Option<LockServiceReply> =
     Some(LockServiceReply::Renewed { revoked_up_to: Token(0) });
 
-type LockReplica = Replica<SingleNode, LockStateMachine>;
+type LockReplica = Replica<SingleNode>;
 
 struct Harness {
     driver: Driver<LockReplica>,
@@ -74,7 +74,7 @@ impl Harness {
         let lock = self
             .driver
             .core()
-            .machine()
+            .machine::<LockStateMachine>()
             .unwrap()
             .state()
             .inspect(&"k".into())

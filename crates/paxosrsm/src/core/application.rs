@@ -1,7 +1,7 @@
 //! A state machine and its scheduler behind an interface that takes encoded requests.
 //!
-//! Servers use it as a trait object, so the replica and its driver are compiled once for all state
-//! machines.
+//! The replica uses it as a trait object. So the replica, its driver and its simulator are compiled
+//! once for all state machines.
 
 use std::any::{Any, type_name};
 
@@ -22,7 +22,7 @@ const NO_MACHINE: &str = "the state machine is not used while a snapshot is deco
 const SAME_TYPE: &str = "this application has decoded the value";
 
 /// A decoded command or query, and what the state machine has said about it.
-pub struct Decoded {
+pub(crate) struct Decoded {
     /// The command or query, whose type only the [`Application`] knows.
     value: Box<dyn Any>,
     is_command: bool,
@@ -57,7 +57,7 @@ pub(crate) fn decode<M: StateMachine>(
 
 /// A type-erased [`StateMachine`] and its [`Scheduler`]. See those traits for the methods that are
 /// not documented here. A method that takes `out` makes one step of the scheduler.
-pub trait Application {
+pub(crate) trait Application: Send {
     fn decode(&self, caller: Option<Caller>, request: &ClientRequest) -> Decoding;
     fn needs_space(&self, command: &Decoded) -> bool;
     /// Hands a new command or query to the scheduler.
@@ -81,6 +81,8 @@ pub trait Application {
     fn keeps_old_version(&self) -> bool;
     fn shrink_command(&self, max_bytes: u64) -> Option<Bytes>;
     fn decoder(&self) -> Decoder;
+    /// Returns the state machine, unless it was removed.
+    fn machine(&self) -> Option<&dyn Any>;
     /// Removes the state machine. No request may be passed in until `set_machine` is called.
     fn take_machine(&mut self) -> AnyMachine;
     /// Installs a state machine that the decoder has produced.
@@ -93,10 +95,9 @@ pub trait Application {
 }
 
 /// The [`Application`] of a state machine whose type is known.
-#[derive(Debug)]
-pub struct TypedApplication<M: StateMachine> {
+pub(crate) struct TypedApplication<M: StateMachine> {
     /// `None` while a downloaded snapshot is being decoded.
-    pub(super) machine: Option<M>,
+    machine: Option<M>,
     scheduler: M::Scheduler,
     now: Now,
     /// A reused buffer for the encoding of the latest response.
@@ -104,9 +105,13 @@ pub struct TypedApplication<M: StateMachine> {
 }
 
 impl<M: StateMachine> TypedApplication<M> {
-    pub(crate) fn boxed(machine: M) -> Box<Self> {
-        let (machine, (scheduler, now, response)) = (Some(machine), Default::default());
-        Box::new(Self { machine, scheduler, now, response })
+    pub(crate) fn boxed(machine: M) -> Box<dyn Application> {
+        Box::new(Self {
+            machine: Some(machine),
+            scheduler: M::Scheduler::default(),
+            now: Now::default(),
+            response: Vec::new(),
+        })
     }
 
     fn step(&mut self, event: Event<M>, out: &mut Vec<Action>) {
@@ -188,6 +193,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
 
     fn decoder(&self) -> Decoder {
         |header, input| Restored::<M>::read(header, input).map(Restored::into_any)
+    }
+
+    fn machine(&self) -> Option<&dyn Any> {
+        Some(self.machine.as_ref()?)
     }
 
     fn take_machine(&mut self) -> AnyMachine {

@@ -17,7 +17,7 @@ use std::{collections::VecDeque, fmt, time::Duration, vec};
 use bytes::Bytes;
 use protocol::{Effects, Responder, Time};
 
-use super::{Application, ReplicaCore};
+use super::Replica;
 use crate::{
     consensus::{Consensus, RequestError, Slot},
     message::ClientReply,
@@ -96,7 +96,7 @@ impl Backlog {
     }
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Adds the next committed entry to the backlog, and applies as much as the slice allows.
     pub(super) fn on_committed(
         &mut self,

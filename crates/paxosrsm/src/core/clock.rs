@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use protocol::{Effects, NodeId, Time};
 
-use super::{Application, ReplicaCore};
+use super::Replica;
 use crate::{
     consensus::{Consensus, Membership},
     message::{ClockStatus, PeerClock},
@@ -101,7 +101,7 @@ impl GroupClock {
     }
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Handles a reading of the clock of `node`. Passes this node's own on to the other members.
     pub(super) fn on_clock(
         &mut self,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use protocol::{Effects, NodeId};
 
-use super::{Application, ReplicaCore};
+use super::Replica;
 use crate::{
     consensus::{Consensus, Level, Slot},
     message::{EntryHashes, Output, PeerHashes},
@@ -62,7 +62,7 @@ impl Comparison {
     }
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Compares a member's hashes with this replica's, and reports a new difference.
     pub(super) fn on_peer_hashes(
         &mut self,

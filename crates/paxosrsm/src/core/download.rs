@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use paxos::snapshot::Receiver;
 use protocol::{CallId, Effects, NodeId, Time};
 
-use super::{Application, Comparison, ReplicaCore};
+use super::{Comparison, Replica};
 use crate::{
     consensus::{Consensus, Slot},
     message::{Output, Request, SnapshotFileChunk},
@@ -60,7 +60,7 @@ impl Downloader {
     }
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Starts or resumes a download, because `from` has truncated entries that this replica needs.
     pub(super) fn on_need_snapshot(
         &mut self,

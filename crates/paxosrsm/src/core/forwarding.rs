@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use protocol::{CallId, Effects, NodeId, Responder, Time};
 
-use super::{Application, ReplicaCore};
+use super::Replica;
 use crate::{
     consensus::{Consensus, RequestError},
     message::ClientRequest,
@@ -29,7 +29,7 @@ pub(super) struct Forwarded {
     pub(super) bytes: usize,
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     pub(super) fn forward(
         &mut self,
         leader: NodeId,

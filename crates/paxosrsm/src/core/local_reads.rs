@@ -19,7 +19,7 @@ use bytes::Bytes;
 use protocol::{CallId, Effects, NodeId, Responder, Time};
 
 use super::{
-    Application, ReplicaCore,
+    Replica,
     reads::{MAX_QUEUED_READ_BYTES, MAX_QUEUED_READS},
 };
 use crate::{
@@ -51,7 +51,7 @@ impl LocalReads {
     }
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     pub(super) fn on_local_read(
         &mut self,
         now: Time,

@@ -3,7 +3,7 @@
 use protocol::{Effects, Responder, Time};
 
 use super::{
-    Application, ReplicaCore,
+    Replica,
     forwarding::{Forwarded, MAX_FORWARDED},
 };
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     message::Request,
 };
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Passes a change of the membership to the consensus core or, like a command, to the leader.
     pub(super) fn change_membership(
         &mut self,

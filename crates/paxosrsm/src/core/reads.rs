@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use protocol::{Effects, Responder, Time};
 
-use super::{Application, ReplicaCore};
+use super::Replica;
 use crate::{
     consensus::{Consensus, RequestError, Slot},
     scheduler::Pending,
@@ -30,7 +30,7 @@ impl ReadQueue {
     }
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Answers a client's query from all entries that the consensus core has delivered so far.
     pub(super) fn on_read_ready(
         &mut self,

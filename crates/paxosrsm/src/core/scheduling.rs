@@ -7,7 +7,7 @@ use std::{collections::VecDeque, mem, time::Duration};
 
 use protocol::{Effects, Time};
 
-use super::{Application, ReplicaCore, backlog::MAX_RESULT_BYTES, forwarding::OLD_LEADER_GRACE};
+use super::{Replica, backlog::MAX_RESULT_BYTES, forwarding::OLD_LEADER_GRACE};
 use crate::{
     consensus::{Consensus, RequestError},
     message::{ClientReply, LocalResult, Output},
@@ -28,7 +28,7 @@ pub(super) struct Scheduled {
     pub(super) due: Option<Time>,
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Carries out the actions of the scheduler's latest step, and of the steps that these cause.
     pub(super) fn run_actions(&mut self, fx: &mut Effects<Self>) {
         let max_result_bytes = self.backlog.result_bytes + MAX_RESULT_BYTES;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use paxos::snapshot::Retention;
 use protocol::{Effects, Responder, Time};
 
-use super::{Application, ReplicaCore};
+use super::Replica;
 use crate::{
     consensus::{Consensus, RequestError, Slot},
     message::{Output, SnapshotFileChunk, SnapshotReply},
@@ -114,7 +114,7 @@ impl SnapshotState {
     }
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Accounts for `bytes` of applied commands, and starts a snapshot if the threshold is reached.
     pub(super) fn maybe_snapshot(&mut self, bytes: u64, fx: &mut Effects<Self>) {
         let freed = self.application.take_freed_bytes();

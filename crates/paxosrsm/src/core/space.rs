@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use protocol::{Effects, NodeId, Responder, Time};
 use wal::space::{GRACE_INTERVALS, WriteBudget};
 
-use super::{Application, Decoded, ReplicaCore};
+use super::{Decoded, Replica};
 use crate::{
     consensus::{Consensus, RequestError, Slot},
     memory::MemoryUse,
@@ -107,7 +107,7 @@ impl SpaceState {
     }
 }
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     /// Estimates the size of the next snapshot, as if no command had overwritten a value.
     pub(super) fn state_bytes(&self) -> u64 {
         self.snapshots.size

@@ -1,9 +1,9 @@
 //! The status that a replica reports about itself.
 
-use super::{Application, ReplicaCore};
+use super::Replica;
 use crate::{consensus::Consensus, message::ReplicaStatus};
 
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+impl<C: Consensus> Replica<C> {
     pub(super) fn status(&self) -> ReplicaStatus {
         ReplicaStatus {
             me: self.config.me,

@@ -10,17 +10,18 @@ use std::{
     },
 };
 
-use net::{Caller, Counters, Role, RpcService, Server};
+use net::{Caller, ConnectionLimits, Counters, Role, RpcService, Server};
 
 use crate::{
     ConsensusEngine, StateMachine,
     consensus::RequestError,
     core::decode,
-    message::{NodeStatus, ReplicaStatus, Reply, Request},
+    message::{ClientRequest, NodeStatus, ReplicaStatus, Reply, Request},
     server::{
         ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles,
         budget::{Admitted, ClientBudget},
     },
+    state_machine::InvalidRequest,
     wal::Wal,
 };
 use meter::Meter;
@@ -28,6 +29,27 @@ use meter::Meter;
 /// A larger request is also validated before it enters the replica's inbox. Decoding a million keys takes
 /// long, and a few such requests would keep the replica from sending its heartbeats.
 const MAX_UNCHECKED_BYTES: usize = 4 << 10;
+
+/// What the service needs to know of the state machine. These are values and not a type parameter,
+/// so that the service is compiled once for all state machines.
+pub(super) struct ClientInterface {
+    service: &'static str,
+    limits: ConnectionLimits,
+    validate: Validate,
+}
+
+/// Checks that a request can be decoded, and that its caller may send it.
+type Validate = fn(Caller, &ClientRequest) -> Result<(), InvalidRequest>;
+
+impl ClientInterface {
+    pub(super) fn of<M: StateMachine>() -> Self {
+        Self {
+            service: M::SERVICE,
+            limits: M::LIMITS,
+            validate: |caller, request| decode::<M>(None, Some(caller), request).map(drop),
+        }
+    }
+}
 
 fn role_for<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Role {
     match request {
@@ -41,17 +63,19 @@ fn role_for<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Role {
 }
 
 /// Adds the client service for the replicas in `handles` to `server`. `log` is used for statistics.
-pub(super) fn mount<E: ConsensusEngine, M: StateMachine>(
+pub(super) fn mount<E: ConsensusEngine>(
     server: Server,
+    interface: ClientInterface,
     handles: &ReplicaHandles<E>,
     log: Option<Arc<Wal>>,
     budget: Arc<ClientBudget>,
 ) -> Server {
+    let ClientInterface { service: name, limits, validate } = interface;
     let counters = server.counters();
-    let service = ClientService { log, counters, invalid_requests: AtomicU64::new(0) };
+    let service = ClientService { validate, log, counters, invalid_requests: AtomicU64::new(0) };
     let replicas = handles.iter().map(|(group, it)| (*group, (it.clone(), Meter::new())));
     let shared = Arc::new((BTreeMap::from_iter(replicas), service));
-    let rpc = RpcService::with_roles(M::LIMITS, role_for::<E>, move |caller, (group, request)| {
+    let rpc = RpcService::with_roles(limits, role_for::<E>, move |caller, (group, request)| {
         let shared = Arc::clone(&shared);
         let admitted = budget.admit(&request, caller.node.is_some()).map(|it| (it, request));
         async move {
@@ -61,7 +85,7 @@ pub(super) fn mount<E: ConsensusEngine, M: StateMachine>(
             };
             let (handles, service) = &*shared;
             let replica = handles.get(&group);
-            let reply = service.on_request::<E, M>(caller, replica, &mut admitted, request).await;
+            let reply = service.on_request::<E>(caller, replica, &mut admitted, request).await;
             if let Reply::Error(RequestError::Malformed | RequestError::TooLarge) = reply {
                 service.invalid_requests.fetch_add(1, Relaxed);
             }
@@ -72,11 +96,12 @@ pub(super) fn mount<E: ConsensusEngine, M: StateMachine>(
             }
         }
     });
-    server.mount(M::SERVICE, rpc)
+    server.mount(name, rpc)
 }
 
-/// The node-wide statistics that the service adds to a replica's status.
+/// The check of large requests, and the node-wide statistics that the service adds to a replica's status.
 struct ClientService {
+    validate: Validate,
     log: Option<Arc<Wal>>,
     counters: Arc<Counters>,
     invalid_requests: AtomicU64,
@@ -87,7 +112,7 @@ impl ClientService {
     ///
     /// The reply is never [`Reply::Consensus`], so clients can decode it without knowing the
     /// consensus protocol.
-    async fn on_request<E: ConsensusEngine, M: StateMachine>(
+    async fn on_request<E: ConsensusEngine>(
         &self,
         caller: Caller,
         replica: Option<&(ReplicaHandle<E>, Meter)>,
@@ -96,7 +121,7 @@ impl ClientService {
     ) -> Reply<ConsensusReply<E>> {
         if let Request::Client(request) = &request
             && request.bytes.len() > MAX_UNCHECKED_BYTES
-            && let Err(invalid) = decode::<M>(None, Some(caller), request)
+            && let Err(invalid) = (self.validate)(caller, request)
         {
             return invalid.into();
         }

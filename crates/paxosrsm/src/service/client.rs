@@ -134,9 +134,7 @@ impl<S: Service> Client<S> {
     /// Asks each member that the client knows for its status, without retries. A status names the leader
     /// and the present members.
     pub async fn status(&self) -> BTreeMap<NodeId, Result<ReplicaStatus, CallError>> {
-        let connections = self.connections();
-        let ask = async |node| (node, connections.status(node).await.map(|status| status.replica));
-        join_all(connections.known_members().into_iter().map(ask)).await.into_iter().collect()
+        self.shared.status().await
     }
 
     /// Returns the connections, for calls to single servers.
@@ -169,6 +167,12 @@ impl<S> Clone for Client<S> {
 }
 
 impl Shared {
+    async fn status(&self) -> BTreeMap<NodeId, Result<ReplicaStatus, CallError>> {
+        let connections = &self.connections;
+        let ask = async |node| (node, connections.status(node).await.map(|status| status.replica));
+        join_all(connections.known_members().into_iter().map(ask)).await.into_iter().collect()
+    }
+
     fn idle(&self) -> MutexGuard<'_, Idle> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -22,9 +22,9 @@ const ME: NodeId = NodeId(1);
 const NO_SNAPSHOTS: u64 = u64::MAX;
 const SNAPSHOT_AT_ONCE: u64 = 1;
 
-type Node<M = CommandRecorder> = Driver<Replica<SingleNode, M>>;
+type Node = Driver<Replica<SingleNode>>;
 
-fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node<M> {
+fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node {
     let single_node = SingleNode::recover(ME, Slot(0), []).expect("an empty log");
     let config = Config { me: ME, snapshot_bytes };
     let replica = Replica::new(config, single_node, Restored::initial(machine));
@@ -107,7 +107,11 @@ fn undecodable_committed_command_stops_replica() {
     assert_eq!(node.call(None, Request::query(Bytes::new())), None);
     assert_eq!(node.call(None, Request::Snapshot { covering: Slot(1) }), None);
     assert!(matches!(node.outputs.last(), Some(Output::Stopped(Stop::Undecodable(Slot(1))))));
-    assert_eq!(node.core().machine().unwrap().service().0.len(), 1, "a later entry was applied");
+    assert_eq!(
+        node.core().machine::<Sessions<CommandRecorder>>().unwrap().service().0.len(),
+        1,
+        "a later entry was applied"
+    );
 }
 
 pub(super) fn sample_snapshot() -> Bytes {

@@ -24,7 +24,7 @@ const MAX_SESSIONS: usize = 2;
 type Machine = Sessions<CommandRecorder>;
 
 struct Harness {
-    node: Driver<Replica<SingleNode, Machine>>,
+    node: Driver<Replica<SingleNode>>,
     snapshot: Bytes,
 }
 
@@ -95,7 +95,12 @@ impl Runner for Harness {
                 self.node.call(None, Request::JobDone(JobResult::Saved(applied, size)));
             }
             "restore" => *self = Self::start(restored?),
-            "state" => return Ok(format!("{:?}", self.node.core().machine().unwrap().service())),
+            "state" => {
+                return Ok(format!(
+                    "{:?}",
+                    self.node.core().machine::<Machine>().unwrap().service()
+                ));
+            }
             name => return Err(format!("invalid command {name}").into()),
         }
         Ok(self.take_events())

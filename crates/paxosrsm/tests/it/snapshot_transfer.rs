@@ -31,7 +31,7 @@ const COMMAND_BYTES: usize = 20_000;
 
 type ChunkCall = (NodeId, CallId, u64);
 
-pub(super) struct Follower(pub(super) Driver<Replica<Paxos, CommandRecorder>>);
+pub(super) struct Follower(pub(super) Driver<Replica<Paxos>>);
 
 impl Follower {
     pub(super) fn new() -> Self {
@@ -42,9 +42,7 @@ impl Follower {
         Self::start(Self::recover(records))
     }
 
-    pub(super) fn recover(
-        records: Vec<paxos::core::NodeRecord>,
-    ) -> Replica<Paxos, CommandRecorder> {
+    pub(super) fn recover(records: Vec<paxos::core::NodeRecord>) -> Replica<Paxos> {
         let mut config = paxos::Config::new(ME, vec![ME, LEADER, OTHER]);
         config.tuning.trailing_slots = 0;
         let founded = paxos::testing::founded(&config).map(|(_, record)| record);
@@ -54,7 +52,7 @@ impl Follower {
         Replica::new(Config::new(ME), paxos, state)
     }
 
-    pub(super) fn start(replica: Replica<Paxos, CommandRecorder>) -> Self {
+    pub(super) fn start(replica: Replica<Paxos>) -> Self {
         let mut follower = Self(Driver::new(DurableCore::new(ME, replica, Lsn(0))));
         follower.wait(0);
         // A replica follows no leader until its peers have answered its first probes.
@@ -378,7 +376,7 @@ fn old_state_is_given_up_before_decoding() {
     node.start_decoding();
     let Some(Job::Decode(UPTO, old)) = node.take_last_job() else { panic!("nothing is decoded") };
     assert_eq!(old.downcast::<CommandRecorder>().unwrap().0.len(), 5);
-    assert!(node.0.core().machine().is_none());
+    assert!(node.0.core().machine::<CommandRecorder>().is_none());
 
     assert_eq!(node.0.call(None, Request::Digest), Some(RequestError::Busy.into()));
     node.0.call(None, Request::Snapshot { covering: Slot(5) });
@@ -397,7 +395,10 @@ fn entries_committed_during_decoding_are_applied_once() {
         node.report(JobResult::Verified(UPTO, TOTAL));
         node.reply(peer, call, page);
         node.finish_decoding();
-        assert_eq!(node.0.core().machine().unwrap().0.len() as u64, later_entries);
+        assert_eq!(
+            node.0.core().machine::<CommandRecorder>().unwrap().0.len() as u64,
+            later_entries
+        );
         assert_eq!((node.0.core().applied().0, node.floor()), (UPTO.0 + later_entries, UPTO.0));
     }
 }
@@ -409,6 +410,6 @@ fn replica_that_catches_up_during_verification_keeps_its_state() {
     node.download();
     node.answer_fetch(Slot(0), UPTO);
     node.report(JobResult::Verified(UPTO, TOTAL));
-    assert!(node.0.core().machine().is_some());
+    assert!(node.0.core().machine::<CommandRecorder>().is_some());
     assert_eq!(node.floor(), UPTO.0);
 }

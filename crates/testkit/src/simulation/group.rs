@@ -30,7 +30,7 @@ use snapshots::{QueueId, SimSnapshots};
 /// `check_action` recognizes the reply. It adds the index of the new snapshot, if there is one.
 const WRITE_REQUEST_ID_BASE: u64 = 1 << 40;
 
-type Node<E, M> = Replica<CoreOf<E>, M>;
+type Node<E> = Replica<CoreOf<E>>;
 
 /// The parameters of a replica group. Those without a comment are options of Multi-Paxos.
 #[derive(Clone, Debug)]
@@ -123,9 +123,9 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         &self,
         me: NodeId,
         seed: u64,
-        records: Vec<Record<Node<E, M>>>,
+        records: Vec<Record<Node<E>>>,
         empty: M,
-    ) -> Node<E, M> {
+    ) -> Node<E> {
         let restored = match self.snapshots.newest(me) {
             Some((_, snapshot)) => {
                 Restored::from_snapshot(snapshot).expect("a durable snapshot can be opened")
@@ -143,18 +143,18 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         Replica::new(config, core, restored).with_stopwatch(stopwatch)
     }
 
-    pub fn on_start<M: StateMachine>(&mut self, node: NodeId, core: &Node<E, M>) {
+    pub fn on_start(&mut self, node: NodeId, core: &Node<E>) {
         self.protocol.on_start(node);
         self.checker.on_start(node, core.applied());
     }
 
-    pub fn on_output<M: StateMachine>(
+    pub fn on_output(
         &mut self,
         node: NodeId,
         output: Output,
         hosts: &Hosts,
         probes: &mut CodeProbes,
-        io: &mut Io<Node<E, M>>,
+        io: &mut Io<Node<E>>,
     ) {
         let issuer = (node, hosts.incarnations[&node]);
         let (delay, queue) = match output {
@@ -195,7 +195,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         token: u64,
         hosts: &Hosts,
         probes: &mut CodeProbes,
-        io: &mut Io<Node<E, M>>,
+        io: &mut Io<Node<E>>,
     ) {
         let Some(queue) = self.timers.pending.remove(&token) else { return };
         let (node, incarnation) = queue.issuer;
@@ -224,11 +224,11 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
     }
 
     /// Checks that a message reveals nothing that is not durable at its sender.
-    pub fn check_action<M: StateMachine>(
+    pub fn check_action(
         &mut self,
         node: NodeId,
-        action: &Action<Node<E, M>>,
-        durable: &[Record<Node<E, M>>],
+        action: &Action<Node<E>>,
+        durable: &[Record<Node<E>>],
         probes: &mut CodeProbes,
     ) -> CheckResult {
         match action {
@@ -258,10 +258,10 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
 
     /// Checks the invariants after an event at `node`. If `node` has just become the leader,
     /// returns the previous one.
-    pub fn check<M: StateMachine>(
+    pub fn check(
         &mut self,
         node: NodeId,
-        view: &ClusterView<'_, Node<E, M>>,
+        view: &ClusterView<'_, Node<E>>,
         probes: &mut CodeProbes,
     ) -> Result<Option<NodeId>, String> {
         let Some(replica) = view.core(node) else { return Ok(None) };
@@ -276,7 +276,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
     }
 
     /// Returns the leader with the highest term among the running replicas.
-    pub fn leader<M: StateMachine>(&self, view: &ClusterView<'_, Node<E, M>>) -> Option<NodeId> {
+    pub fn leader(&self, view: &ClusterView<'_, Node<E>>) -> Option<NodeId> {
         let claims = self.members.iter().filter_map(|node| {
             let status = view.core(*node)?.consensus().status();
             (status.role == Role::Leader).then_some((status.term, *node))
@@ -287,13 +287,13 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
     /// Checks that all replicas follow one leader, have its state, and have nothing left to do.
     pub fn check_quiescent<M: StateMachine + Debug>(
         &self,
-        view: &ClusterView<'_, Node<E, M>>,
+        view: &ClusterView<'_, Node<E>>,
     ) -> CheckResult {
         let id = self.leader(view);
         let leader = id.and_then(|id| view.core(id)).ok_or("a group has no leader")?;
-        let state = |core: &Node<E, M>| {
+        let state = |core: &Node<E>| {
             let machine =
-                core.machine().ok_or("a replica is applying an entry or decoding a snapshot");
+                core.machine::<M>().ok_or("a replica is applying an entry or decoding a snapshot");
             machine.map(|machine| (SavedState::of(machine), core.applied_hash()))
         };
         for node in &self.members {

@@ -39,7 +39,7 @@ use crate::simulation::{
 };
 
 /// A replica on the consensus core `C`.
-pub type Node<C = Paxos> = Replica<C, Sessions<Store>>;
+pub type Node<C = Paxos> = Replica<C>;
 
 #[derive(Clone, Debug)]
 pub struct Params {
@@ -204,7 +204,11 @@ impl<E: ConsensusEngine> SystemUnderTest for KvStore<E> {
     }
 
     fn full_state(&self, core: &Self::Core) -> String {
-        format!("{} {:?}", self.group.protocol.state(core.consensus(), true), core.machine())
+        format!(
+            "{} {:?}",
+            self.group.protocol.state(core.consensus(), true),
+            core.machine::<Sessions<Store>>()
+        )
     }
 
     fn idempotent_state(&self, core: &Self::Core) -> String {
@@ -241,7 +245,7 @@ impl<E: ConsensusEngine> SystemUnderTest for KvStore<E> {
     }
 
     fn on_timer(&mut self, token: u64, io: &mut Io<Self::Core>) {
-        self.group.on_timer(token, &self.hosts, &mut self.probes, io);
+        self.group.on_timer::<Sessions<Store>>(token, &self.hosts, &mut self.probes, io);
         if let Some(delivered) = self.clients.on_timer(token, &self.hosts, &mut self.probes, io)
             && matches!(
                 delivered.request,
@@ -281,6 +285,6 @@ impl<E: ConsensusEngine> SystemUnderTest for KvStore<E> {
 
     fn check_quiescent(&self, view: &ClusterView<'_, Self::Core>) -> CheckResult {
         self.clients.workload.check_quiescent()?;
-        self.group.check_quiescent(view)
+        self.group.check_quiescent::<Sessions<Store>>(view)
     }
 }

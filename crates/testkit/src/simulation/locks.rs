@@ -39,7 +39,7 @@ use crate::simulation::{
     workload::{Workload, WorkloadParams},
 };
 
-pub type Node = Replica<Paxos, LockStateMachine>;
+pub type Node = Replica<Paxos>;
 
 #[derive(Clone, Debug)]
 pub struct Params {
@@ -139,7 +139,7 @@ impl SystemUnderTest for LockService {
     }
 
     fn on_timer(&mut self, token: u64, io: &mut Io<Node>) {
-        self.group.on_timer(token, &self.hosts, &mut self.probes, io);
+        self.group.on_timer::<LockStateMachine>(token, &self.hosts, &mut self.probes, io);
         self.clients.on_timer(token, &self.hosts, &mut self.probes, io);
     }
 
@@ -158,7 +158,9 @@ impl SystemUnderTest for LockService {
 
     fn check_invariants(&mut self, node: NodeId, view: &ClusterView<'_, Node>) -> CheckResult {
         self.group.check(node, view, &mut self.probes)?;
-        let Some(machine) = view.core(node).and_then(Replica::machine) else { return Ok(()) };
+        let Some(machine) = view.core(node).and_then(Replica::machine::<LockStateMachine>) else {
+            return Ok(());
+        };
         for lock in machine.state().view().locks {
             let holders = Vec::from_iter(lock.holders.iter().map(|it| (it.owner, it.mode)));
             if holders.len() > 1 && holders.iter().any(|(_, mode)| *mode == LockMode::X) {
@@ -170,7 +172,7 @@ impl SystemUnderTest for LockService {
 
     fn check_quiescent(&self, view: &ClusterView<'_, Node>) -> CheckResult {
         self.clients.workload.check_quiescent()?;
-        self.group.check_quiescent(view)
+        self.group.check_quiescent::<LockStateMachine>(view)
     }
 }
 

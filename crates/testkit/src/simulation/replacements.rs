@@ -10,7 +10,6 @@ use paxos::{
     replace::{Replacement, Step},
 };
 use paxosrsm::{
-    StateMachine,
     consensus::{Consensus, Membership, Role, Status},
     core::Replica,
     message::Request,
@@ -93,7 +92,7 @@ fn workload(random: WorkloadParams) -> WorkloadParams {
 }
 
 /// Runs a store whose `groups` have these nodes, the spares last.
-fn run<M: StateMachine, S: SimStore<Core = Replica<Paxos, M>>>(
+fn run<S: SimStore<Core = Replica<Paxos>>>(
     params: &dyn StoreParams<Store = S>,
     groups: &[Vec<NodeId>],
     plan: FaultPlan,
@@ -160,10 +159,7 @@ impl Operator {
         }
     }
 
-    fn step<M: StateMachine, S: SimStore<Core = Replica<Paxos, M>>>(
-        &mut self,
-        cluster: &mut SimCluster<S>,
-    ) {
+    fn step<S: SimStore<Core = Replica<Paxos>>>(&mut self, cluster: &mut SimCluster<S>) {
         let (view, Some(&new)) = (cluster.world.view(), self.spares.first()) else { return };
         let Some(old) = self.lost else {
             let Some((leader, _)) = leader_among(&view, &self.members) else { return };
@@ -200,7 +196,7 @@ impl Operator {
 }
 
 /// Takes the next step of replacing `old`, one of `members`, by `new`. Returns whether that is done.
-pub fn replace<M: StateMachine, S: SimStore<Core = Replica<Paxos, M>>>(
+pub fn replace<S: SimStore<Core = Replica<Paxos>>>(
     cluster: &mut SimCluster<S>,
     members: &[NodeId],
     old: NodeId,
@@ -226,8 +222,8 @@ pub fn replace<M: StateMachine, S: SimStore<Core = Replica<Paxos, M>>>(
     }
 }
 
-fn leader_among<M: StateMachine>(
-    view: &ClusterView<'_, Replica<Paxos, M>>,
+fn leader_among(
+    view: &ClusterView<'_, Replica<Paxos>>,
     nodes: &[NodeId],
 ) -> Option<(NodeId, Status)> {
     let status = |node: &NodeId| Some((*node, Consensus::status(view.core(*node)?.consensus())));
@@ -236,10 +232,7 @@ fn leader_among<M: StateMachine>(
 }
 
 /// Returns whether a majority has `membership` on disk. Until then the group cannot spare a disk.
-fn is_complete<M: StateMachine>(
-    view: &ClusterView<'_, Replica<Paxos, M>>,
-    membership: &Membership,
-) -> bool {
+fn is_complete(view: &ClusterView<'_, Replica<Paxos>>, membership: &Membership) -> bool {
     membership.is_quorum(|voter| {
         view.durable(voter).iter().rev().any(
             |(_, record)| matches!(record, NodeRecord::Membership(saved) if **saved == *membership),

@@ -74,7 +74,7 @@ const EXTENSIONS: &[&dyn Extension] = &[
 ];
 
 /// A Multi-Paxos replica of the shardmaster or of a group.
-pub type Node = Replica<Paxos, Machine>;
+pub type Node = Replica<Paxos>;
 
 type Io = sim::Io<Node>;
 
@@ -225,7 +225,7 @@ impl ShardedStore {
     /// configurations.
     fn check_migration(&mut self, node: NodeId, core: &Node) -> CheckResult {
         let (gid, upto) = (gid_of(node), core.applied());
-        let Some(machine) = core.machine() else { return Ok(()) };
+        let Some(machine) = core.machine::<Machine>() else { return Ok(()) };
         if let Some(master) = machine.master() {
             let first_new = self.maps.keys().next_back().map_or(0, |num| num.0 + 1);
             let new = (first_new..=master.latest().num.0).map(shardkv::ConfigNum);
@@ -283,7 +283,7 @@ impl SystemUnderTest for ShardedStore {
             format!("; {}: {owned:?}, retired {retired:?}", group.map().num)
         });
         let newest = core
-            .machine()
+            .machine::<Machine>()
             .and_then(Machine::master)
             .map(|master| format!("; {}", master.latest().num));
         let applied = core.applied().0;
@@ -332,7 +332,7 @@ impl SystemUnderTest for ShardedStore {
             Some(callback) => callback(self, io, ()),
             None => {
                 for group in self.groups.values_mut() {
-                    group.on_timer(token, &self.hosts, &mut self.probes, io);
+                    group.on_timer::<Machine>(token, &self.hosts, &mut self.probes, io);
                 }
             }
         }
@@ -393,7 +393,7 @@ impl SystemUnderTest for ShardedStore {
             return Err("configurations are still being changed".into());
         }
         invariants::check_quiescent(view, self.maps.values().next_back())?;
-        self.groups.values().try_for_each(|group| group.check_quiescent(view))?;
+        self.groups.values().try_for_each(|group| group.check_quiescent::<Machine>(view))?;
         self.extensions().iter().try_for_each(|it| it.check_quiescent(self, view))
     }
 }

@@ -30,7 +30,7 @@ fn encoded(request: &(impl Codec + Debug)) -> Bytes {
     request.to_bytes()
 }
 
-struct Leader(Driver<Replica<SingleNode, Participant>>);
+struct Leader(Driver<Replica<SingleNode>>);
 
 impl Leader {
     /// Creates a leader at which transaction 1 has prepared a write of `0a`.
@@ -63,7 +63,7 @@ impl Leader {
     }
 
     fn is_prepared(&self, txn: u64) -> bool {
-        self.0.core().machine().unwrap().prepared().contains(&id(1, txn))
+        self.0.core().machine::<Participant>().unwrap().prepared().contains(&id(1, txn))
     }
 
     /// Starts a read and returns the id to pass to `take_result`.
@@ -126,7 +126,7 @@ fn blocked_reads_run_between_decision_and_next_prepare() {
     leader.prepare(2, "0a");
     let reads = [(); 50].map(|()| leader.read(&["0a"]));
     leader.commit(1);
-    assert_eq!(leader.0.core().machine().unwrap().prepared(), [id(1, 2)].into());
+    assert_eq!(leader.0.core().machine::<Participant>().unwrap().prepared(), [id(1, 2)].into());
     let found = ReadResult { value: Some(b("x")), version: Version(1), deadline: None };
     for read in reads {
         assert_eq!(leader.take_result(read), Some(QueryResult::Read(vec![found.clone()])));
@@ -332,7 +332,7 @@ fn prepared_transaction_gets_its_locks_at_next_sweep_or_conflict() {
         leader.prepare(4, "0a");
         assert!(leader.fences_within(Duration::from_millis(400)), "the waiter was not noticed");
         leader.commit(2);
-        let prepared = leader.0.core().machine().unwrap().prepared();
+        let prepared = leader.0.core().machine::<Participant>().unwrap().prepared();
         assert_eq!(prepared, [id(1, 4)].into(), "the prepare was refused instead of queued");
     }
 }

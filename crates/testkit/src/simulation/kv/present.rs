@@ -103,12 +103,12 @@ impl Service for KvStore {
         })
     }
 
-    fn received(step: &Step<'_, Node<Self>>, _: &Bytes) -> Option<Effect> {
+    fn received(step: &Step<'_, Node>, _: &Bytes) -> Option<Effect> {
         let is_answered = step.sent.iter().any(|sent| matches!(sent.reply, Some(Reply::Done(_))));
         is_answered.then(|| Effect::new("finds the response in the session", rules::SESSION))
     }
 
-    fn applied(&self, step: &Step<'_, Node<Self>>, slot: Slot, command: &Bytes) -> Option<Effect> {
+    fn applied(&self, step: &Step<'_, Node>, slot: Slot, command: &Bytes) -> Option<Effect> {
         let sessions::Command::<Command>::Execute { command: write, .. } = Codec::decode(command)?
         else {
             return None;

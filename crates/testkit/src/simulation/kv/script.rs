@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use paxosrsm::{ConsensusEngine, MultiPaxos};
+use kvpaxos::Store;
+use paxosrsm::{ConsensusEngine, MultiPaxos, sessions::Sessions};
 use protocol::NodeId;
 use sim::Fault;
 
@@ -78,7 +79,10 @@ impl<E: ConsensusEngine> KvCluster<E> {
     pub fn local_value(&self, node: u16, key: &str) -> Option<Vec<u8>> {
         let view = self.world.view();
         let core = view.core(NodeId(node))?;
-        core.machine()?.service().get(key.as_bytes()).map(|(value, _)| value.to_vec())
+        core.machine::<Sessions<Store>>()?
+            .service()
+            .get(key.as_bytes())
+            .map(|(value, _)| value.to_vec())
     }
 
     /// Returns how many slots `node` has applied, or `None` if it is down.

@@ -109,7 +109,7 @@ impl Service for LockService {
         Some(label.details(format!("{reply:?}")))
     }
 
-    fn applied(&self, step: &Step<'_, Node<Self>>, _: Slot, command: &Bytes) -> Option<Effect> {
+    fn applied(&self, step: &Step<'_, Node>, _: Slot, command: &Bytes) -> Option<Effect> {
         let label = Self::command(step.node, command)?;
         let new = step.after.state.iter().find(|line| !step.before.state.contains(line))?;
         Some(Effect::new(format!("applies “{}” (now {new})", label.text), label.rule))

@@ -39,11 +39,11 @@ pub enum Groups {
     WithoutPaxos,
 }
 
-pub(crate) type Node<S> = Replica<Paxos, <S as Service>::Machine>;
+pub(crate) type Node = Replica<Paxos>;
 
 /// What differs between the services. `node` is a replica of the group in question.
 #[allow(unused_variables, reason = "the defaults suit most services")]
-pub trait Service: SystemUnderTest<Core = Replica<Paxos, Self::Machine>> {
+pub trait Service: SystemUnderTest<Core = Replica<Paxos>> {
     type Machine: StateMachine;
 
     fn group(node: NodeId) -> String {
@@ -72,18 +72,18 @@ pub trait Service: SystemUnderTest<Core = Replica<Paxos, Self::Machine>> {
     }
 
     /// Says what the command in `slot` has done, if there is more to say than that it was applied.
-    fn applied(&self, step: &Step<'_, Node<Self>>, slot: Slot, command: &Bytes) -> Option<Effect> {
+    fn applied(&self, step: &Step<'_, Node>, slot: Slot, command: &Bytes) -> Option<Effect> {
         None
     }
 
     /// Says why a command that has just arrived waits, or is answered without the log.
-    fn received(step: &Step<'_, Node<Self>>, command: &Bytes) -> Option<Effect> {
+    fn received(step: &Step<'_, Node>, command: &Bytes) -> Option<Effect> {
         None
     }
 }
 
 impl<S: Service> Presenter<S> for Groups {
-    fn node(&self, _: &S, node: NodeId, replica: &Node<S>) -> NodeView {
+    fn node(&self, _: &S, node: NodeId, replica: &Node) -> NodeView {
         let paxos = replica.consensus();
         let membership = paxos.membership();
         let role = match paxos.role() {
@@ -132,7 +132,7 @@ impl<S: Service> Presenter<S> for Groups {
         system.clients()
     }
 
-    fn label(&self, system: &S, message: &Message<Node<S>>) -> Label {
+    fn label(&self, system: &S, message: &Message<Node>) -> Label {
         let (node, hides_paxos) = (message.server, *self == Self::WithoutPaxos);
         let label = match (&message.request, &message.reply) {
             (_, Some(Reply::Consensus(reply))) => {
@@ -159,7 +159,7 @@ impl<S: Service> Presenter<S> for Groups {
         if label.details.is_empty() { label.details(message.debug_text()) } else { label }
     }
 
-    fn effects(&self, system: &S, step: &Step<'_, Node<S>>) -> Vec<Effect> {
+    fn effects(&self, system: &S, step: &Step<'_, Node>) -> Vec<Effect> {
         let shows_paxos = *self == Self::WithPaxos;
         let mut effects = Vec::from_iter(role_change(step));
         if shows_paxos {
@@ -198,13 +198,13 @@ impl<S: Service> Presenter<S> for Groups {
 }
 
 /// Returns whether a message is between two replicas of one group.
-fn is_within_group<S: Service>(message: &Message<Node<S>>) -> bool {
+fn is_within_group<S: Service>(message: &Message<Node>) -> bool {
     let caller = if message.reply.is_some() { &message.to } else { &message.from };
     let caller = caller.strip_prefix('n').and_then(|id| id.parse().ok()).map(NodeId);
     caller.is_some_and(|it| it != message.server && S::group(it) == S::group(message.server))
 }
 
-fn log<S: Service>(node: NodeId, replica: &Node<S>) -> Vec<Cell> {
+fn log<S: Service>(node: NodeId, replica: &Node) -> Vec<Cell> {
     let (acceptor, chosen_log) = (replica.consensus().acceptor(), replica.consensus().chosen_log());
     let votes = acceptor.votes(chosen_log.committed()..Slot::END).map(|vote| vote.slot.0 + 1);
     let end = votes.last().unwrap_or(chosen_log.committed().0);
@@ -337,7 +337,7 @@ fn change_text(change: &MembershipChange) -> String {
     }
 }
 
-fn role_change<M: StateMachine>(step: &Step<'_, Replica<Paxos, M>>) -> Option<Effect> {
+fn role_change(step: &Step<'_, Node>) -> Option<Effect> {
     let outranked = step.received.map(|_| rules::REFUSE);
     Some(match (&*step.before.role, &*step.after.role) {
         (before, after) if before == after => return None,
@@ -351,7 +351,7 @@ fn role_change<M: StateMachine>(step: &Step<'_, Replica<Paxos, M>>) -> Option<Ef
     })
 }
 
-fn saved<S: Service>(step: &Step<'_, Node<S>>, record: &NodeRecord) -> Option<Effect> {
+fn saved<S: Service>(step: &Step<'_, Node>, record: &NodeRecord) -> Option<Effect> {
     let NodeRecord::Agreement(record) = record else { return None };
     Some(match (record, step.core.consensus().role()) {
         (Record::Promised { ballot }, _) if ballot.node == step.node => {
@@ -376,7 +376,7 @@ fn saved<S: Service>(step: &Step<'_, Node<S>>, record: &NodeRecord) -> Option<Ef
     })
 }
 
-fn snapshot_effect<M: StateMachine>(step: &Step<'_, Replica<Paxos, M>>) -> Option<Effect> {
+fn snapshot_effect(step: &Step<'_, Node>) -> Option<Effect> {
     let floor = |view: &NodeView| {
         view.log.iter().rfind(|cell| cell.state == CellState::Compacted).map(|cell| cell.slot)
     };
@@ -394,7 +394,7 @@ fn snapshot_effect<M: StateMachine>(step: &Step<'_, Replica<Paxos, M>>) -> Optio
 /// Describes the application of `slot`, unless it came with a snapshot.
 fn applied<S: Service>(
     system: &S,
-    step: &Step<'_, Node<S>>,
+    step: &Step<'_, Node>,
     slot: Slot,
     shows_paxos: bool,
 ) -> Vec<Effect> {
@@ -419,7 +419,7 @@ fn applied<S: Service>(
 }
 
 /// Says why a promise or a vote has changed nothing.
-fn counted<M: StateMachine>(step: &Step<'_, Replica<Paxos, M>>) -> Option<Effect> {
+fn counted(step: &Step<'_, Node>) -> Option<Effect> {
     let Some(Reply::Consensus(reply)) = &step.received?.reply else { return None };
     let paxos = step.core.consensus();
     let is_needed = match (reply, paxos.role()) {

@@ -26,7 +26,8 @@ use table::{Entry, Expiry, KeyRange, Scan};
 use txn2pc::{MiniTransaction, Op};
 
 use super::{
-    Extension, Io, Node, ShardedStore, clients::NO_TIMEOUT, transactions::workload::parse_list,
+    Extension, Io, Node, ShardedStore, clients::NO_TIMEOUT, node::Machine,
+    transactions::workload::parse_list,
 };
 
 /// How often each replica is told the time.
@@ -73,7 +74,7 @@ impl Extension for Datastore {
     }
 
     fn check(&self, store: &mut ShardedStore, node: NodeId, core: &Node) -> CheckResult {
-        match core.machine().and_then(|machine| machine.downcast::<Store>()) {
+        match core.machine::<Machine>().and_then(|machine| machine.downcast::<Store>()) {
             Some(state) if state.is_paused() => store.check_pause(node, state),
             _ => Ok(()),
         }
@@ -84,7 +85,7 @@ impl Extension for Datastore {
         if store.data_model.running > 0 {
             return Err("a listing, a backup or a lease is still pending".into());
         }
-        let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
+        let groups = view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.group());
         let entries = groups
             .flat_map(|group| group.owned())
             .flat_map(|(_, owned)| owned.table.iter_from(&[]));

@@ -32,7 +32,7 @@ use table::Version;
 
 use super::{
     Node, ShardedStore,
-    node::{AnyGroup, AnyShard, Installed, Transfers},
+    node::{AnyGroup, AnyShard, Installed, Machine, Transfers},
 };
 use crate::simulation::{
     code_probes::CodeProbes,
@@ -244,7 +244,7 @@ pub(super) fn check_quiescent(
     view: &ClusterView<'_, Node>,
     newest: Option<&ShardMap>,
 ) -> CheckResult {
-    for group in view.cores().filter_map(|(_, core)| core.machine()?.group()) {
+    for group in view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.group()) {
         newest.map_or(Ok(()), |newest| check_migrations_done(group, newest))?;
     }
     Ok(())
@@ -273,7 +273,7 @@ fn check_migrations_done(group: &dyn AnyGroup, newest: &ShardMap) -> CheckResult
 /// Returns the value of `key` at the group that serves it.
 pub(super) fn final_value(world: &World<ShardedStore>, key: &[u8]) -> Bytes {
     let view = world.view();
-    let mut groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
+    let mut groups = view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.group());
     let table = groups.find_map(|group| group.served_table(group.map().shard_of(key)));
     table.and_then(|table| Some(table.get(key)?.value)).unwrap_or_default()
 }
@@ -286,7 +286,7 @@ pub(super) fn verify(world: &World<ShardedStore>) -> CodeProbes {
     assert_appended_once(&operations, &|key| Some(final_value(world, key)));
     assert_linearizable(&operations);
     let mut probes = store.probes.clone();
-    for group in world.view().cores().filter_map(|(_, core)| core.machine()?.group()) {
+    for group in world.view().cores().filter_map(|(_, core)| core.machine::<Machine>()?.group()) {
         probes.add("retry answered after a move", group.transfers().retries_after_migration);
     }
     store.extensions().iter().for_each(|it| it.verify(world, &mut probes));

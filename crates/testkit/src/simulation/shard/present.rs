@@ -175,7 +175,7 @@ impl Service for ShardedStore {
     }
 
     fn applied(&self, step: &Step<'_, Node>, _: Slot, bytes: &Bytes) -> Option<Effect> {
-        if let Some(master) = step.core.machine()?.master() {
+        if let Some(master) = step.core.machine::<Machine>()?.master() {
             return master_effect(step, master, bytes);
         }
         let label = Self::command(step.node, bytes)?;
@@ -207,7 +207,7 @@ impl LayerPresenter for Shardkv {
     }
 
     fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<Effect> {
-        let group = step.core.machine()?.group()?;
+        let group = step.core.machine::<Machine>()?.group()?;
         let serves = |shard| group.served_table(shard).is_some();
         let clause = match Command::decode(bytes)? {
             Command::Migrator(MigratorCommand::Reconfigure(map)) => format!("adopts {}", map.num),

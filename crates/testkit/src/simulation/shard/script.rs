@@ -17,6 +17,7 @@ use sim::Fault;
 use super::{
     Params, ShardedStore,
     admin::{AdminRequest, join_change},
+    node::Machine,
 };
 use crate::{
     Layer,
@@ -244,11 +245,11 @@ impl ShardedCluster {
 
     fn inspect_master<T>(&self, inspect: impl FnOnce(&ShardMaster) -> T) -> Option<T> {
         let view = self.world.view();
-        let masters = view
-            .cores()
-            .filter(|(_, core)| core.machine().is_some_and(|machine| machine.master().is_some()));
+        let masters = view.cores().filter(|(_, core)| {
+            core.machine::<Machine>().is_some_and(|machine| machine.master().is_some())
+        });
         let (_, most_recent) = masters.max_by_key(|(_, core)| core.applied())?;
-        most_recent.machine()?.master().map(inspect)
+        most_recent.machine::<Machine>()?.master().map(inspect)
     }
 
     /// Returns the latest configuration.

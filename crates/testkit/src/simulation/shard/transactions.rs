@@ -65,7 +65,7 @@ impl Machine {
 }
 
 fn participant(core: &Node) -> Option<&Participant> {
-    core.machine()?.participant()
+    core.machine::<Machine>()?.participant()
 }
 
 pub(super) struct Txn2pc;

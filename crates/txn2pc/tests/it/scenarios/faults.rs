@@ -13,6 +13,7 @@ use testkit::{
     simulation::{
         scenarios::{NO_LOSS, scenario_on},
         shard::{
+            node::Machine,
             script::{ShardedCluster, serving_groups},
             txn_script::{put_op, txn_of},
         },
@@ -156,7 +157,8 @@ fn prepared_transaction_keeps_locks_across_restart() {
         cluster.world.system.kill_client(client, |_| false);
         let prepared = |cluster: &ShardedCluster| {
             let view = cluster.world.view();
-            let groups = view.cores().filter_map(|(_, core)| core.machine()?.participant());
+            let groups =
+                view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.participant());
             groups.map(|group| group.prepared().len()).sum::<usize>()
         };
         let before = prepared(cluster);

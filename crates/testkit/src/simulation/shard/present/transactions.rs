@@ -12,8 +12,8 @@ use txn2pc::{
 };
 
 use super::{
-    LayerPresenter, MAX_SHOWN_RECORDS, Node, ShardedStore, describe, lacks_shard, other_reply,
-    request, wrong_group,
+    LayerPresenter, MAX_SHOWN_RECORDS, Machine, Node, ShardedStore, describe, lacks_shard,
+    other_reply, request, wrong_group,
 };
 use crate::simulation::present::{other, rules, text, value_text};
 
@@ -37,7 +37,7 @@ impl LayerPresenter for Txn2pc {
     }
 
     fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<Effect> {
-        let group = step.core.machine()?.participant()?.group();
+        let group = step.core.machine::<Machine>()?.participant()?.group();
         let serves = |shard| group.serving(shard).is_some();
         let status = |id, shard| Some(group.serving(shard)?.attachment.status(id, false));
         let clause = match Command::decode(bytes)? {
@@ -81,7 +81,8 @@ impl LayerPresenter for Txn2pc {
     }
 
     fn received(&self, step: &Step<'_, Node>, bytes: &Bytes) -> Option<Effect> {
-        let group = step.core.machine()?.participant().filter(|_| step.after.is_leader)?.group();
+        let group =
+            step.core.machine::<Machine>()?.participant().filter(|_| step.after.is_leader)?.group();
         let (Command::Exec { id, body, .. } | Command::Prepare { id, body, .. }) =
             Command::decode(bytes)?
         else {
