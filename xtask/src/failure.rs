@@ -3,12 +3,13 @@
 //! The rule is the invariant that the panic names, or else the test's name. The events come from a
 //! second run, in which the test prints them with `sim::event!`.
 
-use std::{env, fmt, fs, path::Path, process::Command, time::Duration};
+use std::{fmt, fs, path::Path, process::Command, time::Duration};
 
 use anyhow::Result;
 use serde::Serialize;
 
 use crate::{
+    depth::Depth,
     mutants,
     process::{ProcessOutput, run_with_timeout, with_cpu_limit},
     programs::Program,
@@ -43,6 +44,7 @@ pub(crate) struct TestRun<'a> {
     pub(crate) program: &'a Program,
     pub(crate) name: &'a str,
     pub(crate) seed: Option<u64>,
+    pub(crate) depth: Depth,
     pub(crate) mutant: Option<&'a str>,
 }
 
@@ -76,13 +78,12 @@ pub(crate) enum Doubt {
 
 impl<'a> TestRun<'a> {
     pub(crate) fn new(program: &'a Program, name: &'a str) -> Self {
-        Self { program, name, seed: None, mutant: None }
+        Self { program, name, seed: None, depth: Depth::Full, mutant: None }
     }
 
     pub(crate) fn command(&self) -> Command {
         let mut command = self.program.test_command(self.name);
-        // A failure may reproduce only in soak mode.
-        command.envs(env::var_os("SYNOD_SOAK").map(|round| ("SYNOD_SOAK", round)));
+        self.depth.apply(&mut command);
         command.envs(self.seed.map(|seed| ("SYNOD_SEED", seed.to_string())));
         match self.mutant {
             // A golden script catches some mutants.
@@ -130,6 +131,7 @@ impl<'a> TestRun<'a> {
         };
         let mut replay = format!("cargo xtask replay -p {} {}", self.program.package, self.name);
         replay.extend(failed_seed(output).or(self.seed).map(|seed| format!(" --seed {seed}")));
+        replay += &self.depth.replay_option();
         replay.extend(self.mutant.map(|name| format!(" --mutant {name}")));
         // Otherwise a replay prints nothing before the test ends.
         replay.extend(output.was_cut_off().then_some(" --trace"));

@@ -4,6 +4,7 @@
 
 mod bench;
 mod book;
+mod depth;
 mod exercise;
 mod failure;
 mod figures;

@@ -12,7 +12,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::{
-    Workspace, outline,
+    Workspace,
+    depth::Depth,
+    outline,
     process::{isolated, run_with_timeout, stdout},
 };
 
@@ -181,7 +183,8 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
             let mut failure_output = String::new();
             for filter in [["--skip", TIMING_PREFIX], [TIMING_PREFIX, "--test-threads=1"]] {
                 let mut command = program.command();
-                command.arg("--include-ignored").args(filter).env("SYNOD_SOAK", round.to_string());
+                command.arg("--include-ignored").args(filter);
+                Depth::apply_soak_round(round, &mut command);
                 let result = run_with_timeout(&mut command, TIMEOUT)?;
                 failure_output.extend((!result.succeeded()).then(|| result.combined()));
             }

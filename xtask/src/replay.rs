@@ -4,6 +4,7 @@ use anyhow::{Result, ensure};
 
 use crate::{
     Workspace,
+    depth::Depth,
     failure::TestRun,
     lab, mutants,
     process::{catch_interrupt, run_inherited, run_until},
@@ -20,6 +21,9 @@ pub(crate) struct Options {
     /// Use this seed.
     #[arg(long)]
     seed: Option<u64>,
+    /// Run at this depth. A failure may need the bounds or sizes of the run that found it.
+    #[arg(long, value_enum, default_value_t)]
+    depth: Depth,
     /// Print every event at once, also the routine ones and those of a test that passes.
     #[arg(long)]
     trace: bool,
@@ -33,7 +37,7 @@ pub(crate) struct Options {
 
 /// Runs the command. Returns false if the test fails.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
-    let Options { test, package, seed, mutant, .. } = options;
+    let Options { test, package, seed, depth, mutant, .. } = options;
     let programs = match (mutant, package) {
         (Some(name), _) => mutants::build_one(workspace, name)?,
         (None, Some(package)) => programs::build_packages(workspace, &[package], false)?,
@@ -41,7 +45,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     };
     let mut results = Vec::new();
     for program in programs.iter().filter(|program| program.has_test(test).unwrap_or(false)) {
-        let run = TestRun { program, name: test, seed: *seed, mutant: mutant.as_deref() };
+        let run =
+            TestRun { program, name: test, seed: *seed, depth: *depth, mutant: mutant.as_deref() };
         results.push(match options {
             Options { lab: true, .. } => lab::replay(workspace, &run)?,
             Options { trace: true, .. } => run_inherited(run.command().env("SYNOD_TRACE", "1"))?,

@@ -1,5 +1,8 @@
 //! `cargo xtask test-all`: builds and tests the ten layers, and only then all other crates.
 //!
+//! The plain run is shallow, and shows that a checkout works on this machine. With `--long`, it has
+//! the full depth and the long scenarios, and shows that a change is right.
+//!
 //! Each test has a process of its own. So it has the whole limit of open files to itself, its time is
 //! known, and the cores need not wait for the last test of each crate.
 
@@ -20,7 +23,9 @@ use anyhow::{Result, ensure};
 use verdict::Row;
 
 use crate::{
-    LAYERS, Workspace, parallel,
+    LAYERS, Workspace,
+    depth::Depth,
+    parallel,
     process::{ProcessOutput, catch_interrupt, is_interrupted, isolate, run_with_timeout},
     programs::{self, LONG, Program, TIMING_PREFIX},
 };
@@ -47,12 +52,18 @@ const TESTS_PER_CORE: usize = 4;
 /// The arguments of `cargo xtask test-all`.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Options {
-    /// Run the long scenarios too: rolling restarts, chaos, growing under load, the browser.
+    /// Run all seeds and full model checks, and the long scenarios: rolling restarts, chaos, the browser.
     #[arg(long)]
     long: bool,
     /// Run only the test programs that have changed since they last passed.
     #[arg(long, conflicts_with = "long")]
     changed: bool,
+}
+
+impl Options {
+    fn depth(&self) -> Depth {
+        if self.long { Depth::Full } else { Depth::Shallow }
+    }
 }
 
 /// What runs in one process.
@@ -74,7 +85,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
         "The verdict, after {} s (a row sums the seconds of its tests):",
         started.elapsed().as_secs()
     );
-    print!("{}", verdict::table(&rows, LAYERS.len()));
+    print!("{}", verdict::table(&rows, LAYERS.len(), options.depth()));
     Ok(rows.iter().all(Row::has_passed))
 }
 
@@ -144,7 +155,7 @@ fn test_programs(
     let mut printed = 0;
     let mut report = |job: &&Job<'_>, output: Result<ProcessOutput>| {
         ensure!(!is_interrupted(), "interrupted");
-        add_result(&mut rows[job.row], job, output);
+        add_result(&mut rows[job.row], job, options.depth(), output);
         for row in rows.iter().skip(printed).take_while(|row| row.pending == 0) {
             print!("{row}");
             printed += 1;
@@ -201,6 +212,7 @@ fn run_job(workspace: &Workspace, options: &Options, job: &Job<'_>) -> Result<Pr
         None => (isolate(workspace.cargo("test")), vec!["--workspace", "--doc", "--no-fail-fast"]),
     };
     command.args(arguments).env_remove("RUST_TEST_NOCAPTURE");
+    options.depth().apply(&mut command);
     let output = run_with_timeout(&mut command, TIMEOUT)?;
     // A test program tells why it ignores a test only when it is asked to run it.
     if options.long && output.stdout.contains(&format!("{} ... ignored, {LONG}\n", job.name)) {
@@ -210,7 +222,7 @@ fn run_job(workspace: &Workspace, options: &Options, job: &Job<'_>) -> Result<Pr
 }
 
 /// Adds the result of `job` to its row. After a failure, shows the end of its output.
-fn add_result(row: &mut Row, job: &Job<'_>, output: Result<ProcessOutput>) {
+fn add_result(row: &mut Row, job: &Job<'_>, depth: Depth, output: Result<ProcessOutput>) {
     row.pending -= 1;
     let output = match output {
         Ok(output) => output,
@@ -222,7 +234,8 @@ fn add_result(row: &mut Row, job: &Job<'_>, output: Result<ProcessOutput>) {
         let lines = Vec::from_iter(output.lines().filter(|line| !line.ends_with(" ... ok")));
         eprintln!("    {}", lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n    "));
         if job.program.is_some() {
-            eprintln!("    Replay it: cargo xtask replay -p {} {}", row.name, job.name);
+            let option = depth.replay_option();
+            eprintln!("    Replay it: cargo xtask replay -p {} {}{option}", row.name, job.name);
         }
     }
 }

@@ -48,9 +48,11 @@
 //! [`World`] for the simulator and [`FaultPlan`] for its faults. [`World::present`] and
 //! [`observation`] let the lab show a run. The other tools do not use the
 //! simulator: [`ScriptRunner`] for golden scripts, [`Golden`] for golden bytes, [`seeds()`] for
-//! seeds, [`Driver`] for a single core, and [`explore()`] for model checks. With [`event!`], a
-//! test says what led to its failure, and with [`assert_same!`], where two states differ.
+//! seeds, [`Driver`] for a single core, and [`explore()`] for model checks. The [`Depth`] says how
+//! many seeds and states a test tries. With [`event!`], a test says what led to its failure, and with
+//! [`assert_same!`], where two states differ.
 
+mod depth;
 mod difference;
 mod driver;
 mod explore;
@@ -64,6 +66,7 @@ mod seeds;
 mod trace;
 mod world;
 
+pub use depth::{Depth, depth, has_few_seeds, is_replay, is_shallow, is_soak, seed_range};
 pub use difference::{difference, text_difference};
 pub use driver::Driver;
 pub use explore::{Model, explore};
@@ -73,8 +76,8 @@ pub use fault_plan::{
 pub use golden::Golden;
 pub use hardware::{BusyTime, CpuCosts, Hardware};
 pub use runner::{
-    assert_choice, binary_path, in_own_process, is_replay, is_soak, panic_message, panic_text,
-    report_skipped, run_test, scratch_dir, seed_range,
+    assert_choice, binary_path, in_own_process, panic_message, panic_text, report_skipped,
+    run_test, scratch_dir,
 };
 pub use script_runner::{ScriptRunner, run_scripts};
 pub use seeds::seeds;

@@ -1,52 +1,27 @@
 //! Reads the settings of a test from its environment, and runs a test in a separate process.
 //!
-//! Tests are ordinary `#[test]` functions. `cargo xtask soak` and `cargo xtask replay` control them
-//! through environment variables.
-//!
-//! A *soak round* is one pass of `cargo xtask soak` over all tests, with more and different seeds.
+//! Tests are ordinary `#[test]` functions. `cargo xtask` controls them through environment
+//! variables.
 
 use std::{
     any::Any,
     env,
     io::{self, Write},
-    ops::Range,
     panic::{self, AssertUnwindSafe},
     path::PathBuf,
     process::Command,
     thread,
 };
 
-/// The number of the soak round. Each round uses different seeds.
-const SOAK: &str = "SYNOD_SOAK";
-/// The only seed to run.
-const SEED: &str = "SYNOD_SEED";
+use crate::depth::{Depth, depth, is_soak};
+
 /// Set if a test continues where the code chooses differently from Synod.
 const OTHER_CHOICES: &str = "SYNOD_OTHER_CHOICES";
 /// Set in the process that [`in_own_process`] starts.
 const CHILD: &str = "SYNOD_TEST_CHILD";
 
-/// The factor by which a soak round multiplies the number of seeds.
-const SOAK_FACTOR: u64 = 20;
 /// The free space that `/dev/shm` must have for the tests to use it.
 const MIN_TMPFS_BYTES: u64 = 8 << 30;
-
-fn env_number(variable: &str) -> Option<u64> {
-    let text = env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")))
-}
-
-/// Returns whether this is a soak round, in which model checks go deeper and rare states must be
-/// reached.
-#[must_use]
-pub fn is_soak() -> bool {
-    env_number(SOAK).is_some()
-}
-
-/// Returns whether a single seed is being replayed. Assertions across all seeds do not apply then.
-#[must_use]
-pub fn is_replay() -> bool {
-    env_number(SEED).is_some()
-}
 
 /// Asserts a `choice` of Synod that no guarantee requires, such as "the lowest id wins a tie".
 ///
@@ -101,19 +76,13 @@ fn test_name() -> String {
 /// Returns the command that repeats the running test with this seed. `None` outside a test.
 pub(crate) fn replay_command(seed: Option<u64>) -> Option<String> {
     let test = thread::current().name().filter(|name| *name != "main")?.to_owned();
-    let soak = if is_soak() { "SYNOD_SOAK=0 " } else { "" };
+    let depth = match depth() {
+        Depth::Shallow => " --depth shallow",
+        Depth::Full => "",
+        Depth::Soak { .. } => " --depth soak",
+    };
     let seed = seed.map(|seed| format!(" --seed {seed}")).unwrap_or_default();
-    Some(format!("{soak}cargo xtask replay {test}{seed}"))
-}
-
-/// Returns the seeds of a test that usually runs `count` of them.
-#[must_use]
-pub fn seed_range(count: u64) -> Range<u64> {
-    match (env_number(SEED), env_number(SOAK)) {
-        (Some(seed), _) => seed..seed + 1,
-        (None, Some(round)) => round * count * SOAK_FACTOR..(round + 1) * count * SOAK_FACTOR,
-        (None, None) => 0..count,
-    }
+    Some(format!("cargo xtask replay {test}{seed}{depth}"))
 }
 
 /// Runs one test of this program in a new process, with `variable` set to `value`. Returns

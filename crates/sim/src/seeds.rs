@@ -1,12 +1,13 @@
 //! Runs a test with many seeds.
 
 use crate::{
-    runner::{is_soak, replay_command, seed_range},
+    depth::{is_soak, seed_range},
+    runner::replay_command,
     world::try_seed,
 };
 
-/// Calls `run` with `count` seeds, or twenty times as many in a soak round, and returns its
-/// results.
+/// Calls `run` with `count` seeds, and returns its results. At another [`Depth`](crate::Depth) than
+/// the full one, there are fewer or more seeds.
 ///
 /// # Panics
 ///

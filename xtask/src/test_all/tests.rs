@@ -55,3 +55,14 @@ fn long_run_adds_the_long_tests_and_no_other_ignored_one() -> Result<()> {
     assert_eq!(counts(&workspace, &Options { long: true, changed: false })?[1], "synod [2, 1, 1]");
     Ok(())
 }
+
+#[test]
+fn plain_run_is_shallow_and_long_run_has_full_depth() -> Result<()> {
+    let test = r#"#[test] fn a() { std::fs::write("depth", std::env::var("SYNOD_DEPTH").unwrap()).unwrap() }"#;
+    let (_folder, workspace) = workspace(&[("wal", test), ("synod", "#[test] fn b() {}")])?;
+    for (long, expected) in [(false, "shallow"), (true, "full")] {
+        test_workspace(&workspace, &Options { long, changed: false })?;
+        assert_eq!(fs::read_to_string(workspace.root.join("crates/wal/depth"))?, expected);
+    }
+    Ok(())
+}

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use crate::{process::ProcessOutput, programs::LONG};
+use crate::{depth::Depth, process::ProcessOutput, programs::LONG};
 
 /// The number of tests that the verdict names as its slowest.
 const SLOWEST_TESTS: usize = 10;
@@ -90,17 +90,26 @@ pub(super) fn header() -> String {
     format!("{:13}  passed  failed  skipped  seconds\n", "")
 }
 
-/// Formats `rows`, of which the first `layers` are set apart. The last line has the totals.
-pub(super) fn table(rows: &[Row], layers: usize) -> String {
+/// Formats `rows`, of which the first `layers` are set apart. The last lines have the depth and the
+/// totals.
+pub(super) fn table(rows: &[Row], layers: usize, depth: Depth) -> String {
     let mut text = header();
     let mut totals = [0; 3];
     for (index, row) in rows.iter().enumerate() {
         totals.iter_mut().zip(row.counts()).for_each(|(total, count)| *total += count);
         text += &format!("{}{row}", if index == layers { "\n" } else { "" });
     }
-    let long: usize = rows.iter().filter_map(|row| row.skipped.get(LONG)).sum();
-    if long > 0 {
-        text += &format!("\nTo run the {long} long tests too: cargo xtask test-all --long");
+
+    if depth == Depth::Shallow {
+        let long: usize = rows.iter().filter_map(|row| row.skipped.get(LONG)).sum();
+        text += "\nDepth: shallow, with few seeds and small models. It shows whether this checkout works here.";
+        text += &format!(
+            "\nTo judge a change, with all seeds and {long} long tests: cargo xtask test-all --long"
+        );
+    } else {
+        text += "\nDepth: full, with all seeds and the long tests.";
+        text +=
+            "\nFor a quick, shallow run: cargo xtask test-all. For more seeds: cargo xtask soak";
     }
     let [passed, failed, skipped] = totals;
     format!("{text}\n{passed} passed, {failed} failed, {skipped} skipped\n")
@@ -149,10 +158,12 @@ low                 1       0        2      2.0  1 skipped: long
 
 tool                0       1        0      2.0  FAILED: d
 
-To run the 1 long tests too: cargo xtask test-all --long
+Depth: shallow, with few seeds and small models. It shows whether this checkout works here.
+To judge a change, with all seeds and 1 long tests: cargo xtask test-all --long
 1 passed, 1 failed, 2 skipped
 ";
-        assert_eq!(table(&rows, 1), expected);
+        assert_eq!(table(&rows, 1, Depth::Shallow), expected);
+        assert!(table(&rows, 1, Depth::Full).contains("\nDepth: full, "));
     }
 
     #[test]

@@ -174,7 +174,7 @@ fn layout_stays_safe_and_comes_to_rest() {
     let [nodes, retired, dropped] =
         [0, 1, 2].map(|at| counts.iter().map(|it| it[at]).max().unwrap());
     assert!(
-        sim::is_replay() || nodes >= 80 && retired >= 10 && dropped >= 2,
+        sim::has_few_seeds() || nodes >= 80 && retired >= 10 && dropped >= 2,
         "{nodes} {retired} {dropped}"
     );
 }

@@ -57,6 +57,8 @@ struct BackupWorld {
     /// The keys of a backup that has succeeded.
     backup: Option<Vec<String>>,
     writes_left: usize,
+    /// How many more `Apply` actions may happen. `None` allows any number.
+    interruptions_left: Option<u8>,
 }
 
 impl BackupWorld {
@@ -64,8 +66,16 @@ impl BackupWorld {
         let mut world = World::new(ack_at, limits);
         let mut driver = BackupDriver::new(vec![Gid(1), Gid(2)], 2, PAUSE_LIMIT, 0);
         run_round(&mut driver, &mut world).expect("inventories");
-        let (replies, images, was_committed, backup) = Default::default();
-        Self { world, driver: Some(driver), replies, images, was_committed, backup, writes_left }
+        Self {
+            world,
+            driver: Some(driver),
+            replies: BTreeMap::new(),
+            images: [0; 2],
+            was_committed: None,
+            backup: None,
+            writes_left,
+            interruptions_left: sim::is_shallow().then_some(1),
+        }
     }
 
     fn apply(&mut self, index: usize, request: BackupRequest) -> BackupReply {
@@ -148,8 +158,10 @@ impl Model for BackupWorld {
             let index = gid.0 as usize - 1;
             actions
                 .extend((!self.replies.contains_key(&gid)).then_some(BackupAction::Deliver(index)));
-            actions.push(BackupAction::Apply(index, BackupCommand::Pause(BACKUP, PAUSE_LIMIT)));
-            actions.push(BackupAction::Apply(index, BackupCommand::End(BACKUP)));
+            if self.interruptions_left != Some(0) {
+                actions.push(BackupAction::Apply(index, BackupCommand::Pause(BACKUP, PAUSE_LIMIT)));
+                actions.push(BackupAction::Apply(index, BackupCommand::End(BACKUP)));
+            }
         }
         actions
     }
@@ -165,6 +177,7 @@ impl Model for BackupWorld {
                 next.writes_left -= usize::from(response != Response::Paused);
             }
             BackupAction::Apply(index, command) => {
+                next.interruptions_left = self.interruptions_left.map(|left| left - 1);
                 next.apply(*index, BackupRequest::Command(Command::Backup(command.clone())));
             }
             BackupAction::Deliver(index) => {
@@ -205,6 +218,7 @@ impl Model for BackupWorld {
             self.was_committed,
             &self.backup,
             self.writes_left,
+            self.interruptions_left,
         )
     }
 }

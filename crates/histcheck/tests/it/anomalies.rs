@@ -44,7 +44,10 @@ fn assert_detected(workload: Workload, inject: Injector) {
     });
     // Shrinking is a heuristic, so 1% of the counterexamples may stay long.
     assert!(100 * oversized.len() <= injected, "long counterexamples: {oversized:#?}");
-    assert!(sim::is_replay() || injected >= MIN_INJECTED, "only {injected} injections succeeded");
+    assert!(
+        sim::has_few_seeds() || injected >= MIN_INJECTED,
+        "only {injected} injections succeeded"
+    );
 }
 
 fn is_ok(op: &Operation) -> bool {

@@ -110,7 +110,7 @@ fn assert_agrees_with_brute_force(generate: fn(&mut Rng) -> Vec<Operation>) {
         }
     });
     assert!(
-        sim::is_replay() || verdict_counts.iter().all(|count| *count > HISTORIES / 8),
+        sim::has_few_seeds() || verdict_counts.iter().all(|count| *count > HISTORIES / 8),
         "{verdict_counts:?}"
     );
 }

@@ -179,5 +179,5 @@ fn scan_returns_every_key_once_in_byte_order() {
         );
     });
     let is_varied = pages > 2 * runs.len() && deleted > 0;
-    sim::assert_choice(is_varied || sim::is_replay(), "these seeds delete the key of a cursor");
+    sim::assert_choice(is_varied || sim::has_few_seeds(), "these seeds delete the key of a cursor");
 }

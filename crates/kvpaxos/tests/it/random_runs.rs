@@ -95,5 +95,5 @@ fn reads_on_followers_are_linearizable_despite_faults() {
         params.group.leader_lease = seed % 5 == 4;
         run(&params, plan)
     };
-    run_seeds(40, run_with_local_reads, &["read answered locally"]);
+    run_seeds(50, run_with_local_reads, &["read answered locally"]);
 }

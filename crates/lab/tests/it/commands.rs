@@ -39,34 +39,42 @@ fn random_command(rng: &mut Rng, frame: &Frame, actions: &[&str]) -> String {
 /// The page steps back, branches and shares links by the position in each frame.
 #[test]
 fn random_commands_keep_the_invariants_and_each_position_leads_to_its_frame() {
-    sim::seeds(24, |seed| {
-        let (layer, actions) = LAYERS[seed as usize % LAYERS.len()];
-        let (mut rng, mut run) = (Rng::new(seed), Run::default());
-        let mut frames = run.execute(&format!("start {layer} seed={seed}")).unwrap();
-        for round in 1..120 {
-            if round % 20 == 0 {
-                // The page sends this text with each command, and keeps its frames.
-                let text = text_up_to(&run, &frames[frames.len() - 1]);
-                run = Run::default();
-                run.execute(&text).unwrap();
-            }
-            let command = random_command(&mut rng, &frames[frames.len() - 1], actions);
-            match run.execute(&command) {
-                Ok(new) => frames.extend(new),
-                // These refusals change nothing.
-                Err(error) => {
-                    let error = format!("{error:#}");
-                    let reasons = ["still waits", "restart a node", "already", "different nodes"];
-                    assert!(reasons.iter().any(|reason| error.contains(reason)), "{error}");
-                }
-            }
-            let violation = &frames[frames.len() - 1].violation;
-            assert!(violation.is_none(), "{violation:?}\n{}", run.lines().join("\n"));
-        }
-        for frame in frames.iter().step_by(frames.len() / 5) {
-            assert_eq!(last_frame(&text_up_to(&run, frame)).observation, frame.observation);
+    // Four seeds would be too slow for a shallow run, since each has a run of every layer.
+    let count = if sim::is_shallow() { 1 } else { 4 };
+    sim::seeds(count, |seed| {
+        for (run_seed, (layer, actions)) in (seed * LAYERS.len() as u64..).zip(LAYERS) {
+            run_random_commands(layer, actions, run_seed);
         }
     });
+}
+
+fn run_random_commands(layer: &str, actions: &[&str], seed: u64) {
+    let mut rng = Rng::new(seed);
+    let mut run = Run::default();
+    let mut frames = run.execute(&format!("start {layer} seed={seed}")).unwrap();
+    for round in 1..120 {
+        if round % 20 == 0 {
+            // The page sends this text with each command, and keeps its frames.
+            let text = text_up_to(&run, &frames[frames.len() - 1]);
+            run = Run::default();
+            run.execute(&text).unwrap();
+        }
+        let command = random_command(&mut rng, &frames[frames.len() - 1], actions);
+        match run.execute(&command) {
+            Ok(new) => frames.extend(new),
+            // These refusals change nothing.
+            Err(error) => {
+                let error = format!("{error:#}");
+                let reasons = ["still waits", "restart a node", "already", "different nodes"];
+                assert!(reasons.iter().any(|reason| error.contains(reason)), "{error}");
+            }
+        }
+        let violation = &frames[frames.len() - 1].violation;
+        assert!(violation.is_none(), "{violation:?}\n{}", run.lines().join("\n"));
+    }
+    for frame in frames.iter().step_by(frames.len() / 5) {
+        assert_eq!(last_frame(&text_up_to(&run, frame)).observation, frame.observation);
+    }
 }
 
 #[test]

@@ -35,8 +35,9 @@ const FAILING: &str = "recording::node_forgets_its_log";
 #[test]
 fn failing_simulation_prints_the_command_that_opens_it() {
     let (has_passed, printed) = sim::run_test(FAILING, "MUST_FAIL", "1");
-    let command = format!("cargo xtask replay {FAILING} --seed 0 --lab\n");
-    assert!(!has_passed && printed.matches(&command).count() == 1, "{printed}");
+    let command = format!("cargo xtask replay {FAILING} --seed 0 ");
+    let opens_lab = |line: &&str| line.contains(&command) && line.ends_with(" --lab");
+    assert!(!has_passed && printed.lines().filter(opens_lab).count() == 1, "{printed}");
 }
 
 #[test]

@@ -23,7 +23,10 @@ fn table_matches_reference_model() {
     let refusals = sim::seeds(60, |seed| Run::execute(seed, 600).refusals);
     let refusals: BTreeSet<_> = refusals.into_iter().flatten().collect();
     // The runs must reach 12 of the 14 refusals. `limits.rs` covers `Invalid` and `TableFull`.
-    assert_choice(sim::is_replay() || refusals.len() == 12, "the random runs reach 12 refusals");
+    assert_choice(
+        sim::has_few_seeds() || refusals.len() == 12,
+        "the random runs reach 12 refusals",
+    );
 }
 
 #[test]

@@ -13,7 +13,7 @@ use testkit::simulation::{
 fn locks_stay_exclusive_and_clients_finish_despite_faults() {
     let runs = sim::seeds(26, |seed| {
         let workload = WorkloadParams::random(&mut Rng::new(seed), 6, 4);
-        let slow_call_rate = if seed % 26 < 20 { 0 } else { 20 };
+        let slow_call_rate = if seed % 4 == 3 { 20 } else { 0 };
         let group = GroupParams {
             snapshot_bytes: 2000,
             trailing_slots: 0,
@@ -25,7 +25,7 @@ fn locks_stay_exclusive_and_clients_finish_despite_faults() {
         random_runs::run(&params, plan).0
     });
     for label in ["waited for a lock", "deadlock broken", "lease expired", "log truncated"] {
-        let is_reached = sim::is_replay() || runs.iter().any(|run| run.count(label) > 0);
+        let is_reached = sim::has_few_seeds() || runs.iter().any(|run| run.count(label) > 0);
         sim::assert_choice(is_reached, &format!("some random run reaches \"{label}\""));
     }
 }

@@ -386,7 +386,10 @@ fn mutual_exclusion_holds_under_partitions() {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_time().start_paused(true).build().expect("a runtime").block_on(compete(seed))
     });
-    sim::assert_choice(sim::is_replay() || expiries.iter().sum::<u64>() > 0, "some holder expires");
+    sim::assert_choice(
+        sim::has_few_seeds() || expiries.iter().sum::<u64>() > 0,
+        "some holder expires",
+    );
 }
 
 /// Runs three competing clients under random partitions. Returns how many holders lost the lock.

@@ -18,9 +18,12 @@ use paxos::{
 use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
 
 const NODES: usize = 3;
-/// The maximum number of states in one search.
-const MAX_STATES: usize = 12_000;
-const EXHAUSTIVE: &str = "a search without endless timers has fewer than 12,000 states";
+const EXHAUSTIVE: &str = "a search without endless timers ends before it is cut off";
+
+/// Returns the number of states after which a search is cut off.
+fn max_states() -> usize {
+    if sim::is_shallow() { 3_000 } else { 12_000 }
+}
 /// The maximum number of actions and timers on the way to one state.
 const MAX_STEPS: u32 = 100_000;
 
@@ -364,7 +367,7 @@ fn search(
     choices: fn(&World) -> Vec<Choice>,
     goal: fn(&World) -> bool,
 ) -> (Vec<Choice>, bool) {
-    let search = Search { root, choices, goal, budget: Cell::new(MAX_STATES) };
+    let search = Search { root, choices, goal, budget: Cell::new(max_states()) };
     let start = State { search: &search, path: Vec::new(), world: root() };
     let mut shortest_path = None;
     let states = sim::explore(start, usize::MAX, |State { world, path, .. }| {
@@ -376,7 +379,7 @@ fn search(
         }
         world.check()
     });
-    (shortest_path.expect("progress: no order of events reaches the goal"), states < MAX_STATES)
+    (shortest_path.expect("progress: no order of events reaches the goal"), states < max_states())
 }
 
 fn deliveries(world: &World) -> Vec<Choice> {
@@ -410,7 +413,7 @@ fn majority_decides_in_every_order_of_messages() {
 /// With timers and the leader isolated, the other two must elect a leader and keep the command that
 /// only one of them has voted for. Timers make the states endless, so these searches are cut off.
 #[test]
-fn new_leader_keeps_the_command_in_the_first_12000_states() {
+fn new_leader_keeps_the_command_in_a_search_that_is_cut_off() {
     let (path, _) =
         search(&first_command_in_flight, deliveries, |world| world.acked_slot(FIRST).is_some());
     let after_first = || replay(first_command_in_flight(), &path);

@@ -22,7 +22,7 @@ use paxos::{
     core::{NodeRecord, invariants::InvariantChecker},
 };
 use protocol::PeerReply;
-use sim::Model;
+use sim::{Depth, Model};
 
 /// Nodes 0 to 2 begin as voters, and the others as learners.
 const NODES: usize = 5;
@@ -57,9 +57,13 @@ fn all_states_within_a_few_steps_of_a_proposed_change() {
     ] {
         start = start.successor(&step);
     }
-    let depth = if sim::is_soak() { 6 } else { 4 };
-    let states = sim::explore(start, depth, |state| state.violation.clone().map_or(Ok(()), Err));
-    println!("{states} states within {depth} steps");
+    let steps = match sim::depth() {
+        Depth::Shallow => 3,
+        Depth::Full => 4,
+        Depth::Soak { .. } => 6,
+    };
+    let states = sim::explore(start, steps, |state| state.violation.clone().map_or(Ok(()), Err));
+    println!("{states} states within {steps} steps");
 }
 
 #[test]
@@ -145,7 +149,7 @@ fn random_runs_of_150_steps() {
     ] {
         let runs = reached.iter().filter(|run| run.contains(situation)).count();
         println!("{runs} of {} runs: {situation}", reached.len());
-        sim::assert_choice(runs > 0 || sim::is_replay(), &format!("in some run {situation}"));
+        sim::assert_choice(runs > 0 || sim::has_few_seeds(), &format!("in some run {situation}"));
     }
 }
 

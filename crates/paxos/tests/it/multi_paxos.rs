@@ -214,5 +214,8 @@ fn example_agrees_under_faults_and_progresses_after_them() {
         *runs_with.entry(event).or_default() += u64::from(count > 0);
     }
     let is_varied = runs_with.values().all(|runs| *runs >= SEEDS / 20);
-    assert!(is_varied || sim::is_replay(), "too few runs had some of these events: {runs_with:?}");
+    assert!(
+        is_varied || sim::has_few_seeds(),
+        "too few runs had some of these events: {runs_with:?}"
+    );
 }

@@ -476,7 +476,8 @@ fn chosen_value_survives_leader_changes() {
         LinkProfile { delay, stragglers: 60, duplication: 50, ..LinkProfile::reliable() };
     for profile in [LinkProfile::reliable(), reordering] {
         sim::seeds(10, |seed| {
-            let rounds = if seed.is_multiple_of(100) { 1000 } else { 50 };
+            let is_long = seed.is_multiple_of(100) && !sim::is_shallow();
+            let rounds = if is_long { 1000 } else { 50 };
             let mut scenario =
                 Scenario::with_cluster(seed, cluster_with_short_timeout(), profile.clone());
             depose_leaders(&mut scenario, rounds);
@@ -485,7 +486,7 @@ fn chosen_value_survives_leader_changes() {
         });
     }
     sim::assert_choice(
-        recovered > 0 || sim::is_replay(),
+        recovered > 0 || sim::has_few_seeds(),
         "some run recovers an earlier leader's value",
     );
 }

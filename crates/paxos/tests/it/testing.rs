@@ -60,7 +60,7 @@ fn assert_share(reports: &[Coverage], percent: usize, situation: &str, occurs: O
     println!("{runs} of {} runs had {situation}", reports.len());
     let is_enough = 100 * runs >= percent * reports.len();
     assert_choice(
-        sim::is_replay() || is_enough,
+        sim::has_few_seeds() || is_enough,
         &format!("{percent} % of the runs have {situation}"),
     );
 }

@@ -86,7 +86,7 @@ fn partial_state(rng: &mut Rng) -> State {
 #[test]
 fn operations_between_chunks_take_effect_once() {
     let chunks: usize = sim::seeds(2_000, run_transfer).iter().sum();
-    assert!(chunks > 10_000 || sim::is_replay(), "only {chunks} chunks");
+    assert!(chunks > 10_000 || sim::has_few_seeds(), "only {chunks} chunks");
 }
 
 #[test]

@@ -100,7 +100,7 @@ fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
         is_kept
     });
     let is_common = |is_kept| runs.iter().filter(|run| **run == is_kept).count() >= 50;
-    let is_covered = sim::is_replay() || is_common(true) && is_common(false);
+    let is_covered = sim::has_few_seeds() || is_common(true) && is_common(false);
     sim::assert_choice(is_covered, "at least 50 runs keep the key, and as many lose it");
 }
 

@@ -343,7 +343,10 @@ fn invariants_hold_on_long_random_walks() {
         usize::from(state.is_complete())
     });
     let complete: usize = walks.iter().sum();
-    assert_choice(sim::is_replay() || 4 * complete >= walks.len(), "one walk in four completes");
+    assert_choice(
+        sim::has_few_seeds() || 4 * complete >= walks.len(),
+        "one walk in four completes",
+    );
 }
 
 #[test]

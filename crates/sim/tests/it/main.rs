@@ -1,5 +1,6 @@
 //! Tests that the simulator and the test tools detect the bugs they are built for.
 
+mod depth;
 mod self_checks;
 mod traces;
 

@@ -54,7 +54,8 @@ pub fn run_seeds(count: u64, run: fn(u64) -> CodeProbes, required_probes: &[&str
         ["leader lost its disk", "all founders replaced", "snapshot installed from a peer"];
     for label in common.iter().chain(required_probes) {
         println!("{:>6} runs: {label}", runs_reaching(label, 1));
-        sim::assert_choice(runs_reaching(label, 1) > 0, &format!("these seeds reach: {label}"));
+        let is_reached = sim::has_few_seeds() || runs_reaching(label, 1) > 0;
+        sim::assert_choice(is_reached, &format!("these seeds reach: {label}"));
     }
 }
 

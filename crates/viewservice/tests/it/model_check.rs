@@ -11,6 +11,7 @@ mod state;
 use std::{collections::BTreeSet, hash::Hash};
 
 use protocol::NodeId;
+use sim::Depth;
 use state::{ModelState, NO_LOST_WRITES, NODES, Options, Step};
 use viewservice::{Member, MemberAddr, ViewNum, internals::Suspicions};
 
@@ -105,8 +106,12 @@ fn pair(options: Options) -> ModelState {
 /// Checks that all invariants hold, and that every primary/backup combination is reached.
 fn check(start: ModelState) {
     let mut pairs = BTreeSet::new();
-    let depth = if sim::is_soak() { 12 } else { 10 };
-    sim::explore(start, depth, |cluster| {
+    let steps = match sim::depth() {
+        Depth::Shallow => 8,
+        Depth::Full => 10,
+        Depth::Soak { .. } => 12,
+    };
+    sim::explore(start, steps, |cluster| {
         if let (Some(primary), Some(backup)) =
             (&cluster.disk.view.primary, &cluster.disk.view.backup)
         {
@@ -115,7 +120,7 @@ fn check(start: ModelState) {
         cluster.violations.first().map_or(Ok(()), |invariant| Err((*invariant).into()))
     });
     sim::assert_choice(
-        pairs.len() == 6,
+        pairs.len() == 6 || sim::is_shallow(),
         "so few pings lead to each pair of primary and backup that the search reaches all",
     );
 }

@@ -36,7 +36,7 @@ fn random_corruption_is_harmless_or_detected() {
         let count = outcomes.iter().flatten().filter(|outcome| **outcome == expected).count();
         let min_count = if sim::is_soak() { 1000 } else { 10 };
         let choice = format!("random corruption often has the outcome {expected:?}");
-        sim::assert_choice(sim::is_replay() || count > min_count, &choice);
+        sim::assert_choice(sim::has_few_seeds() || count > min_count, &choice);
     }
 }
 

@@ -7,9 +7,6 @@ use std::{
     process::{Child, Command},
 };
 
-/// The number of seeds. Each begins with another act of the operator.
-const SEEDS: u64 = 10;
-
 /// A running seed, and the file with its output. Dropping it ends the process.
 struct Run(Child, std::fs::File);
 
@@ -29,8 +26,8 @@ impl Run {
         if sim::is_tracing() || !status.success() {
             print!("{printed}");
         }
-        let last = printed.lines().next_back().expect("a summary or a cause").to_owned();
-        assert!(status.success(), "{last}");
+        let last = printed.lines().next_back().unwrap_or_default().to_owned();
+        assert!(status.success(), "{last} ({status})");
         last
     }
 }
@@ -43,8 +40,12 @@ impl Drop for Run {
 
 #[test]
 fn store_tells_the_truth_and_gets_healthy_again() {
-    let (mut ahead, end) = (None, sim::seed_range(SEEDS).end);
-    let summaries = sim::seeds(SEEDS, |seed| {
+    // Each seed begins with another act of the operator, and takes several seconds. The third is the
+    // first with a long outage.
+    let count = if sim::is_shallow() { 3 } else { 10 };
+    let end = sim::seed_range(count).end;
+    let mut ahead = None;
+    let summaries = sim::seeds(count, |seed| {
         let begin =
             |seed| start(seed, |command| _ = command.args(sim::is_tracing().then_some("--trace")));
         // The next seed runs at the same time.
@@ -55,7 +56,9 @@ fn store_tells_the_truth_and_gets_healthy_again() {
     let hashes = BTreeSet::from_iter(summaries.iter().map(|line| line.split(' ').nth(3)));
     assert_eq!(hashes.len(), summaries.len(), "the hash must depend on the run");
     let of_faults = ["acknowledged", "unknown", "interrupted_syncs", "long_outages"];
-    for name in of_faults.into_iter().chain(["mending_steps", "zone_losses", "double_losses"]) {
+    let rare: &[&str] =
+        if sim::is_shallow() { &[] } else { &["mending_steps", "zone_losses", "double_losses"] };
+    for name in of_faults.iter().chain(rare) {
         let is_reached = summaries.iter().any(|line| !line.contains(&format!("{name} 0")));
         assert!(is_reached || sim::is_replay(), "no run had any {name}: {summaries:?}");
     }

@@ -216,7 +216,7 @@ fn random_walks_with_two_clients_are_linearizable() {
             let cluster = two_clients(budget.clone()).random_walk(seed, MAX_WALK_STEPS).cluster;
             cluster.is_done() && cluster.view().number.0 > 10
         });
-        let is_varied = sim::is_replay() || done_after_many_views.contains(&true);
+        let is_varied = sim::has_few_seeds() || done_after_many_views.contains(&true);
         sim::assert_choice(is_varied, "in one walk the clients finish after view 10");
     }
 }

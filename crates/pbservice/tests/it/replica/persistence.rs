@@ -161,7 +161,10 @@ fn every_primary_log_prefix_recovers_matching_state() {
     // The workload is too small if the keys fit in one chunk in a sixth of the runs or more.
     let small = is_split.iter().filter(|is_split| !**is_split).count();
     let is_varied = 6 * small < is_split.len() && records > 60;
-    assert_choice(is_varied || sim::is_replay(), "these seeds write checkpoints of many chunks");
+    assert_choice(
+        is_varied || sim::has_few_seeds(),
+        "these seeds write checkpoints of many chunks",
+    );
 }
 
 #[test]

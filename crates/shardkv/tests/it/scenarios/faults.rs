@@ -330,7 +330,8 @@ fn throughput(seed: u64, groups: u32) -> u64 {
 
 #[test]
 fn throughput_scales_with_group_count() {
-    scenario(4, |seed| {
+    let seeds = if sim::is_shallow() { 1 } else { 4 };
+    scenario(seeds, |seed| {
         let one_group = throughput(seed, 1);
         let three_groups = throughput(seed, 3);
         let percent = 100 * three_groups / one_group.max(1);
@@ -344,15 +345,21 @@ fn disk_usage_is_bounded_under_constant_migration() {
         cluster.join(&[1, 2, 3]);
         let (clients, keys, mut rng) = (cluster.add_clients(10), keys(30), Rng::new(seed));
         let mut samples = Vec::new();
-        for second in 0..600 {
+        let seconds = if sim::is_shallow() { 200 } else { 600 };
+        for second in 0..seconds {
             cluster.move_shard(rng.below(10) as u16, 1 + rng.below(3) as u32);
             cluster
                 .execute_per_key(&clients, &keys[..10], |key| put(key, format!("{second:0100}")));
             cluster.run_for(Duration::from_millis(900));
             samples.push(total_bytes(&disk_usage(cluster)));
         }
-        cluster.assert_values(&clients, &keys[..10], |_| format!("{:0100}", 599));
-        let [early, late] = [60, 360].map(|from| samples[from..][..240].iter().sum::<u64>() / 240);
+        cluster.assert_values(&clients, &keys[..10], |_| format!("{:0100}", seconds - 1));
+
+        // The first tenth of the run fills the logs, so it is left out.
+        let window = seconds * 4 / 10;
+        let average = |samples: &[u64]| samples.iter().sum::<u64>() / window as u64;
+        let early = average(&samples[seconds / 10..][..window]);
+        let late = average(&samples[seconds - window..]);
         assert!(late <= early * 11 / 10, "{early} bytes on average, later {late}");
         // A log is half full on average, and by chance all may be full at once.
         let peak = samples.into_iter().max().unwrap();

@@ -257,7 +257,7 @@ struct PendingTxn<'a> {
     read_keys: Vec<&'a str>,
 }
 
-/// Runs five clients on random keys for 50 seconds, and checks atomicity and latency.
+/// Runs five clients on random keys, and checks atomicity and latency.
 fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
     let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 3, seed, loss);
     let (clients, mut rng, all_keys) = (cluster.add_txn_clients(5), Rng::new(seed), keys(100));
@@ -265,7 +265,8 @@ fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
     let mut max_latency = Duration::ZERO;
     let (start, mut txns) = (cluster.world.now(), Vec::new());
     let mut last_move = start;
-    while cluster.world.now().since(start) < Duration::from_secs(50) {
+    let duration = Duration::from_secs(if sim::is_shallow() { 10 } else { 50 });
+    while cluster.world.now().since(start) < duration {
         for client in &clients {
             if pending.iter().any(|txn| txn.client == *client) {
                 continue;
@@ -356,7 +357,7 @@ fn prepared_transaction_migrates_with_its_shard() {
         cluster.verify_tagged(clients[11], &txns);
         cluster.quiesce_and_verify().count("prepared transaction moved")
     });
-    let is_covered = sim::is_replay() || moved.iter().sum::<u64>() > 0;
+    let is_covered = sim::has_few_seeds() || moved.iter().sum::<u64>() > 0;
     assert_choice(is_covered, "these seeds move a shard with a prepared transaction");
 }
 

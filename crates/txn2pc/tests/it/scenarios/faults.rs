@@ -141,7 +141,7 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         assert!(!is_decided || resolved > 0, "no recovery manager resolved the transaction");
         values[0] == expected && !is_decided
     });
-    let is_covered = sim::is_replay() || aborted.contains(&true) && aborted.contains(&false);
+    let is_covered = sim::has_few_seeds() || aborted.contains(&true) && aborted.contains(&false);
     sim::assert_choice(is_covered, "these seeds reach both a commit and an abort");
 }
 
