@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::{
     Workspace,
     failure::TestRun,
-    parallel,
+    parallel::{self, Threads},
     process::{ProcessOutput, run_inherited, run_with_timeout},
     programs::{self, Program},
     tree::{Tree, read_tree, text, write_tree},
@@ -184,10 +184,15 @@ fn count_caught(programs: &[Program], mutants: &[&Mutant]) -> Result<usize> {
         caught
     };
     let mut total = 0;
-    parallel::in_order(&groups, parallel::cores(), count_in_group, |_, caught| {
-        total += caught;
-        Ok(())
-    })?;
+    parallel::in_order(
+        &groups,
+        Threads::from_front(parallel::cores()),
+        count_in_group,
+        |_, caught| {
+            total += caught;
+            Ok(())
+        },
+    )?;
     Ok(total)
 }
 

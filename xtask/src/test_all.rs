@@ -25,7 +25,7 @@ use verdict::Row;
 use crate::{
     LAYERS, Workspace,
     depth::Depth,
-    parallel,
+    parallel::{self, Threads},
     process::{ProcessOutput, catch_interrupt, is_interrupted, isolate, run_with_timeout},
     programs::{self, LONG, Program, TIMING_PREFIX},
 };
@@ -99,11 +99,21 @@ fn test_workspace(workspace: &Workspace, options: &Options) -> Result<Vec<Row>> 
     let mut rows = Vec::from_iter(names.into_iter().map(Row::new));
     let layer_count = rows.partition_point(|row| LAYERS.contains(&&*row.name));
     let (layers, others) = rows.split_at_mut(layer_count);
-    for (title, rows) in [("the layers", layers), ("the other crates", others)] {
+
+    let count = env::var("RUST_TEST_THREADS").ok().and_then(|text| text.parse().ok());
+    let count = count.unwrap_or(TESTS_PER_CORE * parallel::cores());
+    // The layers run in the order of their rows. Of the other tests, the first are simulations that
+    // keep a core busy, and the last wait for real servers. Starting at both ends lets them overlap.
+    let from_front = count / TESTS_PER_CORE;
+    let from_both_ends = Threads { from_front, from_back: count - from_front };
+    for (title, rows, threads) in [
+        ("the layers", layers, Threads::from_front(count)),
+        ("the other crates", others, from_both_ends),
+    ] {
         println!("\nBuilding the tests of {title}");
         let programs = build(workspace, rows)?;
         println!("\nTesting {title}");
-        test_programs(workspace, options, &programs, rows)?;
+        test_programs(workspace, options, &programs, rows, threads)?;
     }
     Ok(rows)
 }
@@ -134,16 +144,14 @@ fn test_programs(
     options: &Options,
     programs: &[Program],
     rows: &mut [Row],
+    threads: Threads,
 ) -> Result<()> {
     let built_at = SystemTime::now();
     let mut jobs = list_jobs(workspace, options, programs, rows)?;
-    // The tools have a few long simulations. They begin first, and use the cores while the store's
-    // tests wait for their servers.
+    // The tools have a few long simulations, which must not be the last to start.
     jobs.sort_by_key(|job| STORE.contains(&&*rows[job.row].name));
     let (timing, others): (Vec<_>, Vec<_>) =
         jobs.iter().partition(|job| job.name.contains(TIMING_PREFIX));
-    let threads = env::var("RUST_TEST_THREADS").ok().and_then(|text| text.parse().ok());
-    let threads = threads.unwrap_or(TESTS_PER_CORE * parallel::cores());
 
     print!("{}", verdict::header());
     let finished = AtomicUsize::new(0);
@@ -164,7 +172,7 @@ fn test_programs(
     };
     with_progress(&finished, jobs.len(), || {
         // A test that measures time needs the machine to itself.
-        parallel::in_order(&timing, 1, work, &mut report)?;
+        parallel::in_order(&timing, Threads::from_front(1), work, &mut report)?;
         parallel::in_order(&others, threads, work, &mut report)
     })?;
     // If there was no job, nothing has been printed yet.

@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::{
     LAYERS, Workspace, exercise,
     failure::{DIFFERS, Doubt, TestRun, has_passed},
-    parallel,
+    parallel::{self, Threads},
     process::{ProcessOutput, catch_interrupt, is_interrupted, run_until, with_cpu_limit},
     programs::{self, Program, TIMING_PREFIX},
 };
@@ -181,7 +181,7 @@ fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Resu
         let output = (!is_skipped()).then(|| run_until(&mut command, must_stop));
         output.filter(|_| !is_skipped()).transpose()
     };
-    parallel::in_order(tests, parallel::cores(), work, |test, output| {
+    parallel::in_order(tests, Threads::from_front(parallel::cores()), work, |test, output| {
         let run = TestRun::new(test.program, &test.name);
         let outcome = match output? {
             None => Outcome::NotRun,
