@@ -11,10 +11,13 @@ use crate::{
 };
 
 /// The checks that cargo runs, with its arguments.
-const CHECKS: [(&str, &str); 5] = [
+const CHECKS: [(&str, &str); 7] = [
     ("fmt", "fmt --all --check"),
     ("fmt-peers", "fmt --check --manifest-path xtask/peers/Cargo.toml"),
     ("fmt-fuzz", "fmt --check --manifest-path tests/fuzz/Cargo.toml"),
+    // No test builds these two, so nothing else notices when a crate of ours gets a new dependency.
+    ("lock-peers", "update --quiet --workspace --locked --manifest-path xtask/peers/Cargo.toml"),
+    ("lock-fuzz", "update --quiet --workspace --locked --manifest-path tests/fuzz/Cargo.toml"),
     ("clippy", "clippy --quiet --workspace --all-targets -- -D warnings"),
     ("rustdoc", "doc --quiet --workspace --no-deps"),
 ];
