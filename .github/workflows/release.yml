@@ -16,8 +16,20 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yml
 
+  # CI runs only a part of the mutants.
+  mutants:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: ${{ env.RUST_VERSION }}
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo xtask mutants --strict
+
   build:
-    needs: test
+    needs: [test, mutants]
     strategy:
       matrix:
         # The oldest Linux runners, so that the binaries need no recent glibc.

@@ -1,4 +1,4 @@
-# New seeds every night, and the model checks that are too long for `test-all`.
+# New seeds every night, the model checks that are too long for `test-all`, and all mutants.
 name: Soak
 
 on:
@@ -29,6 +29,18 @@ jobs:
         with:
           name: soak-failures
           path: target/soak
+
+  # CI runs only a part of the mutants.
+  mutants:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: ${{ env.RUST_VERSION }}
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo xtask mutants --strict
 
   fuzz:
     runs-on: ubuntu-latest

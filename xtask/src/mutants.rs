@@ -36,6 +36,9 @@ const SHOWN_LINES: usize = 60;
 pub(crate) struct Options {
     /// Show this mutant as a diff, with the failure that it causes.
     name: Option<String>,
+    /// Run only the tests in these packages, such as `wal,paxos`. The other mutants must still compile.
+    #[arg(long = "in", value_name = "PACKAGES", value_delimiter = ',', conflicts_with_all = ["name", "list"])]
+    packages: Vec<String>,
     /// List the mutants and check that they match the source, without building.
     #[arg(long)]
     list: bool,
@@ -69,6 +72,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
         selected.iter().for_each(|mutant| println!("{:<40}{}", mutant.name, mutant.why));
     } else if !selected.is_empty() {
         selected.extend(&further);
+        if !options.packages.is_empty() {
+            selected = in_packages(&selected, &options.packages)?;
+            check_all_compile(workspace, &mutated)?;
+        }
         let programs = build(workspace, &mutated, &selected)?;
         passed = count_caught(&programs, &selected)?;
         if options.name.is_some() && passed == selected.len() {
@@ -115,6 +122,24 @@ fn select<'a>(all: &'a [Mutant], name: Option<&str>) -> Result<Vec<&'a Mutant>> 
         "there is no such mutant, or this handout leaves it out; see `cargo xtask mutants --list`"
     );
     Ok(selected)
+}
+
+/// Returns the `mutants` whose tests are in one of `packages`. Fails if a package has none.
+fn in_packages<'a>(mutants: &[&'a Mutant], packages: &[String]) -> Result<Vec<&'a Mutant>> {
+    for package in packages {
+        ensure!(
+            mutants.iter().any(|mutant| mutant.package == *package),
+            "no test in {package} has a mutant to catch; see `in` and the file names in tests/mutants"
+        );
+    }
+    Ok(mutants.iter().copied().filter(|mutant| packages.contains(&mutant.package)).collect())
+}
+
+/// Checks that every crate compiles with its mutants, without the cost of building it.
+fn check_all_compile(workspace: &Workspace, mutated: &Tree) -> Result<()> {
+    let mut check = cargo_in_copy(workspace, mutated, "check")?;
+    ensure!(run_inherited(check.args(["--quiet", "--workspace"]))?, "a mutant does not compile");
+    Ok(())
 }
 
 /// Builds the lab with all mutants. Returns its program, and the mutants that it can enable, as JSON.
@@ -237,4 +262,23 @@ fn tail(output: &ProcessOutput) -> String {
         lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n")
     });
     tails.join("\n\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn part_has_the_mutants_that_its_packages_must_catch() -> Result<()> {
+        let entry = "why = ''\nfile = ''\nfind = ''\nreplace = 'MUTANT'\ncaught_by = ''";
+        let entries = format!("[own]\n{entry}\n[above]\n{entry}\nin = 'kvpaxos'");
+        let all = entry::parse(&[("tests/mutants/wal.toml".into(), entries.into())].into())?;
+        let all = select(&all, None)?;
+
+        let part = in_packages(&all, &["kvpaxos".to_owned()])?;
+        let names: Vec<&str> = part.iter().map(|mutant| &*mutant.name).collect();
+        assert_eq!(names, ["above"]);
+        assert!(in_packages(&all, &["wal".to_owned(), "misspelled".to_owned()]).is_err());
+        Ok(())
+    }
 }
