@@ -26,8 +26,8 @@
 //! # Limits
 //!
 //! A suite that passes has found no bug in its runs, which is no proof. The runs are short enough
-//! for every commit; with `SYNOD_SOAK=N` in the environment, a simulation takes twenty times the
-//! seeds, and others for each `N`.
+//! for every commit; with `SYNOD_DEPTH=soak:N` in the environment, a simulation takes twenty times
+//! the seeds, and others for each `N`.
 //!
 //! # Where to start reading
 //!
