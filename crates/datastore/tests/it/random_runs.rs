@@ -1,7 +1,7 @@
 //! Runs whose sizes, workload and faults are drawn from the seed.
 
 use testkit::simulation::{
-    random_runs::{run, run_seeds},
+    random_runs::{enough_runs, run, run_seeds},
     shard::{Params, params::random_plan, random_run::run_data_model},
     sim_cluster::scenario,
 };
@@ -23,7 +23,7 @@ fn listings_watches_backups_and_expiry_survive_faults() {
     let runs = run_seeds(60, run_data_model, &[COMMON_PROBES, RARE_PROBES].concat());
     for label in COMMON_PROBES.iter().filter(|_| !sim::is_replay()) {
         let reached = runs.iter().filter(|(probes, _)| probes.count(label) > 0).count();
-        assert!(2 * reached >= runs.len(), "only {reached} runs: {label}");
+        assert!(reached >= enough_runs(runs.len()), "only {reached} runs: {label}");
     }
 }
 

@@ -118,6 +118,7 @@ fn leases_and_transfers_survive_random_faults() {
             && reasons.any(|reason| reason == RoleChangeReason::Transferred)
     });
     let useful = runs.iter().filter(|is_useful| **is_useful).count();
-    let is_enough = sim::is_replay() || 2 * useful >= runs.len();
+    let enough = if sim::is_shallow() { 1 } else { runs.len().div_ceil(2) };
+    let is_enough = sim::is_replay() || useful >= enough;
     sim::assert_choice(is_enough, "most runs have leases and transfers");
 }

@@ -67,6 +67,12 @@ fn shrink(plan: FaultPlan, violation: &dyn Fn(&FaultPlan) -> Option<String>) {
     }
 }
 
+/// Returns how many of `runs` must reach a common state: half of them. The few seeds of a shallow
+/// run say little about a share, so one run is enough there.
+pub fn enough_runs(runs: usize) -> usize {
+    if sim::is_shallow() { 1 } else { runs.div_ceil(2) }
+}
+
 /// Runs `count` seeds, and asserts that the runs did enough work to be meaningful.
 pub fn run_seeds(
     count: u64,
@@ -81,7 +87,7 @@ pub fn run_seeds(
         |label, min| runs.iter().filter(|(probes, _)| probes.count(label) >= min).count();
     for (label, min) in [("event", 2000), ("acknowledged", 50)] {
         let choice = format!("half of the runs count `{label}` at least {min} times");
-        sim::assert_choice(2 * runs_reaching(label, min) >= runs.len(), &choice);
+        sim::assert_choice(runs_reaching(label, min) >= enough_runs(runs.len()), &choice);
     }
     for label in COMMON_PROBES.iter().chain(required_probes) {
         println!("{:>6} runs: {label}", runs_reaching(label, 1));

@@ -40,7 +40,8 @@ const SERVED_PROBE: &str = "replacement followed by 50 operations";
 const SERVED_OPERATIONS: u64 = 50;
 
 /// Runs `count` seeds, and asserts that the median run has three replacements in each group, with
-/// service after each. Some run must reach each of the `required_probes`.
+/// service after each. Some run must reach each of the `required_probes`. In a shallow run, one run
+/// with three such replacements is enough.
 pub fn run_seeds(count: u64, run: fn(u64) -> CodeProbes, required_probes: &[&str]) {
     let runs = sim::seeds(count, run);
     if sim::is_replay() {
@@ -49,7 +50,8 @@ pub fn run_seeds(count: u64, run: fn(u64) -> CodeProbes, required_probes: &[&str
     let runs_reaching = |label, min| runs.iter().filter(|run| run.count(label) >= min).count();
     let served = Vec::from_iter(runs.iter().map(|run| run.count(SERVED_PROBE)));
     println!("{served:?}: {SERVED_PROBE}");
-    assert!(2 * runs_reaching(SERVED_PROBE, 3) > runs.len(), "too few replacements");
+    let enough = if sim::is_shallow() { 1 } else { runs.len() / 2 + 1 };
+    assert!(runs_reaching(SERVED_PROBE, 3) >= enough, "too few replacements");
     let common =
         ["leader lost its disk", "all founders replaced", "snapshot installed from a peer"];
     for label in common.iter().chain(required_probes) {
