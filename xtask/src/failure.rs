@@ -210,8 +210,8 @@ impl<'a> Printed<'a> {
         let mut lines = Vec::from_iter(lines.filter(is_message).map(abbreviate));
         match output.status {
             None => lines.push(format!(
-                "The test was killed after {} s, in which it had not used up its CPU time. Look \
-                 for a deadlock, or a request without a reply.",
+                "The test was killed after {} s. Look for a deadlock, a request without a reply, or \
+                 an endless loop that got too little of the machine to reach --cpu-limit.",
                 output.elapsed.as_secs()
             )),
             Some(_) if output.has_reached_cpu_limit() => lines.push(
@@ -223,6 +223,11 @@ impl<'a> Printed<'a> {
                 lines.push(format!("The test ended its process: {status}."));
             }
             Some(_) => {}
+        }
+        if output.was_cut_off() {
+            lines.push(
+                "The replay has no limit. Read its last events, and end it with Ctrl-C.".into(),
+            );
         }
         let mut place = place.split(':');
         let place = place.next().zip(place.next().and_then(|line| line.parse().ok()));

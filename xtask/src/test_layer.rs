@@ -58,7 +58,7 @@ pub(crate) struct Options {
     /// Run no tests of the layers above.
     #[arg(long)]
     only: bool,
-    /// Stop at the first broken rule or timeout.
+    /// Stop at the first broken rule.
     #[arg(long)]
     fail_fast: bool,
     /// Print the verdict as JSON, and the progress to standard error.
@@ -197,7 +197,12 @@ fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Resu
                 let failure = if is_first { run.explain(&output)? } else { run.describe(&output) };
                 // The other tests of the stage would probably hang too.
                 let may_hang = |it: &Test<'_>| output.was_cut_off() && it.stage == test.stage;
-                let must_stop = options.fail_fast && failure.doubt != Some(Doubt::PassedAgain);
+                let must_stop = match failure.doubt {
+                    None => options.fail_fast,
+                    Some(Doubt::PassedAgain) => false,
+                    // A deadlock would cost a whole timeout in each further stage.
+                    Some(Doubt::TimedOut) => true,
+                };
                 tests.iter().filter(|it| must_stop || may_hang(it)).for_each(skip);
                 if is_interrupted() {
                     Outcome::NotRun

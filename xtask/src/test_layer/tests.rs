@@ -96,8 +96,12 @@ fn waiting_uses_no_cpu_time() -> Result<()> {
 }
 
 #[test]
-fn test_that_times_out_is_neither_wrong_nor_correct() -> Result<()> {
-    let found = verdict(&[("a", "hangs")], 50)?;
+fn test_that_times_out_ends_the_run_and_is_neither_wrong_nor_correct() -> Result<()> {
+    // Far more stages than run at once.
+    let stages: Vec<String> = (0..200).map(|number| number.to_string()).collect();
+    let tests: Vec<_> = stages.iter().map(|stage| (stage.as_str(), "hangs")).collect();
+    let found = verdict(&tests, 200)?;
+    assert_eq!(found["stages"][199]["not_run"], 1);
     assert_eq!(found["verdict"], "incomplete");
     assert_eq!(found["stages"][0]["tests"][0]["doubt"], "timed_out");
     assert!(found["reason"].to_string().contains("a test has timed out"), "{}", found["reason"]);
