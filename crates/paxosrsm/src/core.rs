@@ -144,6 +144,11 @@ impl<C: Consensus> Replica<C> {
         match self.consensus.leader() {
             _ if self.is_leader() => self.admit(now, responder, (request, decoded), fx),
             Some(leader) if leader != self.config.me && responder.peer().is_none() => {
+                // A forwarded command that gets no reply has an unknown outcome. The last replica of a
+                // group still knows its dead leader, and would make the outcome of every command unknown.
+                if request.is_command && self.consensus.reachable_leader().is_none() {
+                    return fx.reply_immediately(responder, RequestError::NotLeader(None));
+                }
                 self.forward(leader, responder, request, fx)
             }
             leader => {
