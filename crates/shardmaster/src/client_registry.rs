@@ -8,7 +8,8 @@
 //! Time is counted in ticks of the shardmaster's log: no id expires while the shardmaster is down.
 //!
 //! A shardmaster that is restored from a copy issues numbers again. The client's nonce keeps the
-//! ids distinct, and the groups' reports move the counter past the numbers that they refuse.
+//! ids distinct, and the groups' reports move the counter past the numbers that they refuse. Every store
+//! counts from 1, so the nonce also tells the ids of this store from those of another one.
 
 use std::collections::VecDeque;
 
@@ -47,6 +48,8 @@ pub(crate) struct ClientRegistry {
     history: VecDeque<u64>,
     /// The number of expired ids.
     expired: u64,
+    /// The nonces of the latest ids, the newest last: those that are valid, but at most [`MAX_CLIENTS`].
+    nonces: VecDeque<u64>,
 }
 
 impl ClientRegistry {
@@ -63,7 +66,24 @@ impl ClientRegistry {
 
     pub(crate) fn register(&mut self, nonce: u64) -> ClientId {
         self.issued += 1;
+        self.nonces.push_back(nonce);
+        self.discard_old_nonces();
         ClientId { number: self.issued, nonce }
+    }
+
+    /// Returns whether this registry has issued `client`, and that id is still valid.
+    pub(crate) fn is_valid(&self, client: ClientId) -> bool {
+        let age = self.issued.checked_sub(client.number).and_then(|age| usize::try_from(age).ok());
+        age.and_then(|age| self.nonces.iter().nth_back(age)) == Some(&client.nonce)
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        (self.history.len() + self.nonces.len()) * size_of::<u64>()
+    }
+
+    fn discard_old_nonces(&mut self) {
+        let kept = self.valid_count().min(MAX_CLIENTS) as usize;
+        self.nonces.drain(..self.nonces.len().saturating_sub(kept));
     }
 
     /// Skips the ids that a group already refuses. This has an effect only after a restore.
@@ -71,6 +91,7 @@ impl ClientRegistry {
         let count = refused.below.number.saturating_sub(1).min(MAX_SKIPPED);
         self.expired = self.expired.max(count);
         self.issued = self.issued.max(count);
+        self.discard_old_nonces();
     }
 
     pub(crate) fn tick(&mut self) {
@@ -78,5 +99,6 @@ impl ClientRegistry {
         let too_old = if is_full { self.history.pop_front().unwrap_or(0) } else { 0 };
         self.history.push_back(self.issued);
         self.expired = self.expired.max(too_old).max(self.issued.saturating_sub(MAX_CLIENTS));
+        self.discard_old_nonces();
     }
 }

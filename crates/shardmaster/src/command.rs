@@ -212,6 +212,8 @@ pub enum Query {
     /// Returns the newest configuration at the replica that is asked. The query needs no leader,
     /// and its result may be outdated.
     LocalMap,
+    /// Returns whether this shardmaster has issued the client id, and the id has not expired.
+    IsValid(ClientId),
 }
 
 /// The result of a [`Query`].
@@ -230,6 +232,8 @@ pub enum QueryResult {
     /// The answer to [`Query::NextConfig`] for a group that must stop serving if its log lacks this
     /// configuration. It has been declared lost, or others have gone on in its name.
     Outdated(ConfigNum),
+    /// The answer to [`Query::IsValid`].
+    IsValid(bool),
 }
 
 impl QueryResult {

@@ -35,11 +35,14 @@ pub const MIN_RETAINED_CONFIGS: usize = 100;
 /// The maximum encoded size of a configuration, which must fit in a log entry of each group.
 const MAX_CONFIG_BYTES: u64 = 512 << 10;
 
+/// The memory of a configuration for each byte of its encoding, which has a byte for each small number.
+const MEMORY_PER_ENCODED_BYTE: u64 = 6;
+
 /// The maximum encoded size of a command, enough for a join of many groups.
 const MAX_COMMAND_BYTES: u64 = 256 << 10;
 
 /// The first byte of a snapshot.
-const FORMAT_VERSION: u8 = 5;
+const FORMAT_VERSION: u8 = 6;
 
 /// The history of configurations, the progress of the groups, and the issued client ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,6 +119,7 @@ impl Service for ShardMaster {
             ),
             Query::Overview => QueryResult::Overview(self.overview()),
             Query::LocalMap => QueryResult::Map(self.latest().clone()),
+            Query::IsValid(client) => QueryResult::IsValid(self.clients.is_valid(client)),
         }
     }
 
@@ -143,6 +147,12 @@ impl Service for ShardMaster {
     /// and a repeated `ChangeIf` is outdated.
     fn is_idempotent(command: &Command) -> bool {
         matches!(command, Command::Register { .. } | Command::Report(_) | Command::ChangeIf(..))
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        // The configurations are about equally large.
+        let map_bytes = MEMORY_PER_ENCODED_BYTE * codec::size(self.latest());
+        self.maps.len() as u64 * map_bytes + self.clients.memory_bytes() as u64
     }
 
     fn snapshot(&self) -> LazySnapshot {

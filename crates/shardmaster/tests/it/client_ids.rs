@@ -61,3 +61,25 @@ fn copy_skips_the_ids_that_a_group_refuses() {
     assert_eq!(copy.apply(Command::Register { nonce: 7 }), Response::Registered(id));
     assert_eq!(advance_clock(&mut copy, 1), expired);
 }
+
+#[test]
+fn id_is_valid_only_at_the_shardmaster_that_issued_it_and_until_it_expires() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 1);
+    let is_valid = |master: &ShardMaster, number, nonce| {
+        master.query(Query::IsValid(ClientId { number, nonce })) == QueryResult::IsValid(true)
+    };
+    master.apply(Command::Register { nonce: 7 });
+    advance_clock(&mut master, LIFETIME_TICKS);
+    master.apply(Command::Register { nonce: 8 });
+    assert!(is_valid(&master, 1, 7) && is_valid(&master, 2, 8));
+    assert!(!is_valid(&master, 1, 8), "another store has issued this number to another client");
+    assert!(!is_valid(&master, 3, 8) && !is_valid(&master, 0, 7));
+
+    advance_clock(&mut master, 1);
+    assert!(!is_valid(&master, 1, 7) && is_valid(&master, 2, 8));
+
+    for _ in 0..MAX_CLIENTS {
+        master.apply(Command::Register { nonce: 9 });
+    }
+    assert!(!is_valid(&master, 2, 8) && is_valid(&master, 3, 9), "the nonces are bounded");
+}

@@ -81,6 +81,7 @@ fn queries() -> Vec<Query> {
         Query::Installed(vec![(Gid(1), ConfigNum(300)), (Gid(2), ConfigNum(3))]),
         Query::Overview,
         Query::LocalMap,
+        Query::IsValid(ClientId::lowest(300)),
     ]
 }
 
@@ -123,6 +124,7 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::NextConfig(Some(map), expired),
         QueryResult::Installed(vec![true, false]),
         QueryResult::Outdated(ConfigNum(300)),
+        QueryResult::IsValid(true),
         QueryResult::Overview(Overview { rebalance_plan, ..overview.clone() }),
         QueryResult::Overview(Overview { rebalance_plan: Err(NoRebalance::Balanced), ..overview }),
     ]
@@ -209,6 +211,7 @@ fn add_queries(golden: &mut Golden) {
         "installed" => Query::Installed(_),
         "local map" => Query::LocalMap,
         "overview" => Query::Overview,
+        "is valid" => Query::IsValid(_),
     );
     golden.add_messages(&queries(), variants);
     golden.section("query results");
@@ -219,6 +222,7 @@ fn add_queries(golden: &mut Golden) {
         "installed result" => QueryResult::Installed(_),
         "outdated" => QueryResult::Outdated(_),
         "overview result" => QueryResult::Overview(_),
+        "is valid result" => QueryResult::IsValid(_),
     );
     golden.add_messages(&query_results(), variants);
 }
