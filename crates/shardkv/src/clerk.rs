@@ -133,9 +133,12 @@ impl Clerk {
     ) -> Step<R::Reply> {
         use AttemptResult::{Done, Error, Members, NoReply, Unreachable};
         let is_unapplied_command = pending.request.is_command() && !pending.may_have_applied;
-        if let NoReply | Error(RequestError::OutcomeUnknown) = result {
-            pending.may_have_applied |=
-                pending.request.is_command() && pending.needs_room.is_none();
+        if let NoReply | Error(RequestError::OutcomeUnknown) = result
+            && pending.request.is_command()
+            && pending.needs_room.is_none()
+        {
+            pending.may_have_applied = true;
+            pending.request.on_unknown_outcome();
         }
         let (router, search) = (&mut self.router, &mut pending.search);
         let next = match result {

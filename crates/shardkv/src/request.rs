@@ -37,6 +37,9 @@ pub trait Request: Send {
 
     /// Called when a leader has answered [`Busy`](paxosrsm::RequestError::Busy).
     fn on_busy(&mut self) {}
+
+    /// Called when an attempt of a command has ended without saying whether it was applied.
+    fn on_unknown_outcome(&mut self) {}
 }
 
 /// The destination of a [`Request`].

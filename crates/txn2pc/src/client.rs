@@ -294,6 +294,9 @@ impl Client {
                 Ok(Outcome::Aborted(AbortReason::NoSpace(node))) => {
                     Err(shardkv::Error::NoSpace(node).into())
                 }
+                Ok(Outcome::Aborted(AbortReason::Unreachable(shard))) => {
+                    Err(self.unreachable(shard))
+                }
                 // A leader refused the timestamp. Begin again, and send the corrected timestamp to
                 // all groups.
                 Ok(Outcome::Aborted(AbortReason::Preempted))
@@ -314,6 +317,13 @@ impl Client {
                 }
             };
         }
+    }
+
+    /// Returns the error of a transaction that was aborted because the group of `shard` did not answer.
+    fn unreachable(&self, shard: ShardId) -> Error {
+        let owner = self.store.map().map(|map| map.owner(shard)).unwrap_or_default();
+        let cause = format!(": {owner}, the owner of {shard}, did not answer; try again later");
+        shardkv::Error::Unreachable(cause).into()
     }
 
     async fn map(&self) -> Result<Arc<ShardMap>, Error> {
@@ -390,11 +400,14 @@ impl Client {
     /// Resolves a transaction: commits it if every participant voted yes, and otherwise aborts it.
     /// Returns the same values as [`status`](Self::status).
     ///
+    /// The result is `None` for a transaction of another store. If this store was restored from a backup of
+    /// that one, it may have the transaction's writes, but has no record of it.
+    ///
     /// # Errors
     ///
     /// [`Error::StatusUnavailable`] if the status depends on a server that does not answer.
     pub async fn resolve(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
-        self.run_resolver(handle, Fencing::Always).await
+        self.run_resolver(handle, Fencing::IfOfThisStore).await
     }
 
     /// Like [`resolve`](Self::resolve), for a handle that may be made up. Returns `None` and stores
@@ -428,10 +441,15 @@ impl Client {
             // Prefer the recorded participants: the caller's list may be wrong.
             let given = Some(&handle.participants).filter(|given| !given.is_empty()).cloned();
             let found = self.find_participants(handle.id).await;
+            let is_known = matches!(found, Ok(Some(_))) || self.store.is_open(handle.id);
             let should_fence = match fencing {
                 Fencing::Never => false,
-                Fencing::IfKnown => matches!(found, Ok(Some(_))) || self.store.is_open(handle.id),
-                Fencing::Always => true,
+                Fencing::IfKnown => is_known,
+                Fencing::IfOfThisStore if is_known => true,
+                Fencing::IfOfThisStore => {
+                    let is_valid = self.store.is_valid_id(handle.id.client).await;
+                    is_valid.map_err(|error| unavailable(error.into()))?
+                }
             };
             let participants = match found {
                 Ok(found) => found.or(given),
@@ -485,7 +503,7 @@ impl Client {
 enum Fencing {
     Never,
     IfKnown,
-    Always,
+    IfOfThisStore,
 }
 
 /// Fails if one request could not name all of `keys`.

@@ -7,6 +7,7 @@
 //! - `locks.rs`: a yes vote locks the transaction's keys until the decision.
 //! - `participant.rs`: a group applies these rules to the shards that it serves.
 //! - `recovery.rs`: if the coordinator fails, anybody can count the votes again.
+//! - `reach.rs`: a shard that was never asked cannot vote yes, so its vote need not be awaited.
 //! - `attempt.rs`: the shards may forget their votes only once all of them have the decision.
 //!
 //! `execute.rs` is the shortcut for a transaction within one group. The other files store, move and
@@ -31,6 +32,7 @@ pub(crate) mod locks;
 pub(crate) mod migration;
 pub(crate) mod participant;
 mod queries;
+mod reach;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod votes;

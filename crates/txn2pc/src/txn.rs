@@ -130,6 +130,11 @@ impl MiniTransaction {
         compares.chain(self.ops.iter().map(|(key, op)| (key, !op.is_read_only())))
     }
 
+    /// Returns whether the transaction only reads and compares.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.ops.iter().all(|(_, op)| op.is_read_only())
+    }
+
     /// Returns what a client sends as the leader's time: a placeholder if the transaction
     /// sets a deadline, and otherwise `None`.
     #[must_use]
@@ -230,6 +235,9 @@ pub enum AbortReason {
     /// The transaction sets a deadline, and too few clocks of its group agree.
     #[error("the group has no time, because too few of its clocks agree; set the clocks right")]
     NoTime,
+    /// The group of this shard did not answer. Either it never got the transaction, or that writes nothing.
+    #[error("the group of {0} did not answer")]
+    Unreachable(shardkv::ShardId),
 }
 
 /// The writes and results that a transaction produces if it commits.

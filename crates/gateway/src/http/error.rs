@@ -55,7 +55,8 @@ impl Error {
             AbortReason::Conflict(_)
             | AbortReason::Preempted
             | AbortReason::NoSpace(_)
-            | AbortReason::NoTime => {}
+            | AbortReason::NoTime
+            | AbortReason::Unreachable(_) => {}
         }
         error
     }

@@ -110,6 +110,18 @@ impl Client {
         }
     }
 
+    /// Returns whether this store has issued `client`, and that id has not expired.
+    ///
+    /// # Errors
+    ///
+    /// If the shardmaster cannot be reached in time.
+    pub async fn is_valid_id(&self, client: ClientId) -> Result<bool, Error> {
+        match self.environment().query_master(Query::IsValid(client), self.timeout).await? {
+            QueryResult::IsValid(is_valid) => Ok(is_valid),
+            _ => Err(Error::Malformed),
+        }
+    }
+
     /// Fetches a map newer than `known` in the background.
     pub(super) fn spawn_map_fetch(&self, known: ConfigNum) -> oneshot::Receiver<()> {
         let client = self.clone();

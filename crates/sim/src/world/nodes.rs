@@ -473,7 +473,8 @@ impl<S: SystemUnderTest> World<S> {
                 else {
                     return;
                 };
-                for delay in self.delivery_delays(node, to) {
+                let max_copies = if self.system.may_duplicate(&request) { 2 } else { 1 };
+                for delay in self.delivery_delays(node, to).into_iter().take(max_copies) {
                     if self.deaf.contains(&to) {
                         self.stats.dropped_by_deaf_node += 1;
                         continue;

@@ -47,6 +47,12 @@ pub trait SystemUnderTest {
         String::new()
     }
 
+    /// Returns whether the network may deliver this request twice. A connection never does, and the sender
+    /// of some requests relies on that: it takes a refusal as proof that the request had no effect.
+    fn may_duplicate(&self, _request: &<Self::Core as Core>::Request) -> bool {
+        true
+    }
+
     /// Returns whether a duplicate of this request must have no effect.
     fn is_idempotent(&self, _request: &<Self::Core as Core>::Request) -> bool {
         false

@@ -40,6 +40,8 @@ pub struct Limits {
     pub losses: u8,
     /// Prepares that a leader refuses without a vote.
     pub refusals: u8,
+    /// For each group, whether its first prepare may still fail without having been sent.
+    pub unreachable: [bool; 2],
     /// Restarts of a group, each of which loses all requests to it.
     pub crashes: u8,
     /// Resolvers that interleave with the coordinator, one at a time.
@@ -64,6 +66,8 @@ pub enum Action {
     Lose(Sender, usize),
     /// The coordinator's prepare with this index gets this response, and no vote is logged.
     Refuse(usize, Response),
+    /// The coordinator's prepare with this index fails, and no copy of it was sent.
+    FailToSend(usize),
     /// A copy of a command arrives, and the reply is dropped.
     Redeliver(Rc<ShardRequest>),
     Crash(usize),
@@ -174,6 +178,7 @@ impl<M: GroupMachine> World<M> {
     }
 
     fn deliver(&mut self, request: ShardRequest) -> RequestResult {
+        self.rule_out_unreachable(&request);
         let shard = shards_of(&request)[0];
         let group = Rc::make_mut(&mut self.groups[group_of(&request)]);
         let name = describe_request(&request);
@@ -183,6 +188,13 @@ impl<M: GroupMachine> World<M> {
         self.committed |= status == Some(QueryResult::TxnStatus(TxnStatus::Committed));
         self.aborted |= status == Some(QueryResult::TxnStatus(TxnStatus::Aborted));
         result
+    }
+
+    /// Notes that a prepare has arrived or ended. It can then no longer turn out to be unsent.
+    fn rule_out_unreachable(&mut self, request: &ShardRequest) {
+        if let ShardRequest::Command(_, Command::Prepare { .. }) = request {
+            self.limits.unreachable[group_of(request)] = false;
+        }
     }
 
     pub fn pending(&self, sender: Sender) -> &[Call] {
@@ -196,6 +208,7 @@ impl<M: GroupMachine> World<M> {
     fn complete(&mut self, sender: Sender, index: usize, failure: Option<RequestResult>) {
         let mut pending = self.pending(sender).to_vec();
         let Call { id: request_id, request, .. } = pending.remove(index);
+        self.rule_out_unreachable(&request);
         let result = failure.unwrap_or_else(|| self.deliver(request));
         if sender == Sender::Resolver {
             let mut resolver = self.resolver.take().expect("a resolver").driver.clone();
@@ -301,9 +314,13 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
             }
         }
         for (index, outgoing) in self.pending(Sender::Coordinator).iter().enumerate() {
-            if self.limits.refusals > 0
-                && matches!(outgoing.request, ShardRequest::Command(_, Command::Prepare { .. }))
-            {
+            let ShardRequest::Command(_, Command::Prepare { .. }) = outgoing.request else {
+                continue;
+            };
+            if self.limits.unreachable[group_of(&outgoing.request)] {
+                actions.push(Action::FailToSend(index));
+            }
+            if self.limits.refusals > 0 {
                 let refusals = [Response::ClockBehind(StartTimestamp(2)), Response::SessionFull];
                 actions.extend(refusals.map(|response| Action::Refuse(index, response)));
             }
@@ -340,6 +357,11 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
                 let refusal = RequestResult::Reply(ShardReply::Response(response.clone()));
                 next.complete(Sender::Coordinator, *index, Some(refusal));
             }
+            Action::FailToSend(index) => {
+                let unsent = &self.pending(Sender::Coordinator)[*index].request;
+                next.sent.retain(|_, sent| **sent != *unsent);
+                next.complete(Sender::Coordinator, *index, Some(RequestResult::Unreachable));
+            }
             Action::Redeliver(request) => drop(next.deliver(ShardRequest::clone(request))),
             Action::Crash(group) => {
                 next.limits.crashes -= 1;
@@ -373,6 +395,9 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
             Action::Lose(sender, index) => format!("{} times out", pending(*sender, index)),
             Action::Refuse(index, response) => {
                 format!("{} gets {response:?}", pending(Sender::Coordinator, index))
+            }
+            Action::FailToSend(index) => {
+                format!("{} cannot be sent", pending(Sender::Coordinator, index))
             }
             Action::Redeliver(request) => match &**request {
                 ShardRequest::Command(_, Command::Exec { id, .. }) if id.client == ID.client => {

@@ -112,10 +112,10 @@ pub struct ShardedStore {
     pending: network::PendingRequests,
     timers: Timers<Callback<()>>,
     link_profile: LinkProfile,
-    /// Whether the network duplicates requests at any time of the run.
-    has_duplicates: bool,
     fault_phase_end: Time,
     hosts: Hosts,
+    /// The groups whose crashed replicas do not even refuse a connection.
+    silent_groups: BTreeSet<Gid>,
     /// When the shardmaster's clock ticks next.
     next_tick: Time,
     /// When the next random configuration change is due.
@@ -156,9 +156,9 @@ impl ShardedStore {
             pending: Default::default(),
             timers: Timers::new(0),
             link_profile: plan.profile.clone(),
-            has_duplicates: plan.profile.duplication > 0,
             fault_phase_end: plan.fault_phase_end,
             hosts: Hosts::new(plan),
+            silent_groups: BTreeSet::new(),
             next_tick: Time::ZERO,
             next_change: Time::ZERO,
             params,
@@ -261,6 +261,10 @@ impl SystemUnderTest for ShardedStore {
 
     fn size(&self, payload: sim::Payload<'_, Node>) -> u64 {
         payload.encoded_size()
+    }
+
+    fn may_duplicate(&self, request: &Request<paxos::core::Request>) -> bool {
+        !matches!(request, Request::Client(forwarded) if forwarded.is_command)
     }
 
     fn call_timeout(&self, request: &Request<paxos::core::Request>) -> Option<Duration> {

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use protocol::Time;
 use shardkv::{
     Error,
     layer::{OpenRequests, Request, Route, Runner, Verdict},
@@ -38,10 +39,19 @@ impl Client {
         request: ShardRequest,
     ) -> BoxFuture<'_, Result<ShardReply, Error>> {
         Box::pin(async move {
-            let reply =
-                self.store.request(OwnRequest { request, client: self }, self.store.deadline());
-            Ok(reply.await?.unwrap_or(ShardReply::Split))
+            self.request_until(request, self.store.deadline(), &mut Attempts::default()).await
         })
+    }
+
+    /// Sends `request` until `deadline`, and notes in `attempts` what has happened on the way.
+    async fn request_until(
+        &self,
+        request: ShardRequest,
+        deadline: Time,
+        attempts: &mut Attempts,
+    ) -> Result<ShardReply, Error> {
+        let reply = self.store.request(OwnRequest { request, client: self, attempts }, deadline);
+        Ok(reply.await?.unwrap_or(ShardReply::Split))
     }
 
     /// Prepares `task` to send its requests through this client.
@@ -53,11 +63,35 @@ impl Client {
     }
 
     async fn send(&self, request: ShardRequest) -> RequestResult {
-        match self.request(request).await {
-            Ok(reply) => RequestResult::Reply(reply),
-            Err(Error::TooLarge) => RequestResult::TooLarge,
-            Err(Error::NoSpace(node)) => RequestResult::NoSpace(node),
-            Err(_) => RequestResult::Timeout,
+        to_request_result(self.request(request).await)
+    }
+
+    /// Sends a request of a coordinator whose caller waits until `deadline`.
+    ///
+    /// A request for votes ends at that deadline, and its result says whether it can have been applied. If
+    /// it cannot, the coordinator aborts, and the caller learns that at once.
+    pub(super) async fn send_for_coordinator(
+        &self,
+        request: ShardRequest,
+        deadline: Time,
+    ) -> RequestResult {
+        let ShardRequest::Command(_, Command::Exec { .. } | Command::Prepare { .. }) = request
+        else {
+            return self.send(request).await;
+        };
+
+        // After the deadline, a prepare only fetches the results of a commit, and gets the usual time.
+        let mut end = self.store.deadline();
+        if self.now() < deadline {
+            end = end.min(deadline);
+        }
+
+        let mut attempts = Attempts::default();
+        match self.request_until(request, end, &mut attempts).await {
+            Ok(reply) if !attempts.may_have_applied => RequestResult::OnlyReply(reply),
+            Err(Error::Unreachable(_)) if attempts.was_turned_away => RequestResult::Busy,
+            Err(Error::Unreachable(_)) => RequestResult::Unreachable,
+            result => to_request_result(result),
         }
     }
 
@@ -104,10 +138,29 @@ impl Client {
     }
 }
 
+fn to_request_result(result: Result<ShardReply, Error>) -> RequestResult {
+    match result {
+        Ok(reply) => RequestResult::Reply(reply),
+        Err(Error::TooLarge) => RequestResult::TooLarge,
+        Err(Error::NoSpace(node)) => RequestResult::NoSpace(node),
+        Err(_) => RequestResult::Timeout,
+    }
+}
+
+/// What has happened to the attempts of one request, apart from the reply.
+#[derive(Default)]
+struct Attempts {
+    /// Whether one has ended without saying if it was applied.
+    may_have_applied: bool,
+    /// Whether a leader has told one to come back later.
+    was_turned_away: bool,
+}
+
 /// A request that corrects its client's clock, and does not queue behind those that wait for its locks.
 struct OwnRequest<'a> {
     request: ShardRequest,
     client: &'a Client,
+    attempts: &'a mut Attempts,
 }
 
 impl Request for OwnRequest<'_> {
@@ -120,6 +173,7 @@ impl Request for OwnRequest<'_> {
         {
             self.client.correct_clock(time);
         }
+        self.attempts.was_turned_away |= verdict == Verdict::Retry;
         Some((verdict, reply))
     }
 
@@ -144,6 +198,11 @@ impl Request for OwnRequest<'_> {
     }
 
     fn on_busy(&mut self) {
+        self.attempts.was_turned_away = true;
         self.request.on_busy();
+    }
+
+    fn on_unknown_outcome(&mut self) {
+        self.attempts.may_have_applied = true;
     }
 }

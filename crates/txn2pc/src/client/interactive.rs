@@ -106,7 +106,8 @@ impl Client {
     /// Runs `body` in a transaction and commits it, running it again after a conflict.
     ///
     /// To prevent starvation, the start timestamp is renewed at most once, and later attempts lock
-    /// the keys that they read. Call [`Txn::discard_writes`] to finish without writing.
+    /// the keys that they read. A `body` that ends after the timeout is still committed, unless it has a
+    /// conflict. Call [`Txn::discard_writes`] to finish without writing.
     ///
     /// # Errors
     ///
@@ -348,7 +349,9 @@ impl OpenTxn {
             };
             let body =
                 MiniTransaction { compares: read_set.into_iter().map(to_compare).collect(), ops };
-            let deadline = inner.deadline.unwrap_or_else(|| inner.client.deadline());
+            // A closure that has used up the timeout is not run again, but its commit gets a timeout of its own.
+            let in_time = inner.deadline.filter(|deadline| inner.client.now() < *deadline);
+            let deadline = in_time.unwrap_or_else(|| inner.client.deadline());
             let mut client = inner.client.clone();
             client.has_locks = !locked_shards.is_empty();
             let lock_holder = id.as_ref().map(UnusedId::id);

@@ -14,7 +14,10 @@ use std::{
 
 use futures_util::future::{BoxFuture, try_join_all};
 use protocol::Time;
-use shardkv::{ShardId, layer::OpenRequest};
+use shardkv::{
+    ShardId,
+    layer::{OpenRequest, Runner},
+};
 use tokio::sync::{oneshot, watch};
 
 use super::{Client, Error, lock};
@@ -103,7 +106,8 @@ impl Client {
         let (txn, (caller, outcome)) = (id.id(), oneshot::channel());
         let attempt = Attempt::new(id.into_open(), coordinator, deadline, self.shared.limits);
         self.shared.unfinished.coordinators.send_modify(|count| *count += 1);
-        self.environment().spawn(Box::pin(self.clone().run_attempt(txn, attempt, caller)));
+        self.environment()
+            .spawn(Box::pin(self.clone().run_attempt(txn, attempt, deadline, caller)));
         outcome
     }
 
@@ -111,9 +115,13 @@ impl Client {
         self,
         id: TxnId,
         attempt: Attempt,
+        deadline: Time,
         caller: oneshot::Sender<Option<Result<Outcome, ClientExpired>>>,
     ) {
-        let (mut runner, unfinished) = (self.runner(attempt), &self.shared.unfinished);
+        let unfinished = &self.shared.unfinished;
+        let mut runner = Runner::new(&self.store, attempt, |request| {
+            Box::pin(self.send_for_coordinator(request, deadline))
+        });
         while runner.task.is_caller_waiting() {
             runner.step().await;
         }

@@ -16,7 +16,7 @@ use protocol::Time;
 use shardkv::{
     ShardId,
     layer::OpenRequest,
-    task::{GroupByOwner, Input, Task},
+    task::{CallId, GroupByOwner, Input, Task},
 };
 
 use super::recovery::RETRY_DELAY;
@@ -46,8 +46,9 @@ enum Driver {
 enum Stage {
     New,
     Voting,
-    /// The deadline has passed, and the coordinator fences the shards that have not voted.
-    Aborting,
+    /// The deadline has passed, and the coordinator fences the shards that have not voted. The caller
+    /// waits until this time.
+    Aborting(Time),
     /// The caller no longer waits. The driver goes on until this time.
     Finishing(Time),
     GivenUp,
@@ -108,7 +109,7 @@ impl Attempt {
 
     /// Returns whether the outcome is not known yet, and the caller still has time to wait for it.
     pub(crate) fn is_caller_waiting(&self) -> bool {
-        matches!(self.stage, Stage::New | Stage::Voting | Stage::Aborting)
+        matches!(self.stage, Stage::New | Stage::Voting | Stage::Aborting(_))
     }
 
     /// Returns the outcome, if the coordinator knows it.
@@ -121,14 +122,42 @@ impl Attempt {
 
     fn on_wake(&mut self, now: Time, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let finishing = |from: Time| Stage::Finishing(from.plus(self.limits.finish_timeout));
+        // The grace counts from now, because the process may have been stopped for longer than that.
+        let aborting = Stage::Aborting(now.plus(self.limits.abort_grace));
         let (stage, requests) = match (self.stage, &mut self.driver) {
+            // A request without any time for its reply would only make the outcome unknown.
+            (Stage::New, Driver::Coordinator(it)) if now >= self.deadline => {
+                (aborting, it.on_deadline(by_owner))
+            }
             (Stage::New, Driver::Coordinator(it)) => (Stage::Voting, it.start(by_owner)),
             (Stage::New, Driver::Resolver(it)) => (finishing(now), it.start(by_owner)),
-            (Stage::Voting, Driver::Coordinator(it)) => (Stage::Aborting, it.on_deadline(by_owner)),
-            (Stage::Aborting, _) => (finishing(self.deadline), Vec::new()),
+            (Stage::Voting, Driver::Coordinator(it)) => (aborting, it.on_deadline(by_owner)),
+            (Stage::Aborting(_), Driver::Coordinator(it)) => {
+                (finishing(self.deadline), it.abandon_if_read_only(by_owner))
+            }
             _ => (Stage::GivenUp, Vec::new()),
         };
         self.stage = stage;
+        requests
+    }
+
+    fn on_result(
+        &mut self,
+        id: CallId,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<Call> {
+        let has_failed = result == RequestResult::Timeout;
+        let mut requests = match &mut self.driver {
+            Driver::Coordinator(coordinator) => coordinator.on_result(id, result, by_owner),
+            Driver::Resolver(resolver) => resolver.on_result(id, result, by_owner),
+        };
+        // A request can also fail at once, and repeating it without a pause would then occupy the thread.
+        if has_failed {
+            for request in &mut requests {
+                request.delay = RETRY_DELAY;
+            }
+        }
         requests
     }
 }
@@ -143,18 +172,12 @@ impl Task for Attempt {
         input: Input<RequestResult>,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<Call> {
-        let Input::Reply(id, result) = input else { return self.on_wake(now, by_owner) };
-        let has_failed = result == RequestResult::Timeout;
-        let mut requests = match &mut self.driver {
-            Driver::Coordinator(coordinator) => coordinator.on_result(id, result, by_owner),
-            Driver::Resolver(resolver) => resolver.on_result(id, result, by_owner),
+        let requests = match input {
+            Input::Wake => self.on_wake(now, by_owner),
+            Input::Reply(id, result) => self.on_result(id, result, by_owner),
         };
         if self.is_caller_waiting() && self.outcome().is_some() {
             self.stage = Stage::Finishing(now.plus(self.limits.finish_timeout));
-        }
-        // A request can also fail at once, and repeating it without a pause would then occupy the thread.
-        if has_failed {
-            requests.iter_mut().for_each(|request| request.delay = RETRY_DELAY);
         }
         requests
     }
@@ -162,8 +185,7 @@ impl Task for Attempt {
     fn deadline(&self) -> Option<Time> {
         match self.stage {
             Stage::Voting => Some(self.deadline),
-            Stage::Aborting => Some(self.deadline.plus(self.limits.abort_grace)),
-            Stage::Finishing(until) => Some(until),
+            Stage::Aborting(until) | Stage::Finishing(until) => Some(until),
             Stage::New | Stage::GivenUp => None,
         }
     }

@@ -13,6 +13,10 @@
 //!                             ├─ any no ──▶ reply aborted ───▶ Decide
 //!                             └─ timeout ─▶ resolve, fencing shards that have not voted
 //! ```
+//!
+//! A group that is down gives no vote, and the keys in the other groups would stay locked until it is back.
+//! In two cases the coordinator aborts without that vote: if the group [never got](super::reach) the
+//! transaction, and if the transaction [writes nothing](Coordinator::abandon_if_read_only).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,7 +26,10 @@ use shardkv::{
     task::{CallId, GroupByOwner, Input, PendingCalls, Task},
 };
 
-use super::driver::{Call, RequestResult};
+use super::{
+    driver::{Call, RequestResult},
+    reach::Reach,
+};
 use crate::{
     AbortReason, AckAt, ClientExpired, Command, GlobalTxnStatus, MiniTransaction, OpResult,
     Outcome, Resolver, Response, ShardReply, ShardRequest, TxnId, TxnStart, Vote,
@@ -49,6 +56,7 @@ pub struct Coordinator {
     participants: Vec<ShardId>,
     /// The results from each shard that voted yes.
     votes: BTreeMap<ShardId, Vec<OpResult>>,
+    reach: Reach,
     pending: PendingCalls<Purpose>,
     /// Counts the resolvers started, so that late replies to an earlier one are ignored.
     resolver_generation: u32,
@@ -84,6 +92,7 @@ impl Coordinator {
             ack_at,
             body,
             key_shards,
+            reach: Reach::new(&participants),
             participants,
             votes: BTreeMap::new(),
             pending: PendingCalls::default(),
@@ -98,6 +107,7 @@ impl Coordinator {
 
     /// Phase 1: asks `shards` for their votes, in one request for each group.
     fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        self.reach.on_request(shards);
         let mut requests = Vec::new();
         for group_shards in by_owner(shards) {
             let body = self.body_for(&group_shards);
@@ -174,20 +184,74 @@ impl Coordinator {
         }
     }
 
+    /// Notes which of `shards` a finished `Exec` or `Prepare` has certainly not reached, and why.
+    /// Returns the result, with a plain `Reply` in place of `OnlyReply`.
+    fn note_reach(&mut self, shards: &[ShardId], result: RequestResult) -> RequestResult {
+        match &result {
+            RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
+            RequestResult::NoSpace(node) => self.abort_reason = AbortReason::NoSpace(*node),
+            RequestResult::Unreachable => self.abort_reason = AbortReason::Unreachable(shards[0]),
+            _ => {}
+        }
+
+        match &result {
+            RequestResult::Unreachable
+            | RequestResult::Busy
+            | RequestResult::TooLarge
+            | RequestResult::NoSpace(_)
+            | RequestResult::OnlyReply(ShardReply::Split) => self.reach.on_not_applied(shards),
+            RequestResult::OnlyReply(ShardReply::Response(Response::Votes(votes))) => {
+                let mut moved = shards.to_vec();
+                moved.retain(|shard| votes.contains(&(*shard, Vote::WrongGroup)));
+                self.reach.on_not_applied(&moved);
+            }
+            RequestResult::OnlyReply(_) | RequestResult::Reply(_) | RequestResult::Timeout => {}
+        }
+
+        match result {
+            RequestResult::OnlyReply(reply) => RequestResult::Reply(reply),
+            result => result,
+        }
+    }
+
     /// Records the outcome and starts phase 2.
     fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         let commit = outcome.is_committed();
         self.outcome = Some(Ok(outcome));
         // An abort is already logged as a no vote.
         let log_first = commit && self.ack_at == AckAt::DecisionLogged;
-        self.start_resolver(
-            Resolver::decided(self.id, self.participants.clone(), commit, log_first),
-            by_owner,
-        )
+        let resolver = Resolver::decided(self.id, self.participants.clone(), commit, log_first);
+        self.start_resolver(resolver.skipping(self.reach.unreached()), by_owner)
+    }
+
+    /// Aborts a transaction that some shard has never got. No prepare is sent after this.
+    fn abort_without_vote(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        let requests = self.decide(Outcome::Aborted(self.abort_reason.clone()), by_owner);
+        if self.is_client_expired {
+            self.outcome = Some(Err(ClientExpired { is_forgotten: false }));
+        }
+        requests
+    }
+
+    /// Aborts a transaction that writes nothing, if its caller would otherwise get no outcome.
+    ///
+    /// A resolver may find all votes at the same time, and commit. That does no harm: both decisions only
+    /// release the locks, and the caller never gets the values that were read. A participant could not do
+    /// the same, because the caller might still use those values.
+    pub fn abandon_if_read_only(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        if self.outcome().is_some() || !self.body.is_read_only() {
+            return Vec::new();
+        }
+        let without_vote = self.participants.iter().find(|shard| !self.votes.contains_key(shard));
+        let silent = *without_vote.unwrap_or(&self.participants[0]);
+        self.decide(Outcome::Aborted(AbortReason::Unreachable(silent)), by_owner)
     }
 
     /// Determines the decision from the participants' statuses, fencing those that have not voted.
     fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        if !self.reach.unreached().is_empty() {
+            return self.abort_without_vote(by_owner);
+        }
         // From now on a prepare is sent only to fetch the results of a commit, so no leader should
         // refuse its timestamp.
         self.start.should_check = false;
@@ -245,8 +309,6 @@ impl Coordinator {
             RequestResult::Reply(ShardReply::Response(Response::ClientExpired)) => {
                 Err(ClientExpired { is_forgotten: false })
             }
-            // No attempt was applied, and fences would only take more space.
-            RequestResult::NoSpace(node) => Ok(Outcome::Aborted(AbortReason::NoSpace(node))),
             // A migration split the shards. If the `Exec` was applied first, the votes will report
             // that.
             RequestResult::Reply(ShardReply::Split) => {
@@ -269,6 +331,8 @@ impl Coordinator {
     fn start_resolver(&mut self, resolver: Resolver, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.resolver_generation += 1;
         let requests = self.resolver.insert(resolver).start(by_owner);
+        // A decision that concerns no shard is delivered already.
+        self.resolver.take_if(|resolver| resolver.is_finished());
         self.pending
             .nest(requests, |request_id| Purpose::Resolve(self.resolver_generation, request_id))
     }
@@ -334,6 +398,7 @@ impl Coordinator {
             body,
             start: self.start,
         };
+        self.reach.on_request(&self.participants);
         let request = ShardRequest::Command(self.participants.clone(), exec);
         vec![self.pending.issue(Purpose::Exec, Duration::ZERO, request)]
     }
@@ -345,25 +410,38 @@ impl Coordinator {
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<Call> {
-        match result {
-            RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
-            RequestResult::NoSpace(node) => self.abort_reason = AbortReason::NoSpace(node),
-            _ => {}
-        }
         match self.pending.take(request_id) {
+            Some(Purpose::Exec) => {
+                let result = self.note_reach(&self.participants.clone(), result);
+                if !self.is_voting() {
+                    return self.on_late_result(by_owner);
+                }
+                self.on_exec_result(result, by_owner)
+            }
+            Some(Purpose::Prepare(shards)) => {
+                let result = self.note_reach(&shards, result);
+                if !self.is_voting() {
+                    return self.on_late_result(by_owner);
+                }
+                self.note_refusals(&result);
+                self.on_prepare_result(shards, result, by_owner)
+            }
             Some(Purpose::Resolve(generation, request_id))
                 if generation == self.resolver_generation =>
             {
                 self.on_resolver_result(request_id, result, by_owner)
             }
-            Some(Purpose::Exec) if self.is_voting() => self.on_exec_result(result, by_owner),
-            Some(Purpose::Prepare(shards)) if self.is_voting() => {
-                self.note_refusals(&result);
-                self.on_prepare_result(shards, result, by_owner)
-            }
-            // A late reply cannot change the decision.
-            _ => Vec::new(),
+            Some(Purpose::Resolve(..)) | None => Vec::new(),
         }
+    }
+
+    /// Handles the end of an `Exec` or `Prepare` after the voting has stopped. Its votes no longer count,
+    /// but it may have shown that a shard will never vote.
+    fn on_late_result(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        if self.outcome.is_none() && !self.reach.unreached().is_empty() {
+            return self.abort_without_vote(by_owner);
+        }
+        Vec::new()
     }
 }
 

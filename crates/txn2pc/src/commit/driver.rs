@@ -99,8 +99,14 @@ pub type Call = shardkv::task::Call<ShardRequest>;
 pub enum RequestResult {
     /// The group replied, or the request must be [split](ShardReply::Split).
     Reply(ShardReply),
+    /// Like `Reply`, and no earlier attempt of this `Exec` or `Prepare` can have been applied.
+    OnlyReply(ShardReply),
     /// No usable reply arrived in time. The request may have been applied.
     Timeout,
+    /// Not applied: no attempt of this `Exec` or `Prepare` has found a leader in time.
+    Unreachable,
+    /// Not applied: a leader has turned this `Exec` or `Prepare` away, and the time has ended.
+    Busy,
     /// Not applied: the request exceeds a size limit.
     TooLarge,
     /// Not applied: the given node of the group is out of space.

@@ -55,6 +55,8 @@ enum Purpose {
 pub struct Resolver {
     id: TxnId,
     participants: Vec<ShardId>,
+    /// The participants that need no decision, because they never got the transaction.
+    skipped: Vec<ShardId>,
     /// Whether shards that have not voted are fenced. That aborts the transaction, unless they vote first.
     should_fence: bool,
     statuses: BTreeMap<ShardId, TxnStatus>,
@@ -78,6 +80,7 @@ impl Resolver {
         Self {
             id,
             participants,
+            skipped: Vec::new(),
             should_fence,
             statuses: BTreeMap::new(),
             has_rechecked: false,
@@ -110,6 +113,11 @@ impl Resolver {
             was_decided: true,
             ..Self::new(id, shards, false)
         }
+    }
+
+    /// Returns a resolver that sends no decision to the `skipped` shards.
+    pub(crate) fn skipping(self, skipped: Vec<ShardId>) -> Self {
+        Self { skipped, ..self }
     }
 
     pub(crate) fn is_logging_decision(&self) -> bool {
@@ -236,6 +244,7 @@ impl Resolver {
             return Vec::new();
         }
         let mut shards = self.participants.clone();
+        shards.retain(|shard| !self.skipped.contains(shard));
         if self.is_logging_decision {
             shards.truncate(1);
         }

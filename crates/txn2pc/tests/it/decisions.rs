@@ -189,3 +189,31 @@ fn resolver_asks_the_prepared_shards_again_if_another_refuses_the_client() {
         assert_eq!(after_recheck(refusal), Some(GlobalTxnStatus::Forgotten));
     }
 }
+
+#[test]
+fn coordinator_aborts_without_the_vote_of_a_shard_that_it_has_never_reached() {
+    let aborted = Some(Outcome::Aborted(AbortReason::Unreachable(ShardId(1))));
+    let moved = Response::Votes(vec![(ShardId(1), Vote::WrongGroup)]);
+    let histories = [
+        vec![],
+        vec![RequestResult::OnlyReply(ShardReply::Split)],
+        vec![RequestResult::OnlyReply(ShardReply::Response(moved))],
+    ];
+    for mut results in histories {
+        results.push(RequestResult::Unreachable);
+        // Only the shard that has voted needs the decision.
+        assert_eq!(coordinate([&[yes(0)], &results]), (aborted.clone(), vec!["abort"]));
+    }
+}
+
+#[test]
+fn coordinator_waits_for_a_shard_that_any_attempt_may_have_reached() {
+    let histories: [&[RequestResult]; 3] = [
+        &[RequestResult::Timeout],
+        &[RequestResult::Reply(ShardReply::Split), RequestResult::Unreachable],
+        &[vote(1, Vote::WrongGroup), RequestResult::Unreachable],
+    ];
+    for results in histories {
+        assert_eq!(coordinate([&[yes(0)], results]), (None, vec!["status"; 2]), "{results:?}");
+    }
+}

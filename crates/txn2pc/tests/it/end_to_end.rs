@@ -3,14 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use protocol::NodeId;
 use testkit::{Layer, TestCluster, b};
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{
     AbortReason, AckAt, Client, Command, Compare, Error, GlobalTxnStatus, MiniTransaction, Op,
-    OpResult, Query, QueryResult, ShardId, TxnHandle,
-    layer::{ShardReply, ShardRequest, TxnStatus},
+    OpResult, ShardId, TxnHandle, layer::ShardRequest,
 };
 
 /// Starts groups 1 and 2 on three shared nodes. Group 3 runs on three others and has not joined.
@@ -290,93 +287,12 @@ async fn transactions_that_wait_for_each_other_both_commit() {
     cluster.stop_all().await;
 }
 
-/// Two of the three nodes that host groups 1 and 2.
-const MAJORITY: [NodeId; 2] = [NodeId(11), NodeId(12)];
-
-/// Stops the shardmaster and [`MAJORITY`], and lets `count` writes end with an unknown outcome.
-async fn time_out_writes(
-    cluster: &mut TestCluster,
-    client: &Client,
-    count: usize,
-) -> Vec<TxnHandle> {
-    cluster.stop_masters().await;
-    for node in MAJORITY {
-        cluster.stop(node).await;
-    }
-    let mut writer = client.clone();
-    writer.timeout = Duration::ZERO;
-    let write =
-        async |_| match writer.txn(MiniTransaction::single(account(0), Op::Put(b("1")))).await {
-            Err(Error::OutcomeUnknown(handle)) => handle,
-            other => panic!("{other:?}"),
-        };
-    join_all((0..count).map(write)).await
-}
-
 pub async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !holds().await {
         assert!(Instant::now() < deadline, "timed out: {what}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-}
-
-#[tokio::test]
-async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
-    let mut cluster = start_cluster().await;
-    let limits = txn2pc::Limits { max_unknown: 64, ..txn2pc::Limits::DEFAULT };
-    let client =
-        Client::wrap(cluster.shard_client(1), limits, 1).with_timeout(Duration::from_secs(1));
-    let put = || client.update(account(0), Vec::new(), vec![Op::Put(b("0"))]);
-    wait_until("the first put registers", async || put().await.is_ok()).await;
-    let mut handles = time_out_writes(&mut cluster, &client, limits.max_unknown + 1).await;
-    handles.sort_by_key(|handle| handle.id);
-    for node in MAJORITY {
-        cluster.start(node).await;
-    }
-    let status = async |index: usize| {
-        let (id, shard) = (handles[index].id, handles[index].participants[0]);
-        let _ = put().await; // Lets the shard discard closed records.
-        match client.request(ShardRequest::Query(vec![shard], Query::TxnStatus(id, shard))).await {
-            Ok(ShardReply::QueryResult(QueryResult::TxnStatus(status))) => Some(status),
-            _ => None,
-        }
-    };
-    wait_until("the oldest is forgotten", async || status(0).await == Some(TxnStatus::Closed))
-        .await;
-    let is_kept =
-        async || matches!(status(1).await, Some(TxnStatus::Committed | TxnStatus::Aborted));
-    wait_until("the next is kept", is_kept).await;
-    cluster.stop_all().await;
-}
-
-#[tokio::test]
-async fn unknown_outcome_can_be_queried_after_outage() {
-    let mut cluster = start_cluster().await;
-    let client = cluster.txn_client(1);
-    client.txn(transfer(0, 1, 0)).await.expect("the first transaction registers");
-    let (store, handle) =
-        (client.shardkv(), time_out_writes(&mut cluster, &client, 1).await.remove(0));
-    for node in 1..=3 {
-        cluster.start(NodeId(node)).await;
-    }
-    wait_until("the shardmaster is back", async || store.latest_map().await.is_ok()).await;
-    for node in MAJORITY {
-        cluster.start(node).await;
-    }
-    let has_new_id =
-        async || store.open_request().await.is_ok_and(|open| open.id().client != handle.id.client);
-    wait_until("a new id", has_new_id).await;
-    client.resolve(&handle).await.expect("the groups are back");
-    client.drain().await;
-    client.txn(transfer(0, 1, 0)).await.expect("nothing is locked");
-    let status = if total(&client).await == 1 {
-        GlobalTxnStatus::Committed
-    } else {
-        GlobalTxnStatus::Aborted
-    };
-    assert_eq!(client.status(&handle).await, Ok(Some(status)));
-    cluster.stop_all().await;
 }
 
 #[tokio::test]

@@ -65,6 +65,7 @@ fn abort_reasons() -> Vec<AbortReason> {
         AbortReason::OutOfBounds(b("k")),
         AbortReason::StaleToken(b("k")),
         AbortReason::NoTime,
+        AbortReason::Unreachable(ShardId(300)),
         AbortReason::Conflict(id(300, 5)),
         AbortReason::Preempted,
     ]

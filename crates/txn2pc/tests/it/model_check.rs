@@ -46,6 +46,12 @@ fn leader_refuses_prepare_without_voting() {
 }
 
 #[test]
+fn coordinator_aborts_without_a_vote_while_a_resolver_runs() {
+    search(AckAt::Votes, Limits { unreachable: [false, true], resolvers: 1, ..Limits::default() });
+    search(AckAt::Votes, Limits { unreachable: [true, true], losses: 1, ..Limits::default() });
+}
+
+#[test]
 fn client_expires_and_is_forgotten() {
     let resolvers = sim::is_soak().into();
     search(AckAt::Votes, Limits { expiry: true, resolvers, ..Limits::default() });

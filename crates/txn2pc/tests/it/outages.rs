@@ -1,9 +1,7 @@
 //! Groups that are unreachable for a long time. With the `Harness`, a key's first digit is its
 //! shard.
 
-use std::time::Duration;
-
-use futures_util::{FutureExt, future::join_all};
+use futures_util::FutureExt;
 use paxosrsm::StateMachine;
 use shardkv::{
     ClientId, Gid,
@@ -14,7 +12,7 @@ use testkit::{
     Layer, TestCluster, b,
     direct::{deliver, shards_of},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use txn2pc::{
     AckAt, Error, GlobalTxnStatus, Op, Query, QueryResult, ShardId, StartTimestamp, TxnHandle,
     TxnId,
@@ -112,23 +110,6 @@ fn transaction_stays_atomic_when_group_returns_after_client_expired() {
             assert!(is_forgotten_by_group_1(&mut harness, 1));
         }
     }
-}
-
-#[tokio::test]
-async fn coordinators_end_while_group_is_away() {
-    let mut cluster = start_cluster().await;
-    let client = cluster.txn_client(1);
-    let write = || client.txn(on_each_key(&["x", "k"], Op::Put(b("v"))));
-    write().await.expect("the first transaction registers");
-    cluster.stop_all().await;
-    tokio::time::pause();
-    for result in join_all((0..10).map(|_| write())).await {
-        assert!(matches!(result, Err(Error::OutcomeUnknown(_))), "{result:?}");
-    }
-    sleep(txn2pc::Limits::DEFAULT.finish_timeout).await;
-    let started = Instant::now();
-    client.drain().await;
-    assert_eq!(started.elapsed(), Duration::ZERO, "coordinators are still running");
 }
 
 /// Group 1 has left, but still serves all shards, because group 2 is dead.

@@ -48,6 +48,8 @@ const OUTAGE_PROBES: &[&str] = &[
     "limit of unfinished transactions reached",
     "limit of unknown outcomes reached",
     "caller got no outcome in time",
+    "transaction aborted without a vote",
+    "transaction in doubt during an outage",
     "coordinator gave up",
     "recovery timed out",
     "request of a migrator failed",

@@ -157,8 +157,8 @@ async fn refused_transaction_is_not_closed_while_its_coordinator_runs() {
     }
     let shard = map.shard_of(b"a");
     let status = client.request(ShardRequest::Query(vec![shard], Query::TxnStatus(id, shard)));
-    let aborted = ShardReply::QueryResult(QueryResult::TxnStatus(TxnStatus::Aborted));
-    assert_eq!(status.await, Ok(aborted));
+    let not_closed = ShardReply::QueryResult(QueryResult::TxnStatus(TxnStatus::Absent));
+    assert_eq!(status.await, Ok(not_closed));
     cluster.stop_all().await;
 }
 

@@ -138,9 +138,6 @@ impl ShardedStore {
                 self.probes.hit("outcome unknown");
                 Completion::Unknown
             }
-            // A real connection delivers each attempt at most once. Here, a replica can refuse an
-            // attempt and then apply its duplicate.
-            Error::Unreachable(_) if self.has_duplicates => Completion::Unknown,
             Error::Unreachable(_) | Error::TooLarge => Completion::Fail,
             Error::NoSpace(_) => {
                 self.probes.hit("write refused for space");

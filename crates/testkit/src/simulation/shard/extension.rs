@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use paxosrsm::message::ClientRequest;
+use paxosrsm::{clerk::AttemptResult, message::ClientRequest};
 use protocol::NodeId;
 use shardkv::server::ReplicaContext;
 use sim::{CheckResult, ClusterView, World};
@@ -28,6 +28,17 @@ pub(super) trait Extension {
 
     /// Notes that `client` sends `request` to a group.
     fn on_send(&self, store: &mut ShardedStore, client: usize, request: &ClientRequest) {}
+
+    /// Notes how the `request` that `client` has sent to replica `to` has ended.
+    fn on_result(
+        &self,
+        store: &mut ShardedStore,
+        client: usize,
+        to: NodeId,
+        request: &ClientRequest,
+        result: &AttemptResult,
+    ) {
+    }
 
     /// Notes that `core` has replaced another leader.
     fn on_new_leader(&self, store: &mut ShardedStore, core: &Node) {}

@@ -16,7 +16,7 @@ use paxosrsm::{
 use protocol::{NodeId, Time};
 use sim::Fault;
 
-use super::{Callback, Io, ShardedStore};
+use super::{Callback, Io, ShardedStore, node::gid_of};
 
 /// How long an administrator tries to reach the shardmaster.
 pub const SHARDMASTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,7 +85,13 @@ impl ShardedStore {
         self.complete(io, timeout, request_id, AttemptResult::NoReply);
         let is_duplicated =
             io.now < self.fault_phase_end && io.rng.chance(self.link_profile.duplication);
-        for copy in 0..=u8::from(is_duplicated) {
+        // A connection delivers a command at most once, and clients rely on that. So its duplicate arises
+        // as it does in reality: the connection breaks, and the client sends again what is still on its way.
+        let is_broken = is_duplicated && attempt.request.is_command;
+        if is_broken {
+            self.complete(io, attempt.delay + LATENCY.0, request_id, AttemptResult::NoReply);
+        }
+        for copy in 0..=u8::from(is_duplicated && !is_broken) {
             let (delay, attempt) = (attempt.delay + self.random_latency(io), attempt.clone());
             self.schedule(io, delay, move |store, io| {
                 if copy > 0 || store.pending.in_transit.remove(&request_id) {
@@ -108,6 +114,9 @@ impl ShardedStore {
             return;
         }
         if self.hosts.down.contains(&to) {
+            if self.silent_groups.contains(&gid_of(to)) {
+                return;
+            }
             return self.complete(io, LATENCY.1, request_id, AttemptResult::Unreachable);
         }
         io.request(Duration::ZERO, to, request_id, Request::Client(request));

@@ -190,11 +190,6 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
         Some(outage) => outage_plan(seed, params, outage, &targets),
         None => FaultPlan::random(seed, &targets, FAULT_PHASE),
     };
-    // A client that is told of its expiry or of a full disk assumes that the attempt had no duplicate;
-    // see `kv::random_run`.
-    if params.limits.shardkv.id_lifetime == SHORT_ID_LIFETIME || params.full_disks.is_some() {
-        plan.profile.duplication = 0;
-    }
     for (_, fault) in &mut plan.faults {
         // A partition isolates every node that it does not list, so add the untargeted nodes.
         if let Fault::Partition(groups) = fault {

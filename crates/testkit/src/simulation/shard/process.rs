@@ -70,6 +70,12 @@ impl Executor {
 }
 
 impl ShardedStore {
+    /// Returns the time at which the processes ran last.
+    #[cfg(feature = "txn2pc")]
+    pub(super) fn now(&self) -> Time {
+        Time(self.executor.now.load(Relaxed))
+    }
+
     /// Runs all processes until each waits for a reply or a timer.
     pub(super) fn run_processes(&mut self, io: &mut Io) {
         self.executor.now.store(io.now.0, Relaxed);
@@ -195,7 +201,11 @@ impl Environment for Process {
         let Self { client, node, .. } = *self;
         self.wait_for(move |store, io, done| {
             store.extensions().iter().for_each(|it| it.on_send(store, client, &request));
-            let callback: Callback<_> = Box::new(|store, _, result| {
+            let sent = request.clone();
+            let callback: Callback<_> = Box::new(move |store, _, result| {
+                for extension in store.extensions() {
+                    extension.on_result(store, client, to, &sent, &result);
+                }
                 if let AttemptResult::Members(_) = result {
                     store.probes.hit("client learned new members");
                 }

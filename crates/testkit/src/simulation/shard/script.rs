@@ -277,8 +277,15 @@ impl ShardedCluster {
         }
     }
 
+    /// Crashes all replicas of a group with their machines, so that clients get no answer at all.
+    pub fn silence_group(&mut self, gid: u32) {
+        self.stop_group(gid);
+        self.world.system.silent_groups.insert(Gid(gid));
+    }
+
     /// Restarts all replicas of a group.
     pub fn start_group(&mut self, gid: u32) {
+        self.world.system.silent_groups.remove(&Gid(gid));
         for node in self.world.system.params.members(Gid(gid)) {
             self.inject(Fault::Restart(node));
         }

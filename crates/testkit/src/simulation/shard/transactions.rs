@@ -1,11 +1,12 @@
 //! What `txn2pc` adds to the simulation: coordinators, and a recovery manager at each replica.
 //!
-//! The invariants of the clients' history are in `workload.rs` and `fresh_keys.rs`. One more is checked
-//! after every event:
+//! The invariants of the clients' history are in `workload.rs` and `fresh_keys.rs`. Two more are checked
+//! after every event: that of `in_doubt.rs`, and this one:
 //!
 //! - **Isolation:** a key does not change while a prepared transaction has it locked.
 
 mod fresh_keys;
+mod in_doubt;
 mod plain;
 pub mod script;
 pub(super) mod workload;
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use histcheck::{StepKind, TxnStep, TxnVerdict, check_serializable};
-use paxosrsm::{Slot, message::ClientRequest};
+use paxosrsm::{Slot, clerk::AttemptResult, message::ClientRequest};
 use protocol::{Gid, NodeId};
 use shardkv::{ClientId, SeqNum, server::ReplicaContext};
 use sim::{CheckResult, ClusterView, World};
@@ -43,6 +44,7 @@ pub struct Transactions {
     /// The running operation of the client in `plain.rs`.
     pub(super) pending_plain: Option<TxnStep>,
     fresh_writes: Vec<fresh_keys::FreshWrite>,
+    attempts: in_doubt::Attempts,
     /// The input of the recovery manager of each replica of a group.
     notifications: BTreeMap<NodeId, mpsc::Sender<Bytes>>,
     /// The first sequence number that was seen under each client id.
@@ -112,6 +114,17 @@ impl Extension for Txn2pc {
         }
     }
 
+    fn on_result(
+        &self,
+        store: &mut ShardedStore,
+        client: usize,
+        to: NodeId,
+        request: &ClientRequest,
+        result: &AttemptResult,
+    ) {
+        store.note_attempt(client, to, request, result);
+    }
+
     fn on_new_leader(&self, store: &mut ShardedStore, core: &Node) {
         if participant(core).is_some_and(|it| !it.prepared().is_empty()) {
             store.probes.hit("leader replaced with a prepared transaction");
@@ -129,6 +142,7 @@ impl Extension for Txn2pc {
         }
         for (_, shard) in participant(core).iter().flat_map(|it| it.group().served_shards()) {
             for (id, intent) in &shard.attachment.intents {
+                store.check_in_doubt(node, *id)?;
                 for key in intent.writes.iter().map(|(key, _)| key).chain(&intent.reads) {
                     let version = shard.table().get(key).map(|entry| entry.version);
                     store.check_lock(node, *id, key, version)?;

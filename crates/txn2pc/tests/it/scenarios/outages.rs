@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use shardkv::{ClientId, SeqNum};
 use testkit::{
     Layer, b,
     simulation::{
@@ -12,7 +13,7 @@ use testkit::{
         sim_cluster::scenario,
     },
 };
-use txn2pc::{Error, GlobalTxnStatus, Limits, Op, TxnHandle, layer::Outcome};
+use txn2pc::{Error, GlobalTxnStatus, Limits, Op, ShardId, TxnHandle, TxnId, layer::Outcome};
 
 use super::{basics::expected_values, faults::poll_until};
 use crate::fixture::on_each_key;
@@ -39,6 +40,32 @@ fn write(cluster: &mut ShardedCluster, client: usize, keys: &[&str]) -> Result<(
     cluster.run_async(client, async |client| {
         client.with_timeout(Duration::from_secs(1)).txn(body).await.map(drop)
     })
+}
+
+/// Stops the groups of [`DOWN`], and lets requests to them time out instead of being refused.
+fn silence(cluster: &mut ShardedCluster) {
+    for gid in DOWN {
+        cluster.silence_group(gid);
+    }
+}
+
+/// Sets `keys` to `new` while one of their groups is silent, and returns the handle.
+#[track_caller]
+fn write_without_outcome(cluster: &mut ShardedCluster, client: usize, keys: &[&str]) -> TxnHandle {
+    match write(cluster, client, keys) {
+        Err(Error::OutcomeUnknown(handle)) => handle,
+        other => panic!("a transaction of a silent group ends with {other:?}"),
+    }
+}
+
+fn status(
+    cluster: &mut ShardedCluster,
+    client: usize,
+    handle: &TxnHandle,
+) -> Option<GlobalTxnStatus> {
+    let handle = handle.clone();
+    let status = cluster.run_async(client, async move |it| it.status(&handle).await);
+    status.expect("all groups of the transaction answer")
 }
 
 /// Sets `keys` to `new`, and returns when the commit is acknowledged but no decision has arrived.
@@ -81,10 +108,8 @@ fn client_delivers_a_commit_to_a_group_that_returns_after_the_coordinator_gave_u
 fn transaction_is_found_by_its_id_without_the_shardmaster() {
     scenario(1, |seed| {
         let (mut cluster, [client, other]) = start(seed, Limits::DEFAULT);
-        DOWN.into_iter().for_each(|gid| cluster.stop_group(gid));
-        let Err(Error::OutcomeUnknown(handle)) = write(&mut cluster, client, &["2", "4"]) else {
-            panic!("a transaction of a silent group has no outcome")
-        };
+        silence(&mut cluster);
+        let handle = write_without_outcome(&mut cluster, client, &["2", "4"]);
         cluster.start_group(3);
         cluster.run_for(Duration::from_secs(3));
         let only_id = TxnHandle { participants: Vec::new(), ..handle };
@@ -101,12 +126,9 @@ fn at_the_limit_of_unfinished_transactions_only_those_of_the_silent_group_are_re
         let (mut cluster, [client, _]) = start(seed, limits);
         // The second outage shows that the client has finished the transactions of the first.
         for _ in 0..2 {
-            DOWN.into_iter().for_each(|gid| cluster.stop_group(gid));
-            let handles =
-                [["2a", "4a"], ["4b", "4c"]].map(|keys| match write(&mut cluster, client, &keys) {
-                    Err(Error::OutcomeUnknown(handle)) => handle,
-                    other => panic!("{other:?}"),
-                });
+            silence(&mut cluster);
+            let handles = [["2a", "4a"], ["4b", "4c"]]
+                .map(|keys| write_without_outcome(&mut cluster, client, &keys));
             let refused = write(&mut cluster, client, &["2", "4"]);
             assert!(
                 matches!(refused, Err(Error::Store(shardkv::Error::Unreachable(_)))),
@@ -146,7 +168,7 @@ fn transactions_of_a_silent_group_do_not_delay_the_resolution_of_others() {
     scenario(2, |seed| {
         let (mut cluster, [crashing, other]) =
             start(seed, Limits { max_resolvers: 1, ..Limits::DEFAULT });
-        DOWN.into_iter().for_each(|gid| cluster.stop_group(gid));
+        silence(&mut cluster);
         cluster.submit_txn(other, on_each_key(&["2a", "3a", "4a"], Op::Put(b("new"))));
         cluster.run_for(Duration::from_millis(500));
         commit_without_decision(&mut cluster, crashing, &["2", "3"]);
@@ -156,5 +178,135 @@ fn transactions_of_a_silent_group_do_not_delay_the_resolution_of_others() {
             "both decisions are lost"
         );
         assert_eq!(write(&mut cluster, other, &["2", "3"]), Ok(()));
+    });
+}
+
+#[test]
+fn transaction_that_never_reached_a_group_is_not_applied_and_unlocks_its_other_keys() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, other]) = start(seed, Limits::DEFAULT);
+        // With one replica left, the group answers, but has no leader.
+        cluster.crash(31);
+        cluster.crash(32);
+        cluster.run_for(Duration::from_secs(3));
+        for keys in [&["2", "4"][..], &["4", "4b"]] {
+            let error = write(&mut cluster, client, keys).expect_err("group 3 is down").to_string();
+            assert!(error.starts_with("not applied") && error.contains("group 3"), "{error}");
+        }
+        assert_eq!(cluster.snapshot_read(other, &["2"]), expected_values(&["old"]));
+        assert_eq!(write(&mut cluster, other, &["2", "3"]), Ok(()));
+    });
+}
+
+#[test]
+fn transaction_that_writes_nothing_is_abandoned_when_a_group_is_silent() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, other]) = start(seed, Limits::DEFAULT);
+        silence(&mut cluster);
+        let read = on_each_key(&["2", "4"], Op::Get);
+        let result = cluster.run_async(client, async |client| client.txn(read).await);
+        assert!(matches!(result, Err(Error::Store(shardkv::Error::Unreachable(_)))), "{result:?}");
+        assert_eq!(write(&mut cluster, other, &["2"]), Ok(()));
+    });
+}
+
+#[test]
+fn closure_that_ends_after_the_timeout_is_committed() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, reader]) = start(seed, Limits::DEFAULT);
+        let result = cluster.run_async(client, async |client| {
+            let slow = |txn: txn2pc::Txn| {
+                let pause = client.shardkv().environment().sleep(2 * client.timeout);
+                async move {
+                    pause.await;
+                    txn.put("2", "new");
+                    Ok(())
+                }
+            };
+            client.run(slow).await
+        });
+        assert_eq!(result, Ok(()));
+        assert_eq!(cluster.snapshot_read(reader, &["2"]), expected_values(&["new"]));
+    });
+}
+
+#[test]
+fn transaction_without_any_time_left_is_not_sent() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, _]) = start(seed, Limits::DEFAULT);
+        let commands = cluster.applied_commands(1).count();
+        let result = cluster.run_async(client, async |mut client| {
+            client.timeout = Duration::ZERO;
+            client.txn(on_each_key(&["2"], Op::Put(b("new")))).await
+        });
+        cluster.run_for(Duration::from_millis(100));
+        assert_eq!(
+            (result, cluster.applied_commands(1).count()),
+            (Err(Error::Contended), commands)
+        );
+    });
+}
+
+/// A store that is restored from a backup has the writes of the old store, but none of its records.
+#[test]
+fn only_a_transaction_under_an_id_of_this_store_is_resolved_as_aborted() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, operator]) = start(seed, Limits::DEFAULT);
+        let unsent = cluster.run_async(client, async |it| it.shardkv().open_request().await);
+        let own = unsent.expect("the client has an id").id();
+        let foreign =
+            TxnId { client: ClientId { nonce: 77, ..own.client }, seq: SeqNum(own.seq.0 + 1) };
+        let statuses = [foreign, own].map(|id| {
+            let handle = TxnHandle { id, participants: vec![ShardId(0)] };
+            cluster.run_async(operator, async move |it| it.resolve(&handle).await)
+        });
+        assert_eq!(statuses, [Ok(None), Ok(Some(GlobalTxnStatus::Aborted))]);
+    });
+}
+
+#[test]
+fn coordinator_ends_while_a_group_is_silent() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, _]) = start(seed, Limits::DEFAULT);
+        silence(&mut cluster);
+        write_without_outcome(&mut cluster, client, &["2", "4"]);
+        cluster.run_for(Limits::DEFAULT.finish_timeout);
+        let waited = cluster.run_async(client, async |client| {
+            let started = client.shardkv().environment().now();
+            client.drain().await;
+            client.shardkv().environment().now().since(started)
+        });
+        assert!(waited < Duration::from_millis(100), "the coordinator runs for {waited:?} more");
+    });
+}
+
+#[test]
+fn unknown_outcome_can_be_queried_after_the_client_has_taken_a_new_id() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, _]) = start(seed, Limits::DEFAULT);
+        cluster.silence_group(3);
+        let handle = write_without_outcome(&mut cluster, client, &["2", "4"]);
+        cluster.start_group(3);
+        cluster.run_for(Duration::from_secs(5));
+        let next = cluster.run_async(client, async |it| it.shardkv().open_request().await);
+        assert_ne!(next.expect("an id").id().client, handle.id.client);
+        assert_eq!(write(&mut cluster, client, &["2", "4"]), Ok(()));
+        assert_eq!(status(&mut cluster, client, &handle), Some(GlobalTxnStatus::Aborted));
+    });
+}
+
+#[test]
+fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
+    scenario(1, |seed| {
+        let (mut cluster, [client, _]) = start(seed, Limits { max_unknown: 2, ..Limits::DEFAULT });
+        silence(&mut cluster);
+        let handles = [(); 3].map(|()| write_without_outcome(&mut cluster, client, &["4"]));
+        cluster.start_group(3);
+        cluster.run_for(Duration::from_secs(5));
+        // This write tells the shard which requests are closed.
+        assert_eq!(write(&mut cluster, client, &["4"]), Ok(()));
+        let statuses = handles.map(|handle| status(&mut cluster, client, &handle));
+        let aborted = Some(GlobalTxnStatus::Aborted);
+        assert_eq!(statuses, [Some(GlobalTxnStatus::Forgotten), aborted, aborted]);
     });
 }

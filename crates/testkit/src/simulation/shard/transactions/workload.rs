@@ -249,6 +249,9 @@ impl ShardedStore {
             Err(Error::Store(shardkv::Error::NoSpace(_))) => {
                 self.probes.hit("transaction refused for space")
             }
+            Err(Error::Store(shardkv::Error::Unreachable(cause))) if cause.contains("owner of") => {
+                self.probes.hit("transaction aborted without a vote")
+            }
             _ => {}
         }
         self.record_outcome(now, kind, result.ok());
