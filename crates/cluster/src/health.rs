@@ -13,11 +13,12 @@ mod whole_store;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+use bytesize::ByteSize;
 use net::Addr;
 use paxos::{Membership, PeerHealth};
 use paxosrsm::{
     consensus::Role,
-    memory::MemoryUse,
+    memory::{MemoryUse, Overhead},
     message::{NodeStatus, ReplicaStatus},
 };
 use protocol::{Gid, NodeId};
@@ -410,7 +411,12 @@ impl GroupStatus {
                 ));
             }
         }
-        self.replicas().find(|replica| replica.is_full).map(|replica| out_of_space(replica.me))
+        let full = self.replicas().find(|replica| replica.is_full)?;
+        let at_limit = full.memory.filter(|memory| memory.data_bytes >= memory.data_limit_bytes);
+        Some(match at_limit.and_then(describe_overhead) {
+            Some(overhead) => format!("{}; {overhead}", out_of_space(full.me)),
+            None => out_of_space(full.me),
+        })
     }
 
     /// Returns whether any node is out of space.
@@ -482,6 +488,26 @@ impl GroupStatus {
         parts.extend(self.nodes.iter().filter_map(|(node, _)| self.remark(*node)));
         Health(state, parts.join("; "))
     }
+}
+
+/// Says what fills a node's memory, if more than a tenth of the limit is not keys and values.
+#[must_use]
+pub fn describe_overhead(memory: MemoryUse) -> Option<String> {
+    let Overhead { record_bytes, pending_bytes, cache_bytes } = memory.overhead;
+    let total_bytes = memory.overhead.total_bytes();
+    if total_bytes <= memory.data_limit_bytes / 10 {
+        return None;
+    }
+    let mut parts = [
+        (record_bytes, "outcomes of requests, which go 30 minutes after their clients"),
+        (pending_bytes, "locks, prepared transactions and moves, which go when they end"),
+        (cache_bytes, "results for retries and changes for watches, which go when space is short"),
+    ];
+    parts.sort_unstable();
+    let large_parts = parts.iter().rev().filter(|(bytes, _)| *bytes > total_bytes / 10);
+    let texts: Vec<String> =
+        large_parts.map(|(bytes, what)| format!("{} are {what}", ByteSize(*bytes))).collect();
+    Some(format!("of its data, {}", texts.join("; ")))
 }
 
 /// Returns the alarm for a node that refuses writes.

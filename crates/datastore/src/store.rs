@@ -18,6 +18,7 @@ use paxosrsm::{
     LazySnapshot,
     RequestError::{Malformed, TooLarge},
     SnapshotReader, StateMachine,
+    memory::{Overhead, Space},
     state_machine::{InvalidRequest, read_serde},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -28,7 +29,7 @@ use txn2pc::{Participant, layer::ShardTxns};
 use crate::{Command, LAYER, Query, QueryResult, Response, StoreScheduler};
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
-const SNAPSHOT_VERSION: u8 = 0x22;
+const SNAPSHOT_VERSION: u8 = 0x23;
 
 /// The state machine of one replica group of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,8 +131,15 @@ impl<P: Lower> StateMachine for Store<P> {
         matches!(query, Query::Txn2pc(query) if P::allows_stale_read(query))
     }
 
-    fn needs_space(&self, command: &Command) -> bool {
-        matches!(command, Command::Txn2pc(command) if self.participant.needs_space(command))
+    /// This layer's own commands add only histories, which shrink when space runs short.
+    fn needed_space(&self, command: &Command) -> Space {
+        let Command::Txn2pc(command) = command else { return Space::None };
+        self.participant.needed_space(command)
+    }
+
+    fn growth_bytes(&self, command: &Command) -> usize {
+        let Command::Txn2pc(command) = command else { return 0 };
+        self.participant.growth_bytes(command)
     }
 
     /// Writes wait while a backup has paused the group.
@@ -157,7 +165,12 @@ impl<P: Lower> StateMachine for Store<P> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.participant.memory_bytes()
+        self.participant.memory_bytes() + self.history_budget.memory_bytes()
+    }
+
+    fn overhead(&self) -> Overhead {
+        let cache_bytes = self.history_budget.memory_bytes();
+        self.participant.overhead() + Overhead { cache_bytes, ..Overhead::default() }
     }
 
     fn keeps_old_version(&self) -> bool {

@@ -17,7 +17,7 @@ use shardkv::ShardId;
 use table::{Change, KeyRange, Table, Version};
 
 pub use progress::{Position, WatchEnded, WatchProgress};
-pub use watchers::{MAX_HELD_QUERIES, MAX_HOLD, Watchers};
+pub use watchers::{MAX_HELD_QUERIES, MAX_HELD_QUERY_BYTES, MAX_HOLD, Watchers};
 
 /// The maximum number of changes that one query examines, including those outside its range.
 pub const MAX_EXAMINED_CHANGES: usize = 4096;

@@ -444,6 +444,23 @@ pub enum Refusal {
     TableFull(TableLimit),
 }
 
+impl Refusal {
+    /// Returns the bytes of the names and edges that it contains.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Conflict { name, .. }
+            | Self::Died { name, .. }
+            | Self::Wounded { name, .. }
+            | Self::LockDelay(name)
+            | Self::NotHeld(name) => name.0.len(),
+            Self::Deadlock(edges) => {
+                edges.iter().map(|edge| size_of::<WaitEdge>() + edge.name.0.len()).sum()
+            }
+            _ => 0,
+        }
+    }
+}
+
 fn format_cycle(edges: &[WaitEdge]) -> String {
     edges.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }

@@ -9,6 +9,7 @@ use paxosrsm::{
     LazySnapshot,
     RequestError::Malformed,
     SnapshotReader, StateMachine,
+    memory::{Overhead, Space},
     state_machine::{InvalidRequest, read_serde},
 };
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     CancelReason, Command, LockEvent, OwnerOptions, Policy, Refusal, Reply, TableState, Token,
     message::{LockServiceReply, LogEntry, Query},
+    table::{ENTRY_BYTES, OWNER_BYTES},
 };
 pub use leader::LockScheduler;
 
@@ -153,8 +155,34 @@ impl StateMachine for LockStateMachine {
         }
     }
 
-    fn needs_space(&self, command: &LogEntry) -> bool {
-        matches!(command, LogEntry::Client(Command::Open { .. } | Command::Acquire(_)))
+    fn needed_space(&self, command: &LogEntry) -> Space {
+        match command {
+            LogEntry::Client(Command::Open { .. }) => Space::Headroom,
+            // A retry only asks for the reply to its first attempt.
+            LogEntry::Client(Command::Acquire(acquire))
+                if !self.state.has_seen(acquire.request_id) =>
+            {
+                Space::Headroom
+            }
+            _ => Space::None,
+        }
+    }
+
+    fn growth_bytes(&self, command: &LogEntry) -> usize {
+        match command {
+            LogEntry::Client(Command::Open { .. }) => OWNER_BYTES,
+            LogEntry::Client(Command::Acquire(acquire)) => acquire.specs.len() * ENTRY_BYTES,
+            _ => 0,
+        }
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        (self.state.memory_bytes() + self.state.refusal_bytes()) as u64
+    }
+
+    /// The locks are no keys, and go when their sessions end.
+    fn overhead(&self) -> Overhead {
+        Overhead { pending_bytes: self.memory_bytes(), ..Overhead::default() }
     }
 
     /// The long polls of those who wait for a lock must not keep its holder from releasing it.

@@ -17,6 +17,7 @@ use protocol::Time;
 
 use crate::{Command, Grant, LockEvent, Owner, Policy, Reply};
 pub use state::TableState;
+pub(crate) use state::{ENTRY_BYTES, OWNER_BYTES};
 pub(crate) use timers::RETRY_INTERVAL;
 pub use timers::Timers;
 pub use view::{HolderView, LockView, MAX_LOCKS_SHOWN, TableView, WaiterView};

@@ -6,7 +6,8 @@
 
 #![deny(clippy::disallowed_methods)]
 
-mod application;
+mod admission;
+pub(crate) mod application;
 mod backlog;
 mod clock;
 mod divergence;

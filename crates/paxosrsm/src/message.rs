@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     consensus::{Level, Membership, MembershipChange, RequestError, Slot, Status, Stop},
-    memory::MemoryUse,
+    memory::{MemoryUse, Overhead, Priority},
     snapshot::{ChunkRequest, Digest, Job, JobResult},
     state_machine::InvalidRequest,
 };
@@ -157,6 +157,8 @@ pub struct PeerHeadroom {
     pub disk: u64,
     /// The bytes before its memory limit.
     pub memory: u64,
+    /// For each [`Priority`], the bytes before the end of its share of the reserve of memory.
+    pub reserve: [u64; Priority::ALL.len()],
 }
 impl Immediate for PeerHeadroom {
     const SAFE_BECAUSE: &'static str = "it only limits which commands the leader admits";
@@ -291,6 +293,8 @@ pub struct ReplicaStatus {
     pub state_bytes: u64,
     /// The state machine's [estimate](crate::StateMachine::memory_bytes) of its memory.
     pub state_memory_bytes: u64,
+    /// The parts of that memory that are not data.
+    pub state_overhead: Overhead,
     /// The latest measurement of the node's memory, if that has a limit.
     pub memory: Option<MemoryUse>,
     /// Whether a record has been waiting too long for the disk.

@@ -21,11 +21,15 @@ use crate::state_machine::{
 };
 use crate::{
     consensus::RequestError,
+    memory::{Overhead, Priority, Space},
     service::{MAX_REQUESTS, Service},
 };
 
 /// The default capacity of the session table.
 pub const MAX_SESSIONS: usize = 131_072;
+
+/// The memory of a session in bytes, without the contents of its response.
+const SESSION_BYTES: usize = 96;
 
 /// The format of the session table in a snapshot.
 const FORMAT_VERSION: u8 = 2;
@@ -112,6 +116,8 @@ pub enum Response<R> {
 struct Session<R> {
     seq: SeqNum,
     response: Option<R>,
+    /// The encoded size of `response`, which stands for the memory of its contents.
+    response_bytes: usize,
 }
 
 impl<R> Session<R> {
@@ -128,6 +134,8 @@ pub struct Sessions<S: Service> {
     /// Ordered by last use. The order depends only on the log, not on hash values.
     sessions: LruCache<ClientId, Session<S::Response>>,
     next_client_id: u64,
+    /// The encoded size of all cached responses.
+    response_bytes: usize,
 }
 
 impl<S: Service> Sessions<S> {
@@ -159,8 +167,20 @@ impl<S: Service> Sessions<S> {
     fn register(&mut self, nonce: u64) -> ClientId {
         let client = ClientId { number: self.next_client_id, nonce };
         self.next_client_id += 1;
-        self.sessions.insert(client, Session { seq: SeqNum(0), response: None });
+        self.sessions.insert(client, Session { seq: SeqNum(0), response: None, response_bytes: 0 });
         client
+    }
+
+    /// Counts the response that is cached for `client`, in place of its earlier one.
+    fn count_response(&mut self, client: ClientId) {
+        let Some(session) = self.sessions.peek_mut(&client) else { return };
+        let mut encoded = Vec::new();
+        if let Some(response) = &session.response {
+            response.encode(&mut encoded);
+        }
+        self.response_bytes -= session.response_bytes;
+        session.response_bytes = encoded.len();
+        self.response_bytes += session.response_bytes;
     }
 
     /// Wraps `service` with a table of [`MAX_SESSIONS`] sessions.
@@ -171,10 +191,16 @@ impl<S: Service> Sessions<S> {
 
     /// Wraps `service` with a table of `limit` sessions, but at least one.
     ///
-    /// Each session caches a full response, so large responses call for a small limit.
+    /// Each session caches a full response, which counts toward the [memory limit](crate::Builder::memory).
+    /// Large responses therefore call for a small `limit`.
     #[must_use]
     pub fn with_limit(service: S, limit: usize) -> Self {
-        Self { service, sessions: LruCache::new(limit.max(1)), next_client_id: 1 }
+        Self {
+            service,
+            sessions: LruCache::new(limit.max(1)),
+            next_client_id: 1,
+            response_bytes: 0,
+        }
     }
 
     /// Returns the service.
@@ -215,8 +241,19 @@ impl<S: Service> StateMachine for Sessions<S> {
 
     fn apply(&mut self, command: Self::Command) -> Self::Response {
         match command {
-            Command::Register { nonce } => Response::Registered(self.register(nonce)),
-            Command::Execute { client, seq, command } => self.execute(client, seq, command),
+            Command::Register { nonce } => {
+                if self.sessions.len() == self.sessions.capacity()
+                    && let Some((_, evicted)) = self.sessions.iter().next()
+                {
+                    self.response_bytes -= evicted.response_bytes;
+                }
+                Response::Registered(self.register(nonce))
+            }
+            Command::Execute { client, seq, command } => {
+                let response = self.execute(client, seq, command);
+                self.count_response(client);
+                response
+            }
             Command::Idempotent(command) => Response::Done(self.service.apply(command)),
         }
     }
@@ -251,14 +288,21 @@ impl<S: Service> StateMachine for Sessions<S> {
         S::allows_stale_read(query)
     }
 
-    fn needs_space(&self, command: &Self::Command) -> bool {
+    fn needed_space(&self, command: &Self::Command) -> Space {
         match command {
-            // A client needs a session in order to delete.
-            Command::Register { .. } => false,
-            Command::Execute { command, .. } | Command::Idempotent(command) => {
-                self.service.needs_space(command)
+            Command::Execute { command, .. } | Command::Idempotent(command)
+                if self.service.needs_space(command) =>
+            {
+                Space::Headroom
             }
+            // Any command of the service may be the one that frees space, and it needs a session.
+            Command::Register { .. } | Command::Execute { .. } => Space::Reserve(Priority::Finish),
+            Command::Idempotent(_) => Space::None,
         }
+    }
+
+    fn growth_bytes(&self, command: &Self::Command) -> usize {
+        if matches!(command, Command::Register { .. }) { SESSION_BYTES } else { 0 }
     }
 
     fn query(&self, query: Self::Query) -> Self::QueryResult {
@@ -274,7 +318,12 @@ impl<S: Service> StateMachine for Sessions<S> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.service.memory_bytes()
+        self.service.memory_bytes() + self.overhead().total_bytes()
+    }
+
+    fn overhead(&self) -> Overhead {
+        let sessions = self.sessions.len() * (SESSION_BYTES + size_of::<S::Response>());
+        Overhead { record_bytes: (sessions + self.response_bytes) as u64, ..Overhead::default() }
     }
 
     /// Writes the next client id, the table's capacity, the number of sessions, each session in
@@ -307,7 +356,8 @@ impl<S: Service> StateMachine for Sessions<S> {
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
         let (sessions, next_client_id) = read_table(&read_serde(FORMAT_VERSION, input)?)?;
-        Some(Self { service: S::read_snapshot(input)?, sessions, next_client_id })
+        let response_bytes = sessions.iter().map(|(_, session)| session.response_bytes).sum();
+        Some(Self { service: S::read_snapshot(input)?, sessions, next_client_id, response_bytes })
     }
 }
 
@@ -331,7 +381,8 @@ fn read_table<R: Codec>(table: &Bytes) -> Option<(LruCache<ClientId, Session<R>>
             _ => Some(R::decode(&cached)?),
         };
         let is_issued = (1..next_client_id).contains(&client.number);
-        if !is_issued || sessions.insert(client, Session { seq, response }).is_some() {
+        let session = Session { seq, response, response_bytes: cached.len() };
+        if !is_issued || sessions.insert(client, session).is_some() {
             return None; // The id was never issued, or occurs twice.
         }
     }

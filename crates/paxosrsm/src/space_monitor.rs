@@ -9,7 +9,7 @@ use wal::{
 };
 
 use crate::{
-    memory::MemoryLimit,
+    memory::{MemoryLimit, Overhead},
     message::{Reply, Request},
 };
 
@@ -57,15 +57,20 @@ async fn report<Q, R>(
     memory: Option<&MemoryLimit>,
     may_overfill: bool,
 ) -> Option<&'static str> {
-    let (mut sizes, mut data_bytes) = (Vec::new(), 0);
+    let mut sizes = Vec::new();
+    let mut data_bytes = 0;
+    let mut overhead = Overhead::default();
     for replica in std::mem::take(replicas) {
         if let Ok(Reply::Status(status)) = replica.0.request(None, Request::Status).await {
             sizes.push(status.replica.state_bytes);
             data_bytes += status.replica.state_memory_bytes;
+            overhead = overhead + status.replica.state_overhead;
             replicas.push(replica);
         }
     }
-    let (total_bytes, mut memory) = (sizes.iter().sum(), memory.map(|it| it.measure(data_bytes)));
+
+    let total_bytes = sizes.iter().sum();
+    let mut memory = memory.map(|limit| limit.measure(data_bytes, overhead));
     if may_overfill && let Some(memory) = &mut memory {
         memory.data_limit_bytes = memory.resident_limit_bytes();
     }

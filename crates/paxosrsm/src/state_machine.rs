@@ -12,7 +12,10 @@ use serde::{Serialize, de::DeserializeOwned};
 pub use wal::snapshots::SnapshotReader;
 use wal::snapshots::WritePayload;
 
-use crate::consensus::RequestError;
+use crate::{
+    consensus::RequestError,
+    memory::{Overhead, Space},
+};
 use scheduler::Scheduler;
 
 /// A value with a binary encoding. Every serde type has one: that of bincode.
@@ -153,10 +156,17 @@ pub trait StateMachine: Sized + Send + 'static {
         false
     }
 
-    /// Returns whether the leader refuses this command when the group is out of space. Must be false
-    /// for commands that free space, or that finish work which has already begun.
-    fn needs_space(&self, _command: &Self::Command) -> bool {
-        false
+    /// Returns the space that this command needs. If the group lacks it, the leader refuses the command
+    /// before it is logged. The retry of an applied command must need none, because it would be called not
+    /// applied. Default: none.
+    fn needed_space(&self, _command: &Self::Command) -> Space {
+        Space::None
+    }
+
+    /// Returns an estimate of the memory that this command makes the state keep, beyond the command's own
+    /// size. The leader admits fewer such commands at a time. It is called for every command. Default: 0.
+    fn growth_bytes(&self, _command: &Self::Command) -> usize {
+        0
     }
 
     /// Returns whether other requests wait for this command. It is then admitted even if they have used up
@@ -190,6 +200,12 @@ pub trait StateMachine: Sized + Send + 'static {
     /// called often, and must be fast. Default: 0, so that only the resident memory counts.
     fn memory_bytes(&self) -> u64 {
         0
+    }
+
+    /// Returns the parts of [`memory_bytes`](Self::memory_bytes) that are not data. They alone use up the
+    /// [reserve](crate::memory), so they must include all that commands take from it. Default: none.
+    fn overhead(&self) -> Overhead {
+        Overhead::default()
     }
 
     /// Returns whether the machine keeps an old version of its state for a while, so that overwrites

@@ -257,7 +257,8 @@ impl Clerk {
 
     /// Stops retrying a request, and closes its id if the clerk assigned it.
     pub fn abandon(&mut self, pending: &mut PendingRequest<impl Request>) {
-        if let Some(open) = pending.open.take() {
+        if let Some(mut open) = pending.open.take() {
+            open.set_shards(self.router.shards_of(&pending.search));
             self.close_request(open);
         }
     }
@@ -285,6 +286,10 @@ impl Clerk {
     /// Allows the shards to forget a request.
     pub fn close_request(&mut self, request: OpenRequest) {
         self.open.close(request);
+    }
+
+    pub(crate) fn open_requests(&mut self) -> &mut OpenRequests {
+        &mut self.open
     }
 
     /// Returns whether this clerk has opened `id`, and has not closed it.

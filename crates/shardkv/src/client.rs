@@ -2,6 +2,7 @@
 
 #![deny(clippy::disallowed_methods)]
 
+mod closing;
 mod environment;
 mod master;
 mod runner;
@@ -166,13 +167,13 @@ struct Shared {
 
 /// Abandons a pending request when its future is dropped.
 struct RequestGuard<'a, R: Request> {
-    shared: &'a Shared,
+    client: &'a Client,
     pending: PendingRequest<R>,
 }
 
 impl<R: Request> Drop for RequestGuard<'_, R> {
     fn drop(&mut self) {
-        self.shared.clerk().abandon(&mut self.pending);
+        self.client.close_with(|clerk| clerk.abandon(&mut self.pending));
     }
 }
 
@@ -358,7 +359,7 @@ impl Client {
 
     /// Allows the shards to forget a request.
     pub fn close_request(&self, request: OpenRequest) {
-        self.shared.clerk().close_request(request);
+        self.close_with(|clerk| clerk.close_request(request));
     }
 
     /// Returns whether this client has opened `id`, and has not closed it.
@@ -465,7 +466,7 @@ impl Client {
         deadline: Time,
     ) -> Result<Option<R::Reply>, Error> {
         let (pending, mut step) = self.shared.clerk().submit(request);
-        let mut guard = RequestGuard { shared: &self.shared, pending };
+        let mut guard = RequestGuard { client: self, pending };
         let mut retries = Retries::new(deadline.since(self.environment().now()));
         loop {
             let request = match step {

@@ -18,7 +18,7 @@ pub enum Command {
     Write(WriteRequest),
     /// A change of the configuration or of a shard's ownership.
     Migrator(MigratorCommand),
-    /// A client's answer to [`Response::SessionFull`].
+    /// A client's answer to [`Response::SessionFull`], or its notice that it is idle or about to exit.
     Close(CloseRequest),
 }
 
@@ -51,11 +51,11 @@ impl WriteRequest {
 /// Tells shards exactly which requests of a client are finished, so that they discard those records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloseRequest {
-    /// The client id whose session is full.
+    /// The client id of the requests.
     pub client: ClientId,
     /// The finished requests.
     pub closed: ClosedRequests,
-    /// The shards of the refused request.
+    /// The shards that may have their records, sorted.
     pub shards: Vec<ShardId>,
 }
 

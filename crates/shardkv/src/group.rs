@@ -8,6 +8,7 @@
 mod lost;
 mod migration;
 mod queries;
+pub(crate) mod space;
 mod write;
 
 use std::collections::BTreeMap;

@@ -12,13 +12,14 @@
 
 use std::fmt::Debug;
 
+use paxosrsm::memory::Overhead;
 use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::ExpiredClients;
 
 use crate::ClientId;
 pub use crate::{
     client::{Environment, Runner},
-    group::{OwnedShard, Phase, RetiredShard},
+    group::{OwnedShard, Phase, RetiredShard, space::fits_in_place},
     open_requests::{OpenRequest, OpenRequests},
     request::{Request, Route, Verdict},
     session::{ClosedRequests, RequestId, Session, SessionItem, ShardSessions},
@@ -53,6 +54,9 @@ pub trait Attachment:
 
     /// Discards what only these clients needed. The group refuses them from now on.
     fn expire_clients(&mut self, expired: ExpiredClients);
+
+    /// Returns an estimate of all its memory. It is called often, and must be fast.
+    fn overhead(&self) -> Overhead;
 }
 
 impl Attachment for () {
@@ -71,6 +75,10 @@ impl Attachment for () {
     fn close_requests(&mut self, _: ClientId, _: &ClosedRequests) {}
 
     fn expire_clients(&mut self, _: ExpiredClients) {}
+
+    fn overhead(&self) -> Overhead {
+        Overhead::default()
+    }
 }
 
 /// Implements [`Codec`](paxosrsm::Codec) for an enum of a layer's requests or replies.

@@ -22,6 +22,8 @@ pub struct Limits {
     pub id_lifetime: Duration,
     /// How long a client waits for the shardmaster before it goes on with its old map or id.
     pub master_timeout: Duration,
+    /// How often a client checks whether it must tell the shards of its finished requests.
+    pub close_interval: Duration,
     /// How long a request of a migrator is retried.
     pub migrator_timeout: Duration,
 }
@@ -36,6 +38,7 @@ impl Limits {
         max_waiting_calls: MAX_CALLS_PER_CONNECTION * 3 / 4,
         id_lifetime: TICK_INTERVAL.saturating_mul(LIFETIME_TICKS),
         master_timeout: Duration::from_secs(1),
+        close_interval: Duration::from_secs(1),
         // Enough for large chunks on a slow link.
         migrator_timeout: Duration::from_secs(30),
     };

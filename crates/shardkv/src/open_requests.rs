@@ -6,11 +6,15 @@
 
 #![deny(clippy::disallowed_methods)]
 
+mod unreported;
+
 use std::collections::BTreeSet;
 
 use paxosrsm::{ClientId, SeqNum};
+use shardmaster::ShardId;
 
 use crate::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId};
+use unreported::Unreported;
 
 /// The right to close one request id. It cannot be copied.
 ///
@@ -27,13 +31,22 @@ use crate::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId};
 /// }
 /// ```
 #[derive(Debug, PartialEq, Eq)]
-pub struct OpenRequest(RequestId);
+pub struct OpenRequest {
+    id: RequestId,
+    /// The shards that may have a record of the request.
+    shards: Vec<ShardId>,
+}
 
 impl OpenRequest {
     /// Returns the id, for use in messages.
     #[must_use]
     pub fn id(&self) -> RequestId {
-        self.0
+        self.id
+    }
+
+    /// Names the shards that may get a record of the request, so that they are told when it is closed.
+    pub fn set_shards(&mut self, shards: Vec<ShardId>) {
+        self.shards = shards;
     }
 }
 
@@ -43,6 +56,7 @@ pub struct OpenRequests {
     client: Option<ClientId>,
     last_seq: SeqNum,
     ids: BTreeSet<RequestId>,
+    unreported: Unreported,
 }
 
 impl OpenRequests {
@@ -52,11 +66,13 @@ impl OpenRequests {
         self.last_seq.0 += 1;
         let id = RequestId { client, seq: self.last_seq };
         self.ids.insert(id);
-        Some(OpenRequest(id))
+        Some(OpenRequest { id, shards: Vec::new() })
     }
 
-    pub(crate) fn close(&mut self, OpenRequest(id): OpenRequest) {
-        self.ids.remove(&id);
+    pub(crate) fn close(&mut self, OpenRequest { id, shards }: OpenRequest) {
+        if self.ids.remove(&id) && !shards.is_empty() {
+            self.note_finished(id, shards);
+        }
     }
 
     /// Returns whether this client has opened `id`, and has not closed it.
@@ -76,10 +92,15 @@ impl OpenRequests {
 
     /// Returns all closed requests of `client`, which must have an open one.
     pub(crate) fn closed(&self, client: ClientId) -> ClosedRequests {
-        let mut open = self.under(client);
+        self.closed_up_to(client, self.last_seq)
+    }
+
+    /// Returns the closed requests of `client` whose numbers are at most `last`.
+    fn closed_up_to(&self, client: ClientId, last: SeqNum) -> ClosedRequests {
+        let mut open = self.under(client).take_while(|seq| *seq <= last);
         let except = open.by_ref().take(MAX_OPEN_REQUESTS).collect();
         // If the list is too short for all open requests, nothing above its end counts as closed.
-        let below = open.next().unwrap_or(SeqNum(self.last_seq.0 + 1));
+        let below = open.next().unwrap_or(SeqNum(last.0 + 1));
         ClosedRequests { below, except }
     }
 
@@ -99,6 +120,7 @@ impl OpenRequests {
         // client id closes none of them: its remaining requests now carry a `first_incomplete` of 0.
         if self.ids.len() > MAX_OPEN_REQUESTS {
             self.ids.retain(|id| id.client == client);
+            self.unreported.forget_all_but(client);
         }
     }
 }

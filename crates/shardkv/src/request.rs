@@ -1,10 +1,13 @@
-//! What the [`Clerk`](crate::Clerk) needs to know of a request, and this layer's three requests.
+//! What the [`Clerk`](crate::Clerk) needs to know of a request, and this layer's requests.
 
 use bytes::Bytes;
 use paxosrsm::Codec;
 use shardmaster::{Gid, ShardId};
 
-use crate::{OpenRequests, Query, QueryResult, RequestId, Response, WriteRequest, WrongGroup};
+use crate::{
+    CloseRequest, Command, OpenRequests, Query, QueryResult, RequestId, Response, WriteRequest,
+    WrongGroup,
+};
 
 /// A command or query that a clerk can route and repeat. It may be delivered more than once.
 pub trait Request: Send {
@@ -109,6 +112,26 @@ impl Request for WriteRequest {
 
     fn may_wait(&self) -> bool {
         true
+    }
+}
+
+impl Request for CloseRequest {
+    type Reply = ();
+
+    fn route(&self) -> Route {
+        Route::EachOf(self.shards.clone())
+    }
+
+    fn is_command(&self) -> bool {
+        true
+    }
+
+    fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
+        Some(Command::Close(self.clone()).to_bytes())
+    }
+
+    fn on_reply(&mut self, _: &Bytes) -> Option<(Verdict, ())> {
+        Some((Verdict::Done, ()))
     }
 }
 

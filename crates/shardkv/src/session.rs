@@ -137,6 +137,7 @@ impl<R> Session<R> {
             self.closed.extend(closed);
             self.records
                 .retain(|(seq, record)| !closed.contains(*seq) || should_keep(*seq, record));
+            self.release_spare_capacity();
         }
     }
 
@@ -158,6 +159,22 @@ impl<R> Session<R> {
         &self.records
     }
 
+    /// Frees the room that a burst of requests has left, which [`heap_bytes`](Self::heap_bytes) omits.
+    fn release_spare_capacity(&mut self) {
+        if self.records.spilled() && self.records.len() <= self.records.capacity() / 4 {
+            self.records.shrink_to_fit();
+        }
+    }
+
+    /// Returns an estimate of the memory outside the session itself, without what the records point to.
+    ///
+    /// It depends only on the contents, so that it is equal on all replicas. A list of records is between
+    /// a quarter full and full, and counts as half full.
+    fn heap_bytes(&self) -> usize {
+        let slots = if self.records.len() > 1 { 2 * self.records.len() } else { 0 };
+        slots * size_of::<(SeqNum, R)>() + size_of_val(&*self.closed.except)
+    }
+
     fn find(&self, seq: SeqNum) -> Result<usize, usize> {
         self.records.binary_search_by_key(&seq, |(seq, _)| *seq)
     }
@@ -172,6 +189,8 @@ pub(crate) fn keep_none<Id, R>(_: Id, _: &R) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardSessions<R> {
     clients: ClientMap<Session<R>>,
+    /// The sum of [`Session::heap_bytes`].
+    heap_bytes: usize,
 }
 
 /// A part of a migrating session: its client, its closed requests if this is the first part, and at most
@@ -180,7 +199,7 @@ pub type SessionItem<R> = (ClientId, ClosedRequests, Option<(SeqNum, R)>);
 
 impl<R> Default for ShardSessions<R> {
     fn default() -> Self {
-        Self { clients: ClientMap::new() }
+        Self { clients: ClientMap::new(), heap_bytes: 0 }
     }
 }
 
@@ -191,10 +210,20 @@ impl<R: Clone> ShardSessions<R> {
         self.clients.get(client)
     }
 
-    /// Returns the session of `client`, which may be a new one.
-    pub fn open(&mut self, client: ClientId) -> &mut Session<R> {
+    /// Calls `change` with the session of `client`, which may be a new one.
+    pub fn update<T>(&mut self, client: ClientId, change: impl FnOnce(&mut Session<R>) -> T) -> T {
         let new = || Session { closed: ClosedRequests::default(), records: SmallVec::new() };
-        self.clients.get_or_insert_with(client, new)
+        let session = self.clients.get_or_insert_with(client, new);
+        self.heap_bytes -= session.heap_bytes();
+        let result = change(session);
+        self.heap_bytes += session.heap_bytes();
+        result
+    }
+
+    /// Returns an estimate of the memory of all sessions in bytes, without what their records point to.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.clients.memory_bytes() + self.heap_bytes
     }
 
     /// Returns the record of a request.
@@ -224,9 +253,17 @@ impl<R: Clone> ShardSessions<R> {
     ) {
         let sessions = self.select(|client| expired.contains(client));
         for client in Vec::from_iter(sessions.map(|(client, _)| client)) {
-            let records = &mut self.open(client).records;
-            records.retain(|(seq, record)| should_keep(RequestId { client, seq: *seq }, record));
-            if records.is_empty() {
+            let is_empty = self.update(client, |session| {
+                let records = &mut session.records;
+                records
+                    .retain(|(seq, record)| should_keep(RequestId { client, seq: *seq }, record));
+                session.release_spare_capacity();
+                if session.records.is_empty() {
+                    session.closed = ClosedRequests::default();
+                }
+                session.records.is_empty()
+            });
+            if is_empty {
                 self.clients.remove(client);
             }
         }
@@ -251,10 +288,11 @@ impl<R: Clone> ShardSessions<R> {
 
     /// Adds an item from the shard's old owner.
     pub fn install(&mut self, (client, closed, record): SessionItem<R>) {
-        let session = self.open(client);
-        session.close(&closed, |_, _| true);
-        if let Some((seq, record)) = record {
-            session.insert(seq, record);
-        }
+        self.update(client, |session| {
+            session.close(&closed, |_, _| true);
+            if let Some((seq, record)) = record {
+                session.insert(seq, record);
+            }
+        });
     }
 }

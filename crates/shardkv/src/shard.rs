@@ -10,8 +10,9 @@ use std::{
 
 use bytes::Bytes;
 use imbl::OrdMap;
+use paxosrsm::memory::Overhead;
 use serde::{Deserialize, Serialize};
-use table::{Table, Version, Write};
+use table::{History, Table, Version, Write};
 
 use crate::{Attachment, ShardSessions};
 
@@ -61,6 +62,22 @@ impl<A: Attachment> Shard<A> {
             TableUpdate::SkipTo(version) => self.table.skip_to(version),
         }
         0
+    }
+
+    /// Returns an estimate of the memory of the whole shard, in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let beside_table = self.sessions.memory_bytes() + self.changes.memory_bytes();
+        (self.table.memory_bytes() + beside_table) as u64 + self.attachment.overhead().total_bytes()
+    }
+
+    /// Returns the parts of that memory that are not keys and values.
+    pub(crate) fn overhead(&self) -> Overhead {
+        let own = Overhead {
+            record_bytes: self.sessions.memory_bytes() as u64,
+            pending_bytes: self.changes.memory_bytes() as u64,
+            cache_bytes: self.table.history().map_or(0, History::memory_bytes) as u64,
+        };
+        own + self.attachment.overhead()
     }
 
     /// Counts an operation toward the load that the group reports to the shardmaster.
@@ -115,7 +132,12 @@ pub(crate) struct ChangeTracker {
     /// The deleted keys, with the version of their deletion.
     #[serde(deserialize_with = "table::read_collection::<_, (Bytes, Version), _>")]
     deleted: OrdMap<Bytes, Version>,
+    /// The memory of the entries of both maps.
+    bytes: usize,
 }
+
+/// The memory of an entry in a map of the [`ChangeTracker`] in bytes, without its key.
+const TRACKED_KEY_BYTES: usize = 112;
 
 /// How far the number of tracked deletions may exceed the number of live keys. Beyond this the
 /// tracker is reset and the copy restarts.
@@ -153,7 +175,12 @@ impl ChangeTracker {
         self.changed.range((Excluded(version), Unbounded))
     }
 
+    fn memory_bytes(&self) -> usize {
+        self.bytes
+    }
+
     fn record(&mut self, key: &[u8], old: Option<Version>, new: Version, is_deleted: bool) {
+        let entries_before = self.changed.len() + self.deleted.len();
         if let Some(old) = old.or_else(|| self.deleted.remove(key)) {
             self.changed.remove(&old);
         }
@@ -161,6 +188,11 @@ impl ChangeTracker {
             self.deleted.insert(Bytes::copy_from_slice(key), new);
         }
         self.changed.insert(new, Bytes::copy_from_slice(key));
+
+        // Only entries of this key have come or gone.
+        let entry_bytes = TRACKED_KEY_BYTES + key.len();
+        self.bytes += (self.changed.len() + self.deleted.len()) * entry_bytes;
+        self.bytes -= entries_before * entry_bytes;
     }
 }
 

@@ -7,16 +7,17 @@ use paxosrsm::{
     LazySnapshot,
     RequestError::{Malformed, TooLarge},
     SnapshotReader, StateMachine,
+    memory::{Overhead, Space},
     state_machine::{InvalidRequest, read_serde},
 };
 
 use crate::{
-    Attachment, Command, Group, MigratorCommand, Query, QueryResult, Response, TransferCursor,
+    Attachment, Command, Group, MigratorCommand, Query, QueryResult, Response, Shard, group::space,
     limits::MAX_CALLS_PER_CONNECTION,
 };
 
 /// The format version, stored in the first byte of a snapshot.
-const SNAPSHOT_VERSION: u8 = 9;
+const SNAPSHOT_VERSION: u8 = 10;
 
 impl<A: Attachment> StateMachine for Group<A> {
     type Command = Command;
@@ -87,36 +88,12 @@ impl<A: Attachment> StateMachine for Group<A> {
         }
     }
 
-    fn needs_space(&self, command: &Command) -> bool {
-        match command {
-            // A retry must still get its response, and a write for another group its `WrongGroup`.
-            Command::Write(request) => {
-                let shard = request.key().and_then(|key| self.shard_for_key(key));
-                request.op.needs_space()
-                    && shard.is_some_and(|shard| shard.sessions.record(request.id).is_none())
-            }
-            // Refusing these chunks blocks no key, because the old owner still serves the shard.
-            // Later chunks may follow the freeze, and must be accepted. In the rare case that a copy
-            // starts over after the freeze, the shard waits for space: it may exceed the reserve.
-            Command::Migrator(MigratorCommand::Install { from, .. }) => {
-                matches!(
-                    from,
-                    TransferCursor::Start | TransferCursor::History(..) | TransferCursor::Keys(..)
-                )
-            }
-            // A full group must still hand over shards and free space.
-            Command::Close(_)
-            | Command::Migrator(
-                MigratorCommand::Reconfigure(_)
-                | MigratorCommand::ExpireClients(_)
-                | MigratorCommand::Freeze { .. }
-                | MigratorCommand::Drop { .. }
-                | MigratorCommand::FreeDropped { .. }
-                | MigratorCommand::Abandon { .. }
-                | MigratorCommand::StartEmpty { .. }
-                | MigratorCommand::StopIfBehind(_),
-            ) => false,
-        }
+    fn needed_space(&self, command: &Command) -> Space {
+        self.space_for(command)
+    }
+
+    fn growth_bytes(&self, command: &Command) -> usize {
+        space::growth_bytes(command)
     }
 
     fn allows_stale_read(query: &Query) -> bool {
@@ -128,9 +105,11 @@ impl<A: Attachment> StateMachine for Group<A> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        let owned = self.owned().map(|(_, owned)| &owned.shard);
-        let shards = owned.chain(self.retired().map(|(.., retired)| &retired.shard));
-        shards.map(|shard| shard.table.memory_bytes() as u64).sum()
+        self.stored_shards().map(Shard::memory_bytes).sum()
+    }
+
+    fn overhead(&self) -> Overhead {
+        self.stored_shards().map(Shard::overhead).sum()
     }
 
     fn snapshot(&self) -> LazySnapshot {

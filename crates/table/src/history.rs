@@ -94,7 +94,9 @@ impl History {
         self.bytes
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
+    /// Returns an estimate of the history's memory, which is a part of its table's.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
         self.bytes + self.changes.len() * CHANGE_SLACK_BYTES
     }
 

@@ -73,7 +73,7 @@ pub enum Command {
     /// Discards the records of expired clients' transactions. Sent after every participant has
     /// applied the decision.
     Forget(Vec<(TxnId, ShardId)>),
-    /// Shrinks the values that are kept for retried requests to this many bytes. Only the leader
+    /// Shrinks the bulky results that are kept for retried requests to this many bytes. Only the leader
     /// proposes it.
     Shrink(u64),
     /// A write of one key, or a step of a migration.

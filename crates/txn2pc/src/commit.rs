@@ -35,4 +35,5 @@ mod queries;
 mod reach;
 pub(crate) mod records;
 pub(crate) mod recovery;
+mod space;
 pub(crate) mod votes;

@@ -5,9 +5,9 @@ use std::time::Duration;
 /// Limits and timeouts that are equal in the whole store, like [those of `shardkv`](shardkv::Limits).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The bytes of `Get` results that one shard keeps to answer retried transactions. Beyond this
-    /// size, the oldest values become [`Discarded`](crate::OpResult::Discarded).
-    pub max_kept_read_bytes: usize,
+    /// The memory of the bulky results that one group keeps to answer retried transactions, in bytes.
+    /// Beyond this size, the oldest become [`Discarded`](crate::OpResult::Discarded).
+    pub max_result_bytes: usize,
     /// The number of resolvers at one leader. Beyond it, a resolver starts only if no running resolver
     /// waits for any of its shards.
     pub max_resolvers: usize,
@@ -28,7 +28,7 @@ pub struct Limits {
 impl Limits {
     /// The values of every real store.
     pub const DEFAULT: Self = Self {
-        max_kept_read_bytes: 4 << 20,
+        max_result_bytes: 16 << 20,
         max_resolvers: 256,
         max_unfinished: 1024,
         max_unknown: 4096,

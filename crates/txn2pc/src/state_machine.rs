@@ -12,6 +12,7 @@ use paxosrsm::{
     LazySnapshot,
     RequestError::{Malformed, TooLarge},
     SnapshotReader, StateMachine,
+    memory::{Overhead, Space},
     state_machine::{InvalidRequest, read_serde},
 };
 use shardkv::{
@@ -21,12 +22,12 @@ use shardkv::{
 use table::Write;
 
 use crate::{
-    Command, LAYER, Limits, MAX_OPERATIONS, Op, Participant, Query, QueryResult, Response,
-    ShardTxns, TxnId, TxnScheduler,
+    Command, LAYER, Limits, MAX_OPERATIONS, Participant, Query, QueryResult, Response, ShardTxns,
+    TxnId, TxnScheduler,
 };
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.
-const SNAPSHOT_VERSION: u8 = 0x12;
+const SNAPSHOT_VERSION: u8 = 0x13;
 
 impl Participant {
     /// Applies a plain write, unless a prepared transaction has read or written its key.
@@ -63,7 +64,7 @@ impl StateMachine for Participant {
     const NEEDS_GROUP_TIME: bool = true;
 
     fn apply(&mut self, command: Command) -> Response {
-        match command {
+        let response = match command {
             _ if !command.is_within_limits() => Response::Refused,
             Command::Exec { leader_time, id, first_incomplete, body, .. } => {
                 self.exec(id, first_incomplete, &body, leader_time.unwrap_or_default())
@@ -77,12 +78,17 @@ impl StateMachine for Participant {
                 self.fence(id, first_incomplete, shard, &participants)
             }
             Command::Forget(txns) => self.forget(txns),
-            Command::Shrink(max_bytes) => self.shrink(max_bytes),
+            Command::Shrink(max_bytes) => {
+                self.trim_results(max_bytes);
+                Response::Ok
+            }
             Command::Shardkv(shardkv::Command::Write(request)) => self.write(request),
             Command::Shardkv(
                 command @ (shardkv::Command::Migrator(_) | shardkv::Command::Close(_)),
             ) => self.group.apply(command).into(),
-        }
+        };
+        self.limit_results();
+        response
     }
 
     fn query(&self, query: Query) -> QueryResult {
@@ -144,23 +150,12 @@ impl StateMachine for Participant {
         }
     }
 
-    fn needs_space(&self, command: &Command) -> bool {
-        match command {
-            // A retry only asks for the recorded result.
-            Command::Exec { id, body, .. } | Command::Prepare { id, body, .. } => {
-                // For a shard that is served elsewhere, the client must get `WrongGroup`.
-                let needs_space = |(key, op): &(Bytes, Op)| {
-                    self.group.shard_for_key(key).is_some_and(|it| op.needs_space(it.table(), key))
-                };
-                body.ops.iter().any(needs_space) && !self.has_record(*id, body)
-            }
-            // A full group must still release locks and free space.
-            Command::Decide { .. }
-            | Command::Fence { .. }
-            | Command::Forget(_)
-            | Command::Shrink(_) => false,
-            Command::Shardkv(command) => self.group.needs_space(command),
-        }
+    fn needed_space(&self, command: &Command) -> Space {
+        self.space_for(command)
+    }
+
+    fn growth_bytes(&self, command: &Command) -> usize {
+        self.growth_of(command)
     }
 
     fn is_urgent(command: &Command) -> bool {
@@ -173,7 +168,7 @@ impl StateMachine for Participant {
     }
 
     fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
-        let own = self.cap(read_bytes, max_bytes).map(|_| Command::Shrink(max_bytes));
+        let own = self.has_more_results_than(max_bytes).then_some(Command::Shrink(max_bytes));
         own.or_else(|| self.group.shrink_command(max_bytes).map(Command::Shardkv))
     }
 
@@ -190,8 +185,11 @@ impl StateMachine for Participant {
     }
 
     fn memory_bytes(&self) -> u64 {
-        let kept_reads = self.group.served_shards().map(|(_, shard)| read_bytes(shard) as u64);
-        self.group.memory_bytes() + kept_reads.sum::<u64>()
+        self.group.memory_bytes()
+    }
+
+    fn overhead(&self) -> Overhead {
+        self.group.overhead()
     }
 
     fn snapshot(&self) -> LazySnapshot {
@@ -201,10 +199,6 @@ impl StateMachine for Participant {
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
         read_serde(SNAPSHOT_VERSION, input)
     }
-}
-
-fn read_bytes(shard: &Shard<ShardTxns>) -> usize {
-    shard.attachment.records.read_bytes()
 }
 
 impl Participant {
@@ -217,15 +211,19 @@ impl Participant {
     /// Creates a participant to be wrapped. See [`Group::below`].
     #[must_use]
     pub fn below(top_layer: u8, gid: Gid) -> Self {
-        let max_kept_read_bytes = Limits::DEFAULT.max_kept_read_bytes;
-        Self { group: Group::below(top_layer, gid), max_kept_read_bytes, freed_bytes: 0 }
+        Self {
+            group: Group::below(top_layer, gid),
+            max_result_bytes: Limits::DEFAULT.max_result_bytes,
+            result_growth: 0,
+            freed_bytes: 0,
+        }
     }
 
     /// Replaces the default limits of a new participant, and of the group that it wraps.
     #[must_use]
     pub fn with_limits(self, of_group: shardkv::Limits, limits: Limits) -> Self {
         let group = self.group.with_limits(of_group);
-        Self { group, max_kept_read_bytes: limits.max_kept_read_bytes, ..self }
+        Self { group, max_result_bytes: limits.max_result_bytes, ..self }
     }
 
     /// Returns the wrapped group.
@@ -259,16 +257,6 @@ impl Participant {
     /// See [`Group::skip_versions`].
     pub fn skip_versions(&mut self) {
         self.group.skip_versions();
-    }
-
-    /// Shrinks the values that are kept for retries to `max_bytes`, at the cost of the shards that have the most.
-    fn shrink(&mut self, max_bytes: u64) -> Response {
-        let Some(cap) = self.cap(read_bytes, max_bytes) else { return Response::Ok };
-        for shard in Vec::from_iter(self.group.served_shards().map(|(shard, _)| shard)) {
-            let freed = self.update_served(shard, |it| it.attachment.records.trim_reads(cap));
-            self.freed_bytes += freed as u64;
-        }
-        Response::Ok
     }
 
     /// Returns the `size` to which each served shard must be cut, if all together exceed `max_bytes`.

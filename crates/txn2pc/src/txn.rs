@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvpaxos::MAX_COMMAND;
 use lockmgr::Token;
+use paxosrsm::memory::{Priority, Space};
 use protocol::codec;
 use serde::{Deserialize, Serialize};
+use shardkv::layer::fits_in_place;
 use table::{Entry, Expiry, MAX_KEY, MAX_VALUE, Table, Timestamp, Version, Write, append};
 
 /// The maximum number of compares and operations in one transaction, and of keys in one read: as many
@@ -67,13 +69,30 @@ impl Op {
         }
     }
 
-    /// Returns whether the operation on `key` can make `table` larger.
-    pub(crate) fn needs_space(&self, table: &Table, key: &[u8]) -> bool {
+    /// Returns the space that the operation on `key` needs, given what `table` stores.
+    pub(crate) fn needed_space(&self, table: &Table, key: &[u8]) -> Space {
+        let overwrite_with = |len| {
+            if fits_in_place(table, key, len) {
+                Space::Reserve(Priority::Overwrite)
+            } else {
+                Space::Headroom
+            }
+        };
         match self {
-            Self::Put(_) | Self::Append(_) | Self::Add { .. } | Self::Token(_) => true,
-            Self::Get | Self::Delete | Self::Expire(Expiry::Never) => false,
+            Self::Get => Space::Reserve(Priority::Read),
+            Self::Put(value) => overwrite_with(value.len()),
+            Self::Append(_) => Space::Headroom,
+            Self::Delete | Self::Expire(Expiry::Never) => Space::Reserve(Priority::Delete),
+            Self::Add { delta, .. } => {
+                let number = parse_number(table.get(key).map(|entry| entry.value).as_ref());
+                overwrite_with(number.unwrap_or_default().saturating_add(*delta).to_string().len())
+            }
+            Self::Token(Token(token)) => overwrite_with(token.to_string().len()),
             // A first deadline takes as much memory as a small key.
-            Self::Expire(_) => table.get(key).is_some_and(|entry| entry.deadline.is_none()),
+            Self::Expire(_) if table.get(key).is_some_and(|entry| entry.deadline.is_none()) => {
+                Space::Headroom
+            }
+            Self::Expire(_) => Space::Reserve(Priority::Delete),
         }
     }
 
@@ -186,14 +205,22 @@ pub enum OpResult {
     Deleted(bool),
     /// The value after an `Add`.
     Sum(i64),
-    /// The result of a `Get` in a resent request, if the shard no longer keeps the value that was
-    /// read. The transaction has committed.
+    /// Any result in a resent request, if the shard no longer keeps it. The transaction has committed. A
+    /// shard always keeps the first four results of its part, unless they are values.
     Discarded,
     /// Whether the key of an `Expire` existed.
     DeadlineSet(bool),
 }
 
 impl OpResult {
+    /// Returns the size of the value that a `Get` has read, in bytes.
+    pub(crate) fn value_bytes(&self) -> usize {
+        match self {
+            Self::Read(ReadResult { value: Some(value), .. }) => value.len(),
+            _ => 0,
+        }
+    }
+
     /// Returns the result of a `Get`, or `None` for any other operation.
     #[must_use]
     pub fn into_read(self) -> Option<ReadResult> {
@@ -238,6 +265,19 @@ pub enum AbortReason {
     /// The group of this shard did not answer. Either it never got the transaction, or that writes nothing.
     #[error("the group of {0} did not answer")]
     Unreachable(shardkv::ShardId),
+}
+
+impl AbortReason {
+    /// Returns the key that has caused the abort, if one has.
+    pub(crate) fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::CompareFailed(key, _)
+            | Self::NotANumber(key)
+            | Self::OutOfBounds(key)
+            | Self::StaleToken(key) => Some(key),
+            _ => None,
+        }
+    }
 }
 
 /// The writes and results that a transaction produces if it commits.

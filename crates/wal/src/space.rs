@@ -16,7 +16,7 @@ pub const DEFAULT_QUOTA_BYTES: u64 = 8 << 30;
 
 /// The bytes of headroom needed to admit one byte within an interval. A byte is stored in the log
 /// and in three snapshots, and a measurement can be several intervals old.
-const HEADROOM_PER_BYTE: u64 = 16;
+pub const HEADROOM_PER_BYTE: u64 = 16;
 
 /// The number of intervals without headroom after which writes are refused instead of delayed. The
 /// delay lets the measurements catch up with a compaction that has just freed space.

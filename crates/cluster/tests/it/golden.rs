@@ -59,8 +59,13 @@ fn description() -> Description {
 fn overview() -> Overview {
     let time = Duration::new(300, 5);
     let membership = Arc::new(Membership::founded([(NODE, Member::new(DiskId(9), "h:1"))].into()));
-    let memory =
-        MemoryUse { resident_bytes: 3, limit_bytes: 4, data_bytes: 5, data_limit_bytes: 6 };
+    let memory = MemoryUse {
+        resident_bytes: 3,
+        limit_bytes: 4,
+        data_bytes: 5,
+        data_limit_bytes: 6,
+        overhead: Default::default(),
+    };
     let replica = ReplicaReport {
         state: MemberState::Behind,
         disk: Some(DiskId(9)),

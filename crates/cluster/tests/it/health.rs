@@ -5,7 +5,11 @@ use cluster::{
     registry::{GroupId, Registry},
 };
 use paxos::{Member, Membership, PeerHealth};
-use paxosrsm::{consensus::Role, message::NodeStatus};
+use paxosrsm::{
+    consensus::Role,
+    memory::{MemoryUse, Overhead},
+    message::NodeStatus,
+};
 use protocol::{DiskId, Gid, NodeId};
 
 /// Builds a group with one letter for each member. Node 1 is the leader, unless it is down, and
@@ -129,4 +133,17 @@ fn dead_group_stops_store_only_if_shards_are_unserved() {
         let sentence = health::of_sharded(&groups, counts).to_string();
         assert!(sentence.starts_with(&format!("{state}: group 2 has no majority")), "{sentence}");
     }
+}
+
+#[test]
+fn memory_is_explained_only_if_much_of_it_is_not_keys() {
+    let describe = |record_bytes, pending_bytes, cache_bytes| {
+        let overhead = Overhead { record_bytes, pending_bytes, cache_bytes };
+        let memory = MemoryUse { overhead, data_limit_bytes: 100 << 20, ..MemoryUse::default() };
+        health::describe_overhead(memory)
+    };
+    assert_eq!(describe(5 << 20, 1 << 20, 4 << 20), None);
+    let text = describe(20 << 20, 60 << 20, 1 << 20).expect("a description");
+    assert!(text.starts_with("of its data, 60.0 MiB are locks, prepared transactions"), "{text}");
+    assert!(text.contains("20.0 MiB are outcomes") && !text.contains("watches"), "{text}");
 }

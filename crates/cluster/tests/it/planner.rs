@@ -394,8 +394,13 @@ fn drain_that_would_not_fit_is_refused() {
     for (data_bytes, expected) in [(400, Ok(())), (600, refusal(Resource::Memory, 1200, 900))] {
         let mut model = Model::settled(3, "------");
         let (resident_bytes, limit_bytes, data_limit_bytes) = (0, 2000, 1000);
-        model.memory =
-            Some(MemoryUse { resident_bytes, limit_bytes, data_bytes, data_limit_bytes });
+        model.memory = Some(MemoryUse {
+            resident_bytes,
+            limit_bytes,
+            data_bytes,
+            data_limit_bytes,
+            ..MemoryUse::default()
+        });
         assert_eq!(model.remove(NodeId(6)), expected, "{data_bytes} bytes in memory");
     }
 }

@@ -17,8 +17,13 @@ const SMALL: Room = Room { memory_bytes: 300, ..Room::UNLIMITED };
 fn filled(zones: &str, bytes: u64) -> Model {
     let mut model = Model::settled(3, zones);
     let (resident_bytes, limit_bytes, data_limit_bytes) = (0, 2000, QUOTA_BYTES);
-    model.memory =
-        Some(MemoryUse { resident_bytes, limit_bytes, data_bytes: bytes, data_limit_bytes });
+    model.memory = Some(MemoryUse {
+        resident_bytes,
+        limit_bytes,
+        data_bytes: bytes,
+        data_limit_bytes,
+        ..MemoryUse::default()
+    });
     model.group_bytes = bytes;
     model
 }

@@ -31,6 +31,12 @@ pub(super) struct HistoryBudget {
     intervals: VecDeque<Vec<(ShardId, Version)>>,
 }
 
+impl HistoryBudget {
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.intervals.iter().map(|versions| size_of_val(versions.as_slice()) as u64).sum()
+    }
+}
+
 impl<P: Lower> Store<P> {
     pub(crate) fn changes(&self, query: &ChangesQuery) -> QueryResult {
         let shards = Vec::from_iter(query.after.iter().map(|(shard, _)| *shard));

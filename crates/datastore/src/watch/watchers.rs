@@ -24,6 +24,8 @@ use crate::Query;
 pub const MAX_HOLD: Duration = Duration::from_millis(500);
 /// The maximum number of queries that the leader of one group holds.
 pub const MAX_HELD_QUERIES: usize = 4096;
+/// The maximum memory of these queries, in bytes. Each has a position for every shard that it watches.
+pub const MAX_HELD_QUERY_BYTES: usize = 32 << 20;
 
 #[derive(Debug)]
 struct HeldQuery {
@@ -32,19 +34,28 @@ struct HeldQuery {
     until: Time,
 }
 
+impl HeldQuery {
+    /// Returns the memory of the query, which is kept both encoded and decoded.
+    fn bytes(&self) -> usize {
+        2 * self.request.bytes.len() + size_of_val(self.query.after.as_slice())
+    }
+}
+
 /// The part of a leader's scheduler that holds [`ChangesQuery`]s.
 #[derive(Debug, Default)]
 pub struct Watchers {
     now: Time,
     /// Oldest first.
     held: VecDeque<HeldQuery>,
+    /// The memory of `held`.
+    bytes: usize,
     /// For each shard of a held query, the version up to which no held query has a change.
     searched: BTreeMap<ShardId, Version>,
 }
 
 impl Watchers {
     /// Holds a query whose reply [is idle](super::Changes::is_idle). `table` returns the table of a
-    /// served shard. Rejects the query if [`MAX_HELD_QUERIES`] are held already.
+    /// served shard. Rejects the query at [`MAX_HELD_QUERIES`] or [`MAX_HELD_QUERY_BYTES`].
     pub fn hold<'a>(
         &mut self,
         request: Pending,
@@ -52,7 +63,7 @@ impl Watchers {
         table: impl Fn(ShardId) -> Option<&'a Table>,
         out: &mut Vec<Action>,
     ) {
-        if self.held.len() >= MAX_HELD_QUERIES {
+        if self.held.len() >= MAX_HELD_QUERIES || self.bytes >= MAX_HELD_QUERY_BYTES {
             return out.push(Action::Reject(request));
         }
         for &(shard, after) in &query.after {
@@ -60,7 +71,9 @@ impl Watchers {
                 .entry(shard)
                 .or_insert_with(|| table(shard).map_or(after, Table::last_version));
         }
-        self.held.push_back(HeldQuery { request, query, until: self.now.plus(MAX_HOLD) });
+        let held = HeldQuery { request, query, until: self.now.plus(MAX_HOLD) };
+        self.bytes += held.bytes();
+        self.held.push_back(held);
     }
 
     /// Releases the queries whose range has changed, or all if a shard has left or lost its history.
@@ -113,6 +126,7 @@ impl Watchers {
     /// Removes all queries, because the replica has stopped leading.
     pub fn drain(&mut self) -> impl Iterator<Item = Pending> {
         self.searched.clear();
+        self.bytes = 0;
         self.held.drain(..).map(|held| held.request)
     }
 
@@ -129,7 +143,9 @@ impl Watchers {
         }
     }
 
-    fn release(&self, HeldQuery { mut request, mut query, .. }: HeldQuery) -> Action {
+    fn release(&mut self, held: HeldQuery) -> Action {
+        self.bytes -= held.bytes();
+        let HeldQuery { mut request, mut query, .. } = held;
         for (shard, after) in &mut query.after {
             *after = self.searched[shard].max(*after);
         }

@@ -12,7 +12,7 @@ use datastore::{
     },
     watch::{Changes, ChangesQuery},
 };
-use paxosrsm::{StateMachine, conformance};
+use paxosrsm::{StateMachine, conformance, memory::Space};
 use shardkv::{ConfigNum, Gid, MigratorCommand, ShardId, WrongGroup, internals::TransferCursor};
 use sim::Golden;
 use testkit::{add_messages, b};
@@ -244,10 +244,10 @@ fn store_passes_state_machine_conformance_suite() {
 }
 
 #[test]
-fn only_commands_that_add_data_need_space() {
+fn only_commands_that_add_data_need_headroom() {
     let group = Harness::new(1, &[1]).group(1).clone();
     for command in commands() {
         let adds_data = matches!(command, Command::Txn2pc(_));
-        assert_eq!(group.needs_space(&command), adds_data, "{command:?}");
+        assert_eq!(group.needed_space(&command) == Space::Headroom, adds_data, "{command:?}");
     }
 }

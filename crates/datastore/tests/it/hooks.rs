@@ -14,7 +14,7 @@ use net::{Caller, Role};
 use paxosrsm::{
     Codec, LazySnapshot, SnapshotReader, StateMachine,
     core::{Config, Replica},
-    memory::MemoryUse,
+    memory::{MemoryUse, Overhead, Space},
     message::{ClientRequest, Output, Request},
     scheduler::{Action, Event, Now, Scheduler},
     single_node::SingleNode,
@@ -99,8 +99,16 @@ impl StateMachine for Spy {
         called("allows_stale_read", false)
     }
 
-    fn needs_space(&self, _: &Command) -> bool {
-        called("needs_space", false)
+    fn needed_space(&self, _: &Command) -> Space {
+        called("needed_space", Space::None)
+    }
+
+    fn growth_bytes(&self, _: &Command) -> usize {
+        called("growth_bytes", 0)
+    }
+
+    fn overhead(&self) -> Overhead {
+        called("overhead", Overhead::default())
     }
 
     fn is_urgent(_: &Command) -> bool {
@@ -187,16 +195,21 @@ fn every_hook_of_the_lower_layer_is_called_through_the_store() {
     let is_alarm = |output: &Output| matches!(output, Output::Notification(it) if it == "alarm");
     assert!(leader.outputs.iter().any(is_alarm), "no step at the deadline had the group's time");
 
-    let memory =
-        MemoryUse { resident_bytes: 0, limit_bytes: 1, data_bytes: 0, data_limit_bytes: 1 };
+    let memory = MemoryUse { limit_bytes: 1, data_limit_bytes: 1, ..MemoryUse::default() };
     leader.call(None, Request::Headroom(0, Some(memory)));
     leader.call(None, Request::Status);
     leader.call(None, Request::SendHashes);
-    assert_called(&["keeps_old_version", "shrink_command", "memory_bytes", "checksum"]);
+    assert_called(&["keeps_old_version", "shrink_command", "memory_bytes", "overhead", "checksum"]);
 
     let put = write(1, kvpaxos::Command::Put(b("k"), b("v"))).to_bytes();
     leader.submit(None, from_client(true, put.clone()));
-    assert_called(&["validate_command", "cached_response", "needs_space", "Command"]);
+    assert_called(&[
+        "validate_command",
+        "cached_response",
+        "growth_bytes",
+        "needed_space",
+        "Command",
+    ]);
     leader.sync();
     assert_called(&["apply", "Applied", "EntryApplied", "take_freed_bytes"]);
 

@@ -2,8 +2,8 @@
 
 use datastore::Query;
 use datastore::watch::{
-    Changes, ChangesQuery, MAX_EXAMINED_CHANGES, MAX_HELD_QUERIES, MAX_HOLD, Position, WatchEnded,
-    WatchProgress, Watchers,
+    Changes, ChangesQuery, MAX_EXAMINED_CHANGES, MAX_HELD_QUERIES, MAX_HELD_QUERY_BYTES, MAX_HOLD,
+    Position, WatchEnded, WatchProgress, Watchers,
 };
 use paxosrsm::{
     Codec,
@@ -99,6 +99,26 @@ fn held_queries_are_bounded_and_released_when_their_shard_leaves() {
     assert!(matches!(std::mem::take(out)[..], [Action::Reject(_)]));
     watchers.on_entry_applied(|_| None, out);
     assert_eq!(released(out).len(), MAX_HELD_QUERIES);
+}
+
+#[test]
+fn held_queries_of_many_shards_are_bounded_by_their_size() {
+    let table = watched_table();
+    let mut watchers = Watchers::default();
+    let after: Vec<_> = (0..4096).map(|shard| (ShardId(shard), Version(0))).collect();
+    let expected = MAX_HELD_QUERY_BYTES / size_of_val(after.as_slice());
+    let wide = ChangesQuery { after, ..query("a", 0) };
+
+    // The second round shows that released queries no longer count.
+    for _ in 0..2 {
+        let mut out = Vec::new();
+        let held = (0..MAX_HELD_QUERIES).find(|_| {
+            watchers.hold(Pending::own(&()), wide.clone(), |_| Some(&table), &mut out);
+            !out.is_empty()
+        });
+        assert_eq!(held, Some(expected));
+        watchers.on_entry_applied(|_| None, &mut out);
+    }
 }
 
 #[test]

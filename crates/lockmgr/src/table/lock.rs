@@ -71,6 +71,8 @@ pub(super) struct LockIndex {
     pub(super) by_name: BTreeMap<Name, Lock>,
     /// The number of holders and waiters, summed over all locks.
     pub(super) entries: usize,
+    /// The length of the name of each of these, summed up.
+    pub(super) name_bytes: usize,
 }
 
 impl LockIndex {
@@ -78,8 +80,10 @@ impl LockIndex {
     pub(super) fn update<T>(&mut self, name: &Name, change: impl FnOnce(&mut Lock) -> T) {
         let lock = self.by_name.entry(name.clone()).or_default();
         self.entries -= lock.entries();
+        self.name_bytes -= lock.entries() * name.0.len();
         change(lock);
         self.entries += lock.entries();
+        self.name_bytes += lock.entries() * name.0.len();
         if lock.entries() == 0 {
             self.by_name.remove(name);
         }

@@ -18,6 +18,12 @@ use crate::{
     command::{MAX_ENTRIES, MAX_OWNERS},
 };
 
+/// The memory of an owner, and of each lock that it holds or waits for, in bytes and without names.
+pub(crate) const OWNER_BYTES: usize = 640;
+pub(crate) const ENTRY_BYTES: usize = 640;
+/// How often the name of such a lock is counted. The latest request and its reply may each have a copy.
+const NAME_COPIES: usize = 2;
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Phase {
     Active,
@@ -110,6 +116,24 @@ impl TableState {
 
     pub(crate) fn with_tokens(policy: Policy) -> Self {
         Self { policy, last_token: Some(Token(0)), ..Self::default() }
+    }
+
+    /// Returns an estimate of the memory of the owners and their locks, in bytes. It takes constant time.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.owners.len() * OWNER_BYTES
+            + self.locks.entries * ENTRY_BYTES
+            + self.locks.name_bytes * NAME_COPIES
+    }
+
+    /// Returns the memory of the refusals that the owners keep for retries, which may name many locks.
+    pub(crate) fn refusal_bytes(&self) -> usize {
+        let bytes_of = |state: &Arc<OwnerState>| {
+            let in_reply = if let Reply::Refused(it) = &state.reply { it.heap_bytes() } else { 0 };
+            let in_phase = if let Phase::Aborted(it) = &state.phase { it.heap_bytes() } else { 0 };
+            in_reply + in_phase
+        };
+        self.owners.values().map(bytes_of).sum()
     }
 
     /// Changes the policy, unless the queues are already ordered by the old one.
@@ -208,6 +232,11 @@ impl TableState {
             OwnerState { phase: Phase::Aborted(refusal), .. } => Err(refusal.clone()),
             state => Ok(state),
         }
+    }
+
+    /// Returns whether this request, or a later one of its owner, has been applied.
+    pub(crate) fn has_seen(&self, request_id: LockRequestId) -> bool {
+        self.owners.get(&request_id.owner).is_some_and(|state| request_id.seq <= state.seq)
     }
 
     pub(super) fn is_expired(&self, owner: Owner) -> bool {

@@ -3,14 +3,16 @@
 use std::time::{Duration, Instant};
 
 use lockmgr::{
-    Command, DEADLOCK_SEARCH_DELAY, InvalidCommand, LockEvent, LockMode, LockSpec, Owner,
-    OwnerOptions, Policy, Refusal, Reply, StartTimestamp, Table, TableLimit,
-    internals::Timers,
+    Command, DEADLOCK_SEARCH_DELAY, InvalidCommand, LockEvent, LockMode, LockSpec,
+    LockStateMachine, Owner, OwnerOptions, Policy, Refusal, Reply, StartTimestamp, Table,
+    TableLimit,
+    internals::{LogEntry, Timers},
     limits::{
         MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_LOCKS_SHOWN, MAX_NAME_LEN,
         MAX_OWNERS, MAX_REPORTED_EDGES,
     },
 };
+use paxosrsm::{Codec, StateMachine};
 use protocol::Time;
 
 use crate::commands::{acquire, exclusive, release, request_id};
@@ -232,4 +234,36 @@ fn timing_snapshot_does_not_copy_locks() {
         (captured, started.elapsed())
     });
     assert!(times.iter().any(|(captured, total)| *captured * 50 < *total), "{times:?}");
+}
+
+#[test]
+fn reported_memory_is_within_a_factor_of_two_of_the_heap() {
+    for (locks_per_session, width) in [(0, 1), (1, 1), (1, MAX_NAME_LEN), (100, 10), (100, 1000)] {
+        let mut service = LockStateMachine::default();
+        let mut apply = |command: Command| {
+            let entry = LogEntry::Client(command).to_bytes();
+            service.apply(LogEntry::decode(&entry).expect("a valid entry"));
+        };
+        let heap = allocation_counter::measure(|| {
+            for session in 1..=200 {
+                apply(OPEN);
+                let name = |number| format!("{:width$}", session * 1000 + number);
+                let lock = |number| LockSpec::new(&*name(number), LockMode::X);
+                apply(acquire(session, 1, (0..locks_per_session).map(lock).collect::<Vec<_>>()));
+            }
+        });
+        let snapshot = service.snapshot().into_bytes().into();
+        let mut restored = None;
+        let restart = allocation_counter::measure(|| {
+            restored = paxosrsm::state_machine::restore::<LockStateMachine>(&snapshot);
+        });
+
+        let reported = service.memory_bytes();
+        for real in [heap.bytes_current as u64, restart.bytes_current as u64] {
+            assert!(
+                real <= 2 * reported && reported <= 2 * real,
+                "{locks_per_session} locks of {width} bytes: {reported} reported, {real} real"
+            );
+        }
+    }
 }

@@ -12,6 +12,7 @@ use protocol::{Responder, Time};
 use crate::{
     Codec, LazySnapshot, StateMachine,
     consensus::RequestError,
+    memory::{Overhead, Space},
     message::ClientRequest,
     scheduler::{Action, Event, Now, Pending, Scheduler},
     snapshot::{AnyMachine, Decoder, Restored},
@@ -59,7 +60,8 @@ pub(crate) fn decode<M: StateMachine>(
 /// not documented here. A method that takes `out` makes one step of the scheduler.
 pub(crate) trait Application: Send {
     fn decode(&self, caller: Option<Caller>, request: &ClientRequest) -> Decoding;
-    fn needs_space(&self, command: &Decoded) -> bool;
+    fn needed_space(&self, command: &Decoded) -> Space;
+    fn growth_bytes(&self, command: &Decoded) -> usize;
     /// Hands a new command or query to the scheduler.
     fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>);
     /// Applies a command and chains its response onto `hash`. Only the proposer has a `responder`.
@@ -78,6 +80,7 @@ pub(crate) trait Application: Send {
     fn checksum(&self) -> Option<u64>;
     fn take_freed_bytes(&mut self) -> u64;
     fn memory_bytes(&self) -> u64;
+    fn overhead(&self) -> Overhead;
     fn keeps_old_version(&self) -> bool;
     fn shrink_command(&self, max_bytes: u64) -> Option<Bytes>;
     fn decoder(&self) -> Decoder;
@@ -124,9 +127,14 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         decode(self.machine.as_ref(), caller, request)
     }
 
-    fn needs_space(&self, command: &Decoded) -> bool {
+    fn needed_space(&self, command: &Decoded) -> Space {
         let machine = self.machine.as_ref().expect(NO_MACHINE);
-        machine.needs_space(command.value.downcast_ref().expect(SAME_TYPE))
+        machine.needed_space(command.value.downcast_ref().expect(SAME_TYPE))
+    }
+
+    fn growth_bytes(&self, command: &Decoded) -> usize {
+        let machine = self.machine.as_ref().expect(NO_MACHINE);
+        machine.growth_bytes(command.value.downcast_ref().expect(SAME_TYPE))
     }
 
     fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>) {
@@ -181,6 +189,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
 
     fn memory_bytes(&self) -> u64 {
         self.machine.as_ref().map_or(0, M::memory_bytes)
+    }
+
+    fn overhead(&self) -> Overhead {
+        self.machine.as_ref().map(M::overhead).unwrap_or_default()
     }
 
     fn keeps_old_version(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! A replica's *headroom* is the space left before its disk reserve, its quota or its
 //! [memory limit](crate::memory). Followers report theirs to the leader, which refuses commands before
-//! logging them, so that the state machine stays deterministic.
+//! logging them (`admission.rs`), so that the state machine stays deterministic.
 //!
 //! While a majority has ample headroom, the leader ignores the other replicas: a full disk counts
 //! as one failed node. Otherwise the smallest headroom limits the group, so that replicas that fill
@@ -12,12 +12,15 @@
 use std::collections::BTreeMap;
 
 use protocol::{Effects, NodeId, Responder, Time};
-use wal::space::{GRACE_INTERVALS, WriteBudget};
+use wal::space::GRACE_INTERVALS;
 
-use super::{Decoded, Replica};
+use super::{
+    Decoded, Replica,
+    admission::{Admission, Headroom},
+};
 use crate::{
     consensus::{Consensus, RequestError, Slot},
-    memory::MemoryUse,
+    memory::{MemoryUse, Priority},
     message::PeerHeadroom,
 };
 
@@ -43,12 +46,10 @@ type Situation = (NodeId, Slot, bool);
 /// The space that a replica uses and has left.
 #[derive(Debug, Default)]
 pub(super) struct SpaceState {
-    budget: WriteBudget,
+    admission: Admission,
     /// Whether the latest measurement was at the disk reserve or the quota.
     pub(super) is_disk_full: bool,
     pub(super) memory: Option<MemoryUse>,
-    /// The replica whose headroom has set the budget.
-    limiting_node: NodeId,
     /// The number of consecutive intervals in which this replica had no headroom.
     full_intervals: u8,
     /// The headroom that each follower has reported, and the intervals until the report expires.
@@ -115,17 +116,14 @@ impl<C: Consensus> Replica<C> {
             + self.backlog.bytes as u64
     }
 
-    /// Charges a command to the leader's write budget. Commands that add no data always pass.
+    /// Charges a command to the leader's budgets, or refuses it.
     pub(super) fn check_space(
         &mut self,
         size: usize,
         command: &Decoded,
     ) -> Result<(), RequestError> {
-        let (budget, node) = (&mut self.space.budget, self.space.limiting_node);
-        if budget.try_spend(size) || !self.application.needs_space(command) {
-            return Ok(());
-        }
-        Err(if budget.is_full() { RequestError::NoSpace(node) } else { RequestError::Busy })
+        let growth = self.application.growth_bytes(command);
+        self.space.admission.admit(size, growth, || self.application.needed_space(command))
     }
 
     /// Handles a measurement of this replica's headroom.
@@ -138,7 +136,12 @@ impl<C: Consensus> Replica<C> {
     ) {
         (self.space.is_disk_full, self.space.memory) = (disk == 0, memory);
         let memory = memory.map(|it| self.with_margins(it));
-        let own = PeerHeadroom { disk, memory: memory.map_or(u64::MAX, MemoryUse::headroom) };
+        let own = PeerHeadroom {
+            disk,
+            memory: memory.map_or(u64::MAX, MemoryUse::headroom),
+            reserve: Priority::ALL
+                .map(|priority| memory.map_or(u64::MAX, |it| it.reserve_headroom(priority))),
+        };
         let headroom = own.disk.min(own.memory);
         let SpaceState { peers, full_intervals, .. } = &mut self.space;
         *full_intervals = if headroom > 0 { 0 } else { full_intervals.saturating_add(1) };
@@ -146,17 +149,12 @@ impl<C: Consensus> Replica<C> {
             *intervals -= 1;
             *intervals > 0
         });
-        let (bytes, node) = self.group_headroom(own);
-        self.space.limiting_node = node;
-        // A follower's budget never counts as full. If elected, the replica then delays writes
-        // until the reports of the others arrive, instead of refusing them.
-        self.space.budget.refill(if self.is_leader() { bytes } else { bytes.max(1) });
-        // No measurement includes the commands that wait for a slow disk or network. Admitting more in each
-        // interval would take the data far beyond its limit, so this interval's write budget is used up at once.
-        if self.is_leader() && (self.space.proposed_bytes + self.backlog.bytes) as u64 > bytes {
-            self.space.budget.spend_all();
-        }
-        self.shrink(now, bytes, fx);
+
+        let of_group = self.group_headroom(own);
+        let reserves = Priority::ALL.map(|priority| self.group_reserve(own, priority));
+        self.refill_budgets(of_group, reserves);
+        self.shrink(now, of_group.0, reserves[Priority::Read as usize].0, fx);
+
         // A replica with a hung disk must not count toward the majority.
         if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me)
             && !self.is_disk_stalled
@@ -179,6 +177,17 @@ impl<C: Consensus> Replica<C> {
         }
     }
 
+    fn refill_budgets(&mut self, headroom: Headroom, reserves: [Headroom; Priority::ALL.len()]) {
+        if self.is_leader() {
+            let unapplied_bytes = self.space.proposed_bytes + self.backlog.bytes;
+            return self.space.admission.refill(headroom, reserves, unapplied_bytes);
+        }
+        // A follower's budget never counts as full. If elected, the replica then delays writes
+        // until the reports of the others arrive, instead of refusing them.
+        let never_full = |(bytes, node): Headroom| (bytes.max(1), node);
+        self.space.admission.refill(never_full(headroom), reserves.map(never_full), 0);
+    }
+
     /// Counts as resident what must stay free because of a backlog, a download or an old version of the state.
     fn with_margins(&self, mut memory: MemoryUse) -> MemoryUse {
         memory.resident_bytes += self.backlog.bytes as u64;
@@ -194,14 +203,18 @@ impl<C: Consensus> Replica<C> {
 
     /// Lets a leader discard the data that clients cannot delete, as far as the group's `headroom`
     /// requires. It waits briefly for missing reports, which may show that a majority has space.
-    fn shrink(&mut self, now: Time, headroom: u64, fx: &mut Effects<Self>) {
+    /// `reserve` is what the lowest priority has left.
+    fn shrink(&mut self, now: Time, headroom: u64, reserve: u64, fx: &mut Effects<Self>) {
         let mut voters = self.consensus.membership().into_iter().flat_map(|it| it.voters.keys());
         let lacks_report = self.is_leader()
             && voters.any(|node| *node != self.config.me && !self.space.peers.contains_key(node));
         let waited =
             if lacks_report { self.space.unreported_intervals.saturating_add(1) } else { 0 };
         self.space.unreported_intervals = waited;
-        let max_bytes = headroom.max(self.state_bytes() / SHRINKABLE_DIVISOR);
+        // Deletes in a full store make such data grow, and it must not use up the reserve. With twice of
+        // what is left, an untouched reserve allows as much as the divisor does.
+        let when_full = (self.state_bytes() / SHRINKABLE_DIVISOR).min(reserve.saturating_mul(2));
+        let max_bytes = headroom.max(when_full);
         if self.is_leader()
             && (!lacks_report || waited >= GRACE_INTERVALS)
             && let Some(command) = self.application.shrink_command(max_bytes)
@@ -211,7 +224,7 @@ impl<C: Consensus> Replica<C> {
     }
 
     /// Returns the headroom by which the leader admits commands, and the replica that has it.
-    fn group_headroom(&self, own: PeerHeadroom) -> (u64, NodeId) {
+    fn group_headroom(&self, own: PeerHeadroom) -> Headroom {
         let voters = self.consensus.membership().map(|membership| &membership.voters);
         let me = self.config.me;
         let all = self.space.peers.iter().map(|(node, (it, _))| (*it, *node)).chain([(own, me)]);
@@ -223,6 +236,13 @@ impl<C: Consensus> Replica<C> {
         let of_majority = ascending.iter().nth_back(majority - 1);
         let disk = of_majority.filter(|(bytes, _)| *bytes > ample_bytes).unwrap_or(&ascending[0]);
         all.map(|(it, node)| (it.memory, node)).fold(*disk, Ord::min)
+    }
+
+    /// Returns the smallest reserve that any replica has left for `priority`, and that replica.
+    fn group_reserve(&self, own: PeerHeadroom, priority: Priority) -> Headroom {
+        let index = priority as usize;
+        let peers = self.space.peers.iter().map(|(node, (peer, _))| (peer.reserve[index], *node));
+        peers.fold((own.reserve[index], self.config.me), Ord::min)
     }
 
     /// Notes a follower's headroom.

@@ -16,6 +16,7 @@ impl<C: Consensus> Replica<C> {
             commands: self.applied_commands,
             state_bytes: self.state_bytes(),
             state_memory_bytes: self.application.memory_bytes(),
+            state_overhead: self.application.overhead(),
             memory: self.space.memory,
             is_disk_stalled: self.is_disk_stalled,
             is_full: self.space.is_full(),

@@ -105,7 +105,7 @@ fn backlog_counts_toward_the_size_of_the_state_and_the_used_memory() {
     assert_eq!(status.replica.state_bytes / 1000, 220);
 
     let (limit_bytes, data_limit_bytes) = (1_000_000, u64::MAX);
-    let memory = MemoryUse { resident_bytes: 0, limit_bytes, data_bytes: 0, data_limit_bytes };
+    let memory = MemoryUse { limit_bytes, data_limit_bytes, ..MemoryUse::default() };
     node.call(None, Request::Headroom(u64::MAX, Some(memory)));
     let Some((.., Request::PeerHeadroom(headroom))) = node.sent.pop() else { panic!("no report") };
     assert_eq!((memory.resident_limit_bytes() - headroom.memory) / 1000, 200);

@@ -10,6 +10,7 @@ use sim::Golden;
 use paxosrsm::{
     conformance::CommandRecorder,
     consensus::{RequestError, Role, Slot, Status},
+    memory::Overhead,
     message::{
         ClientReply, EntryHashes, NodeStatus, PeerHashes, ReplicaStatus, Reply, Request,
         SnapshotFileChunk, SnapshotReply,
@@ -119,10 +120,12 @@ fn status() -> NodeStatus {
         commands: 7,
         state_bytes: 900,
         state_memory_bytes: 20,
+        state_overhead: Overhead { record_bytes: 1, pending_bytes: 2, cache_bytes: 3 },
         memory: Some(paxosrsm::memory::MemoryUse {
             resident_bytes: 21,
             limit_bytes: 22,
             data_bytes: 23,
+            overhead: Overhead { record_bytes: 4, pending_bytes: 5, cache_bytes: 6 },
             data_limit_bytes: 24,
         }),
         is_disk_stalled: false,
@@ -169,7 +172,11 @@ fn replica_messages_match_golden_bytes() {
         Request::Status,
         Request::Digest,
         Request::SnapshotDamaged(upto),
-        Request::PeerHeadroom(paxosrsm::message::PeerHeadroom { disk: 5, memory: 6 }),
+        Request::PeerHeadroom(paxosrsm::message::PeerHeadroom {
+            disk: 5,
+            memory: 6,
+            reserve: [7, 8, 9, 10],
+        }),
         Request::Members,
         Request::ChangeMembership { expected: 2, change: MembershipChange::Promote(NodeId(4)) },
         Request::PeerClock(paxosrsm::message::PeerClock(Duration::new(300, 5))),

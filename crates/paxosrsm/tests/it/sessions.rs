@@ -204,3 +204,46 @@ fn eviction_is_identical_on_all_replicas() {
         );
     });
 }
+
+/// Answers each command with as many bytes as it asks for.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Padding;
+
+impl paxosrsm::Service for Padding {
+    type Command = usize;
+    type Response = Vec<u8>;
+    type Query = ();
+    type QueryResult = ();
+
+    fn apply(&mut self, bytes: usize) -> Vec<u8> {
+        vec![0; bytes]
+    }
+
+    fn query(&self, (): ()) {}
+}
+
+#[test]
+fn cached_responses_count_as_memory_until_they_are_replaced_or_evicted() {
+    let mut sessions = Sessions::with_limit(Padding, 2);
+    let execute = |client, seq, command| Command::Execute {
+        client: ClientId::lowest(client),
+        seq: SeqNum(seq),
+        command,
+    };
+    let register = || Command::Register { nonce: 0 };
+    let steps = [
+        (register(), 0),
+        (execute(1, 1, 10_000), 10),
+        (register(), 10),
+        (execute(2, 1, 20_000), 30),
+        (execute(2, 2, 5000), 15),
+        (register(), 5),
+    ];
+    for (command, kilobytes) in steps {
+        sessions.apply(command);
+        let snapshot = Bytes::from(sessions.snapshot().into_bytes());
+        let restored = paxosrsm::state_machine::restore::<Sessions<Padding>>(&snapshot);
+        assert_eq!(sessions.memory_bytes() / 1000, kilobytes);
+        assert_eq!(restored.expect("a snapshot").overhead(), sessions.overhead());
+    }
+}

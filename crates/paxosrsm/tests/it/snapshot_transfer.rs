@@ -306,7 +306,13 @@ fn log_is_kept_only_briefly_when_it_makes_memory_short() {
     {
         node.wait(millis);
         let (limit_bytes, data_bytes, data_limit_bytes) = (1_000_000, 0, 500_000);
-        let memory = MemoryUse { resident_bytes, limit_bytes, data_bytes, data_limit_bytes };
+        let memory = MemoryUse {
+            resident_bytes,
+            limit_bytes,
+            data_bytes,
+            data_limit_bytes,
+            ..MemoryUse::default()
+        };
         node.0.call(None, Request::Headroom(u64::MAX, Some(memory)));
         assert_eq!(node.floor(), floor, "with {resident_bytes} bytes");
     }
@@ -314,8 +320,12 @@ fn log_is_kept_only_briefly_when_it_makes_memory_short() {
 
 #[test]
 fn download_outlasts_full_memory_but_not_a_full_disk() {
-    let memory =
-        MemoryUse { resident_bytes: 8, limit_bytes: 8, data_bytes: 0, data_limit_bytes: 4 };
+    let memory = MemoryUse {
+        resident_bytes: 8,
+        limit_bytes: 8,
+        data_limit_bytes: 4,
+        ..MemoryUse::default()
+    };
     for (headroom, floor) in
         [(Request::Headroom(u64::MAX, Some(memory)), 10), (Request::Headroom(0, None), 20)]
     {

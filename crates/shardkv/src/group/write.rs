@@ -65,11 +65,14 @@ impl<A: Attachment> Group<A> {
             if is_expired {
                 return Response::ClientExpired;
             }
-            write_once(shard.sessions.open(id.client), id, first_incomplete, max_records, || {
+            let apply = || {
                 is_allowed(&shard.attachment, &key).then(|| {
                     shard.op_count.increment();
                     shard.changes.track(&mut shard.table, &key, |table| op.apply_to(table))
                 })
+            };
+            shard.sessions.update(id.client, |session| {
+                write_once(session, id, first_incomplete, max_records, apply)
             })
         })
         .unwrap_or_else(Response::WrongGroup)
@@ -85,7 +88,7 @@ impl<A: Attachment> Group<A> {
             // If the shard has moved, the client's next attempt finds the new owner.
             _ = self.update_if_serving(shard, |shard| {
                 if shard.sessions.get(client).is_some() {
-                    shard.sessions.open(client).close(&closed, keep_none);
+                    shard.sessions.update(client, |session| session.close(&closed, keep_none));
                 }
                 shard.attachment.close_requests(client, &closed);
             });

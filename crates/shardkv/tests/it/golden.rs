@@ -3,7 +3,7 @@
 //! Many samples use the number 300, because its encoding takes more than one byte.
 
 use bytes::Bytes;
-use paxosrsm::{ClientId, SeqNum, StateMachine, conformance};
+use paxosrsm::{ClientId, SeqNum, StateMachine, conformance, memory::Space};
 use sim::Golden;
 use table::{Change, Entry, Timestamp, Write};
 
@@ -283,13 +283,13 @@ fn group_passes_state_machine_conformance_suite() {
 }
 
 #[test]
-fn only_commands_that_add_data_need_space() {
+fn only_commands_that_add_data_need_headroom() {
     let group = Harness::new(1, &[1]).group(1).clone();
     for command in commands() {
         let adds_data = matches!(
             command,
             Command::Write(_) | Command::Migrator(MigratorCommand::Install { .. })
         );
-        assert_eq!(group.needs_space(&command), adds_data, "{command:?}");
+        assert_eq!(group.needed_space(&command) == Space::Headroom, adds_data, "{command:?}");
     }
 }

@@ -1,6 +1,6 @@
 //! Handing a shard over when its new owner dies, or when a group is replaced.
 
-use paxosrsm::StateMachine;
+use paxosrsm::{StateMachine, memory::Space};
 use shardkv::{Command, ConfigNum, Gid, Group, MigratorCommand, Response, ShardId};
 use shardmaster::{Change, GroupIdentity, JoiningGroup, Members};
 use testkit::direct::{joining, members};
@@ -97,5 +97,8 @@ fn full_group_redirects_writes_to_shards_that_it_does_not_serve() {
     harness.assign(0, 2);
     harness.migrate();
     let write = write_command(id(7, 1), 1, append("0a", "x"));
-    assert_eq!([1, 2].map(|gid| harness.group(gid).needs_space(&write)), [false, true]);
+    assert_eq!(
+        [1, 2].map(|gid| harness.group(gid).needed_space(&write)),
+        [Space::None, Space::Headroom]
+    );
 }

@@ -3,7 +3,7 @@
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
-use paxosrsm::{ClientId, SeqNum, StateMachine, state_machine::encode};
+use paxosrsm::{ClientId, SeqNum, StateMachine, memory::Overhead, state_machine::encode};
 use serde::{Deserialize, Serialize};
 use shardkv::{
     Command, ConfigNum, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
@@ -45,6 +45,11 @@ impl Attachment for Reservations {
 
     fn expire_clients(&mut self, expired: ExpiredClients) {
         self.0.retain(|(client, _)| !expired.contains(*client));
+    }
+
+    fn overhead(&self) -> Overhead {
+        let pending_bytes = self.0.iter().map(|item| (size_of_val(item) + item.1.len()) as u64);
+        Overhead { pending_bytes: pending_bytes.sum(), ..Overhead::default() }
     }
 }
 

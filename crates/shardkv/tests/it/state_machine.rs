@@ -4,7 +4,10 @@
 
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
-use paxosrsm::StateMachine;
+use paxosrsm::{
+    StateMachine,
+    memory::{Priority, Space},
+};
 
 use shardkv::{
     Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, SeqNum,
@@ -198,14 +201,14 @@ fn retry_of_a_large_request_is_answered_without_the_log() {
 }
 
 #[test]
-fn retries_and_deletes_need_no_space() {
+fn retries_need_no_space_and_deletes_only_the_reserve() {
     let mut group = group_with_even_shards();
     let write = write_command(id(1, 1), 1, append("0k", "value"));
-    assert!(group.needs_space(&write));
+    assert_eq!(group.needed_space(&write), Space::Headroom);
     group.apply(write.clone());
-    assert!(!group.needs_space(&write));
+    assert_eq!(group.needed_space(&write), Space::None);
     let delete = write_command(id(1, 2), 1, Op::Delete(b("0k")));
-    assert!(!group.needs_space(&delete));
+    assert_eq!(group.needed_space(&delete), Space::Reserve(Priority::Delete));
     group.apply(delete);
     assert_eq!(group.take_freed_bytes(), 7);
 }
@@ -230,7 +233,7 @@ fn sessions_encode_alike_in_whichever_order_their_clients_came() {
     let encoded = |clients: Vec<u64>| {
         let (mut sessions, mut bytes) =
             (shardkv::layer::ShardSessions::<()>::default(), Vec::new());
-        clients.into_iter().for_each(|client| _ = sessions.open(id(client, 1).client));
+        clients.into_iter().for_each(|client| sessions.update(id(client, 1).client, |_| ()));
         sessions.expire(expired(400), |_, ()| false);
         paxosrsm::state_machine::encode(&sessions, &mut bytes);
         (bytes, Vec::from_iter(sessions.items(0)))

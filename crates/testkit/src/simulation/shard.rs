@@ -16,6 +16,7 @@ mod data_model;
 mod extension;
 mod invariants;
 mod limits;
+pub mod memory;
 pub mod network;
 pub mod node;
 pub mod params;
@@ -109,6 +110,7 @@ pub struct ShardedStore {
     /// Every configuration that any shardmaster replica has created.
     maps: BTreeMap<shardkv::ConfigNum, shardmaster::ShardMap>,
     leaders: BTreeSet<NodeId>,
+    memory: memory::Measurements,
     pending: network::PendingRequests,
     timers: Timers<Callback<()>>,
     link_profile: LinkProfile,
@@ -153,6 +155,7 @@ impl ShardedStore {
             migration_checker: Default::default(),
             maps: BTreeMap::new(),
             leaders: BTreeSet::new(),
+            memory: BTreeMap::new(),
             pending: Default::default(),
             timers: Timers::new(0),
             link_profile: plan.profile.clone(),
@@ -345,6 +348,7 @@ impl SystemUnderTest for ShardedStore {
 
     fn on_crash(&mut self, node: NodeId) {
         self.hosts.down.insert(node);
+        self.memory.remove(&node);
         if let Some(background) = self.replicas.remove(&node) {
             self.kill_client(background.client, |_| false);
         }
@@ -387,6 +391,7 @@ impl SystemUnderTest for ShardedStore {
             self.extensions().iter().for_each(|it| it.on_new_leader(self, core));
         }
         self.check_migration(node, core)?;
+        self.check_memory(node, core)?;
         self.extensions().iter().try_for_each(|it| it.check(self, node, core))
     }
 

@@ -184,12 +184,14 @@ impl Client {
         }
     }
 
-    /// Waits up to five seconds for all decisions to reach their participants. Call this before
-    /// exiting, so that no locks are left for recovery to release.
+    /// Waits up to five seconds for all decisions to reach their participants, and then
+    /// [closes](shardkv::Client::close_finished) the finished transactions. Call this before exiting, so
+    /// that no locks are left for recovery to release, and no results for the shards to keep.
     pub async fn drain(&self) {
         let mut coordinators = self.shared.unfinished.coordinators.subscribe();
         let ended = async { _ = coordinators.wait_for(|count| *count == 0).await };
         // After the timeout, the groups' recovery managers resolve what is left.
         self.environment().timeout(DRAIN_TIMEOUT, ended).await;
+        self.store.close_finished().await;
     }
 }

@@ -57,13 +57,14 @@ enum Stage {
 impl Attempt {
     /// Takes over the id of the transaction that `coordinator` is about to start.
     pub(crate) fn new(
-        open: OpenRequest,
+        mut open: OpenRequest,
         coordinator: Coordinator,
         deadline: Time,
         limits: Limits,
     ) -> Self {
         assert_eq!(open.id(), coordinator.id(), "the coordinator uses another id");
         let participants = coordinator.participants().to_vec();
+        open.set_shards(participants.clone());
         let driver = Driver::Coordinator(Box::new(coordinator));
         Self { open, participants, driver, stage: Stage::New, deadline, limits }
     }
@@ -147,7 +148,7 @@ impl Attempt {
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<Call> {
-        let has_failed = result == RequestResult::Timeout;
+        let has_failed = matches!(result, RequestResult::Timeout | RequestResult::NoSpace(_));
         let mut requests = match &mut self.driver {
             Driver::Coordinator(coordinator) => coordinator.on_result(id, result, by_owner),
             Driver::Resolver(resolver) => resolver.on_result(id, result, by_owner),

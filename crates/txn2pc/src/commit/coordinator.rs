@@ -325,7 +325,7 @@ impl Coordinator {
             self.votes.iter().map(|(shard, results)| (*shard, results.iter())).collect();
         let key_shards = &self.key_shards[self.body.compares.len()..];
         let next = |shard| by_shard.get_mut(shard).and_then(Iterator::next).cloned();
-        key_shards.iter().filter_map(next).collect()
+        key_shards.iter().map(next).map(|result| result.unwrap_or(OpResult::Discarded)).collect()
     }
 
     fn start_resolver(&mut self, resolver: Resolver, by_owner: GroupByOwner<'_>) -> Vec<Call> {

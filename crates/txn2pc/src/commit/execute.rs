@@ -42,13 +42,11 @@ impl Participant {
             Ok(plan) => Outcome::Committed(self.apply_plan(body, plan)),
             Err(reason) => Outcome::Aborted(reason),
         };
-        let max_kept_read_bytes = self.max_kept_read_bytes;
         for (shard, outcome) in shards.iter().zip(self.split_outcome(&outcome, body, &shards)) {
             self.update_served(*shard, |shard| {
                 shard.count_operation();
                 shard.attachment.records.close_below(id.client, first_incomplete);
                 shard.attachment.records.set(id, TxnRecord::finished(outcome, Vec::new()));
-                shard.attachment.records.trim_reads(max_kept_read_bytes);
             });
         }
         Response::Outcome(outcome)
@@ -128,10 +126,8 @@ impl Participant {
         }
         // Merge the per-shard results back into operation order.
         let results = body.ops.iter().map(|(key, _)| {
-            results_by_shard
-                .get_mut(&self.group.map().shard_of(key))
-                .and_then(Iterator::next)
-                .cloned()
+            let of_shard = results_by_shard.get_mut(&self.group.map().shard_of(key))?;
+            Some(of_shard.next().cloned().unwrap_or(OpResult::Discarded))
         });
         let merged: Option<Vec<OpResult>> = results.collect();
         Some(

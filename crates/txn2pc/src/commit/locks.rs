@@ -14,6 +14,11 @@ use table::{KeyRange, Write};
 
 use crate::{OpResult, TxnId};
 
+/// The memory of an [`Intent`] in bytes, without its lists.
+const INTENT_BYTES: usize = 256;
+/// The memory of each key of an intent with its lock, in bytes and without the key's contents.
+pub(super) const LOCKED_KEY_BYTES: usize = 320;
+
 /// One shard's part of a prepared transaction. Its keys stay locked until the decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
@@ -29,6 +34,18 @@ pub struct Intent {
     pub results: Vec<OpResult>,
 }
 
+impl Intent {
+    /// Returns an estimate of the memory of the intent and its locks, in bytes.
+    fn memory_bytes(&self) -> usize {
+        let writes = self.writes.iter().map(|(key, write)| key.len() + write.size());
+        let reads = self.reads.iter().map(Bytes::len);
+        let keys: usize = writes.chain(reads).map(|bytes| LOCKED_KEY_BYTES + bytes).sum();
+        let results =
+            self.results.iter().map(|result| size_of::<OpResult>() + result.value_bytes());
+        INTENT_BYTES + size_of_val(self.participants.as_slice()) + keys + results.sum::<usize>()
+    }
+}
+
 /// The lock that prepared transactions hold on a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum KeyLock {
@@ -40,12 +57,16 @@ enum KeyLock {
 
 /// The locked keys of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyLocks(BTreeMap<Bytes, KeyLock>);
+pub struct KeyLocks {
+    by_key: BTreeMap<Bytes, KeyLock>,
+    /// The memory of the locks, and of the intents that hold them.
+    bytes: usize,
+}
 
 impl KeyLocks {
     /// Returns a transaction other than `id` whose lock conflicts with this access to `key`.
     pub(crate) fn conflicting_txn(&self, key: &[u8], is_write: bool, id: TxnId) -> Option<TxnId> {
-        match self.0.get(key)? {
+        match self.by_key.get(key)? {
             KeyLock::Exclusive(holder) => Some(*holder).filter(|holder| *holder != id),
             KeyLock::Shared(holders) => {
                 holders.iter().copied().find(|holder| is_write && *holder != id)
@@ -56,39 +77,48 @@ impl KeyLocks {
     /// Returns whether any transaction has locked `key`.
     #[must_use]
     pub fn is_locked(&self, key: &[u8]) -> bool {
-        self.0.contains_key(key)
+        self.by_key.contains_key(key)
     }
 
     /// Returns the lowest key in `range` that has a write lock, and its holder.
     #[must_use]
     pub fn first_write_lock(&self, range: &KeyRange) -> Option<(&Bytes, TxnId)> {
-        let mut locks =
-            self.0.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key));
+        let mut locks = self
+            .by_key
+            .range::<Bytes, _>(&range.start..)
+            .take_while(|(key, _)| range.contains(key));
         locks.find_map(|(key, lock)| match lock {
             KeyLock::Exclusive(holder) => Some((key, *holder)),
             KeyLock::Shared(_) => None,
         })
     }
 
+    /// Returns an estimate of the memory of all locks and of the intents that hold them, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Locks the keys of `intent`. The caller has checked that no other transaction conflicts.
     pub(crate) fn acquire(&mut self, id: TxnId, intent: &Intent) {
+        self.bytes += intent.memory_bytes();
         for (key, _) in &intent.writes {
-            self.0.insert(key.clone(), KeyLock::Exclusive(id));
+            self.by_key.insert(key.clone(), KeyLock::Exclusive(id));
         }
         for key in &intent.reads {
-            match self.0.get_mut(key) {
+            match self.by_key.get_mut(key) {
                 Some(KeyLock::Shared(holders)) => drop(holders.insert(id)),
                 // The transaction's own write lock covers the read.
                 Some(KeyLock::Exclusive(_)) => {}
-                None => drop(self.0.insert(key.clone(), KeyLock::Shared([id].into()))),
+                None => drop(self.by_key.insert(key.clone(), KeyLock::Shared([id].into()))),
             }
         }
     }
 
     /// Releases the locks that transaction `id` holds on the keys of `intent`.
     pub(crate) fn release(&mut self, id: TxnId, intent: &Intent) {
+        self.bytes -= intent.memory_bytes();
         for key in intent.writes.iter().map(|(key, _)| key).chain(&intent.reads) {
-            let is_unlocked = match self.0.get_mut(key) {
+            let is_unlocked = match self.by_key.get_mut(key) {
                 Some(KeyLock::Exclusive(holder)) => *holder == id,
                 Some(KeyLock::Shared(holders)) => {
                     holders.remove(&id);
@@ -97,7 +127,7 @@ impl KeyLocks {
                 None => false,
             };
             if is_unlocked {
-                self.0.remove(key);
+                self.by_key.remove(key);
             }
         }
     }

@@ -25,8 +25,10 @@ const MAX_INTENT_BYTES: u64 = MAX_BYTES_PER_GROUP as u64 + (4 << 10);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Participant {
     pub(crate) group: Group<ShardTxns>,
-    /// See [`Limits::max_kept_read_bytes`](crate::Limits::max_kept_read_bytes).
-    pub(crate) max_kept_read_bytes: usize,
+    /// See [`Limits::max_result_bytes`](crate::Limits::max_result_bytes).
+    pub(crate) max_result_bytes: usize,
+    /// The bytes by which the bulky results have grown since they were last checked against that limit.
+    pub(crate) result_growth: usize,
     /// Bytes freed by shrinking since the last call of `take_freed_bytes`.
     #[serde(skip)]
     pub(crate) freed_bytes: u64,
@@ -101,22 +103,23 @@ impl Participant {
             if self.lacks_room(shard, id, SeqNum(0)) {
                 return TxnStatus::Absent;
             }
+            if !self.group.is_serving(shard) {
+                return TxnStatus::WrongGroup;
+            }
             let is_expired = self.group.is_expired(id.client);
-            let status = self.group.update_if_serving(shard, |shard| {
+            self.update_served(shard, |shard| {
                 let (status, writes) =
                     shard.attachment.decide(id, commit, &participants, is_expired);
                 writes.iter().for_each(|(key, write)| shard.write(key, write));
-                shard.attachment.records.trim_reads(self.max_kept_read_bytes);
                 status
-            });
-            status.unwrap_or(TxnStatus::WrongGroup)
+            })
         };
         Response::TxnStatus(decisions.into_iter().map(decide).collect())
     }
 
     /// Makes the shard vote no, unless it has voted.
     ///
-    /// The fence of a recovery manager always succeeds. It adds one record for a transaction that is
+    /// The fence of a recovery manager succeeds even in a full session. It adds one record for a transaction that is
     /// prepared in another shard, and so was admitted by the client's session there. Only the
     /// transaction's own client is told to make room first, because only that client can.
     pub(crate) fn fence(
@@ -270,6 +273,12 @@ impl Participant {
         shard: ShardId,
         update: impl FnOnce(&mut Shard<ShardTxns>) -> T,
     ) -> T {
-        self.group.update_if_serving(shard, update).expect("the shard is served")
+        let updated = self.group.update_if_serving(shard, |shard| {
+            let before = shard.attachment.records.result_bytes();
+            let result = update(shard);
+            self.result_growth += shard.attachment.records.result_bytes().saturating_sub(before);
+            result
+        });
+        updated.expect("the shard is served")
     }
 }

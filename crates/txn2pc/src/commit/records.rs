@@ -5,9 +5,14 @@
 //!
 //! A yes vote stays until the decision, even if its client closes it. And a decision outlives its
 //! client, because another participant may still need it.
+//!
+//! An outcome is small, but its results can take megabytes. So the values that were read, and all results
+//! after the first few, are *bulky*: they are discarded when there are too many, and the outcome stays.
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+use paxosrsm::memory::Overhead;
 use serde::{Deserialize, Serialize};
 use shardkv::{
     ClientId, SeqNum, ShardId,
@@ -16,6 +21,14 @@ use shardkv::{
 use shardmaster::ExpiredClients;
 
 use crate::{AbortReason, OpResult, ReadResult, TxnId};
+
+/// The number of a record's first results that are not bulky, unless they are values.
+const MAX_SMALL_RESULTS: usize = 4;
+/// The memory of a record's entry in the index of bulky results, in bytes.
+const INDEX_ENTRY_BYTES: usize = 64;
+/// The size up to which a record copies a value, in bytes. A table keeps a small value in one allocation with
+/// its key, all of which would stay in memory.
+const MAX_COPIED_VALUE_BYTES: usize = 1 << 10;
 
 /// The final outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,59 +54,92 @@ pub enum TxnRecord {
     Prepared,
     /// The request was committed or aborted.
     Finished {
-        /// The outcome, with the results of this shard's operations only.
+        /// The outcome, with the results of this shard's operations only. Those that are missing at the
+        /// end were [discarded](OpResult::Discarded).
         outcome: Outcome,
         /// All shards of a two-phase commit. Empty for a single-group request.
         participants: Vec<ShardId>,
-        /// The record's place in the order in which `Get` results are discarded, lowest first. It
+        /// The record's place in the order in which bulky results are discarded, lowest first. It
         /// is stored here so that it migrates with the record.
-        read_order: u64,
+        result_order: u64,
     },
 }
 
 impl TxnRecord {
-    /// Creates the record of a finished request. [`TxnRecords::set`] assigns its `read_order`.
+    /// Creates the record of a finished request. [`TxnRecords::set`] assigns its `result_order`.
     #[must_use]
     pub fn finished(outcome: Outcome, participants: Vec<ShardId>) -> Self {
-        Self::Finished { outcome, participants, read_order: 0 }
+        Self::Finished { outcome, participants, result_order: 0 }
     }
 
-    /// Returns the order and total size of the read values, if the record holds any.
-    fn kept_reads(&self) -> Option<(u64, usize)> {
-        let Self::Finished { outcome: Outcome::Committed(results), read_order, .. } = self else {
+    /// Returns the record's place in the order of bulky results and their memory, if it has any.
+    fn bulky_results(&self) -> Option<(u64, usize)> {
+        let Self::Finished { outcome: Outcome::Committed(results), result_order, .. } = self else {
             return None;
         };
-        let bytes = results.iter().map(value_bytes).sum();
-        (bytes > 0).then_some((*read_order, bytes))
+        let further_results = results.len().saturating_sub(MAX_SMALL_RESULTS);
+        let values: usize = results.iter().map(OpResult::value_bytes).sum();
+        let bytes = further_results * size_of::<OpResult>() + values;
+        (bytes > 0).then_some((*result_order, INDEX_ENTRY_BYTES + bytes))
+    }
+
+    /// Returns the memory that the record points to, without the bulky results.
+    fn outcome_bytes(&self) -> usize {
+        let Self::Finished { outcome, participants, .. } = self else { return 0 };
+        let details = match outcome {
+            Outcome::Committed(results) => {
+                results.len().min(MAX_SMALL_RESULTS) * size_of::<OpResult>()
+            }
+            Outcome::Aborted(reason) => reason.key().map_or(0, Bytes::len),
+        };
+        details + size_of_val(participants.as_slice())
+    }
+
+    /// Lets go of all memory that the two estimates above omit.
+    fn release_spare_memory(&mut self) {
+        let Self::Finished { outcome: Outcome::Committed(results), .. } = self else { return };
+        results.shrink_to_fit();
+        for result in results {
+            if let OpResult::Read(ReadResult { value: Some(value), .. }) = result
+                && value.len() <= MAX_COPIED_VALUE_BYTES
+            {
+                *value = Bytes::copy_from_slice(value);
+            }
+        }
+    }
+
+    fn discard_bulky_results(&mut self) {
+        let Self::Finished { outcome: Outcome::Committed(results), .. } = self else { return };
+        results.truncate(MAX_SMALL_RESULTS);
+        results.shrink_to_fit();
+        for result in results.iter_mut().filter(|result| result.value_bytes() > 0) {
+            *result = OpResult::Discarded;
+        }
     }
 }
 
-fn value_bytes(result: &OpResult) -> usize {
-    match result {
-        OpResult::Read(ReadResult { value: Some(value), .. }) => value.len(),
-        _ => 0,
-    }
-}
-
-/// An index of the records that hold read values.
+/// The memory that the records point to, and an index of those that have bulky results.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct KeptReads {
-    by_order: BTreeSet<(u64, TxnId)>,
-    bytes: usize,
+struct Contents {
+    outcome_bytes: usize,
+    result_bytes: usize,
+    by_result_order: BTreeSet<(u64, TxnId)>,
 }
 
-impl KeptReads {
+impl Contents {
     fn insert(&mut self, id: TxnId, record: &TxnRecord) {
-        if let Some((order, bytes)) = record.kept_reads() {
-            self.by_order.insert((order, id));
-            self.bytes += bytes;
+        self.outcome_bytes += record.outcome_bytes();
+        if let Some((order, bytes)) = record.bulky_results() {
+            self.by_result_order.insert((order, id));
+            self.result_bytes += bytes;
         }
     }
 
     fn remove(&mut self, id: TxnId, record: &TxnRecord) {
-        if let Some((order, bytes)) = record.kept_reads() {
-            self.by_order.remove(&(order, id));
-            self.bytes -= bytes;
+        self.outcome_bytes -= record.outcome_bytes();
+        if let Some((order, bytes)) = record.bulky_results() {
+            self.by_result_order.remove(&(order, id));
+            self.result_bytes -= bytes;
         }
     }
 }
@@ -102,7 +148,7 @@ impl KeptReads {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnRecords {
     sessions: ShardSessions<TxnRecord>,
-    kept_reads: KeptReads,
+    contents: Contents,
 }
 
 impl TxnRecords {
@@ -124,9 +170,11 @@ impl TxnRecords {
 
     /// Discards the records of closed requests. Prepared transactions are kept until they are decided.
     pub fn close(&mut self, client: ClientId, closed: &ClosedRequests) {
-        self.sessions.open(client).close(closed, |seq, record| {
-            self.kept_reads.remove(TxnId { client, seq }, record);
-            *record == TxnRecord::Prepared
+        self.sessions.update(client, |session| {
+            session.close(closed, |seq, record| {
+                self.contents.remove(TxnId { client, seq }, record);
+                *record == TxnRecord::Prepared
+            });
         });
     }
 
@@ -137,26 +185,29 @@ impl TxnRecords {
 
     /// Inserts or replaces the record of a transaction.
     pub fn set(&mut self, id: TxnId, mut record: TxnRecord) {
-        let session = self.sessions.open(id.client);
-        if let Some(old) = session.remove(id.seq) {
-            self.kept_reads.remove(id, &old);
-        }
-        // The outcome of a request that the client has already closed is not needed.
-        if session.is_closed(id.seq) && record != TxnRecord::Prepared {
-            return;
-        }
-        if let TxnRecord::Finished { read_order, .. } = &mut record
-            && let Some((newest, _)) = self.kept_reads.by_order.last()
-        {
-            *read_order = newest.saturating_add(1);
-        }
-        self.kept_reads.insert(id, &record);
-        session.insert(id.seq, record);
+        self.sessions.update(id.client, |session| {
+            if let Some(old) = session.remove(id.seq) {
+                self.contents.remove(id, &old);
+            }
+            // The outcome of a request that the client has already closed is not needed.
+            if session.is_closed(id.seq) && record != TxnRecord::Prepared {
+                return;
+            }
+
+            if let TxnRecord::Finished { result_order, .. } = &mut record
+                && let Some((newest, _)) = self.contents.by_result_order.last()
+            {
+                *result_order = newest.saturating_add(1);
+            }
+            record.release_spare_memory();
+            self.contents.insert(id, &record);
+            session.insert(id.seq, record);
+        });
     }
 
     pub(crate) fn remove(&mut self, id: TxnId) {
-        if let Some(record) = self.sessions.open(id.client).remove(id.seq) {
-            self.kept_reads.remove(id, &record);
+        if let Some(record) = self.sessions.update(id.client, |session| session.remove(id.seq)) {
+            self.contents.remove(id, &record);
         }
     }
 
@@ -166,7 +217,7 @@ impl TxnRecords {
             let TxnRecord::Finished { participants, .. } = record else { return true };
             let is_of_exec = participants.is_empty();
             if is_of_exec {
-                self.kept_reads.remove(id, record);
+                self.contents.remove(id, record);
             }
             !is_of_exec
         });
@@ -177,32 +228,40 @@ impl TxnRecords {
         if let (client, _, Some((seq, ref record))) = item
             && self.record(TxnId { client, seq }).is_none()
         {
-            self.kept_reads.insert(TxnId { client, seq }, record);
+            self.contents.insert(TxnId { client, seq }, record);
         }
         self.sessions.install(item);
     }
 
-    /// Returns the total size of the stored results of `Get`s.
-    pub(crate) fn read_bytes(&self) -> usize {
-        self.kept_reads.bytes
+    /// Returns an estimate of the memory of all records.
+    pub(crate) fn overhead(&self) -> Overhead {
+        Overhead {
+            record_bytes: (self.sessions.memory_bytes() + self.contents.outcome_bytes) as u64,
+            cache_bytes: self.result_bytes() as u64,
+            pending_bytes: 0,
+        }
     }
 
-    /// Discards the oldest stored results of `Get`s until the rest fit into `max_bytes`. The records
-    /// stay. Returns the bytes freed.
-    pub(crate) fn trim_reads(&mut self, max_bytes: usize) -> usize {
-        let before = self.kept_reads.bytes;
-        while self.kept_reads.bytes > max_bytes
-            && let Some(&(_, id)) = self.kept_reads.by_order.first()
+    /// Returns the memory of the bulky results, in bytes.
+    pub(crate) fn result_bytes(&self) -> usize {
+        self.contents.result_bytes
+    }
+
+    /// Discards the oldest bulky results until the rest fit into `max_bytes`. The outcomes stay. Returns
+    /// the bytes freed.
+    pub(crate) fn trim_results(&mut self, max_bytes: usize) -> usize {
+        let before = self.contents.result_bytes;
+        while self.contents.result_bytes > max_bytes
+            && let Some(&(_, id)) = self.contents.by_result_order.first()
         {
-            let session = self.sessions.open(id.client);
-            let mut record = session.remove(id.seq).expect("an indexed record exists");
-            self.kept_reads.remove(id, &record);
-            if let TxnRecord::Finished { outcome: Outcome::Committed(results), .. } = &mut record {
-                let reads = results.iter_mut().filter(|result| value_bytes(result) > 0);
-                reads.for_each(|result| *result = OpResult::Discarded);
-            }
-            session.insert(id.seq, record);
+            self.sessions.update(id.client, |session| {
+                let mut record = session.remove(id.seq).expect("an indexed record exists");
+                self.contents.remove(id, &record);
+                record.discard_bulky_results();
+                self.contents.insert(id, &record);
+                session.insert(id.seq, record);
+            });
         }
-        before - self.kept_reads.bytes
+        before - self.contents.result_bytes
     }
 }

@@ -503,9 +503,9 @@ impl RecoveryManager {
     ) -> Vec<Call> {
         let entry = self.resolvers.get_mut(&id).filter(|(current, _)| *current == generation);
         let Some((_, resolver)) = entry else { return Vec::new() };
-        // An unreachable group must not tie up a resolver. When that group is back, its own
-        // recovery manager determines the decision.
-        let timed_out = matches!(result, RequestResult::Timeout);
+        // A group that is unreachable or has no space must not tie up a resolver. When that group is
+        // back, its own recovery manager determines the decision.
+        let timed_out = matches!(result, RequestResult::Timeout | RequestResult::NoSpace(_));
         let requests = resolver.on_result(request_id, result, by_owner);
         let (is_finished, has_status) = (resolver.is_finished(), resolver.status().is_some());
         if is_finished || (timed_out && has_status) {

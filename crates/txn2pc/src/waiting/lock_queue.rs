@@ -23,7 +23,7 @@ use bytes::Bytes;
 use lockmgr::{
     Acquire, CancelReason, Command as LockCommand, Discipline, LockEvent, LockMode, LockRequestId,
     LockSpec, Name, Owner, OwnerOptions, Policy, Priority, Refusal, Reply, StartTimestamp, Table,
-    WaitPolicy,
+    TableLimit, WaitPolicy,
 };
 use paxosrsm::scheduler::{Action, Pending};
 use protocol::Time;
@@ -36,6 +36,9 @@ use crate::{TxnId, TxnStart};
 const LOCK_LEASE: Duration = Duration::from_secs(3);
 /// The maximum total size of the waiting requests. A further one gets `Busy`.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
+/// The memory of the table in bytes at which it takes no further locks. Reads for update are in no other
+/// bound, because they are neither logged nor waiting.
+const MAX_TABLE_BYTES: usize = 32 << 20;
 /// The bytes that a waiting request counts for each of its locks. This also bounds the work of a step
 /// that grants the whole queue.
 const QUEUED_LOCK_BYTES: usize = 512;
@@ -243,6 +246,9 @@ impl LockQueue {
         locks: &[LockSpec],
     ) -> Reply {
         (self.latest_start, self.last_seq) = (start_ts, SeqNum(self.last_seq.0 + 1));
+        if self.table.state().memory_bytes() >= MAX_TABLE_BYTES {
+            return Reply::Refused(Refusal::TableFull(TableLimit::Entries));
+        }
         let (owner, discipline, lease) = (lock_owner(id), Discipline::TwoPhase, Some(LOCK_LEASE));
         let options = OwnerOptions { discipline, lease, lock_delay: Duration::ZERO };
         self.apply(cx, LockCommand::Register { owner, start_ts, options });

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use paxosrsm::{StateMachine, conformance};
+use paxosrsm::{StateMachine, conformance, memory::Space};
 use shardkv::{
     ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup, internals::TransferCursor,
     layer::ClosedRequests,
@@ -349,7 +349,7 @@ fn participant_passes_state_machine_conformance_suite() {
 }
 
 #[test]
-fn only_commands_that_add_data_need_space() {
+fn only_commands_that_add_data_need_headroom() {
     let group = Harness::new(1, &[1]).group(1).clone();
     for command in commands() {
         let adds_data = matches!(
@@ -358,6 +358,6 @@ fn only_commands_that_add_data_need_space() {
                 | Command::Prepare { .. }
                 | Command::Shardkv(shardkv::Command::Write(_))
         );
-        assert_eq!(group.needs_space(&command), adds_data, "{command:?}");
+        assert_eq!(group.needed_space(&command) == Space::Headroom, adds_data, "{command:?}");
     }
 }

@@ -11,7 +11,8 @@ mod votes;
 mod decisions;
 
 // One group
-mod kept_reads;
+mod full_group;
+mod results;
 mod state_machine;
 mod txn;
 mod txn_scheduler;

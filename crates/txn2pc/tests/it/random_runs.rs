@@ -43,7 +43,7 @@ fn transactions_survive_faults() {
 /// The limits and timeouts that the outages must reach, and what their clients must have done.
 const OUTAGE_PROBES: &[&str] = &[
     "limit of records reached",
-    "limit of kept reads reached",
+    "limit of results reached",
     "limit of resolvers reached",
     "limit of unfinished transactions reached",
     "limit of unknown outcomes reached",
@@ -68,6 +68,17 @@ fn transactions_survive_outages_that_outlast_every_timeout() {
         let is_reached = runs.iter().any(|(probes, _)| probes.count(label) > 0);
         sim::assert_choice(is_reached, &format!("some run counts `{label}`"));
     }
+}
+
+#[test]
+fn large_transactions_keep_replicas_within_a_limit_of_memory() {
+    let run_seed = |seed| {
+        let params = Params::with_transactions(seed).with_memory_limit(seed, None);
+        run(&params, random_plan(seed, &params))
+    };
+    let probes =
+        ["limit of memory reached", "transaction refused for space", "client closed its requests"];
+    run_seeds(20, run_seed, &probes);
 }
 
 #[test]

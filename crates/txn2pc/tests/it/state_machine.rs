@@ -5,7 +5,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use paxosrsm::StateMachine;
+use paxosrsm::{
+    StateMachine,
+    memory::{Priority, Space},
+};
 use shardkv::{ConfigNum, Gid, WrongGroup};
 use shardmaster::Scheme;
 use table::{MAX_KEY, MAX_VALUE};
@@ -442,14 +445,14 @@ fn full_session_still_accepts_fence_and_oldest_request() {
 }
 
 #[test]
-fn retries_and_deletes_need_no_space() {
+fn retries_need_no_space_and_deletes_only_the_reserve() {
     let mut group = group_with_even_shards();
     let write = exec_command(id(1, 1), 1, append("0k", "value"));
-    assert!(group.needs_space(&write));
+    assert_eq!(group.needed_space(&write), Space::Headroom);
     group.apply(write.clone());
-    assert!(!group.needs_space(&write));
+    assert_eq!(group.needed_space(&write), Space::None);
     let delete = prepare_command(id(1, 2), body(&[("0k", Op::Delete)]), &[0, 1]);
-    assert!(!group.needs_space(&delete));
+    assert_eq!(group.needed_space(&delete), Space::Reserve(Priority::Delete));
     group.apply(delete);
     decide(&mut group, id(1, 2), 0, true);
     assert_eq!(group.take_freed_bytes(), 7);
@@ -463,7 +466,10 @@ fn full_group_redirects_writes_to_shards_that_it_does_not_serve() {
     harness.migrate();
     let body = append("0a", "x");
     for write in [exec_command(id(7, 1), 1, body.clone()), prepare_command(id(7, 2), body, &[0])] {
-        assert_eq!([1, 2].map(|gid| harness.group(gid).needs_space(&write)), [false, true]);
+        assert_eq!(
+            [1, 2].map(|gid| harness.group(gid).needed_space(&write)),
+            [Space::None, Space::Headroom]
+        );
     }
 }
 
@@ -472,14 +478,14 @@ fn only_the_first_deadline_of_a_key_needs_space() {
     let mut group = group_with_even_shards();
     let later = Op::Expire(table::Expiry::At(table::Timestamp(u64::MAX)));
     let expire = |seq| exec_command(id(1, seq), 1, body(&[("0k", later.clone())]));
-    assert!(!group.needs_space(&expire(2)), "the key does not exist");
+    assert_ne!(group.needed_space(&expire(2)), Space::Headroom, "the key does not exist");
     group.apply(exec_command(id(1, 1), 1, append("0k", "value")));
-    assert!(group.needs_space(&expire(2)));
+    assert_eq!(group.needed_space(&expire(2)), Space::Headroom);
     let mut first = expire(2);
     let Command::Exec { leader_time, .. } = &mut first else { unreachable!() };
     *leader_time = Some(table::Timestamp(5));
     group.apply(first);
-    assert!(!group.needs_space(&expire(3)));
+    assert_ne!(group.needed_space(&expire(3)), Space::Headroom);
 }
 
 #[test]

@@ -562,6 +562,20 @@ fn queued_commands_and_blocked_reads_are_bounded() {
     }
 }
 
+#[test]
+fn reads_for_update_take_no_locks_once_the_table_of_the_leader_is_full() {
+    let mut leader = Leader::new();
+    let lock_many = |leader: &mut Leader, txn: u64| {
+        let keys = (0..1000).map(|number| b(&format!("0 {txn} {number:900}"))).collect();
+        let read = Query::ReadForUpdate(id(1, txn), StartTimestamp(txn).into(), keys);
+        leader.0.call(None, Request::query(read.to_bytes()));
+        let write = leader.write(txn, &format!("0 {txn} {:900}", 0));
+        leader.take_response(write).is_none()
+    };
+    let locking = (2..100).take_while(|txn| lock_many(&mut leader, *txn)).count();
+    assert!((10..20).contains(&locking), "{locking} reads of a megabyte have got their locks");
+}
+
 /// Only a higher layer deletes expired keys.
 #[test]
 fn leader_tells_the_time_but_sets_no_deadline_by_itself() {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io};
 
 use bytesize::ByteSize;
 use cluster::{
-    health::{GroupStatus, HealthLevel, IdleNode, MemberState},
+    health::{GroupStatus, HealthLevel, IdleNode, MemberState, describe_overhead},
     registry::GroupId,
 };
 use paxosrsm::{consensus::Status, memory::MemoryUse, message::NodeStatus};
@@ -77,7 +77,11 @@ fn describe_memory((NodeId(id), memory): (NodeId, MemoryUse)) -> String {
     } else {
         ""
     };
-    format!("memory of node {id}: data {data}, resident {resident}{remark}")
+    let line = format!("memory of node {id}: data {data}, resident {resident}{remark}");
+    match describe_overhead(memory) {
+        Some(overhead) => format!("{line}\n{}", wrap("  ", &overhead)),
+        None => line,
+    }
 }
 
 #[derive(Default)]

@@ -91,7 +91,11 @@ fn privileged_requests() -> Vec<(&'static str, Request<Never>, Role)> {
             (service, Request::ChangeMembership { expected: 0, change }, Role::Admin),
             (service, Request::Snapshot { covering: Slot(1) }, Role::Admin),
             (service, Request::SnapshotDamaged(Slot(1)), Role::Node),
-            (service, Request::PeerHeadroom(PeerHeadroom { disk: 0, memory: 0 }), Role::Node),
+            (
+                service,
+                Request::PeerHeadroom(PeerHeadroom { disk: 0, memory: 0, reserve: [0; 4] }),
+                Role::Node,
+            ),
             (service, Request::PeerHashes(PeerHashes::default()), Role::Node),
             (service, Request::PeerClock(PeerClock(Duration::ZERO)), Role::Node),
         ]);

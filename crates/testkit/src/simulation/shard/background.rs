@@ -1,4 +1,4 @@
-//! Background work: the tasks beside each replica, the shardmaster's clock, and the free space.
+//! Background work: the tasks beside each replica, and the shardmaster's clock.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,6 @@ use shardkv::{
     server::{LocalReplica, ReplicaContext},
 };
 use shardmaster::{Command, LIFETIME_TICKS};
-use wal::space::SPACE_INTERVAL;
 
 use super::{
     Io, ShardedStore,
@@ -37,6 +36,7 @@ impl ShardedStore {
     /// Starts all scripted work that is due, and schedules the next poll.
     pub fn poll(&mut self, io: &mut Io) {
         self.run_admins(io);
+        self.measure_new_replicas(io);
         self.extensions().iter().for_each(|it| it.poll(self, io));
         // The clock stops after the fault phase, so that the store can reach quiescence.
         if io.now >= self.next_tick && io.now < self.fault_phase_end {
@@ -48,16 +48,6 @@ impl ShardedStore {
             }
         }
         self.schedule(io, POLL_INTERVAL, Self::poll);
-    }
-
-    /// Tells the replicas of the group whose disks become full how much space they have.
-    pub(super) fn measure_space(&mut self, io: &mut Io) {
-        let Some((gid, period)) = self.params.full_disks.clone() else { return };
-        let bytes = if period.contains(&io.now) { 0 } else { 1 << 40 };
-        for node in self.members(gid) {
-            self.tell(io, node, Request::Headroom(bytes, None));
-        }
-        self.schedule(io, SPACE_INTERVAL, Self::measure_space);
     }
 
     /// Gives a replica a request from a timer in its own process, and ignores the reply.

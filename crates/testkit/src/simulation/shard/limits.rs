@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use paxosrsm::{Codec, message::ClientRequest};
+use paxosrsm::{Codec, clerk::AttemptResult, message::ClientRequest};
 use protocol::Rng;
 use shardkv::{Command, MigratorCommand, internals::TransferCursor};
 
@@ -23,12 +23,21 @@ impl StoreLimits {
         shorten(&mut self.datastore.first_pause, 2, &mut rng.fork(2), 900);
         shorten(&mut self.shardkv.master_timeout, 100, rng, short_rate);
         shorten(&mut self.shardkv.migrator_timeout, 100, rng, short_rate);
+        shorten(&mut self.shardkv.close_interval, 20, &mut rng.fork(3), 500);
+    }
+
+    /// Returns the most memory that the bulky results of a group take, if it has transactions.
+    pub(super) fn max_result_bytes(&self) -> u64 {
+        #[cfg(feature = "txn2pc")]
+        return self.txn2pc.max_result_bytes as u64;
+        #[cfg(not(feature = "txn2pc"))]
+        0
     }
 }
 
 #[cfg(feature = "txn2pc")]
 fn shrink_txn2pc(limits: &mut txn2pc::Limits, rng: &mut Rng, short_rate: u64) {
-    size(&mut limits.max_kept_read_bytes, 16, rng);
+    size(&mut limits.max_result_bytes, 64, rng);
     size(&mut limits.max_resolvers, 1, rng);
     size(&mut limits.max_unfinished, 1, rng);
     size(&mut limits.max_unknown, 1, rng);
@@ -52,10 +61,21 @@ fn shorten(timeout: &mut Duration, shortest_millis: u64, rng: &mut Rng, rate: u6
 }
 
 impl ShardedStore {
+    /// Hits a probe if `result` says that the client's session is full.
+    pub(super) fn probe_full_session(&mut self, request: &ClientRequest, result: &AttemptResult) {
+        let AttemptResult::Done(bytes, _) = result else { return };
+        let is_full = *bytes == shardkv::Response::SessionFull.to_bytes();
+        #[cfg(feature = "txn2pc")]
+        let is_full = is_full || *bytes == txn2pc::Response::SessionFull.to_bytes();
+        if request.is_command && is_full {
+            self.probes.hit("limit of records reached");
+        }
+    }
+
     /// Hits the probes of the limits that show in requests. The clients report the other limits.
     pub(super) fn probe_limits(&mut self, request: &ClientRequest) {
         match request.is_command.then(|| Command::decode(&request.bytes)).flatten() {
-            Some(Command::Close(_)) => self.probes.hit("limit of records reached"),
+            Some(Command::Close(_)) => self.probes.hit("client closed its requests"),
             Some(Command::Migrator(MigratorCommand::Install { chunk, .. }))
                 if !chunk.is_caught_up && chunk.next != TransferCursor::End =>
             {

@@ -7,6 +7,7 @@ mod scheduler;
 use bytes::Bytes;
 use paxosrsm::{
     Codec, LazySnapshot, SnapshotReader, StateMachine,
+    memory::{Overhead, Space},
     sessions::{self, Sessions},
     state_machine::Raw,
 };
@@ -89,7 +90,7 @@ fn query<M: StateMachine>(machine: &M, bytes: &Bytes) -> Raw {
     Raw(machine.query(decoded).to_bytes())
 }
 
-// The methods for memory keep their defaults, because these nodes have no memory limit.
+// Only the groups have limits of space, so the shardmaster keeps the defaults for those methods.
 impl StateMachine for Machine {
     type Command = Raw;
     type Response = Raw;
@@ -118,8 +119,24 @@ impl StateMachine for Machine {
         }
     }
 
-    fn needs_space(&self, Raw(bytes): &Raw) -> bool {
-        self.group().is_some_and(|group| group.needs_space(bytes))
+    fn needed_space(&self, Raw(bytes): &Raw) -> Space {
+        self.group().map_or(Space::None, |group| group.needed_space(bytes))
+    }
+
+    fn growth_bytes(&self, Raw(bytes): &Raw) -> usize {
+        self.group().map_or(0, |group| group.growth_bytes(bytes))
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.group().map_or(0, AnyGroup::memory_bytes)
+    }
+
+    fn overhead(&self) -> Overhead {
+        self.group().map(AnyGroup::overhead).unwrap_or_default()
+    }
+
+    fn shrink_command(&self, max_bytes: u64) -> Option<Raw> {
+        self.group()?.shrink_command(max_bytes)
     }
 
     /// Neither machine has a query with the same bytes as a stale read of the other.

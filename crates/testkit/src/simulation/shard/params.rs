@@ -6,7 +6,9 @@ use protocol::{Gid, NodeId, Rng, Time};
 use shardmaster::Scheme;
 use sim::{Fault, FaultPlan};
 
-use super::node::replicas;
+#[cfg(feature = "txn2pc")]
+use super::memory::HeapMeter;
+use super::{memory::MemoryParams, node::replicas};
 use crate::{
     Layer, StoreLimits,
     simulation::{group::GroupParams, workload::WorkloadParams},
@@ -34,6 +36,7 @@ pub struct Params {
     pub epoch: Duration,
     /// A group, and the period in which its replicas have no space.
     pub full_disks: Option<(Gid, Range<Time>)>,
+    pub memory: Option<MemoryParams>,
     pub outage: Option<Outage>,
     /// The share of clients that let their id expire instead of renewing it, per mille.
     pub expiring_client_rate: u64,
@@ -75,6 +78,7 @@ impl Params {
             limits: StoreLimits::DEFAULT,
             epoch: Duration::ZERO,
             full_disks: None,
+            memory: None,
             outage: None,
             expiring_client_rate: 0,
             txn_clients: 0,
@@ -124,6 +128,25 @@ impl Params {
     pub fn with_data_model(seed: u64) -> Self {
         let epoch = Duration::from_secs(1_800_000_000);
         Self { layer: Layer::Datastore, epoch, ..Self::with_transactions(seed) }
+    }
+
+    /// Adds a small limit of memory to parameters with transactions, and large transactions that reach it.
+    #[cfg(feature = "txn2pc")]
+    pub fn with_memory_limit(mut self, seed: u64, heap_meter: Option<HeapMeter>) -> Self {
+        let mut rng = Rng::new(seed).fork(0x3E_30_41);
+        self.memory = Some(MemoryParams {
+            data_limit_bytes: (64 << 10) << rng.below(3),
+            until: Time::ZERO.plus(FAULT_PHASE),
+            put_rate: [0, 300, 700, 700][rng.below(4) as usize],
+            heap_meter,
+        });
+        self.limits.txn2pc.max_result_bytes = (16 << 10) << rng.below(5);
+        // A crashed client leaves its records behind.
+        self.txn_crash_rate = [20, 100, 300][rng.below(3) as usize];
+        // These states are large, and the run must not spend its time on their snapshots and chunks.
+        self.group.snapshot_bytes = self.group.snapshot_bytes.max(64 << 10);
+        self.limits.shardkv.max_chunk_bytes = self.limits.shardkv.max_chunk_bytes.max(8 << 10);
+        self
     }
 
     /// Draws random parameters for `shardkv` alone.

@@ -71,7 +71,6 @@ impl Executor {
 
 impl ShardedStore {
     /// Returns the time at which the processes ran last.
-    #[cfg(feature = "txn2pc")]
     pub(super) fn now(&self) -> Time {
         Time(self.executor.now.load(Relaxed))
     }
@@ -203,6 +202,7 @@ impl Environment for Process {
             store.extensions().iter().for_each(|it| it.on_send(store, client, &request));
             let sent = request.clone();
             let callback: Callback<_> = Box::new(move |store, _, result| {
+                store.probe_full_session(&sent, &result);
                 for extension in store.extensions() {
                     extension.on_result(store, client, to, &sent, &result);
                 }

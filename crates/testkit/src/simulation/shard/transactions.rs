@@ -7,6 +7,7 @@
 
 mod fresh_keys;
 mod in_doubt;
+mod large;
 mod plain;
 pub mod script;
 pub(super) mod workload;
@@ -179,8 +180,9 @@ impl Extension for Txn2pc {
             }
         }
         probes.add("acknowledged", count_acknowledged(&txns.history) + txns.committed);
-        if world.view().cores().filter_map(|(_, core)| participant(core)).any(has_discarded_reads) {
-            probes.hit("limit of kept reads reached");
+        if world.view().cores().filter_map(|(_, core)| participant(core)).any(has_discarded_results)
+        {
+            probes.hit("limit of results reached");
         }
     }
 }
@@ -213,7 +215,7 @@ impl ShardedStore {
     }
 }
 
-fn has_discarded_reads(participant: &Participant) -> bool {
+fn has_discarded_results(participant: &Participant) -> bool {
     let shards = participant.group().served_shards();
     let sessions = shards.flat_map(|(_, shard)| shard.attachment.records.sessions().iter());
     sessions.flat_map(|(_, session)| session.records()).any(|(_, record)| match record {

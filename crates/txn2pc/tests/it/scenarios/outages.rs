@@ -21,7 +21,7 @@ use crate::fixture::on_each_key;
 const DOWN: [u32; 2] = [0, 3];
 
 /// Starts three groups, and returns two clients that have an id and the map.
-fn start(seed: u64, limits: Limits) -> (ShardedCluster, [usize; 2]) {
+pub fn start(seed: u64, limits: Limits) -> (ShardedCluster, [usize; 2]) {
     let mut params = Params { layer: Layer::Txn2pc, ..Params::new(3, 3, 10) };
     params.limits.txn2pc = limits;
     let mut cluster = ShardedCluster::joined(params, seed, NO_LOSS);
@@ -35,7 +35,7 @@ fn start(seed: u64, limits: Limits) -> (ShardedCluster, [usize; 2]) {
 }
 
 /// Sets `keys` to `new`, with a timeout of one second.
-fn write(cluster: &mut ShardedCluster, client: usize, keys: &[&str]) -> Result<(), Error> {
+pub fn write(cluster: &mut ShardedCluster, client: usize, keys: &[&str]) -> Result<(), Error> {
     let body = on_each_key(keys, Op::Put(b("new")));
     cluster.run_async(client, async |client| {
         client.with_timeout(Duration::from_secs(1)).txn(body).await.map(drop)
@@ -43,7 +43,7 @@ fn write(cluster: &mut ShardedCluster, client: usize, keys: &[&str]) -> Result<(
 }
 
 /// Stops the groups of [`DOWN`], and lets requests to them time out instead of being refused.
-fn silence(cluster: &mut ShardedCluster) {
+pub fn silence(cluster: &mut ShardedCluster) {
     for gid in DOWN {
         cluster.silence_group(gid);
     }
@@ -51,14 +51,18 @@ fn silence(cluster: &mut ShardedCluster) {
 
 /// Sets `keys` to `new` while one of their groups is silent, and returns the handle.
 #[track_caller]
-fn write_without_outcome(cluster: &mut ShardedCluster, client: usize, keys: &[&str]) -> TxnHandle {
+pub fn write_without_outcome(
+    cluster: &mut ShardedCluster,
+    client: usize,
+    keys: &[&str],
+) -> TxnHandle {
     match write(cluster, client, keys) {
         Err(Error::OutcomeUnknown(handle)) => handle,
         other => panic!("a transaction of a silent group ends with {other:?}"),
     }
 }
 
-fn status(
+pub fn status(
     cluster: &mut ShardedCluster,
     client: usize,
     handle: &TxnHandle,

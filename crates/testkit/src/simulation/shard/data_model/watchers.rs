@@ -1,8 +1,11 @@
 //! Clients that mirror a range with a watch, and sometimes restart from their position.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
-use datastore::{Client, watch::Position};
+use datastore::{
+    Client, Watch, WatchError,
+    watch::{Position, WatchEnded},
+};
 use protocol::Time;
 use sim::CheckResult;
 use table::{Change, KeyRange, Scan, Timestamp, Version, Write};
@@ -17,27 +20,44 @@ pub(super) struct Watcher {
     seen: BTreeMap<(u16, Version), Change>,
 }
 
-/// Starts the watch, lists its range, and then applies its changes for ever.
+/// Mirrors `range` for ever. It begins anew whenever a group that is short of space has discarded changes.
 async fn run_watcher(process: Arc<Process>, client: Client, range: KeyRange) {
-    let mut watch = client.watch(range.clone(), None).await.expect("watch: a start");
-    let mirror = list(client.clone(), Scan::new(range.clone())).await;
-    let (start, seen) = (watch.position().clone(), BTreeMap::new());
-    let watcher = Watcher { range: range.clone(), start, mirror, seen };
-    let added = process.with(|store, _| {
-        store.data_model.running -= 1;
-        store.data_model.watchers.push(watcher);
-        store.data_model.watchers.len() - 1
-    });
-    let index = added.await;
+    let mut index = None;
     loop {
-        let change = watch.next().await.expect("watch: within the history");
-        let should_restart = process.with(move |store, io| {
-            store.apply_change(io.now, index, change);
-            io.rng.chance(10)
+        let watch = client.watch(range.clone(), None).await.expect("watch: a start");
+        let mirror = list(client.clone(), Scan::new(range.clone())).await;
+        let start = watch.position().clone();
+        let watcher = Watcher { range: range.clone(), start, mirror, seen: BTreeMap::new() };
+        let added = process.with(move |store, _| store.add_watcher(index, watcher));
+        let own_index = *index.insert(added.await);
+
+        let Err(error) = follow(&process, &client, watch, own_index).await;
+        process.post(move |store, _| {
+            let is_short = store.params.memory.is_some() || store.params.full_disks.is_some();
+            let is_compacted = matches!(error, WatchError::Refused(WatchEnded::Compacted));
+            assert!(is_short && is_compacted, "watch: ends with {error:?}");
+            store.probes.hit("watch fell behind a shrunk history");
+            store.data_model.running += 1;
         });
-        if should_restart.await {
+    }
+}
+
+/// Applies the changes of `watch` to the mirror with this `index`, until the watch ends.
+async fn follow(
+    process: &Process,
+    client: &Client,
+    mut watch: Watch,
+    index: usize,
+) -> Result<Infallible, WatchError> {
+    loop {
+        let change = watch.next().await?;
+        let restart = process.with(move |store, io| {
+            store.apply_change(io.now, index, change);
+            io.rng.chance(10).then(|| store.data_model.watchers[index].range.clone())
+        });
+        if let Some(range) = restart.await {
             let saved = watch.position().to_string().parse().ok();
-            watch = client.watch(range.clone(), saved).await.expect("watch: a restart");
+            watch = client.watch(range, saved).await?;
         }
     }
 }
@@ -48,6 +68,17 @@ impl ShardedStore {
         let process = Arc::clone(&self.clients[client].process);
         let watcher = run_watcher(process, self.datastore_client(client, NO_TIMEOUT), range);
         self.spawn(client, watcher, |_, _, ()| {});
+    }
+
+    /// Adds a watcher that has listed its range, in place of the one at `index`. Returns its index.
+    fn add_watcher(&mut self, index: Option<usize>, watcher: Watcher) -> usize {
+        self.data_model.running -= 1;
+        let watchers = &mut self.data_model.watchers;
+        match index {
+            Some(index) => watchers[index] = watcher,
+            None => watchers.push(watcher),
+        }
+        index.unwrap_or(watchers.len() - 1)
     }
 
     fn apply_change(&mut self, now: Time, index: usize, change: Change) {

@@ -3,7 +3,10 @@
 use std::{any::Any, cell::Cell, collections::BTreeSet, fmt::Debug};
 
 use bytes::Bytes;
-use paxosrsm::{Codec, LazySnapshot};
+use paxosrsm::{
+    Codec, LazySnapshot,
+    memory::{Overhead, Space},
+};
 use protocol::Gid;
 use shardkv::{
     Command, ConfigNum, MigratorCommand, ShardId,
@@ -20,7 +23,11 @@ pub trait AnyGroup: Debug + Send {
     fn apply(&mut self, command: &Bytes) -> Raw;
     fn cached_response(&self, command: &Bytes) -> Option<Raw>;
     fn query(&self, query: &Bytes) -> Raw;
-    fn needs_space(&self, command: &Bytes) -> bool;
+    fn needed_space(&self, command: &Bytes) -> Space;
+    fn growth_bytes(&self, command: &Bytes) -> usize;
+    fn memory_bytes(&self) -> u64;
+    fn overhead(&self) -> Overhead;
+    fn shrink_command(&self, max_bytes: u64) -> Option<Raw>;
     fn take_freed_bytes(&mut self) -> u64;
     fn snapshot(&self) -> LazySnapshot;
 
@@ -155,8 +162,24 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
         query(&self.machine, bytes)
     }
 
-    fn needs_space(&self, bytes: &Bytes) -> bool {
-        Codec::decode(bytes).is_some_and(|command| self.machine.needs_space(&command))
+    fn needed_space(&self, bytes: &Bytes) -> Space {
+        Codec::decode(bytes).map_or(Space::None, |command| self.machine.needed_space(&command))
+    }
+
+    fn growth_bytes(&self, bytes: &Bytes) -> usize {
+        Codec::decode(bytes).map_or(0, |command| self.machine.growth_bytes(&command))
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.machine.memory_bytes()
+    }
+
+    fn overhead(&self) -> Overhead {
+        self.machine.overhead()
+    }
+
+    fn shrink_command(&self, max_bytes: u64) -> Option<Raw> {
+        Some(Raw(self.machine.shrink_command(max_bytes)?.to_bytes()))
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -23,6 +23,7 @@ use txn2pc::{
     TxnHandle,
 };
 
+use super::large::large_txn;
 use crate::simulation::shard::{Io, ShardedStore};
 
 const ACCOUNTS: u64 = 6;
@@ -48,6 +49,8 @@ pub(crate) enum TxnKind {
     Increment,
     /// Writes new keys. Holds the index of the `FreshWrite`.
     Fresh(usize),
+    /// Has many operations, in a run with a limit of memory.
+    Large,
 }
 
 /// The index of a client, and the number of one of its streams.
@@ -122,6 +125,11 @@ impl ShardedStore {
     fn random_txn(&mut self, io: &mut Io) -> (TxnKind, MiniTransaction) {
         let (rng, lists) = (&mut io.rng, self.list_count());
         let txn_of = |ops| MiniTransaction { compares: Vec::new(), ops };
+        if let Some(memory) = &self.params.memory
+            && rng.chance(500)
+        {
+            return (TxnKind::Large, large_txn(rng, memory.put_rate));
+        }
         // An outage soon leaves the few shared keys locked, so such a run writes more new keys.
         match rng.below(if self.params.outage.is_some() { 60 } else { 22 }) {
             0..6 => {
@@ -290,6 +298,7 @@ impl ShardedStore {
             TxnKind::Fresh(index) => {
                 self.txns.fresh_writes[index].is_committed = Some(is_committed)
             }
+            TxnKind::Large => {}
         }
     }
 }
@@ -306,6 +315,7 @@ fn random_call(
     async move {
         match (kind, choice) {
             (TxnKind::Increment, _) => client.run(|txn| increment(txn, choice < 4)).await,
+            (TxnKind::Large, _) => client.txn(body).await,
             (_, 0..3) => client.run(|txn| run_interactively(txn, body.clone(), rng.clone())).await,
             (_, 3..7) if is_read_only => {
                 let reads = client.get_many(body.keys().cloned().collect()).await?;

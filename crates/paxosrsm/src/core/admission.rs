@@ -1,0 +1,128 @@
+//! The leader admits a command only while the space that it [needs](Space) has a budget left.
+//!
+//! Ten times a second, each budget is refilled with a small part of the bytes that its space has left.
+//! So the commands that no measurement includes yet cannot take the group far beyond a limit. While a budget
+//! is only used up for this interval, a command gets `Busy`. Once its space is full, it gets `NoSpace`.
+
+use protocol::NodeId;
+use wal::space::{HEADROOM_PER_BYTE, WriteBudget};
+
+use crate::{
+    consensus::RequestError,
+    memory::{Priority, Space},
+};
+
+/// The bytes of [overwrites](Priority::Overwrite) that a full group admits in an interval, and the size of
+/// the largest one. That suffices for thousands of renewed leases a second.
+const MAX_OVERWRITE_BYTES: usize = 64 << 10;
+/// A budget allows for four copies of each byte on the disk. A state's growth exists only once, so this
+/// many bytes of it count as one.
+const GROWTH_PER_BYTE: usize = 4;
+
+/// The bytes that a space has left in the group, and the replica that has the fewest.
+pub(super) type Headroom = (u64, NodeId);
+
+/// The budget of one space.
+#[derive(Debug, Default)]
+struct Budget {
+    bytes: WriteBudget,
+    /// The replica whose headroom has set the budget.
+    limiting_node: NodeId,
+}
+
+impl Budget {
+    /// Starts an interval. `unapplied_bytes` were admitted earlier, and are in no measurement yet.
+    fn refill(&mut self, (headroom, node): Headroom, unapplied_bytes: u64) {
+        self.limiting_node = node;
+        self.bytes.refill(headroom);
+        // These commands wait for a slow disk or network. Admitting more in each interval would take the
+        // state far beyond its limit.
+        if unapplied_bytes > headroom {
+            self.bytes.spend_all();
+        }
+    }
+
+    fn refusal(&self) -> RequestError {
+        if self.bytes.is_full() {
+            RequestError::NoSpace(self.limiting_node)
+        } else {
+            RequestError::Busy
+        }
+    }
+}
+
+/// The sums over some admitted commands.
+#[derive(Clone, Copy, Debug, Default)]
+struct Admitted {
+    command_bytes: u64,
+    charged_bytes: u64,
+}
+
+/// The budgets of a leader.
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    headroom: Budget,
+    /// One for each [`Priority`].
+    reserves: [Budget; Priority::ALL.len()],
+    in_this_interval: Admitted,
+    /// The latest earlier interval in which any command was admitted.
+    in_last_interval: Admitted,
+}
+
+impl Admission {
+    /// Admits a command of `size` bytes that makes the state grow by `growth` more, or returns the refusal.
+    ///
+    /// `needed_space` may be slow, and is called only when the headroom's budget is used up.
+    pub(super) fn admit(
+        &mut self,
+        size: usize,
+        growth: usize,
+        needed_space: impl FnOnce() -> Space,
+    ) -> Result<(), RequestError> {
+        let charge = size + growth / GROWTH_PER_BYTE;
+        if !self.headroom.bytes.try_spend(charge) {
+            match needed_space() {
+                Space::Headroom => return Err(self.headroom.refusal()),
+                Space::Reserve(Priority::Overwrite) if size > MAX_OVERWRITE_BYTES => {
+                    return Err(self.headroom.refusal());
+                }
+                Space::Reserve(priority) => {
+                    let reserve = &mut self.reserves[priority as usize];
+                    if !reserve.bytes.try_spend(charge) {
+                        return Err(reserve.refusal());
+                    }
+                }
+                Space::None => {}
+            }
+        }
+
+        self.in_this_interval.command_bytes += size as u64;
+        self.in_this_interval.charged_bytes += charge as u64;
+        Ok(())
+    }
+
+    /// Starts an interval. `unapplied_bytes` is the size of the commands that are proposed and not applied.
+    pub(super) fn refill(
+        &mut self,
+        headroom: Headroom,
+        mut reserves: [Headroom; Priority::ALL.len()],
+        unapplied_bytes: usize,
+    ) {
+        if self.in_this_interval.command_bytes > 0 {
+            self.in_last_interval = std::mem::take(&mut self.in_this_interval);
+        }
+        // Only the sizes of these commands are known. They probably cost as much as the latest ones.
+        let Admitted { command_bytes, charged_bytes } = self.in_last_interval;
+        let scaled =
+            (unapplied_bytes as u64).saturating_mul(charged_bytes).checked_div(command_bytes);
+        let unapplied_bytes = scaled.unwrap_or(unapplied_bytes as u64);
+
+        let (for_overwrites, _) = &mut reserves[Priority::Overwrite as usize];
+        *for_overwrites = (*for_overwrites).min(MAX_OVERWRITE_BYTES as u64 * HEADROOM_PER_BYTE);
+
+        self.headroom.refill(headroom, unapplied_bytes);
+        for (budget, headroom) in self.reserves.iter_mut().zip(reserves) {
+            budget.refill(headroom, unapplied_bytes);
+        }
+    }
+}

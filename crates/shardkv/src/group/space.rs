@@ -1,0 +1,87 @@
+//! What each command makes a group keep, so that a full group refuses only what it must.
+
+use paxosrsm::memory::{Priority, Space};
+use table::Table;
+
+use super::Group;
+use crate::{Attachment, Command, MigratorCommand, SeqNum, Shard, TransferCursor, WriteRequest};
+
+/// The memory that a write takes if it is its client's first one in the shard, in bytes.
+const SESSION_BYTES: usize = 192;
+
+impl<A: Attachment> Group<A> {
+    /// Returns every copy of a shard that takes memory, whether or not it is served.
+    pub(crate) fn stored_shards(&self) -> impl Iterator<Item = &Shard<A>> {
+        let owned = self.owned.values().map(|owned| &owned.shard);
+        owned.chain(self.retired.values().map(|retired| &retired.shard))
+    }
+
+    pub(crate) fn space_for(&self, command: &Command) -> Space {
+        match command {
+            Command::Write(request) => self.space_for_write(request),
+            // A list of open requests is stored in each session.
+            Command::Close(request) if !request.closed.except.is_empty() => {
+                Space::Reserve(Priority::Finish)
+            }
+            // Refusing these chunks blocks no key, because the old owner still serves the shard. In the
+            // rare case that a copy starts over after the freeze, the shard waits for space.
+            Command::Migrator(MigratorCommand::Install {
+                from: TransferCursor::Start | TransferCursor::History(..) | TransferCursor::Keys(..),
+                ..
+            }) => Space::Headroom,
+            // The later chunks may follow the freeze, when nobody serves the shard. If they are too many
+            // for the reserve, the shard must wait all the same, and deletes must still be able to end that.
+            Command::Migrator(MigratorCommand::Install { .. }) => Space::Reserve(Priority::Read),
+            // A full group must still hand over shards and free space.
+            Command::Close(_)
+            | Command::Migrator(
+                MigratorCommand::Reconfigure(_)
+                | MigratorCommand::ExpireClients(_)
+                | MigratorCommand::Freeze { .. }
+                | MigratorCommand::Drop { .. }
+                | MigratorCommand::FreeDropped { .. }
+                | MigratorCommand::Abandon { .. }
+                | MigratorCommand::StartEmpty { .. }
+                | MigratorCommand::StopIfBehind(_),
+            ) => Space::None,
+        }
+    }
+
+    fn space_for_write(&self, request: &WriteRequest) -> Space {
+        // A write for another group must still get its `WrongGroup`, and a retry its response.
+        let Some(shard) = request.key().and_then(|key| self.shard_for_key(key)) else {
+            return Space::None;
+        };
+        if self.is_expired(request.id.client) || shard.sessions.record(request.id).is_some() {
+            return Space::None;
+        }
+
+        match &request.op {
+            kvpaxos::Command::Delete(_) => Space::Reserve(Priority::Delete),
+            kvpaxos::Command::Put(key, value) | kvpaxos::Command::Cas(key, _, value)
+                if fits_in_place(&shard.table, key, value.len()) =>
+            {
+                Space::Reserve(Priority::Overwrite)
+            }
+            _ => Space::Headroom,
+        }
+    }
+}
+
+/// Returns whether `key` exists, and has a value of at least `len` bytes.
+#[must_use]
+pub fn fits_in_place(table: &Table, key: &[u8], len: usize) -> bool {
+    table.get(key).is_some_and(|entry| len <= entry.value.len())
+}
+
+/// See [`StateMachine::growth_bytes`](paxosrsm::StateMachine::growth_bytes).
+pub(crate) fn growth_bytes(command: &Command) -> usize {
+    match command {
+        Command::Write(_) => SESSION_BYTES,
+        Command::Close(request) => {
+            // A higher layer may keep a second session of the client in each shard.
+            2 * request.shards.len() * request.closed.except.len() * size_of::<SeqNum>()
+        }
+        Command::Migrator(_) => 0,
+    }
+}

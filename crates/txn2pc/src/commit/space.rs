@@ -1,0 +1,145 @@
+//! Bounds what transactions make a group keep.
+//!
+//! Every transaction leaves a record, even one that only reads. So the leader refuses it before it is
+//! logged, unless the group has the [space](Space) for it. Its bulky results need none: they have a limit
+//! of their own, which is equal in the whole store, and they are the first to go when space runs short.
+
+use bytes::Bytes;
+use paxosrsm::{
+    StateMachine,
+    memory::{Priority, Space},
+};
+use shardkv::{ShardId, layer::Shard};
+use table::MAX_VALUE;
+
+use super::locks::LOCKED_KEY_BYTES;
+use crate::{
+    Command, Decision, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, Participant, ShardTxns,
+    TxnId, TxnStatus,
+};
+
+/// The memory of a record in a new session in bytes, without its results and participants.
+const RECORD_BYTES: usize = 320;
+/// The bulky results are checked whenever they have grown by their limit divided by this.
+const CHECKS_PER_LIMIT: usize = 16;
+
+impl Participant {
+    /// See [`StateMachine::needed_space`].
+    pub(crate) fn space_for(&self, command: &Command) -> Space {
+        let finish_if =
+            |adds_record| if adds_record { Space::Reserve(Priority::Finish) } else { Space::None };
+        match command {
+            // A retry only asks for the recorded result.
+            Command::Exec { id, body, .. } if self.has_record(*id, body) => Space::None,
+            // Some of the shards may have come from another group since, and have yet to vote.
+            Command::Prepare { id, body, .. } if self.has_record(*id, body) => {
+                finish_if(body.keys().any(|key| self.is_absent(*id, self.shard_of(key))))
+            }
+            Command::Exec { id, body, .. } | Command::Prepare { id, body, .. } => {
+                self.space_for_new(*id, body)
+            }
+            // Only an abort in a shard that has not voted adds a record. A decision frees more than it adds.
+            Command::Decide { decisions, .. } => {
+                let adds_record = |it: &Decision| !it.commit && self.is_absent(it.id, it.shard);
+                finish_if(decisions.iter().any(adds_record))
+            }
+            Command::Fence { id, shard, .. } => finish_if(self.is_absent(*id, *shard)),
+            Command::Forget(_) | Command::Shrink(_) => Space::None,
+            Command::Shardkv(command) => self.group.needed_space(command),
+        }
+    }
+
+    /// Returns the space for a transaction of which this group has no record.
+    fn space_for_new(&self, id: TxnId, body: &MiniTransaction) -> Space {
+        // For a shard that is served elsewhere, the client must get `WrongGroup`.
+        if !body.keys().any(|key| self.is_absent(id, self.shard_of(key))) {
+            return Space::None;
+        }
+
+        // The reads of a transaction that also writes or deletes do not lower its priority.
+        let mut lowest = None;
+        for (key, op) in body.ops.iter().filter(|(_, op)| !op.is_read_only()) {
+            let Some(shard) = self.group.shard_for_key(key) else { continue };
+            let Space::Reserve(priority) = op.needed_space(shard.table(), key) else {
+                return Space::Headroom;
+            };
+            lowest = Some(priority.min(lowest.unwrap_or(priority)));
+        }
+        Space::Reserve(lowest.unwrap_or(Priority::Read))
+    }
+
+    /// Returns whether `shard` is served here, and would make a new record of transaction `id`.
+    fn is_absent(&self, id: TxnId, shard: ShardId) -> bool {
+        let is_expired = self.group.is_expired(id.client);
+        let served = self.group.serving(shard);
+        served.is_some_and(|shard| shard.attachment.status(id, is_expired) == TxnStatus::Absent)
+    }
+
+    fn shard_of(&self, key: &Bytes) -> ShardId {
+        self.group.map().shard_of(key)
+    }
+
+    /// See [`StateMachine::growth_bytes`].
+    pub(crate) fn growth_of(&self, command: &Command) -> usize {
+        let record_bytes = |participants: &[ShardId]| RECORD_BYTES + size_of_val(participants);
+        match command {
+            Command::Exec { body, .. } => {
+                let shards = (body.compares.len() + body.ops.len()).min(MAX_PARTICIPANTS);
+                shards * RECORD_BYTES + body.ops.len() * size_of::<OpResult>()
+            }
+            Command::Prepare { body, participants, .. } => {
+                let keys = body.compares.len() + body.ops.len();
+                keys.min(participants.len()) * record_bytes(participants)
+                    + keys * (LOCKED_KEY_BYTES + size_of::<OpResult>())
+                    + self.stored_bytes_in_intent(body)
+            }
+            Command::Decide { decisions, .. } => {
+                let aborts = decisions.iter().filter(|decision| !decision.commit);
+                aborts.map(|decision| record_bytes(&decision.participants)).sum()
+            }
+            Command::Fence { participants, .. } => record_bytes(participants),
+            Command::Forget(_) | Command::Shrink(_) => 0,
+            Command::Shardkv(command) => self.group.growth_bytes(command),
+        }
+    }
+
+    /// Returns the size of the stored values that the intent of `body` may hold. It holds those that it
+    /// reads, and those that it appends to while it also sets their deadline.
+    fn stored_bytes_in_intent(&self, body: &MiniTransaction) -> usize {
+        let holders = body.ops.iter().filter(|(_, op)| matches!(op, Op::Get | Op::Expire(_)));
+        let values = holders.filter_map(|(key, _)| self.stored(key).value);
+        values.map(|value| value.len()).sum::<usize>().min(MAX_VALUE)
+    }
+
+    /// Keeps the bulky results within [`max_result_bytes`](crate::Limits::max_result_bytes).
+    pub(crate) fn limit_results(&mut self) {
+        if self.result_growth <= self.max_result_bytes / CHECKS_PER_LIMIT {
+            return;
+        }
+        self.result_growth = 0;
+        if self.has_more_results_than(self.max_result_bytes as u64) {
+            // The results of vanished clients must leave room. Otherwise each new result would exceed the
+            // limit again, and be discarded before its client can ask a second time.
+            self.trim_results(self.max_result_bytes as u64 / 4 * 3);
+        }
+    }
+
+    pub(crate) fn has_more_results_than(&self, max_bytes: u64) -> bool {
+        let sizes = self.group.served_shards().map(|(_, shard)| result_bytes(shard) as u64);
+        sizes.sum::<u64>() > max_bytes
+    }
+
+    /// Shrinks the bulky results to `max_bytes`, at the cost of the shards that have the most.
+    pub(crate) fn trim_results(&mut self, max_bytes: u64) {
+        let Some(cap) = self.cap(result_bytes, max_bytes) else { return };
+        let served: Vec<ShardId> = self.group.served_shards().map(|(shard, _)| shard).collect();
+        for shard in served {
+            let freed = self.update_served(shard, |it| it.attachment.records.trim_results(cap));
+            self.freed_bytes += freed as u64;
+        }
+    }
+}
+
+fn result_bytes(shard: &Shard<ShardTxns>) -> usize {
+    shard.attachment.records.result_bytes()
+}

@@ -1,0 +1,173 @@
+//! What the leader of a group admits when the memory is full. All keys are in its only shard.
+
+use paxosrsm::{
+    Codec, RequestError, StateMachine,
+    core::{Config, Replica},
+    memory::MemoryUse,
+    message::{Reply, Request},
+    single_node::SingleNode,
+    snapshot::Restored,
+};
+use protocol::{DurableCore, Lsn, NodeId};
+use shardkv::{SeqNum, WriteRequest};
+use sim::Driver;
+use testkit::b;
+use txn2pc::{Command, Op, Participant, ShardId, internals::Decision};
+
+use crate::fixture::{Harness, body, exec_command, expire_below, id, prepare_command};
+
+const DATA_LIMIT_BYTES: u64 = 256 << 10;
+const ONE_RECORD_BYTES: u64 = 500;
+/// The client whose first transaction is prepared, and the one whose first has committed.
+const PREPARED: u64 = 1;
+const COMMITTED: u64 = 2;
+
+struct Leader {
+    driver: Driver<Replica<SingleNode>>,
+    data_limit_bytes: u64,
+    last_client: u64,
+}
+
+impl Leader {
+    /// Creates a leader whose keys fill its memory. `0 lease` has ten bytes, and `0 large` has 100,000.
+    fn full() -> Self {
+        let me = NodeId(1);
+        let restored = Restored::initial(Harness::new(1, &[1]).group(1).clone());
+        let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
+        let replica = Replica::new(Config::new(me), consensus, restored);
+        let driver = Driver::new(DurableCore::new(me, replica, Lsn(0)));
+        let mut leader =
+            Self { driver, data_limit_bytes: DATA_LIMIT_BYTES, last_client: COMMITTED };
+
+        let prepare = prepare_command(id(PREPARED, 1), body(&[("0 locked", put(1))]), &[0]);
+        assert!(leader.admits(&prepare) && leader.admits(&first_transaction()));
+        leader.repeat_until_refused(|client| exec(client, &format!("0 {client}"), put(2000)));
+        leader
+    }
+
+    fn state(&self) -> &Participant {
+        self.driver.core().machine().expect("no snapshot is being installed")
+    }
+
+    fn memory(&self) -> MemoryUse {
+        MemoryUse {
+            resident_bytes: 0,
+            limit_bytes: 1 << 30,
+            data_bytes: self.state().memory_bytes(),
+            overhead: self.state().overhead(),
+            data_limit_bytes: self.data_limit_bytes,
+        }
+    }
+
+    /// Sends `command`, and again after a measurement while the leader is busy. Returns false if it is
+    /// refused for space.
+    fn admits(&mut self, command: &Command) -> bool {
+        for _ in 0..10 {
+            self.driver.call(None, Request::Headroom(1 << 40, Some(self.memory())));
+            let request = self.driver.submit(None, Request::command(command.to_bytes()));
+            self.driver.sync();
+            match self.driver.take_reply(request) {
+                Some(Reply::Done(_)) => return true,
+                Some(Reply::Error(RequestError::NoSpace(_))) => return false,
+                other => assert_eq!(other, Some(Reply::Error(RequestError::Busy))),
+            }
+        }
+        panic!("the leader stays busy");
+    }
+
+    /// Returns whether the leader admits the command of a new client.
+    fn admits_new(&mut self, command_of: impl Fn(u64) -> Command) -> bool {
+        self.last_client += 1;
+        self.admits(&command_of(self.last_client))
+    }
+
+    /// Lets one new client after the other send a command and vanish.
+    fn repeat_until_refused(&mut self, command_of: impl Fn(u64) -> Command) {
+        let is_bounded = (0..10_000).any(|_| !self.admits_new(&command_of));
+        assert!(is_bounded, "nothing is refused at {:?}", self.memory());
+    }
+}
+
+fn put(bytes: usize) -> Op {
+    Op::Put(vec![b'v'; bytes].into())
+}
+
+fn exec(client: u64, key: &str, op: Op) -> Command {
+    exec_command(id(client, 1), 1, body(&[(key, op)]))
+}
+
+fn first_transaction() -> Command {
+    let ops = [("0 lease", put(10)), ("0 large", put(100_000)), ("0 log", Op::Append(b("x")))];
+    exec_command(id(COMMITTED, 1), 1, body(&ops))
+}
+
+fn fence(client: u64) -> Command {
+    let participants = vec![ShardId(0)];
+    Command::Fence {
+        id: id(client, 1),
+        first_incomplete: SeqNum(0),
+        shard: ShardId(0),
+        participants,
+    }
+}
+
+#[test]
+fn full_group_admits_small_writes_that_add_no_data() {
+    let mut leader = Leader::full();
+    let plain_put = |client, bytes| {
+        let op = kvpaxos::Command::Put(b("0 lease"), vec![b'v'; bytes].into());
+        let request = WriteRequest { id: id(client, 1), first_incomplete: SeqNum(1), op };
+        Command::from(shardkv::Command::Write(request))
+    };
+    for (bytes, is_admitted) in [(11, false), (10, true)] {
+        assert_eq!(leader.admits_new(|client| exec(client, "0 lease", put(bytes))), is_admitted);
+        assert_eq!(leader.admits_new(|client| plain_put(client, bytes)), is_admitted);
+    }
+    assert!(!leader.admits_new(|client| exec(client, "0 new", put(0))));
+    assert!(!leader.admits_new(|client| exec(client, "0 large", put(100_000))));
+}
+
+#[test]
+fn each_priority_goes_on_when_the_lower_ones_have_used_up_their_share_of_the_reserve() {
+    let mut leader = Leader::full();
+    let by_priority: [fn(u64) -> Command; 4] = [
+        |client| exec(client, "0 missing", Op::Get),
+        |client| exec(client, "0 lease", put(10)),
+        |client| exec(client, "0 missing", Op::Delete),
+        fence,
+    ];
+    for command_of in by_priority {
+        assert!(leader.admits_new(command_of), "{:?} is refused", command_of(0));
+        leader.repeat_until_refused(command_of);
+    }
+
+    let memory = leader.memory();
+    let bound = DATA_LIMIT_BYTES + memory.reserve_bytes() + ONE_RECORD_BYTES;
+    assert!(memory.data_bytes <= bound, "{memory:?}");
+
+    let participants = vec![ShardId(0)];
+    let commit = Decision { id: id(PREPARED, 1), shard: ShardId(0), commit: true, participants };
+    assert!(leader.admits(&first_transaction()), "a retry that has a record is refused");
+    assert!(leader.admits(&Command::Decide { decisions: vec![commit], can_wait: false }));
+    assert!(leader.admits(&expire_below(leader.last_client + 1)));
+    assert!(leader.admits_new(by_priority[0]), "the expired records still count");
+}
+
+#[test]
+fn deletes_pass_although_the_keys_alone_are_far_above_a_lowered_limit() {
+    let mut leader = Leader::full();
+    leader.admits(&expire_below(leader.last_client + 1));
+    leader.data_limit_bytes /= 2;
+    assert!(leader.admits_new(|client| exec(client, "0 large", Op::Delete)));
+}
+
+#[test]
+fn bulky_results_are_discarded_before_a_write_is_refused() {
+    let mut leader = Leader::full();
+    assert!(leader.admits_new(|client| exec(client, "0 large", Op::Delete)));
+    let gets = body(&vec![("0 missing", Op::Get); 1000]);
+    for _ in 0..20 {
+        assert!(leader.admits_new(|client| exec_command(id(client, 1), 1, gets.clone())));
+        assert!(leader.admits_new(|client| exec(client, &format!("0 {client}"), put(1))));
+    }
+}
