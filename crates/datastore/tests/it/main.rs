@@ -23,9 +23,8 @@ mod end_to_end;
 // Simulated random faults
 mod random_runs;
 
+// The reported memory against the real heap. Its library replaces this program's allocator.
+mod memory;
+
 // Byte formats
 mod golden;
-
-/// The simulations spend a third of their time in the system's allocator.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
