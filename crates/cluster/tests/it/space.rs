@@ -84,7 +84,8 @@ async fn start_with_memory(small: u16) -> (Simulation, Client, Arc<AtomicU64>) {
 async fn assert_full(simulation: &Simulation, client: &Client, machine: u16) {
     let alarm = format!("node {} is out of space", simulation.id(machine).await.0);
     sleep(Duration::from_secs(2)).await;
-    let (error, status) = (client.put("k", "v").await.unwrap_err(), simulation.status().await);
+    let error = client.put("new key", "v").await.unwrap_err();
+    let status = simulation.status().await;
     assert!(error.to_string().contains(&alarm), "{error}");
     assert!(status.starts_with("alarm") && status.contains(&alarm), "{status}");
 }
@@ -272,7 +273,7 @@ async fn limits_stay_lifted_during_a_long_restore_and_return_after_it_is_killed(
     timeout(BEYOND_LEASE, admin.while_restoring(std::future::pending::<()>())).await.unwrap_err();
     client.put("k", "v").await.unwrap();
     sleep(BEYOND_LEASE).await;
-    assert!(client.put("k", "v").await.is_err());
+    assert!(client.put("new key", "v").await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
