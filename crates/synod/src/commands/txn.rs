@@ -246,6 +246,9 @@ fn print_status(
     if exit == Exit::Ok { printed } else { Err(CliError::silent(exit)) }
 }
 
+/// The most written keys, and the most read keys, that are printed for a prepared transaction.
+const MAX_PRINTED_KEYS: usize = 32;
+
 /// Prints the prepared transactions of each group that answers.
 async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> {
     let gids = BTreeSet::from_iter(client.shardkv().serving_groups().await?);
@@ -266,8 +269,9 @@ async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> 
         for txn in prepared {
             let handle =
                 txn2pc::TxnHandle { id: txn.id, participants: txn.participants }.to_string();
-            let cells =
-                |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|key| output::escape_cell(key)));
+            let cells = |keys: &[Bytes]| -> Vec<_> {
+                keys.iter().take(MAX_PRINTED_KEYS).map(|key| output::escape_cell(key)).collect()
+            };
             let writes = cells(&txn.writes);
             let reads = cells(&txn.reads);
             let blocked = Vec::from_iter(txn.waiters.iter().map(ToString::to_string));

@@ -13,10 +13,14 @@ use crate::{
 
 /// The maximum total size of the values in one read result. A single value always fits.
 const MAX_RESULT_BYTES: usize = 2 << 20;
-/// The maximum number of entries in a list for recovery or for operators.
+/// The maximum number of decisions in a list for recovery.
 const MAX_LISTED: usize = 32;
 /// The maximum number of prepared transactions that are listed for operators.
 const MAX_LISTED_TXNS: usize = 1024;
+/// The maximum size of the keys of all listed transactions, in bytes. The largest transaction fits.
+const MAX_LISTED_KEY_BYTES: usize = 2 << 20;
+/// The bytes that are counted for each listed key, besides its content.
+const LISTED_KEY_OVERHEAD_BYTES: usize = 16;
 
 impl Participant {
     /// Reads `keys`, ignoring the locks held by transaction `id`.
@@ -125,7 +129,15 @@ impl Participant {
             .collect()
     }
 
+    /// Lists the prepared transactions with their locked keys. A client learns from the keys which
+    /// of its requests would wait for a group that is down.
     pub(crate) fn prepared_txns(&self) -> Vec<PreparedTxn> {
+        let mut bytes = 0;
+        let mut fits = |key: &Bytes| {
+            bytes += key.len() + LISTED_KEY_OVERHEAD_BYTES;
+            bytes <= MAX_LISTED_KEY_BYTES
+        };
+
         let ids = self.prepared().into_iter().take(MAX_LISTED_TXNS);
         let pending = ids.filter_map(|id| {
             let intents: Vec<&Intent> = self.intents(id).collect();
@@ -137,8 +149,8 @@ impl Participant {
                 id,
                 start_ts: first.start_ts,
                 participants: first.participants.clone(),
-                writes: writes.take(MAX_LISTED).collect(),
-                reads: reads.take(MAX_LISTED).collect(),
+                writes: writes.take_while(&mut fits).collect(),
+                reads: reads.take_while(&mut fits).collect(),
                 // The queues are not replicated. The `TxnScheduler` fills this in.
                 waiters: Vec::new(),
             })
