@@ -61,8 +61,8 @@ struct Watch {
     keys: Watched,
     /// The memory of `keys`, in bytes.
     memory: usize,
-    /// Whether a `WATCH` has failed. A client that has sent on would otherwise commit unguarded.
-    has_error: bool,
+    /// The reply of `EXEC` if a `WATCH` has not read its keys. The block would commit unguarded.
+    refusal: Option<Reply>,
 }
 
 impl Session {
@@ -152,7 +152,7 @@ impl Session {
 
     /// Returns the commands of the block with which `requests` begin, if it can join a batch.
     fn first_block(&self, requests: &[Request], user: &Permissions) -> Option<Vec<&'static Spec>> {
-        let is_watching = self.watch.has_error || !self.watch.keys.is_empty();
+        let is_watching = self.watch.refusal.is_some() || !self.watch.keys.is_empty();
         let mut specs = Vec::new();
         for request in requests {
             let spec = admit(request, user).ok()?;
@@ -178,7 +178,9 @@ impl Session {
             Ok(admitted) => admitted,
             Err(error) => {
                 self.multi.iter_mut().for_each(|multi| multi.has_error = true);
-                self.watch.has_error |= name == "watch" && request.args.len() > 1;
+                if name == "watch" && request.args.len() > 1 {
+                    self.watch.refusal = Some(exec_abort());
+                }
                 return ("unknown", error);
             }
         };
@@ -231,9 +233,7 @@ impl Session {
             ("multi", None) => self.multi = Some(Multi::default()),
             ("multi", Some(_)) => return Err(err("MULTI calls can not be nested")),
             ("watch", Some(_)) => return Err(err("WATCH inside MULTI is not allowed")),
-            ("watch", None) => {
-                self.watch(&args[1..]).await.inspect_err(|_| self.watch.has_error = true)?
-            }
+            ("watch", None) => self.watch(&args[1..]).await?,
             ("exec", None) => return Err(err("EXEC without MULTI")),
             ("exec", Some(_)) => return self.exec(user).await,
             ("discard", None) => return Err(err("DISCARD without MULTI")),
@@ -306,9 +306,11 @@ impl Session {
 
     async fn exec(&mut self, user: Arc<Permissions>) -> Result<Reply, Reply> {
         let (multi, watch) = self.end_transaction();
-        if multi.has_error || watch.has_error {
-            let error = "EXECABORT Transaction discarded because of previous errors.";
-            return Err(Reply::Error(error.into()));
+        if multi.has_error {
+            return Err(exec_abort());
+        }
+        if let Some(refusal) = watch.refusal {
+            return Err(refusal);
         }
         // The user may have been restricted since it sent the commands.
         let watched = watch.keys.keys().map(|key| Database::of(key).1);
@@ -336,7 +338,23 @@ impl Session {
         (self.multi.take().unwrap_or_default(), take(&mut self.watch))
     }
 
-    async fn watch(&mut self, mut keys: &[Bytes]) -> Result<(), Reply> {
+    /// Executes `WATCH`. If the store does not answer, the reply is still `OK`, and `EXEC` gets the error.
+    ///
+    /// A library sends no `UNWATCH` after a `WATCH` that has failed. It returns the connection to its
+    /// pool, and the next user's `EXEC` would be refused. That `EXEC` cannot be let through either,
+    /// because it looks just like one that was sent for the `WATCH`.
+    async fn watch(&mut self, keys: &[Bytes]) -> Result<(), Reply> {
+        let Err(error) = self.read_versions(keys).await else { return Ok(()) };
+        if outcome(&error) == Outcome::Unavailable {
+            self.watch.refusal.get_or_insert(error);
+            return Ok(());
+        }
+        self.watch.refusal = Some(exec_abort());
+        Err(error)
+    }
+
+    /// Adds `keys` to the watched ones, with their present versions.
+    async fn read_versions(&mut self, mut keys: &[Bytes]) -> Result<(), Reply> {
         if self.watch.keys.len() + keys.len() > MAX_WATCHED {
             return Err(err(format_args!("a connection may watch {MAX_WATCHED} keys")));
         }
@@ -442,6 +460,10 @@ fn only_reply(reply: Reply) -> Reply {
         Reply::Array(mut replies) => replies.remove(0),
         error => error,
     }
+}
+
+fn exec_abort() -> Reply {
+    Reply::Error("EXECABORT Transaction discarded because of previous errors.".into())
 }
 
 fn listing_failure(error: listing::Error) -> Reply {
