@@ -43,6 +43,12 @@ impl Error {
         error
     }
 
+    /// Says that a write has been applied, and that the store has discarded its result.
+    pub(super) fn lost_result() -> Self {
+        let message = "applied, but a failover or overload has lost the reply; do not repeat it";
+        Self::new(StatusCode::GATEWAY_TIMEOUT, message)
+    }
+
     /// Says why a transaction was aborted. `status` is for a cause in the value of a key.
     pub(super) fn aborted(status: StatusCode, reason: AbortReason) -> Self {
         use AbortReason::{CompareFailed, NotANumber, OutOfBounds, StaleToken};

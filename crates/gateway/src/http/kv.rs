@@ -64,7 +64,7 @@ pub(super) async fn put(
     let mut ops = vec![Op::Put(input::body(body, MAX_VALUE, &caller.account).await?)];
     ops.extend((expiry != Expiry::Never).then_some(Op::Expire(expiry)));
     let [OpResult::Written(version), ..] = write(&caller, &key, &headers, ops).await?[..] else {
-        return Err(datastore::Error::OutcomeUnknown.into());
+        return Err(Error::lost_result());
     };
     Ok((etag(version), Json(json::entry(key, None, Some(version), None))).into_response())
 }
@@ -76,7 +76,8 @@ pub(super) async fn delete(
 ) -> Result<Json<Value>, Error> {
     let (key, []) = (input::path_argument(&uri), input::query(&uri, [])?);
     let results = write(&caller, &key, &headers, vec![Op::Delete]).await?;
-    Ok(Json(json!({"key": json::Data(key), "deleted": results == [OpResult::Deleted(true)]})))
+    let [OpResult::Deleted(existed)] = results[..] else { return Err(Error::lost_result()) };
+    Ok(Json(json!({"key": json::Data(key), "deleted": existed})))
 }
 
 /// Applies `ops` to `key` if the conditions in `headers` hold.

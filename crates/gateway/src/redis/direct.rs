@@ -117,7 +117,12 @@ fn reply(
     results: Vec<(Bytes, OpResult)>,
     now: &Result<Timestamp, Reply>,
 ) -> Reply {
-    let count = |result| Reply::count(results.iter().filter(|(_, it)| *it == result).count());
+    let count = |result| {
+        if results.iter().any(|(_, it)| *it == OpResult::Discarded) {
+            return lost_reply();
+        }
+        Reply::count(results.iter().filter(|(_, it)| *it == result).count())
+    };
     match (command, &results[..]) {
         (Command::Set(_, _, Set { reply: SetReply::OkOrNil, .. }), _) => Reply::OK,
         (Command::Set(_, _, Set { reply: SetReply::OneOrZero, .. }), _) => Reply::flag(true),
@@ -129,6 +134,7 @@ fn reply(
             }
         }
         (Command::IncrBy(..), [(_, OpResult::Sum(sum))]) => Reply::Integer(*sum),
+        (Command::IncrBy(..), _) => lost_reply(),
         (Command::Del(_), _) => count(OpResult::Deleted(true)),
         (Command::Expire(..), _) => count(OpResult::DeadlineSet(true)),
         // The others read their keys first, and the reply follows from that.
@@ -140,9 +146,7 @@ fn reply(
                 }
             }
             if !command.reads().iter().all(|key| keyspace.knows(key)) {
-                return Reply::Error(
-                    "UNKNOWN applied, but a failover or overload has lost the reply".into(),
-                );
+                return lost_reply();
             }
             match (command, now) {
                 (Command::Read(..), Err(error)) if keyspace.time_needed(command).is_some() => {
@@ -152,5 +156,49 @@ fn reply(
             }
             keyspace.apply(command)
         }
+    }
+}
+
+/// Returns the reply to a committed command that depends on a result which the store has discarded.
+fn lost_reply() -> Reply {
+    Reply::Error("UNKNOWN applied, but a failover or overload has lost the reply".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        redis::{database::Database, table},
+        users::{Permissions, Role},
+    };
+
+    /// Returns the reply to `line` if the store has discarded the result of its first operation.
+    /// Any further operation has deleted its key.
+    fn reply_without_first_result(line: &'static str) -> Reply {
+        let args: Vec<Bytes> = line.split(' ').map(Bytes::from).collect();
+        let user = Permissions { role: Role::Write, prefixes: Vec::new(), scripts: false };
+        let spec = table::lookup(&args, &user).unwrap();
+        let command = Command::parse(spec, &args, Database::default());
+        let mut batch = Batch::default();
+        assert!(batch.add(&command), "{line} has a direct form");
+
+        let mut results = vec![OpResult::Deleted(true); batch.body.ops.len()];
+        results[0] = OpResult::Discarded;
+        batch.replies([&command].into_iter(), results, &Ok(Timestamp(0))).remove(0)
+    }
+
+    #[test]
+    fn reply_that_needs_a_discarded_result_says_applied() {
+        let writes = ["del a", "del a b", "expire a 5", "incr a", "append a x", "getdel a"];
+        for line in writes.into_iter().chain(["getset a x", "get a", "exists a", "ttl a"]) {
+            assert_eq!(reply_without_first_result(line), lost_reply(), "{line}");
+        }
+    }
+
+    #[test]
+    fn reply_that_follows_from_the_commit_needs_no_result() {
+        assert_eq!(reply_without_first_result("set a x"), Reply::OK);
+        assert_eq!(reply_without_first_result("mset a x"), Reply::OK);
+        assert_eq!(reply_without_first_result("setnx a x"), Reply::Integer(1));
     }
 }
