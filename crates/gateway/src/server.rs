@@ -46,6 +46,8 @@ const TLS_HANDSHAKE: u8 = 22;
 const MAX_PLAIN_BYTES: usize = 4096;
 /// How long running requests may take after the shutdown has begun.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+/// How long the store's client may then take to deliver its decisions. The store may be gone.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The unread bytes that a connection of [`InProcess`] takes in each direction.
 const PIPE_BYTES: usize = 64 << 10;
 
@@ -114,6 +116,7 @@ impl Gateway {
     }
 
     /// Stops accepting, answers the running requests for up to 5 s, and closes all connections.
+    /// It then takes up to 1 s to finish its transactions in the store.
     pub async fn shutdown(self) {
         drop(self.shutdown);
         let _ = self.stopped.await;
@@ -232,6 +235,13 @@ impl Acceptor {
         self.servers.shared.shutdown.run_until_cancelled(serve).await;
         self.tasks.close();
         let _ = timeout(SHUTDOWN_GRACE, self.tasks.wait()).await;
+
+        // A commit is answered before its keys are unlocked. Without this wait, the last ones would
+        // stay locked until the groups resolve them.
+        let store = self.servers.shared.store.as_ref();
+        if let Some(client) = store.and_then(Store::connected_client) {
+            let _ = timeout(DRAIN_TIMEOUT, client.transactions().drain()).await;
+        }
     }
 
     /// Serves each connection of `listener` in a task.
