@@ -13,12 +13,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use datastore::Error;
+use datastore::{Error, KeyRange};
 use futures_util::future::join_all;
 use shardkv::{Gid, ShardId, ShardMap};
 use tokio::time::{MissedTickBehavior, interval};
 use txn2pc::{
-    Client, Query, QueryResult,
+    Client, MiniTransaction, Query, QueryResult,
     layer::{ShardReply, ShardRequest},
 };
 
@@ -29,6 +29,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without an answer after which a group counts as down. A failover takes less. An outage is thus
 /// known after at most 1 s + 4 s, which is when the first request for that group times out.
 const DOWN_AFTER: Duration = Duration::from_secs(4);
+/// The words of a refusal after the name of the group.
+const REFUSAL: &str = "is down, and a key of this request is in that group or stays locked until \
+                       it is back; see `synod status`";
 
 /// What a gateway knows of the groups that are down.
 #[derive(Default)]
@@ -38,8 +41,17 @@ struct Outage {
     map: Arc<ShardMap>,
     /// The shards that no working group serves, each with the group for which it waits.
     shards: BTreeMap<ShardId, Gid>,
-    /// The keys of other shards that stay locked until a group is back, each with that group.
-    keys: BTreeMap<Bytes, Gid>,
+    locks: Locks,
+}
+
+/// The keys of working groups that stay locked until a group is back, each with that group. Each
+/// working group reports up to 2 MiB of keys.
+#[derive(Default)]
+struct Locks {
+    /// These keys can be neither read nor written.
+    exclusive: BTreeMap<Bytes, Gid>,
+    /// These keys can still be read.
+    shared: BTreeMap<Bytes, Gid>,
 }
 
 impl Outages {
@@ -48,13 +60,50 @@ impl Outages {
         lock(&self.0).is_some()
     }
 
-    /// Fails, as not applied, if one of `keys` needs a group that is down.
-    pub(crate) fn check_keys(
+    /// Fails, as not applied, if a read of one of `keys` needs a group that is down.
+    pub(crate) fn check_reads(
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<(), Error> {
         let Some(outage) = &*lock(&self.0) else { return Ok(()) };
-        refuse(keys.into_iter().find_map(|key| outage.group_awaited_by(key.as_ref())))
+        refuse(keys.into_iter().find_map(|key| outage.awaited_by_read(key.as_ref())))
+    }
+
+    /// Fails, as not applied, if a write or a locking read of one of `keys` needs a group that is down.
+    pub(crate) fn check_writes(
+        &self,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<(), Error> {
+        let Some(outage) = &*lock(&self.0) else { return Ok(()) };
+        refuse(keys.into_iter().find_map(|key| outage.awaited_by_write(key.as_ref())))
+    }
+
+    /// Fails, as not applied, if `body` needs a group that is down.
+    pub(crate) fn check_transaction(&self, body: &MiniTransaction) -> Result<(), Error> {
+        self.check_reads(body.keys())?;
+        let writes = body.ops.iter().filter(|(_, op)| !op.is_read_only());
+        self.check_writes(writes.map(|(key, _)| key))
+    }
+
+    /// Fails, as not applied, if the first page of `range`, which lies in `shards`, needs a group that
+    /// is down. A page ends before a locked key, so only a lock on the start of the range makes it wait.
+    pub(crate) fn check_page(&self, range: &KeyRange, shards: &[ShardId]) -> Result<(), Error> {
+        self.check_shards(shards)?;
+        self.check_reads([&range.start])
+    }
+
+    /// Fails, as not applied, if no working group can be asked for the time of `key`.
+    pub(crate) fn check_time(&self, key: &[u8]) -> Result<(), Error> {
+        let Some(outage) = &*lock(&self.0) else { return Ok(()) };
+        refuse(outage.shards.get(&outage.map.shard_of(key)))
+    }
+
+    /// Returns some key that a working group serves. Without an outage, that is the empty key.
+    pub(crate) fn served_key(&self) -> Bytes {
+        let Some(outage) = &*lock(&self.0) else { return Bytes::new() };
+        let mut keys = (0..=u16::MAX).map(u16::to_le_bytes);
+        let served = keys.find(|key| !outage.shards.contains_key(&outage.map.shard_of(key)));
+        served.map_or_else(Bytes::new, |key| Bytes::copy_from_slice(&key))
     }
 
     /// Fails, as not applied, if one of `shards` needs a group that is down.
@@ -81,23 +130,52 @@ impl Outage {
     /// Asks all groups. Returns `None` if all answer, and also if none does: a refusal would then help no
     /// other request, and a request that waits may still succeed.
     async fn find(client: &Client) -> Option<Self> {
-        let map = client.shardkv().map().filter(|map| map.groups.len() > 1)?;
+        let map = client.shardkv().map().filter(|map| map.groups.len() + map.removed.len() > 1)?;
         let all = BTreeSet::from_iter(map.groups.keys().copied());
         let replies = ask(client, &all, Query::Shardkv(shardkv::Query::TopLayer)).await;
-        let (working, down): (BTreeSet<_>, _) = all.iter().partition(|it| replies.contains_key(it));
+        let (working, mut down): (BTreeSet<_>, _) =
+            all.iter().partition(|it| replies.contains_key(it));
+        down.extend(silent_leavers(client, &map, &working).await);
         if working.is_empty() || down.is_empty() {
             return None;
         }
+
         // The failed query has renewed the map, if the shardmaster works.
         let map = client.shardkv().map()?;
         let shards = unserved_shards(client, &map, &down).await;
-        let keys = locked_keys(client, &working, &shards).await;
-        (!shards.is_empty()).then_some(Self { map, shards, keys })
+        let locks = lasting_locks(client, &working, &shards).await;
+        (!shards.is_empty()).then_some(Self { map, shards, locks })
     }
 
-    fn group_awaited_by(&self, key: &[u8]) -> Option<&Gid> {
-        self.shards.get(&self.map.shard_of(key)).or_else(|| self.keys.get(key))
+    fn awaited_by_read(&self, key: &[u8]) -> Option<&Gid> {
+        self.shards.get(&self.map.shard_of(key)).or_else(|| self.locks.exclusive.get(key))
     }
+
+    fn awaited_by_write(&self, key: &[u8]) -> Option<&Gid> {
+        self.awaited_by_read(key).or_else(|| self.locks.shared.get(key))
+    }
+}
+
+/// Returns the groups that have left, do not answer, and may still have a shard of a `working` group.
+///
+/// A group that has handed all its shards over stays in the map, and may be switched off. It is not
+/// asked, or each check would wait for it, and notice the next outage late.
+async fn silent_leavers(client: &Client, map: &ShardMap, working: &BTreeSet<Gid>) -> BTreeSet<Gid> {
+    let leavers_of = |shard| map.sources(shard).filter(|gid| !map.groups.contains_key(gid));
+    let mut expected = BTreeSet::new();
+    for (shard, assignment) in map.shards() {
+        if working.contains(&assignment.gid) && leavers_of(shard).next().is_some() {
+            expected.insert(shard);
+        }
+    }
+
+    let owners = expected.iter().map(|shard| map.owner(*shard)).collect();
+    let arrived = served_shards(client, &owners).await;
+    let missing = expected.difference(&arrived);
+    let mut leavers: BTreeSet<Gid> = missing.flat_map(|shard| leavers_of(*shard)).collect();
+    let replies = ask(client, &leavers, Query::Shardkv(shardkv::Query::TopLayer)).await;
+    leavers.retain(|gid| !replies.contains_key(gid));
+    leavers
 }
 
 /// Returns the shards that no working group serves, each with the group of `down` for which it waits.
@@ -113,34 +191,41 @@ async fn unserved_shards(
     let with_group = |(shard, _)| Some((shard, holders(shard).find(|gid| down.contains(gid))?));
     let mut shards = BTreeMap::from_iter(map.shards().filter_map(with_group));
     let others = &BTreeSet::from_iter(shards.keys().flat_map(|shard| holders(*shard))) - down;
-    for reply in ask(client, &others, Query::Shardkv(shardkv::Query::Overview)).await.values() {
-        let QueryResult::Shardkv(shardkv::QueryResult::Overview(overview)) = reply else {
-            continue;
-        };
-        for (shard, _) in &overview.serving {
-            shards.remove(shard);
+    for shard in served_shards(client, &others).await {
+        shards.remove(&shard);
+    }
+    shards
+}
+
+/// Returns the shards that `groups` say they serve.
+async fn served_shards(client: &Client, groups: &BTreeSet<Gid>) -> BTreeSet<ShardId> {
+    let mut shards = BTreeSet::new();
+    for reply in ask(client, groups, Query::Shardkv(shardkv::Query::Overview)).await.values() {
+        if let QueryResult::Shardkv(shardkv::QueryResult::Overview(overview)) = reply {
+            shards.extend(overview.serving.iter().map(|(shard, _)| *shard));
         }
     }
     shards
 }
 
-/// Returns the keys in the `working` groups that are write-locked by a transaction which needs one of the
-/// `unserved` shards. A group lists only so many transactions and keys, and requests for the others wait.
-async fn locked_keys(
+/// Returns the locks in the `working` groups whose transactions need one of the `unserved` shards.
+/// A group lists only so many transactions and keys, and requests for the others wait.
+async fn lasting_locks(
     client: &Client,
     working: &BTreeSet<Gid>,
     unserved: &BTreeMap<ShardId, Gid>,
-) -> BTreeMap<Bytes, Gid> {
-    let mut keys = BTreeMap::new();
+) -> Locks {
+    let mut locks = Locks::default();
     for reply in ask(client, working, Query::PreparedTxns).await.into_values() {
         let QueryResult::PreparedTxns(txns) = reply else { continue };
         for txn in txns {
             if let Some(gid) = txn.participants.iter().find_map(|shard| unserved.get(shard)) {
-                keys.extend(txn.writes.into_iter().map(|key| (key, *gid)));
+                locks.exclusive.extend(txn.writes.into_iter().map(|key| (key, *gid)));
+                locks.shared.extend(txn.reads.into_iter().map(|key| (key, *gid)));
             }
         }
     }
-    keys
+    locks
 }
 
 /// Sends `query` to the leaders of `groups`, and returns the results that arrive in time.
@@ -158,8 +243,10 @@ async fn ask(client: &Client, groups: &BTreeSet<Gid>, query: Query) -> BTreeMap<
 fn refuse(awaited: Option<&Gid>) -> Result<(), Error> {
     let Some(gid) = awaited else { return Ok(()) };
     // The text is appended to the error's own message.
-    Err(Error::Unreachable(format!(
-        ": {gid} is down, and a key of this request is in that group or stays locked until it is \
-         back; see `synod status`"
-    )))
+    Err(Error::Unreachable(format!(": {gid} {REFUSAL}")))
+}
+
+/// Returns whether `error` is that of a check of [`Outages`], and so has cost no time.
+pub(crate) fn is_refusal(error: &txn2pc::Error) -> bool {
+    matches!(error, txn2pc::Error::Store(Error::Unreachable(cause)) if cause.ends_with(REFUSAL))
 }

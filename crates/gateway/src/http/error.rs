@@ -36,8 +36,13 @@ impl Error {
 
     /// Says that the outcome of a transaction is unknown, and where to ask for it.
     pub(super) fn unknown(handle: &TxnHandle) -> Self {
+        Self::unknown_because(handle, ": a group did not answer in time")
+    }
+
+    /// Like [`unknown`](Self::unknown), with a `cause` that begins with a colon.
+    pub(super) fn unknown_because(handle: &TxnHandle, cause: &str) -> Self {
         let path = format!("/v1/txn/{handle}");
-        let message = format!("outcome unknown: a group did not answer in time; ask at {path}");
+        let message = format!("outcome unknown{cause}; ask at {path}");
         let mut error = Self::new(StatusCode::GATEWAY_TIMEOUT, message);
         error.body["outcome"] = path.into();
         error

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use txn2pc::{AbortReason, Compare, Op, OpResult, ReadResult};
 
 use super::{access::Caller, error::Error, input, json};
-use crate::users::Role;
+use crate::{outages::Outages, users::Role};
 
 /// The default and maximum number of keys in a page.
 const MAX_LIMIT: u64 = 1000;
@@ -33,7 +33,7 @@ pub(super) async fn get(
     let (key, []) = (input::path_argument(&uri), input::query(&uri, [])?);
     caller.check(Role::Read, &key)?;
     let _permit = caller.account.store_permit(1, key.len()).await?;
-    caller.account.outages().check_keys([&key])?;
+    caller.account.outages().check_reads([&key])?;
     let read = caller.client().await?.transactions().get_many(vec![key.clone()]).await?.pop();
     let Some(ReadResult { value: Some(value), version, deadline }) = read else {
         return Err(Error::new(StatusCode::NOT_FOUND, "the key does not exist"));
@@ -104,7 +104,7 @@ async fn write(
     let permit = caller.account.store_permit(0, ops.iter().map(Op::size).sum()).await?;
     // The user may have been restricted while the body arrived.
     caller.check(Role::Write, &key)?;
-    caller.account.outages().check_keys([&key])?;
+    caller.account.outages().check_writes([&key])?;
     let update = async move { client.update(key, compares, ops).await };
     permit.run(update).await?.map_err(precondition_failed)
 }
@@ -150,9 +150,8 @@ pub(super) async fn list(
     }
     let scan = Scan { range, limit: limit as usize, projection };
     let _permit = caller.account.store_permit(scan.limit, 0).await?;
-    let client = caller.client().await?;
-    caller.account.outages().check_shards(&client.store().shards_of_range(&scan.range).await?)?;
-    let page = timeout(LIST_TIMEOUT, read_page(client, scan)).await;
+    let store = caller.client().await?.store();
+    let page = timeout(LIST_TIMEOUT, read_page(store, caller.account.outages(), scan)).await;
     let page = page.map_err(|_| Error::unavailable("the keys stay locked: try again"))??;
     let next = page.next.and(page.entries.last()).map(|(last, _)| {
         let [prefix, after] = [&prefix, last].map(|key| percent_encode(key, NON_ALPHANUMERIC));
@@ -166,12 +165,20 @@ pub(super) async fn list(
 
 /// Reads a page that is empty only at the end of the range, so that its last key can be the cursor.
 /// It has one entry, or at most [`MAX_PAGE_BYTES`].
-async fn read_page(client: &cluster::Client, mut scan: Scan) -> Result<Page, Error> {
-    let mut page = client.store().scan(scan.clone()).await?;
-    while let (None, Some(next)) = (page.entries.first(), &page.next) {
-        scan.range.start = next.clone();
-        page = client.store().scan(scan.clone()).await?;
-    }
+async fn read_page(
+    store: &datastore::Client,
+    outages: &Outages,
+    mut scan: Scan,
+) -> Result<Page, Error> {
+    let mut page = loop {
+        outages.check_page(&scan.range, &store.shards_of_range(&scan.range).await?)?;
+        let page = store.scan(scan.clone()).await?;
+        match &page.next {
+            Some(next) if page.entries.is_empty() => scan.range.start = next.clone(),
+            _ => break page,
+        }
+    };
+
     let mut bytes = 0;
     let fitting = page.entries.iter().take_while(|(key, entry)| {
         bytes += key.len() + entry.value.len();

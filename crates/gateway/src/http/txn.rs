@@ -1,5 +1,7 @@
 //! `/v1/txn`: runs a minitransaction, and finds the outcome of one that has timed out.
 
+use std::time::Duration;
+
 use axum::{
     Extension, Json,
     body::Body,
@@ -27,6 +29,8 @@ const STEP_BYTES: usize = 12;
 const MAX_READ_BYTES: usize = 2 << 20;
 /// The length at which the parser's message is cut, because it can quote the whole body.
 const MAX_MESSAGE_CHARS: usize = 200;
+/// How long the working groups get to tell an outcome, if another group of the transaction is down.
+const OUTCOME_TIMEOUT_IN_OUTAGE: Duration = Duration::from_millis(200);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `if` and `then`")]
@@ -150,7 +154,7 @@ pub(super) async fn run(
     for (key, op) in &body.ops {
         caller.check(if op.is_read_only() { Role::Read } else { Role::Write }, key)?;
     }
-    caller.account.outages().check_keys(body.keys())?;
+    caller.account.outages().check_transaction(&body)?;
     let keys = Vec::from_iter(body.ops.iter().map(|(key, _)| key.clone()));
     let client = caller.client().await?.transactions().clone();
     let results = permit.run(async move { client.txn(body).await }).await?;
@@ -198,12 +202,27 @@ pub(super) async fn outcome(
         caller.check(Role::Write, b"")?;
     }
     // The caller would take a 503, "not applied", for the outcome.
-    let client = caller.client().await.map_err(|_| Error::unknown(&handle))?.transactions();
-    let _permit = caller.account.store_permit(0, 0).await.map_err(|_| Error::unknown(&handle))?;
-    let status = match should_resolve {
-        true => client.resolve_if_known(&handle).await,
-        false => client.status(&handle).await,
+    let client = caller.client().await.map_err(|_| Error::unknown(&handle))?;
+    let mut client = client.transactions().clone();
+
+    // Everybody who got a 504 asks just while the group is down. They wait only briefly, and
+    // without a permit, so that they delay no request for another group.
+    let outage = caller.account.outages().check_shards(&handle.participants).err();
+    let _permit = if outage.is_some() {
+        client = client.with_timeout(OUTCOME_TIMEOUT_IN_OUTAGE);
+        None
+    } else {
+        Some(caller.account.store_permit(0, 0).await.map_err(|_| Error::unknown(&handle))?)
     };
+
+    let status = if should_resolve {
+        client.resolve_if_known(&handle).await
+    } else {
+        client.status(&handle).await
+    };
+    if let (Err(_), Some(datastore::Error::Unreachable(cause))) = (&status, outage) {
+        return Err(Error::unknown_because(&handle, &cause));
+    }
     let status = match status? {
         Some(GlobalTxnStatus::Committed) => "committed",
         Some(GlobalTxnStatus::Aborted) => "aborted",

@@ -50,7 +50,9 @@ pub(super) async fn start(
     })?;
     let is_resuming = saved.is_some();
     let range = KeyRange::prefix(prefix.clone());
-    let watch = caller.client().await?.store().watch(range, saved).await?;
+    let store = caller.client().await?.store();
+    caller.account.outages().check_shards(&store.shards_of_range(&range).await?)?;
+    let watch = store.watch(range, saved).await?;
     let shutdown = caller.shared.shutdown.clone().cancelled_owned();
     let account = Arc::clone(&caller.account);
     let watcher = Watcher { caller, prefix, watch, is_resuming, _slot: slot };

@@ -53,21 +53,31 @@ impl Executor {
         Self { context, account, unresolved: Vec::new() }
     }
 
-    /// Runs the first blocks of `job`, and at least one, as one transaction. Returns for each what
+    /// Runs the first blocks of `job` as one transaction. Returns for each what
     /// `EXEC` would reply: an array, an error, or nil if a watched key has changed.
+    ///
+    /// Returns nothing if several blocks were not applied, and an outage has become known meanwhile.
+    /// The caller runs them again, and then only those fail that need the group which is down.
     pub(super) async fn run(&mut self, mut job: Job) -> Vec<Reply> {
-        if self.account.outages().is_a_group_down() || !self.unresolved.is_empty() {
+        let was_a_group_down = self.account.outages().is_a_group_down();
+        if was_a_group_down || !self.unresolved.is_empty() {
             // A block that may be refused runs alone, or the rest of its pipeline would fail with it.
-            let keys = job.blocks.iter().map(|it| Vec::from_iter(it.iter().flat_map(Step::keys)));
-            let count = keys.take_while(|keys| self.check_keys(keys.iter()).is_ok()).count();
+            let count = job.blocks.iter().take_while(|it| self.check_block(it).is_ok()).count();
             job.blocks.truncate(count.max(1));
         }
+
         let count = job.blocks.len();
         let result = match self.run_in_direct_form(&job).await.transpose() {
             Some(result) => result,
             None => Box::pin(self.run_in_general_form(job)).await,
         };
-        result.unwrap_or_else(|error| vec![error; count])
+        let replies = result.unwrap_or_else(|error| vec![error; count]);
+
+        let is_new_outage = !was_a_group_down && self.account.outages().is_a_group_down();
+        if count > 1 && is_new_outage && replies.iter().all(is_try_again) {
+            return Vec::new();
+        }
+        replies
     }
 
     /// Returns `None` if the job needs the general form, and nothing is applied.
@@ -96,8 +106,10 @@ impl Executor {
 
     async fn run_in_general_form(&mut self, job: Job) -> Result<Vec<Reply>, Reply> {
         let client = self.client().await?;
-        let keys = Vec::from_iter(job.blocks.iter().flatten().flat_map(Step::keys));
-        self.check_keys(keys.iter().chain(job.watched.keys()))?;
+        self.check_keys(job.watched.keys())?;
+        for block in &job.blocks {
+            self.check_block(block)?;
+        }
         let writes_of = |block: &Block| Vec::from_iter(block.iter().flat_map(Step::writes));
         let mut writes = Vec::from_iter(job.blocks.iter().map(writes_of));
         let outcomes = self.context.queues.run(job, Arc::clone(&self.account), client).await;
@@ -119,13 +131,13 @@ impl Executor {
             return Ok(Some(Vec::new()));
         }
         let client = self.client().await?;
-        self.check_keys(body.keys())?;
+        self.check_transaction(body)?;
         let keys = body.keys().map(|key| key.len() + KEY_OVERHEAD);
         let bytes = keys.chain(body.ops.iter().map(|(_, op)| op.size())).sum();
         let reads = body.ops.iter().filter(|(_, op)| op.is_read_only()).count();
         let permit = self.account.store_permit(reads, bytes).await?;
         // The outage may have been noticed during the wait for the permit.
-        self.check_keys(body.keys())?;
+        self.check_transaction(body)?;
         let is_read = body.compares.is_empty() && reads == body.ops.len();
         let result = if is_read {
             let reads = client.get_many(body.keys().cloned().collect()).await;
@@ -153,9 +165,30 @@ impl Executor {
         self.client().await?.time(key).await.map_err(|error| not_applied(error.into()))
     }
 
-    /// Fails if one of `keys` needs a group that is down, or if an unresolved write may change it.
+    /// Fails if `block` is known to need a group that is down, or a key of an unresolved write.
+    fn check_block(&self, block: &Block) -> Result<(), Reply> {
+        // Only running a script shows which of its keys it writes.
+        let commands = block.iter().filter(|step| matches!(step, Step::Command(_)));
+        let writes = commands.flat_map(Step::writes);
+        self.account.outages().check_writes(writes).map_err(|it| not_applied(it.into()))?;
+        let keys: Vec<Bytes> = block.iter().flat_map(Step::keys).collect();
+        self.check_keys(keys.iter())
+    }
+
+    /// Fails if `body` needs a group that is down, or a key of an unresolved write.
+    fn check_transaction(&self, body: &MiniTransaction) -> Result<(), Reply> {
+        self.account.outages().check_transaction(body).map_err(|it| not_applied(it.into()))?;
+        self.check_order(body.keys())
+    }
+
+    /// Fails if reading one of `keys` needs a group that is down, or if an unresolved write may change it.
     fn check_keys<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) -> Result<(), Reply> {
-        self.account.outages().check_keys(keys.clone()).map_err(|it| not_applied(it.into()))?;
+        self.account.outages().check_reads(keys.clone()).map_err(|it| not_applied(it.into()))?;
+        self.check_order(keys)
+    }
+
+    /// Fails if an unresolved write may change one of `keys`.
+    fn check_order<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) -> Result<(), Reply> {
         let conflicts = |write: &&UnknownWrite| keys.clone().any(|key| write.keys.contains(key));
         self.unresolved.iter().find(conflicts).map_or(Ok(()), |write| Err(write.refusal()))
     }
@@ -213,6 +246,10 @@ pub(super) fn not_applied(error: Error) -> Reply {
         | Error::Forgotten(_) => try_again("no answer before the timeout"),
         error => try_again(&error.to_string()),
     }
+}
+
+fn is_try_again(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(error) if error.starts_with("TRYAGAIN"))
 }
 
 fn try_again(cause: &str) -> Reply {

@@ -53,10 +53,11 @@ pub(super) enum Change {
 
 impl Keyspace {
     /// Returns the key whose group's time `command` depends on, if any. Its keys must be loaded.
-    pub(super) fn time_needed<'a>(&self, command: &'a Command) -> Option<&'a [u8]> {
+    ///
+    /// `TIME` has no key, so the caller chooses a group for it.
+    pub(super) fn time_needed<'a>(&self, command: &'a Command) -> Option<&'a Bytes> {
         let has_deadline = |key| self.entries[key].expiry != Expiry::Never;
         match command {
-            Command::Time => Some(&[]),
             Command::Set(key, _, Set { expiry: Some(Expiry::At(_)), .. })
             | Command::GetEx(key, Expiry::At(_))
             | Command::Expire(key, Expiry::At(_), _) => Some(key),
@@ -291,6 +292,11 @@ impl Keyspace {
     /// Returns whether `key` has been loaded or written.
     pub(super) fn knows(&self, key: &Bytes) -> bool {
         self.entries.contains_key(key)
+    }
+
+    /// Returns the lowest key that has been loaded or written.
+    pub(super) fn first_key(&self) -> Option<&Bytes> {
+        self.entries.keys().next()
     }
 
     /// Returns the number of keys, and their bytes with those of their values.

@@ -182,7 +182,7 @@ impl Pages<'_> {
         let scan = Scan { range, limit, projection: Projection::Keys };
         let permit = account.store_permit(limit, 0).await.map_err(Reply::from)?;
         let shards = Box::pin(store.shards_of_range(&scan.range)).await.map_err(Error::Store)?;
-        account.outages().check_shards(&shards).map_err(Error::Store)?;
+        account.outages().check_page(&scan.range, &shards).map_err(Error::Store)?;
         let page = Box::pin(store.scan(scan)).await.map_err(Error::Store)?;
         drop(permit);
         let _charge =

@@ -24,6 +24,7 @@ use super::{
 use crate::{
     budget::{Account, Busy, KEY_OVERHEAD, MAX_WAIT, Permit, UserName},
     mutex::lock,
+    outages::is_refusal,
 };
 
 /// The number of a job's first keys by which it finds a queue.
@@ -165,7 +166,9 @@ impl Queue {
         let mut outcomes: Outcomes = match result {
             Ok(replies) => replies.into_iter().map(Ok).collect(),
             // No block may fail for what another has done.
-            Err(error) if state.chosen > 1 && is_refused_for_content(&error) => {
+            Err(error)
+                if state.chosen > 1 && (is_refused_for_content(&error) || is_refusal(&error)) =>
+            {
                 return state.max_blocks = state.chosen / 2;
             }
             Err(error) => vec![Err(busy.map_or(error.into(), Failure::Busy)); members.len()],
@@ -211,8 +214,11 @@ impl Queue {
         let Waiter { account, job: Job { watched, .. }, .. } = &*Arc::clone(&members[0].0);
         let mut transaction = Transaction::new(txn, account);
         let reads = |members: &Members| Vec::from_iter(steps(members).flat_map(Step::reads));
-        let (mut keys, should_lock) = (reads(&members), lock(&self.state).has_written);
+        let mut keys = reads(&members);
         keys.extend(watched.keys().cloned());
+        // A key that an outage has locked for reading can be read only without a lock.
+        let can_lock = account.outages().check_writes(&keys).is_ok();
+        let should_lock = can_lock && lock(&self.state).has_written;
         let bytes = keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum();
         let permit = account.store_permit(keys.len(), bytes).await?;
         transaction.load(keys, should_lock).await?;
@@ -234,7 +240,7 @@ impl Queue {
         };
         // A script may have written keys that it has not declared.
         let written = transaction.keyspace.changes().map(|(key, _)| key);
-        account.outages().check_keys(written).map_err(Error::from)?;
+        account.outages().check_writes(written).map_err(Error::from)?;
         let permit = match transaction.size() {
             (_, ..=SMALL_COMMIT_BYTES) => None,
             (keys, bytes) => Some(account.store_permit(0, bytes + keys * KEY_OVERHEAD).await?),
@@ -317,6 +323,7 @@ impl Step {
     pub(super) fn writes(&self) -> Vec<Bytes> {
         match self {
             Self::Command(Command::Read(..) | Command::MGet(_) | Command::Exists(_)) => Vec::new(),
+            Self::Command(Command::Copy { to, .. }) => vec![to.clone()],
             _ => self.keys(),
         }
     }

@@ -121,7 +121,7 @@ impl Session {
     }
 
     /// Runs the first requests as one transaction, as far as they are commands on keys, scripts, or
-    /// whole `MULTI` blocks of these. Returns their names and replies.
+    /// whole `MULTI` blocks of these. Returns the names and replies of those that have run, if any.
     async fn run_batch(&mut self, mut pending: &[Request]) -> Vec<(&'static str, Reply)> {
         let Some(user) = self.user().filter(|_| self.multi.is_none()) else { return Vec::new() };
         let (mut job, mut blocks) = (Job::default(), Vec::new());
@@ -143,9 +143,10 @@ impl Session {
             blocks.push(specs);
         }
         let replies = self.executor.run(job).await;
-        self.max_blocks = match replies.len() < blocks.len() {
-            true => replies.len(),
-            false => self.max_blocks.max(2 * replies.len()),
+        self.max_blocks = if replies.len() < blocks.len() {
+            replies.len().max(1)
+        } else {
+            self.max_blocks.max(2 * replies.len())
         };
         blocks.iter().zip(replies).flat_map(|(specs, reply)| block_replies(specs, reply)).collect()
     }

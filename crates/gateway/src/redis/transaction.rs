@@ -32,15 +32,25 @@ pub(super) struct Transaction {
     pub(super) has_listed: bool,
     /// The keys of the latest listing. A script that reads some will probably read the next ones.
     listed: BTreeSet<Bytes>,
+    /// The key whose group has answered `TIME`. Asking another group later could turn the time back.
+    clock_key: Option<Bytes>,
     account: Arc<Account>,
     charge: Charge,
 }
 
 impl Transaction {
     pub(super) fn new(txn: Txn, account: &Arc<Account>) -> Self {
-        let ((keyspace, listed), charge) = (Default::default(), account.charge(0));
-        let (account, read_bytes, reply_bytes) = (Arc::clone(account), 0, 0);
-        Self { txn, keyspace, read_bytes, reply_bytes, has_listed: false, listed, account, charge }
+        Self {
+            txn,
+            keyspace: Keyspace::default(),
+            read_bytes: 0,
+            reply_bytes: 0,
+            has_listed: false,
+            listed: BTreeSet::new(),
+            clock_key: None,
+            account: Arc::clone(account),
+            charge: account.charge(0),
+        }
     }
 
     /// Executes `command`.
@@ -55,11 +65,27 @@ impl Transaction {
             keys.extend(self.listed.range(key.clone()..).take(count).cloned());
         }
         self.load(keys, false).await?;
-        if let Some(key) = self.keyspace.time_needed(command) {
-            self.keyspace.now = self.txn.time(key).await?;
+
+        let time_key = match command {
+            Command::Time => Some(self.clock_key()),
+            _ => self.keyspace.time_needed(command).cloned(),
+        };
+        if let Some(key) = time_key {
+            // A script would hold its thread while it waits for the time.
+            self.account.outages().check_time(&key)?;
+            self.keyspace.now = self.txn.time(&key).await?;
         }
+
         let reply = self.keyspace.apply(command);
         self.check_size().map(|()| reply)
+    }
+
+    /// Returns the key whose group answers `TIME`. If possible, it is a key of the transaction: that
+    /// group is needed anyway, and its time decides the deadlines that a script computes.
+    fn clock_key(&mut self) -> Bytes {
+        let own_key = self.keyspace.first_key().cloned();
+        let choose = || own_key.unwrap_or_else(|| self.account.outages().served_key());
+        self.clock_key.get_or_insert_with(choose).clone()
     }
 
     /// Takes the reply of `KEYS` or `SCAN`, and removes the keys that the transaction has deleted.
@@ -85,7 +111,11 @@ impl Transaction {
             return Ok(());
         }
         // A script may read keys that it has not declared, and holds a thread while it waits for them.
-        self.account.outages().check_keys(&missing)?;
+        if should_lock {
+            self.account.outages().check_writes(&missing)?;
+        } else {
+            self.account.outages().check_reads(&missing)?;
+        }
         let reads =
             self.txn.get_many_stored(missing.iter().cloned().collect(), should_lock).await?;
         for (key, read) in missing.into_iter().zip(reads) {
