@@ -4,6 +4,8 @@ mod batching;
 mod differential;
 mod failures;
 mod limits;
+#[cfg(feature = "scripts")]
+mod outage;
 mod scripts;
 mod users;
 
