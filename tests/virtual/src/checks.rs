@@ -3,7 +3,7 @@
 use std::{rc::Rc, sync::Arc, time::Duration};
 
 use cluster::{
-    Bytes, Client, Error,
+    Bytes, Client,
     health::{Report, check_stop},
 };
 use futures_util::future::join_all;
@@ -38,7 +38,7 @@ fn constant_keys() -> impl Iterator<Item = Bytes> {
 }
 
 /// Repeats `attempt` until it succeeds. Returns its last error after [`CLIENT_TIME`].
-async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
+pub async fn retry<T, E>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
     let start = Instant::now();
     loop {
         match attempt().await {

@@ -2,8 +2,9 @@
 
 use std::{rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use cluster::Client;
+use cluster::{Client, registry::FIRST_SET};
 use futures_util::future::join_all;
+use protocol::Gid;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -39,21 +40,54 @@ const LONG_OUTAGE: (Duration, Duration) = (Duration::from_secs(21), Duration::fr
 /// The number of calls that one client starts just before such an outage.
 const CALLS_BEFORE_OUTAGE: usize = 12;
 
+/// The set that a long outage hits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Victim {
+    /// The shardmaster is down too.
+    First,
+    Later,
+    /// A later set, whose group leaves before it can hand its shards over.
+    Leaving,
+}
+
+const VICTIMS: [Victim; 3] = [Victim::First, Victim::Later, Victim::Leaving];
+/// The ways in which a whole set fails.
+const SET_OUTAGES: [Outage; 3] = [Outage::Isolation, Outage::Pause, Outage::PowerCut];
+
 impl World {
     /// Stops all nodes of one set for a long time, while `client` is in the middle of transactions.
     /// The users of a gateway must go on meanwhile.
-    pub async fn long_outage(&self, client: &Client) {
-        let set = self.random_set();
-        let (victims, mut users) = (self.machines_of(Some(set)), self.gateway_users(set).await);
-        let outage = self.pick(&[Outage::PowerCut, Outage::Pause, Outage::Isolation]);
+    ///
+    /// Few seeds have such an outage, so its kind is not left to chance. Three successive values of
+    /// `variant` have each victim and each way to fail, and nine have all pairs.
+    pub async fn long_outage(&self, client: &Client, variant: usize) {
+        let victim = VICTIMS[variant % VICTIMS.len()];
+        let outage = SET_OUTAGES[(variant + variant / VICTIMS.len()) % SET_OUTAGES.len()];
+        let last_set = self.machines().iter().filter_map(|machine| machine.set()).max();
+        let set = last_set.filter(|_| victim != Victim::First).unwrap_or(FIRST_SET);
+        let victims = self.machines_of(Some(set));
+        let mut users = self.outage_users(set).await;
+
         let time = self.rng().between(LONG_OUTAGE.0, LONG_OUTAGE.1);
         let fault = async {
             self.wait_up_to(100).await;
             let outages = victims.iter().map(|machine| self.outage(machine, outage, sleep(time)));
-            tokio::join!(biased; join_all(outages), users.check_outage(time));
+            let leave = async {
+                if victim == Victim::Leaving {
+                    self.let_group_leave(set).await;
+                }
+            };
+            tokio::join!(biased; join_all(outages), users.check_outage(time), leave);
         };
         tokio::join!(self.workload.run_concurrently(client, CALLS_BEFORE_OUTAGE), fault);
-        users.check_both_groups_serve().await;
+        users.check_return(client, &self.workload.accounts()).await;
+    }
+
+    /// Runs `synod shard leave`.
+    async fn let_group_leave(&self, group: Gid) {
+        tell(&format!("the operator lets {group} leave"));
+        let change = shardmaster::Change::Leave { gids: [group].into(), allow_empty: false };
+        self.shardmaster().await.change(change).await.expect("the first set works");
     }
 
     /// Lets one random fault last for `time`.

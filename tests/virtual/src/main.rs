@@ -8,7 +8,7 @@
 mod acts;
 mod checks;
 mod faults;
-mod gateway_users;
+mod gateway;
 mod operator;
 mod placement;
 mod run;

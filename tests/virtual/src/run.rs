@@ -2,7 +2,8 @@
 //!
 //! An episode is one [act](crate::acts) with random [faults](crate::faults). When it is over, the
 //! [operator](crate::operator) must get the store healthy, and the [checks](crate::checks) must pass. The
-//! [workload](crate::workload) runs throughout, on each node and on one remote client.
+//! [workload](crate::workload) runs throughout, on each node and on one remote client. So do the
+//! users of two [gateways](crate::gateway).
 
 use std::{
     error::Error,
@@ -25,6 +26,7 @@ use crate::{
     checks::{CONSTANT_KEYS, RemoteClient},
     disk::INTERRUPTED_SYNCS,
     event_log::{HASH, IS_TRACING, START, hash, now, tell},
+    gateway::RandomUsers,
     placement::Placement,
     world::{DOWN_AFTER, World},
 };
@@ -100,13 +102,14 @@ async fn run_episodes(seed: u64) {
     world.update_join();
     machines.iter().for_each(|machine| world.start(machine));
     let report = world.converge().await;
-    let Placement { is_balanced, mending_steps, losses, .. } = &world.placement;
+    let Placement { is_balanced, mending_steps, .. } = &world.placement;
     let is_spread = mending_steps.get() == 0 && report.tolerance.is_some_and(|it| it.zones > 0);
     assert!(is_spread || !is_balanced, "placement: the founding has not used the zones");
     world.update_join();
     let value_bytes = if is_large { QUOTA_BYTES * 11 / 10 / CONSTANT_KEYS } else { 10 };
     world.write_constant_keys(&world.operator_client().await, value_bytes).await;
     let mut remote = world.remote_client().await;
+    let mut users = world.random_users().await;
 
     for episode in 0..EPISODES {
         let act = if episode == 0 { first } else { world.pick(&ACTS) };
@@ -116,23 +119,30 @@ async fn run_episodes(seed: u64) {
             true => world.wrong_clock(disturb(&world, act)).await,
             false => disturb(&world, act).await,
         }
-        end_episode(&world, &mut remote).await;
+        end_episode(&world, &mut remote, &mut users).await;
     }
     // With one set, no group would be left to wait for the other.
     let has_long_outage = (seed + 1).is_multiple_of(SEEDS_PER_LONG_OUTAGE)
         && world.machines().iter().any(|it| it.set() > Some(FIRST_SET));
     if has_long_outage {
         tell("last episode: a long outage");
-        world.check_order_after_timeout().await;
-        world.long_outage(&remote.client).await;
-        end_episode(&world, &mut remote).await;
+        world.check_gateway_rules().await;
+        world.long_outage(&remote.client, (seed / SEEDS_PER_LONG_OUTAGE) as usize).await;
+        end_episode(&world, &mut remote, &mut users).await;
     }
     world.workload.end_history();
+    print_summary(seed, &world, has_long_outage);
+}
+
+/// Prints the hash of a run, and how often it has reached each rare state.
+fn print_summary(seed: u64, world: &World, has_long_outage: bool) {
+    let Placement { mending_steps, losses, .. } = &world.placement;
     let (acknowledged, unknown) = world.workload.counts.get();
     println!(
-        "seed {seed} hash {:016x} seconds {} acknowledged {acknowledged} unknown {unknown} interrupted_syncs {} long_outages {} mending_steps {} zone_losses {} double_losses {}",
+        "seed {seed} hash {:016x} seconds {} acknowledged {acknowledged} unknown {unknown} gateway_commits {} interrupted_syncs {} long_outages {} mending_steps {} zone_losses {} double_losses {}",
         HASH.load(Relaxed),
         now().as_secs(),
+        world.workload.gateway_commits.get(),
         INTERRUPTED_SYNCS.load(Relaxed),
         u8::from(has_long_outage),
         mending_steps.get(),
@@ -142,11 +152,12 @@ async fn run_episodes(seed: u64) {
 }
 
 /// Lets the operator get the store healthy, and checks it.
-async fn end_episode(world: &World, remote: &mut RemoteClient) {
+async fn end_episode(world: &World, remote: &mut RemoteClient, users: &mut RandomUsers) {
     let report = world.converge().await;
     world.update_join();
     world.workload.resume_history();
     world.check_clients_work(remote).await;
+    world.keep_users_connected(users).await;
     world.check_survives_loss(&report).await;
     world.converge().await;
 }

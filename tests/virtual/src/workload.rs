@@ -18,7 +18,10 @@ use testkit::simulation::history::{
 };
 use tokio::time::{sleep, timeout};
 
-use crate::event_log::{now, trace};
+use crate::{
+    event_log::{now, trace},
+    gateway::Lists,
+};
 
 const MIX: OperationMix = OperationMix { keys: 12, read_rate: 350, ..OperationMix::DEFAULT };
 const ACCOUNTS: u64 = 8;
@@ -42,6 +45,8 @@ pub struct Workload {
     rng: RefCell<Rng>,
     /// The operations of all checked histories: those that were acknowledged, and those of unknown outcome.
     pub counts: Cell<(u64, u64)>,
+    /// The committed transactions in all checked histories of the gateways' users.
+    pub gateway_commits: Cell<u64>,
 }
 
 /// The time between two losses of data. Each has its own keys, and is checked alone.
@@ -50,6 +55,7 @@ struct Epoch {
     number: u64,
     is_checked: Cell<bool>,
     history: RefCell<History>,
+    lists: Rc<Lists>,
     /// The transfers that were acknowledged, and those that were begun and have not failed.
     transfers: Cell<(i64, i64)>,
     /// The keys that expire, each with the time before it was written.
@@ -58,8 +64,17 @@ struct Epoch {
 
 impl Workload {
     pub fn new(rng: Rng) -> Self {
-        let epoch = Epoch { is_checked: true.into(), ..Epoch::default() };
-        Self { epoch: Rc::new(epoch).into(), rng: rng.into(), counts: Cell::default() }
+        Self {
+            epoch: Epoch::new(0).into(),
+            rng: rng.into(),
+            counts: Cell::default(),
+            gateway_commits: Cell::default(),
+        }
+    }
+
+    /// Returns the history in which the users of gateways record their next requests.
+    pub fn lists(&self) -> Rc<Lists> {
+        Rc::clone(&self.epoch().lists)
     }
 
     fn epoch(&self) -> Rc<Epoch> {
@@ -136,6 +151,7 @@ impl Workload {
             epoch.execute(id, client, Invocation::Get { key: OperationMix::key(key) }).await?;
         }
         epoch.audit(client).await?;
+        epoch.lists.read_and_check(client).await?;
         let history = epoch.history.borrow();
         let mut operations = history.operations();
         assert_linearizable(&operations);
@@ -158,23 +174,24 @@ impl Workload {
             assert_linearizable(&operations);
             let unknown = operations.iter().filter(|it| it.return_time.is_none()).count() as u64;
             self.counts.update(|sum| (sum.0 + count_acknowledged(&operations), sum.1 + unknown));
+            self.gateway_commits.update(|sum| sum + epoch.lists.finish());
         }
     }
 
     /// Begins a new history, if the last one has ended.
     pub fn resume_history(&self) {
         if !self.epoch().is_checked.get() {
-            let number = self.epoch().number + 1;
-            self.epoch.replace(Rc::new(Epoch {
-                number,
-                is_checked: true.into(),
-                ..Epoch::default()
-            }));
+            self.epoch.replace(Epoch::new(self.epoch().number + 1));
         }
     }
 }
 
 impl Epoch {
+    fn new(number: u64) -> Rc<Self> {
+        let lists = Rc::new(Lists::new(number));
+        Rc::new(Self { number, is_checked: true.into(), lists, ..Self::default() })
+    }
+
     fn key(&self, name: impl AsRef<[u8]>) -> Bytes {
         [format!("{}/", self.number).as_bytes(), name.as_ref()].concat().into()
     }

@@ -55,7 +55,8 @@ fn store_tells_the_truth_and_gets_healthy_again() {
     });
     let hashes = BTreeSet::from_iter(summaries.iter().map(|line| line.split(' ').nth(3)));
     assert_eq!(hashes.len(), summaries.len(), "the hash must depend on the run");
-    let of_faults = ["acknowledged", "unknown", "interrupted_syncs", "long_outages"];
+    let of_faults =
+        ["acknowledged", "unknown", "gateway_commits", "interrupted_syncs", "long_outages"];
     let rare: &[&str] =
         if sim::is_shallow() { &[] } else { &["mending_steps", "zone_losses", "double_losses"] };
     for name in of_faults.iter().chain(rare) {
