@@ -499,7 +499,7 @@ pub fn describe_overhead(memory: MemoryUse) -> Option<String> {
         return None;
     }
     let mut parts = [
-        (record_bytes, "outcomes of requests, which go 30 minutes after their clients"),
+        (record_bytes, "sessions and outcomes of requests, which go when their clients expire"),
         (pending_bytes, "locks, prepared transactions and moves, which go when they end"),
         (cache_bytes, "results for retries and changes for watches, which go when space is short"),
     ];

@@ -21,7 +21,7 @@ use crate::state_machine::{
 };
 use crate::{
     consensus::RequestError,
-    memory::{Overhead, Priority, Space},
+    memory::{Overhead, Space},
     service::{MAX_REQUESTS, Service},
 };
 
@@ -295,14 +295,10 @@ impl<S: Service> StateMachine for Sessions<S> {
             {
                 Space::Headroom
             }
-            // Any command of the service may be the one that frees space, and it needs a session.
-            Command::Register { .. } | Command::Execute { .. } => Space::Reserve(Priority::Finish),
-            Command::Idempotent(_) => Space::None,
+            // A client needs a session in order to delete. Sessions never expire, so they could use up the
+            // reserve for good. Their number has a limit of its own.
+            _ => Space::None,
         }
-    }
-
-    fn growth_bytes(&self, command: &Self::Command) -> usize {
-        if matches!(command, Command::Register { .. }) { SESSION_BYTES } else { 0 }
     }
 
     fn query(&self, query: Self::Query) -> Self::QueryResult {

@@ -81,6 +81,8 @@ impl ClosedRequests {
     }
 
     /// Adds the requests of `other`. A delayed message therefore opens no closed request again.
+    ///
+    /// The new list is a part of the one with the higher `below`, so lists never add up.
     fn extend(&mut self, other: &Self) {
         let still_open = self.except.iter().filter(|seq| !other.contains(**seq));
         let newly_listed = other.except.iter().filter(|seq| **seq >= self.below);

@@ -145,5 +145,5 @@ fn memory_is_explained_only_if_much_of_it_is_not_keys() {
     assert_eq!(describe(5 << 20, 1 << 20, 4 << 20), None);
     let text = describe(20 << 20, 60 << 20, 1 << 20).expect("a description");
     assert!(text.starts_with("of its data, 60.0 MiB are locks, prepared transactions"), "{text}");
-    assert!(text.contains("20.0 MiB are outcomes") && !text.contains("watches"), "{text}");
+    assert!(text.contains("20.0 MiB are sessions") && !text.contains("watches"), "{text}");
 }

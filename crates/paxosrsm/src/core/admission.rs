@@ -3,6 +3,9 @@
 //! Ten times a second, each budget is refilled with a small part of the bytes that its space has left.
 //! So the commands that no measurement includes yet cannot take the group far beyond a limit. While a budget
 //! is only used up for this interval, a command gets `Busy`. Once its space is full, it gets `NoSpace`.
+//!
+//! A budget admits one command of any size, so that none starves. But a small command can make the state grow
+//! by more than the whole reserve. Such a command is refused unless its growth fits into the memory that is left.
 
 use protocol::NodeId;
 use wal::space::{HEADROOM_PER_BYTE, WriteBudget};
@@ -18,6 +21,8 @@ const MAX_OVERWRITE_BYTES: usize = 64 << 10;
 /// A budget allows for four copies of each byte on the disk. A state's growth exists only once, so this
 /// many bytes of it count as one.
 const GROWTH_PER_BYTE: usize = 4;
+/// The growth in bytes up to which only the budgets decide. They wait for space to be freed before they refuse.
+const MAX_SMALL_GROWTH_BYTES: u64 = 128 << 10;
 
 /// The bytes that a space has left in the group, and the replica that has the fewest.
 pub(super) type Headroom = (u64, NodeId);
@@ -26,6 +31,8 @@ pub(super) type Headroom = (u64, NodeId);
 #[derive(Debug, Default)]
 struct Budget {
     bytes: WriteBudget,
+    /// The bytes that the space had left at the latest measurement, if there was one.
+    headroom: Option<u64>,
     /// The replica whose headroom has set the budget.
     limiting_node: NodeId,
 }
@@ -33,6 +40,7 @@ struct Budget {
 impl Budget {
     /// Starts an interval. `unapplied_bytes` were admitted earlier, and are in no measurement yet.
     fn refill(&mut self, (headroom, node): Headroom, unapplied_bytes: u64) {
+        self.headroom = Some(headroom);
         self.limiting_node = node;
         self.bytes.refill(headroom);
         // These commands wait for a slow disk or network. Admitting more in each interval would take the
@@ -40,6 +48,17 @@ impl Budget {
         if unapplied_bytes > headroom {
             self.bytes.spend_all();
         }
+    }
+
+    fn has_room_for(&self, growth: usize) -> bool {
+        self.headroom.is_none_or(|left| growth as u64 <= left.max(MAX_SMALL_GROWTH_BYTES))
+    }
+
+    fn spend(&mut self, charge: usize, growth: usize) -> Result<(), RequestError> {
+        if !self.has_room_for(growth) {
+            return Err(RequestError::NoSpace(self.limiting_node));
+        }
+        if self.bytes.try_spend(charge) { Ok(()) } else { Err(self.refusal()) }
     }
 
     fn refusal(&self) -> RequestError {
@@ -72,7 +91,7 @@ pub(super) struct Admission {
 impl Admission {
     /// Admits a command of `size` bytes that makes the state grow by `growth` more, or returns the refusal.
     ///
-    /// `needed_space` may be slow, and is called only when the headroom's budget is used up.
+    /// `needed_space` may be slow, and is not called while the group has ample space.
     pub(super) fn admit(
         &mut self,
         size: usize,
@@ -80,19 +99,20 @@ impl Admission {
         needed_space: impl FnOnce() -> Space,
     ) -> Result<(), RequestError> {
         let charge = size + growth / GROWTH_PER_BYTE;
-        if !self.headroom.bytes.try_spend(charge) {
+        // Growth takes only memory. The headroom may be that of a disk, so it cannot tell what fits.
+        let memory = &self.reserves[Priority::Read as usize];
+        let fits = memory.has_room_for(growth);
+        if !(fits && self.headroom.bytes.try_spend(charge)) {
             match needed_space() {
-                Space::Headroom => return Err(self.headroom.refusal()),
-                Space::Reserve(Priority::Overwrite) if size > MAX_OVERWRITE_BYTES => {
-                    return Err(self.headroom.refusal());
-                }
-                Space::Reserve(priority) => {
-                    let reserve = &mut self.reserves[priority as usize];
-                    if !reserve.bytes.try_spend(charge) {
-                        return Err(reserve.refusal());
-                    }
-                }
                 Space::None => {}
+                Space::Reserve(priority)
+                    if priority != Priority::Overwrite || charge <= MAX_OVERWRITE_BYTES =>
+                {
+                    self.reserves[priority as usize].spend(charge, growth)?;
+                }
+                // The command adds data, or is too large an overwrite.
+                _ if fits => return Err(self.headroom.refusal()),
+                _ => return Err(RequestError::NoSpace(memory.limiting_node)),
             }
         }
 

@@ -29,9 +29,9 @@ impl<A: Attachment> Group<A> {
                 from: TransferCursor::Start | TransferCursor::History(..) | TransferCursor::Keys(..),
                 ..
             }) => Space::Headroom,
-            // The later chunks may follow the freeze, when nobody serves the shard. If they are too many
-            // for the reserve, the shard must wait all the same, and deletes must still be able to end that.
-            Command::Migrator(MigratorCommand::Install { .. }) => Space::Reserve(Priority::Read),
+            // The later chunks may follow the freeze, when nobody serves the shard and neither copy can
+            // shrink. Refusing them could stop the shard for good, and the old owner's limit bounds them.
+            Command::Migrator(MigratorCommand::Install { .. }) => Space::None,
             // A full group must still hand over shards and free space.
             Command::Close(_)
             | Command::Migrator(

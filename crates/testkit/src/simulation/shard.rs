@@ -155,7 +155,7 @@ impl ShardedStore {
             migration_checker: Default::default(),
             maps: BTreeMap::new(),
             leaders: BTreeSet::new(),
-            memory: BTreeMap::new(),
+            memory: Default::default(),
             pending: Default::default(),
             timers: Timers::new(0),
             link_profile: plan.profile.clone(),
@@ -348,7 +348,7 @@ impl SystemUnderTest for ShardedStore {
 
     fn on_crash(&mut self, node: NodeId) {
         self.hosts.down.insert(node);
-        self.memory.remove(&node);
+        self.memory.replicas.remove(&node);
         if let Some(background) = self.replicas.remove(&node) {
             self.kill_client(background.client, |_| false);
         }

@@ -87,11 +87,15 @@ impl Client {
         }
 
         let mut attempts = Attempts::default();
-        match self.request_until(request, end, &mut attempts).await {
-            Ok(reply) if !attempts.may_have_applied => RequestResult::OnlyReply(reply),
+        let result = self.request_until(request, end, &mut attempts).await;
+        if attempts.may_have_applied {
+            return result.map_or(RequestResult::Timeout, RequestResult::Reply);
+        }
+        match result {
+            Ok(reply) => RequestResult::OnlyReply(reply),
             Err(Error::Unreachable(_)) if attempts.was_turned_away => RequestResult::Busy,
             Err(Error::Unreachable(_)) => RequestResult::Unreachable,
-            result => to_request_result(result),
+            Err(error) => to_request_result(Err(error)),
         }
     }
 

@@ -20,6 +20,8 @@ use crate::{
 
 /// The memory of a record in a new session in bytes, without its results and participants.
 const RECORD_BYTES: usize = 320;
+/// The memory of a key in a table in bytes, without its contents and its value.
+const STORED_KEY_BYTES: usize = 64;
 /// The bulky results are checked whenever they have grown by their limit divided by this.
 const CHECKS_PER_LIMIT: usize = 16;
 
@@ -31,12 +33,8 @@ impl Participant {
         match command {
             // A retry only asks for the recorded result.
             Command::Exec { id, body, .. } if self.has_record(*id, body) => Space::None,
-            // Some of the shards may have come from another group since, and have yet to vote.
-            Command::Prepare { id, body, .. } if self.has_record(*id, body) => {
-                finish_if(body.keys().any(|key| self.is_absent(*id, self.shard_of(key))))
-            }
             Command::Exec { id, body, .. } | Command::Prepare { id, body, .. } => {
-                self.space_for_new(*id, body)
+                self.space_for_votes(*id, body)
             }
             // Only an abort in a shard that has not voted adds a record. A decision frees more than it adds.
             Command::Decide { decisions, .. } => {
@@ -49,16 +47,17 @@ impl Participant {
         }
     }
 
-    /// Returns the space for a transaction of which this group has no record.
-    fn space_for_new(&self, id: TxnId, body: &MiniTransaction) -> Space {
-        // For a shard that is served elsewhere, the client must get `WrongGroup`.
-        if !body.keys().any(|key| self.is_absent(id, self.shard_of(key))) {
+    /// Returns the space for the part of a transaction whose shards have yet to vote on it.
+    fn space_for_votes(&self, id: TxnId, body: &MiniTransaction) -> Space {
+        // A shard that has voted only repeats its vote, and one that is served elsewhere gets `WrongGroup`.
+        let is_new = |key: &Bytes| self.is_absent(id, self.group.map().shard_of(key));
+        if !body.keys().any(is_new) {
             return Space::None;
         }
 
         // The reads of a transaction that also writes or deletes do not lower its priority.
         let mut lowest = None;
-        for (key, op) in body.ops.iter().filter(|(_, op)| !op.is_read_only()) {
+        for (key, op) in body.ops.iter().filter(|(key, op)| !op.is_read_only() && is_new(key)) {
             let Some(shard) = self.group.shard_for_key(key) else { continue };
             let Space::Reserve(priority) = op.needed_space(shard.table(), key) else {
                 return Space::Headroom;
@@ -75,17 +74,15 @@ impl Participant {
         served.is_some_and(|shard| shard.attachment.status(id, is_expired) == TxnStatus::Absent)
     }
 
-    fn shard_of(&self, key: &Bytes) -> ShardId {
-        self.group.map().shard_of(key)
-    }
-
     /// See [`StateMachine::growth_bytes`].
     pub(crate) fn growth_of(&self, command: &Command) -> usize {
         let record_bytes = |participants: &[ShardId]| RECORD_BYTES + size_of_val(participants);
         match command {
             Command::Exec { body, .. } => {
                 let shards = (body.compares.len() + body.ops.len()).min(MAX_PARTICIPANTS);
-                shards * RECORD_BYTES + body.ops.len() * size_of::<OpResult>()
+                let new_keys =
+                    body.ops.iter().filter(|(_, op)| !matches!(op, Op::Get | Op::Delete));
+                shards * RECORD_BYTES + new_keys.count() * STORED_KEY_BYTES
             }
             Command::Prepare { body, participants, .. } => {
                 let keys = body.compares.len() + body.ops.len();

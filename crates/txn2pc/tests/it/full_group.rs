@@ -1,4 +1,4 @@
-//! What the leader of a group admits when the memory is full. All keys are in its only shard.
+//! What the leader of a group admits when the memory is full. A key's first digit is its shard.
 
 use paxosrsm::{
     Codec, RequestError, StateMachine,
@@ -9,7 +9,7 @@ use paxosrsm::{
     snapshot::Restored,
 };
 use protocol::{DurableCore, Lsn, NodeId};
-use shardkv::{SeqNum, WriteRequest};
+use shardkv::{SeqNum, WriteRequest, internals::CloseRequest, layer::ClosedRequests};
 use sim::Driver;
 use testkit::b;
 use txn2pc::{Command, Op, Participant, ShardId, internals::Decision};
@@ -32,7 +32,7 @@ impl Leader {
     /// Creates a leader whose keys fill its memory. `0 lease` has ten bytes, and `0 large` has 100,000.
     fn full() -> Self {
         let me = NodeId(1);
-        let restored = Restored::initial(Harness::new(1, &[1]).group(1).clone());
+        let restored = Restored::initial(Harness::new(2, &[1]).group(1).clone());
         let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
         let replica = Replica::new(Config::new(me), consensus, restored);
         let driver = Driver::new(DurableCore::new(me, replica, Lsn(0)));
@@ -170,4 +170,27 @@ fn bulky_results_are_discarded_before_a_write_is_refused() {
         assert!(leader.admits_new(|client| exec_command(id(client, 1), 1, gets.clone())));
         assert!(leader.admits_new(|client| exec(client, &format!("0 {client}"), put(1))));
     }
+}
+
+#[test]
+fn one_command_that_would_take_more_than_the_reserve_is_refused() {
+    let mut leader = Leader::full();
+    let keys: Vec<String> = (0..1000).map(|number| format!("0 missing {number}")).collect();
+    let deletes: Vec<(&str, Op)> = keys.iter().map(|key| (key.as_str(), Op::Delete)).collect();
+    let prepare = |client, count| prepare_command(id(client, 1), body(&deletes[..count]), &[0]);
+    assert!(!leader.admits_new(|client| prepare(client, 1000)));
+    assert!(leader.admits_new(|client| prepare(client, 10)));
+
+    let closed =
+        ClosedRequests { below: SeqNum(60_000), except: (1..50_000).map(SeqNum).collect() };
+    let close = CloseRequest { client: id(COMMITTED, 1).client, closed, shards: vec![ShardId(0)] };
+    assert!(!leader.admits(&shardkv::Command::Close(close).into()));
+}
+
+#[test]
+fn vote_of_one_shard_admits_no_new_data_for_another() {
+    let mut leader = Leader::full();
+    let prepare = |ops: &[(&str, Op)]| prepare_command(id(9000, 1), body(ops), &[0, 1]);
+    assert!(leader.admits(&prepare(&[("0 missing", Op::Delete)])));
+    assert!(!leader.admits(&prepare(&[("0 missing", Op::Delete), ("1 new", put(1))])));
 }

@@ -23,7 +23,7 @@ const WATCHED: &str = "watched";
 const SHORT_TTL_SECONDS: u64 = 8;
 /// The lifetime of the keys that outlive the run, in seconds.
 const LONG_TTL_SECONDS: u64 = 3600;
-/// The time into the outage at which a backup is tried. It pauses the writes of the working groups.
+/// The time into the outage at which a backup is tried.
 const BACKUP_TIME: Duration = Duration::from_secs(3);
 /// The timeout of the backup and the restore. A failing backup then ends before [`SETTLE_TIME`].
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! Gives the replicas of the groups a small limit of memory, and checks that they keep it.
 //!
 //! - **Bounded memory:** a state exceeds its limit by no more than the reserve, the limit of the bulky
-//!   results, and [`MAX_OVERSHOOT_BYTES`].
+//!   results, [`MAX_OVERSHOOT_BYTES`], and what has arrived with shards after their freeze.
 //! - **Restart:** a state that is read from its snapshot takes at most [`HEAP_FACTOR`] times the memory that
 //!   the running one reports. So a replica that was within its limit can start again.
 
@@ -50,13 +50,19 @@ pub struct MemoryParams {
     pub heap_meter: Option<HeapMeter>,
 }
 
-/// What the simulation knows of each running replica.
-pub(super) type Measurements = BTreeMap<NodeId, Measured>;
+#[derive(Default)]
+pub(super) struct Measurements {
+    /// What the simulation knows of each running replica.
+    pub(super) replicas: BTreeMap<NodeId, Measured>,
+    /// For each group, the memory of the chunks that its leaders could not refuse.
+    late_chunk_bytes: BTreeMap<Gid, u64>,
+}
 
 #[derive(Default)]
 pub(super) struct Measured {
     bytes: u64,
     overhead: Overhead,
+    late_chunk_bytes: u64,
     applied: Slot,
     /// The index at which the heap is measured next.
     next_heap_check: Slot,
@@ -79,7 +85,7 @@ impl ShardedStore {
 
     /// Tells the replicas that have just started of their space, as a real node does at once.
     pub(super) fn measure_new_replicas(&mut self, io: &mut Io) {
-        let untold = self.memory.iter().filter(|(_, measured)| !measured.is_told);
+        let untold = self.memory.replicas.iter().filter(|(_, measured)| !measured.is_told);
         let nodes: Vec<NodeId> = untold.map(|(node, _)| *node).collect();
         for node in nodes {
             self.tell_space(io, node);
@@ -93,16 +99,11 @@ impl ShardedStore {
         let disk = if is_disk_full { 0 } else { UNLIMITED_BYTES };
 
         let limit = self.params.memory.as_ref().filter(|memory| io.now < memory.until);
-        let memory = self.memory.get_mut(&node).and_then(|measured| {
+        let memory = self.memory.replicas.get_mut(&node).and_then(|measured| {
             measured.is_told = true;
             Some(measured.within(limit?))
         });
         self.tell(io, node, Request::Headroom(disk, memory));
-    }
-
-    /// Returns the memory that a replica has reported last, and the parts of it that are not data.
-    pub fn memory_of(&self, node: NodeId) -> (u64, Overhead) {
-        self.memory.get(&node).map(|it| (it.bytes, it.overhead)).unwrap_or_default()
     }
 
     /// Measures the state of a replica after an event, and checks the invariants.
@@ -112,7 +113,7 @@ impl ShardedStore {
             return Ok(());
         };
         let Some(machine) = core.machine::<Machine>() else { return Ok(()) };
-        let measured = self.memory.entry(node).or_default();
+        let measured = self.memory.replicas.entry(node).or_default();
         if measured.applied == core.applied() {
             return Ok(());
         }
@@ -120,13 +121,20 @@ impl ShardedStore {
         measured.bytes = machine.memory_bytes();
         measured.overhead = machine.overhead();
 
+        // Every replica counts the same chunks, from its own start on. So the sum may be too high.
+        let late_chunks = machine.group().map_or(0, |group| group.transfers().late_chunk_bytes);
+        let of_group = self.memory.late_chunk_bytes.entry(gid_of(node)).or_default();
+        *of_group += late_chunks.saturating_sub(measured.late_chunk_bytes);
+        measured.late_chunk_bytes = late_chunks;
+
         let memory = measured.within(params);
         if now < params.until && memory.data_bytes >= memory.data_limit_bytes {
             self.probes.hit("limit of memory reached");
             let bound = memory.data_limit_bytes
                 + memory.reserve_bytes()
                 + self.params.limits.max_result_bytes()
-                + MAX_OVERSHOOT_BYTES;
+                + MAX_OVERSHOOT_BYTES
+                + *of_group;
             if memory.data_bytes > bound {
                 return Err(format!("bounded memory: {node} is above {bound} bytes: {memory:?}"));
             }

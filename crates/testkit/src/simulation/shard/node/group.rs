@@ -97,6 +97,8 @@ pub struct Transfers {
     migrated_requests: BTreeSet<RequestId>,
     /// The number of retries of `migrated_requests` at this group.
     pub retries_after_migration: u64,
+    /// The memory of the chunks that may have followed a freeze, which no leader refuses.
+    pub late_chunk_bytes: u64,
 }
 
 /// A state machine whose transfers are recorded at the moment of each freeze and completed install.
@@ -135,7 +137,13 @@ impl<M: GroupMachine> Observed<M> {
 
 impl<M: GroupMachine> AnyGroup for Observed<M> {
     fn apply(&mut self, bytes: &Bytes) -> Raw {
-        let migration = match Command::decode(bytes) {
+        let command = Command::decode(bytes);
+        let is_late_chunk =
+            matches!(command, Some(Command::Migrator(MigratorCommand::Install { .. })))
+                && self.needed_space(bytes) == Space::None;
+        let bytes_before = is_late_chunk.then(|| self.memory_bytes());
+
+        let migration = match command {
             Some(Command::Write(write)) => {
                 let is_retry = self.transfers.migrated_requests.contains(&write.id);
                 self.transfers.retries_after_migration += u64::from(is_retry);
@@ -148,6 +156,9 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
             _ => None,
         };
         let response = apply(&mut self.machine, bytes);
+        if let Some(before) = bytes_before {
+            self.transfers.late_chunk_bytes += self.memory_bytes().saturating_sub(before);
+        }
         if let Some((shard, config, was_serving)) = migration {
             self.record_transfer(shard, config, was_serving);
         }
