@@ -119,8 +119,8 @@ pub(crate) async fn execute(
     print_results(conditions_held, steps, &results, format)?;
     if results.contains(&OpResult::Discarded) {
         eprintln!(
-            "applied: the transaction committed, but its first reply was lost, and some values that \
-             it read are no longer kept; read those keys again"
+            "applied: the transaction committed, but its first reply was lost, and some of its \
+             results are no longer kept; read those keys again"
         );
     }
     Ok(())
@@ -424,7 +424,8 @@ Example:
 
 The exit codes are those of synod txn status. The store resolves a transaction automatically
 when it blocks another request. A handle that no shard knows is aborted too, because its requests
-may still arrive: copy the handle exactly.";
+may still arrive: copy the handle exactly. A handle of another store stays unknown. That includes
+the store whose backup was restored here: read the keys to see whether it was applied.";
 
 const PENDING_HELP: &str = "\
 Example:

@@ -1,11 +1,12 @@
 //! What the commands report about transactions that they cannot reach or cannot check.
 
 use protocol::{Gid, NodeId};
+use rustix::process::Signal;
 use testbed::Topology;
 
 use crate::harness::{
-    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_UNKNOWN, TestCluster, assert_fails, exit_code,
-    json_lines, stderr, stdout, wait_until,
+    BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_UNKNOWN,
+    TestCluster, assert_fails, exit_code, json_lines, signal, stderr, stdout, wait_until,
 };
 
 #[test]
@@ -41,12 +42,30 @@ fn pending_lists_reachable_groups_while_one_is_away() {
     let [first, second] = [1, 2].map(|gid| store.members(Gid(gid)));
     store
         .run_ok(&format!("shard join --wait --group 1 --peers {first} --group 2 --peers {second}"));
-    for node in 11..=13 {
-        store.kill(NodeId(node)).unwrap();
-    }
+    let first_group = [11, 12, 13].map(NodeId);
     // The keys cover both shards.
-    let steps: String = (0..16).map(|key| format!("put key{key} v\n")).collect();
-    assert_eq!(exit_code(&store.run_with_stdin("txn run --timeout 2s", steps)), EXIT_UNKNOWN);
+    let steps: String = (0..16).map(|key| format!(" 'add key{key} 1'")).collect();
+
+    // A transaction is in doubt only if it has been sent, so the shell connects before the group stops.
+    let mut shell = BackgroundProcess::start(&mut store.command("shell --timeout 2s"));
+    shell.send_input(&format!("txn{steps}\n"));
+    shell.wait_for_output("key15");
+    wait_until("the first transaction is decided", || store.run_ok("txn pending").is_empty());
+    for node in first_group {
+        signal(store.pid(node).unwrap(), Signal::STOP);
+    }
+    shell.send_input(&format!("txn{steps}\n"));
+    shell.wait_for_output("outcome unknown");
+    drop(shell);
+    for node in first_group {
+        store.kill(node).unwrap();
+    }
+
+    // This one cannot have reached group 1, so it aborts.
+    let other_steps = steps.replace("key", "other");
+    let output = store.run(&format!("txn run --timeout 2s{other_steps}"));
+    assert_fails(&output, EXIT_ENVIRONMENT, "not applied");
+
     let is_listed = || {
         let output = store.run("txn pending --timeout 500ms -o json");
         assert_eq!(exit_code(&output), EXIT_ENVIRONMENT);
@@ -64,6 +83,13 @@ fn pending_lists_reachable_groups_while_one_is_away() {
     // Group 2 cannot hand its shard over to the dead group, so it keeps the transaction.
     store.run_ok("shard leave --group 2");
     wait_until("the draining group lists the transaction", is_listed);
+
+    // Group 1 has never voted.
+    for node in first_group {
+        store.start(node).unwrap();
+    }
+    let resolve = format!("txn resolve {handle}");
+    wait_until("the transaction aborts", || exit_code(&store.run(&resolve)) == EXIT_REFUSED);
 }
 
 #[test]
@@ -72,10 +98,11 @@ fn invented_handle_is_unknown_and_resolving_it_harms_no_later_client() {
     store.run_ok("shard init --shards 1");
     store.run_ok(&format!("shard join --wait --group 1 --peers {}", store.members(Gid(1))));
     for handle in ["1.1", "1.1@0", "1.1@7"] {
-        let output = store.run(&format!("txn status {handle}"));
-        assert_eq!((exit_code(&output), &stdout(&output)[..]), (EXIT_UNKNOWN, "unknown"));
+        for command in ["status", "resolve"] {
+            let output = store.run(&format!("txn {command} {handle}"));
+            assert_eq!((exit_code(&output), &stdout(&output)[..]), (EXIT_UNKNOWN, "unknown"));
+        }
     }
-    assert_eq!(stdout(&store.run("txn resolve 1.1@0")), "aborted");
     // This is request 1 of the client with number 1.
     store.run_ok("put k v");
 }
