@@ -179,7 +179,9 @@ impl Session {
             Ok(admitted) => admitted,
             Err(error) => {
                 self.multi.iter_mut().for_each(|multi| multi.has_error = true);
-                if name == "watch" && request.args.len() > 1 {
+                // A request that is too large has lost its arguments.
+                let names_keys = request.args.len() > 1 || request.is_too_large;
+                if name == "watch" && names_keys {
                     self.watch.refusal = Some(exec_abort());
                 }
                 return ("unknown", error);

@@ -151,10 +151,15 @@ async fn exec_fails_after_any_change_of_a_watched_key() {
 async fn error_while_queueing_discards_the_transaction_and_one_while_running_does_not() {
     let (_cluster, _served, mut redis) = start().await;
     let long_key = "k".repeat(2000);
+    let undecodable_key = "k".repeat(2 << 20);
     check(
         &mut redis,
         &format!(
             "
+        watch {undecodable_key} a => -ERR ...
+        multi => +OK
+        set a 1 => +QUEUED
+        exec => -EXECABORT ...
         multi => +OK
         set a 1 => +QUEUED
         hset h f v => -ERR unknown command 'hset': Synod does not offer hashes

@@ -55,7 +55,7 @@ impl Participant {
             return Space::None;
         }
 
-        // The reads of a transaction that also writes or deletes do not lower its priority.
+        // Reads do not lower the priority of a transaction that also writes or deletes in this group.
         let mut lowest = None;
         for (key, op) in body.ops.iter().filter(|(key, op)| !op.is_read_only() && is_new(key)) {
             let Some(shard) = self.group.shard_for_key(key) else { continue };
