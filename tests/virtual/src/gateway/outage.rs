@@ -160,8 +160,9 @@ impl Sides {
         }
     }
 
-    /// Requires that reads of the working group do not fail with the rest of their pipeline, although
-    /// the gateway did not know of the outage when they arrived.
+    /// Requires that reads of the working group do not fail with the rest of their pipeline.
+    ///
+    /// The gateway did not know of the outage when they arrived.
     async fn check_unnoticed_pipeline(&self, gateway: &InProcess, start: Instant) {
         let Self { down, up, .. } = self;
         sleep_until(start + UNNOTICED_TIME).await;

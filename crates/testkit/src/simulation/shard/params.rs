@@ -136,7 +136,8 @@ impl Params {
         let mut rng = Rng::new(seed).fork(0x3E_30_41);
         self.memory = Some(MemoryParams {
             data_limit_bytes: (64 << 10) << rng.below(3),
-            until: Time::ZERO.plus(FAULT_PHASE),
+            // Little headroom slows the writes down, so filling it takes longer than the usual run.
+            until: Time::ZERO.plus(3 * FAULT_PHASE),
             put_rate: [0, 300, 700, 700][rng.below(4) as usize],
             heap_meter,
         });
@@ -209,9 +210,11 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
         0 => nodes.clone(),
         _ => params.members(Gid(rng.below(u64::from(params.groups) + 1) as u32)),
     };
+    let memory = params.memory.as_ref();
+    let fault_phase = memory.map_or(FAULT_PHASE, |memory| memory.until.since(Time::ZERO));
     let mut plan = match &params.outage {
         Some(outage) => outage_plan(seed, params, outage, &targets),
-        None => FaultPlan::random(seed, &targets, FAULT_PHASE),
+        None => FaultPlan::random(seed, &targets, fault_phase),
     };
     for (_, fault) in &mut plan.faults {
         // A partition isolates every node that it does not list, so add the untargeted nodes.

@@ -1,5 +1,7 @@
-//! **Only doubt holds keys:** during an outage, a transaction keeps its locks in the working groups only if
-//! it writes, and a group that is down may have got it.
+//! Checks that **only doubt holds keys**.
+//!
+//! During an outage, a transaction keeps its locks in the working groups only if it writes, and a group
+//! that is down may have got it.
 //!
 //! A participant never gives up a lock on its own, so this holds only while the coordinator's process runs.
 
