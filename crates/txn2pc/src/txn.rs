@@ -80,6 +80,10 @@ impl Op {
         };
         match self {
             Self::Get => Space::Reserve(Priority::Read),
+            // These free nothing, so their records must leave room for the deletes that do.
+            Self::Delete | Self::Expire(_) if table.get(key).is_none() => {
+                Space::Reserve(Priority::Read)
+            }
             Self::Put(value) => overwrite_with(value.len()),
             Self::Append(_) => Space::Headroom,
             Self::Delete | Self::Expire(Expiry::Never) => Space::Reserve(Priority::Delete),

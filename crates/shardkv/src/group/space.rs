@@ -57,6 +57,10 @@ impl<A: Attachment> Group<A> {
         }
 
         match &request.op {
+            // This frees nothing, so its record must leave room for the deletes that do.
+            kvpaxos::Command::Delete(key) if shard.table.get(key).is_none() => {
+                Space::Reserve(Priority::Read)
+            }
             kvpaxos::Command::Delete(_) => Space::Reserve(Priority::Delete),
             kvpaxos::Command::Put(key, value) | kvpaxos::Command::Cas(key, _, value)
                 if fits_in_place(&shard.table, key, value.len()) =>

@@ -55,14 +55,15 @@ impl Participant {
             return Space::None;
         }
 
-        // Reads do not lower the priority of a transaction that also writes or deletes in this group.
         let mut lowest = None;
-        for (key, op) in body.ops.iter().filter(|(key, op)| !op.is_read_only() && is_new(key)) {
+        for (key, op) in body.ops.iter().filter(|(key, _)| is_new(key)) {
             let Some(shard) = self.group.shard_for_key(key) else { continue };
-            let Space::Reserve(priority) = op.needed_space(shard.table(), key) else {
-                return Space::Headroom;
-            };
-            lowest = Some(priority.min(lowest.unwrap_or(priority)));
+            match op.needed_space(shard.table(), key) {
+                Space::Headroom => return Space::Headroom,
+                // Reads do not lower the priority of a transaction that also changes a key of this group.
+                Space::None | Space::Reserve(Priority::Read) => {}
+                Space::Reserve(priority) => lowest = Some(priority.min(lowest.unwrap_or(priority))),
+            }
         }
         Space::Reserve(lowest.unwrap_or(Priority::Read))
     }

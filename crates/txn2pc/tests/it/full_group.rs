@@ -12,7 +12,7 @@ use protocol::{DurableCore, Lsn, NodeId};
 use shardkv::{SeqNum, WriteRequest, internals::CloseRequest, layer::ClosedRequests};
 use sim::Driver;
 use testkit::b;
-use txn2pc::{Command, Op, Participant, ShardId, internals::Decision};
+use txn2pc::{Command, Expiry, Op, Participant, ShardId, internals::Decision};
 
 use crate::fixture::{Harness, body, exec_command, expire_below, id, prepare_command};
 
@@ -133,7 +133,8 @@ fn each_priority_goes_on_when_the_lower_ones_have_used_up_their_share_of_the_res
     let by_priority: [fn(u64) -> Command; 4] = [
         |client| exec(client, "0 missing", Op::Get),
         |client| exec(client, "0 lease", put(10)),
-        |client| exec(client, "0 missing", Op::Delete),
+        // This has the priority of a delete, and can be repeated.
+        |client| exec(client, "0 lease", Op::Expire(Expiry::Never)),
         fence,
     ];
     for command_of in by_priority {
@@ -151,6 +152,22 @@ fn each_priority_goes_on_when_the_lower_ones_have_used_up_their_share_of_the_res
     assert!(leader.admits(&Command::Decide { decisions: vec![commit], can_wait: false }));
     assert!(leader.admits(&expire_below(leader.last_client + 1)));
     assert!(leader.admits_new(by_priority[0]), "the expired records still count");
+}
+
+#[test]
+fn deletes_of_missing_keys_leave_room_for_those_that_free_memory() {
+    let plain_delete = |client| {
+        let op = kvpaxos::Command::Delete(b("0 missing"));
+        let request = WriteRequest { id: id(client, 1), first_incomplete: SeqNum(1), op };
+        Command::from(shardkv::Command::Write(request))
+    };
+    let mut leader = Leader::full();
+    leader.repeat_until_refused(plain_delete);
+    leader.repeat_until_refused(|client| exec(client, "0 missing", Op::Delete));
+    leader.repeat_until_refused(|client| exec(client, "0 missing", Op::Expire(Expiry::Never)));
+
+    let deletes = body(&[("0 missing", Op::Delete), ("0 lease", Op::Delete)]);
+    assert!(leader.admits_new(|client| exec_command(id(client, 1), 1, deletes.clone())));
 }
 
 #[test]
