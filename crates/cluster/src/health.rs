@@ -491,11 +491,15 @@ impl GroupStatus {
 }
 
 /// Says what fills a node's memory, if more than a tenth of the limit is not keys and values.
+///
+/// On a full node, a quarter of the reserve is enough: from then on, it refuses more than new data.
 #[must_use]
 pub fn describe_overhead(memory: MemoryUse) -> Option<String> {
     let Overhead { record_bytes, pending_bytes, cache_bytes } = memory.overhead;
     let total_bytes = memory.overhead.total_bytes();
-    if total_bytes <= memory.data_limit_bytes / 10 {
+    let is_full = memory.data_bytes >= memory.data_limit_bytes;
+    let min_bytes = if is_full { memory.reserve_bytes() / 4 } else { memory.data_limit_bytes / 10 };
+    if total_bytes <= min_bytes {
         return None;
     }
     let mut parts = [

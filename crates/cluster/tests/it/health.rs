@@ -136,6 +136,20 @@ fn dead_group_stops_store_only_if_shards_are_unserved() {
 }
 
 #[test]
+fn memory_of_a_full_node_is_explained_once_a_quarter_of_the_reserve_is_not_keys() {
+    let describe = |record_bytes| {
+        health::describe_overhead(MemoryUse {
+            overhead: Overhead { record_bytes, ..Overhead::default() },
+            data_bytes: 128 << 20,
+            data_limit_bytes: 128 << 20,
+            ..MemoryUse::default()
+        })
+    };
+    assert_eq!(describe(4 << 20), None);
+    assert!(describe(5 << 20).is_some_and(|text| text.contains("5.0 MiB are sessions")));
+}
+
+#[test]
 fn memory_is_explained_only_if_much_of_it_is_not_keys() {
     let describe = |record_bytes, pending_bytes, cache_bytes| {
         let overhead = Overhead { record_bytes, pending_bytes, cache_bytes };
