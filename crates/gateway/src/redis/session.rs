@@ -412,13 +412,18 @@ impl Session {
     }
 
     async fn flush(&mut self, listing: &Listing) -> Result<Reply, Reply> {
-        let unfinished =
-            || Reply::Error("UNKNOWN only some keys may have been deleted: repeat it".into());
+        let unfinished = |cause| {
+            let Reply::Error(cause) = cause else { return cause };
+            Reply::Error(format!("UNKNOWN some keys may be left, because one step got: {cause}"))
+        };
         let mut pages = listing.pages(Glob::default())?;
-        while let Some(keys) = pages.next(PAGE_KEYS).await.map_err(|_| unfinished())? {
+        while let Some(keys) =
+            pages.next(PAGE_KEYS).await.map_err(listing_failure).map_err(unfinished)?
+        {
             let ops = keys.into_iter().map(|key| (key, Op::Delete)).collect();
             let body = MiniTransaction { compares: Vec::new(), ops };
-            self.executor.run_direct(&body).await.ok().flatten().ok_or_else(unfinished)?;
+            let results = self.executor.run_direct(&body).await.map_err(unfinished)?;
+            results.ok_or_else(|| unfinished(err("the store has refused to delete a key")))?;
         }
         Ok(Reply::OK)
     }

@@ -246,6 +246,8 @@ impl Sides {
         let expected = [Reply::Ok, Reply::Integer(2), Reply::Integer(0)];
         assert_eq!(replies, expected, "gateway availability: a pipeline over both groups fails");
 
+        self.assert_refused(&in_time("FLUSHALL", redis.call("FLUSHALL")).await);
+
         let get = format!("GET {up}b");
         for commands in [&["TIME"][..], &["MULTI", "TIME", &get, "EXEC"]] {
             let reply = in_time("TIME", redis.pipeline(commands)).await.pop();
