@@ -1,7 +1,7 @@
 //! Gives the replicas of the groups a small limit of memory, and checks that they keep it.
 //!
 //! - **Bounded memory:** a state exceeds its limit by no more than the reserve, the limit of the bulky
-//!   results, [`MAX_OVERSHOOT_BYTES`], and what has arrived with shards after their freeze.
+//!   results, `MAX_OVERSHOOT_BYTES`, and what has arrived with shards after their freeze.
 //! - **Restart:** a state that is read from its snapshot takes at most [`HEAP_FACTOR`] times the memory that
 //!   the running one reports. So a replica that was within its limit can start again.
 
