@@ -5,7 +5,7 @@
 //! old request *holds back* its `first_incomplete`. So the client checks at intervals, and then sends a
 //! [`CloseRequest`]. A busy client whose requests all end sends none.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use paxosrsm::{ClientId, SeqNum};
 use shardmaster::ShardId;
@@ -25,7 +25,23 @@ pub(super) struct Unreported {
 #[derive(Debug, Default)]
 struct Finished {
     highest: SeqNum,
-    shards: BTreeSet<ShardId>,
+    /// For each shard number, whether a request has used it. Every request updates this, and a set is slower.
+    is_used: Vec<bool>,
+}
+
+impl Finished {
+    fn note_shard(&mut self, shard: ShardId) {
+        let index = usize::from(shard.0);
+        if self.is_used.len() <= index {
+            self.is_used.resize(index + 1, false);
+        }
+        self.is_used[index] = true;
+    }
+
+    fn shards(&self) -> Vec<ShardId> {
+        let numbered = self.is_used.iter().zip(0..=u16::MAX);
+        numbered.filter(|(is_used, _)| **is_used).map(|(_, number)| ShardId(number)).collect()
+    }
 }
 
 impl Unreported {
@@ -39,7 +55,9 @@ impl OpenRequests {
     pub(super) fn note_finished(&mut self, id: RequestId, shards: Vec<ShardId>) {
         let finished = self.unreported.by_client.entry(id.client).or_default();
         finished.highest = finished.highest.max(id.seq);
-        finished.shards.extend(shards);
+        for shard in shards {
+            finished.note_shard(shard);
+        }
     }
 
     /// Returns whether the caller must begin to call [`end_interval`](Self::end_interval) at intervals.
@@ -76,8 +94,7 @@ impl OpenRequests {
             let is_held_back = self.under(client).next().is_some_and(|oldest| oldest <= last);
             if is_idle || is_held_back {
                 let closed = self.closed_up_to(client, last);
-                let shards = finished.shards.iter().copied().collect();
-                requests.push(CloseRequest { client, closed, shards });
+                requests.push(CloseRequest { client, closed, shards: finished.shards() });
             }
         }
         self.unreported.by_client.retain(|_, finished| finished.highest > last);
