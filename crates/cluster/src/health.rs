@@ -346,11 +346,14 @@ impl GroupStatus {
     }
 
     /// Returns why the replica of `node` is not ready. A ready one has caught up with a leader that has
-    /// replied, and votes, so the group survives the loss of another node. If `may_learn`, it need not vote.
+    /// replied, and votes, so the group survives the loss of another node. If `may_learn`, it may instead be the
+    /// only learner. With two learners, one is still to be promoted.
     #[must_use]
     pub fn obstacle(&self, node: NodeId, may_learn: bool) -> Option<&'static str> {
-        let is_voter =
-            |it: &ReplicaStatus| it.consensus.membership.iter().any(|all| all.is_voter(node));
+        let has_final_role = |replica: &ReplicaStatus| {
+            let Some(members) = &replica.consensus.membership else { return false };
+            members.is_voter(node) || (may_learn && members.learners.len() == 1)
+        };
         let has_leader = self.leader_status().is_some();
         Some(match self.state(node) {
             MemberState::Unreachable => "the replica does not run",
@@ -358,7 +361,7 @@ impl GroupStatus {
             MemberState::DiskHangs => "the disk hangs",
             MemberState::NoMember => "the replica is not a member",
             MemberState::Behind => "the replica has not caught up",
-            MemberState::Up if has_leader && (may_learn || self.replicas().all(is_voter)) => {
+            MemberState::Up if has_leader && self.replicas().all(has_final_role) => {
                 return None;
             }
             MemberState::Up if has_leader => "the replica does not vote yet",

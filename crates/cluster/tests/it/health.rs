@@ -94,6 +94,7 @@ fn replica_is_ready_only_if_it_votes_under_a_leader_that_has_replied() {
     for (letters, may_learn, obstacle) in [
         ("uuu", false, None),
         ("uul", true, None),
+        ("uull", true, Some("the replica does not vote yet")),
         ("uul", false, Some("the replica does not vote yet")),
         ("uub", false, Some("the replica has not caught up")),
         ("uuc", false, Some("the replica reaches no leader")),
