@@ -83,6 +83,13 @@ impl Machines {
         self.running.retain(|machine, _| !machines.contains(machine));
     }
 
+    /// Suspends machines. Their connections stay open, so a request can be sent but has no answer.
+    pub(crate) fn suspend(&self, machines: &[u16]) {
+        for machine in machines {
+            signal(self.running[machine].child.id(), Signal::STOP);
+        }
+    }
+
     /// Starts machines that the cluster has gone on without, and waits until they exit.
     #[track_caller]
     pub(crate) fn assert_retired(&self, machines: [u16; 2]) {

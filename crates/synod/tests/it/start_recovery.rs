@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use crate::{
     harness::{
-        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE, assert_fails,
-        exit_code, json_lines, stderr, stdout, wait_until,
+        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, assert_fails, exit_code,
+        json_lines, stderr, stdout, wait_until,
     },
     start::Machines,
 };
@@ -285,14 +285,24 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     let kept = Vec::from_iter(keys.lines().filter(is_kept)).join("\n");
     let [[first, _], [second, _]] = [1, 2].map(|gid| keys_of(&cluster, gid));
     assert_fails(&cluster.run("shard leave --group 2 --lost"), EXIT_REFUSED, "of group 2");
+
+    // A transaction is in doubt only if it has been sent, so the shell connects before the loss.
+    let mut shell = cluster.spawn(&format!("shell --timeout 2s --addr {}", cluster.addr(1)));
+    shell.send_input(&format!("txn 'put {first} v' 'put {second} v' 'get {second}'\n"));
+    shell.wait_for_output(&second);
+    wait_until("the first transaction is decided", || cluster.run_ok("txn pending").is_empty());
+    cluster.suspend(&[4, 6, 7]);
+    let steps = format!("'put {first} w' 'put {second} w'");
+    shell.send_input(&format!("txn {steps}\n"));
+    shell.wait_for_output("outcome unknown");
+    drop(shell);
     cluster.lose(&[4, 6, 7]);
-    let write = format!("txn run 'put {first} w' 'put {second} w'");
-    assert_eq!(exit_code(&cluster.run(&format!("{write} --timeout 2s"))), EXIT_UNKNOWN);
+
     wait_until("group 1 lists the transaction", || {
         stdout(&cluster.run("txn pending --timeout 500ms -o json")).contains(r#""group":1"#)
     });
     cluster.run_ok("shard leave --group 2 --lost");
     assert_eq!(cluster.run_ok("scan"), kept);
-    cluster.run_ok(&write);
+    cluster.run_ok(&format!("txn run {steps}"));
     wait_until_healthy(&cluster, 3);
 }
