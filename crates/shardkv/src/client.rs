@@ -428,7 +428,7 @@ impl Client {
                 if self.environment().now() >= deadline || self.is_misconfigured() {
                     return Err(error);
                 }
-                self.environment().sleep(clerk::MAX_BACKOFF).await;
+                self.pause(clerk::MAX_BACKOFF, deadline).await;
             }
         })
     }
@@ -502,14 +502,14 @@ impl Client {
                 }
                 Step::FetchMap(known, delay) if self.shared.clerk().map().is_some() => {
                     self.environment().trace("client used a stale shard map");
-                    self.environment().sleep(delay).await;
-                    let _ =
-                        self.environment().timeout(MAX_MAP_WAIT, self.spawn_map_fetch(known)).await;
+                    self.pause(delay, deadline).await;
+                    let until = self.environment().now().plus(MAX_MAP_WAIT).min(deadline);
+                    let _ = self.environment().timeout_at(until, self.spawn_map_fetch(known)).await;
                     step = self.shared.clerk().step(&mut guard.pending);
                     continue;
                 }
                 Step::FetchMap(known, delay) => {
-                    self.environment().sleep(delay).await;
+                    self.pause(delay, deadline).await;
                     MasterRequest::FetchMap(known)
                 }
                 Step::Register(old) => {
@@ -528,6 +528,12 @@ impl Client {
             }
             step = self.shared.clerk().step(&mut guard.pending);
         }
+    }
+
+    /// Waits for `delay` between two attempts, but not past `deadline`.
+    fn pause(&self, delay: Duration, deadline: Time) -> BoxFuture<'static, ()> {
+        let until = self.environment().now().plus(delay);
+        self.environment().sleep_until(until.min(deadline))
     }
 
     /// Returns the text for [`Error::Unreachable`] if the time ends in a call to the shardmaster.
@@ -558,7 +564,7 @@ impl Client {
             None => None,
         };
         if !delay.is_zero() {
-            environment.sleep(delay).await;
+            self.pause(delay, deadline).await;
             if environment.now() >= deadline {
                 return None;
             }

@@ -165,7 +165,7 @@ impl Client {
             let call = self.environment().timeout_at(deadline, self.call_or_share(request));
             let result = call.await.ok_or_else(|| self.master_timeout_cause())?;
             if result.is_err() {
-                self.environment().sleep(RETRY_DELAY).await;
+                self.pause(RETRY_DELAY, deadline).await;
             }
             result
         })

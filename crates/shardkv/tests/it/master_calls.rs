@@ -59,3 +59,27 @@ async fn request_that_times_out_refreshes_map() {
     }
     cluster.stop_all().await;
 }
+
+/// A caller may act on the failure at its deadline, so no pause between two attempts may outlast it.
+#[tokio::test]
+async fn request_ends_at_its_deadline_while_its_group_and_the_shardmaster_are_down() {
+    let mut cluster = TestCluster::sharded(Layer::Shardkv, &[&[1]]).await;
+    cluster.join(1).await;
+    let with_map = cluster.shard_client(1);
+    with_map.put("key".into(), "value".into()).await.expect("the store works");
+    let without_map = cluster.shard_client(2);
+    cluster.stop_all().await;
+    tokio::time::pause();
+
+    // Tokio's timers count whole milliseconds.
+    let rounding = Duration::from_millis(2);
+    for mut client in [with_map, without_map] {
+        for millis in (10..1500).step_by(30) {
+            client.timeout = Duration::from_millis(millis);
+            let started = Instant::now();
+            assert!(client.get("key".into()).await.is_err());
+            let elapsed = started.elapsed();
+            assert!(elapsed <= client.timeout + rounding, "{elapsed:?} for {millis} ms");
+        }
+    }
+}
