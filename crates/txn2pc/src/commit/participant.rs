@@ -92,17 +92,15 @@ impl Participant {
     }
 
     /// Phase 2: each shard applies or discards the prepared writes, and releases the locks.
+    ///
+    /// An abort is recorded even in a full session. It may have overtaken its prepare, whose locks would
+    /// then stay for as long as another participant is down.
     pub(crate) fn decide(&mut self, decisions: Vec<Decision>) -> Response {
         let shards = Vec::from_iter(decisions.iter().map(|decision| decision.shard));
         if let Some(hints) = self.group.wrong_group_for_all(&shards) {
             return Response::WrongGroup(hints);
         }
         let decide = |Decision { id, shard, commit, participants }| {
-            // An abort need not be recorded in a shard that has not voted: another shard's no vote
-            // has decided it. The record only keeps a late prepare from taking locks for a moment.
-            if self.lacks_room(shard, id, SeqNum(0)) {
-                return TxnStatus::Absent;
-            }
             if !self.group.is_serving(shard) {
                 return TxnStatus::WrongGroup;
             }

@@ -292,8 +292,7 @@ impl Resolver {
         if let RequestResult::Reply(ShardReply::Response(Response::TxnStatus(statuses))) = result {
             // The reply has one status per shard, in order. Keep the unconfirmed shards.
             let mut statuses = statuses.into_iter();
-            // `Absent` confirms too. After an abort, the shard had no room to record it. After a commit,
-            // the shard has lost its yes vote with its group's disks.
+            // `Absent` confirms a commit too: the shard has lost its yes vote with its group's disks.
             shards.retain(|_| {
                 !matches!(
                     statuses.next(),

@@ -411,8 +411,8 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
     assert_eq!(prepare(&mut group, txn, &ops, &[0, 2]), all_expired);
 }
 
-#[test]
-fn full_session_still_accepts_fence_and_oldest_request() {
+/// Returns a group in which client 1 has a full session in shard 0, and no record of requests 1 and 2.
+fn group_with_full_session() -> Participant {
     let mut group = group_with_all_shards(4);
     let full = 2 + shardkv::Limits::DEFAULT.max_records as u64;
     let later = |seq| exec_command(id(1, seq), 1, MiniTransaction::single(b("0k"), Op::Get));
@@ -420,6 +420,26 @@ fn full_session_still_accepts_fence_and_oldest_request() {
         assert!(matches!(group.apply(later(seq)), Response::Outcome(_)));
     }
     assert_eq!(group.apply(later(full + 1)), Response::SessionFull);
+    group
+}
+
+/// The coordinator sends its abort only once. If the prepare took locks after it, they would stay for as
+/// long as the group of shard 2 is down.
+#[test]
+fn abort_that_overtakes_its_prepare_is_recorded_in_a_full_session() {
+    let mut group = group_with_full_session();
+    let participants = vec![ShardId(0), ShardId(2)];
+    let abort = Decision { id: id(1, 2), shard: ShardId(0), commit: false, participants };
+    let decide = Command::Decide { decisions: vec![abort], can_wait: false };
+    assert_eq!(group.apply(decide), Response::TxnStatus(vec![TxnStatus::Aborted]));
+
+    let late = prepare(&mut group, id(1, 2), &[("0w", Op::Put(b("x")))], &[0, 2]);
+    assert_eq!(late, votes(&[(0, Vote::No(AbortReason::Preempted))]));
+}
+
+#[test]
+fn full_session_still_accepts_fence_and_oldest_request() {
+    let mut group = group_with_full_session();
     let participants = vec![ShardId(0), ShardId(2)];
     let fence = |first_incomplete| Command::Fence {
         id: id(1, 2),
@@ -427,16 +447,7 @@ fn full_session_still_accepts_fence_and_oldest_request() {
         shard: ShardId(0),
         participants: participants.clone(),
     };
-    // Neither of these may make the session grow without a bound.
     assert_eq!(group.apply(fence(1)), Response::SessionFull, "its own client must make room");
-    let abort = Decision {
-        id: id(1, 2),
-        shard: ShardId(0),
-        commit: false,
-        participants: participants.clone(),
-    };
-    let decide = Command::Decide { decisions: vec![abort], can_wait: false };
-    assert_eq!(group.apply(decide), Response::TxnStatus(vec![TxnStatus::Absent]));
     assert_eq!(group.apply(fence(0)), Response::TxnStatus(vec![TxnStatus::Aborted]));
     let put = [("0w", Op::Put(b("x")))];
     let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);
