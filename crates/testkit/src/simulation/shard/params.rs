@@ -134,16 +134,24 @@ impl Params {
     #[cfg(feature = "txn2pc")]
     pub fn with_memory_limit(mut self, seed: u64, heap_meter: Option<HeapMeter>) -> Self {
         let mut rng = Rng::new(seed).fork(0x3E_30_41);
+        let data_limit_bytes = (64 << 10) << rng.below(3);
+        let put_rate = [0, 300, 700, 700][rng.below(4) as usize];
         self.memory = Some(MemoryParams {
-            data_limit_bytes: (64 << 10) << rng.below(3),
+            data_limit_bytes,
             // Little headroom slows the writes down, so filling it takes longer than the usual run.
             until: Time::ZERO.plus(3 * FAULT_PHASE),
-            put_rate: [0, 300, 700, 700][rng.below(4) as usize],
+            put_rate,
             heap_meter,
         });
         self.limits.txn2pc.max_result_bytes = (16 << 10) << rng.below(5);
         // A crashed client leaves its records behind.
         self.txn_crash_rate = [20, 100, 300][rng.below(3) as usize];
+        if put_rate == 0 {
+            // Without data, only the results of crashed clients can fill the memory. Their own limit must
+            // not stop them first.
+            self.limits.txn2pc.max_result_bytes = txn2pc::Limits::DEFAULT.max_result_bytes;
+            self.txn_crash_rate = 300;
+        }
         // These states are large, and the run must not spend its time on their snapshots and chunks.
         self.group.snapshot_bytes = self.group.snapshot_bytes.max(64 << 10);
         self.limits.shardkv.max_chunk_bytes = self.limits.shardkv.max_chunk_bytes.max(8 << 10);
