@@ -23,10 +23,14 @@ const COMMON_PROBES: &[&str] = &[
     "restart after all nodes were down",
     "client gave up",
     "message lost",
-    "message delayed by 4-5 s",
     "write torn by a power cut",
     "event waited at a slow node",
 ];
+
+/// About one run in a hundred reaches this state, so a test with few runs can miss it by chance.
+const LONG_DELAY_PROBE: &str = "message delayed by 4-5 s";
+/// The number of runs from which a test must reach [`LONG_DELAY_PROBE`].
+const RUNS_FOR_LONG_DELAY: usize = 600;
 
 /// The probe counts of a run, and the hash of its events.
 pub type RunSummary = (CodeProbes, u64);
@@ -89,7 +93,8 @@ pub fn run_seeds(
         let choice = format!("half of the runs count `{label}` at least {min} times");
         sim::assert_choice(runs_reaching(label, min) >= enough_runs(runs.len()), &choice);
     }
-    for label in COMMON_PROBES.iter().chain(required_probes) {
+    let long_delay = (runs.len() >= RUNS_FOR_LONG_DELAY).then_some(&LONG_DELAY_PROBE);
+    for label in COMMON_PROBES.iter().chain(long_delay).chain(required_probes) {
         println!("{:>6} runs: {label}", runs_reaching(label, 1));
         assert!(!sim::is_soak() || runs_reaching(label, 1) > 0, "never reached: {label}");
     }
