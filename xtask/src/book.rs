@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::{
-    Workspace,
+    Workspace, crate_folder,
     process::{cargo, run_inherited, stdout},
 };
 
@@ -30,7 +30,7 @@ const LAB_LINKS: [(&str, &str, &str); 3] = [
     (LAB_SCRIPT, "${chapter}.md", "${chapter}.html"),
     (LAB_INDEX, ".md\"", ".html\""),
 ];
-const LAB_SCRIPT: &str = "crates/lab/page/panels.js";
+const LAB_SCRIPT: &str = "crates/tools/lab/page/panels.js";
 const LAB_INDEX: &str = "docs/lab/index.html";
 
 /// Builds the book into `book` in the build folder.
@@ -105,11 +105,12 @@ fn write_api_docs(workspace: &Workspace, folder: &Path) -> Result<()> {
     let (mut arguments, mut rows) = (vec!["--lib", "--all-features"], BTreeSet::new());
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let [name, purpose] = ["name", "description"].map(|it| package[it].as_str().unwrap_or(""));
-        if workspace.root.join("crates").join(name).is_dir() {
+        if workspace.root.join(crate_folder(name)).is_dir() {
+            let library = name.replace('-', "_");
             arguments.extend(["--package", name]);
-            rows.insert(format!("| [{name}]({name}/index.html) | {purpose} |\n"));
+            rows.insert(format!("| [{name}]({library}/index.html) | {purpose} |\n"));
             // rustdoc links to another crate only if the folder of that crate exists already.
-            fs::create_dir_all(output.join(name))?;
+            fs::create_dir_all(output.join(library))?;
         }
     }
     // cargo removes that folder while it documents the crate, so only the check runs in parallel.

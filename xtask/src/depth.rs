@@ -1,4 +1,4 @@
-//! The depth at which xtask runs a test. `crates/sim/src/depth.rs` says what each depth means.
+//! The depth at which xtask runs a test. `crates/tools/simulator/src/depth.rs` says what each depth means.
 
 use std::{fmt, process::Command};
 

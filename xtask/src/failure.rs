@@ -1,7 +1,7 @@
 //! Explains a failed test: the broken rule, the events that led there, and the commands that replay it.
 //!
 //! The rule is the invariant that the panic names, or else the test's name. The events come from a
-//! second run, in which the test prints them with `sim::event!`.
+//! second run, in which the test prints them with `simulator::event!`.
 
 use std::{fmt, fs, path::Path, process::Command, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
     programs::Program,
 };
 
-// What `sim` prints at the start of a line.
+// What `simulator` prints at the start of a line.
 const EVENT: &str = "| ";
 const NEW_RUN: &str = "|-- a new run";
 const REPLAY: &str = "replay: ";
@@ -153,7 +153,9 @@ impl<'a> TestRun<'a> {
             let failed = failed.map(|(_, line)| line);
             text = file.quote(first, failed.map_or(last, |it| file.statement_end(it)), failed);
         }
-        if let Some((path, line)) = place.filter(|(path, _)| !path.starts_with("crates/sim/")) {
+        if let Some((path, line)) =
+            place.filter(|(path, _)| !path.starts_with("crates/tools/simulator/"))
+        {
             let file = File::read(root, path);
             text += &file.quote(line, file.statement_end(line), Some(line));
         }
@@ -345,10 +347,10 @@ mod tests {
     #[test]
     fn sim_prints_the_markers_that_are_read_here() {
         let source = [
-            include_str!("../../crates/sim/src/trace.rs"),
-            include_str!("../../crates/sim/src/runner.rs"),
-            include_str!("../../crates/sim/src/seeds.rs"),
-            include_str!("../../crates/sim/src/world/recording.rs"),
+            include_str!("../../crates/tools/simulator/src/trace.rs"),
+            include_str!("../../crates/tools/simulator/src/runner.rs"),
+            include_str!("../../crates/tools/simulator/src/seeds.rs"),
+            include_str!("../../crates/tools/simulator/src/world/recording.rs"),
         ];
         for marker in [EVENT, NEW_RUN, REPLAY, LAB, DIFFERS] {
             assert!(source.concat().contains(&format!("!(\"{marker}")), "{marker}");

@@ -49,6 +49,28 @@ const LAYERS: [&str; 10] = [
     "txn2pc",
 ];
 
+/// The crates in `crates/base`, below the layers.
+const BASE: [&str; 3] = ["protocol", "net", "table"];
+
+/// The crates in `crates/store`, above the layers.
+const STORE: [&str; 4] = ["datastore", "cluster", "gateway", "synod"];
+
+/// The crates in `crates/tools`.
+const TOOLS: [&str; 5] = ["simulator", "history-checker", "layer-suites", "process-cluster", "lab"];
+
+/// Returns the folder of a package in `crates`, as a path in the repository.
+fn crate_folder(package: &str) -> String {
+    if BASE.contains(&package) {
+        format!("crates/base/{package}")
+    } else if STORE.contains(&package) {
+        format!("crates/store/{package}")
+    } else if TOOLS.contains(&package) {
+        format!("crates/tools/{package}")
+    } else {
+        format!("crates/{package}")
+    }
+}
+
 /// The package in `xtask/features`, which says what it is for.
 const SHARED_FEATURES: &str = "shared-features";
 
@@ -222,7 +244,7 @@ fn run(command: Command) -> Result<bool> {
         Command::Replay(options) => replay::run(&workspace, &options),
         Command::Lab(rest) => lab::run(&workspace, &rest.arguments),
         Command::Mutants(options) => mutants::run(&workspace, &options),
-        Command::Virtual(rest) => workspace.exec("synod-virtual", &rest.arguments),
+        Command::Virtual(rest) => workspace.exec("virtual-store", &rest.arguments),
         Command::Bench(rest) => bench::run(&workspace, &rest.arguments),
         Command::Chaos(rest) => workspace.synod("chaos", &rest.arguments),
     }

@@ -9,7 +9,7 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    Workspace,
+    Workspace, crate_folder,
     process::{cargo, run_inherited, stdout},
 };
 
@@ -86,10 +86,10 @@ fn make_copy(workspace: &Workspace, copy: &Path) -> Result<Vec<String>> {
 
     let (files, mut findings) = (workspace.files()?, Vec::new());
     let crates = files.iter().filter_map(|path| path.strip_prefix("crates/"));
-    let crates = crates.filter_map(|path| path.strip_suffix("/Cargo.toml"));
+    let crates = crates.filter_map(|path| path.strip_suffix("/Cargo.toml")?.rsplit('/').next());
     let others = Vec::from_iter(crates.filter(|name| !PACKAGED.contains(name)));
     for name in PACKAGED {
-        let (folder, mut others) = (format!("crates/{name}/"), others.clone());
+        let (folder, mut others) = (format!("{}/", crate_folder(name)), others.clone());
         others.retain(|other| *other != "synod" || !OF_THE_STORE.contains(&name));
         for license in ["LICENSE-APACHE", "LICENSE-MIT"] {
             write(&format!("{folder}{license}"), &read(license)?)?;
@@ -114,11 +114,12 @@ fn workspace_manifest(original: &str) -> Result<String> {
     let end = original.find("[profile").context("no [profile]")?;
     let mut shared = original[start..end].replace("publish = false", "publish = true");
     for name in PACKAGED {
-        let (path, version) = (format!("path = \"crates/{name}\""), env!("CARGO_PKG_VERSION"));
+        let (path, version) =
+            (format!("path = \"{}\"", crate_folder(name)), env!("CARGO_PKG_VERSION"));
         let renamed = format!("{path}, package = \"synod-{name}\", version = \"{version}\"");
         shared = shared.replace(&path, &renamed);
     }
-    let members = PACKAGED.map(|name| format!("crates/{name}"));
+    let members = PACKAGED.map(crate_folder);
     Ok(format!("[workspace]\nresolver = \"3\"\nmembers = {members:?}\n\n{shared}"))
 }
 
@@ -150,8 +151,11 @@ mod tests {
 
     #[test]
     fn docs_that_refer_outside_the_package_are_found() {
-        let count = |path, text| outside_references(path, text, &["sim"]).len();
-        assert_eq!(count("a.rs", "//! See `docs/a.md`.\n  /// As `sim::run` or\n// `sim` do."), 3);
+        let count = |path, text| outside_references(path, text, &["simulator"]).len();
+        assert_eq!(
+            count("a.rs", "//! See `docs/a.md`.\n  /// As `simulator::run` or\n// `simulator` do."),
+            3
+        );
         assert_eq!(count("README.md", "[a](../a.md)"), 1);
         assert_eq!(count("a.rs", "/// See `simulate`.\nopen(\"tests/a\");"), 0);
     }

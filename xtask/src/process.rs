@@ -99,7 +99,7 @@ pub(crate) fn with_cpu_limit(command: &Command, cpu_time: Duration) -> Command {
         limited.current_dir(folder);
     }
 
-    // Some shells drop a variable such as `CARGO_BIN_EXE_synod-virtual`, so `env` sets the variables.
+    // Some shells drop a variable such as `CARGO_BIN_EXE_virtual-store`, so `env` sets the variables.
     for (name, value) in command.get_envs() {
         match value {
             Some(value) => limited.arg([name, value].join("=".as_ref())),

@@ -23,7 +23,7 @@ use anyhow::{Result, ensure};
 use verdict::Row;
 
 use crate::{
-    LAYERS, Workspace,
+    BASE, LAYERS, STORE, Workspace,
     depth::Depth,
     parallel::{self, Threads},
     process::{ProcessOutput, catch_interrupt, is_interrupted, isolate, run_with_timeout},
@@ -38,9 +38,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 
 /// How many lines of a failed test's output are shown. The reason is at the end.
 const SHOWN_LINES: usize = 200;
-
-/// The packages that follow the layers: what lies below them, and the store above. Then come the tools.
-const STORE: [&str; 7] = ["protocol", "net", "table", "datastore", "cluster", "gateway", "synod"];
 
 /// The name of the row for the examples in the docs of all crates.
 const DOCTESTS: &str = "doctests";
@@ -93,7 +90,7 @@ fn test_workspace(workspace: &Workspace, options: &Options) -> Result<Vec<Row>> 
     let packages = programs::packages_with_tests(workspace)?;
     let mut names = Vec::from_iter(packages.iter().map(String::as_str).chain([DOCTESTS]));
     names.sort_by_key(|name| {
-        let place = LAYERS.iter().chain(&STORE).position(|known| known == name);
+        let place = LAYERS.iter().chain(&BASE).chain(&STORE).position(|known| known == name);
         (place.unwrap_or(usize::MAX), *name)
     });
     let mut rows = Vec::from_iter(names.into_iter().map(Row::new));
@@ -149,7 +146,7 @@ fn test_programs(
     let built_at = SystemTime::now();
     let mut jobs = list_jobs(workspace, options, programs, rows)?;
     // The tools have a few long simulations, which must not be the last to start.
-    jobs.sort_by_key(|job| STORE.contains(&&*rows[job.row].name));
+    jobs.sort_by_key(|job| BASE.iter().chain(&STORE).any(|name| *name == rows[job.row].name));
     let (timing, others): (Vec<_>, Vec<_>) =
         jobs.iter().partition(|job| job.name.contains(TIMING_PREFIX));
 

@@ -36,7 +36,7 @@ pub(crate) fn judged_crates() -> Vec<&'static str> {
 }
 
 /// The packages that test several layers together.
-const TEST_PACKAGES: [&str; 2] = ["synod-tests", "synod-virtual"];
+const TEST_PACKAGES: [&str; 2] = ["cross-layer", "virtual-store"];
 
 /// Starts the title of a stage whose tests follow Synod step by step. If one fails, it only differs.
 const CHOICES: &str = "Choices: ";

@@ -12,7 +12,8 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::{
-    Workspace, exercise, figures, programs::LONG, test_layer::judged_crates, tree::read_tree,
+    Workspace, crate_folder, exercise, figures, programs::LONG, test_layer::judged_crates,
+    tree::read_tree,
 };
 
 /// The longest Rust file, in lines.
@@ -29,7 +30,7 @@ const PATH_VARIABLES: [&str; 3] = ["CARGO_MANIFEST_", "CARGO_BIN_EXE_", "CARGO_T
 const ARCHITECTURE: &str = "docs/layers/architecture.md";
 
 /// Crates that every crate may use in its tests.
-const TEST_TOOLS: [&str; 3] = ["sim", "histcheck", "testkit"];
+const TEST_TOOLS: [&str; 3] = ["simulator", "history-checker", "layer-suites"];
 
 /// Runs all checks and prints what they find. Returns false if they found anything.
 pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
@@ -46,7 +47,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         if path.ends_with(".rs") && compiles_path_in(&text) {
             findings.push(format!(
                 "{path}: a copy of the built tree would keep this tree's path from `env!`; \
-                 use a relative path, or `sim::binary_path`"
+                 use a relative path, or `simulator::binary_path`"
             ));
         }
         findings.extend(prose::check(path, &text));
@@ -94,7 +95,7 @@ fn unreachable_tests(files: &Files) -> Vec<String> {
 
 /// Finds long tests in the packages that `cargo xtask test LAYER` runs, which would leave them out.
 fn long_tests_of_verdicts(files: &Files) -> Vec<String> {
-    let folders = judged_crates().into_iter().map(|name| format!("crates/{name}/"));
+    let folders = judged_crates().into_iter().map(|name| format!("{}/", crate_folder(name)));
     let folders = Vec::from_iter(folders.chain(["tests/".to_owned()]));
     let long = text_after(files, ".rs", &format!("#[ignore = {LONG:?}]")).into_iter();
     long.filter(|(path, _)| folders.iter().any(|folder| path.starts_with(folder)))
@@ -173,7 +174,10 @@ mod tests {
         let count = |path: &str| {
             long_tests_of_verdicts(&[(path.into(), "#[ignore = \"long\"]".into())]).len()
         };
-        assert_eq!(["crates/wal/a.rs", "tests/a.rs", "crates/synod/a.rs"].map(count), [1, 1, 0]);
+        assert_eq!(
+            ["crates/wal/a.rs", "tests/a.rs", "crates/store/synod/a.rs"].map(count),
+            [1, 1, 0]
+        );
     }
 
     #[test]
@@ -184,10 +188,10 @@ mod tests {
         };
         let found = |packages| undeclared_dependencies(TABLE, &json!({ "packages": packages }));
         let valid = [
-            package("a", "sim", Some("dev")),
+            package("a", "simulator", Some("dev")),
             package("c", "a", None),
             package("d", "b", None),
-            json!({ "name": "sim", "manifest_path": "/x/sim/Cargo.toml" }),
+            json!({ "name": "simulator", "manifest_path": "/x/sim/Cargo.toml" }),
         ];
         assert!(found(valid.to_vec()).is_empty());
         assert_eq!(found([valid.to_vec(), vec![package("b", "a", None)]].concat()).len(), 1);

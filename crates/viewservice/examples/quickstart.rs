@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use protocol::NodeId;
-use sim::ScriptRunner;
+use simulator::ScriptRunner;
 use viewservice::{
     Incarnation, Join, Member, MemberAddr, PING_INTERVAL, Ping, Request, SERVICE_NODE, ViewNum,
     ViewService,

@@ -52,7 +52,9 @@ pub fn seed(target: &str, inputs: impl IntoIterator<Item: AsRef<[u8]>>) {
 
 /// Returns the golden bytes of the crate `layer` whose names contain `name`.
 pub fn golden(layer: &str, name: &str) -> Vec<Vec<u8>> {
-    let dir = fs::read_dir(format!("crates/{layer}/tests/golden")).unwrap();
+    let parents = ["crates", "crates/base", "crates/store"];
+    let read_dir = |parent| fs::read_dir(format!("{parent}/{layer}/tests/golden")).ok();
+    let dir = parents.into_iter().find_map(read_dir).unwrap();
     let mut files = Vec::from_iter(dir.map(|entry| entry.unwrap().path()));
     files.sort();
     let text = String::from_iter(files.iter().flat_map(fs::read_to_string));

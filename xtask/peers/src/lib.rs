@@ -34,11 +34,12 @@ pub async fn run(
     measure: impl AsyncFnOnce(&std::path::Path) -> Result<serde_json::Value>,
 ) -> Result<()> {
     let measuring = synod::supervise(None, async |dir| {
-        let report =
-            measure(dir).await.map_err(|error| testbed::check_failed(format!("{error:#}")))?;
+        let report = measure(dir)
+            .await
+            .map_err(|error| process_cluster::check_failed(format!("{error:#}")))?;
         // More failures than this share of the successes invalidate a measurement.
         if report["errors"].as_f64() > report["ops"].as_f64().map(|ops| ops * 0.01) {
-            return Err(testbed::check_failed(&report["first_error"]).into());
+            return Err(process_cluster::check_failed(&report["first_error"]).into());
         }
         println!("{report}");
         Ok(())
@@ -48,11 +49,15 @@ pub async fn run(
 
 /// Configures a cluster of the binary at `--synod`. Starts no node.
 #[cfg(feature = "stack")]
-pub fn testbed(topology: testbed::Topology, dir: &std::path::Path) -> Result<testbed::Testbed> {
+pub fn testbed(
+    topology: process_cluster::Topology,
+    dir: &std::path::Path,
+) -> Result<process_cluster::Testbed> {
     // The programs bring their own clients, and run none of the testbed's checks.
     let (clients, max_outage) = (0, Duration::MAX);
-    let options = testbed::RunOptions { clients, seed: None, max_outage, can_partition: false };
-    let mut testbed = testbed::Testbed::new(topology, options, dir)?;
+    let options =
+        process_cluster::RunOptions { clients, seed: None, max_outage, can_partition: false };
+    let mut testbed = process_cluster::Testbed::new(topology, options, dir)?;
     testbed.nodes = testbed.nodes.with_program(&flag::<std::path::PathBuf>("--synod")?);
     Ok(testbed)
 }
@@ -72,6 +77,6 @@ pub async fn start_redis(
         .start(command.args(options).current_dir(dir), &dir.join("redis.log"))
         .context("cannot run redis-server: install it (Debian: redis-server)")?;
     let connect = async || std::net::TcpStream::connect(addr).ok();
-    testbed::cluster::wait_for("redis-server", connect).await?;
+    process_cluster::cluster::wait_for("redis-server", connect).await?;
     Ok((server, addr))
 }

@@ -21,7 +21,7 @@ pub(super) struct Topic {
 pub(super) const ROUNDS: &str = "--rounds";
 /// The flag for a side that a grid leaves out.
 pub(super) const WITHOUT: &str = "--without";
-/// The arguments of a side that runs the example `scale` of `testkit` instead of the topic's program.
+/// The arguments of a side that runs the example `scale` of `layer-suites` instead of the topic's program.
 pub(super) const SIMULATION: &str = "simulation";
 
 const PEERS: Option<(&str, &str)> = Some(("peers", "stack"));

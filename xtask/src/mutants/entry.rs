@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, ops::Range};
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
+use crate::crate_folder;
 use crate::tree::{Tree, text};
 
 /// The environment variable that names the enabled mutant. It lacks the prefix `SYNOD_`, because
@@ -15,7 +16,7 @@ pub(crate) const ENV_VAR: &str = "XTASK_MUTANT";
 const SWITCH: &str = "MUTANT";
 
 /// The package that runs the public suites on Synod's own parts.
-const SUITE_PACKAGE: &str = "synod-tests";
+const SUITE_PACKAGE: &str = "cross-layer";
 
 /// The package whose runs show some mutants to a reader.
 pub(super) const LAB_PACKAGE: &str = "lab";
@@ -79,7 +80,7 @@ pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
             for edit in &mut edits {
                 // Without the switch, the bug would be present in the runs of all other mutants.
                 ensure!(edit.replace.contains(SWITCH), "{path}: {name} must use {SWITCH}");
-                edit.file = format!("crates/{owner}/{}", edit.file);
+                edit.file = format!("{}/{}", crate_folder(owner), edit.file);
             }
             let package = package.unwrap_or_else(|| owner.to_owned());
             let layer = owner.to_owned();
@@ -98,7 +99,7 @@ impl Mutant {
     /// Returns this mutant with the test of its run in the lab, if it has such a run.
     pub(super) fn for_lab(&self, tree: &Tree) -> Option<Self> {
         let caught_by = format!("broken_rules::{}", self.name.replace('-', "_"));
-        tree.contains_key(&format!("crates/{LAB_PACKAGE}/runs/broken/{}.txt", self.name))
+        tree.contains_key(&format!("{}/runs/broken/{}.txt", crate_folder(LAB_PACKAGE), self.name))
             .then(|| Self { caught_by, package: LAB_PACKAGE.into(), ..self.clone() })
     }
 

@@ -46,7 +46,7 @@ impl Row {
 
     /// Adds the results of the process that has run the test `name`, or all doctests.
     pub(super) fn add(&mut self, name: &str, output: &ProcessOutput) {
-        // The harness takes a test for passed that calls `sim::report_skipped` and returns.
+        // The harness takes a test for passed that calls `simulator::report_skipped` and returns.
         let reports = output.stderr.lines().filter_map(|line| line.strip_prefix("skipped: "));
         let reasons = BTreeMap::from_iter(reports.filter_map(|line| line.split_once(": ")));
         // Two such lines enclose the output of the failed tests, which may have run others.
@@ -78,7 +78,7 @@ impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [passed, failed, skipped] = self.counts();
         let seconds = self.times.iter().map(|(time, _)| time).sum::<Duration>().as_secs_f64();
-        let cells = format!("{:13}{passed:8}{failed:8}{skipped:9}{seconds:9.1}", self.name);
+        let cells = format!("{:16}{passed:8}{failed:8}{skipped:9}{seconds:9.1}", self.name);
         let failures = self.failed.iter().map(|test| format!("  FAILED: {test}"));
         let reasons = self.skipped.iter().map(|(why, count)| format!("  {count} skipped: {why}"));
         let indent = format!("\n{}", " ".repeat(cells.len()));
@@ -87,7 +87,7 @@ impl fmt::Display for Row {
 }
 
 pub(super) fn header() -> String {
-    format!("{:13}  passed  failed  skipped  seconds\n", "")
+    format!("{:16}  passed  failed  skipped  seconds\n", "")
 }
 
 /// Formats `rows`, of which the first `layers` are set apart. The last lines have the depth and the
@@ -124,7 +124,7 @@ pub(super) fn slowest(rows: &[Row]) -> String {
     tests.sort();
     let mut text = "The slowest tests, which shared the cores with others:\n".to_owned();
     for (time, package, test) in tests.iter().rev().take(SLOWEST_TESTS) {
-        text += &format!("{:6.1} s  {package:13}  {test}\n", time.as_secs_f64());
+        text += &format!("{:6.1} s  {package:16}  {test}\n", time.as_secs_f64());
     }
     text
 }

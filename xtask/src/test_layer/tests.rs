@@ -140,7 +140,7 @@ fn layers_above_follow_dependencies_but_not_those_of_a_layers_tests() {
         })
     };
     let packages = [
-        package("synod-tests", "kvpaxos", Some("dev")),
+        package("cross-layer", "kvpaxos", Some("dev")),
         package("kvpaxos", "paxosrsm", None),
         package("paxosrsm", "paxos", None),
         package("pbservice", "paxos", Some("dev")),
@@ -148,7 +148,7 @@ fn layers_above_follow_dependencies_but_not_those_of_a_layers_tests() {
         package("datastore", "txn2pc", None),
     ];
     let metadata = json!({ "packages": packages });
-    assert_eq!(packages_above("paxos", &metadata), ["paxosrsm", "kvpaxos", "synod-tests"]);
+    assert_eq!(packages_above("paxos", &metadata), ["paxosrsm", "kvpaxos", "cross-layer"]);
     assert_eq!(packages_above("txn2pc", &metadata), ["datastore"]);
     assert!(packages_above("pbservice", &metadata).is_empty());
 }

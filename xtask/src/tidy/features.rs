@@ -45,8 +45,8 @@ fn resolve(root: &Path, selection: &str) -> Result<Build> {
 
 fn parse(tree: &str) -> Build {
     let crates = tree.lines().filter_map(|line| line.trim_end_matches(" (*)").split_once('|'));
-    // The features of testkit differ on purpose: they leave out the layers above the tested one.
-    let crates = crates.filter(|(name, _)| !name.starts_with("testkit "));
+    // The features of layer-suites differ on purpose: they leave out the layers above the tested one.
+    let crates = crates.filter(|(name, _)| !name.starts_with("layer-suites "));
     crates.map(|(name, features)| (name.to_owned(), features.to_owned())).collect()
 }
 
@@ -69,8 +69,8 @@ mod tests {
 
     #[test]
     fn crate_with_fewer_features_than_in_the_workspace_is_found() {
-        let all = parse("a v1|x,y\nb v1|x\nc v1|\ntestkit v1|full\n");
-        let found = differences(&parse("a v1|x\nb v1|x (*)\n\ntestkit v1|\n"), &all, "xtask");
+        let all = parse("a v1|x,y\nb v1|x\nc v1|\nlayer-suites v1|full\n");
+        let found = differences(&parse("a v1|x\nb v1|x (*)\n\nlayer-suites v1|\n"), &all, "xtask");
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found.first().unwrap().starts_with("a v1 is built twice, with [x] and with [x,y]"));
     }

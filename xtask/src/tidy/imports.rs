@@ -15,6 +15,7 @@ pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
     for (path, text) in files {
         let source = path.strip_prefix("crates/").and_then(|path| path.strip_suffix(".rs"));
         let Some((name, file)) = source.and_then(|path| path.split_once("/src/")) else { continue };
+        let name = name.rsplit('/').next().unwrap_or(name);
         let parts = file.split('/').filter(|part| !["lib", "mod"].contains(part));
         let module = Vec::from_iter([name].into_iter().chain(parts));
         modules.insert(module.clone(), (path, imports(&module, text)));
@@ -83,7 +84,7 @@ mod tests {
     #[test]
     fn longer_cycle_in_the_binary_is_found() {
         let files = [("a", "b"), ("b", "c"), ("c", "a"), ("d", "a")].map(|(name, used)| {
-            (format!("crates/synod/src/{name}.rs"), format!("\nuse crate::{used};"))
+            (format!("crates/store/synod/src/{name}.rs"), format!("\nuse crate::{used};"))
         });
         assert_eq!(super::mutual_imports(&files).len(), 3);
     }

@@ -1,6 +1,6 @@
 //! Checks that the tests of a layer build no crate above or beside it.
 //!
-//! The manifests do not show this, because it depends on the features of `testkit`.
+//! The manifests do not show this, because it depends on the features of `layer-suites`.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -40,9 +40,9 @@ fn not_below<'a>(page: &str, layer: &str, tree: &'a str) -> BTreeSet<&'a str> {
 mod tests {
     #[test]
     fn only_our_crates_above_or_beside_are_found() {
-        let page = "| crate | may depend on |\n|---|---|\n| `a`, `sim` | nothing |\n\
+        let page = "| crate | may depend on |\n|---|---|\n| `a`, `simulator` | nothing |\n\
                     | `b`, `beside` | `a` |\n| `c` | `b` |\n| `above` | `c` |\n";
-        let tree = "c v1\nb v1\na v1\nserde v1\nsim v1\nabove v1\nbeside v1 (*)\n";
+        let tree = "c v1\nb v1\na v1\nserde v1\nsimulator v1\nabove v1\nbeside v1 (*)\n";
         assert_eq!(super::not_below(page, "c", tree), ["above", "beside"].into());
     }
 }

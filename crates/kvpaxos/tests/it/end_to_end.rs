@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use kvpaxos::{Client, Expect};
+use layer_suites::{TestCluster, b, wait_until};
 use paxosrsm::{consensus::Role, message::Request};
 use protocol::NodeId;
-use testkit::{TestCluster, b, wait_until};
 
 use crate::harness::{Handle, in_memory, on_disk};
 
@@ -124,5 +124,5 @@ async fn timeout_at_busy_leader_names_cause() {
     let leader = cluster.handle::<Handle>(cluster.kv_leader().await);
     leader.request(None, Request::Headroom(0, None)).await.expect("the leader is running");
     let error = client.put(b("k"), b("w")).await.expect_err("the leader is busy");
-    sim::assert_choice(error.to_string().contains("is busy"), "the error says `is busy`");
+    simulator::assert_choice(error.to_string().contains("is busy"), "the error says `is busy`");
 }

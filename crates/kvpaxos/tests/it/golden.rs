@@ -59,7 +59,7 @@ fn responses() -> Vec<Response> {
 
 #[test]
 fn decoding_random_bytes_never_panics() {
-    sim::seeds(50_000, |seed| {
+    simulator::seeds(50_000, |seed| {
         let mut rng = Rng::new(seed);
         let length = rng.below(40);
         // Prefer small bytes, so that tags and lengths are often valid.
@@ -101,9 +101,9 @@ fn decode<T: Codec>(bytes: &[u8]) -> T {
 
 #[test]
 fn encodings_match_golden_bytes() {
-    let mut golden = sim::Golden::new("tests/golden/formats.txt");
+    let mut golden = simulator::Golden::new("tests/golden/formats.txt");
     golden.section("commands, as logged inside a session command");
-    let variants = sim::variants!(Command:
+    let variants = simulator::variants!(Command:
         "put" => Command::Put(..),
         "append" => Command::Append(..),
         "delete" => Command::Delete(_),
@@ -114,7 +114,7 @@ fn encodings_match_golden_bytes() {
     );
     golden.add_all(&commands(), variants, encode, decode);
     golden.section("responses, as cached in the session table of a snapshot");
-    let variants = sim::variants!(Response:
+    let variants = simulator::variants!(Response:
         "written" => Response::Written(_),
         "existed" => Response::Existed(_),
         "compare failed" => Response::CompareFailed(_),
@@ -122,14 +122,14 @@ fn encodings_match_golden_bytes() {
     );
     golden.add_all(&responses(), variants, encode, decode);
     golden.section("queries");
-    let variants = sim::variants!(Query:
+    let variants = simulator::variants!(Query:
         "get" => Query::Get(_),
         "get many" => Query::GetMany(_),
         "scan" => Query::Scan(_),
     );
     golden.add_all(&queries(), variants, encode, decode);
     golden.section("query results");
-    let variants = sim::variants!(QueryResult:
+    let variants = simulator::variants!(QueryResult:
         "one" => QueryResult::One(_),
         "many" => QueryResult::Many(_),
         "page" => QueryResult::Page(_),

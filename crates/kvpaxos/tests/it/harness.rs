@@ -1,7 +1,7 @@
 //! The clusters of the end-to-end tests.
 
+use layer_suites::{Parts, TestCluster};
 use paxosrsm::{MultiPaxos, paxos::Tuning, server::ReplicaHandle};
-use testkit::{Parts, TestCluster};
 
 /// The handle of a server, for requests that bypass the network.
 pub(crate) type Handle = ReplicaHandle<MultiPaxos>;

@@ -31,7 +31,7 @@ mod memory;
 mod golden;
 mod scripts;
 
-use testkit::b;
+use layer_suites::b;
 
 // The example
 #[path = "../../examples/quickstart.rs"]

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use kvpaxos::{Command, Store};
+use layer_suites::wait_until;
 use paxosrsm::{
     ClientId, SeqNum, Service, StateMachine,
     sessions::{self, Sessions},
 };
-use testkit::wait_until;
 
 use crate::{b, harness::on_disk};
 
@@ -20,9 +20,9 @@ fn resident_bytes() -> u64 {
 fn idle_session_costs_little_memory() {
     const CLIENTS: u64 = 100_000;
     if cfg!(not(target_os = "linux")) {
-        return sim::report_skipped("needs the `/proc` of Linux");
+        return simulator::report_skipped("needs the `/proc` of Linux");
     }
-    sim::in_own_process(|| {
+    simulator::in_own_process(|| {
         let put = Command::Put(b("k"), Bytes::from(vec![7; 1000]));
         let mut sessions = Sessions::new(Store::default());
         let before = resident_bytes();
@@ -38,14 +38,14 @@ fn idle_session_costs_little_memory() {
         let sizes = format!("{in_memory} bytes in memory and {in_snapshot} in a snapshot");
         assert!(in_memory.max(in_snapshot) < 1000, "a session is as large as its command: {sizes}");
         let is_small = in_memory <= 200 && in_snapshot <= 37;
-        sim::assert_choice(is_small, &format!("a session takes less than {sizes}"));
+        simulator::assert_choice(is_small, &format!("a session takes less than {sizes}"));
     });
 }
 
 #[tokio::test]
 async fn replicas_need_at_most_twice_their_data() {
     if cfg!(not(target_os = "linux")) {
-        return sim::report_skipped("needs the `/proc` of Linux");
+        return simulator::report_skipped("needs the `/proc` of Linux");
     }
     // Rerun this test in a child process whose allocator returns large blocks to the system at
     // once, so that resident memory measures the memory in use.
@@ -53,7 +53,7 @@ async fn replicas_need_at_most_twice_their_data() {
         ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1");
     if std::env::var_os(variable).is_none() {
         let test = "memory::replicas_need_at_most_twice_their_data";
-        let (passed, printed) = sim::run_test(test, variable, setting);
+        let (passed, printed) = simulator::run_test(test, variable, setting);
         return assert!(passed, "{printed}");
     }
     let cluster = on_disk(1 << 20).await;

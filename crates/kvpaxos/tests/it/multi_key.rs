@@ -87,7 +87,7 @@ fn apply_random_command(
     let exists = model.contains_key(&target);
     let mut apply = |command: Command| {
         let response = store.apply(command.clone());
-        sim::event!("{}: {response:?}", format!("{command:?}").replace('.', ""));
+        simulator::event!("{}: {response:?}", format!("{command:?}").replace('.', ""));
         response
     };
     let state = if exists { "present" } else { "absent" };
@@ -120,7 +120,7 @@ fn apply_random_command(
 #[test]
 fn scan_returns_every_key_once_in_byte_order() {
     let (mut deleted, mut pages) = (0, 0);
-    let runs = sim::seeds(10, |seed| {
+    let runs = simulator::seeds(10, |seed| {
         let mut rng = Rng::new(seed);
         let (mut store, mut model) = (Store::default(), BTreeMap::new());
         let key_count = 1 + rng.below(2_000);
@@ -133,7 +133,10 @@ fn scan_returns_every_key_once_in_byte_order() {
             let range = KeyRange { start: start.clone(), ..KeyRange::prefix("k") };
             let page = scan(&store, Scan::new(range));
             let keys = Vec::from_iter(page.entries.iter().map(|(key, _)| key));
-            sim::event!("a scan from {start:?} returns {keys:?}, and continues at {:?}", page.next);
+            simulator::event!(
+                "a scan from {start:?} returns {keys:?}, and continues at {:?}",
+                page.next
+            );
             let has_advanced = page.next.as_ref().is_none_or(|next| *next > start);
             assert!(has_advanced, "exact scan: the cursor has not advanced");
             let part = KeyRange { start, end: page.next.clone() };
@@ -145,7 +148,7 @@ fn scan_returns_every_key_once_in_byte_order() {
                 "exact scan: key {at} of the page is {found:?}, not {expected:?}"
             );
             for (key, entry) in &page.entries {
-                sim::assert_same!(
+                simulator::assert_same!(
                     entry.value,
                     model[key],
                     "map semantics: {key:?} has another value"
@@ -157,7 +160,7 @@ fn scan_returns_every_key_once_in_byte_order() {
                 apply_random_command(&mut store, &mut model, &mut rng, key_count);
             }
             if rng.chance(300) {
-                sim::event!("the store restarts from a snapshot");
+                simulator::event!("the store restarts from a snapshot");
                 store = paxosrsm::conformance::restore::<Store>(&Bytes::from(
                     store.snapshot().into_bytes(),
                 ))
@@ -175,9 +178,12 @@ fn scan_returns_every_key_once_in_byte_order() {
         assert!(
             is_equal,
             "deterministic apply: a restore has changed the state\n{}",
-            sim::difference(&restored, &store)
+            simulator::difference(&restored, &store)
         );
     });
     let is_varied = pages > 2 * runs.len() && deleted > 0;
-    sim::assert_choice(is_varied || sim::has_few_seeds(), "these seeds delete the key of a cursor");
+    simulator::assert_choice(
+        is_varied || simulator::has_few_seeds(),
+        "these seeds delete the key of a cursor",
+    );
 }

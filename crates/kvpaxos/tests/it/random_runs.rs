@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use sim::FaultPlan;
-use testkit::simulation::{
+use layer_suites::simulation::{
     kv::{
         Params,
         random_run::{run_kv, setup},
@@ -13,6 +12,7 @@ use testkit::simulation::{
     sim_cluster::{StoreParams, scenario},
     slow_hardware::{self, group_params, workload},
 };
+use simulator::FaultPlan;
 
 /// The rare states that `cargo xtask soak` must reach, as labels of code probes.
 const PROBES: &[&str] = &[

@@ -37,5 +37,5 @@ impl Runner for Harness {
 
 #[test]
 fn golden_scripts_match_recorded_output() {
-    sim::run_scripts("tests/scripts", Harness::default);
+    simulator::run_scripts("tests/scripts", Harness::default);
 }

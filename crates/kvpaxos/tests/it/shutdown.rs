@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvpaxos::{Command, Error};
+use layer_suites::wait_until;
 use paxosrsm::{
     ClientId, Codec, SeqNum,
     client::RetryingClient,
     message::{Reply, Request},
     sessions,
 };
-use testkit::wait_until;
 use tokio::time::Instant;
 
 use crate::{

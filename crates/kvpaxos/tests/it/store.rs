@@ -178,7 +178,7 @@ fn failed_command_changes_nothing() {
         ("delete", Command::Delete(b("absent"))),
     ] {
         store.apply(command);
-        sim::assert_same!(store, before, "the {name} has changed a key or taken a version");
+        simulator::assert_same!(store, before, "the {name} has changed a key or taken a version");
     }
 }
 

@@ -62,6 +62,6 @@ pub(crate) fn variant_name(refusal: &Refusal) -> String {
 }
 
 pub(crate) fn trace_result(result: &Reply, events: &[LockEvent]) {
-    sim::event!("  {}", reply(result));
-    events.iter().for_each(|it| sim::event!("  {}", event(it)));
+    simulator::event!("  {}", reply(result));
+    events.iter().for_each(|it| simulator::event!("  {}", event(it)));
 }

@@ -6,7 +6,7 @@ use lockmgr::{
     limits::MAX_DURATION,
 };
 use paxosrsm::StateMachine;
-use sim::{Golden, variants};
+use simulator::{Golden, variants};
 
 use crate::commands::{acquire, exclusive, release, request_id};
 

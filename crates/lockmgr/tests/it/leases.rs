@@ -17,7 +17,7 @@ use paxosrsm::{
     snapshot::Restored,
 };
 use protocol::{Core, DurableCore, Lsn, NodeId, Time};
-use sim::Driver;
+use simulator::Driver;
 
 use crate::commands::{acquire, exclusive, release, request_id};
 
@@ -84,13 +84,13 @@ impl Harness {
 
     /// Advances the clock and returns the leader's proposals.
     fn advance(&mut self, time: Duration) -> Vec<LogEntry> {
-        sim::event!("{time:?} pass");
-        sim::untraced(|| self.driver.run_until(self.driver.now.plus(time)));
+        simulator::event!("{time:?} pass");
+        simulator::untraced(|| self.driver.run_until(self.driver.now.plus(time)));
         let proposal = |output| {
             if let Output::Notification(bytes) = output { LogEntry::decode(&bytes) } else { None }
         };
         let proposals = self.driver.outputs.drain(..).filter_map(proposal);
-        proposals.inspect(|entry| sim::event!("  the leader proposes {entry:?}")).collect()
+        proposals.inspect(|entry| simulator::event!("  the leader proposes {entry:?}")).collect()
     }
 
     /// Logs the leader's next proposal, which is `NewEpoch` after a start or a pause.
@@ -113,14 +113,15 @@ impl Harness {
     }
 
     fn submit(&mut self, entry: &LogEntry) -> Option<LockServiceReply> {
-        let reply = sim::untraced(|| self.call(Request::command(entry.to_bytes())));
-        sim::event!("{entry:?} is submitted: {reply:?}");
+        let reply = simulator::untraced(|| self.call(Request::command(entry.to_bytes())));
+        simulator::event!("{entry:?} is submitted: {reply:?}");
         reply
     }
 
     fn renew(&mut self) -> Option<LockServiceReply> {
-        let reply = sim::untraced(|| self.call(Request::query(Query::Renew(SESSION).to_bytes())));
-        sim::event!("session {SESSION} renews: {reply:?}");
+        let reply =
+            simulator::untraced(|| self.call(Request::query(Query::Renew(SESSION).to_bytes())));
+        simulator::event!("session {SESSION} renews: {reply:?}");
         reply
     }
 }
@@ -170,7 +171,7 @@ fn new_leader_restarts_leases_and_ignores_earlier_expiries() {
 #[test]
 fn paused_leader_expires_no_session() {
     let mut node = Harness::with_session();
-    sim::event!("the leader is paused for ten leases");
+    simulator::event!("the leader is paused for ten leases");
     node.driver.now = node.driver.now.plus(10 * LEASE);
     node.log_proposal();
     assert_eq!(node.advance(LEASE - TICK), []);

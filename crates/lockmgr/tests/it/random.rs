@@ -10,7 +10,7 @@ use lockmgr::{
 };
 use paxosrsm::StateMachine;
 use protocol::Rng;
-use sim::{assert_choice, event};
+use simulator::{assert_choice, event};
 
 use crate::describe::{self, list};
 use crate::reference_model::{Model, Phase, grants};
@@ -20,21 +20,21 @@ const OWNERS: u64 = 7;
 
 #[test]
 fn table_matches_reference_model() {
-    let refusals = sim::seeds(60, |seed| Run::execute(seed, 600).refusals);
+    let refusals = simulator::seeds(60, |seed| Run::execute(seed, 600).refusals);
     let refusals: BTreeSet<_> = refusals.into_iter().flatten().collect();
     // The runs must reach 12 of the 14 refusals. `limits.rs` covers `Invalid` and `TableFull`.
     assert_choice(
-        sim::has_few_seeds() || refusals.len() == 12,
+        simulator::has_few_seeds() || refusals.len() == 12,
         "the random runs reach 12 refusals",
     );
 }
 
 #[test]
 fn state_machine_passes_conformance_suite() {
-    sim::seeds(3, |seed| {
+    simulator::seeds(3, |seed| {
         paxosrsm::conformance::state_machine(
             LockStateMachine::default,
-            &sim::untraced(|| Run::execute(seed, 60)).log,
+            &simulator::untraced(|| Run::execute(seed, 60)).log,
             &[Query::View],
         );
     });
@@ -42,8 +42,8 @@ fn state_machine_passes_conformance_suite() {
 
 #[test]
 fn corrupt_snapshot_never_panics() {
-    sim::seeds(6, |seed| {
-        let mut run = sim::untraced(|| Run::execute(seed, 100));
+    simulator::seeds(6, |seed| {
+        let mut run = simulator::untraced(|| Run::execute(seed, 100));
         let snapshot = run.machine.snapshot().into_bytes();
         let entries: Vec<_> = (0..30).map(|_| LogEntry::Client(run.random_command())).collect();
         for offset in 0..snapshot.len() {
@@ -178,7 +178,7 @@ impl Run {
                 (holders, lock.queue.iter().map(|waiter| (waiter.owner, waiter.mode)).collect())
             });
             let expected = (count > 0).then_some((holders, queue));
-            sim::assert_same!(
+            simulator::assert_same!(
                 actual,
                 expected,
                 "lock outcomes: the holders and queue of `{name}` are wrong"
@@ -301,7 +301,7 @@ impl Run {
             &self.machine.snapshot().into_bytes().into(),
         )
         .expect("a snapshot");
-        sim::assert_same!(
+        simulator::assert_same!(
             restored,
             self.machine,
             "lock outcomes: the restored table differs; it derives `locks`, and has nothing in `freed`"

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use protocol::Rng;
-use sim::FaultPlan;
-use testkit::simulation::{
+use layer_suites::simulation::{
     group::GroupParams, locks::Params, random_runs, sim_cluster::StoreParams,
     workload::WorkloadParams,
 };
+use protocol::Rng;
+use simulator::FaultPlan;
 
 #[test]
 fn locks_stay_exclusive_and_clients_finish_despite_faults() {
-    let runs = sim::seeds(26, |seed| {
+    let runs = simulator::seeds(26, |seed| {
         let workload = WorkloadParams::random(&mut Rng::new(seed), 6, 4);
         let slow_call_rate = if seed % 4 == 3 { 20 } else { 0 };
         let group = GroupParams {
@@ -25,7 +25,7 @@ fn locks_stay_exclusive_and_clients_finish_despite_faults() {
         random_runs::run(&params, plan).0
     });
     for label in ["waited for a lock", "deadlock broken", "lease expired", "log truncated"] {
-        let is_reached = sim::has_few_seeds() || runs.iter().any(|run| run.count(label) > 0);
-        sim::assert_choice(is_reached, &format!("some random run reaches \"{label}\""));
+        let is_reached = simulator::has_few_seeds() || runs.iter().any(|run| run.count(label) > 0);
+        simulator::assert_choice(is_reached, &format!("some random run reaches \"{label}\""));
     }
 }

@@ -206,7 +206,7 @@ impl Model {
         let waiter =
             incoming.iter().position(|it| self.is_named(actual, &it.name, it.waiter.owner));
         let is_first = blocker.into_iter().chain(waiter).min().unwrap_or(0) == 0;
-        sim::assert_choice(
+        simulator::assert_choice(
             is_first,
             "a refusal names the conflicting holder with the lowest id, or else the first waiter",
         );
@@ -362,7 +362,7 @@ impl Model {
             }
             state.held.insert(name.clone(), Grant { name, mode, token: Some(Token(self.tokens)) });
         }
-        sim::assert_choice(
+        simulator::assert_choice(
             is_consecutive,
             "the locks of a request get consecutive tokens, in order",
         );

@@ -25,10 +25,12 @@ struct Locks {
 
 impl Locks {
     fn new(policy: Policy, options: OwnerOptions, requests: &[Request]) -> Self {
-        sim::begin_run();
-        sim::event!("the policy is {policy}, and owner 1 is the oldest of 5");
+        simulator::begin_run();
+        simulator::event!("the policy is {policy}, and owner 1 is the oldest of 5");
         let mut locks = Self { table: Table::with_tokens(policy), seq: 0, events: Vec::new() };
-        sim::untraced(|| (0..5).for_each(|_| _ = locks.apply(Command::Open { options, nonce: 0 })));
+        simulator::untraced(|| {
+            (0..5).for_each(|_| _ = locks.apply(Command::Open { options, nonce: 0 }))
+        });
         requests.iter().for_each(|&(owner, name, mode)| _ = locks.acquire(owner, &[name], mode));
         locks
     }
@@ -38,7 +40,7 @@ impl Locks {
     }
 
     fn apply(&mut self, command: Command) -> Reply {
-        sim::event!("{}", describe::command(&command));
+        simulator::event!("{}", describe::command(&command));
         self.events.clear();
         let reply = self.table.apply(Time::ZERO, command, &mut self.events);
         describe::trace_result(&reply, &self.events);

@@ -17,7 +17,7 @@ use crate::describe;
 #[test]
 fn golden_scripts_match() {
     let new = || Script { table: Table::with_tokens(Policy::Detect), now: Time::ZERO, last_seq: 0 };
-    sim::run_scripts("tests/scripts", new);
+    simulator::run_scripts("tests/scripts", new);
 }
 
 struct Script {

@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use layer_suites::{Parts, Service, TestCluster};
 use lockmgr::{
     Command, Connections, Error, LockLoss, LockStateMachine, Name, Owner, OwnerOptions, Policy,
     Refusal, Session, StartTimestamp, Token, internals::LogEntry, limits::MAX_DURATION,
@@ -18,7 +19,6 @@ use paxosrsm::{
     server::ReplicaHandle,
 };
 use protocol::{NodeId, Rng};
-use testkit::{Parts, Service, TestCluster};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::commands::{acquire, exclusive};
@@ -209,7 +209,7 @@ async fn dropped_and_unanswered_requests_leak_no_locks() {
     b.timeout = WAIT;
     let grants = b.try_acquire(exclusive("b")).await.expect("the lock was released");
     assert!(grants[0].token > Some(Token(3)), "the undone grant had token 3");
-    sim::assert_choice(grants[0].token == Some(Token(4)), "no token is skipped");
+    simulator::assert_choice(grants[0].token == Some(Token(4)), "no token is skipped");
     sleep(LEASE).await;
     assert_eq!(cluster.owners("b").await, [b.owner()]);
 }
@@ -382,12 +382,12 @@ fn only_an_administrator_skips_tokens_and_none_uses_them_up() {
 /// Clients with short leases compete for one lock while replicas and clients are cut off.
 #[test]
 fn mutual_exclusion_holds_under_partitions() {
-    let expiries = sim::seeds(4, |seed| {
+    let expiries = simulator::seeds(4, |seed| {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_time().start_paused(true).build().expect("a runtime").block_on(compete(seed))
     });
-    sim::assert_choice(
-        sim::has_few_seeds() || expiries.iter().sum::<u64>() > 0,
+    simulator::assert_choice(
+        simulator::has_few_seeds() || expiries.iter().sum::<u64>() > 0,
         "some holder expires",
     );
 }

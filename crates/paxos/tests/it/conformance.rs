@@ -104,7 +104,7 @@ fn suite_detects_every_storage_bug() {
         (Bug::FallsBackToOlderFile, "Lost log"),
     ];
     for (bug, expected) in bugs {
-        let message = sim::panic_message(&format!("{bug:?}"), || check_with(bug));
+        let message = simulator::panic_message(&format!("{bug:?}"), || check_with(bug));
         assert!(message.starts_with(expected), "{bug:?}: {message}");
     }
 }

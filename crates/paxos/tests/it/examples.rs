@@ -50,7 +50,7 @@ pub fn free_addrs() -> [SocketAddr; 3] {
 
 /// Runs `test` as its example in a new process, and returns what it printed.
 fn output_of(test: &str) -> String {
-    let (passed, printed) = sim::run_test(test, ARGUMENTS, "");
+    let (passed, printed) = simulator::run_test(test, ARGUMENTS, "");
     assert!(passed, "{printed}");
     printed
 }

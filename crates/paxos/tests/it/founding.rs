@@ -8,7 +8,7 @@ use paxos::{
     founding::{Answer, Roster},
 };
 use protocol::{CallId, DurableCore, Lsn};
-use sim::{Driver, Model, explore};
+use simulator::{Driver, Model, explore};
 
 const FOUNDERS: usize = 3;
 
@@ -121,7 +121,7 @@ impl Model for Disks {
 #[test]
 fn no_order_of_events_lets_two_disks_share_an_id() {
     // Disks 3 and above are second disks for the node ids 0, 1 and 2.
-    let disks = if sim::is_soak() { 6 } else { 5 };
+    let disks = if simulator::is_soak() { 6 } else { 5 };
     let start = Disks((0..disks).map(|disk| Vec::from_iter(run(disk, &[], &[]).0)).collect());
     let mut most_founded = 0;
     explore(start, 2 * disks, |state| {

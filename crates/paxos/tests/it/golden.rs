@@ -14,7 +14,7 @@ use paxos::{
     founding::{Answer, Roster},
 };
 use protocol::{NodeId, Time, codec};
-use sim::Golden;
+use simulator::Golden;
 
 fn ballot() -> Ballot {
     Ballot { round: 300, node: NodeId(2) }
@@ -59,7 +59,7 @@ fn records_match_golden_bytes() {
         NodeRecord::KnownVotes(vec![KnownVote { voter: NodeId(2), ballot, slot }]),
     ];
     let values = Vec::from_iter(values.map(NodeRecord::from).into_iter().chain(others));
-    let variants = sim::variants!(NodeRecord:
+    let variants = simulator::variants!(NodeRecord:
         "promised" => NodeRecord::Agreement(Record::Promised { .. }),
         "accepted" => NodeRecord::Agreement(Record::Accepted { .. }),
         "learned" => NodeRecord::Agreement(Record::Learned { .. }),
@@ -110,7 +110,7 @@ fn peer_messages_match_golden_bytes() {
         PeerRequest::Forward(Forward { slot, value: value.clone() }),
         PeerRequest::TimeoutNow(TimeoutNow { ballot }),
     ];
-    let variants = sim::variants!(PeerRequest:
+    let variants = simulator::variants!(PeerRequest:
         "prepare" => PeerRequest::Prepare(..),
         "accept" => PeerRequest::Accept(_),
         "heartbeat" => PeerRequest::Heartbeat(_),
@@ -131,7 +131,7 @@ fn add_envelopes(golden: &mut Golden) {
     golden.section("requests as they are sent");
     let stamps = [Stamp::Known { group: membership().group, number: 2 }, Stamp::Full(membership())];
     let [known, full] = stamps.map(|stamp| Request::Peer(stamp, Probe::default().into()));
-    let (name_of, names) = sim::variants!(Request:
+    let (name_of, names) = simulator::variants!(Request:
         "known stamp" => Request::Peer(Stamp::Known { .. }, _),
         "full stamp" => Request::Peer(Stamp::Full(_), _),
         "founding" => Request::Founding(_),
@@ -190,7 +190,7 @@ fn add_replies(golden: &mut Golden) {
         Reply::Ack,
         Reply::Durable,
     ];
-    let variants = sim::variants!(Reply:
+    let variants = simulator::variants!(Reply:
         "promise" => Reply::Promise(_),
         "nack" => Reply::Nack(_),
         "accepted" => Reply::Accepted(_),

@@ -22,7 +22,7 @@ const EXHAUSTIVE: &str = "a search without endless timers ends before it is cut 
 
 /// Returns the number of states after which a search is cut off.
 fn max_states() -> usize {
-    if sim::is_shallow() { 3_000 } else { 12_000 }
+    if simulator::is_shallow() { 3_000 } else { 12_000 }
 }
 /// The maximum number of actions and timers on the way to one state.
 const MAX_STEPS: u32 = 100_000;
@@ -279,7 +279,7 @@ impl World {
         }
         let longest = self.logs.iter().max_by_key(|log| log.len()).expect("nodes");
         if let Some(log) = self.logs.iter().find(|log| !longest.starts_with(log)) {
-            let difference = sim::difference(log, longest);
+            let difference = simulator::difference(log, longest);
             return Err(format!(
                 "apply order: two nodes have delivered different logs\n{difference}"
             ));
@@ -325,7 +325,7 @@ struct State<'a> {
     world: World,
 }
 
-impl sim::Model for State<'_> {
+impl simulator::Model for State<'_> {
     type Action = Choice;
 
     fn actions(&self) -> Vec<Choice> {
@@ -344,7 +344,10 @@ impl sim::Model for State<'_> {
 
     fn describe(&self, choice: &Choice) -> String {
         for (node, it) in (1..).zip(&self.world.durable_cores).filter(|_| self.path.is_empty()) {
-            sim::event!("after the setup, n{node} has {}", crate::scripts::describe(it.core()));
+            simulator::event!(
+                "after the setup, n{node} has {}",
+                crate::scripts::describe(it.core())
+            );
         }
         match *choice {
             Choice::Deliver(index) => self.world.in_flight[index].describe(),
@@ -370,7 +373,7 @@ fn search(
     let search = Search { root, choices, goal, budget: Cell::new(max_states()) };
     let start = State { search: &search, path: Vec::new(), world: root() };
     let mut shortest_path = None;
-    let states = sim::explore(start, usize::MAX, |State { world, path, .. }| {
+    let states = simulator::explore(start, usize::MAX, |State { world, path, .. }| {
         search.budget.update(|left| left.saturating_sub(1));
         if goal(world) {
             shortest_path.get_or_insert_with(|| path.clone());
@@ -400,14 +403,14 @@ fn majority_decides_in_every_order_of_messages() {
     // Without timers, the majority decides in every message order.
     let (path, is_exhaustive) =
         search(&first_command_in_flight, deliveries, |world| world.acked_slot(FIRST).is_some());
-    sim::assert_choice(is_exhaustive, EXHAUSTIVE);
+    simulator::assert_choice(is_exhaustive, EXHAUSTIVE);
     // The same leader commits a second command while messages about the first command are still in
     // flight.
     let after_first = || replay(first_command_in_flight(), &path);
     let same_leader = || replay(after_first(), &[Choice::AppendSecond(0)]);
     let (_, is_exhaustive) =
         search(&same_leader, deliveries, |world| world.acked_slot(SECOND).is_some());
-    sim::assert_choice(is_exhaustive, EXHAUSTIVE);
+    simulator::assert_choice(is_exhaustive, EXHAUSTIVE);
 }
 
 /// With timers and the leader isolated, the other two must elect a leader and keep the command that
@@ -472,7 +475,7 @@ fn node_that_needs_a_snapshot_does_not_win_the_election() {
             is_leader(world, 1)
         },
     );
-    sim::assert_choice(is_exhaustive, EXHAUSTIVE);
+    simulator::assert_choice(is_exhaustive, EXHAUSTIVE);
 }
 
 /// Slot 0 stays unused, and slot 1 is chosen while node 2 is isolated. Node 2 then starts a
@@ -492,6 +495,6 @@ fn value_chosen_above_a_gap_reaches_all_nodes() {
         [|world| deliveries_then_timer(world, &[1, 2]), |world| deliveries_then_timer(world, &[2])];
     for choices in timers {
         let (_, is_exhaustive) = search(&root, choices, |world| !world.logs[2].is_empty());
-        sim::assert_choice(is_exhaustive, EXHAUSTIVE);
+        simulator::assert_choice(is_exhaustive, EXHAUSTIVE);
     }
 }

@@ -7,7 +7,7 @@ use paxos::{
     core::{LocalRequest, MAX_CLOCK_DRIFT_PERCENT, RoleChangeReason},
 };
 use protocol::{NodeId, Rng};
-use sim::{Fault, FaultPlan, World};
+use simulator::{Fault, FaultPlan, World};
 
 use crate::sim_cluster::{SimCluster, WORKLOAD_COMMANDS, check_logs};
 
@@ -40,7 +40,7 @@ fn start(seed: u64, configure: fn(&mut Config)) -> World<SimCluster> {
 
 #[test]
 fn transfer_waits_for_no_lease_and_leaves_no_outcome_unknown() {
-    sim::seeds(5, |seed| {
+    simulator::seeds(5, |seed| {
         let mut world = start(seed, |config| config.leader_lease = true);
         for successor in (1..=5).map(NodeId) {
             let old = leader(&world).expect("a leader");
@@ -56,7 +56,7 @@ fn transfer_waits_for_no_lease_and_leaves_no_outcome_unknown() {
 /// The leader's heartbeats are still answered, but no request reaches it.
 #[test]
 fn deaf_leader_loses_its_lease() {
-    sim::seeds(5, |seed| {
+    simulator::seeds(5, |seed| {
         let mut world = start(seed, |config| config.leader_lease = true);
         let old = leader(&world).expect("a leader");
         world.inject(&Fault::Deaf(old));
@@ -89,7 +89,7 @@ fn disturb(world: &mut World<SimCluster>, rng: &mut Rng, leader: NodeId) {
 
 #[test]
 fn leases_and_transfers_survive_random_faults() {
-    let runs = sim::seeds(40, |seed| {
+    let runs = simulator::seeds(40, |seed| {
         let mut rng = Rng::new(seed);
         let mut cluster = SimCluster::new([3, 3, 5][(seed % 3) as usize], Mode::Append);
         cluster.remaining_commands = WORKLOAD_COMMANDS;
@@ -118,7 +118,7 @@ fn leases_and_transfers_survive_random_faults() {
             && reasons.any(|reason| reason == RoleChangeReason::Transferred)
     });
     let useful = runs.iter().filter(|is_useful| **is_useful).count();
-    let enough = if sim::is_shallow() { 1 } else { runs.len().div_ceil(2) };
-    let is_enough = sim::is_replay() || useful >= enough;
-    sim::assert_choice(is_enough, "most runs have leases and transfers");
+    let enough = if simulator::is_shallow() { 1 } else { runs.len().div_ceil(2) };
+    let is_enough = simulator::is_replay() || useful >= enough;
+    simulator::assert_choice(is_enough, "most runs have leases and transfers");
 }

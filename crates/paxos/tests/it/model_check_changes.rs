@@ -22,7 +22,7 @@ use paxos::{
     core::{NodeRecord, invariants::InvariantChecker},
 };
 use protocol::PeerReply;
-use sim::{Depth, Model};
+use simulator::{Depth, Model};
 
 /// Nodes 0 to 2 begin as voters, and the others as learners.
 const NODES: usize = 5;
@@ -57,12 +57,13 @@ fn all_states_within_a_few_steps_of_a_proposed_change() {
     ] {
         start = start.successor(&step);
     }
-    let steps = match sim::depth() {
+    let steps = match simulator::depth() {
         Depth::Shallow => 3,
         Depth::Full => 4,
         Depth::Soak { .. } => 6,
     };
-    let states = sim::explore(start, steps, |state| state.violation.clone().map_or(Ok(()), Err));
+    let states =
+        simulator::explore(start, steps, |state| state.violation.clone().map_or(Ok(()), Err));
     println!("{states} states within {steps} steps");
 }
 
@@ -127,11 +128,11 @@ fn checker_refuses_a_value_above_a_membership_that_its_leader_knew() {
 
 #[test]
 fn random_runs_of_150_steps() {
-    let reached = sim::seeds(4000, |seed| {
+    let reached = simulator::seeds(4000, |seed| {
         let (mut rng, mut state) = (Rng::new(seed), State::new());
         for _ in 0..STEPS {
             let Some(step) = state.draw(&mut rng) else { break };
-            sim::event!("{}", state.describe(&step));
+            simulator::event!("{}", state.describe(&step));
             let result = state.apply(&step).and_then(|()| state.check());
             result.unwrap_or_else(|error| panic!("{error}"));
         }
@@ -149,7 +150,10 @@ fn random_runs_of_150_steps() {
     ] {
         let runs = reached.iter().filter(|run| run.contains(situation)).count();
         println!("{runs} of {} runs: {situation}", reached.len());
-        sim::assert_choice(runs > 0 || sim::has_few_seeds(), &format!("in some run {situation}"));
+        simulator::assert_choice(
+            runs > 0 || simulator::has_few_seeds(),
+            &format!("in some run {situation}"),
+        );
     }
 }
 
@@ -245,7 +249,7 @@ impl State {
                     let vote = PeerReply::new(id(node), Accepted { ballot, slot });
                     leader.on_accepted(&vote).expect("the vote is at this ballot");
                 }
-                sim::event!("  it has {:?} and {}", leader.watermark(), leader.membership());
+                simulator::event!("  it has {:?} and {}", leader.watermark(), leader.membership());
                 let is_across = stale_read.is_some() && leader.membership().number > number;
                 self.note(STALE_READ_ACROSS_CHANGE, is_across);
                 Ok(())
@@ -278,7 +282,7 @@ impl State {
     fn check_stamp(&mut self, node: usize, stamp: &Arc<Membership>) -> bool {
         let own = &mut self.nodes[node].membership;
         if stamp.number > own.number {
-            sim::event!("  n{node} adopts {stamp}");
+            simulator::event!("  n{node} adopts {stamp}");
             *own = stamp.clone();
         }
         stamp.number == own.number
@@ -289,7 +293,7 @@ impl State {
         let (it, Some(record)) = (&mut self.nodes[node], record) else { return Ok(()) };
         it.saved_membership = it.membership.clone();
         self.checker.check_record(id(node), &NodeRecord::Membership(it.membership.clone()))?;
-        sim::event!("  it saves {record:?}");
+        simulator::event!("  it saves {record:?}");
         it.log.push(record.clone());
         self.checker.check_record(id(node), &NodeRecord::Agreement(record))
     }
@@ -309,7 +313,7 @@ impl State {
             candidate.on_promise(promise).expect("the promise is for this ballot");
             if candidate.has_won() {
                 let leader = candidate.clone().into_leader();
-                sim::event!("  {} wins in {stamp}", leader.ballot());
+                simulator::event!("  {} wins in {stamp}", leader.ballot());
                 let (next_slot, votes) = (leader.watermark().slots.start, BTreeSet::new());
                 let leading = Leading { leader, next_slot, votes, stale_read: None };
                 self.proposers[proposer] = Proposer::Leader(leading);
@@ -326,7 +330,7 @@ impl State {
             None => Value::Data(leader.ballot().to_string().into()),
         };
         let proposal = leader.propose(*next_slot, value);
-        sim::event!("  it sends {proposal:?}");
+        simulator::event!("  it sends {proposal:?}");
         *next_slot = next_slot.next();
         self.note(RECOVERED, change.is_none() && proposal.value.is_membership());
         self.note(RECOVERED_OWN, proposal.value == Value::Membership(stamp.clone()));

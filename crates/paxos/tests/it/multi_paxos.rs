@@ -16,7 +16,7 @@ use paxos::{
     agreement::{Ballot, Record},
 };
 use protocol::{Action, Lsn};
-use sim::{CheckResult, ClusterView, Fault, FaultPlan, Io, SystemUnderTest, World};
+use simulator::{CheckResult, ClusterView, Fault, FaultPlan, Io, SystemUnderTest, World};
 
 const SEEDS: u64 = 300;
 const FAULT_PHASE: Duration = Duration::from_secs(2);
@@ -210,12 +210,12 @@ fn run(seed: u64) -> [(&'static str, u64); 7] {
 #[test]
 fn example_agrees_under_faults_and_progresses_after_them() {
     let mut runs_with = BTreeMap::<&str, u64>::new();
-    for (event, count) in sim::seeds(SEEDS, run).into_iter().flatten() {
+    for (event, count) in simulator::seeds(SEEDS, run).into_iter().flatten() {
         *runs_with.entry(event).or_default() += u64::from(count > 0);
     }
     let is_varied = runs_with.values().all(|runs| *runs >= SEEDS / 20);
     assert!(
-        is_varied || sim::has_few_seeds(),
+        is_varied || simulator::has_few_seeds(),
         "too few runs had some of these events: {runs_with:?}"
     );
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use paxos::{Mode, Value, core::RoleChangeReason};
-use sim::{FaultPlan, World};
+use simulator::{FaultPlan, World};
 
 use crate::sim_cluster::{SimCluster, WORKLOAD_COMMANDS, check_logs};
 
@@ -71,13 +71,16 @@ pub fn check_validity(world: &World<SimCluster>) {
 /// Asserts that at least half of the runs did enough work to be meaningful.
 fn assert_enough_work(runs: &[bool]) {
     let is_enough = 2 * runs.iter().filter(|did_work| **did_work).count() >= runs.len();
-    sim::assert_choice(sim::is_replay() || is_enough, "most runs get much done despite the faults");
+    simulator::assert_choice(
+        simulator::is_replay() || is_enough,
+        "most runs get much done despite the faults",
+    );
 }
 
 #[test]
 fn log_survives_random_faults() {
     let mut missing = RARE_STATES.map(Some);
-    let runs = sim::seeds(SEEDS, |seed| {
+    let runs = simulator::seeds(SEEDS, |seed| {
         let World { system: cluster, events, .. } = run(seed, Mode::Append);
         let has_role_change =
             |reason| cluster.role_changes.iter().any(|(_, actual)| *actual == reason);
@@ -99,20 +102,20 @@ fn log_survives_random_faults() {
     });
     assert_enough_work(&runs);
     assert!(
-        !sim::is_soak() || sim::is_replay() || missing == [None; 7],
+        !simulator::is_soak() || simulator::is_replay() || missing == [None; 7],
         "never reached: {missing:?}"
     );
 }
 
 #[test]
 fn instances_survive_random_faults() {
-    assert_enough_work(&sim::seeds(SEEDS, |seed| run(seed, Mode::Explicit).events >= 2000));
+    assert_enough_work(&simulator::seeds(SEEDS, |seed| run(seed, Mode::Explicit).events >= 2000));
 }
 
 /// Fails if a core reads a clock or iterates over a hash map.
 #[test]
 fn same_seed_gives_same_run() {
-    sim::seeds(5, |seed| {
+    simulator::seeds(5, |seed| {
         for mode in [Mode::Append, Mode::Explicit] {
             assert_eq!(run(seed, mode).hash(), run(seed, mode).hash(), "{mode:?}");
         }

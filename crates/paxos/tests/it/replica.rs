@@ -41,7 +41,7 @@ use paxos::{
     },
     testing::{founded, stamped},
 };
-use sim::{Driver, assert_choice};
+use simulator::{Driver, assert_choice};
 
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
@@ -129,7 +129,7 @@ struct Harness {
 
 impl Harness {
     fn new(mode: Mode) -> Self {
-        sim::begin_run();
+        simulator::begin_run();
         Self::recover(config(mode), Vec::new())
     }
 
@@ -139,7 +139,7 @@ impl Harness {
 
     fn recover_with_snapshot(config: Config, applied: Slot, records: Vec<NodeRecord>) -> Self {
         let mut node = Self::start(config, applied, records);
-        sim::untraced(|| node.answer_first_probes());
+        simulator::untraced(|| node.answer_first_probes());
         node
     }
 
@@ -172,7 +172,7 @@ impl Harness {
 
     /// Makes the records durable that were saved without `auto_sync`.
     fn sync(&mut self) {
-        sim::event!("{:>12}  its disk syncs", self.driver.now.to_string());
+        simulator::event!("{:>12}  its disk syncs", self.driver.now.to_string());
         self.driver.sync();
     }
 
@@ -180,7 +180,7 @@ impl Harness {
     fn wake(&mut self, after: Duration) {
         self.driver.now = self.driver.now.plus(after);
         if self.driver.durable_core.deadline().is_some_and(|deadline| deadline <= self.driver.now) {
-            sim::event!("{:>12}  its timer fires", self.driver.now.to_string());
+            simulator::event!("{:>12}  its timer fires", self.driver.now.to_string());
             self.driver.durable_core.wake(self.driver.now);
         }
         self.drain();

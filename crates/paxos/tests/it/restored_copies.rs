@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use paxos::{Mode, agreement::Record, core::NodeRecord};
 use protocol::Rng;
-use sim::{Fault, FaultPlan, World};
+use simulator::{Fault, FaultPlan, World};
 
 use crate::sim_cluster::{SimCluster, check_logs};
 
@@ -17,7 +17,7 @@ fn run_millis(world: &mut World<SimCluster>, millis: u64) {
 /// The restored node may be the leader, and a second node may restart at the same time.
 #[test]
 fn restored_node_stops_and_its_group_continues() {
-    sim::seeds(20, |seed| {
+    simulator::seeds(20, |seed| {
         let (mut rng, count) = (Rng::new(seed), [3, 5][seed as usize % 2]);
         let mut cluster = SimCluster::new(count, Mode::Append);
         (cluster.remaining_commands, cluster.mean_interval) = (1000, Duration::from_millis(20));
@@ -46,7 +46,7 @@ fn restored_node_stops_and_its_group_continues() {
 /// No running node remembers the lost votes, and the restored node may be the first to start.
 #[test]
 fn restored_node_stops_after_a_restart_of_all_nodes() {
-    sim::seeds(20, |seed| {
+    simulator::seeds(20, |seed| {
         let (mut rng, count) = (Rng::new(seed), [3, 5][seed as usize % 2]);
         let mut cluster = SimCluster::new(count, Mode::Append);
         (cluster.remaining_commands, cluster.mean_interval) = (1000, Duration::from_millis(20));

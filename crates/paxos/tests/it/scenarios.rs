@@ -13,7 +13,7 @@ use paxos::{
     core::{LocalRequest, Paxos},
 };
 use protocol::{DurableCore, Lsn, NodeId, Rng, Time};
-use sim::{Fault, FaultPlan, LinkProfile, World};
+use simulator::{Fault, FaultPlan, LinkProfile, World};
 
 use crate::{
     random_runs::check_validity,
@@ -134,7 +134,7 @@ impl Scenario {
 
 /// Runs `body` on a group of `count` nodes, once per seed.
 fn run_scenario(count: u16, body: impl Fn(&mut Scenario)) {
-    sim::seeds(10, |seed| {
+    simulator::seeds(10, |seed| {
         let mut scenario = Scenario::new(seed, count);
         body(&mut scenario);
         scenario.finish();
@@ -261,7 +261,7 @@ fn min_advances_only_when_all_nodes_are_done() {
 
 #[test]
 fn forgetting_frees_memory() {
-    sim::seeds(1, |seed| {
+    simulator::seeds(1, |seed| {
         let mut scenario = Scenario::new(seed, 3);
         let big = "x".repeat(1_000_000);
         (0..10).for_each(|slot| scenario.start(slot as u16 % 3 + 1, slot, &big));
@@ -312,7 +312,7 @@ fn decide_slots(scenario: &mut Scenario, slots: u64, window: u64) {
 
 #[test]
 fn many_concurrent_instances_are_decided() {
-    sim::seeds(10, |seed| {
+    simulator::seeds(10, |seed| {
         let mut scenario = Scenario::new(seed, 3);
         decide_slots(&mut scenario, 50, 5);
         scenario.finish();
@@ -371,12 +371,12 @@ fn switch_partitions(scenario: &mut Scenario, rounds: u64, proposers: &[u16]) {
 
 #[test]
 fn decision_spreads_when_peer_switches_partitions() {
-    sim::seeds(10, |seed| {
+    simulator::seeds(10, |seed| {
         let mut scenario = Scenario::new(seed, 5);
         switch_partitions(&mut scenario, 20, &[1, 4]);
         scenario.finish();
     });
-    sim::seeds(10, |seed| {
+    simulator::seeds(10, |seed| {
         let mut scenario =
             Scenario::with_cluster(seed, SimCluster::new(5, Mode::Explicit), lossy());
         switch_partitions(&mut scenario, 20, &[1, 2, 3, 4, 5]);
@@ -475,8 +475,8 @@ fn chosen_value_survives_leader_changes() {
     let reordering =
         LinkProfile { delay, stragglers: 60, duplication: 50, ..LinkProfile::reliable() };
     for profile in [LinkProfile::reliable(), reordering] {
-        sim::seeds(10, |seed| {
-            let is_long = seed.is_multiple_of(100) && !sim::is_shallow();
+        simulator::seeds(10, |seed| {
+            let is_long = seed.is_multiple_of(100) && !simulator::is_shallow();
             let rounds = if is_long { 1000 } else { 50 };
             let mut scenario =
                 Scenario::with_cluster(seed, cluster_with_short_timeout(), profile.clone());
@@ -485,8 +485,8 @@ fn chosen_value_survives_leader_changes() {
             scenario.finish();
         });
     }
-    sim::assert_choice(
-        recovered > 0 || sim::has_few_seeds(),
+    simulator::assert_choice(
+        recovered > 0 || simulator::has_few_seeds(),
         "some run recovers an earlier leader's value",
     );
 }
@@ -503,7 +503,7 @@ fn single_node_commits_without_messages() {
         scenario.submit(1, LocalRequest::Propose(command));
         scenario.run_millis(2);
         let saved = scenario.world.durable_count(NodeId(1)) - records;
-        sim::assert_choice(saved == 1, "a single node saves one record for each command");
+        simulator::assert_choice(saved == 1, "a single node saves one record for each command");
         let chosen = scenario.world.system.checker.chosen_count();
         assert!(chosen == number + 1, "each command is decided in one local step");
     }

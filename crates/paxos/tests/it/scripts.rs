@@ -20,7 +20,7 @@ use paxos::{
     },
 };
 use protocol::{CallId, Lsn, NodeId};
-use sim::ScriptRunner;
+use simulator::ScriptRunner;
 
 /// Returns whether a message is routine traffic, which is hidden until a script runs
 /// `show heartbeats`.
@@ -432,7 +432,7 @@ fn next_number(args: &mut goldenscript::ArgumentConsumer<'_>) -> Result<u64, Box
 
 #[test]
 fn golden_scripts_match_and_cover_every_ignore_reason() {
-    let scripts = sim::run_scripts("tests/scripts", PaxosScript::new);
+    let scripts = simulator::run_scripts("tests/scripts", PaxosScript::new);
     for reason in Ignored::ALL {
         assert!(scripts.contains(&format!("Ignored({reason:?})")), "no script shows {reason:?}");
     }
@@ -440,5 +440,5 @@ fn golden_scripts_match_and_cover_every_ignore_reason() {
 
 #[test]
 fn scripts_of_changes_match() {
-    sim::run_scripts("tests/changes", PaxosScript::new);
+    simulator::run_scripts("tests/changes", PaxosScript::new);
 }

@@ -25,7 +25,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs `test` alone. A child that another test starts would briefly hold its ports.
 fn run(test: impl Future<Output = ()>) {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    sim::in_own_process(|| runtime().block_on(test));
+    simulator::in_own_process(|| runtime().block_on(test));
 }
 
 struct Server {

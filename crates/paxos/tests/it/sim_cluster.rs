@@ -14,7 +14,7 @@ use paxos::{
     },
 };
 use protocol::{Action, Lsn, NodeId, Responder};
-use sim::{CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World};
+use simulator::{CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World};
 
 /// The number of commands in a random run.
 pub const WORKLOAD_COMMANDS: u64 = 300;
@@ -217,7 +217,7 @@ impl SystemUnderTest for SimCluster {
         io.set_timer(pause, 0);
     }
 
-    fn size(&self, payload: sim::Payload<'_, Paxos>) -> u64 {
+    fn size(&self, payload: simulator::Payload<'_, Paxos>) -> u64 {
         payload.encoded_size()
     }
 

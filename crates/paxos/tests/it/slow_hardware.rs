@@ -9,7 +9,7 @@ use paxos::{
     core::{LocalRequest, Request},
 };
 use protocol::NodeId;
-use sim::{Fault, FaultPlan, Hardware, World};
+use simulator::{Fault, FaultPlan, Hardware, World};
 
 use crate::sim_cluster::SimCluster;
 
@@ -70,7 +70,7 @@ fn has_delivered(group: &Group, slots: u64) -> bool {
 
 #[test]
 fn dead_leader_is_replaced_over_long_links_and_slow_disks() {
-    sim::seeds(10, |seed| {
+    simulator::seeds(10, |seed| {
         for (round_trip, sync) in [(175, 1), (300, 1), (0, 300), (300, 300)] {
             let (mut group, leader) = start(seed, round_trip, 1000, sync);
             group.inject(&Fault::Crash(leader));
@@ -83,7 +83,7 @@ fn dead_leader_is_replaced_over_long_links_and_slow_disks() {
 
 #[test]
 fn large_promise_arrives_over_a_narrow_link() {
-    sim::seeds(10, |seed| {
+    simulator::seeds(10, |seed| {
         let (mut group, leader) = start(seed, 20, 8, 1);
         group.submit(leader, 1, large_command());
         wait_until(&mut group, 2, &|group| {
@@ -98,7 +98,7 @@ fn large_promise_arrives_over_a_narrow_link() {
 
 #[test]
 fn large_values_on_a_narrow_link_do_not_depose_the_leader() {
-    sim::seeds(3, |seed| {
+    simulator::seeds(3, |seed| {
         let (mut group, leader) = start(seed, 20, 8, 1);
         let elections = group.system.elections;
         (1..=10).for_each(|request_id| group.submit(leader, request_id, large_command()));
@@ -111,7 +111,7 @@ fn large_values_on_a_narrow_link_do_not_depose_the_leader() {
 
 #[test]
 fn lagging_node_fetches_a_large_value_over_a_narrow_link() {
-    sim::seeds(3, |seed| {
+    simulator::seeds(3, |seed| {
         let (mut group, leader) = start(seed, 20, 3, 1);
         let follower = NodeId(leader.0 % 3 + 1);
         group.inject(&Fault::Crash(follower));

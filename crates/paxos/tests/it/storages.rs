@@ -151,7 +151,7 @@ fn snapshot_is_replaced_only_by_a_whole_newer_one() {
     write(&mut snapshots, 7, "");
     only_file(&path);
     assert_eq!(restored(snapshots, &path), Some((7, String::new())));
-    sim::assert_same!(io::read_to_string(in_transfer).unwrap(), large);
+    simulator::assert_same!(io::read_to_string(in_transfer).unwrap(), large);
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn saved_initial_state_is_never_replaced_by_an_empty_one() {
 
 #[test]
 fn files_stay_in_place_when_the_working_directory_changes() {
-    sim::in_own_process(|| {
+    simulator::in_own_process(|| {
         let (dir, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         std::env::set_current_dir(&dir).unwrap();
         let mut storage = open(Path::new("log"));

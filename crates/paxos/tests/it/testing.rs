@@ -6,7 +6,7 @@ use paxos::{
     Rng,
     testing::{Coverage, simulate, simulate_with_replacements},
 };
-use sim::{assert_choice, panic_message};
+use simulator::{assert_choice, panic_message};
 use tracing::{Event, Metadata, Subscriber, field::Field, span, subscriber::with_default};
 
 /// The number of random runs with fixed members.
@@ -32,10 +32,10 @@ struct Printer;
 
 impl Subscriber for Printer {
     fn enabled(&self, _: &Metadata<'_>) -> bool {
-        sim::is_tracing()
+        simulator::is_tracing()
     }
     fn event(&self, event: &Event<'_>) {
-        event.record(&mut |_: &Field, text: &dyn Debug| sim::event!("{text:?}"));
+        event.record(&mut |_: &Field, text: &dyn Debug| simulator::event!("{text:?}"));
     }
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
         span::Id::from_u64(1)
@@ -60,7 +60,7 @@ fn assert_share(reports: &[Coverage], percent: usize, situation: &str, occurs: O
     println!("{runs} of {} runs had {situation}", reports.len());
     let is_enough = 100 * runs >= percent * reports.len();
     assert_choice(
-        sim::has_few_seeds() || is_enough,
+        simulator::has_few_seeds() || is_enough,
         &format!("{percent} % of the runs have {situation}"),
     );
 }
@@ -69,7 +69,7 @@ type Occurs = fn(&Coverage) -> bool;
 
 #[test]
 fn node_keeps_its_guarantees_under_random_faults() {
-    let reports = sim::seeds(SEEDS, run);
+    let reports = simulator::seeds(SEEDS, run);
     let assert_common = |situation, occurs: Occurs| assert_share(&reports, 25, situation, occurs);
     assert_common("100 commands", |report| report.commands >= 100);
     assert_common("100 reads", |report| report.reads >= 100);
@@ -85,7 +85,7 @@ fn node_keeps_its_guarantees_under_random_faults() {
 
 #[test]
 fn node_keeps_its_guarantees_while_members_are_replaced() {
-    let reports = sim::seeds(SEEDS_WITH_REPLACEMENTS, run_with_replacements);
+    let reports = simulator::seeds(SEEDS_WITH_REPLACEMENTS, run_with_replacements);
     let situations: [(usize, &str, Occurs); 10] = [
         (25, "a running node replaced", |it| it.replaced_running_nodes > 0),
         (25, "a voter added", |it| it.added_voters > 0),
@@ -105,8 +105,10 @@ fn node_keeps_its_guarantees_while_members_are_replaced() {
 
 #[test]
 fn same_seed_gives_same_report() {
-    sim::seeds(2, |seed| assert_eq!(run_with_replacements(seed), run_with_replacements(seed)));
-    sim::seeds(5, |seed| assert_eq!(run(seed), run(seed)));
+    simulator::seeds(2, |seed| {
+        assert_eq!(run_with_replacements(seed), run_with_replacements(seed))
+    });
+    simulator::seeds(5, |seed| assert_eq!(run(seed), run(seed)));
 }
 
 /// The invariant holds without faults. It breaks when a client repeats a committed command.

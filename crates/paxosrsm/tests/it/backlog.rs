@@ -30,7 +30,7 @@ impl Stopwatch for SlowCalls {
     }
 }
 
-type Node = sim::Driver<Replica<Paxos>>;
+type Node = simulator::Driver<Replica<Paxos>>;
 
 /// Returns a leader that has applied the first command of an entry with `commands` commands.
 fn within_entry(commands: usize) -> Node {

@@ -201,7 +201,7 @@ fn large_responses_are_spread_over_time() {
     let (me, config) = (NodeId(1), paxos::Config::new(NodeId(1), [NodeId(1)]));
     let paxos = Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config));
     let replica = Replica::new(Config::new(me), paxos.unwrap(), Restored::initial(Zeros));
-    let mut node = sim::Driver::new(DurableCore::new(me, replica, Lsn(0)));
+    let mut node = simulator::Driver::new(DurableCore::new(me, replica, Lsn(0)));
     node.run_until(Time::ZERO.plus(Duration::from_secs(5)));
     for (is_retry, expected) in [(false, 16), (true, 4)] {
         for _ in 0..16 {

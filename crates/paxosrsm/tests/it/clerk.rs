@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use protocol::NodeId;
-use sim::assert_choice;
+use simulator::assert_choice;
 
 use paxosrsm::{
     Members,

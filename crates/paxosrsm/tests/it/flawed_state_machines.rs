@@ -120,7 +120,7 @@ fn suite_detects_each_state_machine_flaw() {
         ),
     ];
     for (flaw, suite, expected) in flaws {
-        let message = sim::panic_message(flaw, suite);
+        let message = simulator::panic_message(flaw, suite);
         assert!(message.contains(expected), "{flaw}: {message}");
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use paxos::{ChangeError, DiskId, Member, Membership, MembershipChange, PeerHealth};
 use protocol::{NodeId, Rng, SeqNum};
-use sim::Golden;
+use simulator::Golden;
 
 use paxosrsm::{
     conformance::CommandRecorder,
@@ -38,7 +38,7 @@ fn stored_formats_match_golden_bytes() {
     let mut golden = golden_file("formats");
     let (client, seq) = (ClientId::lowest(0x0102), SeqNum(3));
     golden.section("session commands, which wrap a command of the state machine");
-    let variants = sim::variants!(Command<Raw>:
+    let variants = simulator::variants!(Command<Raw>:
         "register" => Command::Register { .. },
         "execute" => Command::Execute { .. },
         "idempotent" => Command::Idempotent(_),
@@ -48,7 +48,7 @@ fn stored_formats_match_golden_bytes() {
         [Command::Register { nonce: 0 }, execute, Command::Idempotent(Raw(Bytes::from("hi")))];
     golden.add_all(&commands, variants, encode, decode);
     golden.section("session responses");
-    let variants = sim::variants!(Response<u64>:
+    let variants = simulator::variants!(Response<u64>:
         "registered" => Response::Registered(_),
         "done" => Response::Done(_),
         "expired" => Response::Expired,
@@ -58,7 +58,7 @@ fn stored_formats_match_golden_bytes() {
         [Response::Registered(client), Response::Done(5), Response::Expired, Response::Stale];
     golden.add_all(&responses, variants, encode, decode);
     golden.section("log records of a single node");
-    let variants = sim::variants!(SingleNodeRecord:
+    let variants = simulator::variants!(SingleNodeRecord:
         "command" => SingleNodeRecord::Command(..),
         "floor" => SingleNodeRecord::Floor(_),
     );
@@ -187,7 +187,7 @@ fn replica_messages_match_golden_bytes() {
         }),
         Request::GetReadIndex(paxosrsm::message::GetReadIndex),
     ];
-    let (name_of, names) = sim::variants!(Request<u8>:
+    let (name_of, names) = simulator::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
         "client" => Request::Client(_),
         "chunk" => Request::Chunk(_),
@@ -240,7 +240,7 @@ fn add_replies(golden: &mut Golden, upto: Slot, bytes: Bytes) {
         Reply::Membership(membership()),
         Reply::ReadIndex(paxosrsm::message::ReadIndex(upto)),
     ];
-    let (name_of, names) = sim::variants!(Reply<u8>:
+    let (name_of, names) = simulator::variants!(Reply<u8>:
         "consensus reply" => Reply::Consensus(_),
         "done" => Reply::Done(_),
         "not leader" => Reply::Error(RequestError::NotLeader(_)),
@@ -274,7 +274,7 @@ fn fingerprints_match_golden_values() {
 
 #[test]
 fn decoding_random_bytes_never_panics() {
-    sim::seeds(20_000, |seed| {
+    simulator::seeds(20_000, |seed| {
         let mut rng = Rng::new(seed);
         let length = rng.below(40);
         let mut random_bytes: Vec<u8> = (0..length).map(|_| rng.next_u64() as u8).collect();

@@ -26,7 +26,7 @@ fn query_is_not_answered_without_a_quorum() {
     let paxos = Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config));
     let state = Restored::initial(WordList::<NO_FLAW>::default());
     let replica = Replica::new(Config::new(ME), paxos.expect("valid options"), state);
-    let mut node = sim::Driver::new(DurableCore::new(ME, replica, Lsn(0)));
+    let mut node = simulator::Driver::new(DurableCore::new(ME, replica, Lsn(0)));
     node.run_until(Time::ZERO);
     assert!(!matches!(node.call(None, Request::query(Bytes::new())), Some(Reply::Done(_))));
 }
@@ -43,7 +43,7 @@ fn large_query_results_are_spread_over_steps() {
     let word = Bytes::from(vec![b'.'; MIB]);
     words.apply(word.clone());
     let replica = Replica::new(Config::new(ME), paxos, Restored::initial(words));
-    let mut node = sim::Driver::new(DurableCore::new(ME, replica, Lsn(0)));
+    let mut node = simulator::Driver::new(DurableCore::new(ME, replica, Lsn(0)));
     node.run_until(Time::ZERO.plus(std::time::Duration::from_secs(5)));
     for _ in 0..QUERIES {
         node.submit(None, Request::query(Bytes::new()));

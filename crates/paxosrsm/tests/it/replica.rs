@@ -14,7 +14,7 @@ use paxosrsm::{
     snapshot::{ChunkRequest, Job, JobResult, Restored, to_file},
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
-use sim::Driver;
+use simulator::Driver;
 
 const ME: NodeId = NodeId(1);
 
@@ -241,7 +241,7 @@ fn concurrent_digest_requests_are_all_answered() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     (0..3).for_each(|_| assert_eq!(call(&mut node, Request::Digest), None));
     assert!(matches!(node.outputs[..], [Output::Job(Job::Hash(..)), ..]));
-    sim::assert_choice(node.outputs.len() == 1, "concurrent digest requests share one job");
+    simulator::assert_choice(node.outputs.len() == 1, "concurrent digest requests share one job");
     let digest = paxosrsm::snapshot::Digest { applied: Slot(0), state_hash: 7 };
     for _ in 0..node.outputs.len() {
         call(&mut node, Request::JobDone(JobResult::Hashed(digest)));

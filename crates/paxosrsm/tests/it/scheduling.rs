@@ -76,7 +76,7 @@ fn counts_by_slice(evaluate_now: bool) -> Vec<Vec<u64>> {
     let paxos = Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config));
     let replica = Replica::new(Config::new(me), paxos.unwrap(), Restored::initial(Counter(0)));
     let mut node =
-        sim::Driver::new(DurableCore::new(me, replica.with_stopwatch(SlowCalls), Lsn(0)));
+        simulator::Driver::new(DurableCore::new(me, replica.with_stopwatch(SlowCalls), Lsn(0)));
     node.run_until(Time::ZERO.plus(Duration::from_secs(5)));
     let queries = [(); 6].map(|()| node.submit(None, Request::query(evaluate_now.to_bytes())));
     node.run_until(node.now.plus(Duration::from_secs(1)));

@@ -15,7 +15,7 @@ use paxosrsm::{
     state_machine::Raw,
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
-use sim::Driver;
+use simulator::Driver;
 
 const ME: NodeId = NodeId(1);
 /// A session table small enough for a script to cause an eviction.
@@ -110,5 +110,5 @@ impl Runner for Harness {
 #[test]
 fn golden_scripts_match_recorded_output() {
     let initial = || Sessions::with_limit(CommandRecorder::default(), MAX_SESSIONS);
-    sim::run_scripts("tests/scripts", || Harness::start(Restored::initial(initial())));
+    simulator::run_scripts("tests/scripts", || Harness::start(Restored::initial(initial())));
 }

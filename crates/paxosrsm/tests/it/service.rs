@@ -105,7 +105,7 @@ async fn concurrent_commands_count_once_and_survive_a_restart_from_snapshots() {
     assert_eq!(BTreeSet::from_iter(totals), BTreeSet::from_iter(1..=1000));
     sleep(Duration::from_secs(3)).await;
     for status in statuses(&client).await {
-        sim::assert_choice(
+        simulator::assert_choice(
             status.commands == 1000 + 64,
             "a client registers 64 sessions, once each",
         );

@@ -158,7 +158,7 @@ fn session_keeps_only_latest_response() {
 /// The eviction order depends only on the log, and survives a snapshot.
 #[test]
 fn eviction_is_identical_on_all_replicas() {
-    sim::seeds(1, |seed| {
+    simulator::seeds(1, |seed| {
         let mut first = Sessions::with_limit(CommandRecorder::default(), 5);
         let mut second = Sessions::with_limit(CommandRecorder::default(), 5);
         let mut rng = protocol::Rng::new(seed);
@@ -181,10 +181,10 @@ fn eviction_is_identical_on_all_replicas() {
             };
             // Only one replica looks up cached responses, some for commands that are never logged.
             let cached = first.cached_response(&command);
-            sim::event!("replica 1 looks up {command:?}: {cached:?}");
+            simulator::event!("replica 1 looks up {command:?}: {cached:?}");
             if rng.chance(800) {
                 let (response, other) = (first.apply(command.clone()), second.apply(command));
-                sim::event!("  both replicas apply it: {response:?}");
+                simulator::event!("  both replicas apply it: {response:?}");
                 assert!(
                     cached.is_none_or(|cached| cached == response),
                     "cached response: the lookup has given another response than {response:?}"
@@ -192,7 +192,7 @@ fn eviction_is_identical_on_all_replicas() {
                 assert!(response == other, "deterministic apply: replica 2 responds {other:?}");
             }
             if rng.chance(50) {
-                sim::event!("replica 2 restarts from a snapshot");
+                simulator::event!("replica 2 restarts from a snapshot");
                 second = snapshot_and_restore(&second);
             }
         }
@@ -200,7 +200,7 @@ fn eviction_is_identical_on_all_replicas() {
         assert!(
             is_equal,
             "deterministic apply: the final snapshots differ\n{}",
-            sim::difference(&second, &first)
+            simulator::difference(&second, &first)
         );
     });
 }

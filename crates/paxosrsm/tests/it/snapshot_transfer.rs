@@ -17,7 +17,7 @@ use paxosrsm::{
     snapshot::{ChunkRequest, Job, JobResult, Restored, RestoredState},
 };
 use protocol::{CallId, DurableCore, Lsn, NodeId, Time};
-use sim::Driver;
+use simulator::Driver;
 
 const ME: NodeId = NodeId(1);
 const LEADER: NodeId = NodeId(2);
@@ -197,7 +197,7 @@ fn download_has_a_window_of_eight_chunks() {
     let unwritten = [(); 4].map(|()| node.send_chunks());
     assert!(fast.iter().chain(&slow).all(|chunks| (1..=8).contains(chunks)), "{fast:?} {slow:?}");
     assert!(unwritten.iter().sum::<usize>() <= 8, "{unwritten:?} chunks wait for the disk");
-    sim::assert_choice(
+    simulator::assert_choice(
         (fast, slow, unwritten) == ([1, 2, 4, 8, 8], [8, 1], [2, 4, 2, 0]),
         "the window doubles from one chunk, and starts over after a slow round trip",
     );

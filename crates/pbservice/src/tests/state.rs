@@ -85,8 +85,8 @@ fn partial_state(rng: &mut Rng) -> State {
 
 #[test]
 fn operations_between_chunks_take_effect_once() {
-    let chunks: usize = sim::seeds(2_000, run_transfer).iter().sum();
-    assert!(chunks > 10_000 || sim::has_few_seeds(), "only {chunks} chunks");
+    let chunks: usize = simulator::seeds(2_000, run_transfer).iter().sum();
+    assert!(chunks > 10_000 || simulator::has_few_seeds(), "only {chunks} chunks");
 }
 
 #[test]

@@ -5,11 +5,11 @@ use std::time::Duration;
 use protocol::{NodeId, SeqNum};
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
+use layer_suites::b;
 use pbservice::internals::{
     Attempt, AttemptResult, Clerk, ClientReply, Command, NextStep, Request, RequestError, Response,
     SessionId, Submit, Target,
 };
-use testkit::b;
 
 /// The target of an attempt that fetches the view: no server and no request.
 const VIEW_SERVICE: (Option<u16>, Option<Request>) = (None, None);

@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use layer_suites::{Parts, TestCluster, b};
 use net::TcpNetwork;
 use pbservice::{NodeStorage, ServerRole, internals::Record};
 use protocol::{NodeId, Rng};
-use testkit::{Parts, TestCluster, b};
 use tokio::{task::JoinSet, time::Instant};
 use viewservice::{SERVICE_NODE, View};
 use wal::SimDisk;
@@ -78,7 +78,7 @@ async fn run_with_power_cut(seed: u64) -> u64 {
     clients.join_all().await;
     let (after, _) = recorder.stats();
     // On a busy machine, the clients' time may be over by now. The reader's get must still succeed.
-    sim::assert_choice(after > before, "the clients make progress after the cut");
+    simulator::assert_choice(after > before, "the clients make progress after the cut");
     let mut reader = recorder.wrap(cluster.pb_client(9));
     reader.get(&b("log")).await.expect("get");
     recorder.assert_linearizable();
@@ -90,11 +90,11 @@ async fn run_with_power_cut(seed: u64) -> u64 {
 fn simultaneous_power_loss_keeps_acknowledged_writes() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");
-    sim::seeds(1, |seed| {
+    simulator::seeds(1, |seed| {
         // Sixteen runs at once, because each mostly waits.
         let runs = runtime.block_on(join_all((16 * seed..16 * (seed + 1)).map(run_with_power_cut)));
         let acknowledged: u64 = runs.into_iter().sum();
-        sim::assert_choice(acknowledged > 100, "over 100 operations finish before the cuts");
+        simulator::assert_choice(acknowledged > 100, "over 100 operations finish before the cuts");
     });
 }
 

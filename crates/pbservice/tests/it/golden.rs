@@ -1,5 +1,6 @@
 //! Golden bytes of items, records and messages, which must stay compatible across versions.
 
+use layer_suites::b;
 use pbservice::{
     Digest, NodeStatus, Position, ServerRole, Status,
     internals::{
@@ -9,8 +10,7 @@ use pbservice::{
 };
 use protocol::SeqNum;
 use protocol::{NodeId, codec};
-use sim::Golden;
-use testkit::b;
+use simulator::Golden;
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
 fn file(name: &str) -> Golden {
@@ -55,7 +55,7 @@ fn items() -> Vec<StreamItem> {
 fn golden_bytes_of_every_item_and_record() {
     let mut golden = file("records");
     golden.section("items of the replication stream and the log");
-    let variants = sim::variants!(StreamItem:
+    let variants = simulator::variants!(StreamItem:
         "probe" => StreamItem::Probe,
         "open session" => StreamItem::OpenSession { .. },
         "put" => StreamItem::Apply { command: Command::Put(..), .. },
@@ -69,7 +69,7 @@ fn golden_bytes_of_every_item_and_record() {
     let decode = |bytes: &[u8]| codec::decode(bytes, u64::MAX).expect("an item");
     golden.add_all(&items(), variants, encode, decode);
     golden.section("records: a version byte, then the record");
-    let variants = sim::variants!(Record:
+    let variants = simulator::variants!(Record:
         "joined" => Record::Joined(_),
         "initialized" => Record::Initialized(_),
         "wiped" => Record::Wiped(_),
@@ -151,7 +151,7 @@ fn golden_bytes_of_every_message() {
         vec![Request::OpenSession(OpenSession { nonce: 0 }), Request::Get(Get { key: b("k") })];
     requests.extend(commands().into_iter().map(submit));
     requests.extend([Request::Status, Request::Digest, Request::Forward(forward)]);
-    let (name_of, names) = sim::variants!(Request:
+    let (name_of, names) = simulator::variants!(Request:
         "open session" => Request::OpenSession(_),
         "submit" => Request::Submit(_),
         "get" => Request::Get(_),
@@ -187,7 +187,7 @@ fn golden_bytes_of_every_message() {
         Reply::Forward(Err(ForwardError::NotFromPrimary)),
         Reply::Forward(Err(ForwardError::Malformed)),
     ];
-    let (name_of, names) = sim::variants!(Reply:
+    let (name_of, names) = simulator::variants!(Reply:
         "session opened" => Reply::Client(Ok(ClientReply::SessionOpened(_))),
         "applied" => Reply::Client(Ok(ClientReply::Applied(_))),
         "value" => Reply::Client(Ok(ClientReply::Value(_))),

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use layer_suites::{TestCluster, b, wait_until};
 use net::{
     CallError, Connection, ConnectionLimits, MemoryNetwork, Network, PeerTransport, Peers,
     PeersConfig, handshake,
@@ -19,7 +20,6 @@ use pbservice::{
 };
 use protocol::NodeId;
 use protocol::SeqNum;
-use testkit::{TestCluster, b, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use viewservice::{Incarnation, Member, ViewNum};
 
@@ -251,7 +251,10 @@ async fn forged_forward_is_rejected() {
     let forward = ForwardBatch { from: backup, ..forged.clone() };
     let result = fixture.connect_as_peer(Some(2)).call(NodeId(1), forward).await;
     let error = result.expect("call").expect_err("the primary accepts no forward");
-    sim::assert_choice(error == ForwardError::NotBackup, "the role is checked before the sender");
+    simulator::assert_choice(
+        error == ForwardError::NotBackup,
+        "the role is checked before the sender",
+    );
 
     // The right sender and position, but over a limit.
     let large =

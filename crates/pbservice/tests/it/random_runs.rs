@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use protocol::Time;
-use testkit::simulation::{
+use layer_suites::simulation::{
     pb::{Params, params::random_plan, random_run::run_pb},
     random_runs::{power_cut_plan, run, run_seeds},
     sim_cluster::scenario,
     slow_hardware::{self, workload},
 };
+use protocol::Time;
 
 /// The rare states that `cargo xtask soak` must reach, as labels of code probes.
 const PROBES: &[&str] = &[
@@ -38,8 +38,11 @@ fn pb_survives_faults() {
     let runs = run_seeds(200, run_pb, PROBES);
     let lost =
         runs.iter().filter(|(probes, _)| probes.count("last copy of the data lost") > 0).count();
-    let is_rare = sim::is_replay() || lost * 5 < runs.len();
-    sim::assert_choice(is_rare, "less than a fifth of these runs lose the last copy of the data");
+    let is_rare = simulator::is_replay() || lost * 5 < runs.len();
+    simulator::assert_choice(
+        is_rare,
+        "less than a fifth of these runs lose the last copy of the data",
+    );
 }
 
 #[test]

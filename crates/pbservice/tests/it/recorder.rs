@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use histcheck::{Invocation, Operation, ReturnValue, check};
+use history_checker::{Invocation, Operation, ReturnValue, check};
 use pbservice::{Client, Error};
 use tokio::time::Instant;
 

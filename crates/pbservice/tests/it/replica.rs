@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
-use sim::{Driver, assert_choice};
+use simulator::{Driver, assert_choice};
 use viewservice::{
     Incarnation, JoinReply, Member, MemberAddr, Ping, PingReply, SERVICE_NODE, View, ViewNum,
 };
 
+use layer_suites::b;
 use pbservice::{
     Config, Position,
     internals::{
@@ -21,7 +22,6 @@ use pbservice::{
     },
 };
 use protocol::SeqNum;
-use testkit::b;
 
 // The primary
 mod primary;
@@ -102,8 +102,8 @@ impl Harness {
 
     /// Starts an in-memory replica that has joined but has no view.
     fn new(me: Member) -> Self {
-        sim::event!("{me} starts and joins");
-        sim::untraced(|| Self::start(Config::new(me.node, "host"), me, Vec::new()).join())
+        simulator::event!("{me} starts and joins");
+        simulator::untraced(|| Self::start(Config::new(me.node, "host"), me, Vec::new()).join())
     }
 
     /// Starts a durable replica from `disk` that has joined but has no view.
@@ -272,9 +272,9 @@ impl Harness {
 
 /// Returns the primary of view 1, with session 1 open.
 fn lone_primary() -> Harness {
-    sim::begin_run();
-    sim::event!("n1 is the primary of view 1, and session 1 is open");
-    sim::untraced(|| {
+    simulator::begin_run();
+    simulator::event!("n1 is the primary of view 1, and session 1 is open");
+    simulator::untraced(|| {
         let mut harness = Harness::new(member(1));
         harness.deliver_view(view(1, &[member(1)]));
         let opened = harness.call(Request::OpenSession(OpenSession { nonce: 0 }));
@@ -290,21 +290,23 @@ fn paired_primary() -> Harness {
 
 /// Moves the primary of view 1 to view 2 and completes the transfer to n2.
 fn add_backup(mut harness: Harness) -> Harness {
-    sim::untraced(|| {
+    simulator::untraced(|| {
         harness.deliver_view(view(2, &[member(1), member(2)]));
         // Answer the ping that adopts view 2, so that the next one can be sent.
         harness.deliver_view(view(2, &[member(1), member(2)]));
         harness.ack_all_forwards();
     });
     let (last, _) = harness.core().positions();
-    sim::event!("n2 is the backup of view 2, and has acknowledged the last chunk at {last:?}");
+    simulator::event!(
+        "n2 is the backup of view 2, and has acknowledged the last chunk at {last:?}"
+    );
     assert!(harness.core().is_backup_synced());
     harness
 }
 
 /// Returns the backup of view 2 with a complete state: no keys, and session 1.
 fn synced_backup() -> Harness {
-    sim::begin_run();
+    simulator::begin_run();
     let mut harness = Harness::new(member(2));
     harness.deliver_view(view(2, &[member(1), member(2)]));
     let begin = StreamItem::Begin { sessions_opened: 0, clock: 0 };

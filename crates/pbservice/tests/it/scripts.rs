@@ -16,6 +16,7 @@ use std::{collections::BTreeSet, error::Error, time::Duration};
 
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
+use layer_suites::simulation::pb::Node;
 use pbservice::{
     Config, Position,
     internals::{
@@ -24,8 +25,7 @@ use pbservice::{
 };
 use protocol::SeqNum;
 use protocol::{CallId, NodeId};
-use sim::ScriptRunner;
-use testkit::simulation::pb::Node;
+use simulator::ScriptRunner;
 use viewservice::{
     Incarnation, Join, Member, MemberAddr, Ping, PingReply, SERVICE_NODE, View, ViewNum,
     ViewService,
@@ -325,7 +325,7 @@ impl Runner for PbRunner {
 /// cause.
 #[test]
 fn golden_scripts_match_and_cover_every_rejection() {
-    let output = sim::run_scripts("tests/scripts", PbRunner::new);
+    let output = simulator::run_scripts("tests/scripts", PbRunner::new);
     let ignored = [
         Ignored::OldView,
         Ignored::StaleReply,

@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use layer_suites::{Parts, TestCluster, VIEW_LABEL, b, wait_until};
 use net::{FaultInjector, MemoryNetwork, Network, TcpNetwork};
 use pbservice::{Client, Error, MAX_KEY, MAX_VALUE, ServerRole};
 use protocol::{NodeId, Rng};
-use testkit::{Parts, TestCluster, VIEW_LABEL, b, wait_until};
 use tokio::time::Instant;
 
 use super::recorder::{Recorder, RecordingClient};
@@ -52,7 +52,7 @@ async fn serve_through_view_changes(network: Arc<dyn Network>) {
     let error = early.put(b("k"), b("v")).await.expect_err("there is no server");
     assert!(matches!(error, Error::Unreachable(_)), "{error}");
     let text = "not applied: no responsible server was reachable: there is no primary yet";
-    sim::assert_choice(error.to_string() == text, &format!("the error is `{text}`"));
+    simulator::assert_choice(error.to_string() == text, &format!("the error is `{text}`"));
     cluster.start(NodeId(1)).await;
     cluster.wait_for_members(1, None).await;
     let mut client = cluster.pb_client(2);
@@ -240,7 +240,10 @@ async fn history_is_linearizable_across_repeated_crashes() {
     assert!(completed > 1_000, "only {completed} operations");
     assert!(longest < Duration::from_secs(5), "maximum latency: {longest:?}");
     recorder.assert_linearizable();
-    sim::assert_choice(cluster.view_status().await.view.number.0 > 8, "this run has over 8 views");
+    simulator::assert_choice(
+        cluster.view_status().await.view.number.0 > 8,
+        "this run has over 8 views",
+    );
     cluster.stop_all().await;
 }
 

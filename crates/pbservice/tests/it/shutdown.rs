@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use layer_suites::{Parts, TestCluster, b, wait_until};
 use net::{Addr, Inbox, MemoryNetwork, Network, TcpNetwork};
 use pbservice::{
     Client, Config, Error, NodeStorage, OpenError,
@@ -9,7 +10,6 @@ use pbservice::{
     server::{NodeOptions, Superseded},
 };
 use protocol::NodeId;
-use testkit::{Parts, TestCluster, b, wait_until};
 use tokio::runtime::Handle;
 use viewservice::ViewRole;
 

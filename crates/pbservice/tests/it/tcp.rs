@@ -5,13 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use layer_suites::{TestCluster, VIEW_LABEL, b, wait_until};
 use net::{Addr, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
 use pbservice::{
     internals::{ClientReply, Get, Reply, Request, RequestError},
     server::SERVICE,
 };
 use protocol::NodeId;
-use testkit::{TestCluster, VIEW_LABEL, b, wait_until};
 
 use super::recorder::Recorder;
 
@@ -35,7 +35,7 @@ fn connect_to_n1(network: Arc<dyn Network>, addr: &Addr) -> Peers<Request, Reply
 
 #[tokio::test]
 async fn timing_backup_takes_over_within_one_second() {
-    let rounds = if sim::is_soak() { 5 } else { 3 };
+    let rounds = if simulator::is_soak() { 5 } else { 3 };
     let mut elapsed = Vec::new();
     for _ in 0..rounds {
         let mut cluster = TestCluster::pair(Arc::new(TcpNetwork)).await;
@@ -102,7 +102,7 @@ async fn delayed_get_to_old_primary_is_not_stale() {
     }
     assert!(elapsed > Duration::from_secs(4), "the get was not delayed: {elapsed:?}");
     // A busy machine may take longer, which must not make a rewritten layer wrong.
-    sim::assert_choice(elapsed < Duration::from_secs(10), "the get ends within 10 s");
+    simulator::assert_choice(elapsed < Duration::from_secs(10), "the get ends within 10 s");
     // The old primary learned of the view change from its backup.
     let deposed = cluster.pb_status(1).await;
     assert_eq!((deposed.view.number.0, deposed.role), (2, pbservice::ServerRole::Deposed));
@@ -118,7 +118,7 @@ async fn delayed_get_to_old_primary_is_not_stale() {
 #[tokio::test]
 async fn saturating_clients_do_not_starve_pings() {
     const CLIENTS: u64 = 10;
-    let duration = Duration::from_secs(if sim::is_soak() { 10 } else { 2 });
+    let duration = Duration::from_secs(if simulator::is_soak() { 10 } else { 2 });
     let mut cluster = TestCluster::pair(Arc::new(TcpNetwork)).await;
     let before = cluster.view_status().await.view;
     let recorder = Recorder::new();
@@ -149,9 +149,12 @@ async fn saturating_clients_do_not_starve_pings() {
     }
     // A busy machine can break these two, which must not make a rewritten layer wrong.
     let has_same_view = cluster.view_status().await.view == before;
-    sim::assert_choice(has_same_view, "no server is suspected under load");
+    simulator::assert_choice(has_same_view, "no server is suspected under load");
     let (acknowledged, _) = recorder.stats();
-    sim::assert_choice(acknowledged > 10 * CLIENTS, "each client finishes ten operations in time");
+    simulator::assert_choice(
+        acknowledged > 10 * CLIENTS,
+        "each client finishes ten operations in time",
+    );
     recorder.assert_linearizable();
     cluster.stop_all().await;
 }

@@ -9,15 +9,15 @@ use paxosrsm::{ClientId, Codec, RequestError, clerk::AttemptResult};
 use protocol::NodeId;
 use shardmaster::{GroupIdentity, Members, ShardId};
 
+use layer_suites::direct::{
+    IDENTITY,
+    clerk::{clerk, expect_send, first_map, replied, second_map},
+    members,
+};
 use shardkv::{
     ConfigNum, Gid, Query, QueryResult, Response, SeqNum, WriteRequest, WrongGroup,
     internals::{Attempt, Clerk, Get, MAX_OPEN_REQUESTS, RefusalReason, Step},
     layer::{ClosedRequests, OpenRequests, Request, RequestId, Route, Verdict},
-};
-use testkit::direct::{
-    IDENTITY,
-    clerk::{clerk, expect_send, first_map, replied, second_map},
-    members,
 };
 
 use crate::fixture::{Harness, Op, b, id, written};
@@ -169,7 +169,10 @@ fn request_goes_to_old_owner_during_migration() {
         }
         next.gid == Gid(2)
     });
-    sim::assert_choice(redirects == Some(8), "a clerk waits at the new owner after 8 redirects");
+    simulator::assert_choice(
+        redirects == Some(8),
+        "a clerk waits at the new owner after 8 redirects",
+    );
 }
 
 /// The reply names group 9 as the old owner, but that group is not in the map.
@@ -207,7 +210,10 @@ fn unreachable_group_causes_refresh_of_map() {
         step = clerk.on_result(&mut pending, AttemptResult::Unreachable);
     }
     tried.sort_unstable();
-    sim::assert_choice(tried == [21, 21, 22, 22, 23, 23], "a clerk first tries each replica twice");
+    simulator::assert_choice(
+        tried == [21, 21, 22, 22, 23, 23],
+        "a clerk first tries each replica twice",
+    );
     assert!(matches!(step, Step::FetchMap(ConfigNum(2), _)), "{step:?}");
     assert!(!pending.may_have_applied());
 }
@@ -419,6 +425,9 @@ fn replica_that_reports_an_unknown_outcome_is_asked_once_more() {
     let unknown = AttemptResult::Error(RequestError::OutcomeUnknown);
     let [second, third] =
         [(); 2].map(|()| expect_send(clerk.on_result(&mut pending, unknown.clone())).to);
-    sim::assert_choice(second == expect_send(step).to, "the first retry goes to the same replica");
+    simulator::assert_choice(
+        second == expect_send(step).to,
+        "the first retry goes to the same replica",
+    );
     assert_ne!(third, second);
 }

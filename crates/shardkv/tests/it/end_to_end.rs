@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
+use layer_suites::{Layer, Parts, TestCluster, b};
 use net::TcpNetwork;
 use protocol::NodeId;
 use shardkv::{Error, Expect, Gid};
-use testkit::{Layer, Parts, TestCluster, b};
 
 #[tokio::test]
 async fn keys_stay_available_as_groups_join_and_leave() {

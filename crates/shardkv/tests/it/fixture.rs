@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 pub use kvpaxos::Command as Op;
+pub use layer_suites::{b, direct::pending_migrations};
 use paxosrsm::{ClientId, SeqNum, StateMachine};
 use shardkv::{
     Command, Group, Query, QueryResult, Response, Version, WriteRequest,
     layer::{Attachment, RequestId},
 };
 use shardmaster::ExpiredClients;
-pub use testkit::{b, direct::pending_migrations};
 
-pub type Harness = testkit::direct::Harness<Group>;
+pub type Harness = layer_suites::direct::Harness<Group>;
 
 pub fn id(client: u64, seq: u64) -> RequestId {
     RequestId { client: ClientId::lowest(client), seq: SeqNum(seq) }

@@ -4,9 +4,10 @@
 
 use bytes::Bytes;
 use paxosrsm::{ClientId, SeqNum, StateMachine, conformance, memory::Space};
-use sim::Golden;
+use simulator::Golden;
 use table::{Change, Entry, Timestamp, Write};
 
+use layer_suites::{add_messages, direct::members};
 use shardkv::{
     Command, ConfigNum, Gid, GroupOverview, GroupStats, MigratorCommand, Query, QueryResult,
     Response, ShardId, Version, WrongGroup,
@@ -15,7 +16,6 @@ use shardkv::{
     },
     layer::ClosedRequests,
 };
-use testkit::{add_messages, direct::members};
 
 use crate::fixture::{
     Harness, Op, append, b, expired, id, pending_migrations, put, write, write_command, written,
@@ -159,7 +159,7 @@ fn query_results() -> Vec<QueryResult> {
 
 fn check_commands(golden: &mut Golden) {
     golden.section("commands");
-    let variants = sim::variants!(Command:
+    let variants = simulator::variants!(Command:
         "write" => Command::Write(_),
         "close" => Command::Close(_),
         "reconfigure" => Command::Migrator(MigratorCommand::Reconfigure(_)),
@@ -174,7 +174,7 @@ fn check_commands(golden: &mut Golden) {
     );
     add_messages(golden, &commands(), variants);
     golden.section("responses");
-    let variants = sim::variants!(Response:
+    let variants = simulator::variants!(Response:
         "done" => Response::Done(_),
         "wrong group" => Response::WrongGroup(_),
         "client expired" => Response::ClientExpired,
@@ -189,7 +189,7 @@ fn check_commands(golden: &mut Golden) {
 
 fn check_queries(golden: &mut Golden) {
     golden.section("queries");
-    let variants = sim::variants!(Query:
+    let variants = simulator::variants!(Query:
         "query get" => Query::Get(_),
         "query chunk" => Query::Chunk { .. },
         "query pending migrations" => Query::PendingMigrations,
@@ -200,7 +200,7 @@ fn check_queries(golden: &mut Golden) {
     );
     add_messages(golden, &all_queries(), variants);
     golden.section("query results");
-    let variants = sim::variants!(QueryResult:
+    let variants = simulator::variants!(QueryResult:
         "result value" => QueryResult::Value(_),
         "result wrong group" => QueryResult::WrongGroup(_),
         "result chunk" => QueryResult::Chunk(_),

@@ -1,9 +1,9 @@
 //! Handing a shard over when its new owner dies, or when a group is replaced.
 
+use layer_suites::direct::{joining, members};
 use paxosrsm::{StateMachine, memory::Space};
 use shardkv::{Command, ConfigNum, Gid, Group, MigratorCommand, Response, ShardId};
 use shardmaster::{Change, GroupIdentity, JoiningGroup, Members};
-use testkit::direct::{joining, members};
 
 use crate::fixture::{Harness, append, b, id, value, write, write_command, written};
 

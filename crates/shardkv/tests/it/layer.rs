@@ -3,6 +3,7 @@
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
+use layer_suites::direct::joining;
 use paxosrsm::{ClientId, SeqNum, StateMachine, memory::Overhead, state_machine::encode};
 use serde::{Deserialize, Serialize};
 use shardkv::{
@@ -12,7 +13,6 @@ use shardkv::{
     layer::{Attachment, LAYER, RequestId, TableUpdate},
 };
 use shardmaster::{Change, ExpiredClients};
-use testkit::direct::joining;
 
 use crate::fixture::{
     Harness, append, b, expired, id, pending_migrations, value, write, write_command, written,
@@ -125,7 +125,11 @@ fn attachment_moves_with_its_shard() {
         }
         new.is_serving(SHARD)
     });
-    sim::assert_same!(reservations(&new), expected, "the attachment differs at the new owner");
+    simulator::assert_same!(
+        reservations(&new),
+        expected,
+        "the attachment differs at the new owner"
+    );
     assert!(chunks >= Some(3), "{chunks:?}");
 }
 
@@ -148,7 +152,7 @@ fn shard_keeps_its_whole_state_while_it_is_reassigned() {
         harness.change(change);
         apply(&mut group, MigratorCommand::Reconfigure(Box::new(harness.master.latest().clone())));
     }
-    sim::assert_same!(state(&group), before);
+    simulator::assert_same!(state(&group), before);
 }
 
 #[test]
@@ -164,7 +168,7 @@ fn chunk_with_an_invalid_attachment_item_is_refused_whole() {
         let mut chunk = valid.clone();
         chunk.items.push(TransferItem::Attachment(item));
         assert_eq!(install(&mut new, chunk), Response::Refused);
-        sim::assert_same!(new, before, "the refused chunk has changed the group");
+        simulator::assert_same!(new, before, "the refused chunk has changed the group");
     }
     assert_eq!(install(&mut new, valid), Response::Ok);
     assert_eq!(reservations(&new).len(), 1);

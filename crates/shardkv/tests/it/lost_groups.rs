@@ -1,5 +1,6 @@
 //! Groups that are declared lost, and old copies of groups. A key's first digit is its shard.
 
+use layer_suites::direct::{drive, joining, trace::describe_group, value};
 use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardkv::{
@@ -7,7 +8,6 @@ use shardkv::{
     internals::{MigratorReply, MigratorRequest},
 };
 use shardmaster::{Change, Refusal};
-use testkit::direct::{drive, joining, trace::describe_group, value};
 
 use crate::fixture::{Harness, append, b, id, write};
 
@@ -61,14 +61,14 @@ fn shard_of_lost_group_starts_empty_with_higher_versions() {
 /// Group 1 dies at a random point of several moves, which the groups follow at different speeds.
 #[test]
 fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
-    let runs = sim::seeds(500, |seed| {
+    let runs = simulator::seeds(500, |seed| {
         let (mut harness, mut rng) = (one_shard(), Rng::new(seed));
         for _ in 0..rng.below(60) {
             let gid = Gid(1 + rng.below(4) as u32);
             let step = rng.below(6);
             if step == 0 && harness.master.latest().owner(ShardId(0)) != gid {
                 harness.assign(0, gid.0);
-                sim::event!("{} assigns the shard to {gid}", harness.master.latest().num);
+                simulator::event!("{} assigns the shard to {gid}", harness.master.latest().num);
                 continue;
             }
             let what = match step {
@@ -80,13 +80,13 @@ fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
                 0 | 4 | 5 if harness.step_migration(gid) => "a chunk",
                 _ => continue,
             };
-            sim::event!("after {what}, {}", describe_group(&harness.groups[&gid]));
+            simulator::event!("after {what}, {}", describe_group(&harness.groups[&gid]));
         }
         let is_elsewhere = servers(&harness).iter().any(|gid| *gid != 1);
         harness.change(Change::DeclareLost(Gid(1)));
         migrate_without(&mut harness, 1);
-        sim::event!("group 1 is declared lost, and the other migrators run");
-        harness.groups.values().for_each(|group| sim::event!("  {}", describe_group(group)));
+        simulator::event!("group 1 is declared lost, and the other migrators run");
+        harness.groups.values().for_each(|group| simulator::event!("  {}", describe_group(group)));
         let latest = harness.master.latest().clone();
         assert!(harness.overview().is_installed(latest.num), "complete migration: a group waits");
         let (mut servers, owner) = (servers(&harness), latest.owner(ShardId(0)));
@@ -100,8 +100,8 @@ fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
         is_kept
     });
     let is_common = |is_kept| runs.iter().filter(|run| **run == is_kept).count() >= 50;
-    let is_covered = sim::has_few_seeds() || is_common(true) && is_common(false);
-    sim::assert_choice(is_covered, "at least 50 runs keep the key, and as many lose it");
+    let is_covered = simulator::has_few_seeds() || is_common(true) && is_common(false);
+    simulator::assert_choice(is_covered, "at least 50 runs keep the key, and as many lose it");
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use layer_suites::{Layer, TestCluster};
 use shardkv::Client;
-use testkit::{Layer, TestCluster};
 use tokio::time::{Instant, sleep};
 
 /// Lets a client fetch a map and an id, then stops the shardmaster and returns the client.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use protocol::Time;
 use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 
+use layer_suites::direct::{IDENTITY, members};
 use shardkv::task::{CallId, Task};
 use shardkv::{
     Command, ConfigNum, Gid, MigratorCommand, Query, QueryResult, Response, ShardId, ShardMap,
@@ -15,7 +16,6 @@ use shardkv::{
     },
 };
 use table::Entry;
-use testkit::direct::{IDENTITY, members};
 
 use crate::fixture::{b, expired};
 

@@ -12,6 +12,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use layer_suites::direct::{
+    drive, joining,
+    trace::{describe_command, describe_group},
+};
 use paxosrsm::{
     Codec, Service,
     state_machine::{encode, fingerprint},
@@ -23,11 +27,7 @@ use shardkv::{
     layer::Phase,
 };
 use shardmaster::{Change, Gid, ShardId};
-use sim::{Model, assert_choice, event, explore};
-use testkit::direct::{
-    drive, joining,
-    trace::{describe_command, describe_group},
-};
+use simulator::{Model, assert_choice, event, explore};
 
 use crate::fixture::{Harness, Op, id, write_command};
 
@@ -330,7 +330,7 @@ fn invariants_hold_on_long_random_walks() {
     );
     let changes = [joining(&[2]), joining(&[3]), leave, reassign, joining(&[1])];
     let scenario = Scenario { groups: 3, shards: 2, clients: 4, requests: 3, changes: &changes };
-    let walks = sim::seeds(2, |seed| {
+    let walks = simulator::seeds(2, |seed| {
         let (mut rng, mut state) = (Rng::new(seed), State::new(scenario));
         for _ in 0..1000 {
             // One step in a hundred changes the configuration.
@@ -344,7 +344,7 @@ fn invariants_hold_on_long_random_walks() {
     });
     let complete: usize = walks.iter().sum();
     assert_choice(
-        sim::has_few_seeds() || 4 * complete >= walks.len(),
+        simulator::has_few_seeds() || 4 * complete >= walks.len(),
         "one walk in four completes",
     );
 }
@@ -373,7 +373,7 @@ fn invariants_hold_when_shard_skips_a_group() {
 #[test]
 fn invariants_hold_while_changes_overtake_migrations() {
     let scenario = Scenario { groups: 4, shards: 2, clients: 2, requests: 3, changes: &[] };
-    sim::seeds(20, |seed| {
+    simulator::seeds(20, |seed| {
         let (mut rng, mut state, mut stalled) = (Rng::new(seed), State::new(scenario), Gid::NONE);
         for step in 0..1000 {
             let gid = Gid(1 + rng.below(4) as u32);

@@ -2,6 +2,7 @@
 //!
 //! `Harness::new(2, &[1, 2])` is at configuration 1, with shard 0 at group 1 and shard 1 at group 2.
 
+use layer_suites::direct::{drive, joining};
 use paxosrsm::StateMachine;
 use shardkv::{
     Command, ConfigNum, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
@@ -14,7 +15,6 @@ use shardkv::{
 };
 use shardmaster::Change;
 use table::Write;
-use testkit::direct::{drive, joining};
 
 use crate::{
     fixture::{Harness, b, expired, pending_migrations, value},
@@ -203,7 +203,7 @@ fn chunk_of_another_configuration_or_cursor_is_refused() {
     assert_eq!(harness.install(Gid(2), &other_config, &last), Response::Refused);
     let other_cursor = IncomingShard { cursor: TransferCursor::Sessions(1), ..awaited };
     assert_eq!(harness.install(Gid(2), &other_cursor, &last), Response::Refused);
-    sim::assert_same!(*harness.group(2), before, "a refused chunk has changed the group");
+    simulator::assert_same!(*harness.group(2), before, "a refused chunk has changed the group");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Runs whose sizes, workload and faults are drawn from the seed.
 
-use testkit::simulation::{
+use layer_suites::simulation::{
     random_runs::{run, run_seeds},
     shard::{Params, params::random_plan, random_run::run_shards},
     sim_cluster::scenario,

@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, error::Error};
 
 use goldenscript::{Command as Line, Runner};
+use layer_suites::direct::joining;
 use paxosrsm::Service;
 use protocol::Time;
 use shardkv::{
@@ -13,7 +14,6 @@ use shardkv::{
     internals::{Migrator, MigratorReply, MigratorRequest, Requests},
     task::Task,
 };
-use testkit::direct::joining;
 
 use crate::fixture::{Harness, append, id, value, write};
 
@@ -165,5 +165,5 @@ fn golden_scripts_match() {
         migrators: BTreeMap::new(),
         now: Time::ZERO,
     };
-    sim::run_scripts("tests/scripts", runner);
+    simulator::run_scripts("tests/scripts", runner);
 }

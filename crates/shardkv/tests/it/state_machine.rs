@@ -90,7 +90,7 @@ fn request_to_wrong_group_changes_nothing() {
     let before = group.clone();
     for key in ["1k", "3k"] {
         assert_eq!(write(&mut group, id(1, 1), put(key, "x")), wrong_group(1), "{key}");
-        sim::assert_same!(group, before, "the write of {key} has changed the group");
+        simulator::assert_same!(group, before, "the write of {key} has changed the group");
         assert!(matches!(group.query(Query::Get(b(key))), QueryResult::WrongGroup(_)));
     }
     assert_eq!(write(&mut group, id(1, 1), append("0k", "a")), written(1));
@@ -143,7 +143,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
     ];
     for (index, command) in invalid.into_iter().enumerate() {
         assert_eq!(group.apply(command), Response::Refused, "case {index}");
-        sim::assert_same!(group, before, "case {index} has changed the group");
+        simulator::assert_same!(group, before, "case {index} has changed the group");
     }
     assert_eq!(write(&mut group, id(1, 1), Op::Put(long(MAX_KEY), long(MAX_VALUE))), written(1));
 }
@@ -224,7 +224,10 @@ fn snapshot_shares_the_sessions_of_unchanged_shards() {
         group.shard_for_key(key)?.sessions().get(id(1, 1).client).map(std::ptr::from_ref)
     };
     let is_shared = address(&snapshot, b"0idle") == address(&group, b"0idle");
-    sim::assert_choice(is_shared, "a snapshot does not copy the sessions of an unchanged shard");
+    simulator::assert_choice(
+        is_shared,
+        "a snapshot does not copy the sessions of an unchanged shard",
+    );
     assert_ne!(address(&snapshot, b"1active"), address(&group, b"1active"));
 }
 

@@ -8,13 +8,13 @@ use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardmaster::Change;
 
+use layer_suites::direct::{joining, trace::describe_command};
 use shardkv::{
     Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
     Version, WrongGroup,
     internals::{TransferChunk, TransferCursor, TransferItem},
 };
 use table::{Entry, Write};
-use testkit::direct::{joining, trace::describe_command};
 
 use crate::fixture::{
     Harness, Op, append, b, expired, id, pending_migrations, put, value, write, write_command,
@@ -60,13 +60,13 @@ impl Writers {
         let first_incomplete = seq - self.rng.below(seq.min(4));
         let command = write_command(id, first_incomplete, self.op(key));
         let response = group.apply(command.clone());
-        sim::event!("{} gets {}: {response:?}", group.gid(), describe_command(&command));
+        simulator::event!("{} gets {}: {response:?}", group.gid(), describe_command(&command));
     }
 }
 
 fn random_migration(seed: u64, snapshots: bool) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
-    testkit::direct::random_migration(seed, snapshots, move |harness| writers.write(harness))
+    layer_suites::direct::random_migration(seed, snapshots, move |harness| writers.write(harness))
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn dropped_shard_is_freed_in_batches() {
     let remaining = [(); 3]
         .map(|()| apply(Command::Migrator(MigratorCommand::FreeDropped { shard, config })).0);
     assert!(remaining[0] < Some(2500), "no key was freed");
-    sim::assert_choice(remaining == [Some(1500), Some(500), None], "a batch has 1,000 keys");
+    simulator::assert_choice(remaining == [Some(1500), Some(500), None], "a batch has 1,000 keys");
 }
 
 /// Returns a group that has copied one key of shard 0, and the cursor of the copy.
@@ -338,13 +338,13 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         // The valid item before it must not be installed either.
         let response = install(&mut group, &cursor, TransferCursor::End, vec![key("0b", 2), item]);
         assert_eq!(response, Response::Refused, "case {index}");
-        sim::assert_same!(group, before, "case {index} changed something");
+        simulator::assert_same!(group, before, "case {index} changed something");
     }
     assert_eq!(
         install(&mut group, &cursor, TransferCursor::Start, vec![key("1a", 2)]),
         Response::Refused
     );
-    sim::assert_same!(group, before, "a refused restart discarded the copy");
+    simulator::assert_same!(group, before, "a refused restart discarded the copy");
     let valid = vec![key("0b", 2), TransferItem::LastVersions(Version(3), Version(3), None)];
     assert_eq!(install(&mut group, &cursor, TransferCursor::End, valid), Response::Ok);
     assert_eq!(value(&group, "0b"), Some(b("v")));
@@ -392,7 +392,7 @@ fn replayed_migration_commands_change_nothing() {
         let name = describe_command(&command);
         let response = harness.group(gid).apply(command);
         assert!(matches!(response, Response::Ok | Response::Refused), "{name}: {response:?}");
-        sim::assert_same!(harness.groups, before, "{name} has changed group {gid} again");
+        simulator::assert_same!(harness.groups, before, "{name} has changed group {gid} again");
     }
     assert_eq!(value(harness.group(2), "0k"), Some(b("x")));
 }
@@ -438,7 +438,7 @@ fn copy_is_exact_despite_chunks_read_at_different_versions() {
         let [first, second] = if is_early_first { [early, late] } else { [late, early] };
         assert_eq!(harness.install(Gid(2), &incoming, &first), Response::Ok);
         let is_ok = harness.install(Gid(2), &incoming, &second) == Response::Ok;
-        sim::assert_choice(is_ok, "a chunk that ends at the copy's cursor gets Ok");
+        simulator::assert_choice(is_ok, "a chunk that ends at the copy's cursor gets Ok");
         // This also compares the two copies.
         harness.finish_migrations();
         assert!(harness.group(2).is_serving(ShardId(0)));
@@ -447,14 +447,14 @@ fn copy_is_exact_despite_chunks_read_at_different_versions() {
 
 #[test]
 fn shard_arrives_intact_despite_writes_and_reordering() {
-    sim::seeds(25, |seed| drop(random_migration(seed, false)));
+    simulator::seeds(25, |seed| drop(random_migration(seed, false)));
 }
 
 #[test]
 fn restoring_snapshot_during_migration_changes_nothing() {
-    sim::seeds(3, |seed| {
+    simulator::seeds(3, |seed| {
         let [found, expected] = [true, false].map(|snapshots| random_migration(seed, snapshots));
-        sim::assert_same!(
+        simulator::assert_same!(
             found,
             expected,
             "deterministic apply: restarts change how the groups end"

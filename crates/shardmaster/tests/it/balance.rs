@@ -74,8 +74,8 @@ fn every_small_assignment_is_balanced_with_the_fewest_moves() {
             // Three bits select the groups, and two more bits the owner of each shard.
             let groups = (1..=3).filter(|gid| (number >> (gid - 1)) & 1 == 1).map(Gid).collect();
             let before = Vec::from_iter((0..shards).map(|at| Gid((number >> (3 + 2 * at)) & 3)));
-            sim::begin_run();
-            sim::event!(
+            simulator::begin_run();
+            simulator::event!(
                 "balance the owners {:?} among the groups {:?}",
                 ids(&before),
                 ids(&groups)
@@ -83,10 +83,10 @@ fn every_small_assignment_is_balanced_with_the_fewest_moves() {
             let [after, again] = ["one", "another"].map(|replica| {
                 let mut owners = before.clone();
                 balance(&mut owners, &groups);
-                sim::event!("  {replica} replica gets {:?}", ids(&owners));
+                simulator::event!("  {replica} replica gets {:?}", ids(&owners));
                 owners
             });
-            sim::assert_same!(after, again, "{REPLICAS_DIFFER}");
+            simulator::assert_same!(after, again, "{REPLICAS_DIFFER}");
             assert_balanced(&before, &after, &groups);
         }
     }
@@ -95,7 +95,7 @@ fn every_small_assignment_is_balanced_with_the_fewest_moves() {
 /// Covers several groups in one change, more groups than shards, no group, and manual moves.
 #[test]
 fn balancing_is_deterministic_even_and_minimal() {
-    sim::seeds(100, |seed| {
+    simulator::seeds(100, |seed| {
         let mut rng = Rng::new(seed);
         let (shards, max_gid) = (rng.range(1, 40), rng.range(1, 20));
         let mut master = ShardMaster::new(Scheme::HashTag, shards as u16);
@@ -110,21 +110,25 @@ fn balancing_is_deterministic_even_and_minimal() {
             };
             let mut before = owners(master.latest());
             match &change {
-                Change::Move(shard, to) => sim::event!("move {shard} to {to}"),
-                Change::Join(_) => sim::event!("the groups {gids:?} join"),
-                _ => sim::event!("the groups {gids:?} leave"),
+                Change::Move(shard, to) => simulator::event!("move {shard} to {to}"),
+                Change::Join(_) => simulator::event!("the groups {gids:?} join"),
+                _ => simulator::event!("the groups {gids:?} leave"),
             }
             let response = apply(&mut master, change.clone());
             let after = owners(master.latest());
             match &response {
-                Response::Refused(refusal) => sim::event!("  refused: {refusal}"),
-                _ => sim::event!("  the owners are {:?}", ids(&after)),
+                Response::Refused(refusal) => simulator::event!("  refused: {refusal}"),
+                _ => simulator::event!("  the owners are {:?}", ids(&after)),
             }
-            sim::assert_same!(apply(&mut replica, change.clone()), response, "{REPLICAS_DIFFER}");
-            sim::assert_same!(owners(replica.latest()), after, "{REPLICAS_DIFFER}");
+            simulator::assert_same!(
+                apply(&mut replica, change.clone()),
+                response,
+                "{REPLICAS_DIFFER}"
+            );
+            simulator::assert_same!(owners(replica.latest()), after, "{REPLICAS_DIFFER}");
             match (response, change) {
                 (Response::Refused(_), _) => {
-                    sim::assert_same!(
+                    simulator::assert_same!(
                         after,
                         before,
                         "fewest moves: a refused change has moved a shard"
@@ -132,7 +136,11 @@ fn balancing_is_deterministic_even_and_minimal() {
                 }
                 (_, Change::Move(shard, to)) => {
                     before[usize::from(shard.0)] = to;
-                    sim::assert_same!(after, before, "fewest moves: exactly {shard} had to move");
+                    simulator::assert_same!(
+                        after,
+                        before,
+                        "fewest moves: exactly {shard} had to move"
+                    );
                 }
                 _ => {
                     // An accepted join adds all of `gids`, and an accepted leave removes them all.
@@ -142,7 +150,7 @@ fn balancing_is_deterministic_even_and_minimal() {
             }
             assert!(master.latest().groups.keys().eq(&groups));
         }
-        sim::assert_same!(
+        simulator::assert_same!(
             master,
             replica,
             "deterministic apply: two replicas end in different states"

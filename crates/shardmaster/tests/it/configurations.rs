@@ -304,7 +304,7 @@ fn invalid_and_stale_reports_are_ignored() {
     assert_applied(&mut master, join(&[1]));
     let before = master.clone();
     report(&mut master, 9, 1, &[(0, 7)]);
-    sim::assert_same!(master, before, "reports of an unknown group are ignored");
+    simulator::assert_same!(master, before, "reports of an unknown group are ignored");
     report(&mut master, 1, 1, &[]);
     report(&mut master, 1, 0, &[]);
     let QueryResult::Overview(overview) = master.query(Query::Overview) else {
@@ -321,7 +321,7 @@ fn full_history_refuses_changes_and_names_the_slowest_group() {
     move_until(&mut master, MAX_CONFIGS);
     let is_lowest =
         apply(&mut master, join(&[3])) == Response::Refused(Refusal::HistoryFull(Gid(1)));
-    sim::assert_choice(is_lowest, "the lowest id is named among equally slow groups");
+    simulator::assert_choice(is_lowest, "the lowest id is named among equally slow groups");
     report(&mut master, 1, 2, &[]);
     assert_refused(&mut master, join(&[3]), Refusal::HistoryFull(Gid(2)));
     assert_applied(&mut master.clone(), leave(&[1]));

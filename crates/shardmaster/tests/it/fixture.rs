@@ -45,7 +45,7 @@ pub fn assert_applied(master: &mut ShardMaster, change: Change) -> ShardMap {
 pub fn assert_refused(master: &mut ShardMaster, change: Change, reason: Refusal) {
     let before = master.clone();
     assert_eq!(apply(master, change), Response::Refused(reason));
-    sim::assert_same!(*master, before, "a refused change must not modify the state");
+    simulator::assert_same!(*master, before, "a refused change must not modify the state");
 }
 
 /// Reports that group `gid` has all its shards of configuration `installed`. `load` has pairs of

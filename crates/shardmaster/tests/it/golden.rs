@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use paxosrsm::{ClientId, Service, conformance};
 use protocol::{Gid, NodeId};
-use sim::Golden;
+use simulator::Golden;
 
 use crate::fixture::{assert_applied, join, leave, members, report};
 use shardmaster::{
@@ -134,7 +134,7 @@ fn query_results() -> Vec<QueryResult> {
 fn encodings_match_golden_bytes() {
     let mut golden = Golden::new("tests/golden/formats.txt");
     golden.section("commands, as logged inside a session command");
-    let variants = sim::variants!(Command:
+    let variants = simulator::variants!(Command:
         "join" => Command::Change(Change::Join(_)),
         "leave" => Command::Change(Change::Leave { .. }),
         "move" => Command::Change(Change::Move(..)),
@@ -149,7 +149,7 @@ fn encodings_match_golden_bytes() {
     );
     golden.add_messages(&commands(), variants);
     golden.section("responses, as cached in the session table of a snapshot");
-    let variants = sim::variants!(Response:
+    let variants = simulator::variants!(Response:
         "changed" => Response::Changed(_),
         "ok" => Response::Ok,
         "registered" => Response::Registered(_),
@@ -184,7 +184,7 @@ fn encodings_match_golden_bytes() {
     golden.section("snapshot of a shardmaster, without the session table");
     let master = master();
     let snapshot = master.snapshot().into_bytes();
-    sim::assert_same!(
+    simulator::assert_same!(
         conformance::restore::<ShardMaster>(&Bytes::from(snapshot.clone())),
         Some(master)
     );
@@ -205,7 +205,7 @@ fn shardmaster_passes_state_machine_suite() {
 
 fn add_queries(golden: &mut Golden) {
     golden.section("queries");
-    let variants = sim::variants!(Query:
+    let variants = simulator::variants!(Query:
         "map" => Query::Map(_),
         "next config" => Query::NextConfig { .. },
         "installed" => Query::Installed(_),
@@ -215,7 +215,7 @@ fn add_queries(golden: &mut Golden) {
     );
     golden.add_messages(&queries(), variants);
     golden.section("query results");
-    let variants = sim::variants!(QueryResult:
+    let variants = simulator::variants!(QueryResult:
         "map result" => QueryResult::Map(_),
         "config discarded" => QueryResult::ConfigDiscarded(_),
         "next config result" => QueryResult::NextConfig(..),

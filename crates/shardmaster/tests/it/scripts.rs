@@ -54,5 +54,7 @@ impl Runner for Harness {
 
 #[test]
 fn golden_scripts_match_recorded_output() {
-    sim::run_scripts("tests/scripts", || Harness { master: ShardMaster::new(Scheme::HashTag, 6) });
+    simulator::run_scripts("tests/scripts", || Harness {
+        master: ShardMaster::new(Scheme::HashTag, 6),
+    });
 }

@@ -1,8 +1,8 @@
 //! Coordinators against in-memory groups: late requests, reused ids and the time of acknowledgment.
 //! A key's first digit is its shard.
 
+use layer_suites::b;
 use shardkv::task::Task;
-use testkit::b;
 use txn2pc::{
     AckAt, Command, Compare, MiniTransaction, Op, ShardId, StartTimestamp,
     internals::{Call, Coordinator, Decision},

@@ -2,16 +2,16 @@
 //!
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
+use layer_suites::{
+    b,
+    direct::clerk::{clerk, expect_send, first_map, replied, second_map},
+};
 use paxosrsm::{Codec, RequestError, clerk::AttemptResult};
 use shardkv::{
     ClientId, ConfigNum, Gid, WrongGroup,
     internals::{Attempt, RefusalReason, Step},
 };
 use table::MAX_VALUE;
-use testkit::{
-    b,
-    direct::clerk::{clerk, expect_send, first_map, replied, second_map},
-};
 use txn2pc::{
     Command, Op, Query, QueryResult, Response, ShardId, StartTimestamp, TxnId,
     layer::{ShardReply, ShardRequest, TxnStart},

@@ -1,8 +1,8 @@
 //! The rules by which a coordinator and a resolver decide, with the replies of two shards given.
 
+use layer_suites::direct::{clerk::first_map, describe_request, describe_result, shards_of};
 use protocol::Time;
 use shardkv::task::{Input, Task};
-use testkit::direct::{clerk::first_map, describe_request, describe_result, shards_of};
 use txn2pc::{
     AbortReason, AckAt, GlobalTxnStatus, Op, OpResult, QueryResult, Response, ShardId,
     StartTimestamp,
@@ -26,7 +26,7 @@ fn run(
     shards_per_group: usize,
     mut answer: impl FnMut(&str, usize) -> Option<RequestResult>,
 ) -> Vec<&'static str> {
-    sim::begin_run();
+    simulator::begin_run();
     let by_owner = |shards: &[ShardId]| shards.chunks(shards_per_group).map(Vec::from).collect();
     let (mut requests, mut unanswered) =
         (driver.step(Time::ZERO, Input::Wake, &by_owner), Vec::new());
@@ -36,7 +36,7 @@ fn run(
         let (name, shard) = (describe_request(&request), shards_of(&request)[0]);
         let result = answer(name, shard.0.into());
         let reply = result.as_ref().map_or("no reply yet".into(), describe_result);
-        sim::event!("{name} at {shard}: {reply}");
+        simulator::event!("{name} at {shard}: {reply}");
         match result {
             Some(result) => requests.extend(driver.step(
                 Time::ZERO,

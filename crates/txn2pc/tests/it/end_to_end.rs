@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use testkit::{Layer, TestCluster, b};
+use layer_suites::{Layer, TestCluster, b};
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{
     AbortReason, AckAt, Client, Command, Compare, Error, GlobalTxnStatus, MiniTransaction, Op,

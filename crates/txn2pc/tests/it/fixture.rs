@@ -1,16 +1,16 @@
 //! Test helpers that build transactions and commands.
 
 use bytes::Bytes;
+use layer_suites::b;
 use paxosrsm::StateMachine;
 use shardkv::{ClientId, MigratorCommand, SeqNum, WriteRequest};
 use shardmaster::ExpiredClients;
-use testkit::b;
 use txn2pc::{
     Command, MiniTransaction, Op, OpResult, Participant, Query, QueryResult, Response, ShardId,
     StartTimestamp, TxnId, Version, layer::Outcome,
 };
 
-pub type Harness = testkit::direct::Harness<Participant>;
+pub type Harness = layer_suites::direct::Harness<Participant>;
 
 pub const fn id(client: u64, seq: u64) -> TxnId {
     TxnId { client: ClientId::lowest(client), seq: SeqNum(seq) }

@@ -1,5 +1,6 @@
 //! What the leader of a group admits when the memory is full. A key's first digit is its shard.
 
+use layer_suites::b;
 use paxosrsm::{
     Codec, RequestError, StateMachine,
     core::{Config, Replica},
@@ -10,8 +11,7 @@ use paxosrsm::{
 };
 use protocol::{DurableCore, Lsn, NodeId};
 use shardkv::{SeqNum, WriteRequest, internals::CloseRequest, layer::ClosedRequests};
-use sim::Driver;
-use testkit::b;
+use simulator::Driver;
 use txn2pc::{Command, Expiry, Op, Participant, ShardId, internals::Decision};
 
 use crate::fixture::{Harness, body, exec_command, expire_below, id, prepare_command};

@@ -5,14 +5,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use layer_suites::{add_messages, b, direct::pending_migrations};
 use paxosrsm::{StateMachine, conformance, memory::Space};
 use shardkv::{
     ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup, internals::TransferCursor,
     layer::ClosedRequests,
 };
-use sim::Golden;
+use simulator::Golden;
 use table::{Timestamp, Write};
-use testkit::{add_messages, b, direct::pending_migrations};
 use txn2pc::{
     AbortReason, Command, Compare, Expiry, MiniTransaction, Op, OpResult, Participant, Query,
     QueryResult, ReadResult, Response, ShardId, StartTimestamp, Token, Version,
@@ -216,7 +216,7 @@ fn query_results() -> Vec<QueryResult> {
 
 fn check_commands(golden: &mut Golden) {
     golden.section("commands");
-    let variants = sim::variants!(Command:
+    let variants = simulator::variants!(Command:
         "exec" => Command::Exec { .. },
         "prepare" => Command::Prepare { .. },
         "decide" => Command::Decide { .. },
@@ -227,7 +227,7 @@ fn check_commands(golden: &mut Golden) {
     );
     add_messages(golden, &commands(), variants);
     golden.section("responses");
-    let variants = sim::variants!(Response:
+    let variants = simulator::variants!(Response:
         "outcome" => Response::Outcome(_),
         "wrong group" => Response::WrongGroup(_),
         "blocked" => Response::Blocked(_),
@@ -247,7 +247,7 @@ fn check_commands(golden: &mut Golden) {
 
 fn check_queries(golden: &mut Golden) {
     golden.section("queries");
-    let variants = sim::variants!(Query:
+    let variants = simulator::variants!(Query:
         "query read" => Query::Read(_),
         "query txn status" => Query::TxnStatus(..),
         "query read for update" => Query::ReadForUpdate(..),
@@ -261,7 +261,7 @@ fn check_queries(golden: &mut Golden) {
     );
     add_messages(golden, &all_queries(), variants);
     golden.section("query results");
-    let variants = sim::variants!(QueryResult:
+    let variants = simulator::variants!(QueryResult:
         "result read" => QueryResult::Read(_),
         "result wrong group" => QueryResult::WrongGroup(_),
         "result blocked" => QueryResult::Blocked(_),

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use layer_suites::{Layer, Parts, TestCluster, b};
 use paxosrsm::{StateMachine, consensus::MAX_COMMAND_BYTES};
 use protocol::codec;
 use shardkv::{
@@ -16,7 +17,6 @@ use shardkv::{
     layer::{Attachment, ClosedRequests},
 };
 use table::{MAX_VALUE, Timestamp};
-use testkit::{Layer, Parts, TestCluster, b};
 use txn2pc::{
     AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, Response, ShardId,
     StartTimestamp, internals::Vote, layer::Outcome,

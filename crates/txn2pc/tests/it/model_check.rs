@@ -1,10 +1,10 @@
-//! Model check of one transaction over two groups. [`testkit::direct::txn_model`] has the model.
+//! Model check of one transaction over two groups. [`layer_suites::direct::txn_model`] has the model.
 
-use sim::explore;
-use testkit::direct::txn_model::Limits;
+use layer_suites::direct::txn_model::Limits;
+use simulator::explore;
 use txn2pc::{AckAt, Participant};
 
-type World = testkit::direct::txn_model::World<Participant>;
+type World = layer_suites::direct::txn_model::World<Participant>;
 
 /// Searches all schedules within `limits`. Some must commit, and some must abort.
 fn search(ack_at: AckAt, limits: Limits) {
@@ -29,19 +29,19 @@ fn resolver_races_with_coordinator() {
 fn message_is_lost_or_participant_crashes_at_every_step() {
     for ack_at in [AckAt::Votes, AckAt::DecisionLogged] {
         search(ack_at, Limits { losses: 1, ..Limits::default() });
-        search(ack_at, Limits { crashes: 1 + u8::from(sim::is_soak()), ..Limits::default() });
+        search(ack_at, Limits { crashes: 1 + u8::from(simulator::is_soak()), ..Limits::default() });
     }
 }
 
 #[test]
 fn participant_votes_no_and_client_continues() {
-    let resolvers = sim::is_soak().into();
+    let resolvers = simulator::is_soak().into();
     search(AckAt::Votes, Limits { votes_no: true, resolvers, ..Limits::default() });
 }
 
 #[test]
 fn leader_refuses_prepare_without_voting() {
-    let resolvers = sim::is_soak().into();
+    let resolvers = simulator::is_soak().into();
     search(AckAt::Votes, Limits { refusals: 1, resolvers, ..Limits::default() });
 }
 
@@ -53,7 +53,7 @@ fn coordinator_aborts_without_a_vote_while_a_resolver_runs() {
 
 #[test]
 fn client_expires_and_is_forgotten() {
-    let resolvers = sim::is_soak().into();
+    let resolvers = simulator::is_soak().into();
     search(AckAt::Votes, Limits { expiry: true, resolvers, ..Limits::default() });
 }
 

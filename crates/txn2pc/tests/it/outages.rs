@@ -2,16 +2,16 @@
 //! shard.
 
 use futures_util::FutureExt;
+use layer_suites::{
+    Layer, TestCluster, b,
+    direct::{deliver, shards_of},
+};
 use paxosrsm::StateMachine;
 use shardkv::{
     ClientId, Gid,
     task::{Input, Task},
 };
 use shardmaster::{Change, Scheme};
-use testkit::{
-    Layer, TestCluster, b,
-    direct::{deliver, shards_of},
-};
 use tokio::time::Instant;
 use txn2pc::{
     AckAt, Error, GlobalTxnStatus, Op, Query, QueryResult, ShardId, StartTimestamp, TxnHandle,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use testkit::{
+use layer_suites::{
     Layer,
     simulation::{
         random_runs::{run, run_seeds, with_drift},
@@ -64,9 +64,9 @@ const OUTAGE_PROBES: &[&str] = &[
 #[test]
 fn transactions_survive_outages_that_outlast_every_timeout() {
     let runs = run_seeds(20, run_outage, OUTAGE_PROBES);
-    for label in OUTAGE_PROBES.iter().filter(|_| !sim::has_few_seeds()) {
+    for label in OUTAGE_PROBES.iter().filter(|_| !simulator::has_few_seeds()) {
         let is_reached = runs.iter().any(|(probes, _)| probes.count(label) > 0);
-        sim::assert_choice(is_reached, &format!("some run counts `{label}`"));
+        simulator::assert_choice(is_reached, &format!("some run counts `{label}`"));
     }
 }
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use layer_suites::{Layer, SHARDS, TestCluster, b};
 use shardkv::{Gid, SeqNum};
 use shardmaster::{Change, Scheme, limits::MAX_SHARDS};
 use table::MAX_VALUE;
-use testkit::{Layer, SHARDS, TestCluster, b};
 use txn2pc::{
     AbortReason, Client, Command, Compare, Error, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
     Query, QueryResult, Response, ShardId, TxnId, Version,

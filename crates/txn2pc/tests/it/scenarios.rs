@@ -1,4 +1,4 @@
-//! Simulations of the whole store that follow a script; see `testkit::simulation::scenarios`.
+//! Simulations of the whole store that follow a script; see `layer_suites::simulation::scenarios`.
 
 mod basics;
 mod closing;

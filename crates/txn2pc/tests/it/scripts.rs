@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, error::Error};
 
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Command as Line, Runner};
+use layer_suites::direct::{describe_request, describe_result, shards_of};
 use paxosrsm::StateMachine;
 use shardkv::Gid;
 use shardmaster::Change;
-use testkit::direct::{describe_request, describe_result, shards_of};
 use txn2pc::{
     AckAt, Command, MiniTransaction, Op, ShardId, StartTimestamp, TxnId,
     internals::{Call, Coordinator, Resolver},
@@ -176,5 +176,5 @@ impl Runner for ScriptRunner {
 
 #[test]
 fn golden_scripts_match() {
-    sim::run_scripts("tests/scripts", ScriptRunner::new);
+    simulator::run_scripts("tests/scripts", ScriptRunner::new);
 }

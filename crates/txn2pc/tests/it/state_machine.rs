@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use layer_suites::b;
 use paxosrsm::{
     StateMachine,
     memory::{Priority, Space},
@@ -12,7 +13,6 @@ use paxosrsm::{
 use shardkv::{ConfigNum, Gid, WrongGroup};
 use shardmaster::Scheme;
 use table::{MAX_KEY, MAX_VALUE};
-use testkit::b;
 use txn2pc::{
     AbortReason, Command, Compare, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
     Participant, Query, QueryResult, ReadResult, Response, ShardId, TxnId, Version,
@@ -155,7 +155,7 @@ fn request_to_wrong_group_changes_nothing() {
     for keys in [["1k", "3k"], ["0k", "1k"], ["3k", "2k"]] {
         let ops = keys.map(|key| (key, Op::Put(b("x"))));
         assert_eq!(exec(&mut group, id(1, 1), body(&ops)), wrong_group(1), "{keys:?}");
-        sim::assert_same!(group, before, "the write of {keys:?} has changed the group");
+        simulator::assert_same!(group, before, "the write of {keys:?} has changed the group");
         let keys = keys.map(b).to_vec();
         assert!(matches!(group.query(Query::Read(keys)), QueryResult::WrongGroup(_)));
     }
@@ -276,7 +276,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
     ];
     for (index, command) in invalid.into_iter().enumerate() {
         assert_eq!(group.apply(command), Response::Refused, "case {index}");
-        sim::assert_same!(group, before, "case {index} has changed the group");
+        simulator::assert_same!(group, before, "case {index} has changed the group");
     }
     assert!(matches!(group.apply(prepare_with(&[0, 1])), Response::Votes(_)));
     let mut harness = Harness::with_scheme(Scheme::HashTag, 512, &[1]);

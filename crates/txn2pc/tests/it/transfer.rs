@@ -3,6 +3,7 @@
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
+use layer_suites::b;
 use paxosrsm::{Service, StateMachine, state_machine::encode};
 use protocol::Rng;
 use shardkv::{
@@ -10,7 +11,6 @@ use shardkv::{
     internals::{TransferChunk, TransferCursor, TransferItem},
 };
 use table::Write;
-use testkit::b;
 use txn2pc::{
     Command, MiniTransaction, Op, Query, QueryResult, Response, ShardId, StartTimestamp, TxnId,
     internals::{Decision, ShardTxnsItem},
@@ -63,7 +63,10 @@ impl Writers {
         let body = MiniTransaction::single(key.clone(), self.op());
         let participants = vec![ShardId(0)];
         let is_prepare = self.rng.chance(200);
-        sim::event!("{id} is {} on key {key:?}", if is_prepare { "prepared" } else { "executed" });
+        simulator::event!(
+            "{id} is {} on key {key:?}",
+            if is_prepare { "prepared" } else { "executed" }
+        );
         if is_prepare {
             let (participants, start) = (participants.clone(), StartTimestamp(seq).into());
             group.apply(Command::Prepare {
@@ -82,7 +85,7 @@ impl Writers {
             && let Some(id) = self.prepared.pop()
         {
             let (shard, commit) = (ShardId(0), self.rng.chance(500));
-            sim::event!("{id} gets its {}", if commit { "commit" } else { "abort" });
+            simulator::event!("{id} gets its {}", if commit { "commit" } else { "abort" });
             let decisions = vec![Decision { id, shard, commit, participants }];
             group.apply(Command::Decide { decisions, can_wait: false });
         }
@@ -91,7 +94,7 @@ impl Writers {
 
 fn random_migration(seed: u64, snapshots: bool) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
-    testkit::direct::random_migration(seed, snapshots, move |harness| writers.write(harness))
+    layer_suites::direct::random_migration(seed, snapshots, move |harness| writers.write(harness))
 }
 
 #[test]
@@ -171,7 +174,11 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
         // The valid item before it must not be installed either.
         let chunk = chunk(vec![valid.clone(), invalid]);
         assert_eq!(harness.install(Gid(2), &incoming, &chunk), shardkv::Response::Refused);
-        sim::assert_same!(*harness.group(2), before, "the refused chunk has changed the group");
+        simulator::assert_same!(
+            *harness.group(2),
+            before,
+            "the refused chunk has changed the group"
+        );
     }
     assert_eq!(harness.install(Gid(2), &incoming, &chunk(vec![valid])), shardkv::Response::Ok);
     for key in ["0w", "0r"] {
@@ -181,14 +188,14 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
 
 #[test]
 fn shard_arrives_intact_despite_writes_and_reordering() {
-    sim::seeds(25, |seed| drop(random_migration(seed, false)));
+    simulator::seeds(25, |seed| drop(random_migration(seed, false)));
 }
 
 #[test]
 fn restoring_snapshot_during_migration_changes_nothing() {
-    sim::seeds(3, |seed| {
+    simulator::seeds(3, |seed| {
         let [found, expected] = [true, false].map(|snapshots| random_migration(seed, snapshots));
-        sim::assert_same!(
+        simulator::assert_same!(
             found,
             expected,
             "deterministic apply: restarts change how the groups end"

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use layer_suites::b;
 use table::{MAX_VALUE, Timestamp, Write};
-use testkit::b;
 use txn2pc::{
     AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult, Token, Version,
     internals::{Plan, plan},

@@ -3,6 +3,7 @@
 use std::{fmt::Debug, time::Duration};
 
 use bytes::Bytes;
+use layer_suites::b;
 use paxosrsm::{
     Codec, RequestError,
     core::{Config, Replica},
@@ -11,9 +12,8 @@ use paxosrsm::{
     snapshot::Restored,
 };
 use protocol::{DurableCore, Lsn, NodeId};
-use sim::Driver;
+use simulator::Driver;
 use table::MAX_VALUE;
-use testkit::b;
 use txn2pc::{
     Command, Op, Participant, Query, QueryResult, ReadResult, Response, ShardId, StartTimestamp,
     Version,
@@ -26,7 +26,7 @@ use crate::fixture::{
 
 /// The driver's events show only the bytes of a request.
 fn encoded(request: &(impl Codec + Debug)) -> Bytes {
-    sim::event!("the next request is {request:?}");
+    simulator::event!("the next request is {request:?}");
     request.to_bytes()
 }
 
@@ -35,7 +35,7 @@ struct Leader(Driver<Replica<SingleNode>>);
 impl Leader {
     /// Creates a leader at which transaction 1 has prepared a write of `0a`.
     fn new() -> Self {
-        sim::begin_run();
+        simulator::begin_run();
         let (me, restored) = (NodeId(1), Restored::initial(Harness::new(1, &[1]).group(1).clone()));
         let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
         let replica = Replica::new(Config::new(me), consensus, restored);
@@ -298,7 +298,7 @@ fn one_of_two_transactions_with_equal_timestamps_wins() {
         leader.fences_within(Duration::from_millis(100))
     });
     assert_ne!(does_waiter_win[0], does_waiter_win[1]);
-    sim::assert_choice(does_waiter_win[0], "the lower id wins between equal timestamps");
+    simulator::assert_choice(does_waiter_win[0], "the lower id wins between equal timestamps");
 }
 
 /// Returns a leader that tracks prepared transaction 2 without its lock on `0a`. An older reader
@@ -433,7 +433,7 @@ fn command_follows_the_delayed_decision_that_released_its_key() {
     leader.decide(2, true, true);
     leader.send(&exec_command(id(1, 3), 1, append("0a", "er")));
     assert_eq!(leader.take_result(next), found("newer", 3));
-    sim::assert_choice(leader.0.core().applied().0 == 5, "no command is proposed twice");
+    simulator::assert_choice(leader.0.core().applied().0 == 5, "no command is proposed twice");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The rules by which one shard votes and applies a decision.
 
+use layer_suites::b;
 use shardkv::SeqNum;
 use table::Write;
-use testkit::b;
 use txn2pc::{
     AbortReason, OpResult, ShardId, StartTimestamp, TxnId,
     internals::Vote,
@@ -82,7 +82,7 @@ fn decision_is_final_and_unlocks_and_only_a_commit_writes() {
 fn decision_with_wrong_participants_is_ignored() {
     let mut votes = prepared();
     assert_eq!(votes.decide(TXN, COMMIT, &SHARDS[..1], LIVE), (TxnStatus::Prepared, vec![]));
-    sim::assert_same!(votes, prepared(), "the record, the intent or the lock has changed");
+    simulator::assert_same!(votes, prepared(), "the record, the intent or the lock has changed");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use protocol::record::{decode, encode};
 use protocol::{NodeId, Rng};
-use sim::Golden;
+use simulator::Golden;
 use viewservice::{
     Incarnation, Join, JoinReply, Member, MemberAddr, Outage, Ping, PingReply, Reply, Request,
     RequestError, ServerStatus, Status, View, ViewNum, ViewRole,
@@ -52,7 +52,7 @@ fn golden_bytes_of_every_record() {
         Record::Checkpoint(ViewState::default()),
         Record::Checkpoint(state),
     ];
-    let variants = sim::variants!(Record:
+    let variants = simulator::variants!(Record:
         "incarnation issued" => Record::IncarnationIssued(_),
         "new view" => Record::NewView(_),
         "view adopted" => Record::ViewAdopted { .. },
@@ -129,7 +129,7 @@ fn golden_bytes_of_every_message() {
         Request::Get,
         Request::Status,
     ];
-    let variants = sim::variants!(Request:
+    let variants = simulator::variants!(Request:
         "join" => Request::Join(_),
         "ping" => Request::Ping(_),
         "get" => Request::Get,
@@ -137,7 +137,7 @@ fn golden_bytes_of_every_message() {
     );
     golden.add_messages(&requests, variants);
     golden.section("replies");
-    let variants = sim::variants!(Reply:
+    let variants = simulator::variants!(Reply:
         "join reply" => Reply::Join(Ok(_)),
         "join error" => Reply::Join(Err(_)),
         "ping reply" => Reply::Ping(Ok(_)),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use protocol::{DurableCore, Lsn, NodeId, Time};
-use sim::Driver;
+use simulator::Driver;
 use viewservice::{
     Incarnation, Join, JoinReply, Member, MemberAddr, PING_INTERVAL, Ping, Reply, Request,
     RequestError, SERVICE_NODE, Status, View, ViewNum, ViewService, internals::Record,
@@ -27,7 +27,7 @@ pub fn node(id: u16) -> NodeId {
 
 impl Harness {
     pub fn new() -> Self {
-        sim::begin_run();
+        simulator::begin_run();
         Self {
             driver: Self::recover(&[]),
             disk: Vec::new(),
@@ -163,7 +163,7 @@ impl Harness {
 
     /// Returns the current view.
     pub fn get(&mut self) -> View {
-        match sim::untraced(|| self.call(None, Request::Get)) {
+        match simulator::untraced(|| self.call(None, Request::Get)) {
             Reply::View(view) => view,
             other => panic!("unexpected reply: {other:?}"),
         }

@@ -34,7 +34,7 @@ fn request_for_another_node_is_rejected() {
         let reply = harness.call(peer, Request::Join(Join { node: node(2) }));
         assert_eq!(reply, Reply::Join(Err(RequestError::NodeMismatch)), "{peer:?}");
     }
-    sim::assert_same!(observable_state(&mut harness), before);
+    simulator::assert_same!(observable_state(&mut harness), before);
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn unissued_incarnation_is_rejected() {
     for ping in invalid {
         assert_eq!(harness.try_ping(ping.clone()), Err(RequestError::NeverIssued), "{ping:?}");
     }
-    sim::assert_same!(observable_state(&mut harness), before);
+    simulator::assert_same!(observable_state(&mut harness), before);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn join_is_rejected_while_node_id_in_use() {
     // A node id is in use for 150 ms after its last ping.
     harness.advance_ms(149);
     assert_eq!(harness.try_join(2), Err(RequestError::NodeIdInUse));
-    sim::assert_same!(observable_state(&mut harness), before, "no incarnation was issued");
+    simulator::assert_same!(observable_state(&mut harness), before, "no incarnation was issued");
     harness.advance_ms(1);
     assert_eq!(harness.try_join(2), Ok(Incarnation(3)));
     assert_eq!(harness.try_join(2), Ok(Incarnation(4)), "a repeated join issues another");
@@ -93,7 +93,7 @@ fn oversized_address_is_rejected() {
         assert_eq!(result.is_ok(), is_accepted, "{length} of {MAX_ADDR_LEN}");
         if !is_accepted {
             assert_eq!(result, Err(RequestError::TooLarge));
-            sim::assert_same!(observable_state(&mut harness), before);
+            simulator::assert_same!(observable_state(&mut harness), before);
         }
     }
 }
@@ -111,7 +111,7 @@ fn excess_server_is_rejected_until_eviction() {
     let mut excess = harness.make_ping(1, 2);
     excess.server.member.node = NodeId(last + 1);
     assert_eq!(harness.try_ping(excess), Err(RequestError::TooManyServers));
-    sim::assert_same!(observable_state(&mut harness), before);
+    simulator::assert_same!(observable_state(&mut harness), before);
     // Idle servers are evicted after 100 silent intervals; view members never are.
     harness.run_intervals(101, &[(1, 2), (2, 2)]);
     assert_eq!(harness.status().servers.len(), 2);

@@ -11,11 +11,11 @@ mod state;
 use std::{collections::BTreeSet, hash::Hash};
 
 use protocol::NodeId;
-use sim::Depth;
+use simulator::Depth;
 use state::{ModelState, NO_LOST_WRITES, NODES, Options, Step};
 use viewservice::{Member, MemberAddr, ViewNum, internals::Suspicions};
 
-impl sim::Model for ModelState {
+impl simulator::Model for ModelState {
     type Action = Step;
 
     fn actions(&self) -> Vec<Step> {
@@ -106,12 +106,12 @@ fn pair(options: Options) -> ModelState {
 /// Checks that all invariants hold, and that every primary/backup combination is reached.
 fn check(start: ModelState) {
     let mut pairs = BTreeSet::new();
-    let steps = match sim::depth() {
+    let steps = match simulator::depth() {
         Depth::Shallow => 8,
         Depth::Full => 10,
         Depth::Soak { .. } => 12,
     };
-    sim::explore(start, steps, |cluster| {
+    simulator::explore(start, steps, |cluster| {
         if let (Some(primary), Some(backup)) =
             (&cluster.disk.view.primary, &cluster.disk.view.backup)
         {
@@ -119,8 +119,8 @@ fn check(start: ModelState) {
         }
         cluster.violations.first().map_or(Ok(()), |invariant| Err((*invariant).into()))
     });
-    sim::assert_choice(
-        pairs.len() == 6 || sim::is_shallow(),
+    simulator::assert_choice(
+        pairs.len() == 6 || simulator::is_shallow(),
         "so few pings lead to each pair of primary and backup that the search reaches all",
     );
 }
@@ -144,11 +144,11 @@ fn model_check_detects_data_loss_by_faulty_servers() {
     let reused_incarnation = Options { reuses_incarnation: true, ..Options::default() };
     for options in [early_ack, reused_incarnation] {
         let mut violations = BTreeSet::new();
-        sim::explore(pair(options), 6, |cluster| {
+        simulator::explore(pair(options), 6, |cluster| {
             violations.extend(cluster.violations.iter().copied());
             Ok(())
         });
         let is_detected = violations == [NO_LOST_WRITES].into();
-        sim::assert_choice(is_detected, "a faulty server loses a write within six steps");
+        simulator::assert_choice(is_detected, "a faulty server loses a write within six steps");
     }
 }

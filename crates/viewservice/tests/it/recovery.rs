@@ -28,7 +28,7 @@ fn replay_of_the_log_gives_the_state_before_the_restart() {
     for step in steps {
         step(&mut harness);
         let replayed = ViewService::recover(harness.disk().to_vec()).expect("its own log is valid");
-        sim::assert_same!(replayed.state(), harness.core().state());
+        simulator::assert_same!(replayed.state(), harness.core().state());
     }
 }
 
@@ -67,7 +67,7 @@ fn checkpoint_never_splits_records_of_one_ping() {
         }
         let state = harness.core().state().clone();
         harness.restart_service();
-        sim::assert_same!(*harness.core().state(), state);
+        simulator::assert_same!(*harness.core().state(), state);
     }
     assert!(checkpoints > 0, "no log was truncated");
 }
@@ -81,7 +81,7 @@ fn primary_restarted_with_disk_resumes_if_view_is_unacknowledged() {
     let view = harness.restart_with_disk(1);
     assert_eq!((view.number, view.role(harness.member(1))), (ViewNum(3), ViewRole::Primary));
     let role = view.role(harness.member(2));
-    sim::assert_choice(role == ViewRole::Backup, "a resuming primary keeps its backup");
+    simulator::assert_choice(role == ViewRole::Backup, "a resuming primary keeps its backup");
     // After a failover, the old primary's disk is stale.
     let mut harness = Harness::pair();
     harness.run_intervals(6, &[(2, 2)]);
@@ -179,7 +179,7 @@ fn service_restart_preserves_view_state() {
     for _ in 0..5 {
         let before = harness.core().state().clone();
         harness.restart_service();
-        sim::assert_same!(harness.core().state(), &before);
+        simulator::assert_same!(harness.core().state(), &before);
         // The members reconnect at different times.
         harness.advance_ms(300);
         harness.ping(1, 2);
@@ -225,7 +225,7 @@ fn truncated_log_recovers_full_state() {
     let before = harness.core().state().clone();
     assert_eq!(before.last_incarnation, Incarnation(5_002));
     harness.restart_service();
-    sim::assert_same!(harness.core().state(), &before);
+    simulator::assert_same!(harness.core().state(), &before);
     assert_eq!(harness.try_join(8), Ok(Incarnation(5_003)));
 }
 
@@ -236,7 +236,7 @@ fn log_that_keeps_truncated_records_recovers_full_state() {
     log.push((Lsn(log.len() as u64 + 1), Record::Checkpoint(state.clone())));
     for first in 0..log.len() {
         let recovered = ViewService::recover(log[first..].to_vec()).expect("the log is valid");
-        sim::assert_same!(recovered.state(), state);
+        simulator::assert_same!(recovered.state(), state);
     }
 }
 

@@ -7,7 +7,7 @@
 //! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
 
 use protocol::Time;
-use sim::assert_choice;
+use simulator::assert_choice;
 use viewservice::{Outage, Ping, ViewNum, ViewRole, internals::BACKUP_COOLDOWN};
 
 use crate::harness::Harness;

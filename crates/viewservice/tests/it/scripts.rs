@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, error::Error, time::Duration};
 
 use goldenscript::{Command, Context, Runner};
 use protocol::NodeId;
-use sim::ScriptRunner;
+use simulator::ScriptRunner;
 use viewservice::{
     Incarnation, Join, MAX_ADDR_LEN, MAX_SERVERS, Member, MemberAddr, PING_INTERVAL, Ping, Request,
     SERVICE_NODE, ViewNum, ViewService,
@@ -160,7 +160,7 @@ impl Runner for Script {
 
 #[test]
 fn golden_scripts_pass_and_cover_every_error() {
-    let output = sim::run_scripts("tests/scripts", Script::new);
+    let output = simulator::run_scripts("tests/scripts", Script::new);
     for error in [
         "NodeMismatch",
         "Superseded { by: 3 }",

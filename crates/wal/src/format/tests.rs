@@ -1,7 +1,7 @@
 //! Golden bytes and checksums of the on-disk format.
 
 use protocol::NodeId;
-use sim::Golden;
+use simulator::Golden;
 
 use crate::disk::read_file;
 use crate::format::{
@@ -29,7 +29,7 @@ fn sample_record_header(kind: RecordKind, stream: u32, lsn: u64, payload: &[u8])
 fn disk_format_matches_golden_bytes() {
     let mut golden = Golden::new("tests/golden/disk.txt");
     golden.section("the header of each kind of record");
-    let (name_of, all_names) = sim::variants!(RecordKind:
+    let (name_of, all_names) = simulator::variants!(RecordKind:
         "data" => RecordKind::Data,
         "truncate" => RecordKind::Truncate,
         "mark" => RecordKind::Mark,

@@ -57,7 +57,7 @@ fn memory_log_conforms() {
 
 /// Asserts that `suite` fails with a message that starts with `expected` and tells how to repeat it.
 fn assert_fails(bug: impl std::fmt::Debug, expected: &str, suite: impl FnOnce()) {
-    let message = sim::panic_message(&format!("{bug:?}"), suite);
+    let message = simulator::panic_message(&format!("{bug:?}"), suite);
     assert!(message.starts_with(expected), "{bug:?}: {message}");
     assert!(message.contains("`SYNOD_SEED=") && message.contains("cargo test conformance::"));
 }

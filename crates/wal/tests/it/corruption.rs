@@ -22,10 +22,10 @@ enum Outcome {
 
 #[test]
 fn random_corruption_is_harmless_or_detected() {
-    let outcomes = sim::seeds(2 * SHAPES.len() as u64, |seed| {
+    let outcomes = simulator::seeds(2 * SHAPES.len() as u64, |seed| {
         let shape = SHAPES[seed as usize % SHAPES.len()];
         let (sample, mut rng) = (SampleLog::new(shape, seed), Rng::new(seed));
-        let trials = if sim::is_soak() { 2500 } else { 500 };
+        let trials = if simulator::is_soak() { 2500 } else { 500 };
         let trial = |number| {
             let reopen = number % REOPEN_INTERVAL == 0;
             recover(&sample, &corrupt_randomly(&sample.files, &mut rng), reopen)
@@ -34,15 +34,15 @@ fn random_corruption_is_harmless_or_detected() {
     });
     for expected in [Outcome::Identical, Outcome::TornTail, Outcome::Rejected] {
         let count = outcomes.iter().flatten().filter(|outcome| **outcome == expected).count();
-        let min_count = if sim::is_soak() { 1000 } else { 10 };
+        let min_count = if simulator::is_soak() { 1000 } else { 10 };
         let choice = format!("random corruption often has the outcome {expected:?}");
-        sim::assert_choice(sim::has_few_seeds() || count > min_count, &choice);
+        simulator::assert_choice(simulator::has_few_seeds() || count > min_count, &choice);
     }
 }
 
 #[test]
 fn bit_flip_in_any_byte_is_harmless_or_detected() {
-    let stride = if sim::is_soak() { 1 } else { 101 };
+    let stride = if simulator::is_soak() { 1 } else { 101 };
     for sample in SHAPES.map(|shape| SampleLog::new(shape, 1)) {
         for (name, bytes) in &sample.files {
             for offset in (0..bytes.len()).step_by(stride) {
@@ -103,10 +103,10 @@ fn describe_damage(old: &[u8], new: &[u8]) -> String {
 /// which must return the same records and leave a clean log.
 fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     let disk = sample.disk.synced_copy();
-    sim::begin_run();
-    sim::event!("three streams write a log of several segments");
+    simulator::begin_run();
+    simulator::event!("three streams write a log of several segments");
     for (name, bytes) in corrupted {
-        sim::event!("{name} {}", describe_damage(&sample.files[name], bytes));
+        simulator::event!("{name} {}", describe_damage(&sample.files[name], bytes));
         disk.remove(name).unwrap();
         disk.open(name, true).and_then(|file| file.write_at(0, bytes)).unwrap();
     }
@@ -117,7 +117,7 @@ fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     assert_eq!(DiskIdentity::peek(&disk).ok(), DiskIdentity::peek(&sample.disk).ok());
     let opens = if reopen { 2 } else { 0 };
     for _ in 0..opens {
-        sim::assert_same!(try_open_sim(&disk, tiny_config()).expect("open log").1, recovered);
+        simulator::assert_same!(try_open_sim(&disk, tiny_config()).expect("open log").1, recovered);
         assert_eq!(verify(&disk).unwrap().verdict, Integrity::Clean);
     }
     if recovered == sample.expected {

@@ -5,7 +5,7 @@
 use std::io;
 
 use protocol::{Log, Lsn, Rng};
-use sim::event;
+use simulator::event;
 use wal::await_durable;
 use wal::internals::read_records;
 use wal::internals::{DiskFault, DiskOp, FaultKind};
@@ -60,7 +60,7 @@ pub(super) fn assert_matches_models(recovered: &[RecoveredStream], models: &[Mod
             "Truncation: stream {id} needs record {first_needed}, but recovery starts at {first}"
         );
         let written = submitted.get(first as usize - 1..last as usize);
-        sim::assert_same!(
+        simulator::assert_same!(
             written,
             Some(records),
             "Intact: stream {id} has records that were never written"
@@ -89,7 +89,7 @@ impl Crashes {
         mut check: impl FnMut(&mut Self, &SimDisk, bool),
     ) {
         let (end, trace, depth) = (disk.trace_len(), disk.take_trace().unwrap(), self.0.len());
-        let changes = if sim::is_tracing() { trace.describe() } else { Vec::new() };
+        let changes = if simulator::is_tracing() { trace.describe() } else { Vec::new() };
         trace.for_each_crash_image(from, max_images, rng, |point, image| {
             self.0.extend(changes.iter().take(point).map(|change| format!("  disk: {change}")));
             self.0.push(format!("the power fails after {point} of {end} disk operations"));
@@ -124,7 +124,7 @@ impl Workload {
     }
 
     fn with_config(config: Config) -> Self {
-        sim::begin_run();
+        simulator::begin_run();
         let mut workload = Self { config, ..Self::default() };
         drop(open_sim(&workload.disk, config));
         workload.reopen();
@@ -242,7 +242,11 @@ fn crash_during_recovery(
         assert_matches_models(&found, models);
         // Once `open` has returned, the caller may have acted on the recovered records.
         if is_last {
-            sim::assert_same!(found, recovered, "Durable: the second recovery finds other records");
+            simulator::assert_same!(
+                found,
+                recovered,
+                "Durable: the second recovery finds other records"
+            );
         }
         images += 1;
     });
@@ -253,7 +257,7 @@ fn crash_during_recovery(
 fn every_small_workload_survives_every_crash() {
     const STEPS: [Step; 6] = [AppendSmall, AppendLarge, Submit, Rotate, Truncate(0), Reopen];
     let (max_steps, max_images, min_images) =
-        if sim::is_soak() { (4, 24, 100_000) } else { (3, 6, 5_000) };
+        if simulator::is_soak() { (4, 24, 100_000) } else { (3, 6, 5_000) };
     let (mut rng, mut images) = (Rng::new(0), 0);
     for length in 1..=max_steps {
         for number in 0..STEPS.len().pow(length) {
@@ -266,12 +270,12 @@ fn every_small_workload_survives_every_crash() {
             images += workload.crash_during(step(0), max_images, &mut rng);
         }
     }
-    sim::assert_choice(images >= min_images, "the workloads have thousands of crash images");
+    simulator::assert_choice(images >= min_images, "the workloads have thousands of crash images");
 }
 
 #[test]
 fn rotation_recycling_and_compaction_survive_every_crash() {
-    sim::seeds(1, |seed| {
+    simulator::seeds(1, |seed| {
         let (mut workload, mut rng) = (Workload::new(), Rng::new(seed));
         workload.run(&[AppendSmall, Submit]);
         for step in
@@ -288,7 +292,7 @@ fn rotation_recycling_and_compaction_survive_every_crash() {
 #[test]
 fn growing_segments_survive_every_crash() {
     let config = Config { first_segment_bytes: 12 << 10, segment_bytes: 96 << 10, ..tiny_config() };
-    sim::seeds(1, |seed| {
+    simulator::seeds(1, |seed| {
         let (mut workload, mut rng) = (Workload::with_config(config), Rng::new(seed));
         for step in [AppendLarge, Submit, Reopen, Rotate, Rotate, Truncate(1)].repeat(4) {
             workload.crash_during(step, 6, &mut rng);
@@ -299,7 +303,7 @@ fn growing_segments_survive_every_crash() {
 /// The pages of a failed sync look clean, so a second sync succeeds without writing them.
 #[test]
 fn failed_sync_is_never_reported_durable() {
-    sim::seeds(8, |seed| {
+    simulator::seeds(8, |seed| {
         for after in 0..24 {
             let mut workload = Workload::new();
             let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
@@ -359,7 +363,7 @@ fn crash_during_repeated_recovery_loses_nothing() {
         if try_open_sim(&disk, config).is_ok() {
             break;
         }
-        sim::begin_run();
+        simulator::begin_run();
         event!("a log with one record fails to recover after {after} syncs, and recovers again");
         disk.start_trace();
         drop(open_sim(&disk, config));

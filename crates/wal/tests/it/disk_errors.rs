@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use protocol::{Log, Lsn};
-use sim::event;
+use simulator::event;
 use wal::await_durable;
 use wal::internals::{DiskFault, DiskOp, FaultKind};
 use wal::{Integrity, SimDisk, StreamId, internals::verify, snapshots::SnapshotStore};
@@ -126,7 +126,7 @@ fn no_disk_error_loses_durable_data() {
     let (mut cases, mut failed) = (0u64, 0u64);
     // The target `None` matches every operation. Soak runs also target each kind separately, which
     // adds cases where only that kind fails permanently.
-    for op in FAULT_TARGETS.into_iter().filter(|op| op.is_none() || sim::is_soak()) {
+    for op in FAULT_TARGETS.into_iter().filter(|op| op.is_none() || simulator::is_soak()) {
         for kind in
             [FaultKind::Eio, FaultKind::Enospc, FaultKind::ShortWrite, FaultKind::ScatteredWrite]
         {
@@ -135,7 +135,7 @@ fn no_disk_error_loses_durable_data() {
                     let disk = SimDisk::new();
                     drop(open_sim(&disk, inline_config()));
                     let fault = DiskFault { op, after, kind, is_permanent };
-                    sim::begin_run();
+                    simulator::begin_run();
                     event!("the disk will fail: {fault:?}");
                     disk.inject_fault(fault);
                     let observed = run_workload(&disk);
@@ -165,5 +165,8 @@ fn no_disk_error_loses_durable_data() {
             }
         }
     }
-    sim::assert_choice(failed > 500 && cases > 1000, "the workload can fail in over 500 ways");
+    simulator::assert_choice(
+        failed > 500 && cases > 1000,
+        "the workload can fail in over 500 ways",
+    );
 }

@@ -196,7 +196,7 @@ fn removed_group_may_be_unlisted_and_is_discarded_if_another_remains() {
 
 #[test]
 fn files_stay_in_place_when_the_working_directory_changes() {
-    sim::in_own_process(|| {
+    simulator::in_own_process(|| {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let relative = std::path::Path::new(".");
         std::env::set_current_dir(&dir).unwrap();

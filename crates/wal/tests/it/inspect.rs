@@ -95,7 +95,7 @@ fn concurrent_writes_are_never_reported_as_corruption() {
         }
         let (mut torn, mut visited, mut inspections) = (0u64, 0u64, 0u64);
         let mut inconclusive = 0u64;
-        let target = if sim::is_soak() { 300 } else { 100 };
+        let target = if simulator::is_soak() { 300 } else { 100 };
         while inspections < target {
             let mut last = 0;
             let result = inspect_dir(dir.path(), &mut |entry| {
@@ -134,7 +134,7 @@ fn inspection_takes_no_lock_and_modifies_nothing() {
     let before = read_files(dir.path());
     let report = inspect_dir(dir.path(), &mut |_| ()).unwrap();
     assert_eq!(report.verdict, Integrity::Clean);
-    sim::assert_same!(read_files(dir.path()), before);
+    simulator::assert_same!(read_files(dir.path()), before);
     let missing = dir.path().join("none");
     assert!(matches!(inspect_dir(&missing, &mut |_| ()), Err(OpenError::Empty { .. })));
     assert!(!missing.exists(), "inspection created the directory");

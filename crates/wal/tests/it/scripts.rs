@@ -95,7 +95,7 @@ impl Runner for Harness {
 
 #[test]
 fn golden_scripts_match_recorded_output() {
-    sim::run_scripts("tests/scripts", || {
+    simulator::run_scripts("tests/scripts", || {
         let disk = SimDisk::new();
         let (wal, _) = open_sim(&disk, inline_config());
         Harness { disk, wal }

@@ -149,7 +149,7 @@ fn incomplete_download_is_rejected() {
 
 #[test]
 fn snapshot_of_any_size_passes_through_a_pipe() {
-    let len: u64 = if sim::is_soak() { 5 << 30 } else { 1 << 20 };
+    let len: u64 = if simulator::is_soak() { 5 << 30 } else { 1 << 20 };
     let header = SnapshotId { stream: STREAM, index: 1 }.header();
     let (mut input, mut output) = io::pipe().unwrap();
     let writer = std::thread::spawn(move || {

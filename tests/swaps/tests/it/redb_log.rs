@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeSet, io, sync::Arc};
 
+use layer_suites::Parts;
 use protocol::{Gid, Log, Lsn, NodeId, Rng};
 use swaps::redb_log::RedbLog;
-use testkit::Parts;
 use wal::conformance::{Directory, check_log, check_log_on};
 use wal::{Disk, NodeStorage, OpenError, RealDisk, SimDisk, await_durable};
 
@@ -31,7 +31,7 @@ fn open_storage(
 
 #[test]
 fn carries_the_stores() {
-    testkit::check_stores(Parts::default().storage(open_storage));
+    layer_suites::check_stores(Parts::default().storage(open_storage));
 }
 
 #[test]

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvpaxos::Command;
-use paxosrsm::{
-    ClientId, Codec, SeqNum,
-    message::{Reply, Request},
-    sessions,
-};
-use testkit::simulation::{
+use layer_suites::simulation::{
     kv::{
         replay,
         script::{KvCluster, kv_replicas},
     },
     scenarios::scenario_on,
     sim_cluster::{append, count_tokens, get, put, scenario},
+};
+use paxosrsm::{
+    ClientId, Codec, SeqNum,
+    message::{Reply, Request},
+    sessions,
 };
 
 #[test]
@@ -55,7 +55,11 @@ fn run_concurrent_puts(seed: u64, loss: u64) {
         cluster.wait_until_idle(&clients[..3], Duration::from_secs(60));
         let read = |client: usize| cluster.last_read(client);
         for client in &clients[1..3] {
-            sim::assert_same!(read(*client), read(clients[0]), "round {round}: the servers differ");
+            simulator::assert_same!(
+                read(*client),
+                read(clients[0]),
+                "round {round}: the servers differ"
+            );
         }
     }
     cluster.quiesce_and_verify();

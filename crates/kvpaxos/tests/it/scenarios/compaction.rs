@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use histcheck::Invocation;
-use protocol::{NodeId, Rng, codec};
-use sim::Fault;
-use testkit::simulation::{
+use history_checker::Invocation;
+use layer_suites::simulation::{
     kv::{Params, script::KvCluster},
     scenarios::NO_LOSS,
     sim_cluster::{append, count_tokens, lossy_plan, put, scenario},
 };
+use protocol::{NodeId, Rng, codec};
+use simulator::Fault;
 
 const NODES: [u16; 3] = [1, 2, 3];
 
@@ -135,7 +135,7 @@ fn write_with_one_replica_missing(cluster: &mut KvCluster, client: usize, rng: &
 }
 
 fn assert_snapshots_bound_log(loss: u64) {
-    sim::seeds(4, |seed| {
+    simulator::seeds(4, |seed| {
         // 400 bytes are about ten puts.
         let mut cluster = compacting_cluster(400, loss, seed);
         let mut rng = Rng::new(seed).fork(0x8911);

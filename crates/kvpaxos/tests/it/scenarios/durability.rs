@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use protocol::{NodeId, Rng};
-use sim::Fault;
-use testkit::simulation::{
+use layer_suites::simulation::{
     kv::{
         Params,
         script::{KvCluster, kv_replicas},
@@ -12,6 +10,8 @@ use testkit::simulation::{
     scenarios::scenario_on,
     sim_cluster::{append, count_tokens, get, put, reliable_plan, scenario},
 };
+use protocol::{NodeId, Rng};
+use simulator::Fault;
 
 #[test]
 fn data_survives_power_loss_of_all_replicas() {

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use protocol::{NodeId, Rng};
-use sim::{Fault, random_partition};
-use testkit::simulation::{
+use layer_suites::simulation::{
     kv::{
         Params,
         script::{KvCluster, kv_replicas},
@@ -14,6 +12,8 @@ use testkit::simulation::{
         append, count_tokens, get, own_key_action, put, random_action, reliable_plan, scenario,
     },
 };
+use protocol::{NodeId, Rng};
+use simulator::{Fault, random_partition};
 
 #[test]
 fn minority_blocks_until_partition_heals() {

@@ -68,7 +68,7 @@ impl World {
         let mut node = self.nodes[before].clone();
         let input = Event::clone(&self.events[node.me][event]);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| node.handle(input, self))) {
-            node.history.panic = Some(sim::panic_text(&*panic));
+            node.history.panic = Some(simulator::panic_text(&*panic));
         }
         let step = (self.nodes.insert_full(node).0, mem::take(&mut self.sent));
         self.steps.resize(self.nodes.len(), Vec::new());
@@ -109,7 +109,7 @@ impl State<'_> {
 #[derive(Clone, Debug)]
 struct Action(usize, usize, Rc<Event>);
 
-impl sim::Model for State<'_> {
+impl simulator::Model for State<'_> {
     type Action = Action;
 
     fn actions(&self) -> Vec<Action> {
@@ -179,7 +179,7 @@ pub(super) fn search(bounds: Bounds, expected: &[&str]) {
     }
     let (enabled, world) = (mem::take(&mut world.sent), &RefCell::new(world));
     let mut checked = BTreeSet::new();
-    let states = sim::explore(State { world, nodes: NODES, enabled }, usize::MAX, |state| {
+    let states = simulator::explore(State { world, nodes: NODES, enabled }, usize::MAX, |state| {
         let world = &mut *world.borrow_mut();
         if checked.insert(state.nodes) {
             let is_chosen_twice = check(state.nodes.map(|node| &world.nodes[node]))?;
@@ -191,6 +191,9 @@ pub(super) fn search(bounds: Bounds, expected: &[&str]) {
     assert_eq!(*expanded, states, "the search was cut off");
     println!("{bounds:?}: complete, {states} states");
     for situation in [CHOSEN_TWICE, ADOPTED, LOST_ROLE].iter().chain(expected) {
-        sim::assert_choice(reached.contains(situation), &format!("in some state {situation}"));
+        simulator::assert_choice(
+            reached.contains(situation),
+            &format!("in some state {situation}"),
+        );
     }
 }

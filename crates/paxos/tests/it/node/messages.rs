@@ -3,7 +3,7 @@
 use std::{io::ErrorKind, mem};
 
 use paxos::{Config, ConfigError, Message, Storage, Tuning, agreement::Ballot};
-use sim::Golden;
+use simulator::Golden;
 
 use super::{Group, config, id};
 

@@ -153,7 +153,7 @@ fn snapshot_of_any_size_arrives_and_the_log_continues_after_it() {
         let mut data = b"0123456".repeat(size / 7 + 1);
         data.truncate(size);
         t.send(t.leader, io::Cursor::new(data.clone()));
-        sim::assert_same!(t.received(), Some(data));
+        simulator::assert_same!(t.received(), Some(data));
         t.group.commit(t.leader, &["later"]);
         t.group.node(t.lagging).snapshot_installed(t.index);
         t.group.run(200);
@@ -179,7 +179,7 @@ fn transfer_survives_a_slow_program_losses_repeats_and_a_newer_snapshot() {
     t.group.run(15_000);
     drop(parts);
     t.group.run(10);
-    sim::assert_same!(t.received(), Some(chunks_of("0123456789ab")));
+    simulator::assert_same!(t.received(), Some(chunks_of("0123456789ab")));
     assert_eq!((t.chunks().len(), t.requests()[0]), (12, 1));
 }
 
@@ -251,7 +251,7 @@ fn restarted_sender_does_not_continue_with_other_bytes() {
     t.group.run(10_000);
     drop(t.send_first_part("NEWER"));
     t.group.run(1500);
-    sim::assert_same!(t.received(), Some(chunks_of("NEWER")));
+    simulator::assert_same!(t.received(), Some(chunks_of("NEWER")));
 }
 
 #[test]

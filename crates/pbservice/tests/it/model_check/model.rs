@@ -4,7 +4,7 @@ use std::hash::Hash;
 
 use pbservice::ServerRole::{Backup, Deposed, Idle};
 use protocol::Rng;
-use sim::Model;
+use simulator::Model;
 
 use super::{
     actors::{Endpoint, Message},
@@ -300,13 +300,13 @@ impl ModelCheck {
     /// Checks every state within `depth` steps. Each goal must hold in one of them.
     pub(crate) fn explore(self, depth: usize, goals: &[Goal]) {
         let mut missing = goals.to_vec();
-        let explored = sim::explore(self, depth, |state| {
+        let explored = simulator::explore(self, depth, |state| {
             missing.retain(|(_, is_reached)| !is_reached(&state.cluster));
             state.check()
         });
         println!("{explored} states");
         for (goal, _) in missing {
-            sim::assert_choice(false, &format!("the search reaches a state in which {goal}"));
+            simulator::assert_choice(false, &format!("the search reaches a state in which {goal}"));
         }
     }
 
@@ -316,7 +316,7 @@ impl ModelCheck {
         for _ in 0..steps {
             let actions = self.actions();
             let Some(action) = actions.get(picker.choose(&self.cluster, &actions)) else { break };
-            sim::event!("{}", self.describe(action));
+            simulator::event!("{}", self.describe(action));
             self = self.successor(action);
             self.check().unwrap_or_else(|violation| panic!("{violation}"));
         }

@@ -212,21 +212,21 @@ fn two_clients(budget: Budget) -> ModelCheck {
 fn random_walks_with_two_clients_are_linearizable() {
     for budget in [UNLIMITED_FAULTS, Budget { restarts: 2, node_id_clashes: 1, ..UNLIMITED_FAULTS }]
     {
-        let done_after_many_views = sim::seeds(50, |seed| {
+        let done_after_many_views = simulator::seeds(50, |seed| {
             let cluster = two_clients(budget.clone()).random_walk(seed, MAX_WALK_STEPS).cluster;
             cluster.is_done() && cluster.view().number.0 > 10
         });
-        let is_varied = sim::has_few_seeds() || done_after_many_views.contains(&true);
-        sim::assert_choice(is_varied, "in one walk the clients finish after view 10");
+        let is_varied = simulator::has_few_seeds() || done_after_many_views.contains(&true);
+        simulator::assert_choice(is_varied, "in one walk the clients finish after view 10");
     }
 }
 
 #[test]
 #[ignore = "runs in soak"]
 fn all_clients_finish_after_faults_end() {
-    sim::seeds(100, |seed| {
+    simulator::seeds(100, |seed| {
         let mut model = two_clients(UNLIMITED_FAULTS).random_walk(seed, 60);
-        sim::event!("the faults end, and the clients retry at the primary");
+        simulator::event!("the faults end, and the clients retry at the primary");
         assert!(model.cluster.run_to_completion(), "progress: {}", model.cluster.describe());
         model.check().unwrap_or_else(|violation| panic!("{violation}"));
     });

@@ -96,7 +96,7 @@ fn promoted_backup_rejects_its_old_primary_as_stale() {
 
 #[test]
 fn durable_backup_logs_each_acknowledged_item_once() {
-    let mut backup = sim::untraced(|| Harness::durable(member(2), 1 << 20, Vec::new()));
+    let mut backup = simulator::untraced(|| Harness::durable(member(2), 1 << 20, Vec::new()));
     backup.deliver_view(view(2, &[member(1), member(2)]));
     let items = [StreamItem::Begin { sessions_opened: 1, clock: 1 }, apply_item(1, put("k", "v"))];
     assert_eq!(backup.deliver_items(1, items[..1].to_vec()), Ok(Position(1)));

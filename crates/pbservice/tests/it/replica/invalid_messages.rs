@@ -29,7 +29,7 @@ fn row(session: u64) -> SessionRow {
 
 /// Returns the backup of view 2 after the first `count` items of a minimal stream.
 fn backup_at(count: usize) -> Harness {
-    sim::begin_run();
+    simulator::begin_run();
     let mut harness = Harness::new(member(2));
     harness.deliver_view(view(2, &[member(1), member(2)]));
     let begin = StreamItem::Begin { sessions_opened: 0, clock: 0 };
@@ -140,7 +140,11 @@ fn out_of_order_chunks_are_rejected() {
                 Err(ForwardError::Malformed),
                 "{chunk:?}"
             );
-            sim::assert_same!(backup.core().state(), &before, "{chunk:?}: nothing has changed");
+            simulator::assert_same!(
+                backup.core().state(),
+                &before,
+                "{chunk:?}: nothing has changed"
+            );
         }
         assert_eq!(
             backup.deliver_items(position, vec![valid.clone()]),
@@ -157,7 +161,7 @@ fn assert_limit(position: usize, limit: &str, good: Vec<StreamItem>, bad: Vec<St
     let mut backup = backup_at(position);
     let (before, next) = (backup.core().state().clone(), position as u64 + 1);
     assert_eq!(backup.deliver_items(next, bad), Err(ForwardError::Malformed), "{limit}");
-    sim::assert_same!(backup.core().state(), &before, "{limit}: nothing has changed");
+    simulator::assert_same!(backup.core().state(), &before, "{limit}: nothing has changed");
     let up_to = Position(position as u64 + good.len() as u64);
     assert_eq!(backup.deliver_items(next, good), Ok(up_to), "{limit}");
 }
@@ -265,7 +269,7 @@ fn one_invalid_item_rejects_entire_forward() {
 
 #[test]
 fn random_forwards_never_crash_backup() {
-    sim::seeds(300, |seed| {
+    simulator::seeds(300, |seed| {
         let mut rng = Rng::new(seed);
         let mut backup = Harness::new(member(2));
         backup.deliver_view(view(2, &[member(1), member(2)]));
@@ -278,7 +282,7 @@ fn random_forwards_never_crash_backup() {
             let items = (0..rng.below(5)).map(|_| random_item(&mut rng)).collect();
             match backup.deliver_items(first, items) {
                 Ok(_) => {}
-                Err(ForwardError::Malformed) => sim::assert_same!(
+                Err(ForwardError::Malformed) => simulator::assert_same!(
                     backup.core().state(),
                     &before,
                     "stream agreement: a rejected forward has changed the backup's state"

@@ -73,11 +73,11 @@ fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
             let records = &harness.disk[first..=index];
             let restarted = Replica::recover(harness.config.clone(), records.iter().cloned());
             if restarted.state() != history.state_at(*up_to) {
-                sim::begin_run();
-                records.iter().for_each(|(lsn, it)| sim::event!("record {}: {it:?}", lsn.0));
+                simulator::begin_run();
+                records.iter().for_each(|(lsn, it)| simulator::event!("record {}: {it:?}", lsn.0));
                 panic!(
                     "durability: this log recovers another state than the server had at its end\n{}",
-                    sim::difference(restarted.state(), history.state_at(*up_to))
+                    simulator::difference(restarted.state(), history.state_at(*up_to))
                 );
             }
         }
@@ -143,7 +143,7 @@ fn backup_applies_items_before_it_logs_them() {
 #[test]
 fn every_primary_log_prefix_recovers_matching_state() {
     let mut records = 0;
-    let is_split = sim::seeds(6, |seed| {
+    let is_split = simulator::seeds(6, |seed| {
         let (harness, history, acked) = run_workload(seed, 250);
         assert_every_prefix_recovers(&harness, &history);
         // After a restart, a retry of the last acknowledged command is detected.
@@ -162,7 +162,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
     let small = is_split.iter().filter(|is_split| !**is_split).count();
     let is_varied = 6 * small < is_split.len() && records > 60;
     assert_choice(
-        is_varied || sim::has_few_seeds(),
+        is_varied || simulator::has_few_seeds(),
         "these seeds write checkpoints of many chunks",
     );
 }
@@ -191,7 +191,7 @@ fn checkpoints_bound_log_size() {
 /// The backup of view 2 receives chunks interleaved with operations.
 #[test]
 fn every_backup_log_prefix_recovers_matching_state() {
-    sim::seeds(4, |seed| {
+    simulator::seeds(4, |seed| {
         let (mut primary, ..) = run_workload(seed, 120);
         primary.deliver_view(view(2, &[member(1), member(2)]));
         let mut backup = Harness::durable(member(2), CHECKPOINT_BYTES, Vec::new());
@@ -323,7 +323,7 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
     for (up_to, _) in &server.disk[start..] {
         let restarted = Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&server, *up_to));
         assert_eq!(restarted.last_ping().inherited, []);
-        sim::assert_same!(
+        simulator::assert_same!(
             restarted.core().last_complete_state(),
             Some(&old_copy),
             "the log up to {up_to:?} lacks the old copy"
@@ -383,7 +383,7 @@ fn old_copy_is_not_logged_again_without_space_for_it() {
             ForwardBatch { view: ViewNum(number), from: member(2), first: Position(1), items };
         server.deliver_forward(Some(NodeId(2)), forward).expect("the forward is accepted");
     }
-    sim::assert_same!(server.core().last_complete_state(), Some(&old_copy));
+    simulator::assert_same!(server.core().last_complete_state(), Some(&old_copy));
     server.send(Request::Space(0));
     assert!(log_bytes(&server) < 31_000, "a full disk must keep only the current transfer");
 }
@@ -420,7 +420,7 @@ fn checkpoint_resumes_after_restart() {
         let log = retained(&primary, Lsn(u64::MAX));
         assert_eq!(log[0].0, start_lsn, "no space was freed after a crash at {crash_lsn:?}");
         let restarted = Harness::durable(third, CHECKPOINT_BYTES, log);
-        sim::assert_same!(
+        simulator::assert_same!(
             restarted.core().state(),
             state,
             "wrong state after a crash at {crash_lsn:?}"

@@ -49,7 +49,7 @@ fn key_and_value_limits_are_exact() {
             assert_eq!(result, Ok(ClientReply::Applied(Response::Written)));
         } else {
             assert_eq!(result, Err(RequestError::TooLarge));
-            sim::assert_same!(primary.core().state(), &before, "nothing has changed");
+            simulator::assert_same!(primary.core().state(), &before, "nothing has changed");
         }
     }
     // A rejected request does not consume its sequence number.
@@ -157,7 +157,7 @@ fn stalled_transfer_bounds_queued_items() {
     ] {
         assert_eq!(primary.call(request), Err(RequestError::Busy));
     }
-    sim::assert_same!(primary.core().state(), &before, "nothing has changed");
+    simulator::assert_same!(primary.core().state(), &before, "nothing has changed");
     assert_eq!(primary.core().role(), ServerRole::Transferring);
     assert_eq!(
         primary.call(get("k")),

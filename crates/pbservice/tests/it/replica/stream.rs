@@ -44,7 +44,7 @@ fn transfer_resumes_after_lost_replies() {
             backup.deliver_forward(Some(NodeId(1)), forward).expect("the forward is accepted");
         primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to }));
     }
-    sim::assert_same!(backup.core().state(), primary.core().state(), "the two states differ");
+    simulator::assert_same!(backup.core().state(), primary.core().state(), "the two states differ");
 }
 
 /// At `MIN_BANDWIDTH` or faster, the backup is never reported lost, whatever the value size.

@@ -5,6 +5,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use layer_suites::simulation::{
+    pb::{
+        Params,
+        script::{PbCluster, pb_pair, pb_servers},
+    },
+    scenarios::scenario_on,
+    sim_cluster::{append, get, put, random_action, reliable_plan, scenario},
+};
 use pbservice::{
     ServerRole,
     internals::{
@@ -14,14 +22,6 @@ use pbservice::{
 };
 use protocol::Rng;
 use protocol::SeqNum;
-use testkit::simulation::{
-    pb::{
-        Params,
-        script::{PbCluster, pb_pair, pb_servers},
-    },
-    scenarios::scenario_on,
-    sim_cluster::{append, get, put, random_action, reliable_plan, scenario},
-};
 use viewservice::PING_INTERVAL;
 
 #[test]
@@ -208,7 +208,7 @@ fn append_forwards_only_its_argument() {
         let cost = cluster.world.system.checker.forwarded_bytes() - before;
         assert!(cost < 64 << 10, "100 appends cost {cost} bytes");
         let values = (cluster.get(client, "a"), cluster.local_value(2, "a"));
-        sim::assert_same!(values.0, values.1, "the backup's value differs");
+        simulator::assert_same!(values.0, values.1, "the backup's value differs");
         let len = values.1.map_or(0, |value| value.len());
         assert!(len == (1 << 20) - 1000, "the value has {len} bytes");
     });
@@ -220,7 +220,7 @@ fn overwritten_values_release_memory() {
     scenario_on(1, pb_pair(2), |cluster, _| {
         let clients = cluster.add_clients(5);
         let for_each_key =
-            |cluster: &mut PbCluster, action: &dyn Fn(&str) -> histcheck::Invocation| {
+            |cluster: &mut PbCluster, action: &dyn Fn(&str) -> history_checker::Invocation| {
                 for key in 0..5 {
                     for client in &clients {
                         cluster.submit(*client, action(&format!("{client}.{key}")));

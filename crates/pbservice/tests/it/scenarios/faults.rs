@@ -4,10 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pbservice::ServerRole;
-use protocol::{NodeId, Rng, Time};
-use sim::{Fault, SLOWDOWN};
-use testkit::simulation::{
+use layer_suites::simulation::{
     pb::{
         Params,
         script::{PbCluster, pb_pair},
@@ -15,6 +12,9 @@ use testkit::simulation::{
     scenarios::{NO_LOSS, scenario_on},
     sim_cluster::{append, count_tokens, get, put, random_action, reliable_plan, scenario},
 };
+use pbservice::ServerRole;
+use protocol::{NodeId, Rng, Time};
+use simulator::{Fault, SLOWDOWN};
 use viewservice::PING_INTERVAL;
 
 #[test]
@@ -347,7 +347,7 @@ fn repeated_crashes_lose_nothing() {
             cluster.run_for(Duration::from_millis(20));
         }
         let is_busy = injector.crashes >= 7 && cluster.history().len() > 60;
-        sim::assert_choice(is_busy, "each run has time for 7 crashes and 60 operations");
+        simulator::assert_choice(is_busy, "each run has time for 7 crashes and 60 operations");
         cluster.wait_until_idle(&clients, Duration::from_secs(10));
         cluster.get(clients[0], "log");
         cluster.quiesce_and_verify();
@@ -390,7 +390,7 @@ fn run_replacements(seed: u64, loss: u64) {
     }
     cluster.wait_until_idle(&clients, MAX_LATENCY);
     let (waited, crashes) = (cluster.max_latency(), injector.crashes);
-    sim::assert_choice(crashes >= 15, "each run has time for 15 crashes");
+    simulator::assert_choice(crashes >= 15, "each run has time for 15 crashes");
     assert!(waited < MAX_LATENCY, "a client waited {waited:?}");
     cluster.quiesce_and_verify();
 }

@@ -5,11 +5,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use histcheck::Completion;
-use protocol::{Gid, NodeId, Rng, Time};
-use shardmaster::{Change, Command, GroupReport, ShardId, ShardMap};
-use sim::{Fault, FaultPlan};
-use testkit::{
+use history_checker::Completion;
+use layer_suites::{
     Layer,
     simulation::{
         scenarios::{NO_LOSS, scenario_on},
@@ -21,6 +18,9 @@ use testkit::{
         sim_cluster::{append, get, put, scenario},
     },
 };
+use protocol::{Gid, NodeId, Rng, Time};
+use shardmaster::{Change, Command, GroupReport, ShardId, ShardMap};
+use simulator::{Fault, FaultPlan};
 
 /// Reads all ten keys concurrently, and asserts that exactly those owned by `alive` groups are
 /// served.
@@ -151,7 +151,7 @@ fn many_clients_survive_leaves_and_joins() {
 fn hot_key_survives_hundreds_of_migrations() {
     scenario_on(1, serving_groups(Layer::Shardkv, 3, 150), |cluster, _| {
         let clients = cluster.add_clients(5);
-        let moves: u32 = if sim::is_soak() { 1000 } else { 250 };
+        let moves: u32 = if simulator::is_soak() { 1000 } else { 250 };
         for number in 0..moves {
             for client in &clients {
                 if !cluster.is_busy(*client) {
@@ -286,7 +286,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
             return;
         }
     }
-    sim::assert_choice(false, "the shardmaster balances this load by a cyclic migration");
+    simulator::assert_choice(false, "the shardmaster balances this load by a cyclic migration");
 }
 
 /// Each group loses one shard and gains one in the same configuration. This would deadlock if a

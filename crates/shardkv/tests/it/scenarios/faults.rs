@@ -6,10 +6,8 @@
 
 use std::time::Duration;
 
-use histcheck::{Completion, Invocation, Operation};
-use net::limits::LARGE_FRAME;
-use protocol::{NodeId, Rng, codec};
-use testkit::simulation::{
+use history_checker::{Completion, Invocation, Operation};
+use layer_suites::simulation::{
     scenarios::{NO_LOSS, scenario_on},
     shard::{
         Params,
@@ -17,6 +15,8 @@ use testkit::simulation::{
     },
     sim_cluster::{append, get, put, reliable_plan, scenario},
 };
+use net::limits::LARGE_FRAME;
+use protocol::{NodeId, Rng, codec};
 
 #[test]
 fn replicas_that_missed_configurations_catch_up() {
@@ -253,7 +253,7 @@ fn unmoved_shards_are_served_during_migration() {
                 max_latency.max(Duration::from_nanos(if is_measured { latency } else { 0 }));
             answered += u64::from(is_measured && matches!(operation.outcome, Completion::Ok(_)));
         }
-        sim::assert_choice(answered >= 2000, "2,000 gets go to shards that no change moves");
+        simulator::assert_choice(answered >= 2000, "2,000 gets go to shards that no change moves");
         assert!(max_latency < Duration::from_millis(200), "a get took {max_latency:?}");
     });
 }
@@ -330,7 +330,7 @@ fn throughput(seed: u64, groups: u32) -> u64 {
 
 #[test]
 fn throughput_scales_with_group_count() {
-    let seeds = if sim::is_shallow() { 1 } else { 4 };
+    let seeds = if simulator::is_shallow() { 1 } else { 4 };
     scenario(seeds, |seed| {
         let one_group = throughput(seed, 1);
         let three_groups = throughput(seed, 3);
@@ -345,7 +345,7 @@ fn disk_usage_is_bounded_under_constant_migration() {
         cluster.join(&[1, 2, 3]);
         let (clients, keys, mut rng) = (cluster.add_clients(10), keys(30), Rng::new(seed));
         let mut samples = Vec::new();
-        let seconds = if sim::is_shallow() { 200 } else { 600 };
+        let seconds = if simulator::is_shallow() { 200 } else { 600 };
         for second in 0..seconds {
             cluster.move_shard(rng.below(10) as u16, 1 + rng.below(3) as u32);
             cluster

@@ -5,11 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use paxosrsm::Codec;
-use protocol::{Gid, NodeId};
-use shardmaster::{Change, Command, ConfigNum, Query, QueryResult};
-use sim::Fault;
-use testkit::simulation::{
+use layer_suites::simulation::{
     scenarios::{NO_LOSS, scenario_on},
     shard::{
         Params,
@@ -18,6 +14,10 @@ use testkit::simulation::{
     },
     sim_cluster::{put, scenario},
 };
+use paxosrsm::Codec;
+use protocol::{Gid, NodeId};
+use shardmaster::{Change, Command, ConfigNum, Query, QueryResult};
+use simulator::Fault;
 
 fn change(change: Change) -> AdminRequest {
     AdminRequest::Command(Command::Change(change))
@@ -50,7 +50,7 @@ fn past_configurations_are_stable_with_any_replica_down() {
             cluster.crash(node);
             for (num, before) in (0..).zip(&configs) {
                 let after = query_config(cluster, num);
-                sim::assert_same!(after, *before, "configuration {num} has changed");
+                simulator::assert_same!(after, *before, "configuration {num} has changed");
             }
             cluster.restart(node);
         }

@@ -5,9 +5,7 @@
 
 use std::time::Duration;
 
-use protocol::{NodeId, Rng, Time};
-use sim::{Fault, assert_choice};
-use testkit::{
+use layer_suites::{
     Layer,
     simulation::{
         scenarios::{NO_LOSS, scenario_on},
@@ -18,6 +16,8 @@ use testkit::{
         sim_cluster::{put, scenario},
     },
 };
+use protocol::{NodeId, Rng, Time};
+use simulator::{Fault, assert_choice};
 use txn2pc::{MiniTransaction, Op, internals::QUEUE_TIMEOUT, layer::Outcome};
 
 use super::faults::poll_until;
@@ -265,7 +265,7 @@ fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
     let mut max_latency = Duration::ZERO;
     let (start, mut txns) = (cluster.world.now(), Vec::new());
     let mut last_move = start;
-    let duration = Duration::from_secs(if sim::is_shallow() { 10 } else { 50 });
+    let duration = Duration::from_secs(if simulator::is_shallow() { 10 } else { 50 });
     while cluster.world.now().since(start) < duration {
         for client in &clients {
             if pending.iter().any(|txn| txn.client == *client) {
@@ -325,7 +325,7 @@ fn random_transactions_have_bounded_latency_during_migration() {
 /// Migration does not wait for prepared transactions to finish.
 #[test]
 fn prepared_transaction_migrates_with_its_shard() {
-    let moved = sim::seeds(10, |seed| {
+    let moved = simulator::seeds(10, |seed| {
         let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 3, seed, NO_LOSS);
         let clients = cluster.add_txn_clients(12);
         let (mut max_latency, mut txns) = (Duration::ZERO, Vec::new());
@@ -357,7 +357,7 @@ fn prepared_transaction_migrates_with_its_shard() {
         cluster.verify_tagged(clients[11], &txns);
         cluster.quiesce_and_verify().count("prepared transaction moved")
     });
-    let is_covered = sim::has_few_seeds() || moved.iter().sum::<u64>() > 0;
+    let is_covered = simulator::has_few_seeds() || moved.iter().sum::<u64>() > 0;
     assert_choice(is_covered, "these seeds move a shard with a prepared transaction");
 }
 

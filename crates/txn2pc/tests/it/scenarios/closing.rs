@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use paxosrsm::{Codec, StateMachine};
-use testkit::simulation::{
+use layer_suites::simulation::{
     shard::{node::Machine, script::ShardedCluster},
     sim_cluster::scenario,
 };
+use paxosrsm::{Codec, StateMachine};
 use txn2pc::{GlobalTxnStatus, Limits, Op};
 
 use super::outages::{silence, start, status, write, write_without_outcome};

@@ -5,10 +5,8 @@
 
 use std::time::Duration;
 
-use histcheck::Invocation;
-use protocol::NodeId;
-use sim::Fault;
-use testkit::{
+use history_checker::Invocation;
+use layer_suites::{
     Layer,
     simulation::{
         scenarios::{NO_LOSS, scenario_on},
@@ -20,6 +18,8 @@ use testkit::{
         sim_cluster::{get, put, scenario},
     },
 };
+use protocol::NodeId;
+use simulator::Fault;
 use txn2pc::{AbortReason, Op, layer::Outcome};
 
 use super::basics::expected_values;
@@ -105,7 +105,7 @@ pub fn poll_until(cluster: &mut ShardedCluster, condition: impl Fn(&ShardedClust
 
 #[test]
 fn reads_resolve_transaction_of_crashed_coordinator() {
-    let aborted = sim::seeds(10, |seed| {
+    let aborted = simulator::seeds(10, |seed| {
         let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 2, seed, NO_LOSS);
         let (client, readers) = (cluster.add_txn_clients(1)[0], cluster.add_clients(2));
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
@@ -129,7 +129,8 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         let values: Vec<_> = results.iter().map(|operation| operation.outcome.clone()).collect();
         assert!(values[0] == values[1], "{values:?}");
         let expected = if is_decided { b"b".to_vec() } else { b"a".to_vec() };
-        let expected = histcheck::Completion::Ok(histcheck::ReturnValue::Value(Some(expected)));
+        let expected =
+            history_checker::Completion::Ok(history_checker::ReturnValue::Value(Some(expected)));
         assert!(!is_decided || values[0] == expected, "committed, but read {values:?}");
         assert!(elapsed < 2000, "the keys stayed locked for {elapsed} ms");
         cluster.execute_per_key(&readers, &["0".into(), "1".into()], |key| put(key, "c"));
@@ -141,8 +142,9 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         assert!(!is_decided || resolved > 0, "no recovery manager resolved the transaction");
         values[0] == expected && !is_decided
     });
-    let is_covered = sim::has_few_seeds() || aborted.contains(&true) && aborted.contains(&false);
-    sim::assert_choice(is_covered, "these seeds reach both a commit and an abort");
+    let is_covered =
+        simulator::has_few_seeds() || aborted.contains(&true) && aborted.contains(&false);
+    simulator::assert_choice(is_covered, "these seeds reach both a commit and an abort");
 }
 
 /// A restarted group restores the locks of prepared transactions before it admits new requests.
@@ -168,7 +170,7 @@ fn prepared_transaction_keeps_locks_across_restart() {
         // This append is sent before a leader is elected, and must not apply to the old value.
         cluster.submit(writer, Invocation::Append { key: b"0".to_vec(), value: b"!".to_vec() });
         cluster.wait_until_idle(&[writer], Duration::from_secs(10));
-        sim::assert_choice(before > 0, "the transaction is still prepared at the power cut");
+        simulator::assert_choice(before > 0, "the transaction is still prepared at the power cut");
         let reader = cluster.add_txn_clients(1)[0];
         assert_eq!(cluster.snapshot_read(reader, &["0", "1"]), expected_values(&["b!", "b"]));
     });

@@ -4,8 +4,7 @@
 
 use std::time::Duration;
 
-use shardkv::{ClientId, SeqNum};
-use testkit::{
+use layer_suites::{
     Layer, b,
     simulation::{
         scenarios::NO_LOSS,
@@ -13,6 +12,7 @@ use testkit::{
         sim_cluster::scenario,
     },
 };
+use shardkv::{ClientId, SeqNum};
 use txn2pc::{Error, GlobalTxnStatus, Limits, Op, ShardId, TxnHandle, TxnId, layer::Outcome};
 
 use super::{basics::expected_values, faults::poll_until};

@@ -321,14 +321,14 @@ impl ModelState {
                 }
                 let (joined, record) = self.memory.issue_incarnation();
                 let restart_count = self.server_mut(node).restart_count;
-                sim::event!("  it saves {record:?}");
+                simulator::event!("  it saves {record:?}");
                 self.pending.push(record);
                 self.held.push(HeldReply::Join(node, restart_count, joined.incarnation));
             }
             Step::DeliverPing { ping, suspicions } => {
                 let before = self.memory.view.clone();
                 self.pending.extend(self.memory.on_ping(&ping, &suspicions));
-                self.pending.iter().for_each(|record| sim::event!("  it saves {record:?}"));
+                self.pending.iter().for_each(|record| simulator::event!("  it saves {record:?}"));
                 if self.memory.view != before {
                     self.check_view_change(&before, &ping);
                     self.held.push(HeldReply::View(self.memory.view.clone()));
@@ -346,7 +346,7 @@ impl ModelState {
                 }
                 self.held.clear();
                 self.memory = self.disk.clone();
-                sim::event!("  it recovers {:?}", self.memory);
+                simulator::event!("  it recovers {:?}", self.memory);
                 self.publish(self.memory.view.clone());
             }
             step => panic!("{step:?} is not a step of the service"),

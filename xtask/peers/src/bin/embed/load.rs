@@ -1,4 +1,4 @@
-//! A closed loop of clients on the queue. That of `testbed` would need a build of every store.
+//! A closed loop of clients on the queue. That of `process-cluster` would need a build of every store.
 
 use std::time::{Duration, Instant};
 

@@ -11,9 +11,9 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use peers::{duration, servers};
+use process_cluster::{Connections, Testbed, cluster, measure};
 use protocol::Gid;
 use serde_json::{Value, json};
-use testbed::{Connections, Testbed, cluster, measure};
 
 use crate::{FILL_BATCH_KEYS, VALUE, rebuild, restart, writers};
 

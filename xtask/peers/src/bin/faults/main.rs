@@ -14,12 +14,12 @@ use std::{
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use peers::{duration, flag};
+use process_cluster::{Connections, Latencies, REPLICAS, Testbed, Topology, cluster, measure};
 use protocol::{Gid, Rng};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use shardmaster::{Change, ShardId};
 use synod::Client;
-use testbed::{Connections, Latencies, REPLICAS, Testbed, Topology, cluster, measure};
 use tokio::task::JoinSet;
 
 #[global_allocator]
@@ -150,7 +150,7 @@ async fn rebuild(testbed: &mut Testbed) -> Result<()> {
 fn writers(
     testbed: &Testbed,
     keys: Vec<Bytes>,
-) -> Result<Vec<impl AsyncFnMut() -> Result<&'static str, testbed::Error> + use<>>> {
+) -> Result<Vec<impl AsyncFnMut() -> Result<&'static str, process_cluster::Error> + use<>>> {
     let keys = Rc::new(keys);
     let clients = (1..=flag("--clients")?).map(|seed| {
         let (mut client, mut rng, keys) = (client(testbed, seed), Rng::new(seed), Rc::clone(&keys));

@@ -8,9 +8,9 @@ use peers::{
     duration, flag,
     servers::{self, NODES, Servers},
 };
+use process_cluster::{check_failed, cluster::wait_for};
 use protocol::Rng;
 use serde_json::Value;
-use testbed::{check_failed, cluster::wait_for};
 use tokio::task::JoinSet;
 
 use crate::grpc::{self, Connection};
@@ -96,5 +96,5 @@ async fn load(leader: &str) -> Result<Value> {
             }
         });
     let times = (duration("--warmup")?, duration("--duration")?);
-    Ok(testbed::measure(clients.collect(), times, &[]).await?)
+    Ok(process_cluster::measure(clients.collect(), times, &[]).await?)
 }

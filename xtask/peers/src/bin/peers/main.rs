@@ -11,8 +11,8 @@ use std::{path::Path, process::Command};
 
 use anyhow::{Result, bail};
 use peers::{flag, servers};
+use process_cluster::{REPLICAS, Testbed, Topology, cluster};
 use serde_json::Value;
-use testbed::{REPLICAS, Testbed, Topology, cluster};
 
 /// The client of etcd uses the same allocator as that of Synod.
 #[global_allocator]

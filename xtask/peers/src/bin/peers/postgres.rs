@@ -13,8 +13,8 @@ use peers::{
     duration, flag,
     servers::{self, NODES, Servers, stdout},
 };
+use process_cluster::{Latencies, cluster::wait_for};
 use serde_json::Value;
-use testbed::{Latencies, cluster::wait_for};
 
 /// The id of the user and group `nobody`. PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65534;
@@ -164,7 +164,7 @@ impl Postgres {
         let (first, stop) = begins.clone().min().zip(begins.max()).context("no transaction")?;
         let start = stop.saturating_sub(time).max(first);
         samples.retain(|(end, _)| *end >= start);
-        // As in `testbed::measure`, transactions that end late count toward latency only.
+        // As in `process_cluster::measure`, transactions that end late count toward latency only.
         let completed = samples.iter().filter(|(end, _)| *end < stop).count();
         let mut report = Latencies::new(samples.iter().map(|sample| sample.1).collect()).to_json();
         report["per_second"] = (completed as f64 / (stop - start).as_secs_f64()).into();

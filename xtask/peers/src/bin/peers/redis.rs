@@ -4,8 +4,8 @@ use std::{net::SocketAddr, path::Path, process::Command, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use peers::{flag, servers};
+use process_cluster::Testbed;
 use serde_json::{Value, json};
-use testbed::Testbed;
 
 /// A rate limit with a fixed window.
 const SCRIPT: &str = "local n = redis.call('incr', KEYS[1]) \

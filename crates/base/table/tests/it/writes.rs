@@ -1,0 +1,80 @@
+//! What a write does to versions, sizes and deadlines.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use protocol::Rng;
+use table::{Entry, Expiry, Table, Timestamp, Version, Write};
+
+use crate::{b, put};
+
+#[test]
+fn each_change_takes_the_next_version() {
+    let mut table = Table::default();
+    put(&mut table, "k");
+    assert!(table.write(b"k", &Write::Delete));
+    for write in [Write::Delete, Write::Deadline(None)] {
+        assert!(!table.write(b"k", &write), "{write:?} of an absent key is no change");
+    }
+    put(&mut table, "k");
+    assert_eq!(table.get(b"k").map(|entry| entry.version), Some(Version(3)));
+    assert_eq!((table.last_version(), table.last_deletion()), (Version(3), Version(2)));
+}
+
+#[test]
+fn skipping_never_lowers_the_last_version() {
+    let mut table = Table::default();
+    table.skip_to(Version(100));
+    table.skip_to(Version(5));
+    put(&mut table, "k");
+    assert_eq!(table.last_version(), Version(101));
+}
+
+#[test]
+fn key_is_due_at_its_latest_deadline() {
+    let mut table = Table::default();
+    for key in [b"a", b"b", b"c", b"d", b"e", b"f"] {
+        table.write(key, &Write::Set(b("v"), Some(Timestamp(20))));
+    }
+    let expire = |expiry: Expiry| Write::Deadline(expiry.deadline(Timestamp(15)));
+    table.write(b"a", &expire(Expiry::In(Duration::from_micros(15))));
+    table.write(b"b", &Write::Append(b("+")));
+    table.write(b"c", &expire(Expiry::At(Timestamp(25))));
+    table.write(b"d", &expire(Expiry::Never));
+    table.write(b"e", &Write::Delete);
+    put(&mut table, "f");
+    let expected = [(20, "b"), (25, "c"), (30, "a")].map(|(time, key)| (Timestamp(time), b(key)));
+    assert_eq!(Vec::from_iter(table.deadlines().cloned()), expected);
+}
+
+fn counted_bytes(table: &Table) -> usize {
+    table.iter_from(&[]).map(|(key, entry)| key.len() + entry.value.len()).sum()
+}
+
+#[test]
+fn size_and_deadlines_stay_exact_under_writes_installs_and_frees() {
+    simulator::seeds(20, |seed| {
+        let (mut rng, mut table) = (Rng::new(seed), Table::default());
+        for step in 0..1000 {
+            let [key, value] = [(); 2].map(|()| Bytes::from(vec![b'x'; rng.below(8) as usize]));
+            let deadline = rng.chance(500).then(|| Timestamp(rng.below(3)));
+            match rng.below(7) {
+                0 => _ = table.write(&key, &Write::Set(value, deadline)),
+                1 => _ = table.write(&key, &Write::Append(value)),
+                2 => _ = table.write(&key, &Write::Deadline(deadline)),
+                3 => _ = table.write(&key, &Write::Delete),
+                4 => table.install(key, Some(Entry { value, version: Version(step), deadline })),
+                5 => table.install(key, None),
+                _ => {
+                    let before = counted_bytes(&table);
+                    let freed = table.free(rng.below(3) as usize);
+                    assert_eq!(freed as usize, before - counted_bytes(&table), "step {step}");
+                }
+            }
+            assert_eq!(table.bytes(), counted_bytes(&table), "step {step}");
+            let due = |(key, entry): (Bytes, Entry)| Some((entry.deadline?, key));
+            let expected = BTreeSet::from_iter(table.iter_from(&[]).filter_map(due));
+            assert!(table.deadlines().eq(&expected), "step {step}");
+        }
+    });
+}

@@ -1,0 +1,117 @@
+//! Requests for a key that is due behind many others.
+
+use std::time::Duration;
+
+use datastore::{
+    Command, Expiry, Query, QueryResult, Store, Timestamp, internals::MAX_KEYS_PER_TICK,
+};
+use layer_suites::{b, direct::value};
+use paxosrsm::{
+    Codec, StateMachine,
+    message::Request,
+    scheduler::{Action, Event, Pending},
+};
+use protocol::Time;
+use shardkv::ShardId;
+use table::{KeyRange, Scan};
+use txn2pc::{
+    Op,
+    Query::{Read, ReadForUpdate, Validate},
+    StartTimestamp,
+};
+
+use crate::fixture::{Harness, Leader, LoneScheduler, exec, id, prepare, put};
+
+/// A time after all deadlines.
+const LATER: Duration = Duration::from_secs(1);
+
+/// Returns a group in which `0last` expires after the keys of ten ticks, and `0stays` never.
+fn group_with_backlog() -> Store {
+    let mut group = Harness::new(2, &[1]).group(1).clone();
+    let keys = Vec::from_iter((0..10 * MAX_KEYS_PER_TICK).map(|number| format!("0{number}")));
+    let expiring = |key| [(key, Op::Put(b("1"))), (key, Op::Expire(Expiry::At(Timestamp(9))))];
+    let ops = keys.iter().map(String::as_str).chain(["0last"]).flat_map(expiring);
+    group.apply(exec((1, 1), &Vec::from_iter(ops)));
+    put(&mut group, 2, "0stays", "1");
+    group
+}
+
+/// Sends `query` to a new leader. Returns its result within three ticks, and the state after them.
+fn ask(group: &Store, query: &Query) -> (QueryResult, Store) {
+    let mut leader = Leader::new(group);
+    leader.0.call(None, Request::WallClock(LATER));
+    let request = leader.0.submit(None, Request::query(query.to_bytes()));
+    for millis in 1..=3 {
+        leader.0.run_until(Time::ZERO.plus(Duration::from_millis(millis)));
+        leader.0.sync();
+    }
+    assert!(value(leader.store(), "09999").is_some(), "other keys are still due");
+    (leader.take_reply(request).expect("a reply").expect("a result"), leader.store().clone())
+}
+
+fn get(key: &str) -> Query {
+    txn2pc::Query::from(shardkv::Query::Get(b(key))).into()
+}
+
+fn scan(prefix: &str) -> Query {
+    Query::Scan(vec![ShardId(0)], Scan::new(KeyRange::prefix(b(prefix))))
+}
+
+#[test]
+fn read_waits_until_the_log_has_deleted_its_due_key() {
+    let (group, keys) = (group_with_backlog(), vec![b("0last"), b("0stays")]);
+    let table = group.group().serving(ShardId(0)).expect("a served shard").table();
+    let version = table.get(b"0last").expect("the key").version;
+    for query in [
+        get("0last"),
+        scan("0la"),
+        Read(keys.clone()).into(),
+        ReadForUpdate(id(3), StartTimestamp(1).into(), keys).into(),
+        Validate(vec![(b("0last"), true, version)]).into(),
+    ] {
+        let (result, after) = ask(&group, &query);
+        assert_eq!(value(&after, "0last"), None, "{query:?}");
+        match result {
+            QueryResult::Txn2pc(txn2pc::QueryResult::Read(it)) => assert_eq!(it[0].value, None),
+            result => assert_eq!(result, after.query(query)),
+        }
+    }
+}
+
+#[test]
+fn page_ends_before_the_next_due_key() {
+    let (QueryResult::Page(page, _), _) = ask(&group_with_backlog(), &scan("0")) else { panic!() };
+    assert!(page.entries.is_empty() && page.next > Some(b("01")));
+}
+
+#[test]
+fn due_key_is_read_while_a_prepared_transaction_keeps_it() {
+    let mut group = group_with_backlog();
+    group.apply(prepare(3, &[("0last", Op::Get)]));
+    assert_eq!(ask(&group, &get("0last")).0, group.query(get("0last")));
+}
+
+#[test]
+fn write_does_not_see_a_key_that_the_tick_has_left() {
+    let mut group = group_with_backlog();
+    group.apply(Command::Tick(Timestamp(9)));
+    group.apply(exec((3, 0), &[("0last", Op::Add { delta: 5, min: 0, max: 9 })]));
+    group.apply(Command::DeleteDue(vec![b("0last")]));
+    assert_eq!(value(&group, "0last"), Some(b("5")));
+}
+
+#[test]
+fn read_is_held_only_while_its_leader_can_delete_the_key() {
+    let (group, mut scheduler) = (group_with_backlog(), LoneScheduler::default());
+    let is_held = |scheduler: &mut LoneScheduler, key| {
+        scheduler.step(&group, Event::Leading(true));
+        scheduler.step(&group, Event::Query(Pending::own(&get(key)), get(key))).is_none()
+    };
+    scheduler.epoch = Some(LATER);
+    scheduler.step(&group, Event::Wake);
+    assert!(!is_held(&mut scheduler, "0stays") && is_held(&mut scheduler, "0last"));
+    assert!(matches!(scheduler.step(&group, Event::Leading(false)), Some(Action::Reject(_))));
+    assert!(is_held(&mut scheduler, "0last"));
+    scheduler.epoch = None;
+    assert!(matches!(scheduler.step(&group, Event::Wake), Some(Action::Read(_))));
+}

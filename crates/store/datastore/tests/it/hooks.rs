@@ -1,0 +1,237 @@
+//! A rewritten lower layer may use any hook. Each one must still be called when the store wraps that layer.
+
+use std::{
+    borrow::{Borrow, BorrowMut},
+    cell::RefCell,
+    time::Duration,
+};
+
+use datastore::{
+    Store,
+    internals::{BackupCommand, BackupId, Lower, StoreScheduler},
+};
+use layer_suites::b;
+use net::{Caller, Role};
+use paxosrsm::{
+    Codec, LazySnapshot, SnapshotReader, StateMachine,
+    core::{Config, Replica},
+    memory::{MemoryUse, Overhead, Space},
+    message::{ClientRequest, Output, Request},
+    scheduler::{Action, Event, Now, Scheduler},
+    single_node::SingleNode,
+    snapshot::Restored,
+    state_machine::InvalidRequest,
+};
+use protocol::{DurableCore, Lsn, NodeId, Time};
+use serde::{Deserialize, Serialize};
+use simulator::Driver;
+use txn2pc::{Command, Participant, Query, QueryResult, Response};
+
+use crate::fixture::{Harness, write};
+
+/// The deadline of the [`SpyScheduler`]. No other timer is due at this time.
+const ALARM: Time = Time(12_345);
+
+thread_local! {
+    static CALLS: RefCell<Vec<&'static str>> = RefCell::default();
+}
+
+/// Notes the call of a hook, and returns `result`.
+fn called<T>(hook: &'static str, result: T) -> T {
+    CALLS.with_borrow_mut(|calls| calls.push(hook));
+    result
+}
+
+/// Asserts that each of these hooks was called since the last assertion.
+#[track_caller]
+fn assert_called(hooks: &[&str]) {
+    let calls = CALLS.take();
+    assert!(hooks.iter().all(|hook| calls.contains(hook)), "{calls:?} lacks one of {hooks:?}");
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Spy(Participant);
+
+impl Lower for Spy {}
+
+impl Borrow<Participant> for Spy {
+    fn borrow(&self) -> &Participant {
+        &self.0
+    }
+}
+
+impl BorrowMut<Participant> for Spy {
+    fn borrow_mut(&mut self) -> &mut Participant {
+        &mut self.0
+    }
+}
+
+// A new hook must be added here.
+#[deny(clippy::missing_trait_methods)]
+impl StateMachine for Spy {
+    type Command = Command;
+    type Response = Response;
+    type Query = Query;
+    type QueryResult = QueryResult;
+    type Scheduler = SpyScheduler;
+
+    fn apply(&mut self, command: Command) -> Response {
+        called("apply", self.0.apply(command))
+    }
+
+    fn query(&self, query: Query) -> QueryResult {
+        called("query", self.0.query(query))
+    }
+
+    fn validate_command(_: Caller, _: &Command) -> Result<(), InvalidRequest> {
+        called("validate_command", Ok(()))
+    }
+
+    fn validate_query(_: Caller, _: &Query) -> Result<(), InvalidRequest> {
+        called("validate_query", Ok(()))
+    }
+
+    fn cached_response(&self, _: &Command) -> Option<Response> {
+        called("cached_response", None)
+    }
+
+    fn allows_stale_read(_: &Query) -> bool {
+        called("allows_stale_read", false)
+    }
+
+    fn needed_space(&self, _: &Command) -> Space {
+        called("needed_space", Space::None)
+    }
+
+    fn growth_bytes(&self, _: &Command) -> usize {
+        called("growth_bytes", 0)
+    }
+
+    fn overhead(&self) -> Overhead {
+        called("overhead", Overhead::default())
+    }
+
+    fn is_urgent(_: &Command) -> bool {
+        called("is_urgent", true)
+    }
+
+    fn checksum(&self) -> Option<u64> {
+        called("checksum", Some(1))
+    }
+
+    fn take_freed_bytes(&mut self) -> u64 {
+        called("take_freed_bytes", 2)
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        called("memory_bytes", 3)
+    }
+
+    fn keeps_old_version(&self) -> bool {
+        called("keeps_old_version", true)
+    }
+
+    fn shrink_command(&self, _: u64) -> Option<Command> {
+        called("shrink_command", Some(Command::Forget(Vec::new())))
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        unreachable!("a wrapper's snapshot has the serde encoding of the lower layer")
+    }
+
+    fn read_snapshot(_: &mut SnapshotReader<'_>) -> Option<Self> {
+        unreachable!("as for `snapshot`")
+    }
+}
+
+#[derive(Debug, Default)]
+struct SpyScheduler {
+    now: Time,
+}
+
+impl Scheduler<Spy> for SpyScheduler {
+    fn step(&mut self, now: Now, _: &Spy, event: Event<Spy>, out: &mut Vec<Action>) {
+        self.now = now.local;
+        let name = match event {
+            Event::Command(..) => "Command",
+            Event::Query(..) => "Query",
+            Event::Applied(..) => "Applied",
+            Event::Skipped(_) => "Skipped",
+            Event::Evaluated(..) => "Evaluated",
+            Event::EntryApplied => "EntryApplied",
+            Event::Leading(true) => "Leading(true)",
+            Event::Leading(false) => "Leading(false)",
+            Event::Wake => "Wake",
+        };
+        if now.local == ALARM && now.group.is_some() {
+            out.push(Action::Notify(b("alarm")));
+        }
+        called(name, event).proceed(out);
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        (self.now < ALARM).then_some(ALARM)
+    }
+}
+
+fn store() -> Store<Spy> {
+    Store::wrap(Spy(Harness::new(1, &[1]).group(1).participant().clone()))
+}
+
+#[test]
+fn every_hook_of_the_lower_layer_is_called_through_the_store() {
+    let (me, restored) = (NodeId(1), Restored::initial(store()));
+    let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
+    let replica = Replica::new(Config::new(me), consensus, restored);
+    let mut leader = Driver::new(DurableCore::new(me, replica, Lsn(0)));
+    let from_client = |is_command, bytes| {
+        let caller = Caller { node: None, role: Role::Admin };
+        Request::Unvalidated(caller, ClientRequest { is_command, bytes, membership: None })
+    };
+
+    leader.call(None, Request::WallClock(Duration::from_secs(1)));
+    leader.run_until(Time(2 * ALARM.0));
+    assert_called(&["Leading(true)", "Wake"]);
+    let is_alarm = |output: &Output| matches!(output, Output::Notification(it) if it == "alarm");
+    assert!(leader.outputs.iter().any(is_alarm), "no step at the deadline had the group's time");
+
+    let memory = MemoryUse { limit_bytes: 1, data_limit_bytes: 1, ..MemoryUse::default() };
+    leader.call(None, Request::Headroom(0, Some(memory)));
+    leader.call(None, Request::Status);
+    leader.call(None, Request::SendHashes);
+    assert_called(&["keeps_old_version", "shrink_command", "memory_bytes", "overhead", "checksum"]);
+
+    let put = write(1, kvpaxos::Command::Put(b("k"), b("v"))).to_bytes();
+    leader.submit(None, from_client(true, put.clone()));
+    assert_called(&[
+        "validate_command",
+        "cached_response",
+        "growth_bytes",
+        "needed_space",
+        "Command",
+    ]);
+    leader.sync();
+    assert_called(&["apply", "Applied", "EntryApplied", "take_freed_bytes"]);
+
+    leader.call(None, from_client(false, Query::Read(vec![b("k")]).to_bytes()));
+    assert_called(&["validate_query", "allows_stale_read", "Query", "query", "Evaluated"]);
+
+    let pause = BackupCommand::Pause(BackupId { number: 1, nonce: 1 }, Duration::from_secs(1));
+    leader.submit(None, from_client(true, datastore::Command::Backup(pause).to_bytes()));
+    leader.call(None, from_client(true, put));
+    assert_called(&["Skipped"]);
+
+    // A single node never stops leading.
+    let mut scheduler = StoreScheduler::<SpyScheduler>::default();
+    scheduler.step(Now::default(), &store(), Event::Leading(false), &mut Vec::new());
+    assert_called(&["Leading(false)"]);
+}
+
+#[test]
+fn store_reports_what_the_lower_layer_says_of_its_state() {
+    let mut store = store();
+    assert_eq!((store.checksum(), store.take_freed_bytes(), store.memory_bytes()), (Some(1), 2, 3));
+    assert!(store.keeps_old_version());
+    assert!(Store::<Spy>::is_urgent(&Command::Forget(Vec::new()).into()));
+    assert_eq!(store.shrink_command(0), Some(Command::Forget(Vec::new()).into()));
+}

@@ -1,0 +1,166 @@
+//! The requests that a server accepts, and the roles that they need.
+
+use bytes::Bytes;
+use datastore::{
+    Command, KeyRange, MAX_KEY, Query, Response, Scan, Timestamp, Version,
+    internals::{BackupCommand, BackupId, BackupQuery},
+    watch::ChangesQuery,
+};
+use layer_suites::b;
+use net::{Caller, Denied, Role};
+use paxosrsm::{
+    Codec,
+    RequestError::{Malformed, TooLarge},
+    StateMachine,
+    message::{ClientRequest, Reply, Request},
+    state_machine::InvalidRequest,
+};
+use protocol::NodeId;
+use shardkv::{ConfigNum, ShardId};
+use shardmaster::limits::MAX_SHARDS;
+
+use crate::fixture::{Harness, Leader, decide, freeze, write};
+
+const PEER: Caller = Caller { node: Some(NodeId(1)), role: Role::Node };
+/// A client on a network without TLS.
+const CLIENT: Caller = Caller { node: None, role: Role::Node };
+
+/// Sends a request to a leader. Checks that an invalid one takes no log entry.
+fn send(caller: Caller, is_command: bool, bytes: &Bytes) -> Result<(), InvalidRequest> {
+    let mut leader = Leader::new(Harness::new(1, &[1]).group(1));
+    let request = ClientRequest { is_command, bytes: bytes.clone(), membership: None };
+    let invalid = match leader.0.call(None, Request::Unvalidated(caller, request)) {
+        Some(Reply::Denied(denied)) => denied.into(),
+        Some(Reply::Error(error)) => error.into(),
+        _ => return Ok(()),
+    };
+    assert_eq!(leader.0.core().applied().0, 0);
+    Err(invalid)
+}
+
+fn send_command(caller: Caller, bytes: &Bytes) -> Result<(), InvalidRequest> {
+    send(caller, true, bytes)
+}
+
+fn send_query(caller: Caller, bytes: &Bytes) -> Result<(), InvalidRequest> {
+    send(caller, false, bytes)
+}
+
+/// Returns each role, with its result for a request that needs the role `needed`.
+fn results(needed: Role) -> [(Role, Result<(), InvalidRequest>); 3] {
+    Role::ALL.map(|role| (role, if role < needed { Err(Denied(needed).into()) } else { Ok(()) }))
+}
+
+fn shards(count: u16) -> Vec<ShardId> {
+    (0..count).map(ShardId).collect()
+}
+
+/// Returns a scan and a query for changes, each of `count` shards.
+fn range_queries(count: u16, range: KeyRange) -> [Query; 2] {
+    let after = shards(count).into_iter().map(|shard| (shard, Version(0))).collect();
+    let scan = Query::Scan(shards(count), Scan::new(range.clone()));
+    [scan, Query::Changes(ChangesQuery { range, after, can_wait: true })]
+}
+
+#[test]
+fn command_of_each_layer_needs_its_role() {
+    for (command, role) in [
+        (write(1, kvpaxos::Command::Delete(b("k"))), Role::Client),
+        (freeze(ConfigNum(1)), Role::Node),
+        (decide(1, true), Role::Client),
+        (txn2pc::Command::Forget(Vec::new()).into(), Role::Node),
+        (Command::StartWatch(shards(MAX_SHARDS)), Role::Client),
+        (Command::SkipVersions(shards(1), Version(9)), Role::Admin),
+        (Command::Backup(BackupCommand::End(BackupId::default())), Role::Admin),
+    ] {
+        for (role, result) in results(role) {
+            let caller = Caller { role, ..PEER };
+            assert_eq!(send_command(caller, &command.to_bytes()), result, "{command:?}");
+        }
+    }
+}
+
+#[test]
+fn only_the_queries_of_a_backup_need_an_administrator() {
+    let [scan, changes] = range_queries(MAX_SHARDS, KeyRange::default());
+    for (query, role) in [
+        (Query::Txn2pc(shardkv::Query::Get(b("k")).into()), Role::Client),
+        (txn2pc::Query::Read(vec![b("k")]).into(), Role::Client),
+        (scan, Role::Client),
+        (changes, Role::Client),
+        (Query::Backup(BackupQuery::Inventory), Role::Admin),
+    ] {
+        for (role, result) in results(role) {
+            let caller = Caller { role, ..CLIENT };
+            assert_eq!(send_query(caller, &query.to_bytes()), result, "{query:?}");
+        }
+    }
+}
+
+#[test]
+fn not_even_a_node_may_send_the_commands_of_the_leader() {
+    for command in [
+        Command::Tick(Timestamp(1)),
+        Command::DeleteDue(Vec::new()),
+        Command::Shrink(0),
+        txn2pc::Command::Shrink(0).into(),
+    ] {
+        assert_eq!(send_command(PEER, &command.to_bytes()), Err(Malformed.into()));
+    }
+}
+
+#[test]
+fn lower_layers_check_their_own_requests() {
+    let long_key = write(1, kvpaxos::Command::Delete(vec![0; MAX_KEY + 1].into()));
+    assert_eq!(send_command(CLIENT, &long_key.to_bytes()), Err(TooLarge.into()));
+    assert_eq!(send_command(CLIENT, &freeze(ConfigNum(1)).to_bytes()), Err(Malformed.into()));
+    let orphans = txn2pc::Query::OrphanedTxns(None).to_bytes();
+    assert_eq!(send_query(CLIENT, &orphans), Err(Malformed.into()));
+}
+
+#[test]
+fn requests_beyond_the_limits_are_refused() {
+    for command in [
+        Command::StartWatch(shards(0)),
+        Command::StartWatch(shards(MAX_SHARDS + 1)),
+        Command::SkipVersions(shards(0), Version(9)),
+        Command::SkipVersions(shards(1), Version::SKIP_LIMIT),
+    ] {
+        assert_eq!(send_command(CLIENT, &command.to_bytes()), Err(TooLarge.into()));
+        assert_eq!(Harness::new(1, &[1]).group(1).apply(command), Response::Refused);
+    }
+    for (count, prefix_bytes) in [(0, 1), (MAX_SHARDS + 1, 1), (1, 2 * MAX_KEY)] {
+        for query in range_queries(count, KeyRange::prefix(vec![0; prefix_bytes])) {
+            assert_eq!(send_query(CLIENT, &query.to_bytes()), Err(TooLarge.into()));
+        }
+    }
+}
+
+#[test]
+fn truncated_requests_are_malformed() {
+    let command = Command::SkipVersions(shards(2), Version(300)).to_bytes();
+    for cut in 0..command.len() {
+        assert_eq!(send_command(PEER, &command.slice(..cut)), Err(Malformed.into()));
+    }
+    for query in range_queries(2, KeyRange::prefix("k")).map(|query| query.to_bytes()) {
+        for cut in 0..query.len() {
+            assert_eq!(send_query(PEER, &query.slice(..cut)), Err(Malformed.into()));
+        }
+    }
+}
+
+#[test]
+fn only_commands_that_let_others_go_on_are_urgent() {
+    let (id, first_incomplete) = (txn2pc::TxnId::NONE, shardkv::SeqNum(0));
+    let fence =
+        txn2pc::Command::Fence { id, first_incomplete, shard: ShardId(0), participants: shards(1) };
+    for (command, is_urgent) in [
+        (decide(1, true), true),
+        (fence.into(), true),
+        (Command::Backup(BackupCommand::End(BackupId::default())), true),
+        (write(1, kvpaxos::Command::Delete(b("k"))), false),
+        (Command::StartWatch(shards(1)), false),
+    ] {
+        assert_eq!(<datastore::Store>::is_urgent(&command), is_urgent, "{command:?}");
+    }
+}

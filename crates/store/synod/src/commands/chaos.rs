@@ -1,0 +1,218 @@
+//! `synod chaos`: kills or replaces nodes and moves shards under load, then checks the store.
+
+use std::time::Duration;
+
+use ::cluster::{overview::Overview, planner::FORM_AFTER, registry::FIRST_SET};
+use clap::Args;
+use history_checker::MarkKind;
+use process_cluster::{Connections, REPLICAS, Recorder, Testbed, cluster};
+use protocol::Rng;
+use shardkv::{Gid, ShardId};
+use shardmaster::Change;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::{
+    error::CliError,
+    flags::{Format, StoreKind, TestbedFlags, parse_duration, value_name},
+    local_cluster::{Reporter, new_testbed, supervise},
+};
+
+/// The number of groups of the sharded store.
+const GROUPS: u16 = 3;
+/// The range of the time between two kills, in milliseconds. A slow restart extends it.
+const KILL_INTERVAL_MS: (u64, u64) = (1000, 3000);
+/// The range of a killed node's downtime, in milliseconds.
+const DOWNTIME_MS: (u64, u64) = (200, 1500);
+/// The range of the time from a join until the new group is killed, in milliseconds.
+const JOIN_KILL_DELAY_MS: (u64, u64) = (0, 200);
+/// The time between two shard moves. A slow migration extends it.
+const MOVE_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of accounts in the bank workload. It is small so that transfers conflict.
+const ACCOUNTS: u64 = 10;
+/// The share of kills that are aimed at a leader.
+const LEADER_KILLS_PER_MILLE: u64 = 500;
+/// The time between two lost disks. A slow replacement extends it.
+const REPLACE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time until the first disk is lost.
+const FIRST_LOSS: Duration = Duration::from_secs(1);
+// Arbitrary values that give kills and moves independent random sequences.
+const KILL_SALT: u64 = 0xC4A05;
+const MOVE_SALT: u64 = 0x407E;
+
+/// The flags of `synod chaos`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ChaosFlags {
+    /// Run the test on this kind of store.
+    #[arg(long, value_name = "KIND", default_value = "shard")]
+    store: StoreKind,
+    /// Inject faults for this long.
+    #[arg(long, default_value = "60s", value_parser = parse_duration)]
+    duration: Duration,
+    /// Start the replicas with --leader-lease.
+    #[arg(long)]
+    leader_lease: bool,
+    /// Delete a replica's disk every 5 s and replace the replica, instead of restarting nodes.
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    testbed: TestbedFlags,
+}
+
+/// Runs the chaos test. Fails if it is interrupted or a check fails.
+pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliError> {
+    let store = flags.store;
+    if store == StoreKind::Pb {
+        return Err(CliError::usage(
+            "a primary/backup store does not support chaos: use `synod demo`",
+        ));
+    }
+    if flags.replace && store == StoreKind::Kv {
+        return Err(CliError::usage("the members of --store kv are fixed: omit it or --replace"));
+    }
+    supervise(flags.testbed.dir.as_deref(), async |dir| {
+        let can_partition = false;
+        let reporter = Reporter::new(&flags.testbed, format)?;
+        let nodes = GROUPS * REPLICAS;
+        let mut testbed = new_testbed(store, nodes, &flags.testbed, dir, can_partition)?;
+        testbed.nodes.leader_lease = flags.leader_lease;
+        let workload = testbed.start(ACCOUNTS).await?;
+        let connections = testbed.connections.clone();
+        let recorder = testbed.recorder.clone();
+        if let Connections::Shard(store) = &connections {
+            recorder.log(&format!("the spares form groups once they are up for {FORM_AFTER:?}"));
+            if !flags.replace {
+                kill_new_groups(&mut testbed, store.shardkv()).await?;
+            }
+            testbed.wait_for_groups(GROUPS.into()).await?;
+        }
+        let end = Instant::now() + flags.duration;
+        let moves = move_shards(&connections, &recorder, testbed.seed, end);
+        let faults = async {
+            match flags.replace {
+                true => replace_nodes(&mut testbed, end).await,
+                false => kill_nodes(&mut testbed, end).await,
+            }
+        };
+        testbed.moves = tokio::try_join!(moves, faults)?.0;
+        let seconds = flags.duration.as_secs_f64();
+        let lease = if flags.leader_lease { " --leader-lease" } else { "" };
+        let replace = if flags.replace { " --replace" } else { "" };
+        let command =
+            format!("chaos --store {} --duration {seconds}s{lease}{replace}", value_name(&store));
+        reporter.finish(&mut testbed, workload, &command).await
+    })
+    .await
+}
+
+fn random_duration(rng: &mut Rng, (low, high): (u64, u64)) -> Duration {
+    Duration::from_millis(rng.range(low, high))
+}
+
+/// Kills all replicas of each further group just after it has joined. It may have taken some shards
+/// over, which are unavailable until it is back.
+async fn kill_new_groups(
+    testbed: &mut Testbed,
+    store: &shardkv::Connections,
+) -> Result<(), CliError> {
+    let mut rng = Rng::new(testbed.seed);
+    for index in 1..usize::from(GROUPS) {
+        let joined = async || cluster::shard_map(store).await.ok()?.groups.into_keys().nth(index);
+        let gid = cluster::wait_for("a new group", joined).await?;
+        let has_set = |view: &Overview| view.registry.sets.contains_key(&gid);
+        let view = cluster::observe(&mut testbed.nodes, "its nodes", has_set).await?;
+        let replicas = Vec::from_iter(view.registry.nodes_of(gid));
+        sleep(random_duration(&mut rng, JOIN_KILL_DELAY_MS)).await;
+        let role = format!("all of {gid}, just after it joined");
+        testbed.cause_outage(&replicas, &role, random_duration(&mut rng, DOWNTIME_MS)).await?;
+    }
+    Ok(())
+}
+
+/// Returns the groups of a sharded store, and [`Gid::NONE`] for any other.
+fn groups(testbed: &Testbed) -> Vec<Gid> {
+    let gids = Vec::from_iter(testbed.nodes.registry.sets.keys().copied());
+    if gids.is_empty() { vec![Gid::NONE] } else { gids }
+}
+
+/// Kills and restarts nodes until `end`, at least once. Only one node is down at a time, so every
+/// group keeps its majority.
+async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
+    let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
+    let (nodes, gids) = (testbed.nodes.running(), groups(testbed));
+    sleep_until(end.min(Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS))).await;
+    loop {
+        let next_kill = Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS);
+        let killed = if rng.chance(LEADER_KILLS_PER_MILLE) {
+            testbed.kill_leader(gids[rng.below(gids.len() as u64) as usize]).await?
+        } else {
+            let node = nodes[rng.below(nodes.len() as u64) as usize];
+            testbed.kill(&[node], "chosen at random")?;
+            node
+        };
+        sleep(random_duration(&mut rng, DOWNTIME_MS)).await;
+        testbed.restart(&[killed]).await?;
+        sleep_until(next_kill.min(end)).await;
+        if Instant::now() >= end {
+            return Ok(());
+        }
+    }
+}
+
+/// Destroys and replaces replicas until `end`, at least once. The groups take turns, and each
+/// group loses its leader one time in three.
+async fn replace_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
+    let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
+    sleep_until(end.min(Instant::now() + FIRST_LOSS)).await;
+    for gid in groups(testbed).into_iter().cycle() {
+        let next_loss = Instant::now() + REPLACE_INTERVAL;
+        let replicas = Vec::from_iter(testbed.nodes.members(gid).0.into_keys());
+        let mut old = replicas[rng.below(replicas.len() as u64) as usize];
+        testbed.begin_change();
+        if old != testbed.wait_for_leader(gid, None).await? {
+            testbed.kill(&[old], "a follower")?;
+        } else {
+            old = testbed.kill_leader(gid).await?;
+        }
+        testbed.wipe_and_restart(old).await?;
+        sleep_until(next_loss.min(end)).await;
+        if Instant::now() >= end {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Moves random shards until `end` and returns the number of moves. Does nothing unless the store
+/// is sharded.
+async fn move_shards(
+    connections: &Connections,
+    recorder: &Recorder,
+    seed: u64,
+    end: Instant,
+) -> Result<usize, CliError> {
+    let Connections::Shard(store) = connections else { return Ok(0) };
+    let store = store.shardkv();
+    let mut rng = Rng::new(seed).fork(MOVE_SALT);
+    let mut moves = 0;
+    let mut map = cluster::shard_map(store).await?;
+    while Instant::now() < end {
+        let shard = ShardId(rng.below(map.assignments.len() as u64) as u16);
+        let started = Instant::now();
+        // The next group, wrapping around.
+        let to =
+            map.groups.keys().copied().find(|gid| *gid > map.owner(shard)).unwrap_or(FIRST_SET);
+        map = cluster::reconfigure(store, Change::Move(shard, to)).await?;
+        let elapsed_ms = started.elapsed().as_millis();
+        recorder.mark(MarkKind::Note, format!("{shard} moved to {to} in {elapsed_ms} ms"));
+        moves += 1;
+        sleep_until(end.min(started + MOVE_INTERVAL)).await;
+    }
+    Ok(moves)
+}
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod chaos                                    kill nodes and move shards for a minute
+  synod chaos --replace                          wipe a node's disk every 5 s
+  synod chaos --store kv                         kill the replicas of a single group
+  synod chaos --duration 10s --seed 7 --history run.jsonl";

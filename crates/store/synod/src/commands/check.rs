@@ -1,0 +1,141 @@
+//! `synod check`: checks a recorded history for linearizability and strict serializability.
+
+use std::{
+    fs::File,
+    io::BufReader,
+    path::{Path, PathBuf},
+};
+
+use clap::{Args, Subcommand};
+use history_checker::{TxnVerdict, Verdict};
+use serde_json::json;
+
+use crate::{
+    commands::restore,
+    error::{CliError, Exit},
+    flags::Format,
+    history_page::{self, CHECK_TIMEOUT, HtmlFlag},
+    output,
+};
+
+/// The arguments of `synod check`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CheckFlags {
+    #[command(subcommand)]
+    pub(crate) command: CheckCommand,
+}
+
+/// The subcommands of `synod check`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum CheckCommand {
+    /// Check a history for linearizability, and its transactions for strict serializability.
+    #[command(after_help = HISTORY_HELP)]
+    History {
+        /// Read this file, as written by `demo --history` or `chaos --history`.
+        file: PathBuf,
+        #[command(flatten)]
+        html: HtmlFlag,
+    },
+    /// Verify a backup, and print what it holds.
+    #[command(after_help = restore::CHECK_HELP)]
+    Backup {
+        /// Read this file or pipe; `-` is standard input.
+        file: PathBuf,
+    },
+}
+
+/// Checks the history in `file`, prints the verdict, and optionally writes a timeline to `html`.
+pub(crate) fn check_history(file: &Path, html: &HtmlFlag, format: Format) -> Result<(), CliError> {
+    let input = File::open(file).map_err(|error| {
+        CliError::new(Exit::Environment, format!("cannot read {}: {error}", file.display()))
+    })?;
+    let history = history_checker::read(BufReader::new(input)).map_err(|error| {
+        CliError::new(Exit::Usage, format!("{} is not a valid history: {error}", file.display()))
+    })?;
+    let html = html.open()?;
+    let report = history_checker::check(&history.operations, CHECK_TIMEOUT);
+    if let Some(html) = html {
+        history_page::write(&html, &history, &report)?;
+    }
+    let counts = report.counts;
+    let txn_verdict = history_checker::check_serializable(&history.operations);
+    let (linearizable, serializable) = (judge_keys(&report), judge_txns(&txn_verdict));
+    let verdict = match (linearizable, serializable) {
+        ("fail", _) | (_, "fail") => "fail",
+        ("pass", "pass") if report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0) => {
+            eprintln!("the check is vacuous: the history has no result to check");
+            "unknown"
+        }
+        ("pass", "pass") => "pass",
+        _ => "unknown",
+    };
+    let printed = match format {
+        Format::Json => output::print_json(&json!({
+            "verdict": verdict,
+            "seed": history.header.and_then(|header| header.seed),
+            "ops": counts.operations, "unknown": counts.unknown, "max_unavailable_ms": null,
+            "checks": {"linearizable": linearizable, "serializable": serializable},
+        })),
+        Format::Table | Format::Plain => output::print_line(format!(
+            "linearizable: {linearizable} ({} operations on {} keys, {} unknown, {} checked reads){}",
+            counts.operations,
+            counts.keys,
+            counts.unknown,
+            counts.checked_reads,
+            match &txn_verdict {
+                TxnVerdict::Ok(0) => String::new(),
+                TxnVerdict::Ok(count) => format!("; serializable: pass ({count} transactions)"),
+                _ => format!("; serializable: {serializable}"),
+            }
+        )),
+    };
+    if verdict == "pass" { printed } else { Err(CliError::silent(Exit::CheckFailed)) }
+}
+
+/// Returns the verdict on the single-key operations, and prints the reason unless they pass.
+fn judge_keys(report: &history_checker::CheckReport) -> &'static str {
+    match (&report.verdict, report.counts.skipped_keys) {
+        (Verdict::Ok, 0) => return "pass",
+        (Verdict::Illegal(violation), _) => {
+            eprintln!("{violation}");
+            return "fail";
+        }
+        (Verdict::Ok, keys) => {
+            eprintln!("not checked: single operations on {keys} keys that transactions write")
+        }
+        (unknown, _) => eprintln!("{unknown}"),
+    }
+    "unknown"
+}
+
+/// Returns the verdict on the transactions, and prints the reason unless they pass.
+fn judge_txns(verdict: &TxnVerdict) -> &'static str {
+    match verdict {
+        TxnVerdict::Ok(_) => "pass",
+        TxnVerdict::Illegal(violation) => {
+            eprintln!("the transactions are not serializable: {violation}");
+            "fail"
+        }
+        TxnVerdict::Incomplete(count) => {
+            eprintln!(
+                "not checked: steps of {count} transactions; only lists of unique elements that \
+                 transactions read and append to are supported"
+            );
+            "unknown"
+        }
+    }
+}
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod check history run.jsonl
+  synod check backup monday.backup";
+
+const HISTORY_HELP: &str = "\
+Examples:
+  synod check history run.jsonl
+  synod check history run.jsonl -o json
+  synod check history run.jsonl --html run.html
+
+Exits with 0 if the history passes. Exits with 1 if it has a violation, or if the verdict is
+unknown: the check timed out, had to leave operations out, or found no result to check.";

@@ -1,0 +1,317 @@
+//! `synod load`: writes the lines of a file to a store, with several clients.
+//!
+//! A hash of the key chooses the client, and each client writes its batches in order, so the last
+//! line for a key wins. Every line is a put: after a failure the whole load can be repeated.
+//! `synod restore` writes in the same way.
+
+use std::{
+    fs::File,
+    io::{BufRead, BufReader, BufWriter, Read, Seek, Write},
+    mem,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use clap::{Args, ValueEnum};
+use cluster::backup::{self, Put};
+use datastore::{MAX_KEY, MAX_VALUE};
+use serde_json::{Value, json};
+use tokio::{sync::mpsc, task::JoinSet};
+
+use crate::{
+    error::{CliError, Exit},
+    features::Feature,
+    flags::{ClientFlags, Format},
+    output,
+    service::Service,
+    store::{Client, Need, StoreAddr},
+};
+
+const MAX_BATCH_LINES: usize = 256;
+/// The size limit for the keys and values of a batch. A larger line is sent on its own.
+const MAX_BATCH_BYTES: usize = 256 << 10;
+// A line with a deadline takes two operations, each with the key.
+const _: () = assert!(2 * MAX_BATCH_LINES <= txn2pc::MAX_OPERATIONS);
+const _: () = assert!(2 * MAX_BATCH_BYTES <= MAX_VALUE);
+/// The capacity of each client's queue.
+const MAX_QUEUED_BATCHES: usize = 2;
+/// The pause before a refused batch is sent again.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(200);
+/// Enough for the largest key and value as JSON, with every byte escaped as `\u00XX`.
+const MAX_LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
+const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
+
+/// The input format of `synod load`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum InputFormat {
+    /// Read lines of key, tab, value. Nothing is escaped: the first tab ends the key.
+    Tsv,
+    /// Read lines of {"key": ..., "value": ...} and an optional "expires_at", as written by
+    /// `scan -o json`.
+    Json,
+}
+
+/// The flags of `synod load`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct LoadFlags {
+    /// Read this file; `-` is standard input.
+    file: PathBuf,
+    /// Set the input format.
+    #[arg(long, default_value = "tsv")]
+    format: InputFormat,
+    #[command(flatten)]
+    writers: WriterFlags,
+}
+
+/// The flags of a command that writes with several clients.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct WriterFlags {
+    /// Use this many concurrent clients.
+    #[arg(long, short, default_value_t = 8)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
+    clients: u16,
+    #[command(flatten)]
+    pub(crate) client: ClientFlags,
+}
+
+type Batch = Vec<Put>;
+
+pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliError> {
+    let start = Instant::now();
+    let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
+    let layer = store_addr.client(flags.writers.client.timeout)?.layer().await?;
+    let (file, input_format) = (flags.file.clone(), flags.format);
+    let read = move |batches: &mut Batches| read_lines(&file, input_format, layer, batches);
+    let written = write_all(&store_addr, &flags.writers, Duration::ZERO, read).await;
+    let Written { count: lines, input } = written.map_err(|error| {
+        let message =
+            format!("a batch failed ({error}); others may have been applied: repeat the load");
+        CliError::new(Exit::Unknown, message)
+    })?;
+    input.map_err(|CliError { exit, message }| {
+        CliError::new(
+            // `Environment` would claim that nothing was applied.
+            if exit == Exit::Environment && lines > 0 { Exit::Unknown } else { exit },
+            format!("{}: {message}; {lines} lines are loaded", flags.file.display()),
+        )
+    })?;
+    let seconds = start.elapsed().as_secs_f64();
+    match format {
+        Format::Json => output::print_json(&json!({"loaded": lines, "seconds": seconds})),
+        _ => output::print_line(format!("loaded {lines} lines in {seconds:.1} s")),
+    }
+}
+
+/// The outcome of [`write_all`] if all its batches were written.
+pub(crate) struct Written {
+    count: usize,
+    /// The result of reading the input. After an error, the keys before it are written.
+    pub(crate) input: Result<(), CliError>,
+}
+
+/// Runs `read` on a thread, and writes the keys that it pushes. Fails if a batch does. A batch that
+/// the store refuses is sent again for up to `patience`.
+pub(crate) async fn write_all(
+    store_addr: &StoreAddr,
+    flags: &WriterFlags,
+    patience: Duration,
+    read: impl FnOnce(&mut Batches) -> Result<(), CliError> + Send + 'static,
+) -> Result<Written, CliError> {
+    // The low bits are left free for each client's number.
+    let seed = u64::from(std::process::id()) << 16;
+    let connections = store_addr.connect(seed)?;
+    let mut writers = JoinSet::new();
+    let mut batches = Batches(Vec::new());
+    for number in 0..flags.clients {
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
+        let client =
+            store_addr.client_over(&connections, seed + u64::from(number), flags.client.timeout);
+        writers.spawn(write_batches(client, receiver, patience));
+        batches.0.push(Queue { sender, unsent: Batch::new(), unsent_bytes: 0 });
+    }
+    let reader = std::thread::Builder::new().spawn(move || {
+        let result = read(&mut batches);
+        batches.0.iter_mut().try_for_each(Queue::send).and(result)
+    })?;
+    let mut count = 0;
+    while let Some(written) = writers.join_next().await {
+        count += written.expect("a writer does not panic")?;
+    }
+    // The writers end only after the reader has dropped their queues.
+    Ok(Written { count, input: reader.join().expect("the reader does not panic") })
+}
+
+/// Collects keys into batches for the clients.
+pub(crate) struct Batches(Vec<Queue>);
+
+/// The batches of one client.
+struct Queue {
+    sender: mpsc::Sender<Batch>,
+    unsent: Batch,
+    unsent_bytes: usize,
+}
+
+impl Batches {
+    /// Adds a key. Blocks while its client's queue is full, and fails if the client has failed.
+    pub(crate) fn push(&mut self, put: Put) -> Result<(), CliError> {
+        let (key, value, _) = &put;
+        let client = crc32c::crc32c(key) as usize % self.0.len();
+        let (queue, size) = (&mut self.0[client], key.len() + value.len());
+        if queue.unsent.len() == MAX_BATCH_LINES || queue.unsent_bytes + size > MAX_BATCH_BYTES {
+            queue.send()?;
+        }
+        queue.unsent_bytes += size;
+        queue.unsent.push(put);
+        Ok(())
+    }
+}
+
+impl Queue {
+    fn send(&mut self) -> Result<(), CliError> {
+        self.unsent_bytes = 0;
+        match mem::take(&mut self.unsent) {
+            batch if batch.is_empty() => Ok(()),
+            batch => self.sender.blocking_send(batch).map_err(|_| CliError::silent(Exit::Unknown)),
+        }
+    }
+}
+
+/// Writes batches until the queue is closed, and returns the number of lines.
+async fn write_batches(
+    mut client: Client,
+    mut batches: mpsc::Receiver<Batch>,
+    patience: Duration,
+) -> Result<usize, CliError> {
+    let mut lines = 0;
+    while let Some(batch) = batches.recv().await {
+        lines += batch.len();
+        let start = Instant::now();
+        while let Err(error) = client.put_batch(batch.clone()).await {
+            if error.exit != Exit::Refused || start.elapsed() >= patience {
+                return Err(error);
+            }
+            tokio::time::sleep(REFUSAL_PAUSE).await;
+        }
+    }
+    client.drain().await;
+    Ok(lines)
+}
+
+/// Pushes the lines of `file`, up to the first invalid line.
+fn read_lines(
+    file: &Path,
+    input_format: InputFormat,
+    layer: Service,
+    batches: &mut Batches,
+) -> Result<(), CliError> {
+    let input: Box<dyn Read> = match file == Path::new("-") {
+        true => Box::new(std::io::stdin()),
+        false => Box::new(File::open(file)?),
+    };
+    let (mut input, is_crlf) = detect_line_ends(BufReader::with_capacity(MAX_BATCH_BYTES, input))?;
+    let mut line_number = 0_u64;
+    loop {
+        line_number += 1;
+        let mut line = read_line(&mut input)?;
+        if line_number == 1 && line.starts_with(backup::MAGIC) {
+            return Err(CliError::usage("this is a backup: use `synod restore`"));
+        }
+        if line_number == 1 && line.starts_with(BYTE_ORDER_MARK) {
+            eprintln!("removing the byte order mark at the start of the input");
+            line.drain(..BYTE_ORDER_MARK.len());
+        }
+        if is_crlf && line.ends_with(b"\r\n") {
+            line.remove(line.len() - 2);
+        }
+        match &line[..] {
+            b"" => return Ok(()),
+            b"\n" => {}
+            _ => batches.push(parse_line(line, input_format, layer).map_err(|error| {
+                CliError::new(error.exit, format!("line {line_number}: {error}"))
+            })?)?,
+        }
+    }
+}
+
+/// Reads a line with its line end. Stops one byte beyond [`MAX_LINE_BYTES`].
+fn read_line(input: &mut impl BufRead) -> std::io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    input.take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
+    Ok(line)
+}
+
+/// Returns the whole input again, and whether every line end in it has a carriage return.
+///
+/// Reads ahead until a line lacks the carriage return. These lines are buffered in memory, or in a
+/// temporary file if there are many.
+fn detect_line_ends(mut input: impl BufRead) -> std::io::Result<(impl BufRead, bool)> {
+    let mut ahead = BufWriter::new(tempfile::spooled_tempfile(MAX_LINE_BYTES));
+    let mut is_crlf = false;
+    loop {
+        let line = read_line(&mut input)?;
+        ahead.write_all(&line)?;
+        if line.ends_with(b"\n") {
+            is_crlf = line.ends_with(b"\r\n");
+        }
+        if !line.ends_with(b"\r\n") {
+            break;
+        }
+    }
+    if is_crlf {
+        eprintln!("removing the carriage return at the end of every line");
+    }
+    let mut ahead = ahead.into_inner()?;
+    ahead.rewind()?;
+    Ok((BufReader::new(ahead).chain(input), is_crlf))
+}
+
+fn parse_line(
+    mut line: Vec<u8>,
+    input_format: InputFormat,
+    layer: Service,
+) -> Result<Put, CliError> {
+    let check_size = |part: &str, bytes: &[u8], limit: usize| match bytes.len() <= limit {
+        true => Ok(()),
+        false => Err(CliError::new(Exit::Refused, format!("the {part} exceeds {limit} bytes"))),
+    };
+    check_size("line", &line, MAX_LINE_BYTES)?;
+    line.pop_if(|last| *last == b'\n');
+    let line = Bytes::from(line);
+    let put = match input_format {
+        InputFormat::Tsv => {
+            let tab = line.iter().position(|byte| *byte == b'\t');
+            let put = tab.map(|tab| (line.slice(..tab), line.slice(tab + 1..), None));
+            put.ok_or("there is no tab between key and value (JSON needs --format json)")
+        }
+        InputFormat::Json => parse_json(&line),
+    };
+    let (key, value, deadline) = put.map_err(CliError::usage)?;
+    check_size("key", &key, MAX_KEY)?;
+    check_size("value", &value, MAX_VALUE)?;
+    if deadline.is_some() {
+        Feature::Expiry.check(layer)?;
+    }
+    Ok((key, value, deadline))
+}
+
+fn parse_json(line: &[u8]) -> Result<Put, &'static str> {
+    let object: Value = serde_json::from_slice(line).unwrap_or_default();
+    let field = |name: &str| history_checker::bytes_from_json(object.get(name)?).map(Bytes::from);
+    let pair = field("key").zip(field("value"));
+    let (key, value) = pair.ok_or("expected an object with a key and a value")?;
+    let deadline = object.get("expires_at").filter(|time| !time.is_null()).map(|time| {
+        let time = humantime::parse_rfc3339(time.as_str().unwrap_or_default());
+        time.map(Into::into).map_err(|_| "expires_at is not a time such as 2030-01-31T12:00:00Z")
+    });
+    Ok((key, value, deadline.transpose()?))
+}
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod load dump.jsonl --format json --clients 16
+  zcat pairs.tsv.gz | synod load -
+
+The last line for a key wins. If the load stops, repeat it: that is harmless as long as no other
+client writes these keys. A byte order mark is removed, and so are carriage returns if every line
+ends with one.";

@@ -1,0 +1,92 @@
+//! Sets up the process, runs the command, and turns its result into an exit code.
+
+use std::{
+    pin::{Pin, pin},
+    process::ExitCode,
+};
+
+use clap::{ArgMatches, FromArgMatches};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::{
+    cli::{self, Cli, CliCommand},
+    commands::{
+        backup, bench, cert, chaos,
+        check::{self, CheckCommand},
+        demo, kv, load, lock, node, restore, serve, shard, shell, start, status, txn, user, wal,
+        watch,
+    },
+    config,
+    error::{CliError, Exit},
+    flags::ClientFlags,
+    logging, output, security, signals, supervisor,
+};
+
+/// Runs the command line of this process.
+#[must_use]
+pub fn main() -> ExitCode {
+    process_cluster::exit_with_parent(Exit::HungUp as i32);
+    let result = supervisor::run_if_supervisor().unwrap_or_else(|| run().map(|()| 0));
+    let result = result.inspect_err(CliError::report);
+    logging::flush();
+    ExitCode::from(result.map_or_else(|error| error.exit as u8, |code| code as u8))
+}
+
+fn run() -> Result<(), CliError> {
+    net::set_open_file_limit(net::raise_open_file_limit());
+
+    let matches = config::parse(cli::command(), std::env::args_os().collect())?;
+    logging::init(matches.subcommand_name() != Some("serve")).map_err(CliError::usage)?;
+    // These commands serve requests or renew a lease, so they must never block on standard error.
+    if let Some("start" | "serve" | "lock") = matches.subcommand_name() {
+        logging::write_in_background()?;
+    }
+    security::init(&matches)?;
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    // This comes before a server reads its log, which can take minutes.
+    if let Some("start" | "serve") = matches.subcommand_name() {
+        runtime.block_on(async { signals::ignore_reload_requests() })?;
+    }
+    let result = dispatch(&matches, &runtime);
+    // A thread may still be blocked on standard input.
+    runtime.shutdown_background();
+    result
+}
+
+fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
+    // Each command gets its own future: an async `dispatch` would be slower to compile.
+    let block_on = |command: Pin<&mut dyn Future<Output = _>>| runtime.block_on(command);
+    let cli = Cli::from_arg_matches(matches).map_err(CliError::usage)?;
+    let format = output::resolve_format(cli.output);
+    match cli.command {
+        CliCommand::Serve { layer } => block_on(pin!(serve::run(&layer, format))),
+        CliCommand::Start(flags) => block_on(pin!(start::run(&flags, format))),
+        CliCommand::Node(flags) => block_on(pin!(node::run(&flags, format))),
+        CliCommand::Shard(flags) => block_on(pin!(shard::run(flags, format))),
+        CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),
+        CliCommand::KeyValue(command) => {
+            let (_, flags) = matches.subcommand().expect("a command was parsed");
+            let client_flags = ClientFlags::from_arg_matches(flags).map_err(CliError::usage)?;
+            block_on(pin!(kv::run(command, &client_flags, format)))
+        }
+        CliCommand::Watch(flags) => block_on(pin!(watch::run(&flags, format))),
+        CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
+        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, cli::command(), format))),
+        CliCommand::Load(flags) => block_on(pin!(load::run(&flags, format))),
+        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, format))),
+        CliCommand::Wal(flags) => wal::run(&flags, format),
+        CliCommand::Backup(flags) => block_on(pin!(backup::run(&flags, format))),
+        CliCommand::Restore(flags) => block_on(pin!(restore::run(&flags, format))),
+        CliCommand::Cert(command) => cert::run(&command, cli.certs.as_deref(), format),
+        CliCommand::User(command) => user::run(command, format),
+        CliCommand::Check(flags) => match flags.command {
+            CheckCommand::History { file, html } => check::check_history(&file, &html, format),
+            CheckCommand::Backup { file } => restore::check(&file, format),
+        },
+        CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, format))),
+        CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, cli::command(), format))),
+        CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, format))),
+        CliCommand::Completions { shell } => cli::print_completions(shell),
+        CliCommand::Version { verbose } => cli::print_version(verbose, format),
+    }
+}

@@ -1,0 +1,89 @@
+//! The `synod` binary: runs nodes, sends client requests, and tests local clusters under faults.
+//!
+//! ```text
+//! synod start &
+//! synod put greeting hello
+//! ```
+//!
+//! # Guarantees
+//!
+//! - **Explicit outcomes.** The [exit code](Exit) says whether a request was applied, was
+//!   not applied, or has an unknown outcome.
+//! - **Scriptable.** Results go to standard output, as a table, plain text or JSON. Progress and
+//!   errors go to standard error. A closed output pipe is not an error.
+//! - **Strict verdicts.** `demo` and `chaos` pass only if the history is linearizable, every
+//!   acknowledged write was applied exactly once, and all replicas hold the same state. A check
+//!   that times out or has nothing to check fails.
+//! - **No orphans.** The nodes of a local test cluster exit with their parent, even after SIGKILL.
+//!
+//! # Assumptions
+//!
+//! The disk honors `fsync`, and local clusters can use the loopback interface.
+//!
+//! # Limits
+//!
+//! A primary/backup store supports only put, append, get, delete, load, shell and status. There is
+//! no daemon mode: use a service manager to start and stop nodes.
+//!
+//! # Where to start reading
+//!
+//! `cli.rs` lists the commands, and `dispatch.rs` calls their modules in `commands/`.
+//! `commands/start.rs` runs a node of the whole store, and `commands/serve.rs` one of a single layer.
+//! `store.rs` finds what runs at `--addr` and is its client.
+//! The crate [`process_cluster`] runs the local clusters of `demo`, `chaos` and `bench`. This crate
+//! contains no protocol logic.
+
+/// Replaces `std::eprintln!`, which panics if standard error is closed, and blocks if nothing
+/// reads standard error.
+macro_rules! eprintln {
+    ($($arguments:tt)*) => {
+        $crate::logging::write_line((format!($($arguments)*) + "\n").as_bytes())
+    };
+}
+
+mod cli;
+mod color;
+mod commands;
+mod config;
+mod data_dir;
+mod dispatch;
+mod endpoints;
+mod entries;
+mod error;
+mod features;
+mod flags;
+mod gateway;
+mod help;
+mod history_page;
+mod inspection;
+mod line_editor;
+mod loading;
+mod local_cluster;
+mod logging;
+mod memory;
+mod monitor;
+mod output;
+mod output_file;
+mod pair;
+mod progress;
+mod security;
+mod service;
+mod signals;
+mod store;
+mod supervisor;
+
+pub use self::gateway::MonitorFlags;
+pub use cli::command;
+pub use commands::serve::NodeFlags;
+pub use dispatch::main;
+pub use endpoints::Endpoints;
+pub use error::{CliError, Exit};
+pub use flags::Format;
+pub use local_cluster::supervise;
+pub use pair::pair_health;
+pub use store::Client;
+
+/// Compiles the README's Rust example as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../README.md")]
+mod readme {}

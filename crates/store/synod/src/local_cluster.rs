@@ -1,0 +1,214 @@
+//! The parts that `demo`, `chaos` and `bench` share: a directory, signals, and the printed verdict.
+
+use std::{collections::BTreeMap, path::Path, pin::Pin};
+
+use anyhow::Context;
+use history_checker::Completion;
+use process_cluster::{
+    Latencies, RunOptions, RunReport, Testbed, Topology, Workload, longest_outage,
+};
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::{
+    color::{Color, colorize},
+    data_dir,
+    error::{CliError, Exit},
+    flags::{Format, StoreKind, TestbedFlags},
+    history_page::{self, CHECK_TIMEOUT},
+    output,
+    output_file::OutputFile,
+};
+
+/// Runs `work` in a `LocalSet` with a directory for its nodes, until it ends or a signal arrives.
+///
+/// Without `dir` the directory is temporary, and is kept only if `work` fails.
+pub async fn supervise(
+    dir: Option<&Path>,
+    work: impl AsyncFnOnce(&Path) -> Result<(), CliError>,
+) -> Result<(), CliError> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let mut temporary = None;
+    let dir = match dir {
+        Some(dir) => dir.to_owned(),
+        None => temporary.insert(tempfile::TempDir::with_prefix("synod-")?).path().to_owned(),
+    };
+    if !data_dir::exists(&dir)? {
+        std::fs::create_dir_all(&dir).context(format!("cannot create {}", dir.display()))?;
+    }
+    let has_files = || dir.read_dir().is_ok_and(|mut files| files.next().is_some());
+    if has_files() {
+        let message = format!("{} is not empty: choose another directory", dir.display());
+        return Err(CliError::new(Exit::Environment, message));
+    }
+    let work: Pin<Box<dyn Future<Output = _>>> = Box::pin(work(&dir));
+    let local = tokio::task::LocalSet::new();
+    let interrupted = |exit| Err(CliError::new(exit, "interrupted"));
+    let result = tokio::select! {
+        // Ctrl-C also stops the nodes. Check signals first, so that this is not reported as a
+        // crash.
+        biased;
+        _ = interrupt.recv() => return interrupted(Exit::Interrupted),
+        _ = terminate.recv() => return interrupted(Exit::Terminated),
+        _ = hangup.recv() => return interrupted(Exit::HungUp),
+        result = local.run_until(work) => result,
+    };
+    if result.as_ref().is_err_and(|error| error.exit != Exit::Ok) && has_files() {
+        let _ = temporary.map(tempfile::TempDir::keep);
+        eprintln!("the nodes' logs and data are in {}", dir.display());
+    }
+    result
+}
+
+/// Configures the cluster of `demo` or `chaos` in `dir`, without starting it. A sharded store
+/// consists of `nodes` nodes of `synod start`.
+pub(crate) fn new_testbed(
+    store: StoreKind,
+    nodes: u16,
+    flags: &TestbedFlags,
+    dir: &Path,
+    can_partition: bool,
+) -> Result<Testbed, CliError> {
+    let topology = match store {
+        StoreKind::Kv => Topology::Kv,
+        StoreKind::Pb => Topology::PrimaryBackup { durable: true },
+        StoreKind::Shard => Topology::Start(nodes),
+    };
+    let TestbedFlags { clients, seed, max_outage, .. } = *flags;
+    Ok(Testbed::new(topology, RunOptions { clients, seed, max_outage, can_partition }, dir)?)
+}
+
+/// Writes the history and its page, and prints the verdict of `demo` or `chaos`.
+pub(crate) struct Reporter<'a> {
+    flags: &'a TestbedFlags,
+    format: Format,
+    history: Option<OutputFile>,
+    html: Option<OutputFile>,
+}
+
+impl<'a> Reporter<'a> {
+    /// Opens the output files. Call it before the run, so that a wrong path fails at once.
+    pub(crate) fn new(flags: &'a TestbedFlags, format: Format) -> Result<Self, CliError> {
+        let history = flags.history.as_deref().map(OutputFile::open_beside_verdict).transpose()?;
+        Ok(Self { flags, format, history, html: flags.html.open()? })
+    }
+
+    /// Stops the clients, runs all checks and prints the verdict. Fails if a check does.
+    pub(crate) async fn finish(
+        &self,
+        testbed: &mut Testbed,
+        workload: Workload,
+        command: &str,
+    ) -> Result<(), CliError> {
+        let report = testbed.finish(workload).await?;
+        let seed = testbed.seed;
+        let command = format!("synod {command} --clients {} --seed {seed}", self.flags.clients);
+        for (name, _, result) in &report.checks {
+            if let Err(error) = result {
+                eprintln!("{name}: {error}");
+            }
+        }
+        if let Some(file) = &self.history {
+            file.write(|output| {
+                testbed.recorder.save(output, seed, &command).map_err(std::io::Error::other)
+            })?;
+        }
+        if let Some(file) = &self.html {
+            let history = testbed.recorder.history(seed, &command);
+            // On another thread, so that signals are still handled.
+            let check = tokio::task::spawn_blocking(move || {
+                (history_checker::check(&history.operations, CHECK_TIMEOUT), history)
+            });
+            let (checked, history) =
+                check.await.context("cannot check the history for its page")?;
+            history_page::write(file, &history, &checked)?;
+        }
+        self.print_verdict(testbed, &report, &command)
+    }
+
+    /// Prints the results of the checks and the statistics of the run. Fails if a check has failed.
+    fn print_verdict(
+        &self,
+        testbed: &Testbed,
+        report: &RunReport,
+        command: &str,
+    ) -> Result<(), CliError> {
+        let RunReport { checks, period, kills, leader_kills, failovers, bank_counts, .. } = report;
+        let Testbed { recorder, seed, .. } = testbed;
+        let clients = self.flags.clients;
+        let has_passed = checks.iter().all(|(_, _, result)| result.is_ok());
+        let [transfers, interactive, audits] =
+            bank_counts.map_or([None; 3], |counts| counts.map(Some));
+        let operations = recorder.operations();
+        let unknown = operations.iter().filter(|op| op.outcome == Completion::Unknown).count();
+        let outage_ms = longest_outage(&operations, period.end, &[]).as_secs_f64() * 1e3;
+        let ops = operations.len();
+        let seconds = (period.end - period.start) as f64 / 1e9;
+        let mut lines = Vec::new();
+        if self.format == Format::Json {
+            let checks: BTreeMap<_, _> = checks
+                .iter()
+                .map(|(name, _, result)| (*name, pass_or_fail(result.is_ok())))
+                .collect();
+            let is_dir_kept = self.flags.dir.is_some() || !has_passed;
+            let report = json!({
+                "verdict": pass_or_fail(has_passed), "seed": seed, "ops": ops, "unknown": unknown,
+                "max_unavailable_ms": outage_ms, "checks": checks, "seconds": seconds,
+                "clients": clients, "kills": kills, "leader_kills": leader_kills,
+                "failover_ms": quantiles(failovers),
+                "changes": report.changes, "interruption_ms": quantiles(&report.interruptions),
+                "transfers": transfers, "interactive_transfers": interactive, "audits": audits,
+                "moves": testbed.moves, "repeat": command,
+                "dir": is_dir_kept.then(|| testbed.nodes.dir.to_string_lossy()),
+            });
+            lines.push(report.to_string());
+        } else {
+            for (name, property, result) in checks {
+                let name = name.replace('_', " ");
+                let result = colored_verdict(result.is_ok());
+                lines.push(format!("  {name:<16}{result}  {property}"));
+            }
+            if let Some((transfers, audits)) = transfers.zip(audits) {
+                lines.push(format!("  {transfers} transfers between accounts, {audits} audits"));
+            }
+            lines.extend(describe_faults(report));
+            lines.push(format!("  to repeat: {command}"));
+            lines.push(format!(
+                "{}: {ops} operations of {clients} clients in {seconds:.1} s, {unknown} unknown, \
+                 never unavailable for more than {outage_ms:.0} ms (seed {seed})",
+                colored_verdict(has_passed)
+            ));
+        }
+        let printed = output::print_line(lines.join("\n"));
+        if has_passed { printed } else { Err(CliError::silent(Exit::CheckFailed)) }
+    }
+}
+
+fn quantiles(times: &Latencies) -> serde_json::Value {
+    let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| times.quantile_ms(quantile));
+    json!({ "p50": p50, "p99": p99, "max": max })
+}
+
+fn describe_faults(report: &RunReport) -> Vec<String> {
+    let RunReport { kills, leader_kills, failovers, changes, interruptions, .. } = report;
+    let times = failovers.quantile_ms(0.5).zip(failovers.quantile_ms(1.0));
+    let times = times.map(|(p50, max)| format!(": p50 {p50:.0} ms, max {max:.0} ms"));
+    let times = times.unwrap_or_default();
+    let mut lines = vec![format!("  kills: {kills}; failovers: {leader_kills}{times}")];
+    if let Some((p50, p99)) = interruptions.quantile_ms(0.5).zip(interruptions.quantile_ms(0.99)) {
+        let times = format!("p50 {p50:.0} ms, p99 {p99:.0} ms");
+        lines.push(format!("  replacements: {changes}; interruptions: {times}"));
+    }
+    lines
+}
+
+pub(crate) fn pass_or_fail(has_passed: bool) -> &'static str {
+    if has_passed { "pass" } else { "fail" }
+}
+
+fn colored_verdict(has_passed: bool) -> String {
+    let color = if has_passed { Color::Green } else { Color::Red };
+    colorize(&std::io::stdout(), color, pass_or_fail(has_passed))
+}

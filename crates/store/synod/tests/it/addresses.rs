@@ -1,0 +1,72 @@
+//! What a client learns from `--addr`, and what it says if the wrong thing runs there.
+
+use std::{net::TcpStream, time::Instant};
+
+use process_cluster::Topology;
+use protocol::{Gid, NodeId};
+
+use crate::{
+    bench::assert_bench_ok,
+    harness::{
+        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT, TestCluster, assert_fails,
+        assert_not_serving, assert_ok, command, run,
+    },
+    sharded::{join_flags, start_two_groups},
+};
+
+#[test]
+fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
+    let (one_group, sharded) = (TestCluster::kv(), start_two_groups());
+    let locks = TestCluster::launch(Topology::Locks);
+    let pair = TestCluster::launch(Topology::PrimaryBackup { durable: false });
+    let [kv, master, lock, pb] = [&one_group, &sharded, &locks, &pair].map(|it| it.addr(NODES[0]));
+    let (shard, view) = (sharded.addr(NodeId(11)), pair.addr(viewservice::SERVICE_NODE));
+    for addr in [kv, master, view] {
+        assert_ok(&run(&format!("put k {addr} --addr {addr}")));
+        assert_eq!(assert_ok(&run(&format!("get k --addr {addr}"))), addr.as_str());
+    }
+    for line in ["lock list", "status --wait 1m"] {
+        assert_ok(&run(&format!("{line} --addr {lock}")));
+    }
+    assert_bench_ok(&format!("txn --clients 2 --keys 10 --addr {master}"), run);
+    for (line, addr, cause) in [
+        ("get k", lock, "this is a lock service"),
+        ("get k", shard, "this is a shard node: give the shardmaster's address"),
+        ("status", shard, "this is a shard node: give the shardmaster's address"),
+        ("get k", pb, "this is a pb server: give the view service"),
+        ("lock list", kv, "give the address of a lock service"),
+        ("txn run 'get k'", kv, "`synod serve kvpaxos` does not support transactions"),
+        ("shard groups", view, "only a sharded store has groups"),
+    ] {
+        assert_fails(&run(&format!("{line} --addr {addr}")), EXIT_USAGE, cause);
+    }
+}
+
+#[test]
+fn missing_group_and_wrong_group_id_are_named_at_once() {
+    let store = TestCluster::launch(Topology::Sharded(vec![vec![1]]));
+    store.run_ok("shard groups");
+    let (start, peers) = (Instant::now(), store.members(Gid(1)));
+    for line in ["put k v", "get k", "scan", "txn run 'get k'"] {
+        assert_fails(&store.run(line), EXIT_ENVIRONMENT, "no group has joined");
+    }
+    assert_not_serving(&store.run("status"), "no group has joined");
+    let output = store.run(&format!("shard join --group 2 --peers {peers}"));
+    assert_fails(&output, EXIT_NOT_FOUND, "that group has another id");
+    assert!(start.elapsed() < TIMEOUT, "a command waited for its timeout");
+    store.run_ok(&format!("shard join {}", join_flags(&store, 1)));
+    store.run_ok("put k v");
+}
+
+#[test]
+fn unreachable_default_address_says_how_to_start_a_store() {
+    if TcpStream::connect("127.0.0.1:7001").is_ok() {
+        return simulator::report_skipped("something listens at the default address");
+    }
+    let run = |line: &str| command(line).env_remove("SYNOD_ADDR").output().unwrap();
+    let hint = "run `synod start`, or pass --addr";
+    for line in ["get k", "shard groups", "lock list", "backup never"] {
+        assert_fails(&run(&format!("{line} --timeout 50ms")), EXIT_ENVIRONMENT, hint);
+    }
+    assert_not_serving(&run("status"), hint);
+}

@@ -1,0 +1,195 @@
+//! `synod backup`, `synod restore` and `synod check backup`.
+
+use std::{fs, process::Stdio};
+
+use datastore::{MAX_KEY, MAX_VALUE};
+use process_cluster::Topology;
+use serde_json::Value;
+
+use crate::{
+    harness::{
+        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE,
+        TestCluster, assert_fails, assert_ok, exit_code, json_lines, synod_path, wait_until,
+    },
+    sharded::start_two_groups,
+};
+
+/// Returns the keys, values and deadlines of a store, and apart from them the versions.
+fn contents(store: &TestCluster) -> (Vec<Value>, Vec<u64>) {
+    let mut entries = json_lines(&store.run_ok("scan -o json"));
+    let version = |entry: &mut Value| entry["version"].take().as_str().unwrap().parse().unwrap();
+    let versions = entries.iter_mut().map(version).collect();
+    (entries, versions)
+}
+
+/// Writes keys that reach the limits of a restore's requests, and returns their number.
+fn fill(store: &TestCluster) -> usize {
+    let line = |key: String, value: &str, expires: bool| {
+        let deadline = if expires { r#""2999-01-01T00:00:00.123456Z""# } else { "null" };
+        format!(r#"{{"key": "{key}", "value": "{value}", "expires_at": {deadline}}}"#)
+    };
+    let mut lines = vec![line("k".repeat(MAX_KEY), &"v".repeat(MAX_VALUE), true)];
+    lines.push(line(String::new(), "", false));
+    lines.extend((0..1000).map(|n| line(format!("spread/{n}"), "\\u0000\\n", n % 2 == 0)));
+    lines.extend((0..600).map(|n| line(format!("{{one shard}}{n:01000}"), "v", true)));
+    assert_ok(&store.run_with_stdin("load - --format json", lines.join("\n")));
+    lines.len()
+}
+
+#[test]
+fn backup_is_restored_into_stores_of_other_kinds_and_sizes() {
+    let mut old = start_two_groups();
+    let count = fill(&old);
+    let (expected, _) = contents(&old);
+    for start in [TestCluster::store, TestCluster::one_node, start_two_groups] {
+        assert_eq!(old.run_json("backup saved")["keys"], count);
+        let lost_version: u64 = old.run_ok("put later 1").parse().unwrap();
+        let new = start();
+        let restore = format!("restore {:?} --clients 1", old.dir.path().join("saved"));
+        assert_eq!(new.run_json(&restore)["keys"], count);
+        let (entries, versions) = contents(&new);
+        assert!(entries == expected, "{} of {count} keys, or other ones", entries.len());
+        assert!(versions.iter().all(|version| *version > lost_version));
+        old = new;
+    }
+}
+
+#[test]
+fn fencing_tokens_rise_across_restores() {
+    // The job fails if the key holds a higher token than its own.
+    let job = |store: &TestCluster| -> u64 {
+        let script =
+            r#""$0" txn run "token guard $SYNOD_LOCK_TOKEN" >&2 && echo $SYNOD_LOCK_TOKEN"#;
+        store
+            .run_ok(&format!("lock with k -- sh -c '{script}' {:?}", synod_path()))
+            .parse()
+            .unwrap()
+    };
+    let old = TestCluster::one_node();
+    let restored = |name: &str| {
+        let new = TestCluster::one_node();
+        new.run_ok(&format!("restore {:?}", old.dir.path().join(name)));
+        new
+    };
+    let mut tokens = vec![job(&old), job(&old)];
+    old.run_ok("backup first");
+    tokens.extend([job(&old), job(&restored("first"))]);
+    let again = restored("first");
+    tokens.push(job(&again));
+    again.run_ok(&format!("backup {:?}", old.dir.path().join("second")));
+    tokens.push(job(&restored("second")));
+    assert!(tokens.is_sorted_by(|a, b| a < b) && tokens[5] < 1 << 53, "{tokens:?}");
+    // The clock alone would raise the tokens, so the file must show that it has the highest one.
+    let file = fs::File::open(old.dir.path().join("second")).unwrap();
+    assert_eq!(cluster::backup::Reader::open(file).unwrap().1.last_token.0, tokens[4]);
+}
+
+#[test]
+fn existing_file_or_keys_need_force() {
+    let store = TestCluster::one_node();
+    store.run_ok("put k old");
+    let saved = store.run_json("backup saved");
+    assert_eq!(store.run_json("check backup saved"), saved);
+    assert_eq!(saved["bytes"], fs::metadata(store.dir.path().join("saved")).unwrap().len());
+    store.run_ok("mset k new other kept");
+    assert_fails(&store.run("backup saved"), EXIT_REFUSED, "--force");
+    assert_fails(&store.run("restore saved"), EXIT_REFUSED, "--force");
+    assert_eq!(store.run_ok("get k"), "new");
+    store.run_ok("restore saved --force");
+    assert_eq!(store.run_ok("scan"), "k\told\nother\tkept");
+    assert_eq!(store.run_json("backup saved --force")["keys"], 2);
+}
+
+#[test]
+fn restore_refuses_what_cannot_fit_and_finishes_in_a_store_that_it_fills() {
+    let start = |quota: &str| {
+        let mut store = TestCluster::unstarted(Topology::Start(1));
+        store.variables.push(("SYNOD_QUOTA", quota.into()));
+        store.started()
+    };
+    let lines = |prefix: &str, count| {
+        String::from_iter((0..count).map(|key| format!("{prefix}{key}\t{}\n", "v".repeat(100_000))))
+    };
+    let (old, new) = (start("1GiB"), start("4MB"));
+    let restore = |flags| new.run(&format!("restore {:?} {flags}", old.dir.path().join("saved")));
+    assert_ok(&old.run_with_stdin("load -", lines("k", 50)));
+    old.run_ok("backup saved");
+    assert_fails(&restore(""), EXIT_REFUSED, "needs 4.8 MiB of quota, and has 3.8 MiB");
+    assert_eq!(new.run_ok("scan --count-only"), "0");
+
+    // The remaining keys exceed the quota by a tenth.
+    (44..50).for_each(|key| drop(old.run_ok(&format!("delete k{key}"))));
+    old.run_ok("backup saved --force");
+    assert_ok(&new.run_with_stdin("load -", lines("other", 5)));
+    assert_fails(&restore("--force"), EXIT_REFUSED, "the store's other keys");
+    new.run_ok("delete --prefix other");
+    assert_ok(&restore("--clients 1"));
+    new.wait_for_status("out of space");
+    assert_ok(&restore("--force"));
+    assert_eq!(new.run_ok("scan --count-only"), "44");
+}
+
+#[test]
+fn backup_is_piped_into_restore() {
+    let (old, new) = (TestCluster::one_node(), TestCluster::one_node());
+    fill(&old);
+    let mut backup = old.command("backup -").stdout(Stdio::piped()).spawn().unwrap();
+    assert_ok(&new.command("restore -").stdin(backup.stdout.take().unwrap()).output().unwrap());
+    assert!(backup.wait().unwrap().success());
+    assert!(contents(&new).0 == contents(&old).0);
+}
+
+#[test]
+fn key_that_expires_after_the_backup_is_not_restored() {
+    for start in [start_two_groups, TestCluster::store] {
+        let store = start();
+        wait_until("a backup has the key", || {
+            store.run_ok("put brief v --ttl 1s");
+            store.run_json("backup saved --force")["keys"] == 1
+        });
+        wait_until("the key expires", || exit_code(&store.run("get brief")) == EXIT_NOT_FOUND);
+        store.run_ok("restore saved");
+        assert_eq!(store.run_ok("scan"), "");
+    }
+}
+
+#[test]
+fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
+    let store = TestCluster::one_node();
+    fill(&store);
+    let intact = store.run("backup -").stdout;
+    let end = intact.len();
+    let flipped = |offset: usize| {
+        let mut bytes = intact.clone();
+        bytes[offset] ^= 4;
+        bytes
+    };
+    // The trailer has 16 bytes, and the version is at byte 8.
+    let cut = [0, 5, 10, 20, end / 2, end - 16, end - 12, end - 1]
+        .map(|length| (intact[..length].to_vec(), EXIT_STORAGE, "its end is missing"));
+    let damaged = [20, end / 2, end - 12, end - 1]
+        .map(|offset| (flipped(offset), EXIT_STORAGE, "is damaged"));
+    let others = [
+        (flipped(15), EXIT_STORAGE, "a record is invalid"),
+        ([&intact[..], b"\n"].concat(), EXIT_STORAGE, "other data follows"),
+        (flipped(8), EXIT_ENVIRONMENT, "format version 5"),
+        (flipped(0), EXIT_ENVIRONMENT, "is not a backup"),
+        (b"k\tv\n".to_vec(), EXIT_ENVIRONMENT, "is not a backup"),
+    ];
+    let new = TestCluster::one_node();
+    let version: u64 = new.run_ok("put k v").parse().unwrap();
+    for (bytes, exit, message) in cut.into_iter().chain(damaged).chain(others) {
+        fs::write(new.dir.path().join("bad"), &bytes).unwrap();
+        assert_fails(&new.run("restore bad --force"), exit, message);
+        let exit = if exit == EXIT_STORAGE { EXIT_CHECK_FAILED } else { exit };
+        assert_fails(&new.run_with_stdin("check backup -", bytes), exit, message);
+    }
+    assert_eq!(new.run_ok("put k v"), (version + 1).to_string());
+}
+
+#[test]
+fn load_refuses_a_backup() {
+    let store = TestCluster::one_node();
+    store.run_ok("backup saved");
+    assert_fails(&store.run("load saved"), crate::harness::EXIT_USAGE, "synod restore");
+}

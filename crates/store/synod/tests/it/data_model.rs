@@ -1,0 +1,101 @@
+//! Backups and a watch of six real nodes, during transfers, shard moves and kills.
+
+use std::{collections::BTreeMap, path::Path, time::Duration};
+
+use bytes::Bytes;
+use datastore::{Entry, KeyRange, WatchError};
+use process_cluster::{Connections, RunOptions, Testbed, Topology, cluster};
+use protocol::Rng;
+use tokio::{sync::watch, task::spawn_blocking, time::timeout};
+
+use crate::{
+    harness::{MAX_OUTAGE, TIMEOUT, assert_ok, command, synod_path, tempdir},
+    start::Machines,
+};
+
+const BACKUPS: usize = 10;
+const ACCOUNTS: u64 = 20;
+/// The sum of the accounts, each of which the bank opens with 100.
+const TOTAL: i64 = 100 * ACCOUNTS as i64;
+const MOVES_PER_BACKUP: usize = 3;
+
+type Mirror = BTreeMap<Bytes, Entry>;
+
+/// Keeps a mirror of all keys up to date, until the test ends.
+async fn start_mirror(client: &::cluster::Client) -> watch::Receiver<Mirror> {
+    let mut changes = client.watch(KeyRange::default(), None).await.unwrap();
+    let (sender, mirror) = watch::channel(client.list(KeyRange::default()).await.unwrap());
+    tokio::task::spawn_local(async move {
+        loop {
+            match changes.next().await {
+                Ok(change) => sender.send_modify(|mirror| change.apply_to(mirror)),
+                Err(WatchError::Unreachable(_)) => {}
+                Err(error) => panic!("the watch has ended: {error}"),
+            }
+        }
+    });
+    mirror
+}
+
+/// Takes backups while shards with accounts move. A leader is killed as every second one begins.
+async fn take_backups(testbed: &mut Testbed, dir: &Path) {
+    let Connections::Shard(store) = testbed.connections.clone() else { panic!("a sharded store") };
+    let (mut master, mut rng) = (cluster::master_client(store.shardkv()), Rng::new(testbed.seed));
+    for number in 0..BACKUPS {
+        let (map, mut last) = (cluster::shard_map(store.shardkv()).await.unwrap(), None);
+        let groups = Vec::from_iter(map.groups.keys().copied());
+        let first = rng.below(ACCOUNTS - MOVES_PER_BACKUP as u64);
+        for account in (first..).take(MOVES_PER_BACKUP) {
+            let shard = map.shard_of(format!("{{branch/{account}}}").as_bytes());
+            let other = groups.iter().find(|gid| **gid != map.owner(shard)).unwrap();
+            last = master.move_shard(shard, *other).await.ok().or(last);
+        }
+        let mut backup =
+            command(&format!("backup {number} --addr {}", testbed.nodes.client_addr()));
+        backup.current_dir(dir);
+        let backup = spawn_blocking(move || backup.output());
+        let killed = match number % 2 {
+            0 => None,
+            _ => Some(testbed.kill_leader(groups[number / 2 % 2]).await.unwrap()),
+        };
+        assert_ok(&backup.await.unwrap().unwrap());
+        if let Some(killed) = killed {
+            testbed.restart(&[killed]).await.unwrap();
+        }
+        cluster::wait_until_installed(store.shardkv(), last.expect("a move")).await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn backups_have_the_right_total_and_a_mirror_equals_the_store() {
+    let (dir, backups) = (tempdir(), tempdir());
+    let options =
+        RunOptions { clients: 4, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
+    let mut testbed = Testbed::new(Topology::Start(6), options, dir.path()).unwrap();
+    testbed.nodes = testbed.nodes.with_program(Path::new(synod_path()));
+    let run = async {
+        let workload = testbed.start(ACCOUNTS).await.unwrap();
+        testbed.wait_for_groups(2).await.unwrap();
+        let client = ::cluster::Client::connect(testbed.nodes.client_addr()).await.unwrap();
+        let client = client.with_timeout(Duration::from_secs(20));
+        let mut mirror = start_mirror(&client).await;
+        Box::pin(take_backups(&mut testbed, backups.path())).await;
+        for (name, _, result) in testbed.finish(workload).await.unwrap().checks {
+            assert!(result.is_ok(), "{name}: {result:?}");
+        }
+        let stored = client.list(KeyRange::default()).await.unwrap();
+        let caught_up = timeout(TIMEOUT, mirror.wait_for(|mirror| *mirror == stored)).await;
+        assert!(caught_up.is_ok_and(|it| it.is_ok()), "the mirror differs from the store");
+    };
+    tokio::task::LocalSet::new().run_until(run).await;
+    drop(testbed);
+
+    for number in 0..BACKUPS {
+        let restored = Machines::launch(if number == 0 { 3 } else { 1 });
+        restored.run_ok(&format!("restore {:?}", backups.path().join(number.to_string())));
+        let accounts = restored.run_ok("scan --prefix {branch/");
+        let balances = accounts.lines().map(|line| line.split_once('\t').unwrap().1.parse::<i64>());
+        assert_eq!(balances.sum::<Result<i64, _>>(), Ok(TOTAL), "backup {number}");
+    }
+}

@@ -1,0 +1,91 @@
+//! Nodes that reach their memory limit.
+
+mod large_values;
+
+use process_cluster::Topology;
+
+use crate::harness::{
+    EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
+    exit_code, lacks_linux, run, stderr, stdout, tempdir, wait_until,
+};
+
+fn assert_peaks_below_limit(store: &TestCluster) {
+    for pid in store.pids() {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        let kib = |name| -> u64 {
+            status.split_once(name).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+        };
+        // The system drops the pages of the program's file before it kills a process.
+        let peak = kib("VmHWM:") - kib("RssFile:");
+        println!("a node has taken {} MiB", peak >> 10);
+        assert!(peak < 256 << 10, "a node has taken {peak} KiB");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn full_nodes_stay_within_their_memory_restart_and_delete() {
+    if lacks_linux("/proc") {
+        return;
+    }
+    let mut store = TestCluster::unstarted(Topology::Start(3));
+    store.variables.push(("SYNOD_MEMORY", "256MiB".into()));
+    let mut store = store.started();
+    let value = "v".repeat(500_000);
+    let put = |key: &u32| store.run_with_stdin(&format!("put {key} - --timeout 1m"), &value);
+    let keys = (0..300).find(|key| stderr(&put(key)).contains("out of space"));
+    assert!(keys > Some(150), "the store was full after {keys:?} values");
+    assert_peaks_below_limit(&store);
+
+    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    store.start_all().unwrap();
+    store.wait_for_status("out of space");
+    let status = stdout(&store.run("status"));
+    assert!(
+        status.contains("of 85.3 MiB, resident") && status.contains("too much data"),
+        "{status}"
+    );
+    assert_eq!(store.run_ok("get 150"), value);
+    wait_until("writes are refused", || exit_code(&store.run("put k v")) == EXIT_REFUSED);
+    (0..10).for_each(|key| drop(store.run_ok(&format!("delete {key}"))));
+    wait_until("writes are accepted", || exit_code(&store.run("put k v")) == 0);
+    assert_peaks_below_limit(&store);
+}
+
+#[test]
+fn too_little_memory_is_refused() {
+    assert_fails(&run("start --memory 100MiB"), EXIT_USAGE, "raise --memory");
+}
+
+#[test]
+fn snapshot_that_is_larger_than_the_memory_is_refused_before_it_is_read() {
+    let dir = tempdir();
+    let replica = dir.path().join("group-1");
+    std::fs::create_dir(&replica).unwrap();
+    let snapshot = std::fs::File::create(replica.join("snap-001-00000000000000000017")).unwrap();
+    snapshot.set_len(300 << 20).unwrap();
+    let output =
+        run(&format!("start --listen 127.0.0.1:0 --memory 256MiB --data {:?}", dir.path()));
+    for part in ["300.0 MiB of snapshots", "the memory limit is 256.0 MiB", "raise --memory"] {
+        assert_fails(&output, EXIT_ENVIRONMENT, part);
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn node_stops_with_a_sentence_if_its_log_does_not_fit_and_loses_nothing() {
+    let mut store = TestCluster::unstarted(Topology::Start(1));
+    store.variables.push(("SYNOD_SNAPSHOT_SIZE", "1GiB".into()));
+    let mut store = store.started();
+    let value = "v".repeat(100_000);
+    let lines = String::from_iter((0..2400).map(|key| format!("{key}\t{value}\n")));
+    assert_ok(&store.run_with_stdin("load -", lines));
+    store.kill(NODES[0]).unwrap();
+    store.variables.push(("SYNOD_MEMORY", "256MiB".into()));
+    store.start(NODES[0]).unwrap();
+    assert_eq!(store.wait_for_exit(NODES[0]), Some(EXIT_ENVIRONMENT));
+    assert!(store.log(NODES[0]).contains("the data does not fit"));
+    store.variables.pop();
+    store.start(NODES[0]).unwrap();
+    assert_eq!(store.run_ok("scan --count-only"), "2400");
+}

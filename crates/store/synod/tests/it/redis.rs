@@ -1,0 +1,149 @@
+//! The Redis port of real nodes: its defaults, its memory, and its guarantees under kills.
+
+#[path = "../../../gateway/tests/it/redis_client.rs"]
+pub(crate) mod client;
+mod faults;
+mod hostile;
+
+use std::{
+    fs,
+    net::{SocketAddr, TcpListener},
+};
+
+use datastore::MAX_VALUE;
+use process_cluster::{Topology, free_addresses};
+use protocol::NodeId;
+use rustix::process::{Resource, getrlimit};
+
+use crate::harness::{
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
+    command, lacks_linux, program, unwrapped, wait_until,
+};
+use client::Redis;
+
+/// Returns the address that a process has announced last for Redis.
+pub(crate) fn announced(log: &str) -> SocketAddr {
+    let (_, rest) = log.rsplit_once("Redis is at ").expect(log);
+    rest.lines().next().unwrap().split_once("://").unwrap().1.parse().unwrap()
+}
+
+/// Starts `synod serve gateway` for the cluster at `addrs`.
+fn start_gateway(addrs: &str) -> (BackgroundProcess, SocketAddr) {
+    let line = format!("serve gateway --addr {addrs} --redis 127.0.0.1:0 --http off");
+    let mut process = BackgroundProcess::start(&mut command(&line));
+    process.wait_for_output("is listening on");
+    let addr = announced(&process.output());
+    (process, addr)
+}
+
+#[tokio::test]
+async fn every_node_serves_the_keys_of_the_command_line() {
+    let store = TestCluster::store();
+    store.run_ok("put n 1");
+    for (node, expected) in NODES.into_iter().zip([":2", ":3", ":4"]) {
+        let mut redis = Redis::connect(announced(&store.log(node))).await;
+        assert_eq!(redis.call("incr n").await, expected);
+    }
+    assert_eq!(store.run_ok("get n"), "4");
+    let port = announced(&store.log(NodeId(1))).port().to_string();
+    match program("redis-cli").args(["-p", &port, "get", "n"]).output() {
+        Ok(output) => assert_eq!(assert_ok(&output), "4"),
+        Err(_) => simulator::report_skipped("`redis-cli` is not installed"),
+    }
+}
+
+#[test]
+fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
+    if lacks_linux("a loopback host other than 127.0.0.1") {
+        return;
+    }
+    let host = TestCluster::unstarted(Topology::Start(1));
+    // The node has a loopback host of its own, so no other test can take its ports.
+    let listen: SocketAddr = free_addresses([1]).unwrap().0[&NodeId(1)].as_str().parse().unwrap();
+    let [taken, http] =
+        [listen.port() - 622, listen.port() + 1079].map(|port| SocketAddr::new(listen.ip(), port));
+    let (start, _listener) =
+        (format!("start --listen {listen}"), TcpListener::bind(taken).unwrap());
+    assert_fails(&host.run(&format!("{start} --redis {taken}")), EXIT_ENVIRONMENT, "in use");
+    assert_fails(&host.run(&format!("{start} --redis 0.0.0.0:0")), EXIT_USAGE, "--insecure");
+    assert_fails(&host.run(&format!("{start} --users none")), EXIT_ENVIRONMENT, "users file");
+    assert!(!host.dir.path().join("synod-data").exists());
+
+    let mut command = host.command(&start);
+    let command =
+        command.env_remove("SYNOD_JOIN").env_remove("SYNOD_REDIS").env_remove("SYNOD_HTTP");
+    let mut node = BackgroundProcess::start(command);
+    node.wait_for_output("the store is ready, but");
+    node.wait_for_output("runs without Redis");
+    node.wait_for_output(&taken.to_string());
+    assert!(node.output().contains(&format!("http://{http}")), "{}", node.output());
+    let assert_remark = |name: &str, addr: SocketAddr| {
+        let text = unwrapped(&host.run(&format!("status --wait 1m --addr {listen}")));
+        let remarks = Vec::from_iter(text.lines().filter(|line| line.contains("runs without")));
+        assert!(text.starts_with("healthy") && remarks.len() == 1, "{text}");
+        assert!(remarks[0].contains(&format!("runs without {name}")), "{text}");
+        assert!(remarks[0].contains(&addr.to_string()), "{text}");
+    };
+    assert_remark("Redis", taken);
+
+    drop(node);
+    let _listener = TcpListener::bind(http).unwrap();
+    let mut node = BackgroundProcess::start(command.args(["--redis", "off"]));
+    node.wait_for_output("the store is ready, but");
+    node.wait_for_output("runs without HTTP");
+    assert_remark("HTTP", http);
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn idle_deaf_and_oversized_clients_cost_little_memory() {
+    if lacks_linux("/proc") {
+        return;
+    }
+    let store = TestCluster::store();
+    let (gateway, addr) = start_gateway(&store.client_addr());
+    let status = format!("/proc/{}/status", gateway.child.id());
+    let resident_mib = || {
+        let text = fs::read_to_string(&status).unwrap();
+        let kib = text.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap();
+        kib.parse::<f64>().unwrap() / 1024.0
+    };
+    let mut redis = Redis::connect(addr).await;
+    redis.call("get a").await;
+
+    let (before, mut idle) = (resident_mib(), Vec::new());
+    let limit = getrlimit(Resource::Nofile);
+    for _ in 0..1000.min(limit.maximum.unwrap_or(u64::MAX) / 20).max(16) {
+        idle.push(Redis::connect(addr).await);
+        assert_eq!(idle.last_mut().unwrap().call("get a").await, "$-1");
+    }
+    let idle_cost = resident_mib() - before;
+
+    redis.pipeline(&[&format!("set big {}", "v".repeat(MAX_VALUE)), "get big"]).await;
+    // The allocator keeps freed memory, so several clients show what one of them costs.
+    let before = resident_mib();
+    for deaf in &mut idle[..16] {
+        deaf.send(format!("incr deaf\r\n{}", "get big\r\n".repeat(200)).as_bytes()).await;
+    }
+    wait_until("the deaf clients are served", || store.run("get deaf").stdout == b"16\n");
+    for _ in 0..200 {
+        redis.call("get big").await;
+    }
+    let deaf_cost = (resident_mib() - before) / 16.0;
+
+    let before = resident_mib();
+    redis.send(format!("*2\r\n$4\r\necho\r\n${}\r\n", 512 << 20).as_bytes()).await;
+    for _ in 0..511 {
+        redis.send(&[b'x'; 1 << 20]).await;
+    }
+    let oversized_cost = resident_mib() - before;
+    redis.send(&[&[b'x'; 1 << 20][..], b"\r\n"].concat()).await;
+    assert!(redis.reply().await.unwrap().starts_with("-ERR a command may have"));
+
+    let costs = format!(
+        "MiB: {} idle {idle_cost:.1}, deaf {deaf_cost:.1}, oversized {oversized_cost:.1}",
+        idle.len()
+    );
+    println!("{costs}");
+    assert!(idle_cost < 32.0 && deaf_cost < 4.0 && oversized_cost < 4.0, "{costs}");
+}

@@ -1,0 +1,398 @@
+//! The commands that all layers share: time, single events, faults and a guide's words.
+
+use std::{
+    collections::VecDeque,
+    panic::{self, AssertUnwindSafe},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use layer_suites::simulation::sim_cluster::{SimCluster, SimStore};
+use protocol::{NodeId, Time};
+use serde::Serialize;
+use simulator::{
+    CheckResult, Fault,
+    observation::{Explanation, InFlight, Observation, PendingEvent},
+};
+
+use crate::arguments::{Arguments, node_named};
+
+/// The maximum number of frames that a run returns at once. It returns the latest.
+const MAX_FRAMES: usize = 2000;
+/// The maximum number of steps of one command.
+pub(crate) const MAX_STEPS: u64 = 2_000_000;
+/// Of a long `step`, only this many last steps yield frames, which saves most of its time.
+const EXPLAINED_STEPS: u64 = 5000;
+/// The virtual time after which `next` gives up.
+const NEXT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The virtual time after which `until` fails.
+const UNTIL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The page whose tables say what each invariant requires.
+const INVARIANTS: &str = include_str!("../../../../docs/reference/testing.md");
+
+/// The state after an event.
+#[derive(Clone, Debug, Serialize)]
+pub struct Frame {
+    /// The state.
+    #[serde(flatten)]
+    pub observation: Observation,
+    /// The event.
+    pub event: Explanation,
+    /// This many lines of the run lead to the frame, followed by [`steps`](Self::steps).
+    pub lines: usize,
+    /// The number of further steps.
+    pub steps: u64,
+    /// Whether frames are missing before this one.
+    pub follows_gap: bool,
+    /// The words of a guided run, which stops here.
+    pub guide: Option<Guide>,
+    /// The invariant that the event has violated. The run ends here.
+    pub violation: Option<Violation>,
+}
+
+/// A remark, or a question with its choices.
+#[derive(Clone, Debug, Serialize)]
+pub struct Guide {
+    pub text: String,
+    pub choices: Vec<Choice>,
+}
+
+/// An answer to a question.
+#[derive(Clone, Debug, Serialize)]
+pub struct Choice {
+    pub text: String,
+    /// Why it is wrong. `None` for the right answer.
+    pub reason: Option<String>,
+}
+
+impl Choice {
+    /// Parses `ANSWER` or `ANSWER | REASON`.
+    fn parse(text: &str) -> Self {
+        let (text, reason) = text.split_once('|').unwrap_or((text, ""));
+        let reason = Some(reason.trim().to_owned()).filter(|reason| !reason.is_empty());
+        Self { text: text.trim().into(), reason }
+    }
+}
+
+/// A violated invariant, or a panic.
+#[derive(Clone, Debug, Serialize)]
+pub struct Violation {
+    /// The invariant's name and what it requires, unless this is another failure.
+    pub invariant: Option<(String, String)>,
+    /// The checker's words.
+    pub message: String,
+    /// The words of the run's `cause` command.
+    pub cause: Option<String>,
+}
+
+impl Violation {
+    pub(crate) fn new(message: String) -> Self {
+        let name = message.split(':').next().unwrap_or_default();
+        let row = INVARIANTS.lines().find_map(|row| row.strip_prefix(&format!("| {name} | ")));
+        let invariant = row.map(|row| (name.to_owned(), row.trim_end_matches(" |").to_owned()));
+        Self { invariant, message, cause: None }
+    }
+}
+
+/// What a layer adds to the shared commands.
+pub(crate) trait Layer {
+    type Store: SimStore;
+
+    /// Executes a command of a client or an operator. Returns a sentence for the case that it sends
+    /// nothing yet, or `None` if the layer has no such command.
+    fn act(
+        &mut self,
+        cluster: &mut SimCluster<Self::Store>,
+        name: &str,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Option<String>>;
+
+    fn inject(cluster: &mut SimCluster<Self::Store>, fault: Fault) {
+        cluster.inject(fault);
+    }
+
+    /// Runs after each step, and checks what the simulation would check only at its end.
+    fn after_step(&mut self, cluster: &mut SimCluster<Self::Store>) -> CheckResult;
+}
+
+/// A [`Session`] of any layer.
+pub(crate) trait Simulation {
+    /// Executes a command, and returns its frames and its number of steps. Returns `None` if the run
+    /// has ended in a violation.
+    fn execute(
+        &mut self,
+        name: &str,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Option<(Vec<Frame>, u64)>>;
+}
+
+pub(crate) struct Session<L: Layer> {
+    layer: L,
+    cluster: SimCluster<L::Store>,
+    /// The sentence of the first frame, until that is shown.
+    introduction: Option<String>,
+    shows_routine: bool,
+    has_failed: bool,
+    latest: Explanation,
+    /// The frames and the steps of the present command.
+    frames: VecDeque<Frame>,
+    steps: u64,
+}
+
+impl<L: Layer> Simulation for Session<L> {
+    fn execute(
+        &mut self,
+        name: &str,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Option<(Vec<Frame>, u64)>> {
+        if self.has_failed {
+            return Ok(None);
+        }
+        self.steps = 0;
+        match name {
+            "start" => {
+                let introduction = self.introduction.take();
+                self.show_text(introduction.context("the run has started; begin a new one")?);
+            }
+            "step" | "next" | "run" | "until" => self.advance(name, arguments)?,
+            "pick" | "drop" => self.choose(name, arguments)?,
+            "say" | "ask" => self.guide(name, arguments)?,
+            "show-routine" | "hide-routine" => {
+                self.shows_routine = name == "show-routine";
+                let word = if self.shows_routine { "shown" } else { "skipped" };
+                self.show_text(format!("From now on, routine events are {word}."));
+            }
+            _ => match self.faults(name, arguments)? {
+                Some((faults, sentence)) => {
+                    faults.into_iter().for_each(|fault| L::inject(&mut self.cluster, fault));
+                    self.show_text(sentence);
+                }
+                None => self.act(name, arguments)?,
+            },
+        }
+        Ok(Some((std::mem::take(&mut self.frames).into(), self.steps)))
+    }
+}
+
+impl<L: Layer> Session<L> {
+    pub(crate) fn new(layer: L, cluster: SimCluster<L::Store>, introduction: &str) -> Self {
+        Self {
+            layer,
+            cluster,
+            introduction: Some(introduction.to_owned()),
+            shows_routine: false,
+            has_failed: false,
+            latest: Explanation::default(),
+            frames: VecDeque::new(),
+            steps: 0,
+        }
+    }
+
+    /// Lets events happen in the order of their times.
+    fn advance(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<()> {
+        let now = self.cluster.world.now();
+        let (mut count, mut end, mut text) = (MAX_STEPS, Time(u64::MAX), None);
+        match name {
+            "step" => count = arguments.number("a number of steps")?,
+            "run" => end = now.plus(arguments.duration()?),
+            "next" => (end, text) = (now.plus(NEXT_TIMEOUT), Some("")),
+            _ => {
+                (end, text) =
+                    (now.plus(UNTIL_TIMEOUT), Some(arguments.text("a part of a sentence")?))
+            }
+        }
+        ensure!((1..=MAX_STEPS).contains(&count), "take 1 to {MAX_STEPS} steps");
+        let skipped = if name == "step" { count.saturating_sub(EXPLAINED_STEPS) } else { 0 };
+        let mut is_shown = false;
+        while self.steps < count && !self.has_failed {
+            let next = self.cluster.world.next_event();
+            let Some((id, _)) = next.filter(|(_, at)| *at <= end || self.steps == 0) else { break };
+            self.steps += 1;
+            if self.steps > skipped {
+                self.cluster.world.begin_explanation();
+            }
+            is_shown = self.perform(|world| world.perform(id), None);
+            if self.steps == skipped && !is_shown {
+                self.show_time_passes();
+            }
+            // A violation can end the skipped steps early.
+            if let Some(frame) = self.frames.back_mut().filter(|_| self.steps <= skipped) {
+                frame.follows_gap = true;
+            }
+            if is_shown && text.is_some_and(|text| self.latest.sentence.contains(text)) {
+                return Ok(());
+            }
+        }
+        ensure!(name != "until" || self.has_failed, "no such event within {UNTIL_TIMEOUT:?}");
+        ensure!(self.steps > 0, "nothing can happen any more; restart a node");
+        if !is_shown {
+            self.show_time_passes();
+        }
+        Ok(())
+    }
+
+    /// Delivers or drops the event whose name equals or else contains the argument.
+    fn choose(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<()> {
+        let text = arguments.text("the name of an event")?;
+        let nth = arguments.option("nth", (1, 99))?.unwrap_or(1) as usize;
+        let events = self.cluster.world.events();
+        let is_exact = events.iter().any(|event| event.name == text);
+        let is_meant =
+            |event: &&PendingEvent| event.name == text || !is_exact && event.name.contains(text);
+        let Some(event) = events.iter().filter(is_meant).nth(nth - 1) else {
+            let names = Vec::from_iter(events.iter().map(|event| &*event.name));
+            bail!("no such event is pending; these are: {}", names.join(", "));
+        };
+        if name == "drop" {
+            let InFlight { from, to, label, .. } =
+                event.message.as_ref().context("only a message can be dropped")?;
+            self.cluster.world.lose(event.id);
+            self.show_text(format!("The network loses “{}” from {from} to {to}.", label.text));
+        } else {
+            self.cluster.world.begin_explanation();
+            let sentence = format!("“{}” changes nothing, or waits for a paused node.", event.name);
+            self.perform(|world| world.perform(event.id), Some(sentence));
+        }
+        Ok(())
+    }
+
+    fn act(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<()> {
+        self.cluster.world.begin_explanation();
+        let sentence = self.layer.act(&mut self.cluster, name, arguments)?;
+        let sentence =
+            sentence.context("this layer has no such command; docs/guides/lab.md lists them")?;
+        self.perform(simulator::World::follow_up, Some(sentence));
+        Ok(())
+    }
+
+    /// Lets `event` happen and checks the invariants. Returns whether that has yielded a frame, which
+    /// it always does if there is a `fallback` sentence.
+    fn perform(
+        &mut self,
+        event: impl FnOnce(&mut simulator::World<L::Store>) -> Result<(), simulator::Violation>,
+        fallback: Option<String>,
+    ) -> bool {
+        let result = panic::catch_unwind(AssertUnwindSafe(|| {
+            event(&mut self.cluster.world).map_err(|violation| violation.message)?;
+            self.layer.after_step(&mut self.cluster)
+        }));
+        let failure = result.unwrap_or_else(|panic| Err(simulator::panic_text(&*panic))).err();
+        self.has_failed = failure.is_some();
+        let is_needed = fallback.is_some() || self.has_failed;
+        let explanation = self.cluster.world.explain();
+        let event = match explanation.filter(|it| is_needed || self.shows_routine || !it.is_routine)
+        {
+            Some(event) => event,
+            None if is_needed => {
+                let sentence = fallback.unwrap_or("The next event fails.".into());
+                Explanation { sentence, ..Explanation::default() }
+            }
+            None => return false,
+        };
+        self.show(event, failure.map(Violation::new));
+        true
+    }
+
+    fn guide(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<()> {
+        let text = arguments.text("a text in quotes")?.to_owned();
+        let choices =
+            Vec::from_iter(std::iter::from_fn(|| arguments.0.next_pos().map(Choice::parse)));
+        let right = choices.iter().filter(|choice| choice.reason.is_none()).count();
+        ensure!(
+            name == "say" || right == 1 && choices.len() > 1,
+            "add one right answer, and each wrong one as \"ANSWER | REASON\""
+        );
+        ensure!(name == "ask" || choices.is_empty(), "put the whole text in quotes");
+        self.show(Explanation { delivered: None, ..self.latest.clone() }, None);
+        let frame = self.frames.back_mut().expect("it was just added");
+        frame.guide = Some(Guide { text, choices });
+        Ok(())
+    }
+
+    /// Returns the faults that a command stands for, and a sentence. `None` if it is no fault.
+    fn faults(
+        &self,
+        name: &str,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Option<(Vec<Fault>, String)>> {
+        let machines = self.cluster.world.observe().nodes;
+        let nodes = Vec::from_iter(machines.iter().map(|node| node.id));
+        let cut = |a, b| [Fault::Cut(a, b), Fault::Cut(b, a)];
+        let fault = match name {
+            "crash" | "restart" => {
+                let node = arguments.node(&nodes)?;
+                let machine = machines.iter().find(|it| it.id == node).expect("it is one of them");
+                ensure!(!machine.faults.contains(&"disk lost"), "{node} is down for good");
+                let state = if machine.is_up { "running" } else { "down" };
+                ensure!(machine.is_up == (name == "crash"), "{node} is {state} already");
+                if machine.is_up { Fault::Crash(node) } else { Fault::Restart(node) }
+            }
+            "lose-disk" => Fault::LoseDisk(arguments.node(&nodes)?),
+            "pause" => Fault::Pause(arguments.node(&nodes)?, arguments.duration()?),
+            "slow-disk" => Fault::SlowDisk(arguments.node(&nodes)?, arguments.duration()?),
+            "lossy" => Fault::Lossy(arguments.node(&nodes)?, 500),
+            "reconnect" => Fault::Reconnect(arguments.node(&nodes)?),
+            "heal" => Fault::Heal,
+            "delay" => {
+                let (from, to) = (arguments.node(&nodes)?, arguments.node(&nodes)?);
+                let delay = arguments.duration()?;
+                Fault::Delay(from, to, (delay, delay))
+            }
+            "cut" => {
+                let (a, b) = (arguments.node(&nodes)?, arguments.node(&nodes)?);
+                ensure!(a != b, "name two different nodes");
+                return Ok(Some((
+                    cut(a, b).into(),
+                    format!("The link between {a} and {b} is cut."),
+                )));
+            }
+            "isolate" => {
+                let mut side = vec![arguments.node(&nodes)?];
+                while let Some(name) = arguments.0.next_pos() {
+                    side.push(node_named(name, &nodes)?);
+                }
+                let others = || nodes.iter().filter(|node| !side.contains(node));
+                let cuts = side.iter().flat_map(|a| others().flat_map(|b| cut(*a, *b))).collect();
+                let names = Vec::from_iter(side.iter().map(NodeId::to_string)).join(" and ");
+                return Ok(Some((
+                    cuts,
+                    format!("The network cuts {names} off from the other nodes."),
+                )));
+            }
+            _ => return Ok(None),
+        };
+        let sentence = format!("{fault}.");
+        Ok(Some((vec![fault], sentence)))
+    }
+
+    fn show_time_passes(&mut self) {
+        let sentence = "Time passes.".into();
+        self.show(Explanation { sentence, is_routine: true, ..Explanation::default() }, None);
+    }
+
+    fn show_text(&mut self, sentence: String) {
+        self.show(Explanation { sentence, ..Explanation::default() }, None);
+    }
+
+    fn show(&mut self, event: Explanation, violation: Option<Violation>) {
+        self.latest = event.clone();
+        self.frames.push_back(Frame {
+            observation: self.cluster.world.observe(),
+            event,
+            lines: 0,
+            steps: self.steps,
+            follows_gap: false,
+            guide: None,
+            violation,
+        });
+        keep_latest(&mut self.frames);
+    }
+}
+
+/// Drops the frames before the last [`MAX_FRAMES`].
+pub(crate) fn keep_latest(frames: &mut VecDeque<Frame>) {
+    if frames.len() > MAX_FRAMES {
+        frames.drain(..frames.len() - MAX_FRAMES);
+        frames[0].follows_gap = true;
+    }
+}

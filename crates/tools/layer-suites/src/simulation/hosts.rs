@@ -1,0 +1,78 @@
+//! Timers of a simulated store, and the state of its hosts: running, down or paused.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use protocol::{Core, NodeId, Time};
+use simulator::{Fault, FaultPlan, Io};
+
+use crate::simulation::code_probes::CodeProbes;
+
+/// Future events, by the tokens of their timers.
+#[derive(Debug)]
+pub struct Timers<E> {
+    last_token: u64,
+    pub pending: BTreeMap<u64, E>,
+}
+
+impl<E> Timers<E> {
+    /// Creates an empty set of timers. Sets with different `namespace`s never share a token.
+    pub fn new(namespace: u32) -> Self {
+        Self { last_token: u64::from(namespace) << 40, pending: BTreeMap::new() }
+    }
+
+    pub fn schedule<C: Core>(&mut self, io: &mut Io<C>, delay: Duration, event: E) {
+        self.last_token += 1;
+        self.pending.insert(self.last_token, event);
+        io.set_timer(delay, self.last_token);
+    }
+}
+
+/// Mirrors the fault state of the nodes, which the simulator does not expose.
+#[derive(Debug)]
+pub struct Hosts {
+    /// How often each node has started.
+    pub incarnations: BTreeMap<NodeId, u64>,
+    pub down: BTreeSet<NodeId>,
+    pub faults: Vec<(Time, Fault)>,
+    fault_phase_end: Time,
+}
+
+impl Hosts {
+    pub fn new(plan: &FaultPlan) -> Self {
+        let (incarnations, down) = Default::default();
+        Self {
+            incarnations,
+            down,
+            faults: plan.faults.clone(),
+            fault_phase_end: plan.fault_phase_end,
+        }
+    }
+
+    pub fn on_start(&mut self, node: NodeId, probes: &mut CodeProbes) {
+        *self.incarnations.entry(node).or_default() += 1;
+        if self.down.len() == self.incarnations.len() {
+            probes.hit("restart after all nodes were down");
+        }
+        self.down.remove(&node);
+    }
+
+    /// Returns how much longer `node` is paused, or `None` if it is not paused.
+    pub fn remaining_pause(&self, node: NodeId, now: Time) -> Option<Duration> {
+        let latest = self.faults.iter().rev().find_map(|(at, fault)| match fault {
+            Fault::Pause(paused, length) if *paused == node && *at <= now => Some(at.plus(*length)),
+            _ => None,
+        })?;
+        let until = latest.min(self.fault_phase_end);
+        (until > now).then(|| until.since(now))
+    }
+
+    pub fn has_slow_disk(&self, node: NodeId, now: Time) -> bool {
+        self.faults.iter().any(|(at, fault)| {
+            matches!(fault, Fault::SlowDisk(slow, length)
+                if *slow == node && *at <= now && now < at.plus(*length))
+        })
+    }
+}

@@ -1,0 +1,197 @@
+//! The parameters and the random fault plan of a run of the primary/backup store.
+
+use std::time::Duration;
+
+use protocol::{NodeId, Rng, Time};
+use simulator::{Fault, FaultPlan, LONG_DELAY, SLOWDOWN, random_partition};
+use viewservice::SERVICE_NODE;
+
+use crate::simulation::workload::WorkloadParams;
+
+#[derive(Clone, Debug)]
+pub struct Params {
+    /// The number of servers, not counting the view service.
+    pub servers: u16,
+    /// Whether servers log their state. Otherwise they restart empty.
+    pub is_durable: bool,
+    /// The log size that triggers a checkpoint.
+    pub checkpoint_bytes: usize,
+    /// The number of records between two checkpoints of the view service.
+    pub view_checkpoint_interval: u64,
+    pub workload: WorkloadParams,
+}
+
+impl Params {
+    /// Returns the defaults: in-memory servers and scripted clients only.
+    pub fn new(servers: u16) -> Self {
+        Self {
+            servers,
+            is_durable: false,
+            checkpoint_bytes: pbservice::internals::CHECKPOINT_BYTES,
+            view_checkpoint_interval: viewservice::internals::CHECKPOINT_INTERVAL,
+            workload: WorkloadParams::SCRIPTED,
+        }
+    }
+
+    /// Draws random parameters.
+    pub fn from_seed(seed: u64) -> Self {
+        let mut rng = Rng::new(seed).fork(0x9A_14_5E);
+        let servers = [1, 2, 2, 3, 3, 3, 4, 5][rng.below(8) as usize];
+        let mut params =
+            Self { workload: WorkloadParams::random(&mut rng, 7, 8), ..Self::new(servers) };
+        params.workload.clients += 1;
+        params.workload.mix.has_cas = false;
+        params.is_durable = rng.chance(600);
+        if rng.chance(800) {
+            params.checkpoint_bytes = 500 << rng.below(8);
+        }
+        if rng.chance(300) {
+            params.workload.stragglers = 1 << rng.below(7);
+        }
+        params.workload.timeout = Duration::from_millis(100 << rng.below(6));
+        if rng.chance(150) {
+            // Pad some values by up to 200 kB, so that a state transfer takes many chunks.
+            params.workload.mix.padding = (50 + rng.below(300), 200_000);
+        }
+        params.view_checkpoint_interval = 1 << rng.below(8);
+        params
+    }
+
+    pub fn servers(&self) -> Vec<NodeId> {
+        (1..=self.servers).map(NodeId).collect()
+    }
+
+    /// Returns the ids of the view service and all servers.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        [SERVICE_NODE].into_iter().chain(self.servers()).collect()
+    }
+
+    pub fn server_config(&self, me: NodeId) -> pbservice::Config {
+        let config = pbservice::Config::new(me, format!("at {me}"));
+        let config = if self.is_durable { config.durable() } else { config };
+        pbservice::Config { checkpoint_bytes: self.checkpoint_bytes, ..config }
+    }
+}
+
+pub const FAULT_PHASE: Duration = Duration::from_millis(3000);
+
+/// The number of cases in `add_fault`.
+const FAULT_KINDS: u64 = 11;
+
+/// Returns whether this seed uses faults that are timed to cause view changes.
+pub fn targets_view_changes(seed: u64) -> bool {
+    Rng::new(seed).fork(0x0017_7164).chance(650)
+}
+
+/// Draws the fault plan for `seed`.
+pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
+    let mut plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
+    if targets_view_changes(seed) {
+        plan.faults.clear();
+        add_view_change_faults(seed, params, &mut plan);
+    }
+    if !params.is_durable {
+        // In-memory servers lose all data when they crash together, and the rest of such a run
+        // tests little. Keep this fault for a few seeds only.
+        plan.faults.retain(|(_, fault)| *fault != Fault::CrashAll || seed.is_multiple_of(8));
+    }
+    plan
+}
+
+/// Adds faults that last about as long as the failure detector's timeout. A server is then declared
+/// dead and returns with a stale view.
+fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
+    let mut rng = Rng::new(seed).fork(0x0017_7165);
+    let (servers, nodes) = (params.servers(), params.nodes());
+    // A random bit set of fault kinds, with at least one bit set.
+    let enabled_kinds = rng.next_u64() | 1 << rng.below(FAULT_KINDS);
+    let duration_range = (Duration::from_millis(20 << rng.below(5)), Duration::from_millis(1200));
+    let pause = Duration::from_millis(50 << rng.below(5));
+    plan.profile.call_timeout = Duration::from_millis([300, 300, 500, 1000][rng.below(4) as usize]);
+    let mut start = Time::ZERO.plus(Duration::from_millis(100 + rng.below(700)));
+    while start < plan.fault_phase_end {
+        let mut random_server = || servers[rng.below(servers.len() as u64) as usize];
+        let (server, peer) = (random_server(), random_server());
+        let kind = rng.below(FAULT_KINDS);
+        let duration = rng.between(duration_range.0, duration_range.1);
+        let end = start.plus(duration);
+        if enabled_kinds & 1 << kind != 0 {
+            let is_bidirectional = !rng.chance(300);
+            add_fault(&mut rng, kind, (start, end), (server, peer), is_bidirectional, &nodes, plan);
+            // Sometimes the next fault overlaps this one.
+            start = if rng.chance(300) { start } else { end };
+        }
+        start = start.plus(rng.between(Duration::from_millis(10), pause * 2));
+    }
+    plan.faults.sort_by_key(|(start, _)| *start);
+}
+
+/// Adds one fault and its repair.
+fn add_fault(
+    rng: &mut Rng,
+    kind: u64,
+    (start, end): (Time, Time),
+    (server, peer): (NodeId, NodeId),
+    is_bidirectional: bool,
+    nodes: &[NodeId],
+    plan: &mut FaultPlan,
+) {
+    let cut = |from, to| {
+        let reverse = is_bidirectional.then_some((start, Fault::Cut(to, from)));
+        [(start, Fault::Cut(from, to)), (end, Fault::Heal)].into_iter().chain(reverse)
+    };
+    match kind {
+        0 => {
+            let is_outbound = rng.chance(500);
+            let (from, to) =
+                if is_outbound { (server, SERVICE_NODE) } else { (SERVICE_NODE, server) };
+            plan.faults.extend(cut(from, to));
+            if rng.chance(500) {
+                // Also delay forwards and their replies, so that they may span a view change.
+                let max_delay = Duration::from_millis(20 << rng.below(5));
+                let slow = |from, to| (start, Fault::Delay(from, to, (max_delay / 4, max_delay)));
+                plan.faults.extend([slow(server, peer), slow(peer, server)]);
+            }
+        }
+        1 => plan.faults.extend(cut(server, peer)),
+        2 => plan.faults.extend([(start, Fault::Crash(server)), (end, Fault::Restart(server))]),
+        3 => {
+            plan.faults.push((start, Fault::Crash(SERVICE_NODE)));
+            plan.faults.push((end, Fault::Restart(SERVICE_NODE)));
+        }
+        4 => plan.faults.push((start, Fault::Pause(server, end.since(start)))),
+        5 => {
+            plan.faults.push((start, Fault::Slow(server, SLOWDOWN)));
+            plan.faults.push((end, Fault::RestoreSpeed(server)));
+        }
+        6 => plan.faults.push((start, Fault::SlowDisk(server, end.since(start)))),
+        7 => {
+            plan.faults.push((start, Fault::Partition(random_partition(rng, nodes))));
+            plan.faults.push((end, Fault::Heal));
+        }
+        8 => {
+            plan.faults.push((start, Fault::CrashAll));
+            for node in nodes {
+                let restart_at = start.plus(rng.between(Duration::ZERO, end.since(start)));
+                plan.faults.push((restart_at, Fault::Restart(*node)));
+            }
+        }
+        9 => {
+            // Long enough for `peer` to be dropped from the view. The delayed messages may arrive
+            // after it has become the backup again.
+            let end =
+                start.plus(rng.between(Duration::from_millis(1100), Duration::from_millis(2200)));
+            plan.faults.push((start, Fault::Delay(server, peer, LONG_DELAY)));
+            plan.faults.push((end, Fault::Heal));
+        }
+        _ => {
+            // While `server` is being declared dead, `peer` crashes and restarts quickly.
+            plan.faults.extend(cut(server, SERVICE_NODE));
+            let crash_at = start.plus(rng.between(Duration::ZERO, Duration::from_millis(400)));
+            let restart_at =
+                crash_at.plus(rng.between(Duration::from_millis(20), Duration::from_millis(300)));
+            plan.faults
+                .extend([(crash_at, Fault::Crash(peer)), (restart_at, Fault::Restart(peer))]);
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Describes the primary/backup store and its view service.
+
+use pbservice::{
+    ServerRole,
+    internals::{ClientReply, Command, ForwardError, Reply, Request, RequestError, StreamItem},
+};
+use protocol::NodeId;
+use simulator::observation::{ClientView, Effect, Label, Message, NodeView, Presenter, Step, Tone};
+use viewservice::{MemberAddr, Ping, View};
+
+use super::{Node, PbStore, node::Record};
+use crate::simulation::present::{
+    client_views, entries, operation_text, other, rules, sender, text, value_text,
+};
+
+/// The end of each line of a server's state that says which value is durable.
+const ON_DISK: &str = " on disk";
+
+/// The presenter of the primary/backup store.
+pub struct PrimaryBackup;
+
+impl Presenter<PbStore> for PrimaryBackup {
+    fn node(&self, store: &PbStore, node: NodeId, core: &Node) -> NodeView {
+        let server = match core {
+            Node::Server(server) => server,
+            Node::Service(service) => {
+                let view = service.view();
+                let is_acknowledged = service.state().is_acknowledged;
+                let state = vec![
+                    primary_text(view),
+                    format!("backup {}", member_text(&view.backup)),
+                    if is_acknowledged { "acknowledged" } else { "not acknowledged" }.into(),
+                ];
+                let facts = vec![format!("view {}", view.number)];
+                return NodeView {
+                    role: "view service".into(),
+                    facts,
+                    state,
+                    ..NodeView::default()
+                };
+            }
+        };
+        let is_complete = server.state().is_complete();
+        let (role, is_leader) = match server.role() {
+            ServerRole::Idle => ("idle", false),
+            ServerRole::Alone => ("primary, alone", true),
+            ServerRole::Transferring => ("primary, copying", true),
+            ServerRole::PairedPrimary => ("primary", true),
+            ServerRole::Deposed => ("deposed", false),
+            ServerRole::Backup if is_complete => ("backup", false),
+            ServerRole::Backup => ("backup, incomplete", false),
+        };
+        let mut state = entries(server.state().iter());
+        state.extend((!is_complete).then(|| "no complete state".into()));
+        if let Some(durable) = store.disks.state(node) {
+            state.extend(entries(durable.iter()).into_iter().map(|line| line + ON_DISK));
+        }
+        let mut facts = Vec::from_iter(server.member().map(|member| member.to_string()));
+        facts.push(format!("view {}", server.view().number));
+        NodeView { role: role.into(), is_leader, facts, state, ..NodeView::default() }
+    }
+
+    fn sender(&self, store: &PbStore, request_id: u64, _: &Request) -> Option<String> {
+        sender(&store.clients, request_id)
+    }
+
+    fn clients(&self, store: &PbStore) -> Vec<ClientView> {
+        client_views(&store.clients.workload, operation_text)
+    }
+
+    fn label(&self, store: &PbStore, message: &Message<Node>) -> Label {
+        let label = match (&message.reply, &message.request) {
+            (reply, Some(Request::View(viewservice::Request::Ping(ping)))) => {
+                ping_label(store, ping, reply.as_ref())
+            }
+            (Some(reply), _) => reply_label(reply),
+            (None, request) => request.as_ref().map(request_label).unwrap_or_default(),
+        };
+        label.details(message.debug_text())
+    }
+
+    fn effects(&self, _: &PbStore, step: &Step<'_, Node>) -> Vec<Effect> {
+        let (before, after) = (step.before, step.after);
+        let mut effects = Vec::new();
+        let adopted = after.facts.last().filter(|view| before.facts.last() != Some(view));
+        if let (Some(view), Node::Server(_)) = (adopted, step.core)
+            && before.role != after.role
+        {
+            effects.push(Effect::new(format!("learns of {view}"), None));
+        }
+        if before.role != after.role {
+            effects.push(match &*after.role {
+                "primary, alone" => Effect::new("serves as primary without a backup", rules::VIEW),
+                "primary, copying" => {
+                    Effect::new("copies its state to the backup", rules::TRANSFER)
+                }
+                "primary" => {
+                    Effect::new("knows that the backup has the whole state", rules::REPLICATE)
+                }
+                "deposed" => Effect::new("stops serving", rules::STALE_VIEW),
+                "backup" => Effect::new("now has the whole state", rules::TRANSFER),
+                "idle" => Effect::new("becomes idle", rules::VIEW),
+                _ => Effect::new("becomes the backup", rules::VIEW),
+            });
+        } else if after.role != "view service" {
+            effects.extend(state_changes(before, after));
+        }
+        effects.extend(step.saved.iter().filter_map(|record| saved(before, record)));
+        let has_answered =
+            step.sent.iter().any(|it| matches!(it.reply, Some(Reply::Client(Ok(_)))));
+        if has_answered && matches!(&*after.role, "primary, alone" | "primary, copying") {
+            effects.push(Effect::new("asks no backup", rules::ALONE));
+        }
+        effects
+    }
+}
+
+fn member_text(server: &Option<MemberAddr>) -> String {
+    server.as_ref().map_or("none".into(), |server| server.member.to_string())
+}
+
+fn primary_text(view: &View) -> String {
+    format!("primary {}", member_text(&view.primary))
+}
+
+/// Names the values that are new in a server's memory, and those that are new on its disk.
+fn state_changes(before: &NodeView, after: &NodeView) -> Vec<Effect> {
+    let new = after.state.iter().filter(|line| line.contains('=') && !before.state.contains(line));
+    let (synced, set): (Vec<_>, Vec<_>) = new.cloned().partition(|line| line.ends_with(ON_DISK));
+    let mut effects = Vec::new();
+    if !set.is_empty() {
+        effects.push(Effect::new(format!("sets {}", set.join(" and ")), None));
+    }
+    if !synced.is_empty() {
+        let values = synced.join(" and ").replace(ON_DISK, "");
+        effects.push(Effect::new(format!("now has {values}{ON_DISK}"), rules::SYNC));
+    }
+    effects
+}
+
+fn saved(before: &NodeView, record: &Record) -> Option<Effect> {
+    Some(match record {
+        Record::Service(viewservice::internals::Record::NewView(view)) => {
+            let (number, primary) = (view.number, primary_text(view));
+            let backup = view.backup.as_ref();
+            let backup = backup.map_or("no backup".into(), |it| format!("backup {}", it.member));
+            let is_takeover = number.0 > 1 && !before.state.contains(&primary);
+            let rule = if is_takeover { rules::PROMOTE } else { rules::VIEW };
+            Effect::new(format!("starts view {number} with {primary} and {backup}"), rule)
+        }
+        Record::Service(viewservice::internals::Record::ViewAdopted {
+            view,
+            is_acknowledged: true,
+        }) => Effect::new(format!("notes that view {view} is acknowledged"), rules::PROMOTE),
+        Record::Service(viewservice::internals::Record::IncarnationIssued(incarnation)) => {
+            Effect::new(format!("issues incarnation {incarnation}"), rules::VIEW)
+        }
+        Record::Server(pbservice::internals::Record::Items(items)) => {
+            Effect::new(format!("appends “{}” to its log", commands_text(items)?), rules::SYNC)
+        }
+        _ => return None,
+    })
+}
+
+fn command_text(command: &Command) -> String {
+    match command {
+        Command::Put(key, value) => format!("put {} {}", text(key), text(value)),
+        Command::Append(key, value) => format!("append {} {}", text(key), text(value)),
+        Command::Delete(key) => format!("delete {}", text(key)),
+    }
+}
+
+/// Names the first two commands among `items`. Returns `None` if there is no command.
+fn commands_text(items: &[StreamItem]) -> Option<String> {
+    let mut commands = items.iter().filter_map(|item| match item {
+        StreamItem::Apply { command, .. } => Some(command_text(command)),
+        _ => None,
+    });
+    let names = [commands.next(), commands.next(), commands.next().map(|_| "…".into())];
+    names.into_iter().flatten().reduce(|text, name| format!("{text}, {name}"))
+}
+
+/// Labels a ping or its `reply`. Either is routine unless it brings news to its receiver.
+fn ping_label(store: &PbStore, ping: &Ping, reply: Option<&Reply>) -> Label {
+    let service = store.checker.view_state.as_ref();
+    let is_awaited = service.is_some_and(|it| it.view.number == ping.view && !it.is_acknowledged);
+    match reply {
+        Some(Reply::View(viewservice::Reply::Ping(Ok(reply)))) => {
+            Label::new(Tone::Yes, format!("Ping reply: view {}", reply.view.number))
+                .rule(rules::VIEW)
+                .routine_if(reply.view.number == ping.view)
+        }
+        Some(reply) => reply_label(reply),
+        None if ping.is_backup_synced => {
+            Label::new(Tone::Request, format!("Ping: acknowledge view {}", ping.view))
+                .rule(rules::PROMOTE)
+                .routine_if(!is_awaited)
+        }
+        None => other("Ping").rule(rules::VIEW),
+    }
+}
+
+fn request_label(request: &Request) -> Label {
+    let label = |text: String, rule| Label::new(Tone::Request, text).rule(rule);
+    match request {
+        Request::OpenSession(_) => label("open session".into(), rules::REPLICATE),
+        Request::Submit(submit) => label(command_text(&submit.command), rules::REPLICATE),
+        Request::Get(get) => label(format!("get {}", text(&get.key)), rules::REPLICATE),
+        Request::Forward(batch) => match batch.items.iter().find(|it| **it != StreamItem::Probe) {
+            Some(StreamItem::Apply { .. }) => {
+                let commands = commands_text(&batch.items).unwrap_or_default();
+                label(format!("Forward {commands}"), rules::REPLICATE)
+            }
+            Some(StreamItem::OpenSession { .. }) => {
+                label("Forward session".into(), rules::REPLICATE)
+            }
+            None => label(format!("Probe view {}", batch.view), rules::REPLICATE),
+            Some(_) => label("State".into(), rules::TRANSFER),
+        },
+        Request::View(viewservice::Request::Get) => label("Get view".into(), rules::VIEW),
+        Request::View(request) => other(&format!("{request:?}")).rule(rules::VIEW),
+        _ => other(&format!("{request:?}")),
+    }
+}
+
+fn reply_label(reply: &Reply) -> Label {
+    let yes = |text: &str| Label::new(Tone::Yes, text);
+    match reply {
+        Reply::Client(Ok(ClientReply::SessionOpened(_))) => yes("a session"),
+        Reply::Client(Ok(ClientReply::Applied(_))) => yes("ok"),
+        Reply::Client(Ok(ClientReply::Value(value))) => yes(&value_text(value.as_ref())),
+        Reply::Client(Err(RequestError::NotPrimary(_))) => {
+            Label::new(Tone::No, "not the primary").rule(rules::VIEW)
+        }
+        Reply::Client(Err(error)) => Label::new(Tone::No, other(&format!("{error:?}")).text),
+        Reply::Forward(Ok(_)) => yes("Ack").rule(rules::REPLICATE),
+        Reply::Forward(Err(ForwardError::StaleView { known, .. })) => {
+            Label::new(Tone::No, format!("Refusal (view {known})")).rule(rules::STALE_VIEW)
+        }
+        Reply::Forward(Err(_)) => Label::new(Tone::No, "not the backup").rule(rules::VIEW),
+        Reply::View(viewservice::Reply::View(view)) => {
+            Label::new(Tone::Yes, format!("view {}", view.number)).rule(rules::VIEW)
+        }
+        Reply::View(reply) => other(&format!("{reply:?}")),
+        _ => other(&format!("{reply:?}")),
+    }
+}

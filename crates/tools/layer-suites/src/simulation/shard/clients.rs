@@ -1,0 +1,160 @@
+//! The clients of the sharded store, and their plain operations: gets and writes of one key.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{future::BoxFuture, stream::FuturesUnordered};
+use history_checker::{Completion, Invocation};
+use protocol::NodeId;
+use shardkv::{Error, Limits, layer::Environment};
+
+use super::{Io, ShardedStore, process::Process};
+use crate::simulation::{
+    history::OperationResult,
+    kv::clients::{get_result, to_command, write_result},
+};
+
+/// The timeout of an operation that the run must finish, however long the faults last.
+pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The time after which an impatient client gives up on a plain operation.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A process with a client of the sharded store.
+pub(super) struct Client {
+    pub shardkv: shardkv::Client,
+    /// Shares the session of `shardkv`.
+    #[cfg(feature = "txn2pc")]
+    pub txn2pc: txn2pc::Client,
+    pub process: Arc<Process>,
+    pub futures: FuturesUnordered<BoxFuture<'static, ()>>,
+    /// The node on which the client runs, if any.
+    pub node: Option<NodeId>,
+    pub is_dead: bool,
+    /// The request ids of the client's attempts.
+    pub sent: Vec<u64>,
+}
+
+impl ShardedStore {
+    /// Adds a client. If it runs on a `node`, that node's partitions and pauses apply to it.
+    pub fn add_client(&mut self, node: Option<NodeId>) -> usize {
+        self.add_client_with(node, self.params.limits.shardkv, self.params.epoch)
+    }
+
+    /// Adds a client whose clock may be slow, and which may not notice that its id gets old.
+    pub(super) fn add_random_client(&mut self) -> usize {
+        let mut limits = self.params.limits.shardkv;
+        if self.rng.chance(self.params.expiring_client_rate) {
+            limits.id_lifetime = Limits::DEFAULT.id_lifetime;
+        }
+        let lag = Duration::from_secs(self.rng.chance(100).into());
+        self.add_client_with(None, limits, self.params.epoch.saturating_sub(lag))
+    }
+
+    fn add_client_with(&mut self, node: Option<NodeId>, limits: Limits, epoch: Duration) -> usize {
+        let (index, seed) = (self.clients.len(), self.rng.next_u64());
+        let process = self.executor.process(index, node, epoch);
+        let shardkv = shardkv::Client::in_environment(process.clone(), limits, seed);
+        self.clients.push(Client {
+            #[cfg(feature = "txn2pc")]
+            txn2pc: txn2pc::Client::wrap(shardkv.clone(), self.params.limits.txn2pc, seed),
+            shardkv,
+            process,
+            futures: FuturesUnordered::new(),
+            node,
+            is_dead: false,
+            sent: Vec::new(),
+        });
+        index
+    }
+
+    /// Runs `future` in the process of `client`, and then `callback` with its result.
+    pub(super) fn spawn<T: Send + 'static>(
+        &self,
+        client: usize,
+        future: impl Future<Output = T> + Send + 'static,
+        callback: impl FnOnce(&mut Self, &mut Io, T) + Send + 'static,
+    ) {
+        let process = Arc::clone(&self.clients[client].process);
+        self.clients[client].process.spawn(Box::pin(async move {
+            let result = future.await;
+            process.post(|store, io| callback(store, io, result));
+        }));
+    }
+
+    /// Kills a client and returns how many of its requests were dropped.
+    ///
+    /// `is_lost` receives the index of each unanswered request and decides whether to drop it.
+    pub fn kill_client(&mut self, client: usize, is_lost: impl Fn(usize) -> bool) -> usize {
+        let state = &mut self.clients[client];
+        state.is_dead = true;
+        state.futures.clear();
+        state.sent.retain(|request_id| self.pending.callbacks.contains_key(request_id));
+        let unanswered = state.sent.iter().enumerate();
+        unanswered
+            .filter(|(index, request_id)| {
+                is_lost(*index) && self.pending.in_transit.remove(*request_id)
+            })
+            .count()
+    }
+
+    /// Adds a stream of sequential operations to `client`. The history records each stream as a
+    /// separate client.
+    pub fn add_stream(&mut self, client: usize) -> usize {
+        self.stream_clients.push(client);
+        self.workload.history.add_client()
+    }
+
+    /// Begins the next operation of a stream, if it has one.
+    pub fn begin_operation(&mut self, io: &mut Io, stream: usize) {
+        let Some(action) = self.workload.begin(stream, io.now, &mut io.rng) else { return };
+        let index = self.stream_clients[stream];
+        let mut client = self.clients[index].shardkv.clone();
+        // An impatient caller either sets a timeout, or drops the future.
+        let is_impatient =
+            io.now < self.fault_phase_end && io.rng.chance(self.params.workload.abandon_rate);
+        let should_drop = is_impatient && io.rng.chance(500);
+        client.timeout = if is_impatient && !should_drop { SHORT_TIMEOUT } else { NO_TIMEOUT };
+        let operation = async move {
+            let operation = run_plain(&client, action);
+            match should_drop {
+                true => client.environment().timeout(SHORT_TIMEOUT, operation).await,
+                false => Some(operation.await),
+            }
+        };
+        self.spawn(index, operation, move |store, io, result| {
+            store.probes.add("client gave up", result.is_none().into());
+            let result = result.unwrap_or(Ok((Completion::Unknown, None)));
+            let result = result.unwrap_or_else(|error| (store.completion_of(&error), None));
+            store.workload.history.end(stream, io.now.0, result);
+            store.schedule_within(io, store.params.workload.max_think_time, move |store, io| {
+                store.begin_operation(io, stream)
+            });
+        });
+    }
+
+    /// Returns what the error of a plain operation says about its effect.
+    pub(super) fn completion_of(&mut self, error: &Error) -> Completion {
+        match error {
+            Error::OutcomeUnknown => {
+                self.probes.hit("outcome unknown");
+                Completion::Unknown
+            }
+            Error::Unreachable(_) | Error::TooLarge => Completion::Fail,
+            Error::NoSpace(_) => {
+                self.probes.hit("write refused for space");
+                Completion::Fail
+            }
+            other => panic!("an operation has failed with {other:?}"),
+        }
+    }
+}
+
+/// Runs a plain operation, and returns its result for a history.
+pub(super) async fn run_plain(
+    client: &shardkv::Client,
+    action: Invocation,
+) -> Result<OperationResult, Error> {
+    Ok(match action {
+        Invocation::Get { key } => get_result(client.get(key.into()).await?),
+        _ => write_result(&action, client.write(to_command(action.clone())).await?),
+    })
+}

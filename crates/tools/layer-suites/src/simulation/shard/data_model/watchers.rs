@@ -1,0 +1,131 @@
+//! Clients that mirror a range with a watch, and sometimes restart from their position.
+
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
+
+use datastore::{
+    Client, Watch, WatchError,
+    watch::{Position, WatchEnded},
+};
+use protocol::Time;
+use simulator::CheckResult;
+use table::{Change, KeyRange, Scan, Timestamp, Version, Write};
+
+use super::{Entries, NO_TIMEOUT, ShardedStore, list};
+use crate::simulation::shard::process::Process;
+
+pub(super) struct Watcher {
+    range: KeyRange,
+    start: Position,
+    mirror: Entries,
+    seen: BTreeMap<(u16, Version), Change>,
+}
+
+/// Mirrors `range` for ever. It begins anew whenever a group that is short of space has discarded changes.
+async fn run_watcher(process: Arc<Process>, client: Client, range: KeyRange) {
+    let mut index = None;
+    loop {
+        let watch = client.watch(range.clone(), None).await.expect("watch: a start");
+        let mirror = list(client.clone(), Scan::new(range.clone())).await;
+        let start = watch.position().clone();
+        let watcher = Watcher { range: range.clone(), start, mirror, seen: BTreeMap::new() };
+        let added = process.with(move |store, _| store.add_watcher(index, watcher));
+        let own_index = *index.insert(added.await);
+
+        let Err(error) = follow(&process, &client, watch, own_index).await;
+        process.post(move |store, _| {
+            let is_short = store.params.memory.is_some() || store.params.full_disks.is_some();
+            let is_compacted = matches!(error, WatchError::Refused(WatchEnded::Compacted));
+            assert!(is_short && is_compacted, "watch: ends with {error:?}");
+            store.probes.hit("watch fell behind a shrunk history");
+            store.data_model.running += 1;
+        });
+    }
+}
+
+/// Applies the changes of `watch` to the mirror with this `index`, until the watch ends.
+async fn follow(
+    process: &Process,
+    client: &Client,
+    mut watch: Watch,
+    index: usize,
+) -> Result<Infallible, WatchError> {
+    loop {
+        let change = watch.next().await?;
+        let restart = process.with(move |store, io| {
+            store.apply_change(io.now, index, change);
+            io.rng.chance(10).then(|| store.data_model.watchers[index].range.clone())
+        });
+        if let Some(range) = restart.await {
+            let saved = watch.position().to_string().parse().ok();
+            watch = client.watch(range, saved).await?;
+        }
+    }
+}
+
+impl ShardedStore {
+    pub(super) fn start_watcher(&mut self, range: KeyRange) {
+        let client = self.add_client(None);
+        let process = Arc::clone(&self.clients[client].process);
+        let watcher = run_watcher(process, self.datastore_client(client, NO_TIMEOUT), range);
+        self.spawn(client, watcher, |_, _, ()| {});
+    }
+
+    /// Adds a watcher that has listed its range, in place of the one at `index`. Returns its index.
+    fn add_watcher(&mut self, index: Option<usize>, watcher: Watcher) -> usize {
+        self.data_model.running -= 1;
+        let watchers = &mut self.data_model.watchers;
+        match index {
+            Some(index) => watchers[index] = watcher,
+            None => watchers.push(watcher),
+        }
+        index.unwrap_or(watchers.len() - 1)
+    }
+
+    fn apply_change(&mut self, now: Time, index: usize, change: Change) {
+        let watcher = &mut self.data_model.watchers[index];
+        if change.write == Write::Delete
+            && let Some(entry) = watcher.mirror.get(&change.key)
+            && let Some(deadline) = entry.deadline.filter(|_| entry.version < change.version)
+        {
+            let wall_time = Timestamp(0).plus(self.params.epoch + now.since(Time::ZERO));
+            assert!(deadline <= wall_time, "expiry: {change:?} is before {deadline:?}");
+            self.probes.hit("key expired");
+        }
+        let shard = self.params.scheme.shard(&change.key, self.params.shards).0;
+        let latest = watcher.seen.range(..(shard + 1, Version(0))).next_back();
+        assert!(
+            latest.map(|it| *it.0) < Some((shard, change.version)),
+            "watch: {change:?} is late"
+        );
+        watcher.seen.insert((shard, change.version), change.clone());
+        change.apply_to(&mut watcher.mirror);
+    }
+}
+
+/// Checks that the mirrors equal `stored`, and that no watcher has missed a change.
+pub(super) fn check(watchers: &[Watcher], stored: &Entries) -> CheckResult {
+    let Some(all) = watchers.iter().find(|it| it.range == KeyRange::default()) else {
+        return Ok(());
+    };
+    for (shard, version) in all.seen.keys() {
+        let previous = Version(version.0 - 1);
+        if previous != all.start.versions[usize::from(*shard)]
+            && !all.seen.contains_key(&(*shard, previous))
+        {
+            return Err(format!("watch: {previous:?} of shard {shard} was skipped"));
+        }
+    }
+    for watcher in watchers {
+        if !watcher.mirror.iter().eq(stored.iter().filter(|(key, _)| watcher.range.contains(key))) {
+            return Err(format!("watch: the mirror of {:?} differs from the store", watcher.range));
+        }
+        let is_common = |((shard, version), change): &(&(u16, Version), &Change)| {
+            let has_begun = |it: &Watcher| *version > it.start.versions[usize::from(*shard)];
+            has_begun(watcher) && has_begun(all) && watcher.range.contains(&change.key)
+        };
+        if !watcher.seen.iter().filter(is_common).eq(all.seen.iter().filter(is_common)) {
+            return Err(format!("watch: the watcher of {:?} saw other changes", watcher.range));
+        }
+    }
+    Ok(())
+}

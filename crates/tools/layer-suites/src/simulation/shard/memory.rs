@@ -1,0 +1,183 @@
+//! Gives the replicas of the groups a small limit of memory, and checks that they keep it.
+//!
+//! - **Bounded memory:** a state exceeds its limit by no more than the reserve, the limit of the bulky
+//!   results, `MAX_OVERSHOOT_BYTES`, and what has arrived with shards after their freeze.
+//! - **Restart:** a state that is read from its snapshot takes at most [`HEAP_FACTOR`] times the memory that
+//!   the running one reports. So a replica that was within its limit can start again.
+
+use std::collections::BTreeMap;
+
+use paxosrsm::{
+    Slot, StateMachine,
+    memory::{MemoryUse, Overhead},
+    message::Request,
+    state_machine::restore,
+};
+use protocol::{Gid, NodeId, Time};
+use simulator::CheckResult;
+use wal::space::SPACE_INTERVAL;
+
+use super::{
+    Io, Node, ShardedStore,
+    node::{Machine, gid_of},
+};
+
+/// What the commands may add that are admitted before a measurement shows the limit. Each budget admits at
+/// least one in an interval, so this depends on the largest transaction of the workload, not on the limit.
+const MAX_OVERSHOOT_BYTES: u64 = 256 << 10;
+/// The factor by which the real size of a state may differ from the size that it reports.
+pub const HEAP_FACTOR: u64 = 2;
+/// The bytes that a copy of a shard may take without reporting them: the first node of each of its trees.
+pub const UNREPORTED_BYTES_PER_SHARD: u64 = 16 << 10;
+/// The number of log entries from one measurement of a replica's heap to the next.
+const ENTRIES_PER_HEAP_CHECK: u64 = 32;
+/// More space than any run can use.
+const UNLIMITED_BYTES: u64 = 1 << 40;
+
+/// Calls a function, and returns the bytes that it has allocated and not freed.
+pub type HeapMeter = fn(&mut dyn FnMut()) -> i64;
+
+/// The memory of each replica of a group.
+#[derive(Clone, Debug)]
+pub struct MemoryParams {
+    /// The size of the state at which writes are refused.
+    pub data_limit_bytes: u64,
+    /// The time from which there is no limit, so that all migrations can end.
+    pub until: Time,
+    /// The share of the large transactions that write, per mille. The others read or delete.
+    pub put_rate: u64,
+    /// Only a test binary whose allocator counts has one. Without it, restarts are not checked.
+    pub heap_meter: Option<HeapMeter>,
+}
+
+#[derive(Default)]
+pub(super) struct Measurements {
+    /// What the simulation knows of each running replica.
+    pub(super) replicas: BTreeMap<NodeId, Measured>,
+    /// For each group, the memory of the chunks that its leaders could not refuse.
+    late_chunk_bytes: BTreeMap<Gid, u64>,
+}
+
+#[derive(Default)]
+pub(super) struct Measured {
+    bytes: u64,
+    overhead: Overhead,
+    late_chunk_bytes: u64,
+    applied: Slot,
+    /// The index at which the heap is measured next.
+    next_heap_check: Slot,
+    /// Whether the replica has been told of its space since it started.
+    is_told: bool,
+}
+
+impl ShardedStore {
+    /// Tells the replicas how much space they have, now and at each interval.
+    pub(super) fn measure_space(&mut self, io: &mut Io) {
+        if self.params.full_disks.is_none() && self.params.memory.is_none() {
+            return;
+        }
+        let nodes: Vec<NodeId> = self.params.gids().flat_map(|gid| self.members(gid)).collect();
+        for node in nodes {
+            self.tell_space(io, node);
+        }
+        self.schedule(io, SPACE_INTERVAL, Self::measure_space);
+    }
+
+    /// Tells the replicas that have just started of their space, as a real node does at once.
+    pub(super) fn measure_new_replicas(&mut self, io: &mut Io) {
+        let untold = self.memory.replicas.iter().filter(|(_, measured)| !measured.is_told);
+        let nodes: Vec<NodeId> = untold.map(|(node, _)| *node).collect();
+        for node in nodes {
+            self.tell_space(io, node);
+        }
+    }
+
+    fn tell_space(&mut self, io: &mut Io, node: NodeId) {
+        let full_disks = self.params.full_disks.as_ref();
+        let is_disk_full = full_disks
+            .is_some_and(|(gid, period)| *gid == gid_of(node) && period.contains(&io.now));
+        let disk = if is_disk_full { 0 } else { UNLIMITED_BYTES };
+
+        let limit = self.params.memory.as_ref().filter(|memory| io.now < memory.until);
+        let memory = self.memory.replicas.get_mut(&node).and_then(|measured| {
+            measured.is_told = true;
+            Some(measured.within(limit?))
+        });
+        self.tell(io, node, Request::Headroom(disk, memory));
+    }
+
+    /// Measures the state of a replica after an event, and checks the invariants.
+    pub(super) fn check_memory(&mut self, node: NodeId, core: &Node) -> CheckResult {
+        let now = self.now();
+        let Some(params) = self.params.memory.as_ref().filter(|_| gid_of(node) != Gid::NONE) else {
+            return Ok(());
+        };
+        let Some(machine) = core.machine::<Machine>() else { return Ok(()) };
+        let measured = self.memory.replicas.entry(node).or_default();
+        if measured.applied == core.applied() {
+            return Ok(());
+        }
+        measured.applied = core.applied();
+        measured.bytes = machine.memory_bytes();
+        measured.overhead = machine.overhead();
+
+        // Every replica counts the same chunks, from its own start on. So the sum may be too high.
+        let late_chunks = machine.group().map_or(0, |group| group.transfers().late_chunk_bytes);
+        let of_group = self.memory.late_chunk_bytes.entry(gid_of(node)).or_default();
+        *of_group += late_chunks.saturating_sub(measured.late_chunk_bytes);
+        measured.late_chunk_bytes = late_chunks;
+
+        let memory = measured.within(params);
+        if now < params.until && memory.data_bytes >= memory.data_limit_bytes {
+            self.probes.hit("limit of memory reached");
+            let bound = memory.data_limit_bytes
+                + memory.reserve_bytes()
+                + self.params.limits.max_result_bytes()
+                + MAX_OVERSHOOT_BYTES
+                + *of_group;
+            if memory.data_bytes > bound {
+                return Err(format!("bounded memory: {node} is above {bound} bytes: {memory:?}"));
+            }
+        }
+
+        match params.heap_meter {
+            Some(meter) if measured.next_heap_check <= core.applied() => {
+                measured.next_heap_check = Slot(core.applied().0 + ENTRIES_PER_HEAP_CHECK);
+                check_restart(node, machine, meter)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Measured {
+    fn within(&self, params: &MemoryParams) -> MemoryUse {
+        MemoryUse {
+            resident_bytes: 0,
+            limit_bytes: UNLIMITED_BYTES,
+            data_bytes: self.bytes,
+            overhead: self.overhead,
+            data_limit_bytes: params.data_limit_bytes,
+        }
+    }
+}
+
+/// Reads the state's snapshot, as a restart does, and compares the memory that it takes with the report.
+fn check_restart(node: NodeId, machine: &Machine, meter: HeapMeter) -> CheckResult {
+    let snapshot = machine.snapshot().into_bytes().into();
+    let mut restored = None;
+    let heap_bytes = meter(&mut || restored = restore::<Machine>(&snapshot));
+    let group = restored.as_ref().and_then(Machine::group).ok_or("restart: a bad snapshot")?;
+
+    // The map takes about as much as an empty shard.
+    let shards = 1 + group.owned().count() + group.retired().count();
+    let reported = machine.memory_bytes();
+    let allowed = HEAP_FACTOR * reported + shards as u64 * UNREPORTED_BYTES_PER_SHARD;
+    if heap_bytes > allowed as i64 {
+        return Err(format!(
+            "restart: {node} reports {reported} bytes with {:?}, but would take {heap_bytes}",
+            machine.overhead()
+        ));
+    }
+    Ok(())
+}

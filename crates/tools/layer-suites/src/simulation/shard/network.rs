@@ -1,0 +1,230 @@
+//! The simulated network for requests from clients and background tasks.
+//!
+//! The simulator carries only the messages between replicas. This module applies latency, loss,
+//! duplication and partitions to all others.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use paxosrsm::{
+    clerk::{Attempt, AttemptResult, Clerk, NextStep},
+    message::{ClientRequest, Reply, Request},
+};
+use protocol::{NodeId, Time};
+use simulator::Fault;
+
+use super::{Callback, Io, ShardedStore, node::gid_of};
+
+/// How long an administrator tries to reach the shardmaster.
+pub const SHARDMASTER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A straggler, a badly delayed request, takes `MIN_STRAGGLER_LATENCY * 2^n` for a random `n` below
+/// this bound. That is up to 2.5 s.
+const STRAGGLER_EXPONENTS: u64 = 14;
+const MIN_STRAGGLER_LATENCY: Duration = Duration::from_micros(300);
+
+/// The usual range of one-way latency.
+const LATENCY: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(300));
+
+/// The requests that await a reply, by request id.
+#[derive(Default)]
+pub struct PendingRequests {
+    last_id: u64,
+    pub callbacks: BTreeMap<u64, Callback<AttemptResult>>,
+    /// The requests that have not arrived yet. Removing an id drops that request.
+    pub in_transit: BTreeSet<u64>,
+    /// The node that has sent each request, unless a client has.
+    pub senders: BTreeMap<u64, NodeId>,
+}
+
+impl PendingRequests {
+    pub fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+}
+
+pub fn command(bytes: Bytes) -> ClientRequest {
+    ClientRequest { is_command: true, bytes, membership: None }
+}
+
+pub fn query(bytes: Bytes) -> ClientRequest {
+    ClientRequest { is_command: false, bytes, membership: None }
+}
+
+impl ShardedStore {
+    /// Draws the latency of a request. No straggler is delayed beyond the fault phase.
+    fn random_latency(&self, io: &mut Io) -> Duration {
+        if io.now < self.fault_phase_end && io.rng.chance(self.link_profile.stragglers) {
+            let latency = MIN_STRAGGLER_LATENCY * (1 << io.rng.below(STRAGGLER_EXPONENTS));
+            return latency.min(self.fault_phase_end.since(io.now));
+        }
+        io.rng.between(LATENCY.0, LATENCY.1)
+    }
+
+    /// Sends one attempt from a node, or from a client if `from` is `None`. Returns its request id.
+    pub fn send(
+        &mut self,
+        io: &mut Io,
+        from: Option<NodeId>,
+        attempt: Attempt,
+        callback: Callback<AttemptResult>,
+    ) -> u64 {
+        let request_id = self.pending.next_id();
+        self.pending.callbacks.insert(request_id, callback);
+        self.probe_limits(&attempt.request);
+        self.pending.in_transit.insert(request_id);
+        self.pending.senders.extend(from.map(|node| (request_id, node)));
+        let mut timeout = attempt.delay + self.params.workload.timeout;
+        for extension in self.extensions() {
+            timeout = extension.timeout(&attempt.request, timeout);
+        }
+        self.complete(io, timeout, request_id, AttemptResult::NoReply);
+        let is_duplicated =
+            io.now < self.fault_phase_end && io.rng.chance(self.link_profile.duplication);
+        // A connection delivers a command at most once, and clients rely on that. So its duplicate arises
+        // as it does in reality: the connection breaks, and the client sends again what is still on its way.
+        let is_broken = is_duplicated && attempt.request.is_command;
+        if is_broken {
+            self.complete(io, attempt.delay + LATENCY.0, request_id, AttemptResult::NoReply);
+        }
+        for copy in 0..=u8::from(is_duplicated && !is_broken) {
+            let (delay, attempt) = (attempt.delay + self.random_latency(io), attempt.clone());
+            self.schedule(io, delay, move |store, io| {
+                if copy > 0 || store.pending.in_transit.remove(&request_id) {
+                    store.deliver(io, from, attempt, request_id);
+                }
+            });
+        }
+        request_id
+    }
+
+    fn deliver(
+        &mut self,
+        io: &mut Io,
+        from: Option<NodeId>,
+        Attempt { to, request, .. }: Attempt,
+        request_id: u64,
+    ) {
+        let is_cut = from.is_some_and(|from| self.is_cut(from, to, io.now));
+        if is_cut || io.rng.chance(self.params.workload.loss) {
+            return;
+        }
+        if self.hosts.down.contains(&to) {
+            if self.silent_groups.contains(&gid_of(to)) {
+                return;
+            }
+            return self.complete(io, LATENCY.1, request_id, AttemptResult::Unreachable);
+        }
+        io.request(Duration::ZERO, to, request_id, Request::Client(request));
+    }
+
+    pub fn deliver_reply(
+        &mut self,
+        io: &mut Io,
+        request_id: u64,
+        reply: Reply<paxos::core::Reply>,
+    ) {
+        let result = match reply {
+            _ if io.rng.chance(self.params.workload.loss) => return,
+            Reply::Done(done) => AttemptResult::Done(done.bytes, done.leader_hint),
+            Reply::Error(error) => AttemptResult::Error(error),
+            Reply::Members(members) => AttemptResult::Members(members),
+            _ => return,
+        };
+        let delay = io.rng.between(LATENCY.0, LATENCY.1);
+        self.complete(io, delay, request_id, result);
+    }
+
+    /// Completes an attempt with `result` after `delay`, unless it has completed by then.
+    pub fn complete(
+        &mut self,
+        io: &mut Io,
+        delay: Duration,
+        request_id: u64,
+        result: AttemptResult,
+    ) {
+        self.schedule(io, delay, move |store, io| {
+            if let Some(callback) = store.pending.callbacks.remove(&request_id) {
+                store.pending.senders.remove(&request_id);
+                callback(store, io, result);
+            }
+        });
+    }
+
+    /// Lets `clerk` retry until `deadline`. `callback` receives the clerk and the reply, if any.
+    pub fn retry(
+        &mut self,
+        io: &mut Io,
+        from: Option<NodeId>,
+        (attempt, mut clerk): (Attempt, Clerk),
+        deadline: Time,
+        callback: Callback<(Clerk, Option<Bytes>)>,
+    ) {
+        let on_result: Callback<AttemptResult> =
+            Box::new(move |store, io, result| match clerk.on_result(result) {
+                NextStep::Retry(next) if io.now < deadline => {
+                    store.retry(io, from, (next, clerk), deadline, callback)
+                }
+                NextStep::Retry(_) => {
+                    clerk.abandon();
+                    callback(store, io, (clerk, None));
+                }
+                NextStep::Done(bytes) => callback(store, io, (clerk, Some(bytes))),
+                NextStep::OutcomeUnknown | NextStep::Error(_) => callback(store, io, (clerk, None)),
+            });
+        self.send(io, from, attempt, on_result);
+    }
+
+    /// Sends an idempotent request to the replicas `to`, and retries until `timeout`.
+    ///
+    /// `from` is the sending node, or `None` for an external client.
+    pub fn call(
+        &mut self,
+        io: &mut Io,
+        (from, to): (Option<NodeId>, Vec<NodeId>),
+        request: ClientRequest,
+        timeout: Duration,
+        callback: impl FnOnce(&mut Self, &mut Io, Option<Bytes>) + 'static,
+    ) {
+        let mut clerk = Clerk::new(to, io.rng.next_u64(), 0);
+        let first = if request.is_command {
+            clerk.submit_without_session(request.bytes)
+        } else {
+            clerk.query(request.bytes)
+        };
+        let deadline = io.now.plus(timeout);
+        self.retry(
+            io,
+            from,
+            (first, clerk),
+            deadline,
+            Box::new(|store, io, result| callback(store, io, result.1)),
+        );
+    }
+
+    /// Returns whether a link is cut. Replays the faults, since the simulator does not expose its
+    /// links.
+    fn is_cut(&self, from: NodeId, to: NodeId, now: Time) -> bool {
+        if from == to || now >= self.fault_phase_end {
+            return false;
+        }
+        let mut cut = false;
+        for (_, fault) in self.hosts.faults.iter().take_while(|(at, _)| *at <= now) {
+            match fault {
+                Fault::Heal => cut = false,
+                Fault::Reconnect(node) => cut &= *node != from && *node != to,
+                Fault::Cut(source, target) => cut |= (*source, *target) == (from, to),
+                Fault::Deaf(node) => cut |= *node == to,
+                Fault::Partition(groups) => {
+                    cut |= !groups.iter().any(|group| group.contains(&from) && group.contains(&to));
+                }
+                _ => {}
+            }
+        }
+        cut
+    }
+}

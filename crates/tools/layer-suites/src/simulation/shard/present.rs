@@ -1,0 +1,451 @@
+//! Describes the sharded store. The messages of the layers above `shardkv` are in the submodules.
+
+#[cfg(feature = "datastore")]
+mod data_model;
+#[cfg(feature = "txn2pc")]
+mod transactions;
+
+use std::{any::Any, fmt::Debug};
+
+use bytes::Bytes;
+use paxos::Slot;
+use paxosrsm::{Codec, Service as _, message::ClientRequest, sessions};
+use protocol::{Gid, NodeId};
+use shardkv::{
+    Command, ConfigNum, MigratorCommand, Query, QueryResult, Response, ShardId, WriteRequest,
+    internals::{TransferChunk, TransferCursor, TransferItem},
+    layer::{Phase, RequestId, ShardSessions},
+};
+use shardmaster::{Change, ShardMaster};
+use simulator::observation::{
+    ClientView, Effect, Label, LockView, NodeView, Rule, ShardView, Step, Tone, VoteView,
+};
+use table::Table;
+
+use super::{
+    Node, ShardedStore,
+    node::{AnyGroup, Machine, gid_of},
+};
+use crate::simulation::{
+    kv::present::command_text,
+    present::{
+        OPERATOR, client_name, client_views, entries, groups::Service, operation_text, other,
+        rules, text, value_text,
+    },
+    sim_cluster::SimStore,
+};
+
+/// The maximum number of sessions, and of votes, that a shard shows.
+const MAX_SHOWN_RECORDS: usize = 2;
+
+/// Describes the messages and the state of one layer. For those of a higher one it returns nothing.
+#[allow(unused_variables, reason = "the defaults have nothing to say")]
+trait LayerPresenter {
+    fn command(&self, bytes: &Bytes) -> Option<Label>;
+    fn query(&self, bytes: &Bytes) -> Option<Label>;
+    fn response(&self, bytes: &Bytes) -> Option<Label>;
+    fn query_result(&self, bytes: &Bytes) -> Option<Label>;
+
+    /// Says what a command with this label has done.
+    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<Effect> {
+        None
+    }
+
+    /// Says why a command that has just arrived waits.
+    fn received(&self, step: &Step<'_, Node>, bytes: &Bytes) -> Option<Effect> {
+        None
+    }
+
+    /// Lists the locks that the layer keeps in a shard, without their waiters.
+    fn locks(&self, attachment: &dyn Any) -> Vec<LockView> {
+        Vec::new()
+    }
+
+    /// Lists the votes that the layer keeps in a shard.
+    fn votes(&self, attachment: &dyn Any) -> Vec<VoteView> {
+        Vec::new()
+    }
+
+    /// See [`Service::add_waiter`].
+    fn add_waiter(&self, view: &mut NodeView, bytes: &Bytes) {}
+
+    /// Returns the latest operation of `client`, and whether it is pending.
+    fn activity(&self, store: &ShardedStore, client: usize) -> Option<(String, bool)> {
+        None
+    }
+}
+
+/// The lowest layer comes first, because a higher one also decodes its messages.
+const LAYERS: &[&dyn LayerPresenter] = &[
+    &Shardkv,
+    #[cfg(feature = "txn2pc")]
+    &transactions::Txn2pc,
+    #[cfg(feature = "datastore")]
+    &data_model::Datastore,
+];
+
+impl ShardedStore {
+    /// Returns the indexes of the clients that do not run on a node. They are named in this order.
+    fn external_clients(&self) -> impl Iterator<Item = usize> {
+        (0..self.clients.len()).filter(|client| self.clients[*client].node.is_none())
+    }
+}
+
+impl Service for ShardedStore {
+    type Machine = Machine;
+
+    fn group(node: NodeId) -> String {
+        if gid_of(node) == Gid::NONE { "shardmaster".into() } else { gid_of(node).to_string() }
+    }
+
+    fn sender(&self, request_id: u64, request: &ClientRequest) -> Option<String> {
+        let has_sent = |client: usize| self.clients[client].sent.binary_search(&request_id).is_ok();
+        let client = || self.external_clients().position(has_sent).map(client_name);
+        let operator = || change_of(&request.bytes).map(|_| OPERATOR.to_owned());
+        self.pending
+            .senders
+            .get(&request_id)
+            .map(NodeId::to_string)
+            .or_else(client)
+            .or_else(operator)
+    }
+
+    fn clients(&self) -> Vec<ClientView> {
+        let streams = client_views(self.workload(), operation_text);
+        let views = self.external_clients().enumerate().map(|(number, client)| {
+            let stream = self.stream_clients.iter().position(|owner| *owner == client);
+            let stream = stream.map(|stream| streams[stream].clone()).unwrap_or_default();
+            let higher = LAYERS.iter().find_map(|layer| layer.activity(self, client));
+            let (activity, is_busy) = match higher {
+                Some(higher) if stream.activity.is_empty() || higher.1 => higher,
+                _ => (stream.activity, stream.is_busy),
+            };
+            let is_down = self.clients[client].is_dead;
+            ClientView { name: client_name(number), activity, is_busy, is_down }
+        });
+        views.collect()
+    }
+
+    fn view(machine: &Machine) -> NodeView {
+        match machine.master() {
+            Some(master) => NodeView { state: master_state(master), ..NodeView::default() },
+            None => machine.group().map(group_view).unwrap_or_default(),
+        }
+    }
+
+    fn add_waiter(view: &mut NodeView, command: &Bytes) {
+        LAYERS.iter().for_each(|layer| layer.add_waiter(view, command));
+    }
+
+    fn command(node: NodeId, bytes: &Bytes) -> Option<Label> {
+        if gid_of(node) == Gid::NONE {
+            return master_command(bytes);
+        }
+        LAYERS.iter().find_map(|layer| layer.command(bytes))
+    }
+
+    fn query(node: NodeId, bytes: &Bytes) -> Option<Label> {
+        if gid_of(node) == Gid::NONE {
+            let details = format!("{:?}", shardmaster::Query::decode(bytes)?);
+            return Some(other(&details).details(details));
+        }
+        LAYERS.iter().find_map(|layer| layer.query(bytes))
+    }
+
+    fn result(node: NodeId, request: &ClientRequest, result: &Bytes) -> Option<Label> {
+        Some(match (gid_of(node), request.is_command) {
+            (Gid::NONE, true) => match sessions::Response::decode(result)? {
+                sessions::Response::Done(shardmaster::Response::Changed(num)) => {
+                    Label::new(Tone::Yes, num.to_string())
+                }
+                sessions::Response::Done(shardmaster::Response::Refused(refusal)) => {
+                    Label::new(Tone::No, "refused").details(refusal.to_string())
+                }
+                _ => Label::new(Tone::Yes, "ok"),
+            },
+            (Gid::NONE, false) => match Codec::decode(result) {
+                Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {
+                    Label::new(Tone::Yes, map.num.to_string()).rule(rules::ASSIGN)
+                }
+                _ => Label::new(Tone::Yes, "a result"),
+            },
+            (_, true) => LAYERS.iter().find_map(|layer| layer.response(result))?,
+            (_, false) => LAYERS.iter().find_map(|layer| layer.query_result(result))?,
+        })
+    }
+
+    fn applied(&self, step: &Step<'_, Node>, _: Slot, bytes: &Bytes) -> Option<Effect> {
+        if let Some(master) = step.core.machine::<Machine>()?.master() {
+            return master_effect(step, master, bytes);
+        }
+        let label = Self::command(step.node, bytes)?;
+        LAYERS.iter().find_map(|layer| layer.applied(step, bytes, &label))
+    }
+
+    fn received(step: &Step<'_, Node>, bytes: &Bytes) -> Option<Effect> {
+        LAYERS.iter().find_map(|layer| layer.received(step, bytes))
+    }
+}
+
+struct Shardkv;
+
+impl LayerPresenter for Shardkv {
+    fn command(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, command_label)
+    }
+
+    fn query(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, query_label)
+    }
+
+    fn response(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, response_label)
+    }
+
+    fn query_result(&self, bytes: &Bytes) -> Option<Label> {
+        describe(bytes, result_label)
+    }
+
+    fn applied(&self, step: &Step<'_, Node>, bytes: &Bytes, label: &Label) -> Option<Effect> {
+        let group = step.core.machine::<Machine>()?.group()?;
+        let serves = |shard| group.served_table(shard).is_some();
+        let clause = match Command::decode(bytes)? {
+            Command::Migrator(MigratorCommand::Reconfigure(map)) => format!("adopts {}", map.num),
+            Command::Migrator(MigratorCommand::Freeze { shard, .. }) if !serves(shard) => {
+                format!("stops serving {shard}")
+            }
+            Command::Migrator(MigratorCommand::Install { shard, .. }) => match serves(shard) {
+                true => format!("serves {shard} from now on"),
+                false => format!("stores a chunk of {shard}"),
+            },
+            Command::Migrator(MigratorCommand::Drop { shard, .. }) => {
+                format!("drops its copy of {shard}")
+            }
+            Command::Write(write) if !serves(group.map().shard_of(write.op.key()?)) => {
+                lacks_shard(label)
+            }
+            Command::Write(write) => return write_effect(step, &write, label),
+            _ => return None,
+        };
+        Some(Effect::new(clause, label.rule))
+    }
+}
+
+/// Says whether a write was added to its session, or was found there.
+fn write_effect(step: &Step<'_, Node>, write: &WriteRequest, label: &Label) -> Option<Effect> {
+    let (line, seq) = (session_text(write.id), write.id.seq.0);
+    let has_record = |view: &NodeView| view.shards.iter().any(|it| it.sessions.contains(&line));
+    let clause = match (has_record(step.before), has_record(step.after)) {
+        (false, true) => format!("applies “{}” as request {seq}", label.text),
+        (true, _) if step.before.shards == step.after.shards => {
+            format!("finds request {seq} in the session")
+        }
+        _ => return None,
+    };
+    Some(Effect::new(clause, rules::SHARD_SESSION))
+}
+
+fn session_text(id: RequestId) -> String {
+    format!("session {}: request {}", id.client.number, id.seq.0)
+}
+
+/// Decodes a message and labels it, with its `Debug` text as the details.
+fn describe<T: Codec + Debug>(bytes: &Bytes, label: fn(&T) -> Label) -> Option<Label> {
+    let message = T::decode(bytes)?;
+    Some(label(&message).details(format!("{message:?}")))
+}
+
+fn change_of(bytes: &Bytes) -> Option<Change> {
+    match Codec::decode(bytes)? {
+        sessions::Command::Execute { command: shardmaster::Command::Change(change), .. } => {
+            Some(change)
+        }
+        _ => None,
+    }
+}
+
+fn master_command(bytes: &Bytes) -> Option<Label> {
+    let command = sessions::Command::<shardmaster::Command>::decode(bytes)?;
+    let label = match (change_of(bytes), &command) {
+        (Some(Change::Move(shard, gid)), _) => {
+            Label::new(Tone::Request, format!("Move {shard} to {gid}"))
+        }
+        (Some(Change::Join(groups)), _) => {
+            let names = Vec::from_iter(groups.into_iter().map(|group| group.0.to_string()));
+            Label::new(Tone::Request, format!("Join {}", names.join(", ")))
+        }
+        (Some(change), _) => Label::new(Tone::Request, other(&format!("{change:?}")).text),
+        (_, sessions::Command::Idempotent(command)) => other(&format!("{command:?}")),
+        _ => other("Register"),
+    };
+    Some(label.rule(rules::ASSIGN).details(format!("{command:?}")))
+}
+
+fn wrong_group() -> Label {
+    Label::new(Tone::No, "wrong group").rule(rules::OWNER)
+}
+
+fn not_yet() -> Label {
+    Label::new(Tone::No, "not yet").rule(rules::ADOPT_CONFIG)
+}
+
+fn request(text: String, rule: Rule) -> Label {
+    Label::new(Tone::Request, text).rule(rule)
+}
+
+/// Labels a reply by the name of its variant.
+fn other_reply(reply: &impl Debug) -> Label {
+    Label::new(Tone::No, other(&format!("{reply:?}")).text)
+}
+
+fn lacks_shard(command: &Label) -> String {
+    format!("does not serve the shard for “{}”", command.text)
+}
+
+fn command_label(command: &Command) -> Label {
+    match command {
+        Command::Close(_) => other(&format!("{command:?}")),
+        Command::Write(write) => request(command_text(&write.op), rules::OWNER),
+        Command::Migrator(MigratorCommand::Reconfigure(map)) => {
+            request(map.num.to_string(), rules::ADOPT_CONFIG)
+        }
+        Command::Migrator(MigratorCommand::Freeze { shard, .. }) => {
+            request(format!("Freeze {shard}"), rules::FREEZE)
+        }
+        Command::Migrator(MigratorCommand::Install { shard, .. }) => {
+            request(format!("Install {shard}"), rules::COPY)
+        }
+        Command::Migrator(MigratorCommand::Drop { shard, .. }) => {
+            request(format!("Drop {shard}"), rules::DROP)
+        }
+        Command::Migrator(command) => other(&format!("{command:?}")),
+    }
+}
+
+fn query_label(query: &Query) -> Label {
+    match query {
+        Query::Get(key) => request(format!("get {}", text(key)), rules::OWNER),
+        Query::Chunk { shard, .. } => request(format!("Copy {shard}"), rules::COPY),
+        _ => other(&format!("{query:?}")),
+    }
+}
+
+fn response_label(response: &Response) -> Label {
+    use kvpaxos::Response::{Existed, Written};
+    match response {
+        Response::Ok | Response::Done(Written(_) | Existed(_)) => Label::new(Tone::Yes, "ok"),
+        Response::Done(_) => Label::new(Tone::No, "refused"),
+        Response::WrongGroup(_) => wrong_group(),
+        Response::ConfigNotReached => not_yet(),
+        _ => other_reply(response),
+    }
+}
+
+fn result_label(result: &QueryResult) -> Label {
+    match result {
+        QueryResult::Value(found) => {
+            Label::new(Tone::Yes, value_text(found.as_ref().map(|(value, _)| value)))
+        }
+        QueryResult::WrongGroup(_) => wrong_group(),
+        QueryResult::Chunk(chunk) => Label::new(Tone::Yes, chunk_text(chunk)),
+        QueryResult::ConfigNotReached => not_yet(),
+        _ => other_reply(result),
+    }
+}
+
+/// Says what a chunk carries, such as `last chunk: a = 1, sessions`.
+fn chunk_text(chunk: &TransferChunk) -> String {
+    let mut parts = entries(chunk.items.iter().filter_map(|item| match item {
+        TransferItem::Key(key, entry) => Some((key, &entry.value)),
+        _ => None,
+    }));
+    if parts.len() > 1 {
+        parts = vec!["keys".into()];
+    }
+    parts.extend(chunk.items.iter().filter_map(|item| match item {
+        TransferItem::Session(_) => Some("sessions".into()),
+        TransferItem::Attachment(_) => Some("votes".into()),
+        _ => None,
+    }));
+    parts.dedup();
+    let name = if chunk.next == TransferCursor::End { "last chunk" } else { "chunk" };
+    if parts.is_empty() { name.into() } else { format!("{name}: {}", parts.join(", ")) }
+}
+
+/// Says that the shardmaster has created a configuration, or has learned that it is installed.
+fn master_effect(step: &Step<'_, Node>, master: &ShardMaster, bytes: &Bytes) -> Option<Effect> {
+    let map = master.latest();
+    if step.before.state == step.after.state {
+        return None;
+    }
+    if change_of(bytes).is_none() {
+        let clause = format!("learns that all groups have installed {}", map.num);
+        return is_installed(master).then(|| Effect::new(clause, rules::INSTALLED));
+    }
+    let previous = master.map(ConfigNum(map.num.0.checked_sub(1)?))?;
+    let moves = map.groups.keys().filter_map(|gid| {
+        let gained = map.shards_of(*gid).filter(|shard| previous.owner(*shard) != *gid);
+        Some(format!(" ({} to {gid})", shards_text(gained)?))
+    });
+    Some(Effect::new(format!("creates {}{}", map.num, String::from_iter(moves)), rules::ASSIGN))
+}
+
+fn is_installed(master: &ShardMaster) -> bool {
+    let overview = master.query(shardmaster::Query::Overview);
+    matches!(overview, shardmaster::QueryResult::Overview(it) if it.is_installed(it.map.num))
+}
+
+fn shards_text(shards: impl Iterator<Item = ShardId>) -> Option<String> {
+    match &Vec::from_iter(shards.map(|shard| shard.0.to_string()))[..] {
+        [] => None,
+        [shard] => Some(format!("shard {shard}")),
+        shards => Some(format!("shards {}", shards.join(", "))),
+    }
+}
+
+fn master_state(master: &ShardMaster) -> Vec<String> {
+    let map = master.latest();
+    let owners = map.groups.keys().map(|gid| {
+        format!("{gid}: {}", shards_text(map.shards_of(*gid)).unwrap_or("no shards".into()))
+    });
+    let progress = if is_installed(master) { ", installed" } else { "" };
+    [format!("{}{progress}", map.num)].into_iter().chain(owners).collect()
+}
+
+fn shard_view(
+    id: ShardId,
+    (phase, to): (&'static str, Option<Gid>),
+    table: &Table,
+    sessions: &ShardSessions<kvpaxos::Response>,
+    attachment: &dyn Any,
+) -> ShardView {
+    let latest = sessions.iter().filter_map(|(client, session)| {
+        Some(RequestId { client, seq: session.records().last()?.0 })
+    });
+    ShardView {
+        id: id.0,
+        phase,
+        to: to.map(|gid| gid.to_string()),
+        entries: entries(table.iter_from(&[]).map(|(key, entry)| (key, entry.value))),
+        locks: LAYERS.iter().flat_map(|layer| layer.locks(attachment)).collect(),
+        sessions: latest.take(MAX_SHOWN_RECORDS).map(session_text).collect(),
+        votes: LAYERS.iter().flat_map(|layer| layer.votes(attachment)).collect(),
+    }
+}
+
+fn group_view(group: &dyn AnyGroup) -> NodeView {
+    let owned = group.owned().map(|(id, it)| {
+        let phase = match it.phase {
+            Phase::Serving => ("serving", None),
+            Phase::Outgoing { to, .. } => ("outgoing", Some(*to)),
+            Phase::Incoming { .. } => ("incoming", None),
+        };
+        shard_view(id, phase, it.table, it.sessions, it.attachment)
+    });
+    let frozen = group.retired().filter(|(.., retired)| !retired.is_dropped);
+    let frozen = frozen.map(|(id, _, it)| {
+        shard_view(id, ("frozen", Some(it.to)), it.table, it.sessions, it.attachment)
+    });
+    let shards = owned.chain(frozen).collect();
+    NodeView { state: vec![group.map().num.to_string()], shards, ..NodeView::default() }
+}

@@ -1,0 +1,397 @@
+//! The random transaction workload, which does all that a caller can do.
+//!
+//! It sends fixed and interactive transactions, reads for update, exceeds limits, sets short timeouts,
+//! drops futures, and crashes. Several *streams* of transactions share each client.
+//!
+//! Each kind of transaction checks one invariant:
+//!
+//! - **Serializability:** the history of list appends and reads is strictly serializable.
+//! - **Constant total:** transfers between accounts keep the sum of the balances at zero.
+//! - **No lost updates:** a counter reflects every committed read-modify-write increment.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, future::BoxFuture};
+use history_checker::{Completion, Invocation, Operation, StepKind, TxnStep};
+use protocol::{Rng, Time};
+use serde_json::{Value, json};
+use shardkv::ShardId;
+use simulator::CheckResult;
+use txn2pc::{
+    AckAt, Client, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, ReadResult, Txn,
+    TxnHandle,
+};
+
+use super::large::large_txn;
+use crate::simulation::shard::{Io, ShardedStore};
+
+const ACCOUNTS: u64 = 6;
+const COUNTER: &str = "counter";
+
+/// The timeout of the calls after the faults. It suffices also on slow hardware.
+const LAST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The overdraft limit, tight enough that some transfers fail.
+const MIN_BALANCE: i64 = -20;
+
+/// An increment that would reach this value deletes the counter, which then counts as 0.
+const COUNTER_MODULUS: u64 = 5;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TxnKind {
+    /// Reads and appends to lists. Holds the transaction's index in the history.
+    Lists(usize),
+    Transfer,
+    /// Adds up all accounts.
+    Audit,
+    /// Reads the counter, and writes the next number.
+    Increment,
+    /// Writes new keys. Holds the index of the `FreshWrite`.
+    Fresh(usize),
+    /// Has many operations, in a run with a limit of memory.
+    Large,
+}
+
+/// The index of a client, and the number of one of its streams.
+type Stream = (usize, usize);
+
+type TxnResult = Result<Vec<OpResult>, Error>;
+
+#[derive(Default)]
+pub(crate) struct TxnWorkload {
+    /// Every transaction on lists. Its outcome is unknown until it ends.
+    pub history: Vec<Operation>,
+    /// Committed transfers and audits.
+    pub committed: u64,
+    /// The streams that have not finished, each with its running transaction.
+    pub streams: BTreeMap<Stream, Option<TxnKind>>,
+    /// The transactions whose callers were told that the outcome is unknown.
+    in_doubt: Vec<(TxnKind, TxnHandle)>,
+    committed_increments: u64,
+    /// The number of increments whose outcome is unknown.
+    unknown_increments: u64,
+}
+
+impl TxnWorkload {
+    /// Adds a transaction on lists to the history, with an unknown outcome.
+    pub(crate) fn invoke(&mut self, steps: Vec<TxnStep>, began: Time) -> &mut Operation {
+        let id = self.history.len() as u64 + 1;
+        self.history.push(Operation::invoked(id, id, began.0, Invocation::Txn { steps }));
+        self.history.last_mut().expect("it was just added")
+    }
+
+    /// Checks the counter's final value against the recorded increments.
+    pub(crate) fn check_counter(&self, value: &[u8]) -> CheckResult {
+        let number: u64 = String::from_utf8_lossy(value).parse().unwrap_or_default();
+        let (committed, unknown) = (self.committed_increments, self.unknown_increments);
+        // The counter may exceed the committed increments by at most the unknown ones.
+        let excess = (number + COUNTER_MODULUS - committed % COUNTER_MODULUS) % COUNTER_MODULUS;
+        if excess <= unknown {
+            return Ok(());
+        }
+        Err(format!(
+            "no lost updates: the counter is {number} after {committed} committed and {unknown} \
+             unknown increments"
+        ))
+    }
+}
+
+impl ShardedStore {
+    pub(crate) fn list_count(&self) -> u64 {
+        self.params.workload.mix.keys.clamp(2, 8)
+    }
+
+    /// Adds a client, and starts its streams.
+    pub(super) fn start_txn_client(&mut self, io: &mut Io) {
+        let client = self.add_random_client();
+        for number in 0..self.params.streams_per_client {
+            self.schedule_txn(io, (client, number));
+        }
+        self.check_availability(io, client, false);
+    }
+
+    fn schedule_txn(&mut self, io: &mut Io, stream: Stream) {
+        self.txns.workload.streams.insert(stream, None);
+        self.schedule_within(io, self.params.workload.max_think_time, move |store, io| {
+            match io.now < store.fault_phase_end {
+                _ if store.clients[stream.0].is_dead => {}
+                true => store.begin_random_txn(io, stream),
+                false => store.begin_last_txn(io, stream),
+            }
+        });
+    }
+
+    fn random_txn(&mut self, io: &mut Io) -> (TxnKind, MiniTransaction) {
+        let (rng, lists) = (&mut io.rng, self.list_count());
+        let txn_of = |ops| MiniTransaction { compares: Vec::new(), ops };
+        if let Some(memory) = &self.params.memory
+            && rng.chance(500)
+        {
+            return (TxnKind::Large, large_txn(rng, memory.put_rate));
+        }
+        // An outage soon leaves the few shared keys locked, so such a run writes more new keys.
+        match rng.below(if self.params.outage.is_some() { 60 } else { 22 }) {
+            0..6 => {
+                let amount = 1 + rng.below(15) as i64;
+                let add = |delta| Op::Add { delta, min: MIN_BALANCE, max: i64::MAX };
+                let ops =
+                    [-amount, amount].map(|delta| (account_key(rng.below(ACCOUNTS)), add(delta)));
+                (TxnKind::Transfer, txn_of(ops.into()))
+            }
+            6 => {
+                let gets = (0..ACCOUNTS).map(|number| (account_key(number), Op::Get));
+                (TxnKind::Audit, txn_of(gets.collect()))
+            }
+            7 => {
+                self.txns.workload.unknown_increments += 1;
+                (TxnKind::Increment, MiniTransaction::default())
+            }
+            choice @ 8..20 => {
+                let index = self.txns.workload.history.len();
+                let steps = (0..1 + rng.below(5)).map(|position| {
+                    let is_append = choice >= 10 && rng.chance(600);
+                    list_step(rng.below(lists), is_append.then(|| format!("{index}.{position}")))
+                });
+                self.invoke_lists(steps.collect(), io.now)
+            }
+            _ => {
+                let shards = Vec::from_iter((0..self.params.shards).map(ShardId));
+                let (index, txn) = self.fresh_write(rng, &shards);
+                (TxnKind::Fresh(index), txn)
+            }
+        }
+    }
+
+    fn invoke_lists(&mut self, steps: Vec<TxnStep>, now: Time) -> (TxnKind, MiniTransaction) {
+        let (index, txn) = (self.txns.workload.history.len(), list_txn(&steps));
+        self.txns.workload.invoke(steps, now);
+        (TxnKind::Lists(index), txn)
+    }
+
+    fn begin_random_txn(&mut self, io: &mut Io, stream: Stream) {
+        let (kind, mut txn) = self.random_txn(io);
+        let (rng, mut client) = (&mut io.rng, self.clients[stream.0].txn2pc.clone());
+        if self.params.outage.is_some() || rng.chance(self.params.workload.abandon_rate) {
+            client = client.with_timeout(Duration::from_millis(20 << rng.below(4)));
+            client.timeout = Duration::from_millis(5 << rng.below(7));
+        }
+        client.ack_at = if rng.chance(500) { AckAt::Votes } else { AckAt::DecisionLogged };
+        if rng.chance(40) {
+            // Only the request to this key's group is refused. The other groups may vote yes.
+            let long_key = vec![b'a' + rng.below(26) as u8; table::MAX_KEY + 1];
+            txn.ops.push((long_key.into(), Op::Append("x".into())));
+        }
+        let call = random_call(client.clone(), kind, txn, rng);
+        let patience = rng.chance(50).then(|| Duration::from_micros(100 << rng.below(10)));
+        let call = async move {
+            match patience {
+                Some(patience) => client.shardkv().environment().timeout(patience, call).await,
+                None => Some(call.await),
+            }
+        };
+        self.txns.workload.streams.insert(stream, Some(kind));
+        self.spawn(stream.0, call, move |store, io, result| {
+            match result {
+                Some(result) => store.record_result(io.now, kind, result),
+                None => store.probes.hit("future of a transaction dropped"),
+            }
+            store.schedule_txn(io, stream);
+        });
+        if io.rng.chance(self.params.txn_crash_rate) {
+            self.schedule_within(io, Duration::from_millis(3), move |store, io| {
+                store.crash_txn_client(io, stream)
+            });
+        }
+    }
+
+    /// Replaces the client of `stream` by a new client, if the stream's transaction is still running.
+    fn crash_txn_client(&mut self, io: &mut Io, stream: Stream) {
+        if let Some(Some(_)) = self.txns.workload.streams.get(&stream) {
+            self.txns.workload.streams.retain(|(client, _), _| *client != stream.0);
+            self.kill_client(stream.0, |_| false);
+            self.probes.hit("client crashed during a transaction");
+            self.start_txn_client(io);
+        }
+    }
+
+    /// Resolves the transactions with unknown outcomes, and ends the stream with a read of all lists.
+    fn begin_last_txn(&mut self, io: &mut Io, stream: Stream) {
+        let client = self.clients[stream.0].txn2pc.clone().with_timeout(LAST_TIMEOUT);
+        if let Some((kind, handle)) = self.txns.workload.in_doubt.pop() {
+            let resolve = async move { client.resolve(&handle).await };
+            return self.spawn(stream.0, resolve, move |store, io, status| {
+                if status == Ok(Some(GlobalTxnStatus::Committed)) {
+                    store.probes.hit("in-doubt transaction committed");
+                    store.record_outcome(io.now, kind, Some(Vec::new()));
+                } else if status == Ok(Some(GlobalTxnStatus::Aborted)) {
+                    store.probes.hit("in-doubt transaction aborted");
+                    store.record_outcome(io.now, kind, None);
+                }
+                store.begin_last_txn(io, stream);
+            });
+        }
+        let steps = (0..self.list_count()).map(|list| list_step(list, None)).collect();
+        let (kind, txn) = self.invoke_lists(steps, io.now);
+        self.txns.workload.streams.insert(stream, Some(kind));
+        self.spawn(stream.0, async move { client.txn(txn).await }, move |store, io, result| {
+            match result {
+                Ok(_) => _ = store.txns.workload.streams.remove(&stream),
+                Err(_) => store.schedule_txn(io, stream),
+            }
+            store.record_result(io.now, kind, result);
+        });
+    }
+
+    /// Records what the caller of a transaction was told.
+    fn record_result(&mut self, now: Time, kind: TxnKind, result: TxnResult) {
+        match &result {
+            Err(Error::OutcomeUnknown(handle) | Error::Forgotten(handle)) => {
+                self.probes.hit("caller got no outcome in time");
+                return self.txns.workload.in_doubt.push((kind, handle.clone()));
+            }
+            Err(Error::Contended | Error::Aborted(txn2pc::AbortReason::Conflict(_))) => {
+                self.probes.hit("transactions conflicted")
+            }
+            Err(Error::TooLarge) => self.probes.hit("transaction refused for its size"),
+            Err(Error::Store(shardkv::Error::NoSpace(_))) => {
+                self.probes.hit("transaction refused for space")
+            }
+            Err(Error::Store(shardkv::Error::Unreachable(cause))) if cause.contains("owner of") => {
+                self.probes.hit("transaction aborted without a vote")
+            }
+            _ => {}
+        }
+        self.record_outcome(now, kind, result.ok());
+    }
+
+    /// Records a commit with its `results`, or else an abort.
+    fn record_outcome(&mut self, now: Time, kind: TxnKind, results: Option<Vec<OpResult>>) {
+        let (workload, is_committed) = (&mut self.txns.workload, results.is_some());
+        // A resolver does not learn what the reads returned, and a retry may find them discarded.
+        let results = results.filter(|it| !it.contains(&OpResult::Discarded)).unwrap_or_default();
+        match kind {
+            TxnKind::Lists(index) => {
+                let operation = &mut workload.history[index];
+                operation.return_time = Some(now.0);
+                operation.outcome = match is_committed {
+                    true => Completion::Ok(history_checker::ReturnValue::Done),
+                    false => Completion::Fail,
+                };
+                let Invocation::Txn { steps } = &mut operation.action else { unreachable!() };
+                steps.retain(|step| step.kind != StepKind::Read || !results.is_empty());
+                let reads = steps.iter_mut().filter(|step| step.kind == StepKind::Read);
+                reads
+                    .zip(reads_of(results))
+                    .for_each(|(step, read)| step.value = parse_list(read.value.as_ref()));
+            }
+            TxnKind::Transfer | TxnKind::Audit => {
+                // A transfer has no gets, so its sum is trivially zero.
+                let sum: i64 = reads_of(results).map(|read| parse_number(read.value)).sum();
+                assert!(sum == 0, "constant total: an audit found {sum} at {now}");
+                workload.committed += u64::from(is_committed);
+            }
+            TxnKind::Increment => {
+                workload.unknown_increments -= 1;
+                workload.committed_increments += u64::from(is_committed);
+            }
+            TxnKind::Fresh(index) => {
+                self.txns.fresh_writes[index].is_committed = Some(is_committed)
+            }
+            TxnKind::Large => {}
+        }
+    }
+}
+
+/// Draws one of the calls with which `client` can run `body`.
+fn random_call(
+    client: Client,
+    kind: TxnKind,
+    body: MiniTransaction,
+    rng: &mut Rng,
+) -> BoxFuture<'static, TxnResult> {
+    let is_read_only = body.ops.iter().all(|(_, op)| *op == Op::Get);
+    let (choice, rng) = (rng.below(8), Rng::new(rng.next_u64()));
+    async move {
+        match (kind, choice) {
+            (TxnKind::Increment, _) => client.run(|txn| increment(txn, choice < 4)).await,
+            (TxnKind::Large, _) => client.txn(body).await,
+            (_, 0..3) => client.run(|txn| run_interactively(txn, body.clone(), rng.clone())).await,
+            (_, 3..7) if is_read_only => {
+                let reads = client.get_many(body.keys().cloned().collect()).await?;
+                Ok(reads.into_iter().map(OpResult::Read).collect())
+            }
+            (_, 3) => client.txn_once(body).await,
+            _ => client.txn(body).await,
+        }
+    }
+    .boxed()
+}
+
+/// Runs the operations of `body` one by one, and returns the values read. Some keys are read for update.
+async fn run_interactively(txn: Txn, body: MiniTransaction, mut rng: Rng) -> TxnResult {
+    let mut reads = Vec::new();
+    for (key, op) in body.ops {
+        if key.len() <= table::MAX_KEY && rng.chance(400) {
+            txn.get_for_update(key.clone()).await?;
+        }
+        match op {
+            Op::Append(tail) => txn.append(key, tail),
+            Op::Add { delta, min, max } => txn.add(key, delta, (min, max)),
+            _ => reads.push(ReadResult { value: txn.get(key).await?, ..ReadResult::default() }),
+        }
+    }
+    Ok(reads.into_iter().map(OpResult::Read).collect())
+}
+
+async fn increment(txn: Txn, for_update: bool) -> TxnResult {
+    let value =
+        if for_update { txn.get_for_update(COUNTER).await? } else { txn.get(COUNTER).await? };
+    match parse_number(value) as u64 + 1 {
+        COUNTER_MODULUS => txn.delete(COUNTER),
+        next => txn.put(COUNTER, next.to_string()),
+    }
+    Ok(Vec::new())
+}
+
+/// Returns a step that appends `item` to a list, or else reads the list.
+fn list_step(list: u64, item: Option<String>) -> TxnStep {
+    let (kind, value) =
+        item.map_or((StepKind::Read, json!([])), |it| (StepKind::Append, json!(it)));
+    TxnStep { kind, key: format!("list {list}").into(), value }
+}
+
+/// Returns the results of the gets among `results`.
+pub(super) fn reads_of(results: Vec<OpResult>) -> impl Iterator<Item = ReadResult> {
+    results
+        .into_iter()
+        .filter_map(|result| if let OpResult::Read(read) = result { Some(read) } else { None })
+}
+
+fn parse_number(value: Option<Bytes>) -> i64 {
+    value.as_ref().map_or(0, |value| String::from_utf8_lossy(value).parse().expect("a number"))
+}
+
+fn account_key(number: u64) -> Bytes {
+    Bytes::from(format!("account {number}"))
+}
+
+/// Parses a value such as `[1][2]` into a JSON list.
+pub(crate) fn parse_list(value: Option<&Bytes>) -> Value {
+    let text = String::from_utf8_lossy(value.map_or(&[][..], |value| value)).into_owned();
+    let items = text.split_inclusive(']').map(|item| json!(item.trim_matches(['[', ']'])));
+    Value::Array(items.collect())
+}
+
+pub(super) fn list_txn(steps: &[TxnStep]) -> MiniTransaction {
+    let op = |step: &TxnStep| {
+        let key = Bytes::copy_from_slice(&step.key);
+        match (step.kind, &step.value) {
+            (StepKind::Append, Value::String(item)) => {
+                (key, Op::Append(Bytes::from(format!("[{item}]"))))
+            }
+            _ => (key, Op::Get),
+        }
+    };
+    MiniTransaction { compares: Vec::new(), ops: steps.iter().map(op).collect() }
+}

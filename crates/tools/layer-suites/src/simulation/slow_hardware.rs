@@ -1,0 +1,51 @@
+//! Random runs on slow links and disks, with large values or many clients.
+//!
+//! The servers use their production timeouts. The hardware stays slow after the faults have ended,
+//! so a store reaches quiescence only if it can elect a leader and catch up at that speed.
+
+use std::time::Duration;
+
+use protocol::Rng;
+use simulator::FaultPlan;
+
+#[cfg(feature = "paxosrsm")]
+use crate::simulation::group::GroupParams;
+use crate::simulation::{
+    history::OperationMix,
+    random_runs,
+    sim_cluster::{SimStore, StoreParams},
+    workload::WorkloadParams,
+};
+
+/// The fault phase is this many times as long as in the other random runs.
+const STRETCH_FACTOR: u64 = 5;
+
+/// Draws one of three workloads: small values, values of 1 MiB, or 128 clients on one key.
+pub fn workload(seed: u64) -> WorkloadParams {
+    let mut rng = Rng::new(seed).fork(0x51_0A);
+    let (clients, keys, large_rate, think_ms) =
+        [(4, 4, 0, 200), (6, 3, 600, 2000), (128, 1, 0, 5000)][rng.below(3) as usize];
+    WorkloadParams {
+        clients,
+        mix: OperationMix { keys, large_rate, has_cas: false, ..OperationMix::DEFAULT },
+        max_think_time: Duration::from_millis(think_ms),
+        timeout: Duration::from_secs(5),
+        ..WorkloadParams::SCRIPTED
+    }
+}
+
+/// Returns the production defaults, except that half of the runs take frequent snapshots.
+#[cfg(feature = "paxosrsm")]
+pub fn group_params(seed: u64, replicas: u16) -> GroupParams {
+    let defaults = GroupParams { max_in_flight_batches: 2, ..GroupParams::new(replicas) };
+    if seed.is_multiple_of(2) {
+        return defaults;
+    }
+    GroupParams { snapshot_bytes: 4 << 20, trailing_slots: 2, ..defaults }
+}
+
+pub fn run<S: SimStore>(params: &dyn StoreParams<Store = S>, plan: FaultPlan) {
+    let plan = plan.on_slow_hardware(&params.nodes(), STRETCH_FACTOR);
+    println!("seed {}: {:?} {:?}", plan.seed, plan.hardware, workload(plan.seed).mix);
+    random_runs::run(params, plan);
+}
