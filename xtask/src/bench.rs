@@ -87,7 +87,7 @@ fn build(workspace: &Workspace, plans: &[Plan<'_>]) -> Result<()> {
         // Virtual time is the same in every profile, so use the build of the tests.
         build(root, target, &["--workspace", "--example", "scale"])?;
     }
-    let features = Vec::from_iter(features.into_iter().flatten()).join(",");
+    let features = features.into_iter().flatten().collect::<Vec<_>>().join(",");
     if !features.is_empty() {
         build(
             &root.join("xtask/peers"),
@@ -125,7 +125,8 @@ fn measure_once(target: &Path, folder: &Path, topic: &Topic, arguments: &[&str])
 impl<'a> Plan<'a> {
     fn parse(topic: &'a Topic, words: &[&'a str]) -> Result<Self> {
         let writes_page = words.contains(&"--write");
-        let (mut sides, mut overrides) = (topic.sides.to_vec(), Vec::new());
+        let mut sides = topic.sides.to_vec();
+        let mut overrides = Vec::new();
         let mut words = words.iter().copied().filter(|word| *word != "--write");
         while let Some(flag) = words.next() {
             let is_grid_flag = topic.grids[0].split(' ').step_by(2).any(|name| name == flag);
@@ -140,7 +141,8 @@ impl<'a> Plan<'a> {
         let names: Vec<_> = topic.sides.iter().map(|(name, _)| name).collect();
         ensure!(!sides.is_empty(), "--only takes one of {names:?}");
         // A value that some grids already have selects these grids.
-        let (mut grids, mut cases) = (topic.grids.to_vec(), Vec::new());
+        let mut grids = topic.grids.to_vec();
+        let mut cases = Vec::new();
         for pair in overrides.iter().filter(|(flag, _)| *flag != ROUNDS) {
             let has_value = |grid: &&str| combinations(grid, &[]).concat().contains(pair);
             if grids.iter().any(has_value) {
@@ -151,7 +153,8 @@ impl<'a> Plan<'a> {
         let is_simulated = topic.sides.iter().all(|side| side.1 == SIMULATION);
         for case in grids.iter().flat_map(|grid| combinations(grid, &overrides)) {
             let duration = humantime::parse_duration(value_of(&case, "--duration")?);
-            let (duration, rounds) = (duration.context("--duration")?, rounds(&case)?);
+            let duration = duration.context("--duration")?;
+            let rounds = rounds(&case)?;
             ensure!(
                 !writes_page || is_simulated || (rounds >= MIN_ROUNDS && duration >= MIN_DURATION),
                 "--write needs at least {MIN_ROUNDS} rounds of at least {MIN_DURATION:?}"
@@ -165,7 +168,9 @@ impl<'a> Plan<'a> {
 
     /// Measures and prints the table. Keeps the reports and the charts in `target/bench`.
     fn run(&self, workspace: &Workspace) -> Result<()> {
-        let (topic, folder, started) = (self.topic, workspace.target.join("bench"), Instant::now());
+        let topic = self.topic;
+        let folder = workspace.target.join("bench");
+        let started = Instant::now();
         fs::create_dir_all(&folder)?;
         let rows =
             self.measure(&mut |words| measure_once(&workspace.target, &folder, topic, words))?;
@@ -233,7 +238,8 @@ fn rounds(case: &Case<'_>) -> Result<usize> {
 /// Expands `--a 1,2 --b 3` into `--a 1 --b 3` and `--a 2 --b 3`. A flag given on the command line
 /// replaces that flag's list of values.
 fn combinations<'a>(grid: &'a str, overrides: &[(&'a str, &'a str)]) -> Vec<Case<'a>> {
-    let (mut cases, mut words) = (vec![Vec::new()], grid.split(' '));
+    let mut cases = vec![Vec::new()];
+    let mut words = grid.split(' ');
     while let (Some(flag), Some(values)) = (words.next(), words.next()) {
         let values =
             overrides.iter().rfind(|(name, _)| *name == flag).map_or(values, |(_, list)| *list);
@@ -249,7 +255,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Vec<Plan<'_>>> {
-        plans(&Vec::from_iter(line.split(' ')))
+        plans(&line.split(' ').collect::<Vec<_>>())
     }
 
     fn plan(line: &str) -> Result<Plan<'_>> {
@@ -261,7 +267,7 @@ mod tests {
         assert_eq!(parse("all --write")?.len(), TOPICS.len());
         let peers = parse("peers --write --duration 9s")?;
         assert_eq!(
-            Vec::from_iter(peers.iter().map(|it| it.topic.name)),
+            peers.iter().map(|it| it.topic.name).collect::<Vec<_>>(),
             ["etcd", "postgres", "redis"]
         );
         assert_eq!(plan("txn --clients 8 --rounds 1")?.cases.len(), 2);

@@ -39,7 +39,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         stdout(Command::new("mdbook").arg("--version")).is_ok(),
         "cannot run mdbook; install it with `cargo install mdbook --locked --version 0.5.2`"
     );
-    let (input, book) = (workspace.target.join("book-input"), workspace.target.join("book"));
+    let input = workspace.target.join("book-input");
+    let book = workspace.target.join("book");
     if input.exists() {
         fs::remove_dir_all(&input)?;
     }
@@ -102,7 +103,8 @@ fn write_api_docs(workspace: &Workspace, folder: &Path) -> Result<()> {
     // The search index would keep the crates of earlier runs.
     run("clean --doc")?;
     let output = workspace.target.join("doc");
-    let (mut arguments, mut rows) = (vec!["--lib", "--all-features"], BTreeSet::new());
+    let mut arguments = vec!["--lib", "--all-features"];
+    let mut rows = BTreeSet::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let [name, purpose] = ["name", "description"].map(|it| package[it].as_str().unwrap_or(""));
         if workspace.root.join(crate_folder(name)).is_dir() {
@@ -149,7 +151,8 @@ fn summary(contents: &str) -> (String, Vec<String>) {
 
 /// Points the links to source files and folders at their pages. Adds all local targets to `linked`.
 fn rewrite_links(page: &str, text: &str, linked: &mut BTreeSet<String>) -> String {
-    let (mut result, mut is_in_block) = (String::new(), false);
+    let mut result = String::new();
+    let mut is_in_block = false;
     for (index, part) in text.split_inclusive("](").enumerate() {
         let (link, rest) = part.split_at(part.find([')', ' ', '#']).unwrap_or(0));
         let is_local = index > 0 && !is_in_block && !link.is_empty() && !link.contains(':');
@@ -184,7 +187,7 @@ fn is_web_file(path: &str) -> bool {
 
 /// Returns a page that shows the `text` of a file, with line numbers.
 fn file_page(path: &str, text: &str) -> String {
-    let numbers = String::from_iter((1..=text.lines().count()).map(|line| format!("{line}\n")));
+    let numbers: String = (1..=text.lines().count()).map(|line| format!("{line}\n")).collect();
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     let language = path.rsplit_once('.').map_or("txt", |(_, extension)| extension);
     let code = format!("<code class=\"language-{language}\">{text}</code>");
@@ -239,7 +242,8 @@ mod tests {
     #[test]
     fn only_links_to_source_files_and_folders_change() {
         let kept = "So [a](a.md#b) [c](#c) ![d](d.svg) [e](https://e.rs)\n```\nf[0](g)\n```\n";
-        let (text, mut linked) = (format!("{kept}[h](../h.rs) [i](i/)"), BTreeSet::new());
+        let text = format!("{kept}[h](../h.rs) [i](i/)");
+        let mut linked = BTreeSet::new();
         let text = rewrite_links("docs/page.md", &text, &mut linked);
         assert_eq!(text, format!("{kept}[h](../h.rs.html) [i](i.html)"));
         assert_eq!(Vec::from_iter(linked), ["docs/a.md", "docs/i", "h.rs"]);

@@ -154,7 +154,8 @@ impl Exercise {
             "the exercise of {} is not set up, so nothing has changed",
             self.layer
         );
-        let (solved, folder) = (self.solved()?, self.new_copies("attempt"));
+        let solved = self.solved()?;
+        let folder = self.new_copies("attempt");
         write_files(&folder, &read_files(&self.root, solved.keys().cloned()))?;
         write_files(&self.root, &solved)?;
         fs::remove_dir_all(self.copies("solution"))?;
@@ -214,7 +215,9 @@ impl Exercise {
         let Self { layer, title, .. } = self;
         println!("{layer}: {title}\n\nRead the chapter, and the files whose types you will use:\n");
         println!("  docs/layers/{layer}.md");
-        self.files_to_read().for_each(|path| println!("  {path}"));
+        for path in self.files_to_read() {
+            println!("  {path}");
+        }
         println!("\nThen read these files, and write these functions as their docs say:\n");
         for (path, write, _) in self.files() {
             println!("  {path}\n      {}", write.join(", "));
@@ -228,9 +231,12 @@ impl Exercise {
     }
 
     fn files_to_read(&self) -> impl Iterator<Item = String> {
-        self.read.iter().map(|file| match file.starts_with("crates/") {
-            true => file.clone(),
-            false => format!("crates/{}/src/{file}", self.layer),
+        self.read.iter().map(|file| {
+            if file.starts_with("crates/") {
+                file.clone()
+            } else {
+                format!("crates/{}/src/{file}", self.layer)
+            }
         })
     }
 

@@ -142,7 +142,8 @@ impl<'a> TestRun<'a> {
 
     /// Quotes the test as far as it has run, and the statement at `place` if that is elsewhere.
     fn source(&self, mut place: Option<(&str, usize)>) -> String {
-        let (root, mut text) = (self.program.root(), String::new());
+        let root = self.program.root();
+        let mut text = String::new();
         if let Some(test) = self.program.outline().into_iter().find(|it| it.name == self.name) {
             let file = File::read(root, &test.file);
             let comments = file.lines[..test.line - 1].iter().rev();
@@ -209,7 +210,7 @@ impl<'a> Printed<'a> {
             !line.is_empty() && !others.iter().any(|start| line.starts_with(start))
         };
         let lines = text.lines().take_while(|line| is_nested || !line.contains(" panicked at "));
-        let mut lines = Vec::from_iter(lines.filter(is_message).map(abbreviate));
+        let mut lines: Vec<_> = lines.filter(is_message).map(abbreviate).collect();
         match output.status {
             None => lines.push(format!(
                 "The test was killed after {} s. Look for a deadlock, a request without a reply, or \
@@ -239,7 +240,8 @@ impl<'a> Printed<'a> {
 
 /// Writes each long repetition, such as the bytes of a large value, as `(piece × count)`.
 fn abbreviate(line: &str) -> String {
-    let (mut text, mut rest) = (String::new(), line);
+    let mut text = String::new();
+    let mut rest = line;
     while let Some(first) = rest.chars().next() {
         let pieces = rest.char_indices().skip(1).take(MAX_PIECE_CHARS).map(|(at, _)| &rest[..at]);
         let count = |piece: &str| {
@@ -325,7 +327,7 @@ impl fmt::Display for Failure {
             _ if self.events.is_empty() => {}
             0 => writeln!(f, "\nEvents:")?,
             count => {
-                writeln!(f, "\nEvents, after {count} earlier ones that the replay prints too:")?
+                writeln!(f, "\nEvents, after {count} earlier ones that the replay prints too:")?;
             }
         }
         self.events.iter().try_for_each(|event| writeln!(f, "  {}", abbreviate(event)))?;

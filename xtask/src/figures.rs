@@ -44,7 +44,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     for (path, image) in images {
         fs::write(workspace.root.join(&path), image).context(path)?;
     }
-    errors.iter().for_each(|error| eprintln!("{error}"));
+    for error in &errors {
+        eprintln!("{error}");
+    }
     Ok(errors.is_empty())
 }
 
@@ -63,7 +65,8 @@ pub(crate) fn findings(tree: &Tree) -> Vec<String> {
 
 /// Returns the images that the chapters declare, and an error for each that cannot be drawn.
 fn draw_all(tree: &Tree) -> (Tree, Vec<String>) {
-    let (mut images, mut errors) = (Tree::new(), Vec::new());
+    let mut images = Tree::new();
+    let mut errors = Vec::new();
     for page in tree.keys().filter(|path| path.starts_with("docs/layers/")) {
         for declaration in text(tree, page).unwrap_or_default().split("<!-- figure\n").skip(1) {
             match draw(declaration, tree) {
@@ -84,9 +87,10 @@ fn draw(declaration: &str, tree: &Tree) -> Result<(String, String)> {
     ensure!(Path::new(&path).parent() == Some(FOLDER.as_ref()), "{link} is not in {FOLDER}");
     let figure: Figure = toml::from_str(settings).context(path.clone())?;
     let source = text(tree, &figure.source)?;
-    let image = match figure.source.ends_with(".html") {
-        true => run::rows(source, &figure).and_then(|rows| messages::draw(&rows, &figure)),
-        false => states::draw(source),
+    let image = if figure.source.ends_with(".html") {
+        run::rows(source, &figure).and_then(|rows| messages::draw(&rows, &figure))
+    } else {
+        states::draw(source)
     };
     Ok((path.clone(), image.context(path)?))
 }

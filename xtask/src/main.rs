@@ -161,7 +161,8 @@ impl Workspace {
         let ignored = fs::read_to_string(self.root.join(".gitignore")).unwrap_or_default();
         let ignored = ignored.lines().filter_map(|line| line.strip_suffix('/')).chain([".git"]);
         let ignored = Vec::from_iter(ignored);
-        let (mut files, mut folders) = (Vec::new(), vec![self.root.clone()]);
+        let mut files = Vec::new();
+        let mut folders = vec![self.root.clone()];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(&folder).context(format!("cannot list {folder:?}"))? {
                 let (kind, path) = entry.and_then(|it| Ok((it.file_type()?, it.path())))?;

@@ -66,10 +66,12 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     }
     let mutated = entry::apply(tree, &all)?;
     let further = selected.iter().flat_map(|mutant| [mutant.for_suite(), mutant.for_lab(&mutated)]);
-    let further = Vec::from_iter(further.flatten());
+    let further: Vec<_> = further.flatten().collect();
     let mut passed = selected.len();
     if options.list {
-        selected.iter().for_each(|mutant| println!("{:<40}{}", mutant.name, mutant.why));
+        for mutant in &selected {
+            println!("{:<40}{}", mutant.name, mutant.why);
+        }
     } else if !selected.is_empty() {
         selected.extend(&further);
         if !options.packages.is_empty() {
@@ -99,7 +101,7 @@ pub(crate) fn build_one(workspace: &Workspace, name: &str) -> Result<Vec<Program
     let selected = select(&all, Some(name))?;
     selected[0].locate(&tree)?;
     let for_suite = selected[0].for_suite();
-    let selected = Vec::from_iter(selected.into_iter().chain(&for_suite));
+    let selected: Vec<_> = selected.into_iter().chain(&for_suite).collect();
     build(workspace, &entry::apply(tree, &all)?, &selected)
 }
 
@@ -116,7 +118,7 @@ fn load(workspace: &Workspace) -> Result<(Tree, Vec<Mutant>)> {
 }
 
 fn select<'a>(all: &'a [Mutant], name: Option<&str>) -> Result<Vec<&'a Mutant>> {
-    let selected = Vec::from_iter(all.iter().filter(|m| name.is_none_or(|name| m.name == name)));
+    let selected: Vec<_> = all.iter().filter(|m| name.is_none_or(|name| m.name == name)).collect();
     ensure!(
         !selected.is_empty(),
         "there is no such mutant, or this handout leaves it out; see `cargo xtask mutants --list`"
@@ -159,7 +161,7 @@ pub(crate) fn build_lab(workspace: &Workspace) -> Result<(PathBuf, Value)> {
 /// Builds the test programs that `mutants` need.
 fn build(workspace: &Workspace, tree: &Tree, mutants: &[&Mutant]) -> Result<Vec<Program>> {
     let mut test = cargo_in_copy(workspace, tree, "test")?;
-    for package in BTreeSet::from_iter(mutants.iter().map(|mutant| &mutant.package)) {
+    for package in mutants.iter().map(|mutant| &mutant.package).collect::<BTreeSet<_>>() {
         test.args(["--package", package]);
     }
     programs::build_with(test, true)
@@ -189,10 +191,10 @@ fn count_caught(programs: &[Program], mutants: &[&Mutant]) -> Result<usize> {
     for mutant in mutants {
         by_test.entry((&mutant.package, &mutant.caught_by)).or_default().push(mutant);
     }
-    let groups = Vec::from_iter(by_test.into_values());
+    let groups: Vec<_> = by_test.into_values().collect();
     let count_in_group = |group: &Vec<&Mutant>| {
         if let Err(error) = check_passes(programs, group[0]) {
-            let names = Vec::from_iter(group.iter().map(|mutant| &*mutant.name));
+            let names: Vec<_> = group.iter().map(|mutant| &*mutant.name).collect();
             println!("FAILED  {}: {error:#}", names.join(", "));
             return 0;
         }
@@ -258,7 +260,7 @@ fn print_catch(mutant: &Mutant, output: &ProcessOutput) {
 /// Returns the ends of standard output and of standard error.
 fn tail(output: &ProcessOutput) -> String {
     let tails = [&output.stdout, &output.stderr].map(|text| {
-        let lines = Vec::from_iter(text.trim().lines());
+        let lines: Vec<_> = text.trim().lines().collect();
         lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n")
     });
     tails.join("\n\n")

@@ -84,12 +84,14 @@ fn make_copy(workspace: &Workspace, copy: &Path) -> Result<Vec<String>> {
     write("Cargo.toml", &workspace_manifest(&read("Cargo.toml")?)?)?;
     write("Cargo.lock", &read("Cargo.lock")?)?;
 
-    let (files, mut findings) = (workspace.files()?, Vec::new());
+    let files = workspace.files()?;
+    let mut findings = Vec::new();
     let crates = files.iter().filter_map(|path| path.strip_prefix("crates/"));
     let crates = crates.filter_map(|path| path.strip_suffix("/Cargo.toml")?.rsplit('/').next());
-    let others = Vec::from_iter(crates.filter(|name| !PACKAGED.contains(name)));
+    let others: Vec<_> = crates.filter(|name| !PACKAGED.contains(name)).collect();
     for name in PACKAGED {
-        let (folder, mut others) = (format!("{}/", crate_folder(name)), others.clone());
+        let folder = format!("{}/", crate_folder(name));
+        let mut others = others.clone();
         others.retain(|other| *other != "synod" || !OF_THE_STORE.contains(&name));
         for license in ["LICENSE-APACHE", "LICENSE-MIT"] {
             write(&format!("{folder}{license}"), &read(license)?)?;
@@ -114,8 +116,8 @@ fn workspace_manifest(original: &str) -> Result<String> {
     let end = original.find("[profile").context("no [profile]")?;
     let mut shared = original[start..end].replace("publish = false", "publish = true");
     for name in PACKAGED {
-        let (path, version) =
-            (format!("path = \"{}\"", crate_folder(name)), env!("CARGO_PKG_VERSION"));
+        let path = format!("path = \"{}\"", crate_folder(name));
+        let version = env!("CARGO_PKG_VERSION");
         let renamed = format!("{path}, package = \"synod-{name}\", version = \"{version}\"");
         shared = shared.replace(&path, &renamed);
     }
@@ -136,7 +138,7 @@ fn crate_manifest(name: &str, original: &str, others: &[&str]) -> String {
 fn outside_references(path: &str, text: &str, others: &[&str]) -> Vec<String> {
     let names = others.iter().flat_map(|name| ["`", "::", " "].map(|end| format!("`{name}{end}")));
     let paths = ["docs/", "tests/", "crates/", "../", "xtask"].map(str::to_owned);
-    let outside = Vec::from_iter(names.chain(paths));
+    let outside: Vec<_> = names.chain(paths).collect();
     let is_doc = |line: &str| path.ends_with(".md") || line.trim_start().starts_with("//");
     let finding = |(number, line): (usize, &str)| {
         let found = outside.iter().find(|word| is_doc(line) && line.contains(*word))?;

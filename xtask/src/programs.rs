@@ -130,13 +130,16 @@ pub(crate) fn build_with(mut build: Command, shows_warnings: bool) -> Result<Vec
     build.args(["--message-format", "json"]).stderr(Stdio::inherit());
     let output = build.output().context("cannot run cargo")?;
     let lines = output.stdout.split(|byte| *byte == b'\n');
-    let messages = Vec::from_iter(lines.filter_map(|it| serde_json::from_slice::<Value>(it).ok()));
+    let messages: Vec<_> =
+        lines.filter_map(|it| serde_json::from_slice::<Value>(it).ok()).collect();
     let diagnostics = messages.iter().map(|message| &message["message"]);
     let diagnostics = diagnostics.filter(|it| shows_warnings || it["level"] != "warning");
     // A library is compiled once more for its unit tests.
     let mut shown = BTreeSet::new();
     let texts = diagnostics.filter_map(|it| it["rendered"].as_str());
-    texts.filter(|text| shown.insert(*text)).for_each(|text| eprint!("{text}"));
+    for text in texts.filter(|text| shown.insert(*text)) {
+        eprint!("{text}");
+    }
     ensure!(output.status.success(), "the tests could not be built");
 
     let tests = messages.iter().filter(|message| message["profile"]["test"] == true);
@@ -176,7 +179,8 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
     ensure!(!programs.is_empty(), "no crate is called {}; name its folder", only.join(" or "));
     let logs = workspace.target.join("soak");
     fs::create_dir_all(&logs)?;
-    let (started, mut failures) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut failures = 0;
     // The round number selects the seeds. Starting at the current minute gives each soak new seeds.
     for round in SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / 60.. {
         for program in &programs {
@@ -212,5 +216,7 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
 
 /// Prints the lines that begin with `prefix`.
 fn print_lines(text: &str, prefix: &str) {
-    text.lines().filter(|line| line.starts_with(prefix)).for_each(|line| println!("{line}"));
+    for line in text.lines().filter(|line| line.starts_with(prefix)) {
+        println!("{line}");
+    }
 }

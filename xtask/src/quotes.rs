@@ -22,7 +22,8 @@ pub(crate) struct Excerpt<'a> {
 impl Excerpt<'_> {
     /// Returns whether `source` has these lines in this order, with any indentation.
     pub(crate) fn is_in(&self, source: &str) -> bool {
-        let unindent = |text: &str| Vec::from_iter(text.trim().lines().map(str::trim)).join("\n");
+        let unindent =
+            |text: &str| text.trim().lines().map(str::trim).collect::<Vec<_>>().join("\n");
         let source = format!("\n{}\n", unindent(source));
         let mut rest = &*source;
         for part in self.code.split("// ...\n").map(unindent).filter(|part| !part.is_empty()) {

@@ -88,12 +88,12 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
 
 fn test_workspace(workspace: &Workspace, options: &Options) -> Result<Vec<Row>> {
     let packages = programs::packages_with_tests(workspace)?;
-    let mut names = Vec::from_iter(packages.iter().map(String::as_str).chain([DOCTESTS]));
+    let mut names: Vec<_> = packages.iter().map(String::as_str).chain([DOCTESTS]).collect();
     names.sort_by_key(|name| {
         let place = LAYERS.iter().chain(&BASE).chain(&STORE).position(|known| known == name);
         (place.unwrap_or(usize::MAX), *name)
     });
-    let mut rows = Vec::from_iter(names.into_iter().map(Row::new));
+    let mut rows: Vec<_> = names.into_iter().map(Row::new).collect();
     let layer_count = rows.partition_point(|row| LAYERS.contains(&&*row.name));
     let (layers, others) = rows.split_at_mut(layer_count);
 
@@ -117,8 +117,8 @@ fn test_workspace(workspace: &Workspace, options: &Options) -> Result<Vec<Row>> 
 
 /// Builds the test programs for `rows`, and fails the rows of those that do not compile.
 fn build(workspace: &Workspace, rows: &mut [Row]) -> Result<Vec<Program>> {
-    let rows = Vec::from_iter(rows.iter_mut().filter(|row| row.name != DOCTESTS));
-    let packages = Vec::from_iter(rows.iter().map(|row| &*row.name));
+    let rows: Vec<_> = rows.iter_mut().filter(|row| row.name != DOCTESTS).collect();
+    let packages: Vec<_> = rows.iter().map(|row| &*row.name).collect();
     if let Ok(programs) = programs::build_packages(workspace, &packages, true) {
         return Ok(programs);
     }
@@ -173,7 +173,9 @@ fn test_programs(
         parallel::in_order(&others, threads, work, &mut report)
     })?;
     // If there was no job, nothing has been printed yet.
-    rows[printed..].iter().for_each(|row| print!("{row}"));
+    for row in &rows[printed..] {
+        print!("{row}");
+    }
 
     for program in programs {
         if rows.iter().any(|row| row.name == program.package && row.has_passed()) {
@@ -196,7 +198,7 @@ fn list_jobs<'a>(
         if row.name == DOCTESTS {
             jobs.push(job(None, "the examples in all docs".to_owned()));
         }
-        for program in Vec::from_iter(programs.iter().filter(|it| it.package == row.name)) {
+        for program in programs.iter().filter(|it| it.package == row.name).collect::<Vec<_>>() {
             let names = program.list(&[])?;
             if options.changed && stamps::is_unchanged(workspace, program).unwrap_or(false) {
                 row.skip("unchanged since they passed", names.len());
@@ -207,7 +209,9 @@ fn list_jobs<'a>(
             }
         }
     }
-    jobs.iter().for_each(|job| rows[job.row].pending += 1);
+    for job in &jobs {
+        rows[job.row].pending += 1;
+    }
     Ok(jobs)
 }
 
@@ -236,7 +240,7 @@ fn add_result(row: &mut Row, job: &Job<'_>, depth: Depth, output: Result<Process
     row.add(&job.name, &output);
     if !output.succeeded() {
         let output = output.combined();
-        let lines = Vec::from_iter(output.lines().filter(|line| !line.ends_with(" ... ok")));
+        let lines: Vec<_> = output.lines().filter(|line| !line.ends_with(" ... ok")).collect();
         eprintln!("    {}", lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n    "));
         if job.program.is_some() {
             let option = depth.replay_option();

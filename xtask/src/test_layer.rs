@@ -83,13 +83,15 @@ struct Test<'a> {
 
 /// Runs the command. Returns false unless the verdict is *correct*.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
-    let (layer, known) = (&*options.layer, judged_crates());
+    let layer = &*options.layer;
+    let known = judged_crates();
     ensure!(known.contains(&layer), "there is no layer {layer}; use one of {}", known.join(", "));
     catch_interrupt()?;
     let report = judge_layer(workspace, options)?;
-    match options.json {
-        true => println!("{}", serde_json::to_string_pretty(&report)?),
-        false => print!("\n{report}"),
+    if options.json {
+        println!("{}", serde_json::to_string_pretty(&report)?);
+    } else {
+        print!("\n{report}");
     }
     Ok(report.verdict == Verdict::Correct)
 }
@@ -130,7 +132,9 @@ fn judge_layer(workspace: &Workspace, options: &Options) -> Result<Report> {
             ensure!(!tests.is_empty(), "{package} has no tests");
             // The layers above a failure or a deadlock would only repeat it.
             let is_skipped = report.has_failed() || report.has_timed_out();
-            tests.iter().for_each(|test| test.is_skipped.store(is_skipped, SeqCst));
+            for test in &tests {
+                test.is_skipped.store(is_skipped, SeqCst);
+            }
             run_tests(&tests, options, &mut report)?;
         }
         Ok(!report.has_failed() && !report.has_timed_out() && !is_interrupted())
@@ -138,8 +142,9 @@ fn judge_layer(workspace: &Workspace, options: &Options) -> Result<Report> {
     let metadata = workspace.metadata()?;
     let blocked =
         unwritten.iter().flat_map(|it| [vec![*it], packages_above(it, &metadata)].concat());
-    let (blocked, all_above) = (Vec::from_iter(blocked), packages_above(layer, &metadata));
-    let above = Vec::from_iter(all_above.iter().copied().filter(|it| !blocked.contains(it)));
+    let blocked = Vec::from_iter(blocked);
+    let all_above = packages_above(layer, &metadata);
+    let above: Vec<_> = all_above.iter().copied().filter(|it| !blocked.contains(it)).collect();
     if test_packages(&[layer])? && !options.only && !above.is_empty() {
         eprintln!("\n{layer} passes its own tests. The layers above: {}", above.join(", "));
         test_packages(&above)?;
@@ -246,7 +251,7 @@ fn ordered_tests<'a>(programs: impl Iterator<Item = &'a Program>) -> Result<Vec<
 /// Returns the outcome of a single test, or `None` if it has failed.
 fn unless_failed(output: &ProcessOutput) -> Option<Outcome> {
     let differences = output.stderr.lines().filter_map(|line| line.strip_prefix(DIFFERS));
-    let differences = BTreeSet::from_iter(differences.map(str::to_owned));
+    let differences: BTreeSet<_> = differences.map(str::to_owned).collect();
     let outcome =
         if differences.is_empty() { Outcome::Passed } else { Outcome::Differs { differences } };
     has_passed(output).then_some(outcome)

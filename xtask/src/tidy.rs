@@ -34,7 +34,8 @@ const TEST_TOOLS: [&str; 3] = ["simulator", "history-checker", "layer-suites"];
 
 /// Runs all checks and prints what they find. Returns false if they found anything.
 pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
-    let (mut findings, mut files) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut files = Vec::new();
     for path in &workspace.files()? {
         // Binary files are skipped.
         let Ok(text) = fs::read_to_string(workspace.root.join(path)) else { continue };
@@ -63,7 +64,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     findings.extend(undeclared_dependencies(&page, &workspace.metadata()?));
     findings.extend(test_builds::check(&workspace.root, &page)?);
     findings.extend(features::check(&workspace.root)?);
-    findings.iter().for_each(|finding| println!("{finding}"));
+    for finding in &findings {
+        println!("{finding}");
+    }
     Ok(findings.is_empty())
 }
 
@@ -96,7 +99,7 @@ fn unreachable_tests(files: &Files) -> Vec<String> {
 /// Finds long tests in the packages that `cargo xtask test LAYER` runs, which would leave them out.
 fn long_tests_of_verdicts(files: &Files) -> Vec<String> {
     let folders = judged_crates().into_iter().map(|name| format!("{}/", crate_folder(name)));
-    let folders = Vec::from_iter(folders.chain(["tests/".to_owned()]));
+    let folders: Vec<_> = folders.chain(["tests/".to_owned()]).collect();
     let long = text_after(files, ".rs", &format!("#[ignore = {LONG:?}]")).into_iter();
     long.filter(|(path, _)| folders.iter().any(|folder| path.starts_with(folder)))
         .map(|(path, _)| {

@@ -63,7 +63,7 @@ mod tests {
         let folder = tempfile::tempdir()?;
         let path = |name| folder.path().join(name);
         let tree = |files: &[(&str, &str)]| {
-            Tree::from_iter(files.iter().map(|&(path, text)| (path.into(), text.into())))
+            files.iter().map(|&(path, text)| (path.into(), text.into())).collect::<Tree>()
         };
         write_tree(folder.path(), &tree(&[("a/same", "1"), ("changed", "1"), ("a/gone", "1")]))?;
         File::open(path("a/same"))?.set_modified(SystemTime::UNIX_EPOCH)?;

@@ -201,7 +201,8 @@ impl Codec for Command {
             APPEND => Self::Append(reader.bytes()?, reader.bytes()?),
             DELETE => Self::Delete(reader.bytes()?),
             CAS => {
-                let (key, value) = (reader.bytes()?, reader.bytes()?);
+                let key = reader.bytes()?;
+                let value = reader.bytes()?;
                 let expect = match reader.u8()? {
                     0 => Expect::Absent,
                     1 => Expect::Value(reader.bytes()?),
@@ -253,7 +254,9 @@ impl Codec for Query {
             Self::GetMany(keys) => {
                 buf.push(GET_MANY);
                 buf.extend_from_slice(&(keys.len() as u64).to_le_bytes());
-                keys.iter().for_each(|key| put_bytes(buf, key));
+                for key in keys {
+                    put_bytes(buf, key);
+                }
             }
             Self::Scan(scan) => encode(&(SCAN, scan), buf),
         }

@@ -150,7 +150,7 @@ impl Store {
     /// Returns a result for each of `keys`, in their order, unless the returned values together exceed
     /// [`MAX_RESULT_BYTES`].
     fn get_many(&self, keys: &[Bytes]) -> QueryResult {
-        let values = Vec::from_iter(keys.iter().map(|key| self.get(key)));
+        let values: Vec<_> = keys.iter().map(|key| self.get(key)).collect();
         let size: usize = values.iter().flatten().map(|(value, _)| value.len()).sum();
         if size > MAX_RESULT_BYTES { QueryResult::TooLarge } else { QueryResult::Many(values) }
     }

@@ -16,8 +16,8 @@ const LEASE: Duration = Duration::from_secs(30);
 
 fn acquire(table: &mut Table, session: u64, seq: u64, name: &str) {
     let request_id = LockRequestId { owner: Owner::session(session), seq: SeqNum(seq) };
-    let (specs, wait_policy) =
-        (vec![LockSpec::new(name, LockMode::X)], WaitPolicy::Timeout(2 * LEASE));
+    let specs = vec![LockSpec::new(name, LockMode::X)];
+    let wait_policy = WaitPolicy::Timeout(2 * LEASE);
     let command = Command::Acquire(Acquire { request_id, specs, wait_policy });
     let reply = table.apply(Time::ZERO, command, &mut Vec::new());
     println!("session {session} requests `{name}`: {reply:?}");
@@ -26,7 +26,9 @@ fn acquire(table: &mut Table, session: u64, seq: u64, name: &str) {
 fn advance(table: &mut Table, time: Duration) {
     let mut events = Vec::new();
     table.advance(Time::ZERO.plus(time), &mut events);
-    events.iter().for_each(|event| println!("after {time:?}: {event:?}"));
+    for event in &events {
+        println!("after {time:?}: {event:?}");
+    }
 }
 
 pub(crate) fn main() {

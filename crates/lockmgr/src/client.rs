@@ -90,7 +90,8 @@ impl Connections {
     ///
     /// If the caller is no administrator, `token` exceeds 2⁶², or no leader replies within `timeout`.
     pub async fn skip_tokens(&self, token: Token, timeout: Duration) -> Result<Token, Error> {
-        let (mut client, entry) = (Client::new(&self.calls, 0), LogEntry::SkipTokens(token));
+        let mut client = Client::new(&self.calls, 0);
+        let entry = LogEntry::SkipTokens(token);
         match decode(client.0.submit_without_session(entry.to_bytes(), timeout).await)? {
             LockServiceReply::LastToken(token) => Ok(token),
             _ => Err(Error::OutcomeUnknown),

@@ -174,7 +174,8 @@ impl Shared {
     /// `requests` is not locked during the call, so a slow reply cannot make the session's next
     /// request exceed its timeout. The table ignores a cleanup that arrives after a newer request.
     async fn clean_up_abandoned(self: Arc<Self>) {
-        let (mut client, timeout) = (self.client(), self.lease.max(BACKGROUND_TIMEOUT));
+        let mut client = self.client();
+        let timeout = self.lease.max(BACKGROUND_TIMEOUT);
         loop {
             let Some(command) = self.requests.lock().await.cleanup.clone() else {
                 self.abandoned.notified().await;
@@ -221,7 +222,8 @@ impl Session {
         else {
             return Err(Error::OutcomeUnknown);
         };
-        let (valid_until, held) = (sent_at + lease, BTreeMap::new());
+        let valid_until = sent_at + lease;
+        let held = BTreeMap::new();
         let status = Status { valid_until, is_expired: false, held, revoked_up_to: Token(0) };
         let polls = Client::new(&connections.polls, seed);
         let latest = LockRequestId { owner, seq: SeqNum(0) };

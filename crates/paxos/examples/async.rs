@@ -37,13 +37,15 @@ struct Replica {
 async fn start(id: NodeId, addrs: &[(NodeId, SocketAddr)], dir: &Path) -> Result<Replica, Error> {
     let mut config = Config::new(id, addrs.iter().map(|it| it.0)).with_addresses(addrs.to_vec());
     // Far below the defaults, so that a few dozen additions show a snapshot.
-    (config.compact_after, config.tuning.trailing_slots) = (512, 4);
+    config.compact_after = 512;
+    config.tuning.trailing_slots = 4;
     let storage = FileStorage::open(dir.join(format!("{id}/log")), id)?;
     let mut snapshots = SnapshotFile::open(dir.join(format!("{id}/snapshot")))?;
     let (mut applied, mut total) = restore(&snapshots)?;
     let (node, mut events) = server::start::<Client>(config, None, storage, applied).await?;
 
-    let (handle, (totals, latest)) = (node.clone(), watch::channel(total));
+    let handle = node.clone();
+    let (totals, latest) = watch::channel(total);
     // Snapshots wait for the disk, so this loop stays off the threads that run the connections.
     let task = spawn_blocking(move || {
         while let Some(event) = runtime::Handle::current().block_on(events.recv())? {
@@ -108,7 +110,8 @@ async fn add(replicas: &BTreeMap<NodeId, Replica>, n: u64) -> Result<u64, Error>
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> Result<(), Error> {
-    let (dir, ids) = (tempfile::tempdir()?, [1, 2, 3].map(NodeId));
+    let dir = tempfile::tempdir()?;
+    let ids = [1, 2, 3].map(NodeId);
     // Find three free ports.
     let mut addrs = Vec::new();
     for (id, listener) in ids.map(|id| (id, TcpListener::bind("127.0.0.1:0"))) {

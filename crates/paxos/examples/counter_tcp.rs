@@ -50,7 +50,8 @@ fn serve(addrs: &[SocketAddr], id: NodeId, dir: &Path) -> Result<(), Error> {
     let addrs: BTreeMap<_, _> = (1..).map(NodeId).zip(addrs.iter().copied()).collect();
     let mut config = Config::new(id, addrs.keys().copied());
     // Far below the defaults, so that a few dozen additions show a snapshot.
-    (config.compact_after, config.tuning.trailing_slots) = (512, 4);
+    config.compact_after = 512;
+    config.tuning.trailing_slots = 4;
     let storage = FileStorage::open(dir.join("log"), id)?;
     let mut snapshots = SnapshotFile::open(dir.join("snapshot"))?;
     let (mut applied, mut total) = restore(&snapshots)?;
@@ -128,7 +129,8 @@ fn listen(addr: SocketAddr, sender: SyncSender<Input>) -> Result<(), Error> {
 }
 
 fn serve_connection(mut stream: &TcpStream, inbox: &SyncSender<Input>) -> Result<(), Error> {
-    let (mut reader, mut line) = (BufReader::new(stream), String::new());
+    let mut reader = BufReader::new(stream);
+    let mut line = String::new();
     reader.by_ref().take(MAX_LINE).read_line(&mut line)?;
     let (client, reply) = channel();
     match line.strip_suffix('\n').ok_or("incomplete request")? {
@@ -207,7 +209,7 @@ pub(crate) fn run(args: &[&str]) -> Result<(), Error> {
 #[cfg_attr(test, allow(dead_code, reason = "the test calls `run`"))]
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let result = run(&Vec::from_iter(args.iter().map(String::as_str)));
+    let result = run(&args.iter().map(String::as_str).collect::<Vec<_>>());
     result
         .inspect_err(|error| eprintln!("{error}"))
         .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)

@@ -34,7 +34,8 @@ fn run_until(nodes: &mut [Peer], condition: impl Fn(&Peer) -> bool) -> Result<()
 }
 
 pub(crate) fn main() -> Result<(), Box<dyn Error>> {
-    let (ids, slot) = ([1, 2, 3].map(NodeId), Slot(4));
+    let ids = [1, 2, 3].map(NodeId);
+    let slot = Slot(4);
     let mut nodes = Vec::new();
     for (id, value) in ids.into_iter().zip(["red", "green", "blue"]) {
         let mut node = Instances::open(Config::explicit(id, ids), MemoryStorage::default())?;
@@ -48,7 +49,9 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
         assert_eq!(node.status(slot), nodes[0].status(slot));
     }
 
-    nodes.iter_mut().for_each(|node| node.done(slot));
+    for node in &mut nodes {
+        node.done(slot);
+    }
     run_until(&mut nodes, |node| node.min() > slot)?;
     println!("all nodes are done with the slot: {:?}", nodes[0].status(slot));
     Ok(())

@@ -179,7 +179,7 @@ fn transport<Out: Serialize, In: DeserializeOwned>(
 pub(crate) async fn run(args: &[&str]) -> Result<String, Error> {
     let [addrs, id, command @ ..] = args else { return Err(USAGE.into()) };
     let addrs: Result<Vec<SocketAddr>, _> = addrs.split(',').map(str::parse).collect();
-    let addrs = BTreeMap::from_iter((1..).map(NodeId).zip(addrs.or(Err(USAGE))?));
+    let addrs: BTreeMap<_, _> = (1..).map(NodeId).zip(addrs.or(Err(USAGE))?).collect();
     let id = NodeId(id.parse().or(Err(USAGE))?);
     let addr = *addrs.get(&id).ok_or(USAGE)?;
     let ok = |()| "ok".to_owned();
@@ -187,7 +187,8 @@ pub(crate) async fn run(args: &[&str]) -> Result<String, Error> {
         return serve(addrs, id, dir).await.map(ok);
     }
     let node = connect(addr).await.map_err(|error| format!("cannot reach {addr}: {error}"))?;
-    let (context, slot) = (context::current(), |n: &str| n.parse().map(Slot).or(Err(USAGE)));
+    let context = context::current();
+    let slot = |n: &str| n.parse().map(Slot).or(Err(USAGE));
     Ok(match *command {
         ["start", n, value] => node.start(context, slot(n)?, value.to_owned()).await?.map(ok)?,
         ["status", n] => format!("{:?}", node.status(context, slot(n)?).await??),
@@ -201,7 +202,7 @@ pub(crate) async fn run(args: &[&str]) -> Result<String, Error> {
 #[cfg_attr(test, allow(dead_code, reason = "the test calls `run`"))]
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    run(&Vec::from_iter(args.iter().map(String::as_str)))
+    run(&args.iter().map(String::as_str).collect::<Vec<_>>())
         .map(|output| println!("{output}"))
         .inspect_err(|error| eprintln!("{error}"))
         .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)

@@ -155,7 +155,8 @@ impl Node {
     // Election: phase 1
 
     fn campaign(&mut self, fx: &mut Effects<Self>) {
-        let (group, seen) = (self.group.clone(), self.highest.round);
+        let group = self.group.clone();
+        let seen = self.highest.round;
         let candidate = save(Candidate::new(group, self.me, &mut self.acceptor, seen), fx);
         self.observe(candidate.ballot());
         self.role = Role::Candidate(candidate);
@@ -344,7 +345,9 @@ impl Cluster {
     fn run(&mut self) {
         for _ in 0..2 * ELECTION_TICKS.end {
             self.now = self.now.plus(TICK);
-            self.running.values_mut().for_each(|node| node.wake(self.now));
+            for node in self.running.values_mut() {
+                node.wake(self.now);
+            }
             while let Some((id, action)) = VOTERS.iter().find_map(|id| self.next_action(*id)) {
                 self.execute(id, action);
             }
@@ -381,7 +384,9 @@ impl Cluster {
 
 pub(crate) fn main() {
     let mut cluster = Cluster::default();
-    VOTERS.into_iter().for_each(|id| cluster.start(id));
+    for id in VOTERS {
+        cluster.start(id);
+    }
     let leader = cluster.submit("red");
 
     println!("{leader} crashes");

@@ -26,7 +26,8 @@ struct Group(BTreeMap<NodeId, (Handle<Client>, JoinHandle<()>)>);
 
 impl Group {
     async fn start(&mut self, config: Config) -> Result<(), Box<dyn Error>> {
-        let (id, storage) = (config.me, MemoryStorage::default());
+        let id = config.me;
+        let storage = MemoryStorage::default();
         let (handle, mut events) = server::start::<Client>(config, None, storage, 0).await?;
         let task = tokio::spawn(async move {
             let mut total = 0;
@@ -75,7 +76,8 @@ impl Group {
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
-    let (founders, new) = ([1, 2, 3].map(NodeId), NodeId(4));
+    let founders = [1, 2, 3].map(NodeId);
+    let new = NodeId(4);
     // Find four free ports.
     let mut addrs = BTreeMap::new();
     for (id, listener) in [1, 2, 3, 4].map(|id| (NodeId(id), TcpListener::bind("127.0.0.1:0"))) {

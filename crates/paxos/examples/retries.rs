@@ -69,7 +69,8 @@ impl Group {
 
     fn run_until_reply(&mut self) -> Result<Result<u64, RequestError>, Box<dyn Error>> {
         loop {
-            let (mut messages, mut reply) = (Vec::new(), None);
+            let mut messages = Vec::new();
+            let mut reply = None;
             for (id, (node, counter)) in &mut self.nodes {
                 while let Some(event) = node.poll()? {
                     match event {

@@ -266,7 +266,8 @@ impl Tuning {
     /// [backlog](Self::max_backlog_bytes) then takes at most a sixteenth of that memory.
     #[must_use]
     pub fn for_memory(bytes: u64) -> Self {
-        let (default, bytes) = (Self::default(), usize::try_from(bytes).unwrap_or(usize::MAX));
+        let default = Self::default();
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         Self { max_backlog_bytes: default.max_backlog_bytes.min(bytes / 16), ..default }
     }
 

@@ -52,7 +52,8 @@ impl<S: Storage> StorageLog<S> {
         // Records may be deleted in any order, so the log starts after the last gap.
         let kept = loaded.chunk_by(|a, b| a.number + 1 == b.number).last().unwrap_or_default();
         let first = kept.first().map_or(1, |record| record.number);
-        let (next, unwritten) = (first + kept.len() as u64, Vec::new());
+        let next = first + kept.len() as u64;
+        let unwritten = Vec::new();
         let log = Self { storage, unwritten, next, first_needed: first, unreported: Ok(None) };
         Ok((log, Lsn(first), kept.iter().map(|record| record.data.clone()).collect()))
     }

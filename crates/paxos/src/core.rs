@@ -145,13 +145,13 @@ impl Core for Paxos {
             input if self.known_votes.is_stopped => self.step_while_stopped(input, fx),
             input if !self.has_membership() => self.step_without_membership(now, input, fx),
             Input::Request { responder, request: Request::Peer(stamp, request) } => {
-                self.on_peer_request(now, responder, stamp, request, fx)
+                self.on_peer_request(now, responder, stamp, request, fx);
             }
             Input::Request { responder, request: Request::Founding(roster) } => {
-                self.on_late_founder(responder, &roster, fx)
+                self.on_late_founder(responder, &roster, fx);
             }
             Input::Request { responder, request: Request::Local(request) } => {
-                self.on_local_request(now, responder, request, fx)
+                self.on_local_request(now, responder, request, fx);
             }
             Input::Reply(reply) => self.on_reply(now, reply, fx),
             Input::CallFailed { to, call } => self.on_call_failed(now, to, call, fx),
@@ -212,13 +212,13 @@ impl Paxos {
         let can_vote = self.known_votes.can_vote_for(now, peer);
         match request {
             PeerRequest::Prepare(..) | PeerRequest::Accept(_) if !can_vote => {
-                fx.reply(responder, self.acceptor.nack().into())
+                fx.reply(responder, self.acceptor.nack().into());
             }
             PeerRequest::Heartbeat(_) if !can_vote => {
-                fx.reply_immediately(responder, HeartbeatReply::default())
+                fx.reply_immediately(responder, HeartbeatReply::default());
             }
             PeerRequest::Prepare(prepare, released) => {
-                self.on_prepare(now, responder, prepare, released, fx)
+                self.on_prepare(now, responder, prepare, released, fx);
             }
             PeerRequest::Accept(accept) => self.on_accept(now, responder, accept, fx),
             PeerRequest::Heartbeat(heartbeat) => self.on_heartbeat(now, responder, &heartbeat, fx),
@@ -358,9 +358,12 @@ impl Paxos {
         if applied > Slot(0) && records.peek().is_none() {
             return Err(ConfigError::LogLost);
         }
-        let (mut roster, mut membership) = (None, Arc::<Membership>::default());
-        let (mut addresses, mut known_votes) = (Addresses::default(), KnownVotes::new());
-        let (mut compaction, mut leases) = (Compaction::new(applied), Leases::default());
+        let mut roster = None;
+        let mut membership = Arc::<Membership>::default();
+        let mut addresses = Addresses::default();
+        let mut known_votes = KnownVotes::new();
+        let mut compaction = Compaction::new(applied);
+        let mut leases = Leases::default();
         let (acceptor, chosen_log) = agreement::recover(records.filter_map(|(lsn, record)| {
             known_votes.replay(&record);
             leases.replay(&record);
@@ -388,9 +391,10 @@ impl Paxos {
             return Err(ConfigError::LogTruncated { floor, applied });
         }
         let founding = joining::recover_founding(&config, seed, roster)?;
-        let is_only_voter = match membership.voters.is_empty() {
-            true => founding.roster().founders.len() == 1,
-            false => membership.voters.keys().eq([&config.me]),
+        let is_only_voter = if membership.voters.is_empty() {
+            founding.roster().founders.len() == 1
+        } else {
+            membership.voters.keys().eq([&config.me])
         };
         if is_only_voter && !config.can_lead {
             return Err(ConfigError::OnlyVoterCannotLead);

@@ -37,7 +37,8 @@ impl FileStorage {
     ///
     /// If the directory is in use, corrupt, or owned by another node.
     pub fn open(dir: impl AsRef<Path>, id: NodeId) -> io::Result<Self> {
-        let (dir, config) = (dir.as_ref(), wal::Config::default());
+        let dir = dir.as_ref();
+        let config = wal::Config::default();
         let opened = match wal::NodeStorage::open(dir, id, config) {
             // If the node has lost its disk, its peers refuse the new one.
             Err(OpenError::Empty { .. }) => wal::NodeStorage::init(dir, id, &config)

@@ -126,7 +126,8 @@ impl Founding {
         other: Roster,
         fx: &mut Effects<impl Host>,
     ) -> Option<Outcome> {
-        let (own, from) = (&self.roster, other.node);
+        let own = &self.roster;
+        let from = other.node;
         let is_news = self.answers.insert(from, other.clone()).as_ref() != Some(&other);
         if other == *own && !own.founders.is_empty() {
             self.ask_at = Some(now.plus(ASK_INTERVAL));
@@ -189,7 +190,8 @@ impl Founding {
     /// Answers a founder. The request itself changes nothing, so a stray caller cannot disturb a new
     /// group. But if it shows that a founder has news, this node asks for them at once.
     pub fn on_request(&self, responder: Responder, other: &Roster, fx: &mut Effects<impl Host>) {
-        let (own, from) = (&self.roster, other.node);
+        let own = &self.roster;
+        let from = other.node;
         fx.reply(responder, Answer::Roster(Box::new(own.clone())).into());
         let has_news = from != own.node && self.answers.get(&from) != Some(other);
         if has_news && own.founders.contains(&from) && self.deadline().is_some() {

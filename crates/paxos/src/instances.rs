@@ -62,7 +62,8 @@ impl<S: Storage> Instances<S> {
     /// `TooLarge` beyond [`MAX_VALUE`] or [`Slot::MAX`]. `Busy` while
     /// [`max_undecided_slots`](crate::Tuning::max_undecided_slots) of the slots started here are undecided.
     pub fn start(&mut self, slot: Slot, value: impl Into<Vec<u8>>) -> Result<(), RequestError> {
-        let (core, value) = (self.node.raw.core(), value.into());
+        let core = self.node.raw.core();
+        let value = value.into();
         if value.len() > MAX_VALUE || slot > Slot::MAX {
             return Err(RequestError::TooLarge);
         }

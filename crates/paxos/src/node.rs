@@ -89,7 +89,8 @@ impl<S: Storage, C> Node<S, C> {
     /// If `config` is invalid, the storage fails, or it does not fit `config` or `applied`.
     pub fn open(config: Config, mut storage: S, applied: u64) -> Result<Self, Error> {
         let raw = RawNode::open(config, storage.load()?, applied)?;
-        let (opened_at, suspended) = (Instant::now(), SuspendedTime::default());
+        let opened_at = Instant::now();
+        let suspended = SuspendedTime::default();
         Ok(Self { raw, storage, opened_at, suspended, check_at: Time::ZERO })
     }
 

@@ -193,7 +193,8 @@ impl<C> RawNode<C> {
     /// See [`Node::force_membership`](crate::Node::force_membership).
     #[must_use]
     pub fn force_membership(&mut self) -> bool {
-        let (core, applied) = (self.core(), self.delivery.applied);
+        let core = self.core();
+        let applied = self.delivery.applied;
         // Another batch in the slot of `applied` would reuse the indexes of applied commands.
         let slot = slot_of(applied);
         let has_slot =
@@ -380,7 +381,8 @@ impl<C> RawNode<C> {
     }
 
     fn on_message(&mut self, now: Time, message: Message) {
-        let (from, me) = (message.from(), self.config().me);
+        let from = message.from();
+        let me = self.config().me;
         if message.to() != me || from == me || !self.is_started {
             return;
         }
@@ -407,7 +409,8 @@ impl<C> RawNode<C> {
             self.submit_requests(now);
             self.submit_compaction(turn_start);
             self.collect_effects(now);
-            let (saved, durable) = (self.paxos.saved_lsn(), self.paxos.durable_lsn());
+            let saved = self.paxos.saved_lsn();
+            let durable = self.paxos.durable_lsn();
             if let Some(request) = self.submitted.pop_front() {
                 let unused_id = self.next_id().seq;
                 self.paxos.on_request(now, unused_id, None, request.into());
@@ -458,7 +461,7 @@ impl<C> RawNode<C> {
             }
             Output::Removed => self.fail(Error::Removed),
             Output::FounderDiffers { peer, .. } | Output::Refused(Refusal::Foreign(peer)) => {
-                self.fail(ConfigError::PeerDiffers(peer).into())
+                self.fail(ConfigError::PeerDiffers(peer).into());
             }
             Output::VotesLost | Output::Refused(_) => self.fail(Error::StorageLost),
             Output::Contradiction { slot } => {

@@ -65,8 +65,8 @@ impl Replacement {
         if old.is_none() && !membership.is_retired(self.old) {
             return Err(ChangeError::NoSuchMember(self.old));
         }
-        let (promote, remove) =
-            (MembershipChange::Promote(self.new), MembershipChange::Remove(self.old));
+        let promote = MembershipChange::Promote(self.new);
+        let remove = MembershipChange::Remove(self.old);
         let Some(new) = membership.member(self.new) else { return self.add(membership) };
         if self.new == self.old || new.disk != self.member.disk {
             return Err(ChangeError::IdUsed(self.new));

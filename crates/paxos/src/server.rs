@@ -110,7 +110,8 @@ pub async fn start<C: Send + 'static>(
     applied: u64,
 ) -> Result<(Handle<C>, Events<C>), StartError> {
     config.validate().map_err(Error::Config)?;
-    let (me, addresses) = (config.me, &config.addresses);
+    let me = config.me;
+    let addresses = &config.addresses;
     if let Some(node) = config.members.iter().chain([&me]).find(|it| !addresses.contains_key(it)) {
         return Err(StartError::NoAddress(*node));
     }
@@ -427,11 +428,11 @@ impl<S: Storage, C> Driver<S, C> {
                         }
                     },
                     Input::Request(Request::Propose(command), client) => {
-                        self.node.propose(command, client)
+                        self.node.propose(command, client);
                     }
                     Input::Request(Request::Read, client) => self.node.read(client),
                     Input::Request(Request::Change(expected, change), client) => {
-                        self.node.change_membership(expected, change, client)
+                        self.node.change_membership(expected, change, client);
                     }
                     Input::Resign => {
                         let core = self.node.raw.core();
@@ -444,7 +445,7 @@ impl<S: Storage, C> Driver<S, C> {
                     }
                     Input::Compact(index) => self.node.compact(index),
                     Input::SendSnapshot(to, index, data) => {
-                        self.node.send_snapshot(to, index, data)
+                        self.node.send_snapshot(to, index, data);
                     }
                     Input::SnapshotInstalled(index) => self.node.snapshot_installed(index),
                     Input::TransferLeadership(to) => self.node.transfer_leadership(to),

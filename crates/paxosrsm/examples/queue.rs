@@ -68,6 +68,6 @@ pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
 }
 
 fn main() -> anyhow::Result<()> {
-    let args = Vec::from_iter(std::env::args().skip(1));
-    run(&Vec::from_iter(args.iter().map(String::as_str)))
+    let args: Vec<_> = std::env::args().skip(1).collect();
+    run(&args.iter().map(String::as_str).collect::<Vec<_>>())
 }

@@ -146,7 +146,8 @@ pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
     let [id, dir, http, members] = *args else {
         anyhow::bail!("usage: web ID DIR HTTP_ADDR MEMBERS")
     };
-    let (id, members): (_, NodeAddrs) = (id.parse()?, members.parse()?);
+    let id = id.parse()?;
+    let members: NodeAddrs = members.parse()?;
     let is_joining = members.0.len() > 1;
     let listener = tokio::net::TcpListener::bind(http).await?;
     let builder = Server::builder(id, members).data(dir).join(is_joining);
@@ -181,6 +182,6 @@ pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
 }
 
 fn main() -> anyhow::Result<()> {
-    let args = Vec::from_iter(std::env::args().skip(1));
-    run(&Vec::from_iter(args.iter().map(String::as_str)))
+    let args: Vec<_> = std::env::args().skip(1).collect();
+    run(&args.iter().map(String::as_str).collect::<Vec<_>>())
 }

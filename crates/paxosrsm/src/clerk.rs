@@ -218,7 +218,8 @@ impl Clerk {
     pub fn submit(&mut self, command: &impl Codec) -> Attempt {
         self.seq.0 += 1;
         // Without a session the id is a placeholder, which `rewrite_header` replaces.
-        let (client, seq) = (self.client.unwrap_or_default(), self.seq);
+        let client = self.client.unwrap_or_default();
+        let seq = self.seq;
         let header = Command::Execute { client, seq, command: () };
         self.start(RequestKind::Session, encode(&header, command))
     }
@@ -248,7 +249,8 @@ impl Clerk {
     }
 
     fn start(&mut self, kind: RequestKind, bytes: Bytes) -> Attempt {
-        (self.kind, self.bytes) = (kind, bytes);
+        self.kind = kind;
+        self.bytes = bytes;
         self.may_have_applied = false;
         self.backoff = Backoff::default();
         self.attempt(Duration::ZERO)
@@ -259,11 +261,13 @@ impl Clerk {
     }
 
     fn attempt(&self, delay: Duration) -> Attempt {
-        let bytes = match self.is_registering() {
-            true => Command::<Raw>::Register { nonce: self.nonce }.to_bytes(),
-            false => self.bytes.clone(),
+        let bytes = if self.is_registering() {
+            Command::<Raw>::Register { nonce: self.nonce }.to_bytes()
+        } else {
+            self.bytes.clone()
         };
-        let (is_command, membership) = (self.kind != RequestKind::Query, Some(self.membership));
+        let is_command = self.kind != RequestKind::Query;
+        let membership = Some(self.membership);
         let request = ClientRequest { is_command, bytes, membership };
         Attempt { to: self.leader_hint(), delay, request }
     }
@@ -271,7 +275,8 @@ impl Clerk {
     /// Updates the client id and sequence number in the encoded command.
     fn rewrite_header(&mut self) {
         if let Some(Command::Execute { command, .. }) = Command::<Raw>::decode(&self.bytes) {
-            let (client, seq) = (self.client.unwrap_or_default(), self.seq);
+            let client = self.client.unwrap_or_default();
+            let seq = self.seq;
             self.bytes = Command::Execute { client, seq, command }.to_bytes();
         }
     }
@@ -357,7 +362,8 @@ impl Clerk {
             return None;
         }
         let current = self.leader_hint();
-        (self.servers, self.membership) = (members.addrs.keys().copied().collect(), members.number);
+        self.servers = members.addrs.keys().copied().collect();
+        self.membership = members.number;
         self.server_index =
             self.index_of(current).unwrap_or(self.server_index % self.servers.len());
         Some(self.attempt(Duration::ZERO))
@@ -388,9 +394,10 @@ impl Clerk {
             }
             Some(Response::Expired) => {
                 self.client = None;
-                match self.may_have_applied {
-                    true => self.finish(NextStep::OutcomeUnknown),
-                    false => NextStep::Retry(self.attempt(Duration::ZERO)),
+                if self.may_have_applied {
+                    self.finish(NextStep::OutcomeUnknown)
+                } else {
+                    NextStep::Retry(self.attempt(Duration::ZERO))
                 }
             }
             _ => self.fail(RequestError::Malformed),

@@ -96,7 +96,7 @@ impl Connections<()> {
             is_retry = true;
             match &self.directory {
                 Some(directory) => {
-                    attempt = clerk.set_members(&directory.newest.borrow()).unwrap_or(attempt)
+                    attempt = clerk.set_members(&directory.newest.borrow()).unwrap_or(attempt);
                 }
                 None => attempt.request.membership = None,
             }
@@ -158,7 +158,8 @@ pub struct Connections<V> {
 
 impl<V> Clone for Connections<V> {
     fn clone(&self) -> Self {
-        let (peers, servers) = (self.peers.clone(), self.servers.clone());
+        let peers = self.peers.clone();
+        let servers = self.servers.clone();
         let directory = self.directory.clone();
         Self { peers, group: self.group, servers, directory, service: PhantomData }
     }
@@ -180,7 +181,8 @@ impl<V: StateMachine> Connections<V> {
         addrs: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
-        let (servers, given) = (addrs.keys().copied().collect(), addrs.clone());
+        let servers = addrs.keys().copied().collect();
+        let given = addrs.clone();
         let service = V::SERVICE.to_owned();
         let call_timeout = |_: &ServiceRequest| ATTEMPT_TIMEOUT;
         let config =

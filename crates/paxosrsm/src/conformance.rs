@@ -19,7 +19,7 @@ pub fn service<S: crate::Service>(
     commands: impl IntoIterator<Item = S::Command>,
     queries: &[S::Query],
 ) {
-    let commands = Vec::from_iter(commands.into_iter().map(Command::Idempotent));
+    let commands: Vec<_> = commands.into_iter().map(Command::Idempotent).collect();
     state_machine(|| Sessions::new(initial()), &commands, queries);
 }
 
@@ -44,7 +44,9 @@ pub fn state_machine<M: StateMachine>(
 ) {
     let commands = &commands.iter().map(Codec::to_bytes).collect::<Vec<_>>();
     commands.iter().for_each(assert_canonical_encoding::<M::Command>);
-    queries.iter().for_each(|query| assert_canonical_encoding::<M::Query>(&query.to_bytes()));
+    for query in queries {
+        assert_canonical_encoding::<M::Query>(&query.to_bytes());
+    }
     equal_commands_give_equal_snapshots(&initial, commands);
     restored_machine_behaves_like_original(&initial, commands, queries);
     queries_do_not_change_state(&initial, commands, queries);
@@ -85,10 +87,12 @@ fn equal_commands_give_equal_snapshots<M: StateMachine>(
     initial: &impl Fn() -> M,
     commands: &[Bytes],
 ) {
-    let (mut first, mut second) = (initial(), initial());
+    let mut first = initial();
+    let mut second = initial();
     for command in commands {
         let command = std::slice::from_ref(command);
-        let (expected, actual) = (apply_all(&mut first, command), apply_all(&mut second, command));
+        let expected = apply_all(&mut first, command);
+        let actual = apply_all(&mut second, command);
         assert_eq!(expected, actual, "equal states gave different responses");
         assert_canonical_encoding::<M::Response>(&expected[0]);
     }
@@ -141,7 +145,8 @@ fn queries_do_not_change_state<M: StateMachine>(
     commands: &[Bytes],
     queries: &[M::Query],
 ) {
-    let (mut queried, mut control) = (initial(), initial());
+    let mut queried = initial();
+    let mut control = initial();
     for command in commands {
         let command = std::slice::from_ref(command);
         query_all(&queried, queries);
@@ -158,7 +163,8 @@ fn snapshot_ignores_later_commands<M: StateMachine>(initial: &impl Fn() -> M, co
     let (before, after) = commands.split_at(commands.len() / 2);
     let mut machine = initial();
     apply_all(&mut machine, before);
-    let (eager, lazy) = (machine.snapshot(), machine.snapshot());
+    let eager = machine.snapshot();
+    let lazy = machine.snapshot();
     let eager = eager.into_bytes();
     apply_all(&mut machine, after);
     assert_same_snapshot(&lazy.into_bytes(), &eager, "later commands changed a snapshot");

@@ -150,11 +150,11 @@ impl<C: Consensus> Replica<C> {
                 if request.is_command && self.consensus.reachable_leader().is_none() {
                     return fx.reply_immediately(responder, RequestError::NotLeader(None));
                 }
-                self.forward(leader, responder, request, fx)
+                self.forward(leader, responder, request, fx);
             }
             leader => {
                 let hint = leader.filter(|leader| *leader != self.config.me);
-                fx.reply_immediately(responder, RequestError::NotLeader(hint))
+                fx.reply_immediately(responder, RequestError::NotLeader(hint));
             }
         }
     }
@@ -220,45 +220,48 @@ impl<C: Consensus> Replica<C> {
     fn on_output(&mut self, now: Time, output: consensus::Output, fx: &mut Effects<Self>) {
         match output {
             consensus::Output::Committed { index, commands, responders } => {
-                self.on_committed(now, (index, commands), responders, fx)
+                self.on_committed(now, (index, commands), responders, fx);
             }
             consensus::Output::ReadReady { responder, query } => {
-                match self.local_reads.end_confirmation(&responder) {
-                    true => fx.reply_immediately(responder, ReadIndex(self.delivered)),
-                    false => self.on_read_ready(now, responder, query, fx),
+                if self.local_reads.end_confirmation(&responder) {
+                    fx.reply_immediately(responder, ReadIndex(self.delivered));
+                } else {
+                    self.on_read_ready(now, responder, query, fx);
                 }
             }
             consensus::Output::Failed { responder, error } => {
                 self.space.proposed_bytes = 0;
                 self.local_reads.end_confirmation(&responder);
-                fx.reply_immediately(responder, error)
+                fx.reply_immediately(responder, error);
             }
             consensus::Output::NeedSnapshot { from, upto } => {
-                self.on_need_snapshot(now, from, upto, fx)
+                self.on_need_snapshot(now, from, upto, fx);
             }
             consensus::Output::Changed { responder, membership } => {
-                fx.reply(responder, membership.into())
+                fx.reply(responder, membership.into());
             }
             consensus::Output::Membership { membership, addresses } => {
                 self.members = Some(Members::new(&membership, &addresses));
                 fx.output_immediately(Output::Notice(Level::INFO, format!("has {membership}")));
-                fx.output_immediately(Output::Membership { membership, addresses })
+                fx.output_immediately(Output::Membership { membership, addresses });
             }
             consensus::Output::Stopped(reason) => self.stop(reason, fx),
             consensus::Output::Notice(level, text) => {
-                fx.output_immediately(Output::Notice(level, text))
+                fx.output_immediately(Output::Notice(level, text));
             }
         }
     }
 
     /// Applies the next committed command, and replies if its client has sent it to this replica.
     fn apply(&mut self, fx: &mut Effects<Self>) {
-        let (index, entry) = (self.applied, &mut self.backlog.entries[0]);
+        let index = self.applied;
+        let entry = &mut self.backlog.entries[0];
         if let Some(command) = entry.commands.get(entry.position) {
             // `applied_hash` belongs to the index `applied`, so it changes only at the end of the entry.
             let hash = entry.hash.get_or_insert(self.applied_hash);
             *hash = fingerprint(*hash, command);
-            let (responder, out) = (entry.responders.next(), &mut self.actions);
+            let responder = entry.responders.next();
+            let out = &mut self.actions;
             match self.application.apply(responder, command, hash, self.has_subscriber, out) {
                 Ok(None) => {}
                 Ok(Some(response)) => {
@@ -279,7 +282,8 @@ impl<C: Consensus> Replica<C> {
     }
 
     fn on_entry_applied(&mut self, entry: Entry, fx: &mut Effects<Self>) {
-        let (index, Entry { commands, hash, bytes, .. }) = (self.applied, entry);
+        let index = self.applied;
+        let Entry { commands, hash, bytes, .. } = entry;
         self.backlog.bytes -= bytes;
         self.applied = index.next();
         self.applied_hash = hash.unwrap_or(self.applied_hash);
@@ -402,18 +406,18 @@ impl<C: Consensus> Replica<C> {
     ) {
         match request {
             Request::Consensus(request) => {
-                self.step_consensus(now, Input::Request { responder, request }, fx)
+                self.step_consensus(now, Input::Request { responder, request }, fx);
             }
             Request::Client(request) => self.on_client_request(now, responder, (None, request), fx),
             Request::Unvalidated(caller, request) => {
-                self.on_client_request(now, responder, (Some(caller), request), fx)
+                self.on_client_request(now, responder, (Some(caller), request), fx);
             }
             Request::LocalRead(query, consistency) => {
-                self.on_local_read(now, responder, (query, consistency), fx)
+                self.on_local_read(now, responder, (query, consistency), fx);
             }
             Request::GetReadIndex(_) => self.on_get_read_index(now, responder, fx),
             Request::ChangeMembership { expected, change } => {
-                self.change_membership(now, responder, (expected, change), fx)
+                self.change_membership(now, responder, (expected, change), fx);
             }
             Request::Chunk(request) => self.on_chunk_request(responder, request, fx),
             Request::SnapshotDamaged(upto) => {
@@ -484,10 +488,10 @@ impl<C: Consensus> Replica<C> {
         match peer_reply.split() {
             (sender, reply) if self.local_reads.is_asking(sender.call()) => {
                 let index = if let Reply::ReadIndex(index) = reply { Some(index) } else { None };
-                self.on_read_index(now, index, fx)
+                self.on_read_index(now, index, fx);
             }
             (sender, Reply::Consensus(reply)) => {
-                self.step_consensus(now, Input::Reply(sender.map(|()| reply)), fx)
+                self.step_consensus(now, Input::Reply(sender.map(|()| reply)), fx);
             }
             (sender, Reply::Chunk(chunk)) => self.on_chunk(now, sender.call(), chunk, fx),
             // The peer is busy but still has the snapshot, so the download only pauses.
@@ -533,7 +537,7 @@ impl<C: Consensus> Core for Replica<C> {
             }
             Input::DiskHealthy(healthy) => {
                 self.is_disk_stalled = !healthy;
-                self.step_consensus(now, Input::DiskHealthy(healthy), fx)
+                self.step_consensus(now, Input::DiskHealthy(healthy), fx);
             }
             Input::Wake => {
                 self.snapshots.paused_until.take_if(|until| *until <= now);

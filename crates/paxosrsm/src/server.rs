@@ -209,7 +209,10 @@ pub(crate) async fn start<E: ConsensusEngine>(
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let Options { config, members, network, listen, peer_service, mut parent, clock, .. } = options;
     let GroupSetup { engine, storage: first, .. } = groups.first().ok_or(OpenError::Removed)?;
-    let (me, mut addrs, seed, log) = (config.me, members.0, first.seed, first.wal.clone());
+    let me = config.me;
+    let mut addrs = members.0;
+    let seed = first.seed;
+    let log = first.wal.clone();
     let file = Arc::clone(&first.cluster);
     if parent.is_none() && file.id().is_none() && engine.is_joining() {
         let others = addrs.clone().into_iter().filter(|(node, _)| *node != me);
@@ -239,14 +242,18 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let (running, mut all_stopped) = mpsc::channel(1);
     let host = Host::<E> { me, config, network, addrs, connections, book, running };
 
-    let (mut replicas, mut tasks, mut monitored) = (Vec::new(), Vec::new(), Vec::new());
+    let mut replicas = Vec::new();
+    let mut tasks = Vec::new();
+    let mut monitored = Vec::new();
     let mut starting = Vec::new();
     for GroupSetup { engine, storage, restored } in groups {
-        let (wal, quota_bytes) = (storage.wal.clone(), storage.quota_bytes);
+        let wal = storage.wal.clone();
+        let quota_bytes = storage.quota_bytes;
         let is_joining = engine.is_joining();
         let RecoveredReplica { replica, is_member, driver, worker } =
             host.recover(engine, storage, restored)?;
-        let (handle, membership) = (replica.handle.clone(), replica.membership.clone());
+        let handle = replica.handle.clone();
+        let membership = replica.membership.clone();
         monitored.extend(wal.map(|wal| (handle.clone(), wal, quota_bytes)));
         starting.push(StartingReplica { handle, membership, is_member, is_joining });
         tasks.push((driver, worker));
@@ -258,7 +265,9 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let server = Server::new(identity).budget(budget.budget.clone());
     let server = server.mount_per_class(peer_service, serve_peers::<E>(&handles, budget.clone()));
     let mut node = clients::mount::<E>(server, interface, &handles, log, budget).start(listener);
-    handles.values().for_each(|handle| spawn_timers::<E>(&mut node, handle, clock.clone()));
+    for handle in handles.values() {
+        spawn_timers::<E>(&mut node, handle, clock.clone());
+    }
     node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
     let Host { network, book, .. } = host;
     let startup = Startup { network, book, file, parent, replicas: starting };
@@ -310,19 +319,23 @@ impl<E: ConsensusEngine> Host<E> {
         let consensus =
             engine.recover(seed, restored.applied, records).map_err(OpenError::Recovery)?;
         let is_member = consensus.membership().is_some();
-        let (decoder, executor) = (restored.machine.decoder(), storage.snapshot_executor);
+        let decoder = restored.machine.decoder();
+        let executor = storage.snapshot_executor;
         let has_threads = matches!(executor, SnapshotExecutor::Thread);
         let core = Replica::with_application(self.config.clone(), consensus, restored)
             .with_stopwatch(Instant::now());
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
-        let (stream, store) = (StreamId(group.0), Arc::clone(&snapshots));
-        let (me, (membership_tx, membership)) = (self.me, watch::channel(None));
+        let stream = StreamId(group.0);
+        let store = Arc::clone(&snapshots);
+        let me = self.me;
+        let (membership_tx, membership) = watch::channel(None);
         let worker = SnapshotWorker { stream, snapshots, executor, decoder, me, membership };
         let membership = membership_tx.subscribe();
         let (jobs, worker) = worker.start(handle.clone());
         let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
         let (stop_tx, mut stop_rx) = mpsc::channel(1);
-        let (book, publisher) = (Arc::clone(&self.book), Publisher::default());
+        let book = Arc::clone(&self.book);
+        let publisher = Publisher::default();
         let publications = publisher.publications();
         let on_output = move |output: Output| match output {
             // Dropping is safe: the scheduler repeats its notifications.
@@ -336,14 +349,16 @@ impl<E: ConsensusEngine> Host<E> {
             Output::Job(job) => jobs.submit(job),
             Output::Leader(leader) => _ = publisher.leader.send_replace(leader),
             Output::Executed { index, command, response } => {
-                publisher.publish(index, Cause::Command { command, response })
+                publisher.publish(index, Cause::Command { command, response });
             }
             Output::SnapshotInstalled(upto) => publisher.publish(Slot(upto.0 - 1), Cause::Snapshot),
             Output::Applied { .. } => {}
         };
         let transport = ReplicaTransport::<E> { group, connections: self.connections.clone() };
         let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
-        let (book, file, running) = (self.book.clone(), cluster.clone(), self.running.clone());
+        let book = self.book.clone();
+        let file = cluster.clone();
+        let running = self.running.clone();
         let driver = Box::pin(async move {
             let _running = running;
             let result = tokio::select! {
@@ -353,7 +368,7 @@ impl<E: ConsensusEngine> Host<E> {
             };
             // The program may not be waiting for the node.
             result.inspect_err(|error| {
-                log_notice(group, Level::ERROR, &format!("has stopped: {error}"))
+                log_notice(group, Level::ERROR, &format!("has stopped: {error}"));
             })
         });
         let worker = Box::pin(async move {
@@ -362,7 +377,8 @@ impl<E: ConsensusEngine> Host<E> {
             let discard = move || discard_if_removed(group, &cluster, &wal, &store);
             if has_threads { tokio::task::spawn_blocking(discard).await? } else { discard() }
         });
-        let (identity, network) = (self.book.identity.clone(), Arc::clone(&self.network));
+        let identity = self.book.identity.clone();
+        let network = Arc::clone(&self.network);
         let replica = RunningReplica {
             group,
             handle,

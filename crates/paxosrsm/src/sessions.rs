@@ -331,7 +331,7 @@ impl<S: Service> StateMachine for Sessions<S> {
         }
         table.extend_from_slice(&(self.sessions.len() as u64).to_le_bytes());
         let mut response = Vec::new();
-        for (client, session) in self.sessions.iter() {
+        for (client, session) in &self.sessions {
             client.write(&mut table);
             table.extend_from_slice(&session.seq.0.to_le_bytes());
             response.clear();

@@ -74,7 +74,8 @@ impl SingleNode {
                         continue;
                     }
                     if index != node.next {
-                        let (next, index) = (node.next.0, index.0);
+                        let next = node.next.0;
+                        let index = index.0;
                         return Err(format!(
                             "command {next} is missing: the log continues at {index}"
                         ));
@@ -86,7 +87,8 @@ impl SingleNode {
             }
         }
         if node.floor > applied {
-            let (floor, applied) = (node.floor.0, applied.0);
+            let floor = node.floor.0;
+            let applied = applied.0;
             return Err(format!(
                 "the log starts at command {floor}, but the newest intact snapshot ends at \
                  {applied}"
@@ -106,7 +108,8 @@ impl SingleNode {
         while self.committed < upto
             && let Some((command, responder)) = self.pending.pop_front()
         {
-            let (commands, responders) = (vec![command], Vec::from_iter(responder));
+            let commands = vec![command];
+            let responders = Vec::from_iter(responder);
             fx.output_immediately(Output::Committed {
                 index: self.committed,
                 commands,
@@ -151,7 +154,9 @@ impl Consensus for SingleNode {
 
     fn status(&self) -> Status {
         let Self { me, committed, floor, .. } = *self;
-        let (role, leader, membership) = (Role::Leader, Some(me), self.membership().cloned());
+        let role = Role::Leader;
+        let leader = Some(me);
+        let membership = self.membership().cloned();
         Status { role, leader, membership, committed, floor, ..Status::default() }
     }
 
@@ -172,7 +177,8 @@ impl Core for SingleNode {
             Input::Reply(durable) => self.commit(*durable.reply(), fx),
             Input::Wake if !self.has_started => {
                 self.has_started = true;
-                let (membership, addresses) = (Arc::clone(&self.membership), Default::default());
+                let membership = Arc::clone(&self.membership);
+                let addresses = Default::default();
                 fx.output_immediately(Output::Membership { membership, addresses });
                 self.commit(self.next, fx);
             }

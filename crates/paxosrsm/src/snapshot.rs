@@ -35,7 +35,8 @@ pub(crate) fn payload(applied_hash: u64, machine: LazySnapshot) -> LazySnapshot 
 /// Builds the file of a [`Job::Save`] in memory, for tests and simulations.
 #[must_use]
 pub fn to_file(upto: Slot, payload: LazySnapshot) -> Bytes {
-    let (mut file, id) = (Vec::new(), SnapshotId { stream: StreamId(0), index: upto.0 });
+    let mut file = Vec::new();
+    let id = SnapshotId { stream: StreamId(0), index: upto.0 };
     id.header().write(&mut file, payload.into_payload()).expect("writing to memory succeeds");
     file.into()
 }

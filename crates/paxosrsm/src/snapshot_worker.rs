@@ -94,7 +94,8 @@ impl SnapshotWorker {
     }
 
     fn run(&self, job: Job) -> io::Result<Option<JobResult>> {
-        let (store, group) = (&self.snapshots, self.stream.0);
+        let store = &self.snapshots;
+        let group = self.stream.0;
         let id = |upto: Slot| SnapshotId { stream: self.stream, index: upto.0 };
         let log = |action: &'static str, upto: Slot| {
             move |error: &io::Error| {

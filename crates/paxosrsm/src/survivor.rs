@@ -92,12 +92,16 @@ impl<M: StateMachine> Survivor<M> {
     ) -> Result<(Self, bool), SurvivorError> {
         let newest = storage.snapshots.newest(StreamId(storage.group.0), Restored::read);
         let newest = newest.map_err(OpenError::Snapshots)?;
-        newest.skipped.iter().for_each(|error| tracing::warn!("skipped a snapshot: {error}"));
+        for error in &newest.skipped {
+            tracing::warn!("skipped a snapshot: {error}");
+        }
         let mut state = match newest.snapshot {
             Some((_, state)) => state.ok_or(OpenError::ForeignSnapshot)?,
             None => Restored::initial(initial),
         };
-        let (mut membership, mut addresses, mut is_older_copy) = (None, BTreeMap::new(), false);
+        let mut membership = None;
+        let mut addresses = BTreeMap::new();
+        let mut is_older_copy = false;
         let records = (storage.recovered.0, std::mem::take(&mut storage.recovered.1));
         let replayed = record::replay(records, |records| {
             agreement::recover(records.filter_map(|(_, record)| {
@@ -170,7 +174,8 @@ impl<M: StateMachine> Survivor<M> {
         self.state.applied_hash =
             fingerprint(self.state.applied_hash, &forced.number.to_le_bytes());
         self.append(&NodeRecord::Membership(Arc::new(forced)))?;
-        let (stream, floor) = (StreamId(self.storage.group.0), self.log_end.next());
+        let stream = StreamId(self.storage.group.0);
+        let floor = self.log_end.next();
         let id = SnapshotId { stream, index: floor.0 };
         self.storage.snapshots.save(&id, self.state.to_payload().into_payload())?;
         let checkpoint = Record::Checkpoint { promised: self.promised, floor, committed: floor };

@@ -167,7 +167,8 @@ impl Clerk {
             (Some(Operation::Get(key)), _) => Request::Get(Get { key: key.clone() }),
             (Some(Operation::Command(command)), Some(session)) => {
                 self.is_submitting = true;
-                let (seq, command) = (self.seq, command.clone());
+                let seq = self.seq;
+                let command = command.clone();
                 Request::Submit(Submit { session, seq, command })
             }
             (Some(Operation::Command(_)) | None, _) => {

@@ -157,7 +157,9 @@ impl Connections {
     /// Learns the addresses in `view`. If a late reply brings an old address back, the next failed
     /// call fetches the view again.
     fn update_addresses(&self, view: &View) {
-        view.servers().for_each(|server| self.add_server(server));
+        for server in view.servers() {
+            self.add_server(server);
+        }
     }
 }
 

@@ -139,7 +139,8 @@ impl Replica {
     #[must_use]
     pub fn digest(&self) -> Digest {
         let (last, _) = self.positions();
-        let (view, is_complete) = (self.view.number, self.state.is_complete());
+        let view = self.view.number;
+        let is_complete = self.state.is_complete();
         Digest { view, last, is_complete, state: self.state.digest() }
     }
 
@@ -168,10 +169,10 @@ impl Replica {
                 };
                 match not_primary_as_of {
                     Some(number) => {
-                        fx.reply_immediately(responder, EarlyRejection::NotPrimary(number))
+                        fx.reply_immediately(responder, EarlyRejection::NotPrimary(number));
                     }
                     None if self.is_disk_stalled => {
-                        fx.reply_immediately(responder, EarlyRejection::Busy)
+                        fx.reply_immediately(responder, EarlyRejection::Busy);
                     }
                     None => self.on_client_request(now, responder, request, fx),
                 }
@@ -210,7 +211,7 @@ impl Replica {
             },
             Reply::Forward(result) => self.on_forward_reply(now, call, result, fx),
             Reply::Client(_) | Reply::Status(_) | Reply::Digest(_) => {
-                ignore(Ignored::StaleReply, fx)
+                ignore(Ignored::StaleReply, fx);
             }
         }
     }

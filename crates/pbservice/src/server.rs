@@ -172,7 +172,8 @@ fn output_handler(
     backups: BackupConnections,
     superseded: mpsc::Sender<Member>,
 ) -> impl FnMut(Output) + Send {
-    let (mut addresses, mut last_rejection) = (AddressBook::default(), None);
+    let mut addresses = AddressBook::default();
+    let mut last_rejection = None;
     move |output| match output {
         Output::ViewAdopted(view) => {
             tracing::info!(%view, "view changed");
@@ -230,7 +231,8 @@ impl ReplicaTransport {
         let view_service =
             viewservice::connect(Arc::clone(&network), identity.clone(), view_addr, seed);
         let service = PEER_SERVICE.to_owned();
-        let (addrs, limits) = (BTreeMap::new(), ConnectionLimits::PEER);
+        let addrs = BTreeMap::new();
+        let limits = ConnectionLimits::PEER;
         let backup = Peers::new(
             network,
             PeersConfig { identity, service, addrs, limits, call_timeout, seed },

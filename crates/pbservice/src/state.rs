@@ -306,7 +306,8 @@ impl State {
 
     /// Returns about `max_bytes` of pairs starting at `from`, and the next key.
     fn pairs_from(&self, from: &Bytes, max_bytes: usize) -> (Vec<(Bytes, Bytes)>, Option<Bytes>) {
-        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        let mut pairs = Vec::new();
+        let mut bytes = 0;
         let remaining = self.values.range::<Bytes, _>((Bound::Included(from), Bound::Unbounded));
         for (key, value) in remaining {
             if bytes >= max_bytes {

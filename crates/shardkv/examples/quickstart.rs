@@ -33,7 +33,8 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for gid in [1_u16, 2] {
         let storage =
             NodeStorage { group: Gid(u32::from(gid)), ..NodeStorage::in_memory(u64::from(gid)) };
-        let (builder, master) = (builder(10 * gid).storage(storage), address(1));
+        let builder = builder(10 * gid).storage(storage);
+        let master = address(1);
         nodes.insert(gid, shardkv::server::open(builder, master).await?);
     }
     let mut admin = shardmaster::Client::new(connections.master().clone(), SEED);

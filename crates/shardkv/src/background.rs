@@ -67,7 +67,8 @@ impl ReplicaContext {
     }
 
     async fn send(&self, request: MigratorRequest) -> Option<MigratorReply> {
-        let (environment, timeout) = (self.client.environment(), self.timeout());
+        let environment = self.client.environment();
+        let timeout = self.timeout();
         Some(match request {
             MigratorRequest::Leadership => {
                 let members = self.replica.leadership().await;

@@ -140,7 +140,8 @@ impl Clerk {
             pending.may_have_applied = true;
             pending.request.on_unknown_outcome();
         }
-        let (router, search) = (&mut self.router, &mut pending.search);
+        let router = &mut self.router;
+        let search = &mut pending.search;
         let next = match result {
             Done(bytes, leader) => {
                 router.on_reply(search, leader);
@@ -225,7 +226,8 @@ impl Clerk {
         let Some(bytes) = self.next_attempt(pending) else {
             return self.refuse(pending, RefusalReason::TooLarge);
         };
-        let (Search { gid, to, .. }, is_command) = (&pending.search, pending.request.is_command());
+        let Search { gid, to, .. } = &pending.search;
+        let is_command = pending.request.is_command();
         Step::Send(Attempt { gid: *gid, to: *to, delay, bytes, is_command, membership })
     }
 
@@ -235,7 +237,8 @@ impl Clerk {
         let Some(RequestId { client, .. }) = pending.needs_room else {
             return pending.request.next_attempt(&self.open);
         };
-        let (closed, shards) = (self.open.closed(client), self.router.shards_of(&pending.search));
+        let closed = self.open.closed(client);
+        let shards = self.router.shards_of(&pending.search);
         Some(Command::Close(CloseRequest { client, closed, shards }).to_bytes())
     }
 

@@ -118,7 +118,8 @@ impl Connections {
         timeout: Duration,
     ) -> Result<JoiningGroup, Error> {
         let members = addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect();
-        let (group, mut retries) = (self.group_at(gid, addrs), Retries::new(timeout));
+        let group = self.group_at(gid, addrs);
+        let mut retries = Retries::new(timeout);
         for node in group.servers().iter().cycle() {
             match group.members(*node).await {
                 Ok(known) => return Ok(JoiningGroup { members, identity: known.identity }),

@@ -212,8 +212,9 @@ impl<A: Attachment> Group<A> {
         let owned = self.owned.get_mut(&shard).filter(|owned| owned.phase.is_serving());
         let Some(OwnedShard { shard, .. }) = owned else { return Err(self.hints(shard)) };
         let history_bytes = |shard: &Shard<A>| shard.table.history().map_or(0, History::bytes);
-        let (version, bytes, history) =
-            (shard.last_version(), shard.table.bytes(), history_bytes(shard));
+        let version = shard.last_version();
+        let bytes = shard.table.bytes();
+        let history = history_bytes(shard);
         let result = update(shard);
         if shard.table.last_deletion() > version {
             self.freed_bytes += bytes.saturating_sub(shard.table.bytes()) as u64;

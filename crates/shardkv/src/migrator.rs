@@ -212,7 +212,7 @@ impl Task for Migrator {
         let mut requests = Requests::new();
         match input {
             Input::Wake => {
-                self.send(Purpose::Leadership, MigratorRequest::Leadership, &mut requests)
+                self.send(Purpose::Leadership, MigratorRequest::Leadership, &mut requests);
             }
             Input::Reply(id, reply) => requests = self.on_reply(now, id, reply),
         }
@@ -242,7 +242,8 @@ impl Migrator {
     /// changed.
     pub fn set_members(&mut self, members: Members) {
         if members != self.members {
-            (self.members, self.reported) = (members, None);
+            self.members = members;
+            self.reported = None;
         }
     }
 
@@ -309,14 +310,14 @@ impl Migrator {
             }
             (Purpose::LatestConfig, MigratorReply::LatestConfig(map)) => self.on_latest_config(map),
             (Purpose::NextConfig(..), MigratorReply::Outdated(config)) => {
-                self.on_outdated(config, &mut requests)
+                self.on_outdated(config, &mut requests);
             }
             (Purpose::StopIfBehind, MigratorReply::Timeout) => self.outdated_by = ConfigNum(0),
             (Purpose::Reconfigure | Purpose::FreeDropped(_) | Purpose::GiveUp(_), _) => {
-                self.poll_now(now)
+                self.poll_now(now);
             }
             (Purpose::Pull(pull_id, step), reply) => {
-                self.on_pull_reply(now, pull_id, step, reply, &mut requests)
+                self.on_pull_reply(now, pull_id, step, reply, &mut requests);
             }
             // Report again soon: old owners and operators wait for this.
             (Purpose::Report, MigratorReply::Timeout) => self.reported = None,
@@ -413,8 +414,10 @@ impl Migrator {
             self.reported = Some(installed);
             self.next_report = now.plus(REPORT_INTERVAL);
             let load = self.update_rates(now, migrations.op_counts);
-            let (members, expired) = (self.members.clone(), migrations.expired);
-            let (gid, adopted) = (self.gid, migrations.config);
+            let members = self.members.clone();
+            let expired = migrations.expired;
+            let gid = self.gid;
+            let adopted = migrations.config;
             let report = GroupReport { gid, members, adopted, installed, expired, load };
             self.send(Purpose::Report, MigratorRequest::Report(report), requests);
         }
@@ -501,7 +504,7 @@ impl Migrator {
                 self.on_installed(now, source, next, should_freeze, requests);
             }
             (PullStep::Freeze, MigratorReply::Response(Response::Ok)) => {
-                self.fetch(source, requests)
+                self.fetch(source, requests);
             }
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::NoSuchShard)) => {
                 self.pulls.swap_remove(&source);
@@ -514,7 +517,8 @@ impl Migrator {
 
     fn fetch(&mut self, source: Source, requests: &mut Requests) {
         let Some(pull) = self.pulls.get(&source) else { return };
-        let (pull_id, from) = (PullId { source, attempt: pull.attempt }, pull.cursor.clone());
+        let pull_id = PullId { source, attempt: pull.attempt };
+        let from = pull.cursor.clone();
         let query = Query::Chunk { shard: source.shard, config: source.config, from };
         let request = MigratorRequest::RemoteQuery(source.gid, pull.members.clone(), query);
         self.send(Purpose::Pull(pull_id, PullStep::Fetch), request, requests);
@@ -532,13 +536,15 @@ impl Migrator {
     fn install_next(&mut self, source: Source, requests: &mut Requests) {
         let Some(pull) = self.pulls.get_mut(&source) else { return };
         let Some(chunk) = pull.prefetched.take() else { return };
-        let (from, next) = (pull.cursor.clone(), chunk.next.clone());
+        let from = pull.cursor.clone();
+        let next = chunk.next.clone();
         if chunk.items.is_empty() && next == from {
             return self.freeze_old_owner(source, requests);
         }
         pull.catch_up_rounds += u32::from(matches!(next, TransferCursor::Changes(..)));
         let should_freeze = chunk.is_caught_up || pull.catch_up_rounds == MAX_CATCH_UP_ROUNDS;
-        (pull.cursor, pull.is_installing) = (next.clone(), true);
+        pull.cursor = next.clone();
+        pull.is_installing = true;
         let pull_id = PullId { source, attempt: pull.attempt };
         let install = Command::Migrator(MigratorCommand::Install {
             shard: source.shard,
@@ -582,7 +588,8 @@ impl Migrator {
             shard: source.shard,
             config: source.config,
         });
-        let (pull_id, members) = (PullId { source, attempt: pull.attempt }, pull.members.clone());
+        let pull_id = PullId { source, attempt: pull.attempt };
+        let members = pull.members.clone();
         let request = MigratorRequest::RemoteCommand(source.gid, members, freeze);
         self.send(Purpose::Pull(pull_id, PullStep::Freeze), request, requests);
     }

@@ -56,7 +56,9 @@ pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
     let builder = builder.parent(net::Parent { service: ShardMaster::NAME, addrs: master.clone() });
     let (mut node, replicas) = paxosrsm::server::open(builder, new_state).await?;
     let first = &replicas[0];
-    let (network, identity, seed) = (first.network.clone(), first.identity.clone(), first.seed);
+    let network = first.network.clone();
+    let identity = first.identity.clone();
+    let seed = first.seed;
     let master = shardmaster::Connections::with_identity(
         Arc::clone(&network),
         identity.clone(),
@@ -70,7 +72,8 @@ pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
     let mut contexts = Vec::new();
     for RunningReplica { group: gid, handle, notifications, seed, .. } in replicas {
         let connections = Connections::from_parts(other_groups.clone(), master.clone());
-        let (client, replica) = (Client::new(connections, seed), Arc::new(Local::<E>(handle)));
+        let client = Client::new(connections, seed);
+        let replica = Arc::new(Local::<E>(handle));
         let context = ReplicaContext::new(gid, client, replica);
         node.tasks.spawn(context.clone().run_migrator());
         contexts.push((context, notifications));

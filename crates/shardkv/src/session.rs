@@ -254,7 +254,7 @@ impl<R: Clone> ShardSessions<R> {
         mut should_keep: impl FnMut(RequestId, &R) -> bool,
     ) {
         let sessions = self.select(|client| expired.contains(client));
-        for client in Vec::from_iter(sessions.map(|(client, _)| client)) {
+        for client in sessions.map(|(client, _)| client).collect::<Vec<_>>() {
             let is_empty = self.update(client, |session| {
                 let records = &mut session.records;
                 records

@@ -159,7 +159,8 @@ impl ChangeTracker {
         if self.since.is_none() {
             return write(table);
         }
-        let (version, old) = (table.last_version(), table.get(key).map(|entry| entry.version));
+        let version = table.last_version();
+        let old = table.get(key).map(|entry| entry.version);
         let result = write(table);
         if table.last_version() > version {
             self.record(key, old, table.last_version(), table.last_deletion() > version);

@@ -225,8 +225,8 @@ impl<A: Attachment> Shard<A> {
             }
             copied += 1;
         }
-        let (deleted, history) =
-            (self.table.last_deletion(), self.table.history().map(History::start));
+        let deleted = self.table.last_deletion();
+        let history = self.table.history().map(History::start);
         if !writer.try_push(0, || TransferItem::LastVersions(self.last_version(), deleted, history))
         {
             return TransferCursor::Attachment(copied);
@@ -281,7 +281,7 @@ impl<A: Attachment> Shard<A> {
                 TransferItem::Change(change) => self.table.install_change(change),
                 TransferItem::Session(item) => self.sessions.install(item),
                 TransferItem::Attachment(item) => {
-                    self.attachment.install(decode(&item).expect("the item is valid"))
+                    self.attachment.install(decode(&item).expect("the item is valid"));
                 }
                 TransferItem::LastVersions(version, deleted, history) => {
                     self.table.install_last_versions(version, deleted);

@@ -33,7 +33,8 @@ pub fn balance(owners: &mut [Gid], groups: &BTreeSet<Gid>) {
         assign(owners, shard, smallest, &mut counts);
     }
     loop {
-        let (smallest, largest) = (smallest_group(&counts), largest_group(&counts));
+        let smallest = smallest_group(&counts);
+        let largest = largest_group(&counts);
         if counts[&largest] <= counts[&smallest] + 1 {
             return;
         }

@@ -195,7 +195,8 @@ impl ShardMap {
         let is_newer =
             members.identity == group.identity && members.is_newer_than(group.membership);
         if is_newer {
-            (group.members, group.membership) = (members.addrs.clone(), members.number);
+            group.members = members.addrs.clone();
+            group.membership = members.number;
         }
         is_newer
     }

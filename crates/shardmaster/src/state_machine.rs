@@ -201,7 +201,8 @@ impl ShardMaster {
         if let Some(gid) = owners.iter().find(|gid| !joining.contains_key(gid)) {
             return Err(Refusal::NoSuchGroup(*gid));
         }
-        let (mut master, mut groups) = (Self::new(scheme, owners.len() as u16), BTreeMap::new());
+        let mut master = Self::new(scheme, owners.len() as u16);
+        let mut groups = BTreeMap::new();
         master.join(&mut groups, joining)?;
         master.append_config(owners, groups)?;
         Ok(master)
@@ -294,7 +295,9 @@ impl ShardMaster {
             Change::DeclareLost(gid) => return self.declare_lost(gid, owners, groups),
             Change::Rebalance => {
                 let moves = self.balancer.plan(latest, self.ticks).map_err(Refusal::NoRebalance)?;
-                moves.iter().for_each(|(shard, to)| owners[usize::from(shard.0)] = *to);
+                for (shard, to) in &moves {
+                    owners[usize::from(shard.0)] = *to;
+                }
                 let before = self.latest().clone();
                 self.balancer.on_moved(&before, &moves, self.ticks);
             }
@@ -387,7 +390,8 @@ impl ShardMaster {
             // A group that rejoins while draining must have the same node ids and identity. It
             // continues from its current configuration.
             if let Some(before) = latest.group_info(gid).filter(|_| draining.contains(&gid)) {
-                (info.since, info.membership) = (before.since, before.membership);
+                info.since = before.since;
+                info.membership = before.membership;
                 let has_same_nodes = before.members.keys().eq(info.members.keys());
                 if !has_same_nodes || identity != before.identity {
                     return Err(Refusal::MembersChanged(gid));
@@ -487,7 +491,7 @@ impl ShardMaster {
         if self.lost_config.is_some() || latest.members(gid) == Some(&members.addrs) {
             return;
         }
-        let owners = Vec::from_iter(latest.assignments.iter().map(|assignment| assignment.gid));
+        let owners: Vec<_> = latest.assignments.iter().map(|assignment| assignment.gid).collect();
         let mut next = latest.next(&owners, latest.groups.clone(), &self.installed);
         if next.update_members(gid, members) {
             // If the configuration is too large, a later report tries again.
@@ -524,7 +528,8 @@ impl ShardMaster {
         if latest.is_lost(gid) {
             return Some(latest.num);
         }
-        let (since, installed) = (latest.since(gid)?, self.installed.get(&gid));
+        let since = latest.since(gid)?;
+        let installed = self.installed.get(&gid);
         let is_behind =
             installed.is_some_and(|installed| *installed >= since && *installed > current);
         installed.copied().filter(|_| is_behind)

@@ -31,11 +31,13 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
     let _master = shardmaster::server::open(builder(1).in_memory(), initial).await?;
     let connections = Connections::new(Arc::clone(&network), address(1), SEED);
-    let (mut nodes, mut groups) = (Vec::new(), BTreeMap::new());
+    let mut nodes = Vec::new();
+    let mut groups = BTreeMap::new();
     for gid in [1_u16, 2] {
         let storage =
             NodeStorage { group: Gid(u32::from(gid)), ..NodeStorage::in_memory(u64::from(gid)) };
-        let (builder, master) = (builder(10 * gid).storage(storage), address(1));
+        let builder = builder(10 * gid).storage(storage);
+        let master = address(1);
         nodes.push(txn2pc::server::open(builder, master).await?);
         let group =
             connections.shardkv().identify(Gid(u32::from(gid)), address(10 * gid), TIMEOUT).await?;
@@ -47,7 +49,9 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let bank = Client::new(connections, SEED);
     let accounts = ["ada", "bob", "eve", "joe"];
     let open_accounts = |txn: Txn| async move {
-        accounts.into_iter().for_each(|account| txn.put(account, "100"));
+        for account in accounts {
+            txn.put(account, "100");
+        }
         Ok(())
     };
     bank.run(open_accounts).await?;

@@ -149,7 +149,8 @@ struct Shared {
 
 impl Shared {
     fn new(batches: Arc<decisions::Batches>, limits: Limits, seed: u64) -> Arc<Self> {
-        let (rng, correction) = (Mutex::new(Rng::new(seed ^ 0x7C0)), Mutex::default());
+        let rng = Mutex::new(Rng::new(seed ^ 0x7C0));
+        let correction = Mutex::default();
         Arc::new(Self { rng, batches, correction, limits, unfinished: Unfinished::default() })
     }
 }
@@ -194,7 +195,8 @@ impl Client {
     /// `timeout`.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        (self.timeout, self.store.timeout) = (timeout, timeout);
+        self.timeout = timeout;
+        self.store.timeout = timeout;
         self
     }
 
@@ -351,8 +353,10 @@ impl Client {
                 return Ok(Vec::new());
             }
             check_read_size(keys.iter())?;
-            let (start, deadline) = (self.txn_start(), self.deadline());
-            let (mut backoff, mut fits_in_txn) = (MIN_BACKOFF, self.fits_in_txn(&keys).await?);
+            let start = self.txn_start();
+            let deadline = self.deadline();
+            let mut backoff = MIN_BACKOFF;
+            let mut fits_in_txn = self.fits_in_txn(&keys).await?;
             let results = loop {
                 let map = self.map().await?;
                 match self.read_snapshot(SnapshotRead::new(keys.clone(), &map)).await {

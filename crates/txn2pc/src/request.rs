@@ -46,8 +46,10 @@ impl ShardRequest {
     pub fn one_key(body: MiniTransaction, start: impl Into<TxnStart>) -> Self {
         let key = body.keys().next().cloned().unwrap_or_default();
         assert!(body.keys().all(|other| *other == key), "the transaction has several keys");
-        let (leader_time, start) = (body.time_placeholder(), start.into());
-        let (id, first_incomplete) = (TxnId::NONE, SeqNum(0));
+        let leader_time = body.time_placeholder();
+        let start = start.into();
+        let id = TxnId::NONE;
+        let first_incomplete = SeqNum(0);
         Self::OneKey(key, Command::Exec { leader_time, id, first_incomplete, body, start })
     }
 }

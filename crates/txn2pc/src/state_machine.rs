@@ -261,8 +261,8 @@ impl Participant {
 
     /// Returns the `size` to which each served shard must be cut, if all together exceed `max_bytes`.
     pub fn cap(&self, size: fn(&Shard<ShardTxns>) -> usize, max_bytes: u64) -> Option<usize> {
-        let mut sizes =
-            Vec::from_iter(self.group.served_shards().map(|(_, shard)| size(shard) as u64));
+        let mut sizes: Vec<_> =
+            self.group.served_shards().map(|(_, shard)| size(shard) as u64).collect();
         sizes.sort_unstable();
         let mut rest = max_bytes;
         for (index, bytes) in sizes.iter().enumerate() {

@@ -109,7 +109,7 @@ impl Scheduler<Participant> for TxnScheduler {
             Event::Command(request, command) => self.on_command(cx, request, command),
             Event::Applied(request, response) => self.on_applied(cx, request, response),
             Event::Query(request, Query::ReadForUpdate(id, start, keys)) => {
-                self.on_locking_read(cx, request, id, start, &keys)
+                self.on_locking_read(cx, request, id, start, &keys);
             }
             Event::Evaluated(request, result) => self.on_evaluated(cx, request, result),
             event => self.pass_down(cx, event),
@@ -148,7 +148,8 @@ impl TxnScheduler {
             *time = timestamps::leader_time(cx);
             request.bytes = command.to_bytes();
         }
-        let (participant, is_idle) = (cx.participant, self.queue.is_idle());
+        let participant = cx.participant;
+        let is_idle = self.queue.is_idle();
         match command {
             Command::Shardkv(shardkv::Command::Write(write)) => {
                 let needs_no_lock =
@@ -245,7 +246,9 @@ impl TxnScheduler {
             Response::TxnStatus(_) => {
                 // The state machine has consumed the command, and the response names no transaction.
                 if let Some(Command::Decide { decisions, .. }) = Command::decode(&request.bytes) {
-                    decisions.iter().for_each(|decision| self.on_decision_applied(cx, decision.id));
+                    for decision in &decisions {
+                        self.on_decision_applied(cx, decision.id);
+                    }
                 }
             }
             // This is rare: the queue did not know of a lock. It learns of the lock now. The command has had

@@ -132,7 +132,8 @@ impl ViewService {
             return Err(RequestError::TooLarge);
         }
         if ping.view > self.view().number {
-            let (server, view) = (server.clone(), ping.view);
+            let server = server.clone();
+            let view = ping.view;
             self.outdated_log = Some(Outage::OutdatedLog { server, view });
         }
         if self.outdated_log.is_some() {

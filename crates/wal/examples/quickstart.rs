@@ -21,7 +21,8 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
 
     {
         let (wal, _) = Wal::open_dir(&dir, node, Config::small())?;
-        let (mut votes, mut orders) = (wal.stream(StreamId(0)), wal.stream(StreamId(1)));
+        let mut votes = wal.stream(StreamId(0));
+        let mut orders = wal.stream(StreamId(1));
         for number in 1..=1000u32 {
             votes.append(format!("vote {number}").as_bytes());
             orders.append(format!("order {number}").as_bytes());
@@ -42,7 +43,8 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     println!("on disk:       {:?}", verify_dir(&dir)?.verdict);
     let (wal, recovered) = Wal::open_dir(&dir, node, Config::small())?;
     for stream in &recovered {
-        let (first, last) = (stream.first_lsn.0, stream.last_lsn().0);
+        let first = stream.first_lsn.0;
+        let last = stream.last_lsn().0;
         let text = stream.records.last().map(|record| String::from_utf8_lossy(record));
         println!("recovered:     {} has {first} to {last}, the last is {text:?}", stream.stream);
     }

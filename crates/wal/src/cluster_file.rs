@@ -45,7 +45,8 @@ impl ClusterFile {
     ///
     /// If the file is corrupt, has another owner, or cannot be read.
     pub fn open(disk: Arc<dyn Disk>, node: NodeId, id: DiskId) -> Result<Self, OpenError> {
-        let (dir, owner) = (disk.location(), (node, id));
+        let dir = disk.location();
+        let owner = (node, id);
         let bytes = match read_file(&*disk, CLUSTER_FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(Self { disk, owner, contents: Mutex::new(None) });

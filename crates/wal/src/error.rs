@@ -184,7 +184,8 @@ impl OpenError {
     }
 
     pub(crate) fn io(dir: &str, operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
-        let (dir, operation) = (dir.to_owned(), operation.into());
+        let dir = dir.to_owned();
+        let operation = operation.into();
         move |source| Self::Io { dir, operation, source }
     }
 }

@@ -38,14 +38,18 @@ fn remove_unused_files(disk: &dyn Disk, scan: &Scan) -> io::Result<()> {
     let header = &scan.segments.last().expect("a log has a segment").header;
     let last = segment_name(header.segment);
     let (older, newer): (Vec<_>, Vec<_>) = scan.unused_files.iter().partition(|name| **name < last);
-    newer.iter().for_each(|name| drop(disk.remove(name)));
+    for name in &newer {
+        let _ = disk.remove(name);
+    }
     if !older.is_empty() {
         // The last header supersedes the older files. After an interrupted recovery it may exist
         // only in the page cache, so write it again before removing them.
         let file = disk.open(&last, false)?;
         file.write_at(0, &header.encode())?;
         file.sync()?;
-        older.iter().for_each(|name| drop(disk.remove(name)));
+        for name in &older {
+            let _ = disk.remove(name);
+        }
     }
     Ok(())
 }

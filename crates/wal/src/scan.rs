@@ -213,7 +213,8 @@ impl Scan {
                 return Ok(cursor);
             };
             let payload = &bytes[cursor.offset + RECORD_HEADER_LEN..][..header.len as usize];
-            let (id, stream) = (StreamId(header.stream), &mut self.streams[header.stream as usize]);
+            let id = StreamId(header.stream);
+            let stream = &mut self.streams[header.stream as usize];
             let body = match header.kind {
                 RecordKind::Mark => RecordBody::Mark,
                 RecordKind::Truncate => {
@@ -235,7 +236,8 @@ impl Scan {
                     RecordBody::Data { stream: id, lsn: Lsn(lsn), payload }
                 }
             };
-            let (position, durable_mark) = (header.position, header.durable_mark);
+            let position = header.position;
+            let durable_mark = header.durable_mark;
             visit(&InspectedRecord {
                 file: name,
                 offset: cursor.offset as u64,
@@ -307,7 +309,8 @@ impl ScannedStream {
     /// leave a gap.
     fn insert(&mut self, lsn: u64, payload: &[u8]) -> bool {
         if self.next_lsn == 0 {
-            (self.first_needed, self.next_lsn) = (1, 1);
+            self.first_needed = 1;
+            self.next_lsn = 1;
         }
         if lsn > self.next_lsn {
             return false;
@@ -391,7 +394,8 @@ fn read_segment_header(
     number: u64,
     identity: &DiskIdentity,
 ) -> Result<Option<SegmentHeader>, OpenError> {
-    let (dir, file) = (disk.location(), segment_name(number));
+    let dir = disk.location();
+    let file = segment_name(number);
     let handle = disk.open(&file, false).map_err(OpenError::io(&dir, format!("open {file}")))?;
     let size = handle.size().map_err(OpenError::io(&dir, format!("get the size of {file}")))?;
     if size < SEGMENT_HEADER_LEN as u64 {
@@ -408,7 +412,8 @@ fn read_segment_header(
     };
     if (header.disk, header.node) != (identity.disk, identity.node) {
         let foreign = DiskIdentity { disk: header.disk, node: header.node, incarnation: 0 };
-        let (found, expected) = (foreign.describe_owner(), identity.describe_owner());
+        let found = foreign.describe_owner();
+        let expected = identity.describe_owner();
         return Err(OpenError::WrongOwner { dir, file, found, expected });
     }
     if !header.is_consistent() {

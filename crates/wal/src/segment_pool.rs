@@ -102,7 +102,8 @@ impl SegmentPool {
     pub(crate) fn replenish(&mut self) {
         self.collect_results();
         if self.len() == 0 {
-            let (number, len) = (self.allocate_number(), self.next_len());
+            let number = self.allocate_number();
+            let len = self.next_len();
             self.submit(Job::Create { number, len });
         }
     }

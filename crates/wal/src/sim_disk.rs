@@ -215,7 +215,9 @@ impl SimDisk {
     pub fn synced_copy(&self) -> Self {
         let mut state = self.inner().state.clone();
         let inodes: Vec<u64> = state.inodes.keys().copied().collect();
-        inodes.into_iter().for_each(|inode| state.apply(&Change::Sync { inode }));
+        for inode in inodes {
+            state.apply(&Change::Sync { inode });
+        }
         state.apply(&Change::SyncDir);
         Self::from_state(state)
     }
@@ -224,7 +226,9 @@ impl SimDisk {
     pub(crate) fn unsynced_copy(&self) -> Self {
         let mut state = self.inner().state.clone();
         let sectors = state.inodes.values_mut().flat_map(|inode| inode.pending.values_mut());
-        sectors.for_each(|sector| sector.is_dirty = true);
+        for sector in sectors {
+            sector.is_dirty = true;
+        }
         Self::from_state(state)
     }
 }
@@ -307,7 +311,8 @@ impl Disk for SimDisk {
             }
             inner.apply(Change::Create { name: name.to_owned() });
         }
-        let (inode, generation) = (inner.lookup(name)?, inner.generation);
+        let inode = inner.lookup(name)?;
+        let generation = inner.generation;
         Ok(Arc::new(SimFile { disk: self.clone(), inode, generation }))
     }
 
@@ -557,7 +562,9 @@ impl DiskState {
             Change::Write { inode, offset, data } => self.inode(*inode).write(*offset, data),
             Change::Sync { inode } => self.inode(*inode).sync(),
             Change::FailedSync { inode } => {
-                self.inode(*inode).pending.values_mut().for_each(|sector| sector.is_dirty = false);
+                for sector in self.inode(*inode).pending.values_mut() {
+                    sector.is_dirty = false;
+                }
             }
             Change::Halve { inode } => {
                 let file = self.inode(*inode);
@@ -569,7 +576,8 @@ impl DiskState {
             Change::Rename { from, to } => {
                 let inode = self.names.remove(from).expect("the file exists");
                 self.names.insert(to.clone(), inode);
-                let (from, to) = (from.clone(), to.clone());
+                let from = from.clone();
+                let to = to.clone();
                 self.pending_dir_changes.push(DirChange::Rename { from, to, inode });
             }
             Change::Remove { name } => {
@@ -688,7 +696,7 @@ impl Trace {
             }
             if point >= from {
                 sample_images(&state, max_images, rng, &mut |image| {
-                    visit(point, &SimDisk::from_state(image))
+                    visit(point, &SimDisk::from_state(image));
                 });
             }
         }

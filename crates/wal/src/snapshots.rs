@@ -56,7 +56,8 @@ impl SnapshotHeader {
     fn start<W: Write>(self, output: W) -> io::Result<PayloadWriter<W>> {
         let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, Checksummed::new(output));
         let cluster = self.cluster.map_or(0, |id| id.0).to_le_bytes();
-        let (version, index) = (VERSION.to_le_bytes(), self.index.to_le_bytes());
+        let version = VERSION.to_le_bytes();
+        let index = self.index.to_le_bytes();
         let fields = [&MAGIC[..], &version, &index, &self.stream.0.to_le_bytes(), &cluster];
         buffered.write_all(&fields.concat())?;
         Ok(PayloadWriter(buffered))
@@ -387,7 +388,7 @@ impl SnapshotStore {
                     return Ok(NewestSnapshot { snapshot: Some((snapshot, decoded)), skipped });
                 }
                 Err(error) => {
-                    skipped.push(format!("cannot read {}: {error}", snapshot.file_name()))
+                    skipped.push(format!("cannot read {}: {error}", snapshot.file_name()));
                 }
             }
         }

@@ -44,7 +44,9 @@ impl Space {
         live_bytes: u64,
         unwritten_bytes: u64,
     ) -> Self {
-        let (mut log_bytes, mut unfinished_bytes, mut snapshot_bytes) = (0, 0, 0);
+        let mut log_bytes = 0;
+        let mut unfinished_bytes = 0;
+        let mut snapshot_bytes = 0;
         for (name, len) in &usage.files {
             if segment_number(name).is_some() {
                 log_bytes += len;

@@ -109,8 +109,8 @@ impl NodeStorage {
         let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, identity.disk)?);
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, config)?;
         cluster.create(!recovered.is_empty())?;
-        let (wal, snapshots) =
-            (Arc::new(wal), Arc::new(SnapshotStore::new(disk).owned_by(Arc::clone(&cluster))));
+        let wal = Arc::new(wal);
+        let snapshots = Arc::new(SnapshotStore::new(disk).owned_by(Arc::clone(&cluster)));
         for stream in &recovered {
             // The node may have crashed just after its removal.
             discard_if_removed(Gid(stream.stream.0), &cluster, &wal, &snapshots)

@@ -100,7 +100,7 @@ impl Writer {
                     self.shared.recycle_buffer(stream, frames);
                 }
                 WriterCommand::Truncate { stream, first_needed } => {
-                    self.truncate_prefix(stream, first_needed)
+                    self.truncate_prefix(stream, first_needed);
                 }
                 WriterCommand::Rotate => {
                     self.flush()?;
@@ -199,7 +199,9 @@ impl Writer {
                 remaining.split_at(RECORD_HEADER_LEN + padded_len(len as usize));
             let state = &mut self.streams[stream as usize];
             if state.next_lsn == 0 {
-                (state.first_needed, state.next_lsn, state.logged_first_needed) = (1, 1, 1);
+                state.first_needed = 1;
+                state.next_lsn = 1;
+                state.logged_first_needed = 1;
             }
             let lsn = state.next_lsn;
             self.buffer_record(RecordKind::Data, stream, lsn, frame, len)?;
@@ -465,8 +467,9 @@ impl Writer {
     /// Copies the oldest segment's live records to the end of the log. Recovery uses the last copy.
     fn compact_oldest_segment(&mut self) -> io::Result<()> {
         let oldest = &self.segments[0];
-        let (number, file, end) =
-            (oldest.number, oldest.file.clone(), self.segments[1].first_position);
+        let number = oldest.number;
+        let file = oldest.file.clone();
+        let end = self.segments[1].first_position;
         let mut position = oldest.first_position;
         let highest_lsns = oldest.highest_lsns.clone();
         let mut bytes = vec![0; oldest.len as usize];

@@ -55,16 +55,16 @@ pub fn golden(layer: &str, name: &str) -> Vec<Vec<u8>> {
     let parents = ["crates", "crates/base", "crates/store"];
     let read_dir = |parent| fs::read_dir(format!("{parent}/{layer}/tests/golden")).ok();
     let dir = parents.into_iter().find_map(read_dir).unwrap();
-    let mut files = Vec::from_iter(dir.map(|entry| entry.unwrap().path()));
+    let mut files: Vec<_> = dir.map(|entry| entry.unwrap().path()).collect();
     files.sort();
-    let text = String::from_iter(files.iter().flat_map(fs::read_to_string));
+    let text: String = files.iter().flat_map(fs::read_to_string).collect();
     let decode = |word: &str| {
         let (digits, count) = word.split_once('*').unwrap_or((word, "1"));
         hex::decode(digits).unwrap().repeat(count.parse().unwrap())
     };
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let found = lines.filter_map(|line| line.rsplit_once(": ")).filter(|it| it.0.contains(name));
-    let found = Vec::from_iter(found.map(|it| it.1.split(' ').flat_map(decode).collect()));
+    let found: Vec<_> = found.map(|it| it.1.split(' ').flat_map(decode).collect()).collect();
     assert!(!found.is_empty(), "{layer} has no golden bytes named `{name}`");
     found
 }

@@ -11,7 +11,7 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     };
     let mut file = Vec::new();
     let mut writer = Writer::new(&mut file, header).unwrap();
-    puts.iter().for_each(|put| writer.add(put).unwrap());
+    for put in puts.iter() {writer.add(put).unwrap();}
     writer.finish().unwrap();
     assert_eq!(read(&file).unwrap().1, puts);
 });

@@ -64,7 +64,8 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
 fn run<M: StateMachine>(machine: M, parts: &[&[u8]]) {
     let consensus = SingleNode::recover(ME, Slot(0), []).unwrap();
     let replica = Replica::new(Config::new(ME), consensus, Restored::initial(machine));
-    let (mut replica, mut now) = (DurableCore::new(ME, replica, Lsn(0)), Time::ZERO);
+    let mut replica = DurableCore::new(ME, replica, Lsn(0));
+    let mut now = Time::ZERO;
     replica.wake(now);
     for part in parts {
         let bytes = Bytes::copy_from_slice(part);
@@ -104,7 +105,8 @@ fn run<M: StateMachine>(machine: M, parts: &[&[u8]]) {
 /// Applies the items that a primary makes of its clients' commands, and transfers the state.
 fn run_pbservice(parts: &[&[u8]]) {
     use pbservice::internals::{State, StreamItem};
-    let (mut primary, mut backup) = (State::empty(), State::missing());
+    let mut primary = State::empty();
+    let mut backup = State::missing();
     let items = parts.iter().filter_map(|part| round_trip(&Bytes::copy_from_slice(part)));
     for item in items.filter(StreamItem::is_within_limits) {
         primary.apply(&item);
@@ -122,7 +124,8 @@ fn service<S: Service + Sync>(requests: Vec<Vec<u8>>, service: S) -> (Run, Vec<V
         if S::Command::decode(&bytes.clone().into()).is_none() {
             return bytes;
         }
-        let (client, seq) = (sessions::ClientId::lowest(1), protocol::SeqNum(seq));
+        let client = sessions::ClientId::lowest(1);
+        let seq = protocol::SeqNum(seq);
         sessions::Command::Execute { client, seq, command: Raw(bytes.into()) }.to_bytes().into()
     };
     let run = move |parts: &[&[u8]]| {

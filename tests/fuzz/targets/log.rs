@@ -60,7 +60,8 @@ fn file_name(tag: u8) -> String {
 }
 
 fn directory(input: &[u8]) -> Arc<SimDisk> {
-    let (disk, mut chain) = (Arc::new(SimDisk::new()), 0);
+    let disk = Arc::new(SimDisk::new());
+    let mut chain = 0;
     for (tag, file) in fuzz::parts(input).into_iter().filter_map(<[u8]>::split_first) {
         let mut file = file.to_vec();
         match (tag, file.len()) {
@@ -120,7 +121,8 @@ fn to_input(disk: &dyn Disk) -> Vec<u8> {
 fn init() {
     let node = [vec![b'n'], fuzz::golden("cluster", "node").pop().unwrap()].concat();
     NodeFile::read(&*directory(&node)).expect("the seed is valid");
-    let (disk, mut seeds) = (Arc::new(SimDisk::new()), vec![node]);
+    let disk = Arc::new(SimDisk::new());
+    let mut seeds = vec![node];
     wal::init(&*disk, DiskId(1), ME, &CONFIG).unwrap();
     let mut storage = NodeStorage::open_on(disk.clone(), ME, CONFIG).unwrap();
     for lsn in 1..=4 {

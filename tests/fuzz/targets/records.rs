@@ -21,7 +21,7 @@ libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, see
 });
 
 libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
-    let log = Vec::from_iter(fuzz::parts(input).into_iter().map(Vec::from));
+    let log: Vec<_> = fuzz::parts(input).into_iter().map(Vec::from).collect();
     let paxos = || paxos::Config::new(ME, [1, 2, 3].map(NodeId));
     replay(&log, |records| Paxos::recover(paxos(), 0, Slot(0), records));
     let explicit = paxos::Config::explicit(ME, [1, 2, 3].map(NodeId));

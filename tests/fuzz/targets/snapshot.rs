@@ -30,7 +30,8 @@ libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, see
 libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     if input.first() == MAGIC.first() {
         read_file(input);
-        let (len, checksum) = (input.len() as u64, crc32c::crc32c(input));
+        let len = input.len() as u64;
+        let checksum = crc32c::crc32c(input);
         read_file(&[input, &len.to_le_bytes(), &checksum.to_le_bytes()].concat());
     }
     let input = &Bytes::copy_from_slice(input);
@@ -63,10 +64,11 @@ fn init() {
     let mut kv = Kv::new(kvpaxos::Store::default());
     kv.apply(Command::Register { nonce: 0 });
     // The golden snapshot of a service lacks the session table that precedes it.
-    let (all, service) = (kv.snapshot(), paxosrsm::Service::snapshot(kv.service()));
+    let all = kv.snapshot();
+    let service = paxosrsm::Service::snapshot(kv.service());
     let sessions = all.into_bytes().strip_suffix(&*service.into_bytes()).unwrap().to_vec();
     let services = ["kvpaxos", "shardmaster", "cluster"].map(|layer| golden(layer, "snapshot"));
-    let mut seeds = Vec::from_iter(services.concat().iter().map(|it| [&*sessions, it].concat()));
+    let mut seeds: Vec<_> = services.concat().iter().map(|it| [&*sessions, it].concat()).collect();
     seeds.extend(golden("lockmgr", "snapshot"));
     seeds.extend(["shardkv", "txn2pc", "datastore"].map(|layer| golden(layer, " owner")).concat());
     let file = paxosrsm::snapshot::to_file(paxos::Slot(0), Restored::initial(kv).to_payload());

@@ -25,7 +25,8 @@ libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, see
 
 libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     _ = handshake::read_hello(&mut &*input).now_or_never();
-    let (mut server, hello) = (tokio::io::join(input, Vec::new()), Identity::client().hello("kv"));
+    let mut server = tokio::io::join(input, Vec::new());
+    let hello = Identity::client().hello("kv");
     _ = handshake::client_handshake(&mut server, &hello).now_or_never();
 
     let limit = ConnectionLimits::CLIENT.max_frame;
@@ -56,7 +57,9 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
 /// Checks that the number of frames does not depend on how the bytes arrive.
 fn frames<D: Decoder>(input: &[u8], new_codec: impl Fn() -> D) {
     let count = |read_bytes| {
-        let (mut codec, mut buffer, mut count) = (new_codec(), BytesMut::new(), 0);
+        let mut codec = new_codec();
+        let mut buffer = BytesMut::new();
+        let mut count = 0;
         for read in input.chunks(read_bytes) {
             buffer.extend_from_slice(read);
             while codec.decode(&mut buffer).map_err(|_| count)?.is_some() {

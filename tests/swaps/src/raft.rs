@@ -72,7 +72,8 @@ impl RaftEngine {
     /// Returns the default options for node `me`.
     #[must_use]
     pub fn new(me: NodeId, members: &[NodeId]) -> Self {
-        let (members, tick) = (members.to_vec(), Duration::from_millis(25));
+        let members = members.to_vec();
+        let tick = Duration::from_millis(25);
         Self { me, members, tick, heartbeat_ticks: 3, election_ticks: 20 }
     }
 }
@@ -186,7 +187,8 @@ impl Consensus for RaftCore {
     }
 
     fn pause(&mut self) {
-        (self.is_paused, self.has_work) = (true, true);
+        self.is_paused = true;
+        self.has_work = true;
         let raft = &mut self.node.raft;
         if raft.state != StateRole::Follower {
             raft.become_follower(raft.term, INVALID_ID);
@@ -194,7 +196,9 @@ impl Consensus for RaftCore {
     }
 
     fn install(&mut self, upto: Slot, fx: &mut Effects<Self>) {
-        (self.next, self.is_paused, self.has_work) = (upto, false, true);
+        self.next = upto;
+        self.is_paused = false;
+        self.has_work = true;
         self.compact(upto, fx);
         // If the latest offer is for a newer snapshot, this starts the next download.
         if let Some(offer) = self.offer.take() {
@@ -207,7 +211,8 @@ impl Consensus for RaftCore {
     }
 
     fn status(&self) -> Status {
-        let (raft, store) = (&self.node.raft, self.node.store());
+        let raft = &self.node.raft;
+        let store = self.node.store();
         let role = match raft.state {
             StateRole::Follower => Role::Follower,
             StateRole::PreCandidate | StateRole::Candidate => Role::Candidate,
@@ -300,7 +305,8 @@ impl RaftCore {
                 if snapshot.index > self.next.0
                     && !log.match_term(snapshot.index, snapshot.term) =>
             {
-                let (from, upto) = (node_id(message.from), Slot(snapshot.index));
+                let from = node_id(message.from);
+                let upto = Slot(snapshot.index);
                 self.offer = Some(message);
                 return fx.output_immediately(Output::NeedSnapshot { from, upto });
             }
@@ -374,7 +380,9 @@ impl RaftCore {
             // Taken ahead of `Ready`, so that the next batch can start in this wake-up.
             for state in mem::take(&mut self.node.raft.read_states) {
                 let batch = self.reads.iter_mut().find(|batch| batch.context == state.request_ctx);
-                batch.into_iter().for_each(|batch| batch.index = Some(state.index));
+                for batch in batch.into_iter() {
+                    batch.index = Some(state.index);
+                }
             }
             let is_ready = |batch: &mut ReadBatch| batch.index.is_some_and(|i| i <= self.next.0);
             while let Some(batch) = self.reads.pop_front_if(is_ready) {

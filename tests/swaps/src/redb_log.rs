@@ -69,7 +69,8 @@ impl RedbLog {
         let database = open_database(&*disk, &name).map_err(io::Error::other)?;
         let (first, records) = recover(&database).map_err(io::Error::other)?;
         let writer = Writer { database, disk, first, next: first + records.len() as u64 };
-        let ((commands, queue), progress) = (mpsc::channel(), Arc::default());
+        let (commands, queue) = mpsc::channel();
+        let progress = Arc::default();
         let shared = Arc::clone(&progress);
         let thread =
             thread::Builder::new().name(name).spawn(move || writer.run(&queue, &shared))?;
@@ -231,7 +232,8 @@ impl StorageBackend for Backend {
 
     fn set_len(&self, new_len: u64) -> Result<(), BackendError> {
         const ZEROS: [u8; 4096] = [0; 4096];
-        let (mut len, size) = (lock(&self.len), self.file.size()?);
+        let mut len = lock(&self.len);
+        let size = self.file.size()?;
         // redb expects new bytes to be zero, also those that the file has had before.
         let reused_end = new_len.min(size);
         for offset in (*len..reused_end).step_by(ZEROS.len()) {

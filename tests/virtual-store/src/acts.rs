@@ -120,9 +120,10 @@ impl World {
         let count = self.pick(&[1, usize::MAX]).min(self.machines().len());
         let old = self.some_of(self.machines(), count, count);
         join_all(old.iter().map(|machine| self.discard(machine))).await;
-        let new = Vec::from_iter(
-            old.iter().map(|it| self.add_machine(it.zone.get(), it.volume.borrow().cut_power())),
-        );
+        let new: Vec<_> = old
+            .iter()
+            .map(|it| self.add_machine(it.zone.get(), it.volume.borrow().cut_power()))
+            .collect();
         tell(&format!("the operator moves {} to {}", names(&old), names(&new)));
         self.update_join();
         for machine in &new {
@@ -163,13 +164,16 @@ impl World {
         let (listed, others): (Vec<_>, Vec<_>) =
             self.machines().into_iter().partition(|machine| join.contains(&machine.addr));
         // The nodes of `--join` must found a second cluster if no other node reaches them.
-        let late = match !has_faults && !others.is_empty() && self.chance(600) {
-            true => listed,
-            false => self.some_of(self.machines_of(Some(self.random_set())), 1, 2),
+        let late = if !has_faults && !others.is_empty() && self.chance(600) {
+            listed
+        } else {
+            self.some_of(self.machines_of(Some(self.random_set())), 1, 2)
         };
         tell(&format!("{} start without their volumes", names(&late)));
         let volumes = join_all(late.iter().map(|it| it.swap_volume(self.empty_volume()))).await;
-        late.iter().for_each(|machine| self.start(machine));
+        for machine in &late {
+            self.start(machine);
+        }
         // Empty nodes that nobody calls found a cluster after 3.5 s.
         sleep(Duration::from_millis(4500)).await;
         self.wait_up_to(1500).await;
@@ -186,7 +190,9 @@ impl World {
         if self.machines_of(None).is_empty() {
             // Only a complete set leaves a spare.
             let missing = self.placement.replicas.saturating_sub(self.machines().len());
-            (0..=missing).for_each(|_| self.add_node(&[]));
+            for _ in 0..=missing {
+                self.add_node(&[]);
+            }
         }
         let machine = self.pick(&self.machines_of(Some(self.random_set())));
         let node = machine.node().expect("a node of a set has an id");
@@ -208,16 +214,18 @@ impl World {
 
     /// Cuts a leader off from some other machines, and checks what the ready nodes serve meanwhile.
     async fn cut_links(&self) {
-        let (set, view) = (self.random_set(), self.admin().await.expect("a node").overview().await);
+        let set = self.random_set();
+        let view = self.admin().await.expect("a node").overview().await;
         let leader = view.leader(GroupId::Shards(set)).and_then(|it| self.machine_of(it.node));
         let machine = leader.unwrap_or_else(|| self.pick(&self.machines()));
         let mut others = self.machines();
         others.retain(|other| !Rc::ptr_eq(other, &machine));
-        others = match others.iter().any(|other| other.set().is_some_and(|it| it != set))
+        others = if others.iter().any(|other| other.set().is_some_and(|it| it != set))
             && self.chance(700)
         {
-            true => others.into_iter().filter(|other| other.set() != Some(set)).collect(),
-            false => self.some_of(others, 1, 6),
+            others.into_iter().filter(|other| other.set() != Some(set)).collect()
+        } else {
+            self.some_of(others, 1, 6)
         };
         let check = async {
             // This transaction locks keys on one side of the cut, and cannot finish.

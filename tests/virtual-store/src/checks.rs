@@ -51,19 +51,20 @@ pub async fn retry<T, E>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> Resu
 impl World {
     /// Starts a client that is given one or two addresses.
     pub async fn remote_client(&self) -> RemoteClient {
-        let addrs =
-            Vec::from_iter(self.some_of(self.machines(), 1, 2).iter().map(|it| it.addr.clone()));
-        let list = Vec::from_iter(addrs.iter().map(Addr::as_str)).join(",");
+        let addrs: Vec<_> =
+            self.some_of(self.machines(), 1, 2).iter().map(|it| it.addr.clone()).collect();
+        let list = addrs.iter().map(Addr::as_str).collect::<Vec<_>>().join(",");
         let network = self.add_host(&format!("client{}", self.hosts().len()));
         let client = retry(async || Client::connect_over(Arc::clone(&network), &list).await).await;
         let client = client.expect("a healthy store admits a client");
-        let (workload, clone) = (Rc::clone(&self.workload), client.clone());
+        let workload = Rc::clone(&self.workload);
+        let clone = client.clone();
         RemoteClient { addrs, client, task: spawn_local(async move { workload.run(clone).await }) }
     }
 
     pub async fn write_constant_keys(&self, client: &Client, value_bytes: usize) {
-        let (value, client) =
-            (Bytes::from(vec![7; value_bytes]), client.clone().with_timeout(CLIENT_TIME));
+        let value = Bytes::from(vec![7; value_bytes]);
+        let client = client.clone().with_timeout(CLIENT_TIME);
         for result in join_all(constant_keys().map(|key| client.put(key, value.clone()))).await {
             result.expect("a healthy store takes writes");
         }
@@ -99,7 +100,8 @@ impl World {
     /// Requires a healthy store to survive the loss that its `report` claims, and to have lost no key.
     pub async fn check_survives_loss(&self, report: &Report) {
         let victims = self.tolerated_victims(report);
-        let (client, lost_names) = (self.operator_client().await, names(&victims));
+        let client = self.operator_client().await;
+        let lost_names = names(&victims);
         tell(&format!("the store must survive the crash of {lost_names}"));
         join_all(victims.iter().map(|victim| victim.crash())).await;
         let read = async || {
@@ -112,12 +114,15 @@ impl World {
         let lost = values.iter().filter(|value| value.is_none()).count();
         assert!(lost == 0 || self.has_lost_keys.get(), "{lost} constant keys are lost");
         self.check_safe_to_stop().await;
-        victims.iter().for_each(|victim| self.start(victim));
+        for victim in &victims {
+            self.start(victim);
+        }
     }
 
     /// Requires each node that is called safe to stop to leave a majority of each of its groups running.
     async fn check_safe_to_stop(&self) {
-        let (admin, report) = (self.admin().await.expect("a node"), self.status().await);
+        let admin = self.admin().await.expect("a node");
+        let report = self.status().await;
         let replies = report.groups.iter().flat_map(|(_, group)| &group.nodes);
         for (node, status) in replies.filter_map(|(node, it)| Some((*node, it.as_ref().ok()?))) {
             let remains =
@@ -133,7 +138,7 @@ impl World {
     }
 
     pub async fn operator_client(&self) -> Client {
-        let list = Vec::from_iter(self.addrs().iter().map(Addr::to_string)).join(",");
+        let list = self.addrs().iter().map(Addr::to_string).collect::<Vec<_>>().join(",");
         Client::connect_over(Arc::clone(&self.network), &list).await.expect("a node answers")
     }
 

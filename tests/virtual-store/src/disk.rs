@@ -108,7 +108,9 @@ impl Volume {
     pub fn set(&self, condition: Condition) {
         *self.condition.lock().unwrap() = condition;
         self.device.is_hung.send_replace(condition == Condition::Hung);
-        self.disks.lock().unwrap().values().for_each(|disk| apply(condition, disk));
+        for disk in self.disks.lock().unwrap().values() {
+            apply(condition, disk);
+        }
     }
 
     /// Returns what a power cut leaves: each sector that was not synced is old, new, torn or garbled.
@@ -116,7 +118,9 @@ impl Volume {
     pub fn cut_power(&self) -> Arc<Self> {
         let mut disks = self.disks.lock().unwrap().clone();
         // The tasks of the node end a moment later, and must not get anything synced meanwhile.
-        disks.values().for_each(|disk| fail(disk, DiskOp::Sync));
+        for disk in disks.values() {
+            fail(disk, DiskOp::Sync);
+        }
         for stream in self.streams.lock().unwrap().iter().filter_map(Weak::upgrade) {
             let mut stream = stream.lock().unwrap();
             if stream.has_batch {
@@ -129,10 +133,14 @@ impl Volume {
         for (name, disk) in self.removed.lock().unwrap().iter().filter(|_| is_picked()) {
             let rest = disk.synced_copy();
             // The crash undoes some of these removals, because they are not synced.
-            rest.list().unwrap().iter().for_each(|file| rest.remove(file).unwrap());
+            for file in &rest.list().unwrap() {
+                rest.remove(file).unwrap();
+            }
             disks.entry(name.clone()).or_insert(rest);
         }
-        disks.values().filter(|_| is_picked()).for_each(|disk| disk.garble_unsynced(seed()));
+        for disk in disks.values().filter(|_| is_picked()) {
+            disk.garble_unsynced(seed());
+        }
         let images = disks.into_iter().map(|(name, disk)| (name, disk.crash_image(seed())));
         Self::new(Arc::clone(&self.device), images.collect(), *self.condition.lock().unwrap())
     }
@@ -195,7 +203,8 @@ impl Storage for Volume {
     fn adapt(&self, replica: NodeStorage) -> NodeStorage {
         let stream = Arc::new(Mutex::new(Stream { log: replica.log, has_batch: false }));
         self.streams.lock().unwrap().push(Arc::downgrade(&stream));
-        let (wal, device) = (replica.wal.clone().expect("a log on disk"), Arc::clone(&self.device));
+        let wal = replica.wal.clone().expect("a log on disk");
+        let device = Arc::clone(&self.device);
         let next = replica.recovered.0.0 + replica.recovered.1.len() as u64;
         let log = Box::new(VirtualLog {
             wal,

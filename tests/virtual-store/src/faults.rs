@@ -92,7 +92,8 @@ impl World {
 
     /// Lets one random fault last for `time`.
     pub async fn random_fault(&self, time: Duration) {
-        let (machine, end) = (self.pick(&self.machines()), sleep(time));
+        let machine = self.pick(&self.machines());
+        let end = sleep(time);
         match self.rng().below(10) {
             0..4 => self.outage(&machine, self.pick(&OUTAGES), end).await,
             4 => self.outage(&machine, Outage::Disk(Condition::Full), end).await,
@@ -170,7 +171,7 @@ impl World {
             _ => "hears nothing from",
         };
         tell(&format!("fault: {machine} {verb} {}", names(others)));
-        let hosts = Vec::from_iter(others.iter().map(|other| other.addr.to_string()));
+        let hosts: Vec<_> = others.iter().map(|other| other.addr.to_string()).collect();
         self.set_links(machine, &hosts, directions, true);
         end.await;
         tell(&format!("end of the partition of {machine}"));
@@ -195,7 +196,8 @@ impl World {
 
     /// Lets the clock of one machine be wrong until `end` returns.
     pub async fn wrong_clock(&self, end: impl Future<Output = ()>) {
-        let (machine, seconds) = (self.pick(&self.machines()), self.pick(&[-3600, -30, 30, 3600]));
+        let machine = self.pick(&self.machines());
+        let seconds = self.pick(&[-3600, -30, 30, 3600]);
         tell(&format!("fault: the clock of {machine} is {seconds} s ahead"));
         machine.clock_error.store(seconds, Relaxed);
         end.await;

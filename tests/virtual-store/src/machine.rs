@@ -185,7 +185,9 @@ impl Machine {
         self.volume.replace(next_volume);
         self.client.take();
         let process = self.process.take();
-        process.iter().for_each(|(task, _)| task.abort());
+        for (task, _) in &process {
+            task.abort();
+        }
         sleep(Duration::from_millis(1)).await;
     }
 

@@ -44,7 +44,9 @@ impl World {
     /// Follows `status` until it says healthy, and has no change under way and no step to suggest.
     /// Returns that report.
     pub async fn converge(&self) -> Report {
-        let (mut start, mut last, mut named_since) = (Instant::now(), String::new(), None);
+        let mut start = Instant::now();
+        let mut last = String::new();
+        let mut named_since = None;
         let mut mending_steps = 0;
         loop {
             let report = self.status().await;
@@ -55,13 +57,14 @@ impl World {
             let (advice, others): (Vec<&str>, Vec<&str>) = last
                 .split("; ")
                 .partition(|it| PLACEMENT_ADVICE.iter().any(|key| it.contains(key)));
-            let (repair, mending) = (self.named_step(&others), self.named_step(&advice));
+            let repair = self.named_step(&others);
+            let mending = self.named_step(&advice);
             // Enough spares are about to form a set.
             let is_at_rest = !report.is_changing
                 && report.idle.len() < self.placement.replicas
                 && repair.is_none();
             let members = report.groups.iter().flat_map(|(_, it)| &it.nodes).map(|(node, _)| *node);
-            let listed = Vec::from_iter(members.chain(report.idle.iter().map(|it| it.node)));
+            let listed: Vec<_> = members.chain(report.idle.iter().map(|it| it.node)).collect();
             // A process that is not listed is about to register, or to learn of its removal.
             let is_listed = |it: &Rc<Machine>| it.node().is_some_and(|node| listed.contains(&node));
             let is_settled = report.health.0 == HealthLevel::Healthy
@@ -87,7 +90,8 @@ impl World {
                 // A poor placement can take many steps, and each is a change of its own.
                 if is_settled {
                     self.placement.mending_steps.update(|count| count + 1);
-                    (start, mending_steps) = (Instant::now(), mending_steps + 1);
+                    start = Instant::now();
+                    mending_steps = mending_steps + 1;
                     let limit = MENDING_STEPS_PER_MACHINE * self.machines().len();
                     assert!(mending_steps <= limit, "placement: the steps do not mend it: {last}");
                 }
@@ -136,7 +140,7 @@ impl World {
                 self.start(&machine);
             }
             Step::AddNode(zones) => {
-                self.add_node(&Vec::from_iter(zones.iter().map(String::as_str)))
+                self.add_node(&zones.iter().map(String::as_str).collect::<Vec<_>>());
             }
             Step::GiveZone(machine) => {
                 machine.zone.set(self.new_zone(&[]));
@@ -161,7 +165,9 @@ impl World {
                     Some(survivor) => self.recover(survivor).await,
                     None => self.give_up(set).await,
                 }
-                machines.iter().for_each(|machine| self.start(machine));
+                for machine in &machines {
+                    self.start(machine);
+                }
             }
         }
     }

@@ -33,13 +33,16 @@ impl Placement {
             _ => nodes,
         };
         let kind = rng.below(3);
-        let mut first_zones = Vec::from_iter((0..nodes).map(|index| match kind {
-            0 => "",
-            1 => ZONES[index % 3],
-            _ => ["a", "a", "b", "b", "c", "d", ""][rng.below(7) as usize],
-        }));
+        let mut first_zones: Vec<_> = (0..nodes)
+            .map(|index| match kind {
+                0 => "",
+                1 => ZONES[index % 3],
+                _ => ["a", "a", "b", "b", "c", "d", ""][rng.below(7) as usize],
+            })
+            .collect();
         first_zones.sort_by_cached_key(|_| rng.next_u64());
-        let (is_balanced, is_mended) = (kind == 1 && nodes >= replicas, rng.chance(700));
+        let is_balanced = kind == 1 && nodes >= replicas;
+        let is_mended = rng.chance(700);
         let (mending_steps, losses) = <_>::default();
         Self { replicas, first_zones, is_balanced, is_mended, mending_steps, losses }
     }
@@ -52,7 +55,7 @@ impl Placement {
 impl World {
     /// Returns the zone for a new machine, which is none of `excluded`.
     pub fn new_zone(&self, excluded: &[&str]) -> &'static str {
-        let zones = Vec::from_iter(ZONES.into_iter().filter(|zone| !excluded.contains(zone)));
+        let zones: Vec<_> = ZONES.into_iter().filter(|zone| !excluded.contains(zone)).collect();
         if self.placement.has_zones() { self.pick(&zones) } else { "" }
     }
 
@@ -64,8 +67,8 @@ impl World {
         let replies = report.groups.iter().flat_map(|(_, group)| &group.nodes);
         let statuses = replies.flat_map(|(_, status)| status);
         let memberships = statuses.flat_map(|status| &status.replica.consensus.membership);
-        let groups =
-            Vec::from_iter(memberships.map(|it| Vec::from_iter(it.voters.keys().copied())));
+        let groups: Vec<_> =
+            memberships.map(|it| it.voters.keys().copied().collect::<Vec<_>>()).collect();
         let survives = |zone: &str| {
             let is_outside =
                 |node: &&NodeId| self.machine_of(**node).is_some_and(|it| !it.may_be_in(zone));
@@ -73,7 +76,8 @@ impl World {
         };
         let nodes = groups.iter().map(|voters| (voters.len() - 1) / 2).min().expect("a group");
         let survives_zone = ZONES.into_iter().all(survives);
-        let (summary, claim) = (report.summary(), claim(report));
+        let summary = report.summary();
+        let claim = claim(report);
         assert!(
             claim.nodes <= nodes && (claim.zones == 0 || survives_zone),
             "truth: the voters are {groups:?}, but the store is {summary}"
@@ -89,7 +93,8 @@ impl World {
     /// Returns machines whose loss the store survives according to `report`: a whole zone, or as many
     /// nodes of one set as it says.
     pub fn tolerated_victims(&self, report: &Report) -> Vec<Rc<Machine>> {
-        let (claim, count) = (claim(report), self.machines().len());
+        let claim = claim(report);
+        let count = self.machines().len();
         let (zone_losses, double_losses) = self.placement.losses.get();
         let mut machines = self.some_of(self.machines(), count, count);
         machines.retain(|machine| machine.set().is_some());

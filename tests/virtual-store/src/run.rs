@@ -97,10 +97,12 @@ async fn run_episodes(seed: u64) {
         ..Config::new("")
     };
     let world = World::new(options, placement, rng);
-    let machines =
-        Vec::from_iter(zones.iter().map(|zone| world.add_machine(zone, world.empty_volume())));
+    let machines: Vec<_> =
+        zones.iter().map(|zone| world.add_machine(zone, world.empty_volume())).collect();
     world.update_join();
-    machines.iter().for_each(|machine| world.start(machine));
+    for machine in &machines {
+        world.start(machine);
+    }
     let report = world.converge().await;
     let Placement { is_balanced, mending_steps, .. } = &world.placement;
     let is_spread = mending_steps.get() == 0 && report.tolerance.is_some_and(|it| it.zones > 0);
@@ -115,9 +117,10 @@ async fn run_episodes(seed: u64) {
         let act = if episode == 0 { first } else { world.pick(&ACTS) };
         tell(&format!("episode {episode}: {act:?}"));
         // A lone voter, as after a recovery, uses its own clock.
-        match act != Act::LoseMajority && world.chance(250) {
-            true => world.wrong_clock(disturb(&world, act)).await,
-            false => disturb(&world, act).await,
+        if act != Act::LoseMajority && world.chance(250) {
+            world.wrong_clock(disturb(&world, act)).await;
+        } else {
+            disturb(&world, act).await;
         }
         end_episode(&world, &mut remote, &mut users).await;
     }

@@ -83,8 +83,8 @@ impl Workload {
 
     /// Works with `client` until it is dropped.
     pub async fn run(&self, client: Client) {
-        let (client, mut rng) =
-            (client.with_timeout(TIMEOUT), Rng::new(self.rng.borrow_mut().next_u64()));
+        let client = client.with_timeout(TIMEOUT);
+        let mut rng = Rng::new(self.rng.borrow_mut().next_u64());
         loop {
             let epoch = self.epoch();
             let id = epoch.history.borrow_mut().add_client();
@@ -106,7 +106,8 @@ impl Workload {
 
     /// Makes `count` calls at once with `client`. Some are refused for their size, and some are dropped.
     pub async fn run_concurrently(&self, client: &Client, count: usize) {
-        let (epoch, client) = (self.epoch(), &client.clone().with_timeout(TIMEOUT));
+        let epoch = self.epoch();
+        let client = &client.clone().with_timeout(TIMEOUT);
         let call = async |_| {
             let rng = &mut Rng::new(self.rng.borrow_mut().next_u64());
             let delay = rng.between(Duration::ZERO, MAX_CALLER_DELAY);
@@ -129,7 +130,9 @@ impl Workload {
     /// Tries a transaction that writes all accounts, and changes no balance.
     pub async fn touch_accounts(&self, client: &Client) {
         let body = |txn: Txn| async move {
-            self.accounts().into_iter().for_each(|key| txn.add(key, 0, ANY_BALANCE));
+            for key in self.accounts() {
+                txn.add(key, 0, ANY_BALANCE);
+            }
             Ok(())
         };
         drop(client.transaction(body).await);
@@ -137,7 +140,8 @@ impl Workload {
 
     /// Makes a transfer, a write and a read with `client`.
     pub async fn try_client(&self, client: &Client) -> Result<(), Error> {
-        let (epoch, mut rng) = (self.epoch(), Rng::new(self.rng.borrow_mut().next_u64()));
+        let epoch = self.epoch();
+        let mut rng = Rng::new(self.rng.borrow_mut().next_u64());
         epoch.transfer(client, &mut rng).await?;
         client.put(scratch_key(&mut rng), "value").await?;
         epoch.audit(client).await
@@ -146,7 +150,8 @@ impl Workload {
     /// Reads each key with `client`, and checks that the history has lost and repeated nothing.
     pub async fn check(&self, client: &Client) -> Result<(), Error> {
         let epoch = self.epoch();
-        let (id, before) = (epoch.history.borrow_mut().add_client(), now().as_nanos() as u64);
+        let id = epoch.history.borrow_mut().add_client();
+        let before = now().as_nanos() as u64;
         for key in 0..MIX.keys {
             epoch.execute(id, client, Invocation::Get { key: OperationMix::key(key) }).await?;
         }
@@ -158,7 +163,8 @@ impl Workload {
         // The reads may lack what was acknowledged meanwhile.
         for operation in operations.iter_mut().filter(|it| it.return_time >= Some(before)) {
             if matches!(operation.outcome, Completion::Ok(_)) {
-                (operation.outcome, operation.return_time) = (Completion::Unknown, None);
+                operation.outcome = Completion::Unknown;
+                operation.return_time = None;
             }
         }
         let values = &history.clients[id].last_values;
@@ -249,9 +255,10 @@ impl Epoch {
         let [from, to] = [(); 2].map(|()| &accounts[rng.below(ACCOUNTS) as usize]);
         let should_lock = rng.chance(500);
         let body = |txn: Txn| async move {
-            let balance = number(match should_lock {
-                true => txn.get_for_update(from.clone()).await?,
-                false => txn.get(from.clone()).await?,
+            let balance = number(if should_lock {
+                txn.get_for_update(from.clone()).await?
+            } else {
+                txn.get(from.clone()).await?
             });
             txn.put(from.clone(), (balance - 7).to_string());
             txn.add(to.clone(), 7, ANY_BALANCE);
@@ -270,12 +277,15 @@ impl Epoch {
     /// Locks a key, and after `delay` commits too much. The audit notices if the small part is applied.
     async fn exceed_size_limit(&self, client: &Client, delay: Duration, rng: &mut Rng) {
         let account = &self.accounts().nth(rng.below(ACCOUNTS) as usize).expect("an account");
-        let (key, values) = (&scratch_key(rng), 2 + rng.below(3));
+        let key = &scratch_key(rng);
+        let values = 2 + rng.below(3);
         let body = |txn: Txn| async move {
             txn.get_for_update(key.clone()).await?;
             sleep(delay).await;
             // The hash tag puts all large values into one group.
-            (0..values).for_each(|index| txn.put(format!("{{{key}}}{index}"), LARGE_VALUE));
+            for index in 0..values {
+                txn.put(format!("{{{key}}}{index}"), LARGE_VALUE);
+            }
             txn.add(account.clone(), 1, ANY_BALANCE);
             Ok(())
         };
@@ -288,8 +298,8 @@ impl Epoch {
         let (least, _) = self.transfers.get();
         let values =
             client.get_many([self.key("transfers")].into_iter().chain(self.accounts())).await?;
-        let (numbers, (_, most)) =
-            (Vec::from_iter(values.into_iter().map(number)), self.transfers.get());
+        let numbers = values.into_iter().map(number).collect::<Vec<_>>();
+        let (_, most) = self.transfers.get();
         if self.is_checked.get() {
             assert_eq!(
                 numbers[1..].iter().sum::<i64>(),
@@ -317,7 +327,8 @@ impl Epoch {
                 "a key has expired after {age:?} of {TTL:?}"
             );
         }
-        let (key, before) = (self.key(format!("expiring {}", rng.next_u64())), now());
+        let key = self.key(format!("expiring {}", rng.next_u64()));
+        let before = now();
         if client.put_expiring(key.clone(), "value", Expiry::In(TTL)).await.is_ok() {
             self.expiring.borrow_mut().push((key, before));
         }

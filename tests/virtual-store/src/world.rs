@@ -144,7 +144,7 @@ impl World {
 
     /// Returns the set of a random machine that has one.
     pub fn random_set(&self) -> Gid {
-        self.pick(&Vec::from_iter(self.machines().iter().filter_map(|machine| machine.set())))
+        self.pick(&self.machines().iter().filter_map(|machine| machine.set()).collect::<Vec<_>>())
     }
 
     pub fn addrs(&self) -> Vec<Addr> {
@@ -153,7 +153,8 @@ impl World {
 
     /// Puts the first three machines into `--join`, for all later starts. Old addresses fill the list up.
     pub fn update_join(&self) {
-        let (join, addrs) = (&mut self.options.borrow_mut().join, self.addrs());
+        let join = &mut self.options.borrow_mut().join;
+        let addrs = self.addrs();
         join.retain(|old| !addrs.contains(old));
         *join = addrs.into_iter().chain(join.clone()).take(3).collect();
     }
@@ -165,5 +166,5 @@ impl World {
 
 /// Returns the names of `machines`, for the story.
 pub fn names(machines: &[Rc<Machine>]) -> String {
-    Vec::from_iter(machines.iter().map(ToString::to_string)).join(", ")
+    machines.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

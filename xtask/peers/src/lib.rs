@@ -54,7 +54,8 @@ pub fn testbed(
     dir: &std::path::Path,
 ) -> Result<process_cluster::Testbed> {
     // The programs bring their own clients, and run none of the testbed's checks.
-    let (clients, max_outage) = (0, Duration::MAX);
+    let clients = 0;
+    let max_outage = Duration::MAX;
     let options =
         process_cluster::RunOptions { clients, seed: None, max_outage, can_partition: false };
     let mut testbed = process_cluster::Testbed::new(topology, options, dir)?;

@@ -38,10 +38,11 @@ pub(super) fn environment(workspace: &Workspace) -> Result<String> {
 /// all cases go into the caption, and so do the versions that the programs report.
 pub(super) fn table(plan: &Plan<'_>, rows: &[Value]) -> Result<String> {
     let is_fixed = |flag: &&(&str, &str)| plan.cases.iter().all(|case| case.contains(flag));
-    let (mut lines, mut versions) = (Vec::new(), BTreeSet::new());
+    let mut lines = Vec::new();
+    let mut versions = BTreeSet::new();
     for (case, row) in plan.cases.iter().zip(rows) {
         let names = plan.sides.iter().map(|(name, _)| *name);
-        let sides = Vec::from_iter(names.filter(|side| row[side].is_array()));
+        let sides: Vec<_> = names.filter(|side| row[side].is_array()).collect();
         for side in &sides {
             versions.extend(row[side][0]["version"].as_str());
             let mut columns = Vec::new();
@@ -67,7 +68,7 @@ pub(super) fn table(plan: &Plan<'_>, rows: &[Value]) -> Result<String> {
             lines.push(format!("| {} |", values.join(" | ")));
         }
     }
-    let versions = String::from_iter(versions.iter().map(|version| format!("With {version}. ")));
+    let versions: String = versions.iter().map(|version| format!("With {version}. ")).collect();
     let fixed: Vec<_> =
         plan.cases[0].iter().filter(is_fixed).flat_map(|(flag, value)| [*flag, *value]).collect();
     Ok(format!("{versions}Medians with `{}`.\n\n{}", fixed.join(" "), lines.join("\n")))

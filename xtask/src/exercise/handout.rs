@@ -35,7 +35,7 @@ pub(super) fn export(
     // An editor's backup file has the solution too.
     if root.join(".git").exists() {
         let tracked = stdout(Command::new("git").current_dir(&root).args(["ls-files", "-z"]))?;
-        let tracked = BTreeSet::from_iter(tracked.split('\0'));
+        let tracked: BTreeSet<_> = tracked.split('\0').collect();
         tree.retain(|path, _| tracked.contains(&**path));
     }
     write_files(folder, &tree)?;
@@ -65,7 +65,7 @@ pub(super) fn derive(workspace: &Workspace, all: &[Exercise], layers: &[String])
     tree.insert(MANIFEST.into(), manifest.into_bytes());
     // What no longer matches the source has quoted a removed line.
     let mutants = mutants::unmatched(&tree)?;
-    for path in Vec::from_iter(tree.keys().cloned()) {
+    for path in tree.keys().cloned().collect::<Vec<_>>() {
         let edited = if path.starts_with("tests/mutants/") {
             without_mutants(text(&tree, &path)?, &mutants)
         } else if path.starts_with("docs/") && path.ends_with(".md") {
@@ -117,9 +117,9 @@ fn without_quotes(page: &str, tree: &Tree) -> String {
 /// Finds the lines of solutions that a handout would still have in its pages and mutants.
 pub(super) fn leaks(workspace: &Workspace, all: &[Exercise]) -> Result<Vec<String>> {
     let solved = || all.iter().filter(|exercise| !exercise.is_handout);
-    let tree = derive(workspace, all, &Vec::from_iter(solved().map(|it| it.layer.to_owned())))?;
+    let tree = derive(workspace, all, &solved().map(|it| it.layer.to_owned()).collect::<Vec<_>>())?;
     let files = tree.iter().filter(|(path, _)| path.ends_with(".md") || path.ends_with(".toml"));
-    let files = Vec::from_iter(files.map(|(path, bytes)| (path, String::from_utf8_lossy(bytes))));
+    let files: Vec<_> = files.map(|(path, bytes)| (path, String::from_utf8_lossy(bytes))).collect();
     let mut findings = Vec::new();
     for exercise in solved() {
         for line in exercise.removed_lines()?.iter().filter(|it| it.len() >= MIN_TELLING_BYTES) {

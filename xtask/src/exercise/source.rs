@@ -17,8 +17,8 @@ pub(super) struct Function {
 pub(super) fn find(text: &str, name: &str) -> Result<Function> {
     let head = format!("fn {name}");
     let starts = text.match_indices(&head).map(|(at, _)| at);
-    let starts =
-        Vec::from_iter(starts.filter(|at| text[at + head.len()..].starts_with(['(', '<'])));
+    let starts: Vec<_> =
+        starts.filter(|at| text[at + head.len()..].starts_with(['(', '<'])).collect();
     ensure!(starts.len() == 1, "`{head}` occurs {} times; undo that change first", starts.len());
     let line = text[..starts[0]].rfind('\n').map_or(0, |at| at + 1);
     let indent = text[line..].len() - text[line..].trim_start().len();

@@ -40,9 +40,8 @@ const BLANK: &str = "impl A {
 
 /// Returns a repository in which only the first layer has something to write.
 fn repository() -> Result<(TempDir, Workspace, Vec<Exercise>)> {
-    let mut manifest = String::from_iter(
-        LAYERS[1..].iter().map(|it| format!("[{it}]\ntitle = ''\nwrite = {{}}\n")),
-    );
+    let mut manifest: String =
+        LAYERS[1..].iter().map(|it| format!("[{it}]\ntitle = ''\nwrite = {{}}\n")).collect();
     manifest +=
         "[viewservice]\ntitle = ''\nwrite.'lib.rs' = ['idea']\nremove.'lib.rs' = ['helper']\n";
     let mutant = |find| {
@@ -109,7 +108,8 @@ fn solution_survives_a_change_of_the_manifest_and_yields_to_a_newer_one() -> Res
 fn handout_has_no_trace_of_the_solution_and_keeps_the_readers_work() -> Result<()> {
     let (folder, workspace, all) = repository()?;
     all[0].start()?;
-    let (root, layers) = (folder.path().join("handout"), ["viewservice".to_owned()]);
+    let root = folder.path().join("handout");
+    let layers = ["viewservice".to_owned()];
     handout::export(&workspace, &all, &layers, &root)?;
     assert!(!root.join(COPIES).exists());
     let handout = Workspace { target: root.join("target"), root: root.clone() };

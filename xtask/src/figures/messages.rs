@@ -30,7 +30,7 @@ pub(super) fn draw(rows: &[Row], figure: &Figure) -> Result<String> {
     ensure!((1..=6).contains(&figure.lanes.len()), "name one to six lanes");
     let room = WIDTH / figure.lanes.len();
     let places = (room / 2..).step_by(room);
-    let lanes = Vec::from_iter(figure.lanes.iter().zip(places).map(|(it, x)| Lane::new(it, x)));
+    let lanes: Vec<_> = figure.lanes.iter().zip(places).map(|(it, x)| Lane::new(it, x)).collect();
     let x_of = |name: &str| Some(lanes.iter().find(|lane| lane.members.contains(&name))?.x);
     let mut front = Svg::default();
     let mut top = 0;
@@ -64,7 +64,9 @@ pub(super) fn draw(rows: &[Row], figure: &Figure) -> Result<String> {
     }
     ensure!(y > top, "nothing happens in these lanes");
     let mut image = Svg::default();
-    lanes.iter().for_each(|lane| image.path("plain", &format!("M{} {GAP}V{y}", lane.x)));
+    for lane in &lanes {
+        image.path("plain", &format!("M{} {GAP}V{y}", lane.x));
+    }
     image.0 += &front.0;
     Ok(image.finish(WIDTH, y + GAP))
 }
@@ -72,7 +74,8 @@ pub(super) fn draw(rows: &[Row], figure: &Figure) -> Result<String> {
 /// Draws a message between two lanes, and returns its height. A lost message ends early, in a cross.
 fn arrow(svg: &mut Svg, message: &Message, from: usize, to: usize, top: usize) -> usize {
     let (lines, width) = wrap(&message.text, from.abs_diff(to) - GAP);
-    let (place, tone) = ((from.midpoint(to), top), &message.tone);
+    let place = (from.midpoint(to), top);
+    let tone = &message.tone;
     // This keeps the lanes between the two from crossing the text.
     svg.rect("back", place, width, lines.len() * LINE);
     let y = top + svg.text(tone, place, &lines) + 3;
@@ -81,7 +84,8 @@ fn arrow(svg: &mut Svg, message: &Message, from: usize, to: usize, top: usize) -
         svg.path(&format!("{tone} dashed"), &format!("M{from} {y}H{short}"));
         svg.path("no", &format!("M{short} {y}m-6 -6l12 12m0 -12l-12 12"));
     } else {
-        let (ahead, back) = (9 * direction, -9 * direction);
+        let ahead = 9 * direction;
+        let back = -9 * direction;
         svg.path(tone, &format!("M{from} {y}H{to}m{back} -5l{ahead} 5l{back} 5"));
     }
     y - top

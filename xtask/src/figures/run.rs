@@ -70,7 +70,9 @@ pub(super) fn rows(html: &str, figure: &Figure) -> Result<Vec<Row>> {
     let page = Page::deserialize(&mut serde_json::Deserializer::from_str(data))?;
     let first = figure.from.as_ref().map_or(Ok(0), |text| page.find(text, 0))?;
     let last = figure.to.as_ref().map_or(Ok(usize::MAX), |text| page.find(text, first + 1))?;
-    let (mut rows, mut in_flight, mut seen) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+    let mut rows = Vec::new();
+    let mut in_flight = BTreeMap::new();
+    let mut seen = BTreeSet::new();
     for (index, frame) in (0..=last).zip(&page.frames) {
         // The first frame has no event, and a frame with a remark repeats the event before it.
         if index > 0 && frame.guide.is_null() {
@@ -103,7 +105,8 @@ impl Page {
         let has_ended = |id: &u64, it: &mut Message| {
             Some(*id) == *delivered || is_dropped(it) || self.is_down(frame, &it.from)
         };
-        let (mut rows, mut is_fault) = (Vec::new(), actor.is_empty() && !is_routine);
+        let mut rows = Vec::new();
+        let mut is_fault = actor.is_empty() && !is_routine;
         for (_, message) in in_flight.extract_if(.., has_ended) {
             is_fault &= !is_dropped(&message);
             let is_lost = is_dropped(&message) || self.is_down(frame, &message.to);

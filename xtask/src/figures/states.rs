@@ -14,7 +14,9 @@ type Boxes = Vec<(&'static str, Vec<String>)>;
 pub(super) fn draw(script: &str) -> Result<String> {
     let rows = [logs(script), configurations(script)].concat();
     ensure!(!rows.is_empty(), "the script prints neither a log nor a configuration");
-    let (mut svg, mut y, mut width) = (Svg::default(), 16, 0);
+    let mut svg = Svg::default();
+    let mut y = 16;
+    let mut width = 0;
     for (caption, boxes) in rows {
         let caption = wrap(&caption, CAPTION_WIDTH - 20).0;
         let mut height = svg.text("title", (CAPTION_WIDTH / 2, y + 4), &caption);
@@ -29,7 +31,9 @@ pub(super) fn draw(script: &str) -> Result<String> {
 
 /// Returns the last dump of the log before each restart in a script of `wal`, with the result.
 fn logs(script: &str) -> Vec<(String, Boxes)> {
-    let (mut rows, mut records, mut damaged) = (Vec::new(), Boxes::new(), None);
+    let mut rows = Vec::new();
+    let mut records = Boxes::new();
+    let mut damaged = None;
     for line in script.lines() {
         if let Some((_, record)) = line.split_once(": position=")
             && let Some((position, rest)) = record.split_once(" durable_mark=")
@@ -59,9 +63,10 @@ fn logs(script: &str) -> Vec<(String, Boxes)> {
 
 /// Returns the owners in each configuration in a script of `shardmaster`, and marks the new ones.
 fn configurations(script: &str) -> Vec<(String, Boxes)> {
-    let (mut rows, mut previous) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut previous = Vec::new();
     for (name, rest) in script.lines().filter_map(|line| line.split_once(": owners [")) {
-        let owners = Vec::from_iter(rest.split(']').next().unwrap_or(rest).split(", "));
+        let owners: Vec<_> = rest.split(']').next().unwrap_or(rest).split(", ").collect();
         let boxes = owners.iter().enumerate().map(|(shard, owner)| {
             let has_moved = previous.get(shard).is_some_and(|previous| previous != owner);
             let class = if has_moved { "request title" } else { "plain" };

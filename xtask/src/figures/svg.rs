@@ -44,8 +44,8 @@ impl Svg {
     /// Writes centered lines below (`x`, `y`), and returns their height.
     pub(super) fn text(&mut self, class: &str, (x, y): (usize, usize), lines: &[String]) -> usize {
         for (number, line) in (1..).zip(lines) {
-            let (y, line) =
-                (y + number * LINE - 4, line.replace('&', "&amp;").replace('<', "&lt;"));
+            let y = y + number * LINE - 4;
+            let line = line.replace('&', "&amp;").replace('<', "&lt;");
             self.0 += &format!("<text class=\"{class}\" x=\"{x}\" y=\"{y}\">{line}</text>\n");
         }
         lines.len() * LINE

@@ -76,7 +76,8 @@ pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
         let entries: BTreeMap<String, Entry> = toml::from_slice(bytes).context(path.clone())?;
         for (name, Entry { why, file, find, replace, also, caught_by, package, suite }) in entries {
             ensure!(mutants.iter().all(|other| other.name != name), "{path}: {name} exists twice");
-            let mut edits = Vec::from_iter([Edit { file, find, replace }].into_iter().chain(also));
+            let mut edits: Vec<_> =
+                [Edit { file, find, replace }].into_iter().chain(also).collect();
             for edit in &mut edits {
                 // Without the switch, the bug would be present in the runs of all other mutants.
                 ensure!(edit.replace.contains(SWITCH), "{path}: {name} must use {SWITCH}");
@@ -107,7 +108,7 @@ impl Mutant {
     pub(super) fn locate(&self, tree: &Tree) -> Result<Vec<Site<'_>>> {
         let mut sites = Vec::new();
         for edit @ Edit { file, find, .. } in &self.edits {
-            let found = Vec::from_iter(text(tree, file)?.match_indices(find).map(|(at, _)| at));
+            let found: Vec<_> = text(tree, file)?.match_indices(find).map(|(at, _)| at).collect();
             ensure!(found.len() == 1, "{file} has `{find}` {} times", found.len());
             sites.push(Site { mutant: &self.name, edit, range: found[0]..found[0] + find.len() });
         }
@@ -120,7 +121,8 @@ impl Mutant {
         for Site { edit, range, .. } in self.locate(tree)? {
             let source = text(tree, &edit.file)?;
             let mutated = [&source[..range.start], &edit.replace, &source[range.end..]].concat();
-            let (old, new) = (Vec::from_iter(source.lines()), Vec::from_iter(mutated.lines()));
+            let old = source.lines().collect::<Vec<_>>();
+            let new = mutated.lines().collect::<Vec<_>>();
             let start = old.iter().zip(&new).take_while(|(old, new)| old == new).count();
             let from_end = old[start..].iter().rev().zip(new[start..].iter().rev());
             let same = from_end.take_while(|(old, new)| old == new).count();
@@ -143,7 +145,7 @@ impl Mutant {
 /// matter, and two may share a line. Fails if two of them overlap.
 pub(super) fn apply(mut tree: Tree, mutants: &[Mutant]) -> Result<Tree> {
     let located = mutants.iter().filter_map(|mutant| mutant.locate(&tree).ok());
-    let mut sites = Vec::from_iter(located.flatten());
+    let mut sites: Vec<_> = located.flatten().collect();
     sites.sort_by_key(|site| (&site.edit.file, site.range.start));
     for (first, second) in sites.iter().zip(sites.iter().skip(1)) {
         ensure!(
@@ -193,7 +195,7 @@ mod tests {
     fn test_is_in_the_mutated_crate_unless_another_is_named() -> Result<()> {
         let entries = [entry("a", "x", "MUTANT"), entry("b", "y", "MUTANT") + "in = 'other'"];
         let mutants = parse(&tree("", &entries))?;
-        assert_eq!(Vec::from_iter(mutants.iter().map(|m| &m.package)), ["c", "other"]);
+        assert_eq!(mutants.iter().map(|m| &m.package).collect::<Vec<_>>(), ["c", "other"]);
         Ok(())
     }
 

@@ -12,7 +12,8 @@ fn workspace(crates: &[(&str, &str)]) -> Result<(TempDir, Workspace)> {
     let root = folder.path().to_owned();
     fs::write(root.join("Cargo.toml"), "workspace = { resolver = '3', members = ['crates/*'] }")?;
     for (name, source) in crates.iter().chain(&[(crate::SHARED_FEATURES, "")]) {
-        let (folder, has_tests) = (root.join("crates").join(name), !source.is_empty());
+        let folder = root.join("crates").join(name);
+        let has_tests = !source.is_empty();
         let manifest = format!(
             "package = {{ name = '{name}', edition = '2024' }}
              lib = {{ path = 'lib.rs', test = {has_tests} }}"

@@ -48,7 +48,7 @@ impl Row {
     pub(super) fn add(&mut self, name: &str, output: &ProcessOutput) {
         // The harness takes a test for passed that calls `simulator::report_skipped` and returns.
         let reports = output.stderr.lines().filter_map(|line| line.strip_prefix("skipped: "));
-        let reasons = BTreeMap::from_iter(reports.filter_map(|line| line.split_once(": ")));
+        let reasons: BTreeMap<_, _> = reports.filter_map(|line| line.split_once(": ")).collect();
         // Two such lines enclose the output of the failed tests, which may have run others.
         let lines = output.stdout.split("\nfailures:\n").step_by(2).flat_map(str::lines);
         let results = lines.filter_map(|line| line.strip_prefix("test "));
@@ -82,7 +82,7 @@ impl fmt::Display for Row {
         let failures = self.failed.iter().map(|test| format!("  FAILED: {test}"));
         let reasons = self.skipped.iter().map(|(why, count)| format!("  {count} skipped: {why}"));
         let indent = format!("\n{}", " ".repeat(cells.len()));
-        writeln!(f, "{cells}{}", Vec::from_iter(failures.chain(reasons)).join(&indent))
+        writeln!(f, "{cells}{}", failures.chain(reasons).collect::<Vec<_>>().join(&indent))
     }
 }
 
@@ -96,7 +96,9 @@ pub(super) fn table(rows: &[Row], layers: usize, depth: Depth) -> String {
     let mut text = header();
     let mut totals = [0; 3];
     for (index, row) in rows.iter().enumerate() {
-        totals.iter_mut().zip(row.counts()).for_each(|(total, count)| *total += count);
+        for (total, count) in totals.iter_mut().zip(row.counts()) {
+            *total += count;
+        }
         text += &format!("{}{row}", if index == layers { "\n" } else { "" });
     }
 
@@ -137,7 +139,8 @@ mod tests {
 
     fn row(name: &str, code: Option<i32>, stdout: &str, stderr: &str) -> Row {
         let status = code.map(|code| ExitStatus::from_raw(code << 8));
-        let (mut row, elapsed) = (Row::new(name), Duration::from_secs(2));
+        let mut row = Row::new(name);
+        let elapsed = Duration::from_secs(2);
         row.add(
             "a",
             &ProcessOutput { status, stdout: stdout.into(), stderr: stderr.into(), elapsed },
@@ -152,11 +155,11 @@ mod tests {
             row("low", Some(0), low, "skipped: m::b: no curl\n"),
             row("tool", Some(101), "test d ... FAILED\nfailures:\ntest e ... ok\nfailures:\n", ""),
         ];
-        let expected = "               passed  failed  skipped  seconds
-low                 1       0        2      2.0  1 skipped: long
-                                                 1 skipped: no curl
+        let expected = "                  passed  failed  skipped  seconds
+low                    1       0        2      2.0  1 skipped: long
+                                                    1 skipped: no curl
 
-tool                0       1        0      2.0  FAILED: d
+tool                   0       1        0      2.0  FAILED: d
 
 Depth: shallow, with few seeds and small models. It shows whether this checkout works here.
 To judge a change, with all seeds and 1 long tests: cargo xtask test-all --long
@@ -173,7 +176,7 @@ To judge a change, with all seeds and 1 long tests: cargo xtask test-all --long
             rows[secs as usize % 2].times.push((Duration::from_secs(secs), format!("t{secs}")));
         }
         let text = slowest(&rows);
-        let lines = Vec::from_iter(text.lines().skip(1));
+        let lines: Vec<_> = text.lines().skip(1).collect();
         assert_eq!(lines[..2], ["  20.0 s  even           t20", "  19.0 s  odd            t19"]);
         assert_eq!(lines.len(), SLOWEST_TESTS);
     }

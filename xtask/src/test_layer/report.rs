@@ -109,9 +109,9 @@ impl Report {
         }
         text += &self.describe(package, test, &outcome);
         if self.is_json {
-            eprint!("{text}")
+            eprint!("{text}");
         } else {
-            print!("{text}")
+            print!("{text}");
         }
         let stage = self.stages.last_mut().expect("the stage was added");
         *match outcome {
@@ -153,7 +153,8 @@ impl Report {
         self.untested = untested.map(|it| (*it).to_owned()).collect();
         self.unwritten = unwritten.iter().map(|it| (*it).to_owned()).collect();
         let sum = |count: fn(&Stage) -> usize| self.stages.iter().map(count).sum::<usize>();
-        let (passed, all) = (sum(|it| it.passed + it.differ), sum(|it| it.tests.len()));
+        let passed = sum(|it| it.passed + it.differ);
+        let all = sum(|it| it.tests.len());
         let count = match sum(|it| it.not_run) {
             0 => format!("{passed} of {all} tests pass"),
             not_run => format!("{passed} of {all} tests pass, and {not_run} have not run"),

@@ -54,7 +54,7 @@ fn verdict(tests: &[(&str, &str)], timeout_ms: u64) -> Result<Value> {
         timeout: Duration::from_millis(timeout_ms),
     };
     let mut report = Report::new("wal", true);
-    run_tests(&Vec::from_iter(tests.iter().map(test)), &options, &mut report)?;
+    run_tests(&tests.iter().map(test).collect::<Vec<_>>(), &options, &mut report)?;
     report.conclude(&[], &[]);
     Ok(serde_json::to_value(report)?)
 }
@@ -125,7 +125,7 @@ fn failure_that_does_not_repeat_is_neither_wrong_nor_correct() -> Result<()> {
 fn failure_has_its_invariant_the_whole_events_of_its_seed_and_its_commands() -> Result<()> {
     let found = &verdict(&[("a", "random")], 60_000)?["stages"][0]["tests"][0];
     assert_eq!([&found["rule"], &found["message"]], ["a majority votes (quorum).", "one vote"]);
-    let long = Vec::from_iter((1..=300).map(|number| number.to_string())).join(" ");
+    let long = (1..=300).map(|number| number.to_string()).collect::<Vec<_>>().join(" ");
     assert_eq!(found["events"], json!(["a", long]));
     assert_eq!(found["lab"], "cargo xtask replay -p wal random --seed 7 --lab");
     Ok(())

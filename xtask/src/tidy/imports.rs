@@ -17,7 +17,7 @@ pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
         let Some((name, file)) = source.and_then(|path| path.split_once("/src/")) else { continue };
         let name = name.rsplit('/').next().unwrap_or(name);
         let parts = file.split('/').filter(|part| !["lib", "mod"].contains(part));
-        let module = Vec::from_iter([name].into_iter().chain(parts));
+        let module: Vec<_> = [name].into_iter().chain(parts).collect();
         modules.insert(module.clone(), (path, imports(&module, text)));
     }
     let mut edges = BTreeSet::new();
@@ -42,7 +42,8 @@ pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
 }
 
 fn is_in_cycle<'a>(start: &ItemPath<'a>, edges: &BTreeSet<(&ItemPath<'a>, &ItemPath<'a>)>) -> bool {
-    let (mut reached, mut pending) = (BTreeSet::new(), vec![start]);
+    let mut reached = BTreeSet::new();
+    let mut pending = vec![start];
     while let Some(module) = pending.pop() {
         let imported = edges.iter().filter(|(from, to)| *from == module && from != to);
         pending.extend(imported.map(|(_, to)| *to).filter(|to| reached.insert(*to)));

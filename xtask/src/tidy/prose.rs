@@ -40,7 +40,8 @@ struct DocComment {
 
 /// Finds the doc comments in Rust code that rustfmt has formatted.
 fn doc_comments(lines: &[&str]) -> Vec<DocComment> {
-    let (mut docs, mut is_in_clap_type) = (Vec::new(), false);
+    let mut docs = Vec::new();
+    let mut is_in_clap_type = false;
     for (index, line) in lines.iter().enumerate() {
         // A top-level type extends from its `derive` to the next unindented brace.
         if line.starts_with("#[derive(") || *line == "}" {

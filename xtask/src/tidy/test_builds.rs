@@ -26,7 +26,8 @@ pub(super) fn check(root: &Path, page: &str) -> Result<Vec<String>> {
 
 /// Returns our crates in the output of `cargo tree` on which `layer` may not depend, even indirectly.
 fn not_below<'a>(page: &str, layer: &str, tree: &'a str) -> BTreeSet<&'a str> {
-    let (mut below, mut pending) = (BTreeSet::from(TEST_TOOLS), vec![layer]);
+    let mut below = BTreeSet::from(TEST_TOOLS);
+    let mut pending = vec![layer];
     while let Some(name) = pending.pop() {
         if below.insert(name) {
             pending.extend(allowed(page, name).unwrap_or_default());

@@ -14,8 +14,10 @@ const CLUSTER_ID: u64 = 7;
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> std::io::Result<()> {
-    let (faults, memory) = (FaultInjector::new(), Arc::new(MemoryNetwork::new()));
-    let (n1, n2) = (NodeId(1), NodeId(2));
+    let faults = FaultInjector::new();
+    let memory = Arc::new(MemoryNetwork::new());
+    let n1 = NodeId(1);
+    let n2 = NodeId(2);
 
     let service = RpcService::from_fn(ConnectionLimits::PEER, |peer, name: String| async move {
         let from = peer.map_or("a client".into(), |node| node.to_string());

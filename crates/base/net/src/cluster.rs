@@ -62,7 +62,8 @@ pub enum IdentityError {
 pub async fn learn_cluster(network: &dyn Network, node: &Identity, parent: &Parent) -> ClusterId {
     let start = Instant::now();
     loop {
-        let (mut clusters, mut missing) = (BTreeSet::new(), Vec::new());
+        let mut clusters = BTreeSet::new();
+        let mut missing = Vec::new();
         for (addr, reply) in ask(network, node, parent, start).await {
             let reason = match reply {
                 Ok(Some(cluster)) => {
@@ -136,7 +137,8 @@ async fn ask(network: &dyn Network, node: &Identity, whom: &Parent, start: Insta
 /// Returns whether a reply comes from the cluster `own`. Fails if none does and most come from
 /// another one.
 fn has_own_node(replies: Replies, own: Option<ClusterId>) -> io::Result<bool> {
-    let (total, mut foreign) = (replies.len(), Vec::new());
+    let total = replies.len();
+    let mut foreign = Vec::new();
     for (addr, reply) in replies {
         match reply {
             Ok(cluster) if cluster == own => return Ok(true),

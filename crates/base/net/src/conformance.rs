@@ -89,7 +89,8 @@ async fn connect_pair(
 }
 
 async fn port_zero_allocates_free_port(network: &dyn Network) {
-    let (first, second) = (listen(network).await, listen(network).await);
+    let first = listen(network).await;
+    let second = listen(network).await;
     assert_ne!(first.addr(), second.addr());
     assert_ne!(first.addr(), Addr::any());
 }

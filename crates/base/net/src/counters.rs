@@ -99,7 +99,7 @@ impl Counters {
             | HandshakeError::Malformed
             | HandshakeError::WrongNode { .. } => Self::increment(&self.bad_hello),
             HandshakeError::BadMagic | HandshakeError::UnexpectedTls => {
-                Self::increment(&self.bad_magic)
+                Self::increment(&self.bad_magic);
             }
             HandshakeError::Tls(_) => Self::increment(&self.refused_certificate),
             HandshakeError::VersionMismatch { versions } => {

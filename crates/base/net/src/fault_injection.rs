@@ -234,7 +234,8 @@ impl Link {
 
     /// Occupies the link with `bytes`, and returns the time at which they arrive.
     fn transmit(&self, bytes: usize) -> Instant {
-        let (now, rate) = (Instant::now(), self.bytes_per_second.load(Ordering::Acquire));
+        let now = Instant::now();
+        let rate = self.bytes_per_second.load(Ordering::Acquire);
         if rate == 0 {
             return now + self.delay();
         }
@@ -301,7 +302,8 @@ impl Network for FaultyNetwork {
             outbound.register_wakers(&wakers);
             inbound.register_wakers(&wakers);
             let resets = outbound.resets();
-            let (send_queue, recv_queue) = (DelayQueue::default(), DelayQueue::default());
+            let send_queue = DelayQueue::default();
+            let recv_queue = DelayQueue::default();
             let faults = self.faults.clone();
             let inner = Some(inner);
             Ok(Box::new(FaultyStream {

@@ -56,9 +56,10 @@ impl VersionRange {
 
 impl fmt::Display for VersionRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.oldest == self.newest {
-            true => write!(f, "{}", self.oldest),
-            false => write!(f, "{}-{}", self.oldest, self.newest),
+        if self.oldest == self.newest {
+            write!(f, "{}", self.oldest)
+        } else {
+            write!(f, "{}-{}", self.oldest, self.newest)
         }
     }
 }

@@ -73,7 +73,8 @@ impl Identity {
     /// cluster id yet, the client's connections wait for it.
     #[must_use]
     pub fn to_client(&self) -> Self {
-        let (cluster, is_new) = (Arc::clone(&self.0.cluster), self.0.is_new.clone());
+        let cluster = Arc::clone(&self.0.cluster);
+        let is_new = self.0.is_new.clone();
         Self(Arc::new(Shared { kind: Kind::ClientOfNode, cluster, is_new, ..Shared::default() }))
     }
 

@@ -73,7 +73,8 @@ impl Keepalive {
     fn send(&self, ping: &Arc<dyn Ping>) {
         let mut latest = lock(&self.ping);
         if latest.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
-            let (client, answered_at) = (self.client.clone(), Arc::clone(&self.answered_at));
+            let client = self.client.clone();
+            let answered_at = Arc::clone(&self.answered_at);
             let context = context_until(std::time::Instant::now() + MAX_ATTEMPT_TIMEOUT);
             let ping = Arc::clone(ping);
             *latest = Some(AbortOnDropHandle::new(tokio::spawn(async move {

@@ -149,8 +149,10 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
         let Shared { network, service, limits, table, .. } = &*self.pool.shared;
         let mut table = lock(table);
         let addrs = table.peers.iter().map(|(node, peer)| (*node, peer.addr.clone())).collect();
-        let (service, seed) = (service.clone(), table.rng.next_u64());
-        let (limits, call_timeout) = (*limits, self.call_timeout);
+        let service = service.clone();
+        let seed = table.rng.next_u64();
+        let limits = *limits;
+        let call_timeout = self.call_timeout;
         let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
         Self::new(Arc::clone(network), config)
     }
@@ -213,7 +215,8 @@ impl<Q: Serialize + Send + 'static, R: 'static> Peers<Q, R> {
     ) -> Result<R, CallError> {
         let base = (self.call_timeout)(&request);
         let timeout = attempt_timeout(base, bytes, retries.timeouts);
-        let (give_up_at, ping) = (Some(retries.deadline()), self.ping.clone());
+        let give_up_at = Some(retries.deadline());
+        let ping = self.ping.clone();
         let limits = CallLimits { timeout, is_extended: timeout > base, give_up_at, ping };
         let result = self.pool.send(to, Outgoing::new(request), limits).await;
         self.pool.record_attempt(to, result.as_ref().err(), retries);
@@ -458,7 +461,8 @@ impl Shared {
     /// Makes one attempt to connect to `node`.
     async fn connect(self: Arc<Self>, node: NodeId, addr: Addr) {
         self.identity.wait_until_ready().await;
-        let (shared, target) = (Arc::clone(&self), addr.clone());
+        let shared = Arc::clone(&self);
+        let target = addr.clone();
         let mut attempt = Box::pin(async move {
             let mut stream = shared.network.connect(&target).await?;
             shared.identity.handshake(&mut stream, node, &shared.service).await?;
@@ -512,7 +516,11 @@ impl Shared {
                     let service = &self.service;
                     tracing::info!(peer = %node, %service, "connected to {addr}");
                 }
-                peer.on_connected(Arc::new(ClientConnection::new(stream, self.limits, self.decode)))
+                peer.on_connected(Arc::new(ClientConnection::new(
+                    stream,
+                    self.limits,
+                    self.decode,
+                )));
             }
             Err(cause) => {
                 let error = ConnectError { addr, cause };
@@ -758,7 +766,8 @@ impl<Q, R: DeserializeOwned + Send + 'static> PerClassTransport<Q, R> {
     ) -> Self {
         let PeersConfig { identity, service, addrs, limits, call_timeout, seed } = config;
         let peers = |service, seed| {
-            let (identity, addrs) = (identity.clone(), addrs.clone());
+            let identity = identity.clone();
+            let addrs = addrs.clone();
             let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
             Peers::new(Arc::clone(network), config)
         };

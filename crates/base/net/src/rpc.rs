@@ -242,7 +242,7 @@ impl Retries {
     /// Returns the cause of the latest failure at each server, separated by semicolons.
     #[must_use]
     pub fn causes(&self) -> String {
-        Vec::from_iter(self.causes.values().cloned()).join("; ")
+        self.causes.values().cloned().collect::<Vec<_>>().join("; ")
     }
 
     /// Returns the error for an operation that a server has refused as not allowed or not valid.

@@ -106,7 +106,8 @@ impl Server {
         let mut running = RunningNode::new(listener.addr(), self.counters());
         let token = running.tasks.token.clone();
         running.tasks.spawn_uncancelled(Box::pin(async move {
-            let (server, mut tasks) = (Arc::new(self), JoinSet::new());
+            let server = Arc::new(self);
+            let mut tasks = JoinSet::new();
             token.run_until_cancelled(accept_loop(&server, &mut *listener, &mut tasks)).await;
             // Refuse new connections first, then close the existing ones.
             drop(listener);
@@ -374,7 +375,8 @@ async fn serve_requests(
     // not used, because that passes each reply through another queue.
     let channel = BaseChannel::with_defaults(transport);
     let mut channel = pin!(channel.max_concurrent_requests(limits.max_in_flight));
-    let (mut handlers, mut replies) = (FuturesUnordered::new(), VecDeque::new());
+    let mut handlers = FuturesUnordered::new();
+    let mut replies = VecDeque::new();
     let serve = std::future::poll_fn(|cx| {
         loop {
             while let Poll::Ready(Some(finished)) = handlers.poll_next_unpin(cx) {

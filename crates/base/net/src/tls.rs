@@ -41,7 +41,8 @@ impl Network for Tls {
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let listener = self.network.listen(addr).await?;
-            let (certificates, warnings) = (Arc::clone(&self.certificates), Arc::default());
+            let certificates = Arc::clone(&self.certificates);
+            let warnings = Arc::default();
             Ok(Box::new(TlsListener { listener, certificates, warnings }) as Box<dyn Listener>)
         })
     }

@@ -307,7 +307,7 @@ impl<C: Core> Effects<C> {
             HeldAction::Reply { request_id, reply } => self.release_reply(request_id, reply),
             HeldAction::Output(output) => self.ready.push_back(Action::Output(output)),
             HeldAction::TruncateLog(first_needed) => {
-                self.ready.push_back(Action::TruncateLog(first_needed))
+                self.ready.push_back(Action::TruncateLog(first_needed));
             }
         }
     }
@@ -323,10 +323,10 @@ impl<C: Core> Effects<C> {
     fn release_reply(&mut self, responder: Responder, reply: impl Into<C::Reply>) {
         match responder.0 {
             Origin::Loopback { call, .. } => {
-                self.loopback.push_back(Loopback::Reply { call, reply: reply.into() })
+                self.loopback.push_back(Loopback::Reply { call, reply: reply.into() });
             }
             Origin::External { request_id, .. } => {
-                self.ready.push_back(Action::Reply { request_id, reply: reply.into() })
+                self.ready.push_back(Action::Reply { request_id, reply: reply.into() });
             }
             Origin::Detached => {}
         }

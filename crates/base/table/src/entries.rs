@@ -112,7 +112,8 @@ impl Packed {
     fn new(key: &[u8], Entry { value, version, deadline }: &Entry, spare: Option<Self>) -> Self {
         let is_large = value.len() > MAX_PACKED_VALUE;
         let flags = u8::from(deadline.is_some()) * HAS_DEADLINE + u8::from(is_large) * IS_LARGE;
-        let (version, deadline) = (version.0.to_le_bytes(), deadline.map(|it| it.0.to_le_bytes()));
+        let version = version.0.to_le_bytes();
+        let deadline = deadline.map(|it| it.0.to_le_bytes());
         let deadline = deadline.as_slice().as_flattened();
         let value = if is_large { &[] } else { &value[..] };
         let [low, high] = ((version.len() + deadline.len() + value.len()) as u16).to_le_bytes();

@@ -53,7 +53,8 @@ impl Change {
                 entry.version = version;
             }
             (Some(entry), Write::Deadline(deadline)) => {
-                (entry.version, entry.deadline) = (version, deadline);
+                entry.version = version;
+                entry.deadline = deadline;
             }
             (Some(_), Write::Delete) => drop(mirror.remove(&key)),
             // The key was deleted before it was listed, and that change is still to come.

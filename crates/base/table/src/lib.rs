@@ -184,7 +184,8 @@ impl Table {
     /// them. The history starts anew.
     pub fn skip_to(&mut self, version: Version) {
         if version > self.last_version {
-            (self.last_version, self.last_deletion) = (version, version);
+            self.last_version = version;
+            self.last_deletion = version;
             self.history = self.history.as_ref().map(|_| History::after(version));
         }
     }
@@ -232,7 +233,8 @@ impl Table {
     /// Completes a copy with the original's [`last_version`](Self::last_version) and
     /// [`last_deletion`](Self::last_deletion).
     pub fn install_last_versions(&mut self, version: Version, last_deletion: Version) {
-        (self.last_version, self.last_deletion) = (version, last_deletion);
+        self.last_version = version;
+        self.last_deletion = last_deletion;
     }
 
     /// Removes at most `max_keys` keys from a copy that is no longer needed, and returns their size
@@ -240,7 +242,7 @@ impl Table {
     pub fn free(&mut self, max_keys: usize) -> u64 {
         self.history = None;
         let before = self.bytes;
-        for (key, _) in Vec::from_iter(self.iter_from(&[]).take(max_keys)) {
+        for (key, _) in self.iter_from(&[]).take(max_keys).collect::<Vec<_>>() {
             self.remove(&key);
         }
         (before - self.bytes) as u64

@@ -98,7 +98,8 @@ impl Scan {
     pub fn read<'a>(&self, tables: impl IntoIterator<Item = &'a Table>) -> Page {
         let from_start = tables.into_iter().map(|table| table.iter_from(&self.range.start));
         let merged = from_start.kmerge_by(|(a, _), (b, _)| a < b);
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for (key, entry) in merged.take_while(|(key, _)| self.range.contains(key)) {
             if entries.len() == self.limit.clamp(1, MAX_PAGE_KEYS) || bytes >= MAX_PAGE_BYTES {
                 return Page { entries, next: Some(key) };

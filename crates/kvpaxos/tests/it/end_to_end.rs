@@ -91,8 +91,8 @@ async fn lagging_replica_installs_snapshot_over_network() {
     let wait_for_catch_up = async |cluster: &TestCluster| {
         wait_until("the replica has caught up", async || {
             let leader = cluster.kv_leader().await;
-            let (ahead, behind) =
-                (cluster.kv_status(leader).await, cluster.kv_status(lagging).await);
+            let ahead = cluster.kv_status(leader).await;
+            let behind = cluster.kv_status(lagging).await;
             behind.replica.applied == ahead.replica.applied
                 && behind.replica.applied_hash == ahead.replica.applied_hash
         })

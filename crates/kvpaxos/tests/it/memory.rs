@@ -49,8 +49,8 @@ async fn replicas_need_at_most_twice_their_data() {
     }
     // Rerun this test in a child process whose allocator returns large blocks to the system at
     // once, so that resident memory measures the memory in use.
-    let (variable, setting) =
-        ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1");
+    let variable = "GLIBC_TUNABLES";
+    let setting = "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1";
     if std::env::var_os(variable).is_none() {
         let test = "memory::replicas_need_at_most_twice_their_data";
         let (passed, printed) = simulator::run_test(test, variable, setting);
@@ -62,7 +62,8 @@ async fn replicas_need_at_most_twice_their_data() {
     // Twice the data of three replicas, each with ten values of one megabyte.
     let bound = resident_bytes() + 2 * 3 * 10 * 1_000_000;
     for number in 0..20 {
-        let (key, value) = (b(&format!("k{}", number % 10)), Bytes::from(vec![number; 1_000_000]));
+        let key = b(&format!("k{}", number % 10));
+        let value = Bytes::from(vec![number; 1_000_000]);
         client.put(key.clone(), value.clone()).await.expect("put");
         assert!(client.get(key).await.expect("get").is_some_and(|(read, _)| read == value));
     }

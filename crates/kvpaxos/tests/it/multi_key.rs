@@ -119,10 +119,12 @@ fn apply_random_command(
 /// snapshot.
 #[test]
 fn scan_returns_every_key_once_in_byte_order() {
-    let (mut deleted, mut pages) = (0, 0);
+    let mut deleted = 0;
+    let mut pages = 0;
     let runs = simulator::seeds(10, |seed| {
         let mut rng = Rng::new(seed);
-        let (mut store, mut model) = (Store::default(), BTreeMap::new());
+        let mut store = Store::default();
+        let mut model = BTreeMap::new();
         let key_count = 1 + rng.below(2_000);
         for _ in 0..key_count {
             apply_random_command(&mut store, &mut model, &mut rng, key_count);
@@ -132,7 +134,7 @@ fn scan_returns_every_key_once_in_byte_order() {
             deleted += usize::from(start != "k" && !model.contains_key(&start));
             let range = KeyRange { start: start.clone(), ..KeyRange::prefix("k") };
             let page = scan(&store, Scan::new(range));
-            let keys = Vec::from_iter(page.entries.iter().map(|(key, _)| key));
+            let keys: Vec<_> = page.entries.iter().map(|(key, _)| key).collect();
             simulator::event!(
                 "a scan from {start:?} returns {keys:?}, and continues at {:?}",
                 page.next
@@ -140,9 +142,10 @@ fn scan_returns_every_key_once_in_byte_order() {
             let has_advanced = page.next.as_ref().is_none_or(|next| *next > start);
             assert!(has_advanced, "exact scan: the cursor has not advanced");
             let part = KeyRange { start, end: page.next.clone() };
-            let expected = Vec::from_iter(model.keys().filter(|key| part.contains(key)));
+            let expected: Vec<_> = model.keys().filter(|key| part.contains(key)).collect();
             let at = keys.iter().zip(&expected).take_while(|(key, other)| key == other).count();
-            let (found, expected) = (keys.get(at), expected.get(at));
+            let found = keys.get(at);
+            let expected = expected.get(at);
             assert!(
                 found == expected,
                 "exact scan: key {at} of the page is {found:?}, not {expected:?}"

@@ -69,7 +69,9 @@ async fn scan_continues_after_leader_change() {
         client.put(key.clone(), Bytes::from(vec![0; MAX_PAGE_BYTES / 4])).await.expect("put");
         expected.insert(key);
     }
-    let (mut found, mut next, mut pages) = (Vec::new(), Some(b("k")), 0);
+    let mut found = Vec::new();
+    let mut next = Some(b("k"));
+    let mut pages = 0;
     while let Some(start) = next {
         let range = KeyRange { start, ..KeyRange::prefix("k") };
         let page = client.scan(Scan::new(range)).await.expect("a page");

@@ -69,7 +69,8 @@ fn kv_with_leader_leases_survives_faults() {
 fn kv_makes_progress_on_slow_hardware() {
     scenario(30, |seed| {
         let replicas = if seed.is_multiple_of(5) { 5 } else { 3 };
-        let (group, workload) = (group_params(seed, replicas), workload(seed));
+        let group = group_params(seed, replicas);
+        let workload = workload(seed);
         let params = Params { group, workload, ..Params::new(replicas) };
         let plan = FaultPlan::random(seed, &params.nodes(), Duration::from_secs(2));
         slow_hardware::run(&params, plan);

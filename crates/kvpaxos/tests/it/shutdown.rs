@@ -101,7 +101,8 @@ async fn request_retried_after_restart_is_applied_once() {
     let mut client = RetryingClient::new(cluster.kv_connections("client"), 1);
     client.submit_without_session(register(), Duration::from_secs(20)).await.expect("an id");
     drop(client);
-    let (client, seq) = (ClientId::lowest(2), SeqNum(1));
+    let client = ClientId::lowest(2);
+    let seq = SeqNum(1);
     let append =
         sessions::Command::Execute { client, seq, command: Command::Append(b("k"), b("b")) };
     for _ in 0..2 {

@@ -27,7 +27,8 @@ fn query_request(bytes: Bytes) -> ClientRequest {
 }
 
 fn in_session(command: Command) -> Bytes {
-    let (client, seq) = (ClientId::lowest(1), SeqNum(1));
+    let client = ClientId::lowest(1);
+    let seq = SeqNum(1);
     sessions::Command::Execute { client, seq, command }.to_bytes()
 }
 
@@ -35,7 +36,8 @@ fn in_session(command: Command) -> Bytes {
 async fn invalid_requests_are_rejected_before_logging() {
     let cluster = in_memory().await;
     cluster.kv_client(1).put(b("k"), b("v")).await.expect("put");
-    let (leader, connections) = (cluster.kv_leader().await, cluster.kv_connections("client"));
+    let leader = cluster.kv_leader().await;
+    let connections = cluster.kv_connections("client");
     let commands = cluster.kv_status(leader).await.replica.commands;
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
     for command in [

@@ -112,7 +112,8 @@ impl LockScheduler {
         match self.timers(machine.applied) {
             Some(_) if was_paused => self.start_epoch(),
             Some(timers) => {
-                let (epoch, commands) = (machine.epoch, timers.fire(&machine.state, now));
+                let epoch = machine.epoch;
+                let commands = timers.fire(&machine.state, now);
                 if !commands.is_empty() {
                     out.push(Action::Notify(LogEntry::Timeouts { epoch, commands }.to_bytes()));
                 }

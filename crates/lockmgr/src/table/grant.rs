@@ -36,7 +36,7 @@ impl TableState {
                 WaitPolicy::NoWait if self.is_expired(by) => return Err(Refusal::LockDelay(name)),
                 WaitPolicy::NoWait => return Err(Refusal::Conflict { name, by }),
                 WaitPolicy::Timeout(_) => {
-                    self.prevent_deadlock(owner, &claims, overtaken, events)?
+                    self.prevent_deadlock(owner, &claims, overtaken, events)?;
                 }
             }
             if self.blockers(&claims).next().is_some() {

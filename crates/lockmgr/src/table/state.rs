@@ -152,7 +152,7 @@ impl TableState {
     /// Expires every owner, and skips `count` tokens.
     pub(crate) fn revoke_all(&mut self, count: u64) {
         self.last_token = self.last_token.map(|latest| Token(latest.0.saturating_add(count)));
-        for owner in Vec::from_iter(self.owners.keys().copied()) {
+        for owner in self.owners.keys().copied().collect::<Vec<_>>() {
             self.expire(owner, &mut Vec::new());
         }
         // No request waits any more.
@@ -198,7 +198,7 @@ impl TableState {
         match command {
             Command::Open { options, nonce } => return self.open(*options, *nonce),
             Command::Register { owner, start_ts, options } => {
-                self.register(*owner, *start_ts, *options)?
+                self.register(*owner, *start_ts, *options)?;
             }
             Command::Acquire(acquire) => {
                 return self.execute_once(acquire.request_id, events, |this, events| {
@@ -214,7 +214,11 @@ impl TableState {
             Command::Close(owner) if self.live_owner(*owner).is_ok() => self.remove(*owner, events),
             Command::EndLockDelay(owner) if self.is_expired(*owner) => self.remove(*owner, events),
             Command::Close(_) | Command::EndLockDelay(_) => {}
-            Command::Expire(owners) => owners.iter().for_each(|owner| self.expire(*owner, events)),
+            Command::Expire(owners) => {
+                for owner in owners {
+                    self.expire(*owner, events);
+                }
+            }
             Command::BreakDeadlocks(owner) => self.break_deadlocks(*owner, events),
         }
         Ok(Reply::Done)

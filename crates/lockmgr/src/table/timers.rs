@@ -62,7 +62,9 @@ impl Timers {
     #[must_use]
     pub fn start(state: &TableState, now: Time) -> Self {
         let mut timers = Self::default();
-        state.owners.keys().for_each(|owner| timers.update(state, now, *owner, Lease::Keep));
+        for owner in state.owners.keys() {
+            timers.update(state, now, *owner, Lease::Keep);
+        }
         timers
     }
 
@@ -93,22 +95,26 @@ impl Timers {
                 self.update(state, now, *owner, Lease::Restart);
             }
             (Command::Acquire(acquire), _) => {
-                self.update(state, now, acquire.request_id.owner, Lease::Restart)
+                self.update(state, now, acquire.request_id.owner, Lease::Restart);
             }
             (Command::Release(release), _) => {
-                self.update(state, now, release.request_id.owner, Lease::Restart)
+                self.update(state, now, release.request_id.owner, Lease::Restart);
             }
             (Command::Prepare(owner) | Command::Close(owner) | Command::EndLockDelay(owner), _) => {
                 self.update(state, now, *owner, Lease::Keep);
             }
             _ => {}
         }
-        events.iter().for_each(|event| self.update(state, now, event.owner(), Lease::Keep));
+        for event in events {
+            self.update(state, now, event.owner(), Lease::Keep);
+        }
     }
 
     /// Returns the commands that are due. Each is harmless if it is applied late or twice.
     pub fn fire(&mut self, state: &TableState, now: Time) -> Vec<Command> {
-        let (mut expired, mut commands, mut searches) = (Vec::new(), Vec::new(), 0);
+        let mut expired = Vec::new();
+        let mut commands = Vec::new();
+        let mut searches = 0;
         let fire_if_due = |timer: &mut Option<Time>| {
             let is_due = timer.is_some_and(|due| due <= now);
             if is_due {

@@ -63,5 +63,7 @@ pub(crate) fn variant_name(refusal: &Refusal) -> String {
 
 pub(crate) fn trace_result(result: &Reply, events: &[LockEvent]) {
     simulator::event!("  {}", reply(result));
-    events.iter().for_each(|it| simulator::event!("  {}", event(it)));
+    for it in events {
+        simulator::event!("  {}", event(it));
+    }
 }

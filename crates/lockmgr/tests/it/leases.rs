@@ -38,7 +38,8 @@ struct Harness {
 impl Harness {
     /// Starts a leader, on the log of the previous one if there is one.
     fn start(previous: Option<Self>) -> Self {
-        let (me, restored) = (NodeId(1), Restored::initial(LockStateMachine::default()));
+        let me = NodeId(1);
+        let restored = Restored::initial(LockStateMachine::default());
         let records = previous.map_or(Vec::new(), |node| node.driver.records);
         let saved = Lsn(records.len() as u64);
         let consensus =
@@ -262,8 +263,10 @@ fn long_poll_ends_on_timeout_or_next_poll() {
 /// scheduler does not see.
 #[test]
 fn leader_renews_nothing_in_another_leaders_epoch() {
-    let (mut leader, mut machine) = (LockScheduler::default(), LockStateMachine::default());
-    let (new_epoch, mut out) = (LogEntry::NewEpoch(Policy::Detect), Vec::new());
+    let mut leader = LockScheduler::default();
+    let mut machine = LockStateMachine::default();
+    let new_epoch = LogEntry::NewEpoch(Policy::Detect);
+    let mut out = Vec::new();
     let mut step = |machine: &_, event| {
         leader.step(Now::default(), machine, event, &mut out);
         out.pop()

@@ -105,7 +105,8 @@ fn full_table_refuses_requests_until_owner_closes() {
 
 #[test]
 fn new_session_skips_id_in_use() {
-    let (mut table, owner) = (table_with_sessions(0), Owner::session(1));
+    let mut table = table_with_sessions(0);
+    let owner = Owner::session(1);
     apply(&mut table, register(owner));
     assert_eq!(apply(&mut table, OPEN), Reply::Opened(Owner::session(2)));
 }
@@ -134,7 +135,8 @@ fn largest_view_fits_in_one_frame() {
 
 #[test]
 fn long_cycle_has_one_victim_and_bounded_report() {
-    let (mut table, mut events) = (table_with_sessions(100), Vec::new());
+    let mut table = table_with_sessions(100);
+    let mut events = Vec::new();
     // Each session takes one lock, then requests that of the next session.
     for seq in [1, 2] {
         for session in 1..=100 {
@@ -152,7 +154,8 @@ fn long_cycle_has_one_victim_and_bounded_report() {
 
 #[test]
 fn simultaneous_deadlocks_are_broken_over_several_steps() {
-    let (mut table, mut events) = (table_with_sessions(101), Vec::new());
+    let mut table = table_with_sessions(101);
+    let mut events = Vec::new();
     // Sessions 2n and 2n + 1 each take their own lock, then request the other one: 50 deadlocks.
     for partner in [0, 1] {
         for session in 2..=101 {
@@ -181,8 +184,8 @@ fn mass_expiry_is_split_into_bounded_log_entries() {
 
 #[test]
 fn wounded_session_retains_no_lock_names() {
-    let (mut table, specs) =
-        (table_with_policy(Policy::WoundWait, 2), numbered_specs(100, MAX_NAME_LEN, LockMode::X));
+    let mut table = table_with_policy(Policy::WoundWait, 2);
+    let specs = numbered_specs(100, MAX_NAME_LEN, LockMode::X);
     apply(&mut table, acquire(2, 1, specs.clone()));
     apply(&mut table, acquire(1, 1, specs[..1].to_vec()));
     assert!(protocol::codec::size(table.state()) < 10 * MAX_NAME_LEN as u64);
@@ -196,7 +199,8 @@ fn timing_long_queue_is_not_scanned_by_each_waiter() {
         (Policy::Detect, LockMode::S),
         (Policy::WoundWait, LockMode::X),
     ] {
-        let (mut table, mut events) = (table_with_policy(policy, WAITERS + 1), Vec::new());
+        let mut table = table_with_policy(policy, WAITERS + 1);
+        let mut events = Vec::new();
         apply(&mut table, acquire(1, 1, exclusive("k")));
         let started = Instant::now();
         for session in 2..=WAITERS + 1 {

@@ -149,7 +149,7 @@ impl Run {
             list([describe::reply(reply)].into_iter().chain(events.iter().map(describe::event)))
         });
         let [granted, unblocked] = results.map(|(reply, events)| {
-            BTreeSet::from_iter(grants(&actual.command, reply, events).iter().map(|it| it.0))
+            grants(&actual.command, reply, events).iter().map(|it| it.0).collect::<BTreeSet<_>>()
         });
         let differs_in =
             |refusal| found.matches(refusal).count() != expected.matches(refusal).count();
@@ -165,10 +165,12 @@ impl Run {
     }
 
     fn compare_state(&self) {
-        let (state, model) = (self.machine.state(), &self.model);
+        let state = self.machine.state();
+        let model = &self.model;
         let mut entries = 0;
         for name in NAMES.map(Name::from) {
-            let (holders, queue) = (model.holders(&name), model.queue(&name));
+            let holders = model.holders(&name);
+            let queue = model.queue(&name);
             assert!(holders.len() < 2 || holders.iter().all(|(_, mode)| *mode == LockMode::S));
             let count = holders.len() + queue.len();
             entries += count;
@@ -202,7 +204,8 @@ impl Run {
                 "lock outcomes: the stored reply of {owner} must be: {}",
                 describe::reply(&modeled.reply)
             );
-            let (found, edges) = (state.edges_of(modeled.request_id), model.edges(owner));
+            let found = state.edges_of(modeled.request_id);
+            let edges = model.edges(owner);
             for edge in &found {
                 assert!(edges.contains(edge), "grant order: the table wrongly says that {edge}");
             }
@@ -240,7 +243,9 @@ impl Run {
             !fired.iter().skip(1).any(|command| matches!(command, Command::Expire(_))),
             "lock timers: `Expire` must come first"
         );
-        fired.into_iter().for_each(|command| self.apply(command));
+        for command in fired {
+            self.apply(command);
+        }
         assert!(
             self.timers.deadline().is_none_or(|due| due > self.model.now),
             "lock timers: a deadline remains in the past"
@@ -257,17 +262,19 @@ impl Run {
             let waiters: Vec<_> = edges.iter().map(|edge| edge.waiter.owner).collect();
             edges.retain(|edge| waiters.contains(&edge.blocker));
         }
-        let edges = String::from_iter(edges.iter().map(|edge| format!("\n{edge}")));
+        let edges: String = edges.iter().map(|edge| format!("\n{edge}")).collect();
         assert!(edges.is_empty(), "deadlock detection: a cycle remains among these waits:{edges}");
     }
 
     fn expected_timeouts(&self) -> Vec<Command> {
-        let (now, mut expired, mut due) = (self.model.now, Vec::new(), Vec::new());
+        let now = self.model.now;
+        let mut expired = Vec::new();
+        let mut due = Vec::new();
         for (&owner, modeled) in &self.model.owners {
             let is_over = |length| modeled.timer_start.plus(length) <= now;
             match modeled.phase {
                 Phase::Expired if is_over(modeled.options.lock_delay) => {
-                    due.push(Command::EndLockDelay(owner))
+                    due.push(Command::EndLockDelay(owner));
                 }
                 Phase::Expired | Phase::Prepared => {}
                 _ => expired.extend(modeled.options.lease.is_some_and(is_over).then_some(owner)),
@@ -286,7 +293,8 @@ impl Run {
     }
 
     fn renew(&mut self) {
-        let (owner, now) = (self.random_owner(), self.model.now);
+        let owner = self.random_owner();
+        let now = self.model.now;
         event!("{owner} renews its lease");
         let is_renewed = self.timers.renew(self.machine.state(), now, owner);
         if let Ok(modeled) = self.model.live_owner(owner) {
@@ -309,7 +317,8 @@ impl Run {
         self.machine = restored;
         self.timers = Timers::start(self.machine.state(), self.model.now);
         for modeled in self.model.owners.values_mut() {
-            (modeled.timer_start, modeled.requested_at) = (self.model.now, self.model.now);
+            modeled.timer_start = self.model.now;
+            modeled.requested_at = self.model.now;
         }
     }
 
@@ -367,10 +376,8 @@ impl Run {
             lease: self.pick(&[None, Some(50), Some(300), Some(5_000)]).map(Duration::from_millis),
             lock_delay: Duration::from_millis(self.pick(&[0, 0, 30])),
         };
-        let (owner, start_ts) = (
-            Owner { client: 0, nonce: 0, number: self.counter },
-            StartTimestamp(self.rng.below(30)),
-        );
+        let owner = Owner { client: 0, nonce: 0, number: self.counter };
+        let start_ts = StartTimestamp(self.rng.below(30));
         self.pick(&[
             Command::Open { options, nonce: 0 },
             Command::Register { owner, start_ts, options },
@@ -378,7 +385,8 @@ impl Run {
     }
 
     fn random_acquire(&mut self, request_id: LockRequestId) -> Command {
-        let (mut names, mut specs) = (NAMES.to_vec(), Vec::new());
+        let mut names = NAMES.to_vec();
+        let mut specs = Vec::new();
         for _ in 0..self.pick(&[1, 1, 1, 1, 2, 2, 3]) {
             let name = names.remove(self.rng.below(names.len() as u64) as usize);
             specs.push(LockSpec::new(name, self.pick(&[LockMode::S, LockMode::S, LockMode::X])));

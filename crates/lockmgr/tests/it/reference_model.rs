@@ -53,10 +53,13 @@ pub(crate) fn grants(
     reply: &Reply,
     events: &[LockEvent],
 ) -> Vec<(Owner, Vec<Grant>)> {
-    let mut all = Vec::from_iter(events.iter().filter_map(|event| match event {
-        LockEvent::Granted(id, grants) => Some((id.owner, grants.clone())),
-        _ => None,
-    }));
+    let mut all: Vec<_> = events
+        .iter()
+        .filter_map(|event| match event {
+            LockEvent::Granted(id, grants) => Some((id.owner, grants.clone())),
+            _ => None,
+        })
+        .collect();
     if let (Command::Acquire(acquire), Reply::Granted(grants)) = (command, reply) {
         all.push((acquire.request_id.owner, grants.clone()));
     }
@@ -99,7 +102,7 @@ impl Model {
                 return Ok(Reply::Opened(Owner::session(self.sessions)));
             }
             Command::Register { owner, start_ts, options } => {
-                self.register(*owner, *start_ts, *options)
+                self.register(*owner, *start_ts, *options);
             }
             Command::Acquire(acquire) => {
                 return self
@@ -122,7 +125,11 @@ impl Model {
                     self.owners.remove(owner);
                 }
             }
-            Command::Expire(owners) => owners.iter().for_each(|owner| self.expire(*owner)),
+            Command::Expire(owners) => {
+                for owner in owners {
+                    self.expire(*owner);
+                }
+            }
             Command::EndLockDelay(owner) => _ = self.owners.remove(owner),
             Command::BreakDeadlocks(_) => {
                 for event in &actual.events {
@@ -195,12 +202,16 @@ impl Model {
             return Err(Refusal::Shrinking(owner));
         }
         self.arrivals += 1;
-        let (arrival, now) = (self.arrivals, self.now);
+        let arrival = self.arrivals;
+        let now = self.now;
         let state = self.owner_mut(owner);
-        (state.arrival, state.requested_at, state.wait_policy) =
-            (arrival, now, acquire.wait_policy);
-        (state.reply, state.specs) = (Reply::Waiting, acquire.specs.clone());
-        let (mut outgoing, mut incoming) = (self.edges(owner), self.forbidden_edges_to(owner));
+        state.arrival = arrival;
+        state.requested_at = now;
+        state.wait_policy = acquire.wait_policy;
+        state.reply = Reply::Waiting;
+        state.specs = acquire.specs.clone();
+        let mut outgoing = self.edges(owner);
+        let mut incoming = self.forbidden_edges_to(owner);
         outgoing.retain(|edge| acquire.wait_policy == WaitPolicy::NoWait || !self.is_allowed(edge));
         let blocker = outgoing.iter().position(|it| self.is_named(actual, &it.name, it.blocker));
         let waiter =
@@ -232,7 +243,8 @@ impl Model {
             [incoming, outgoing]
         };
         for edge in edges.concat() {
-            let (waiter, name) = (edge.waiter.owner, edge.name.clone());
+            let waiter = edge.waiter.owner;
+            let name = edge.name.clone();
             if self.is_allowed(&edge) || !self.edges(waiter).contains(&edge) {
                 continue;
             }
@@ -287,7 +299,8 @@ impl Model {
                 let Reply::Granted(_) = state.reply else { return };
                 state.held = state.held_before.clone();
             }
-            (state.request_id, state.reply) = (request_id, Reply::Refused(Refusal::Cancelled));
+            state.request_id = request_id;
+            state.reply = Reply::Refused(Refusal::Cancelled);
         }
     }
 
@@ -417,7 +430,8 @@ impl Model {
         }
         // Upgrades go first. The rest is ordered by age or by arrival, depending on the policy.
         queue.sort_by_key(|(owner, _)| {
-            let (state, by_age) = (&self.owners[owner], self.policy != Policy::Detect);
+            let state = &self.owners[owner];
+            let by_age = self.policy != Policy::Detect;
             (!state.held.contains_key(name), by_age.then(|| self.priority(*owner)), state.arrival)
         });
         queue
@@ -425,7 +439,8 @@ impl Model {
 
     /// Returns the outgoing waits-for edges of `owner`.
     pub(crate) fn edges(&self, owner: Owner) -> Vec<WaitEdge> {
-        let (mut edges, waiter) = (Vec::new(), self.owners[&owner].request_id);
+        let mut edges = Vec::new();
+        let waiter = self.owners[&owner].request_id;
         for LockSpec { name, mode } in self.owners[&owner].missing_locks() {
             let holders = self.holders(name).into_iter().map(|holder| (holder, true));
             let ahead = self.queue(name).into_iter().take_while(|(queued, _)| *queued != owner);
@@ -433,7 +448,8 @@ impl Model {
                 holders.chain(ahead.map(|queued| (queued, false)))
             {
                 if blocker != owner && (*mode, blocker_mode) != (LockMode::S, LockMode::S) {
-                    let (name, requested_mode) = (name.clone(), *mode);
+                    let name = name.clone();
+                    let requested_mode = *mode;
                     edges.push(WaitEdge {
                         waiter,
                         name,

@@ -29,9 +29,13 @@ impl Locks {
         simulator::event!("the policy is {policy}, and owner 1 is the oldest of 5");
         let mut locks = Self { table: Table::with_tokens(policy), seq: 0, events: Vec::new() };
         simulator::untraced(|| {
-            (0..5).for_each(|_| _ = locks.apply(Command::Open { options, nonce: 0 }))
+            for _ in 0..5 {
+                locks.apply(Command::Open { options, nonce: 0 });
+            }
         });
-        requests.iter().for_each(|&(owner, name, mode)| _ = locks.acquire(owner, &[name], mode));
+        for &(owner, name, mode) in requests {
+            locks.acquire(owner, &[name], mode);
+        }
         locks
     }
 
@@ -66,10 +70,14 @@ impl Locks {
     /// Returns the victims, in ascending order.
     fn break_deadlocks(&mut self, start: u64) -> Vec<u64> {
         self.apply(Command::BreakDeadlocks(Owner::session(start)));
-        let mut victims = Vec::from_iter(self.events.iter().filter_map(|event| match event {
-            LockEvent::Refused(id, Refusal::Deadlock(_)) => Some(id.owner.client),
-            _ => None,
-        }));
+        let mut victims: Vec<_> = self
+            .events
+            .iter()
+            .filter_map(|event| match event {
+                LockEvent::Refused(id, Refusal::Deadlock(_)) => Some(id.owner.client),
+                _ => None,
+            })
+            .collect();
         victims.sort_unstable();
         victims
     }

@@ -40,7 +40,9 @@ impl Script {
                 nonce: 0,
             });
         }
-        let (seq, wait, token) = (number("seq")?, number("wait")?, number("token")?);
+        let seq = number("seq")?;
+        let wait = number("wait")?;
+        let token = number("token")?;
         self.last_seq += u64::from(matches!(&*line.name, "acquire" | "release") && seq.is_none());
         let owner = args.next_pos().ok_or("missing owner")?;
         let (client, transaction) = owner.split_once('.').unwrap_or((owner, "0"));
@@ -79,7 +81,8 @@ impl Runner for Script {
     type Command = Line;
 
     fn run(&mut self, line: &Line, _: &Context) -> Result<String, Box<dyn Error>> {
-        let (mut lines, mut events) = (Vec::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut events = Vec::new();
         match (&*line.name, line.consume_args().next_pos()) {
             ("policy", Some(policy)) => self.table = Table::with_tokens(policy.parse()?),
             ("advance_ms", Some(millis)) => {

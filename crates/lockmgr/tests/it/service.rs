@@ -69,7 +69,9 @@ impl LockService {
     /// Separates the replicas from each other, but not from their clients.
     fn partition_replicas(&self) {
         for from in NODES {
-            NODES.iter().for_each(|to| self.faults.cut(&from.to_string(), &to.to_string()));
+            for to in &NODES {
+                self.faults.cut(&from.to_string(), &to.to_string());
+            }
         }
     }
 
@@ -91,7 +93,8 @@ impl LockService {
 #[tokio::test(start_paused = true)]
 async fn waiting_logs_nothing_and_release_wakes_waiter() {
     let cluster = LockService::start(Policy::Detect).await;
-    let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
+    let a = cluster.holder("a").await;
+    let b = cluster.holder("b").await;
     let (granted, released_at) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND / 5).await;
         let applied = cluster.leader().await.applied;
@@ -111,7 +114,8 @@ async fn waiting_logs_nothing_and_release_wakes_waiter() {
 #[tokio::test(start_paused = true)]
 async fn holders_and_waiters_survive_failover() {
     let cluster = LockService::start(Policy::Detect).await;
-    let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
+    let a = cluster.holder("a").await;
+    let b = cluster.holder("b").await;
     let (granted, ()) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND).await;
         cluster.faults.isolate(&cluster.leader().await.me.to_string());
@@ -162,7 +166,8 @@ async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
 async fn every_policy_resolves_deadlock_against_younger_session() {
     for policy in lockmgr::internals::POLICIES {
         let cluster = LockService::start(policy).await;
-        let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);
+        let older = cluster.holder("a").await;
+        let younger = cluster.holder("b").await;
         let (granted, ()) = tokio::join!(older.acquire(exclusive("b"), WAIT), async {
             sleep(SECOND).await;
             match (policy, younger.acquire(exclusive("a"), SECOND).await) {
@@ -191,14 +196,17 @@ async fn every_policy_resolves_deadlock_against_younger_session() {
 #[tokio::test(start_paused = true)]
 async fn dropped_and_unanswered_requests_leak_no_locks() {
     let cluster = LockService::start(Policy::Detect).await;
-    let (a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
+    let a = cluster.holder("a").await;
+    let mut b = cluster.holder("b").await;
     assert!(timeout(SECOND, b.acquire(exclusive("a"), WAIT)).await.is_err());
     sleep(SECOND).await;
     assert_eq!(cluster.owners("a").await, [a.owner()]);
 
     // The acquire and the release below are both applied, but their replies arrive too late.
     b.timeout = SECOND / 4;
-    NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "b", SECOND / 2));
+    for node in &NODES {
+        cluster.faults.delay(&node.to_string(), "b", SECOND / 2);
+    }
     assert_eq!(
         b.try_acquire([exclusive("b"), exclusive("c")].concat()).await,
         Err(Error::OutcomeUnknown)
@@ -217,9 +225,11 @@ async fn dropped_and_unanswered_requests_leak_no_locks() {
 #[tokio::test(start_paused = true)]
 async fn failed_requests_are_cleaned_up_after_outage() {
     let cluster = LockService::start(Policy::Detect).await;
-    let (mut a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
+    let mut a = cluster.holder("a").await;
+    let mut b = cluster.holder("b").await;
     // With a zero timeout, a request is never sent.
-    (a.timeout, b.timeout) = (Duration::ZERO, SECOND);
+    a.timeout = Duration::ZERO;
+    b.timeout = SECOND;
     let (waited, ()) = tokio::join!(b.acquire(exclusive("a"), LEASE), async {
         sleep(SECOND).await;
         cluster.partition_replicas();
@@ -237,7 +247,8 @@ async fn failed_requests_are_cleaned_up_after_outage() {
 #[tokio::test(start_paused = true)]
 async fn client_cancels_wait_prolonged_by_failover() {
     let cluster = LockService::start(Policy::Detect).await;
-    let (a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
+    let a = cluster.holder("a").await;
+    let mut b = cluster.holder("b").await;
     b.timeout = SECOND;
     let wait = timeout(3 * LEASE, b.acquire(exclusive("a"), 2 * LEASE));
     let (waited, ()) = tokio::join!(wait, async {
@@ -251,7 +262,8 @@ async fn client_cancels_wait_prolonged_by_failover() {
 #[tokio::test(start_paused = true)]
 async fn dropped_release_completes_and_dropped_session_expires() {
     let cluster = LockService::start(Policy::Detect).await;
-    let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
+    let a = cluster.holder("a").await;
+    let b = cluster.holder("b").await;
     cluster.partition_replicas();
     sleep(LEASE).await;
     assert!(timeout(SECOND, a.release("a".into(), None)).await.is_err());
@@ -266,8 +278,11 @@ async fn dropped_release_completes_and_dropped_session_expires() {
 async fn lease_counts_from_send_time_of_renewal() {
     let cluster = LockService::start(Policy::Detect).await;
     cluster.leader().await;
-    let (started, a) = (Instant::now(), cluster.holder("a").await);
-    NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND / 4));
+    let started = Instant::now();
+    let a = cluster.holder("a").await;
+    for node in &NODES {
+        cluster.faults.delay(&node.to_string(), "a", SECOND / 4);
+    }
     sleep(LEASE / 2).await;
     cluster.faults.isolate("a");
     assert_eq!(a.wait_for_loss().await, LockLoss::Unconfirmed);
@@ -278,7 +293,9 @@ async fn lease_counts_from_send_time_of_renewal() {
 async fn holder_keeps_its_lock_while_replies_are_slower_than_one_attempt() {
     let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
-    NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND * 5 / 4));
+    for node in &NODES {
+        cluster.faults.delay(&node.to_string(), "a", SECOND * 5 / 4);
+    }
     let loss = timeout(3 * LEASE, a.wait_for_loss()).await;
     assert!(loss.is_err(), "{loss:?}");
 }
@@ -287,7 +304,9 @@ async fn holder_keeps_its_lock_while_replies_are_slower_than_one_attempt() {
 async fn cancellation_ends_while_replies_are_slower_than_one_attempt() {
     let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
-    NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND * 5 / 4));
+    for node in &NODES {
+        cluster.faults.delay(&node.to_string(), "a", SECOND * 5 / 4);
+    }
     assert!(timeout(SECOND / 2, a.try_acquire(exclusive("b"))).await.is_err());
     sleep(2 * LEASE).await;
     let applied = cluster.leader().await.applied;
@@ -301,10 +320,15 @@ async fn cancellation_ends_while_replies_are_slower_than_one_attempt() {
 async fn holder_with_slow_replies_stops_using_its_lock_before_the_next_grant() {
     for delay in [SECOND / 2, SECOND * 3 / 2, 3 * SECOND] {
         let cluster = LockService::start(Policy::Detect).await;
-        let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
-        NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", delay));
+        let a = cluster.holder("a").await;
+        let b = cluster.holder("b").await;
+        for node in &NODES {
+            cluster.faults.delay(&node.to_string(), "a", delay);
+        }
         sleep(LEASE).await;
-        NODES.iter().for_each(|node| cluster.faults.cut("a", &node.to_string()));
+        for node in &NODES {
+            cluster.faults.cut("a", &node.to_string());
+        }
         b.acquire(exclusive("a"), WAIT).await.expect("a grant");
         assert_eq!(a.token(&"a".into()), None, "two holders with replies delayed by {delay:?}");
     }
@@ -313,7 +337,8 @@ async fn holder_with_slow_replies_stops_using_its_lock_before_the_next_grant() {
 #[tokio::test(start_paused = true)]
 async fn waiting_session_learns_of_wound_immediately() {
     let cluster = LockService::start(Policy::WoundWait).await;
-    let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);
+    let older = cluster.holder("a").await;
+    let younger = cluster.holder("b").await;
     let (waited, _) = tokio::join!(younger.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND).await;
         older.acquire(exclusive("b"), WAIT).await.expect("a grant")
@@ -332,7 +357,8 @@ async fn hundreds_of_waiters_share_one_connection() {
     let connections = cluster.connect("all");
     let open = |_| Session::open(connections.clone(), OwnerOptions::session(MAX_DURATION), WAIT, 0);
     let sessions: Vec<_> = join_all((0..300).map(open)).await.into_iter().flatten().collect();
-    let (a, b) = (cluster.holder("a").await, &sessions[0]);
+    let a = cluster.holder("a").await;
+    let b = &sessions[0];
     b.try_acquire(exclusive("b")).await.expect("a free lock");
     tokio::select! {
         _ = join_all(sessions[2..].iter().map(|session| session.acquire(exclusive("a"), WAIT))) => {
@@ -352,7 +378,8 @@ async fn hundreds_of_waiters_share_one_connection() {
 
 #[test]
 fn clients_cannot_submit_leader_entries_or_invalid_commands() {
-    let (owner, options) = (Owner::session(1), OwnerOptions::TRANSACTION);
+    let owner = Owner::session(1);
+    let options = OwnerOptions::TRANSACTION;
     let commands = [
         Command::Open { options, nonce: 0 },
         Command::Register { owner, start_ts: StartTimestamp(0), options },
@@ -394,9 +421,12 @@ fn mutual_exclusion_holds_under_partitions() {
 
 /// Runs three competing clients under random partitions. Returns how many holders lost the lock.
 async fn compete(seed: u64) -> u64 {
-    let (cluster, name) = (LockService::start(Policy::Detect).await, Name::from("k"));
-    let (end, clients) = (Instant::now() + 40 * SECOND, ["a", "b", "c"]);
-    let (latest_token, expiries) = (Cell::new(None), Cell::new(0));
+    let cluster = LockService::start(Policy::Detect).await;
+    let name = Name::from("k");
+    let end = Instant::now() + 40 * SECOND;
+    let clients = ["a", "b", "c"];
+    let latest_token = Cell::new(None);
+    let expiries = Cell::new(0);
     let sessions = RefCell::new(Vec::<std::sync::Weak<Session>>::new());
     let client = async |label| {
         while Instant::now() < end {
@@ -431,7 +461,8 @@ async fn compete(seed: u64) -> u64 {
     let faults = async {
         let mut rng = Rng::new(seed);
         while Instant::now() < end {
-            let (leader, client) = (cluster.leader().await.me, clients[rng.below(3) as usize]);
+            let leader = cluster.leader().await.me;
+            let client = clients[rng.below(3) as usize];
             // The leader, a client, or both together lose their links to the followers.
             let minority = [leader.to_string(), client.to_owned()];
             for node in

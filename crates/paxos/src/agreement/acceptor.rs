@@ -60,7 +60,9 @@ impl Acceptor {
         if proposal.ballot < self.promised {
             return Err(self.nack());
         }
-        let (ballot, slot, committed) = (proposal.ballot, proposal.slot, self.committed);
+        let ballot = proposal.ballot;
+        let slot = proposal.slot;
+        let committed = self.committed;
         if slot < committed {
             return Err(self.nack());
         }

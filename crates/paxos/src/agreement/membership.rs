@@ -111,7 +111,8 @@ impl Membership {
         }
         let member = self.voters.get_mut(&node).or(self.learners.get_mut(&node));
         let member = member.ok_or(ChangeError::NoSuchMember(node))?;
-        (member.address, member.moved_in) = (address.to_owned(), self.number);
+        member.address = address.to_owned();
+        member.moved_in = self.number;
         Ok(())
     }
 

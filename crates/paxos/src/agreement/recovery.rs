@@ -12,20 +12,24 @@ use super::{Acceptor, Ballot, ChosenLog, Proposal, Record, Slot};
 /// - The acceptor gets the highest ballot in any record as its promise, and its latest vote in each
 ///   slot. It [forgets](Acceptor::forget_committed) those that the chosen log has committed.
 pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, ChosenLog) {
-    let (mut promised, mut votes) = (Ballot::NONE, BTreeMap::new());
-    let (mut chosen_log, mut learned_below) = (ChosenLog::default(), Slot(0));
+    let mut promised = Ballot::NONE;
+    let mut votes = BTreeMap::new();
+    let mut chosen_log = ChosenLog::default();
+    let mut learned_below = Slot(0);
     // Ballots and `committed` never decrease along the log, so the last record of each kind wins.
     for record in records {
         match record {
             Record::Promised { ballot } => promised = ballot,
             Record::Accepted { ballot, slot, value, committed } => {
-                (promised, learned_below) = (ballot, committed);
+                promised = ballot;
+                learned_below = committed;
                 votes.insert(slot, Proposal { ballot, slot, value });
             }
             // `on_value` returns this same record, which is already saved.
             Record::Learned { slot, value } => _ = chosen_log.on_value(slot, value),
             Record::Checkpoint { promised: ballot, floor, committed } => {
-                (promised, learned_below) = (ballot, committed);
+                promised = ballot;
+                learned_below = committed;
                 chosen_log.truncate_below(floor);
             }
         }
@@ -43,6 +47,7 @@ pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, ChosenLo
 /// them may be the only trace of the promise.
 #[must_use]
 pub fn checkpoint(acceptor: &Acceptor, chosen_log: &ChosenLog) -> Record {
-    let (floor, committed) = (chosen_log.floor(), chosen_log.committed());
+    let floor = chosen_log.floor();
+    let committed = chosen_log.committed();
     Record::Checkpoint { promised: acceptor.promised(), floor, committed }
 }

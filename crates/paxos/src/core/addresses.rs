@@ -24,8 +24,8 @@ impl Addresses {
         fx: &mut Fx,
     ) -> BTreeMap<NodeId, String> {
         // A new node's configuration may be older than any `Move`.
-        let (number, mut has_changed) =
-            (if self.0.is_empty() { 0 } else { membership.number }, false);
+        let number = if self.0.is_empty() { 0 } else { membership.number };
+        let mut has_changed = false;
         for (node, address) in &config.addresses {
             if self.0.get(node).is_none_or(|(noted, _)| noted != address) {
                 self.0.insert(*node, (address.clone(), number));

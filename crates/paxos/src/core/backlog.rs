@@ -31,7 +31,9 @@ impl Backlog {
             chosen_log.values_from(awaited).take_while(|(slot, _)| *slot < chosen_log.committed());
         let votes = acceptor.votes(awaited..Slot::END).map(|vote| &vote.value);
         let mut backlog = Self { awaited, bytes: 0 };
-        committed.map(|(_, value)| value).chain(votes).for_each(|v| backlog.add(awaited, v.size()));
+        for v in committed.map(|(_, value)| value).chain(votes) {
+            backlog.add(awaited, v.size());
+        }
         backlog
     }
 

@@ -114,7 +114,8 @@ impl Paxos {
 
     /// Replies with one page of chosen values.
     pub(super) fn on_fetch(&mut self, responder: Responder, fetch: &Fetch, fx: &mut Fx) {
-        let (committed, floor) = (self.chosen_log.committed(), self.chosen_log.floor());
+        let committed = self.chosen_log.committed();
+        let floor = self.chosen_log.floor();
         // Below the floor, the peer needs a snapshot first. Values would only slow that download.
         let from = if fetch.from < floor { Slot::END } else { fetch.from };
         let end = next_page(self.chosen_log.values_from(from), &self.config).unwrap_or(Slot::END);
@@ -142,13 +143,15 @@ impl Paxos {
         let is_new =
             |slot: Slot| slot >= self.next_needed() && self.chosen_log.value(slot).is_none();
         let has_new_values = chosen.iter().any(|(slot, _)| is_new(*slot));
-        chosen.into_iter().for_each(|(slot, value)| self.learn_value(slot, value, fx));
+        for (slot, value) in chosen {
+            self.learn_value(slot, value, fx);
+        }
         let is_truncated = self.next_needed() < floor;
         match (self.config.mode, snapshot) {
             // All members have released these slots with `Done`, so their values are not needed.
             (Mode::Explicit, _) if is_truncated => self.truncate_log(floor, fx),
             (Mode::Append, Some(upto)) if is_truncated && upto > self.delivery.next => {
-                fx.output_immediately(Output::NeedSnapshot { from: origin.from(), upto })
+                fx.output_immediately(Output::NeedSnapshot { from: origin.from(), upto });
             }
             _ if (has_new_values || has_skipped) && !is_truncated => self.catch_up.skip_delay(),
             // This peer cannot help: try another one after the usual delay.

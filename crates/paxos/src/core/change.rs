@@ -91,9 +91,10 @@ impl Paxos {
     /// Fails the request, with `successor` as the leader hint.
     pub(super) fn fail_change(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
         if let Some(Change { responder, is_proposed, .. }) = self.change.take() {
-            let error = match is_proposed {
-                true => RequestError::OutcomeUnknown,
-                false => RequestError::NotLeader(successor),
+            let error = if is_proposed {
+                RequestError::OutcomeUnknown
+            } else {
+                RequestError::NotLeader(successor)
             };
             refuse(responder, error, fx);
         }

@@ -80,12 +80,14 @@ impl Paxos {
     fn first_trailing_slot(&self, upto: Slot) -> Slot {
         let lowest = Slot(upto.0.saturating_sub(self.config.tuning.trailing_slots))
             .max(self.chosen_log.floor());
-        let (mut floor, mut budget) = (upto, self.config.tuning.trailing_bytes);
+        let mut floor = upto;
+        let mut budget = self.config.tuning.trailing_bytes;
         while floor > lowest {
             let previous = Slot(floor.0 - 1);
             let size = self.chosen_log.value(previous).map_or(0, Value::size);
             let Some(remaining) = budget.checked_sub(size) else { break };
-            (floor, budget) = (previous, remaining);
+            floor = previous;
+            budget = remaining;
         }
         floor.max(lowest)
     }

@@ -48,11 +48,13 @@ impl Paxos {
             match self.chosen_log.on_chosen(chosen, vote) {
                 Ok(is_new) => learned.extend(is_new.then_some(vote.slot)),
                 Err(Contradiction) => {
-                    fx.output_immediately(Output::Contradiction { slot: vote.slot })
+                    fx.output_immediately(Output::Contradiction { slot: vote.slot });
                 }
             }
         }
-        learned.into_iter().for_each(|slot| self.on_learned(slot, fx));
+        for slot in learned {
+            self.on_learned(slot, fx);
+        }
     }
 
     /// Learns a chosen value that a peer has sent.

@@ -144,7 +144,8 @@ impl Election {
     pub(super) fn on_campaign(&mut self, now: Time, ballot: Ballot, config: &Config) {
         self.observe_ballot(ballot);
         self.campaigns += 1;
-        (self.following, self.pre_vote) = (None, None);
+        self.following = None;
+        self.pre_vote = None;
         // If the probe of the old leader failed later, it would give a new leader an election timeout.
         self.pending_probe = None;
         self.on_new_ballot();
@@ -155,7 +156,8 @@ impl Election {
     pub(super) fn on_elected(&mut self, now: Time, ballot: Ballot, needed: Slot) {
         self.following = Some(ballot);
         self.timeout_at = Time(u64::MAX); // A leader has no election timeout.
-        (self.last_catch_up_progress, self.quorum_lost_at) = ((needed, now), None);
+        self.last_catch_up_progress = (needed, now);
+        self.quorum_lost_at = None;
         self.on_leader_established();
     }
 

@@ -22,7 +22,8 @@ impl Paxos {
     /// Returns this leader's heartbeat. With `sent_at`, it asks for a lease.
     pub(super) fn next_heartbeat(&mut self, sent_at: Option<Time>) -> Heartbeat {
         let ballot = self.role.ballot().expect("only a leader sends heartbeats");
-        let (read_seq, done) = (self.reads.read_seq(), self.instances.done());
+        let read_seq = self.reads.read_seq();
+        let done = self.instances.done();
         Heartbeat { ballot, watermark: self.next_watermark(), read_seq, sent_at, done }
     }
 

@@ -47,7 +47,9 @@ struct PendingStart {
 impl InstanceState {
     pub(super) fn recover(acceptor: &Acceptor, chosen_log: &ChosenLog) -> Self {
         let mut state = Self::default();
-        acceptor.votes(Slot(0)..Slot::END).for_each(|vote| state.observe_slot(vote.slot));
+        for vote in acceptor.votes(Slot(0)..Slot::END) {
+            state.observe_slot(vote.slot);
+        }
         for (slot, _) in chosen_log.values_from(Slot(0)) {
             state.observe_slot(slot);
             state.decided.insert(slot..slot.next());

@@ -104,7 +104,8 @@ impl InvariantChecker {
         durable: &[(Lsn, NodeRecord)],
     ) -> Result<(), String> {
         let Request::Peer(_, PeerRequest::Prepare(prepare, _)) = request else { return Ok(()) };
-        let (ballot, incarnation) = (prepare.ballot, self.incarnations[&node]);
+        let ballot = prepare.ballot;
+        let incarnation = self.incarnations[&node];
         if ballot.node != node
             || *self.campaigns.entry(ballot).or_insert(incarnation) != incarnation
         {
@@ -194,7 +195,8 @@ impl InvariantChecker {
             }
         }
         let Role::Leader(leader) = paxos.role() else { return Ok(()) };
-        let (ballot, elected) = (leader.ballot(), self.elected);
+        let ballot = leader.ballot();
+        let elected = self.elected;
         if has_used_lease && ballot < elected {
             return Err(format!("exclusive lease: {ballot} read after {elected} won"));
         }
@@ -218,11 +220,12 @@ impl InvariantChecker {
         let has_voted = |node| voters.is_some_and(|voters| voters.contains(&node));
         // A leader that recovers a membership which it already has counts with that one.
         let mut counted = [last, slots.end].into_iter().flat_map(|slot| self.memberships.at(slot));
-        match counted.any(|membership| membership.is_quorum(has_voted)) {
-            true => Ok(()),
-            false => Err(format!(
+        if counted.any(|membership| membership.is_quorum(has_voted)) {
+            Ok(())
+        } else {
+            Err(format!(
                 "scoped watermark: {ballot} claims slot {last} with the votes of {voters:?}"
-            )),
+            ))
         }
     }
 
@@ -250,9 +253,10 @@ impl InvariantChecker {
     fn check_disk(&self, node: NodeId, paxos: &Paxos) -> Result<(), String> {
         let listed = self.memberships.newest().and_then(|newest| newest.member(node));
         let is_other = listed.is_some_and(|it| it.disk != paxos.founding.roster().member.disk);
-        match is_other && paxos.acceptor().promised() > Ballot::NONE {
-            true => Err(format!("one disk: {node} votes with another disk")),
-            false => Ok(()),
+        if is_other && paxos.acceptor().promised() > Ballot::NONE {
+            Err(format!("one disk: {node} votes with another disk"))
+        } else {
+            Ok(())
         }
     }
 

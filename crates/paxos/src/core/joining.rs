@@ -25,19 +25,20 @@ impl Paxos {
         match input {
             Input::Wake => self.founding.tick(now, fx),
             Input::Request { responder, request: Request::Founding(roster) } => {
-                self.founding.on_request(responder, &roster, fx)
+                self.founding.on_request(responder, &roster, fx);
             }
             Input::Request { responder, request: Request::Peer(stamp, request) } => {
                 if let Stamp::Full(membership) = &stamp {
                     self.try_to_join(now, membership, fx);
                 }
-                match self.has_membership() {
-                    true => self.on_peer_request(now, responder, stamp, request, fx),
-                    false => fx.reply_immediately(responder, OtherMembership(None)),
+                if self.has_membership() {
+                    self.on_peer_request(now, responder, stamp, request, fx);
+                } else {
+                    fx.reply_immediately(responder, OtherMembership(None));
                 }
             }
             Input::Request { responder, request: Request::Local(request) } => {
-                self.on_local_request(now, responder, request, fx)
+                self.on_local_request(now, responder, request, fx);
             }
             Input::Reply(reply) if validation::is_valid_reply(reply.reply()) => {
                 let (origin, Reply::Founding(answer)) = reply.split() else { return };
@@ -48,7 +49,7 @@ impl Paxos {
                     }
                     Some(Outcome::Refused(why)) => fx.output_immediately(Output::Refused(why)),
                     Some(Outcome::Differs(peer, reason)) => {
-                        fx.output_immediately(Output::FounderDiffers { peer, reason })
+                        fx.output_immediately(Output::FounderDiffers { peer, reason });
                     }
                     None => {}
                 }
@@ -152,9 +153,10 @@ pub(super) fn recover_founding(
     if config.can_found_with_majority && !config.members.is_empty() {
         configured.compute_list(&config.addresses);
     }
-    match saved.as_ref().is_some_and(is_foreign) {
-        true => Err(ConfigError::WrongLog),
-        false => Ok(Founding::new(saved, configured)),
+    if saved.as_ref().is_some_and(is_foreign) {
+        Err(ConfigError::WrongLog)
+    } else {
+        Ok(Founding::new(saved, configured))
     }
 }
 

@@ -65,9 +65,12 @@ impl Paxos {
 
     /// Step 3: returns whether this leader holds a lease at `now`.
     pub(super) fn has_lease(&self, now: Time) -> bool {
-        let has_granted = |node| match node == self.config.me {
-            true => self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot)),
-            false => self.leases.held_until.get(&node) > Some(&now),
+        let has_granted = |node| {
+            if node == self.config.me {
+                self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot))
+            } else {
+                self.leases.held_until.get(&node) > Some(&now)
+            }
         };
         self.config.leader_lease && self.membership.is_quorum(has_granted)
     }

@@ -64,7 +64,9 @@ impl KnownVotes {
     pub(super) fn replay(&mut self, record: &NodeRecord) {
         match record {
             NodeRecord::KnownVotes(votes) => {
-                votes.iter().for_each(|vote| self.insert(*vote));
+                for vote in votes {
+                    self.insert(*vote);
+                }
                 self.is_unsaved = false;
             }
             NodeRecord::VotesLost => self.is_stopped = true,
@@ -177,7 +179,7 @@ impl Paxos {
                 fx.output_immediately(Output::VotesLost);
             }
             Input::Request { responder, request: Request::Local(_) } => {
-                refuse(responder, RequestError::NotLeader(None), fx)
+                refuse(responder, RequestError::NotLeader(None), fx);
             }
             _ => {}
         }

@@ -91,7 +91,8 @@ impl Paxos {
         self.catch_up.skip_delay();
         self.membership = membership;
         if !self.is_member() {
-            (self.election.following, self.election.timeout_at) = (None, now);
+            self.election.following = None;
+            self.election.timeout_at = now;
         }
         self.announce_membership(fx);
     }
@@ -135,9 +136,10 @@ impl Paxos {
 impl Contacts {
     /// Stamps a request. The whole membership goes along until `to` is known to have it.
     pub(super) fn stamp<M>(&self, own: &Arc<Membership>, to: NodeId, request: M) -> Stamped<M> {
-        let stamp = match self.get(to).membership >= Some(own.number) {
-            true => Stamp::Known { group: own.group, number: own.number },
-            false => Stamp::Full(Arc::clone(own)),
+        let stamp = if self.get(to).membership >= Some(own.number) {
+            Stamp::Known { group: own.group, number: own.number }
+        } else {
+            Stamp::Full(Arc::clone(own))
         };
         Stamped(stamp, request)
     }

@@ -45,7 +45,8 @@ impl Prepares {
 impl Paxos {
     /// Phase 1a: becomes a candidate, and asks all voters for their promises.
     pub(super) fn campaign(&mut self, now: Time, fx: &mut Fx) {
-        let (me, seen) = (self.config.me, self.election.highest_round);
+        let me = self.config.me;
+        let seen = self.election.highest_round;
         if seen >= MAX_ROUND {
             // Only a faulty peer can exhaust the rounds. This node remains an acceptor.
             self.election.timeout_at = now.plus(self.config.tuning.election_timeout);
@@ -53,7 +54,8 @@ impl Paxos {
         }
         let candidate = Candidate::new(self.membership.clone(), me, &mut self.acceptor, seen)
             .save(|record| self.compaction.save(record, fx));
-        let (ballot, reason) = (candidate.ballot(), RoleChangeReason::CampaignStarted);
+        let ballot = candidate.ballot();
+        let reason = RoleChangeReason::CampaignStarted;
         self.role = Role::Candidate(candidate);
         self.election.on_campaign(now, ballot, &self.config);
         self.catch_up.most_advanced = None;
@@ -89,7 +91,8 @@ impl Paxos {
         released: Option<Ballot>,
         fx: &mut Fx,
     ) {
-        let (ballot, is_new) = (prepare.ballot, prepare.ballot > self.acceptor.promised());
+        let ballot = prepare.ballot;
+        let is_new = prepare.ballot > self.acceptor.promised();
         self.election.observe_ballot(ballot);
         if self.leases.forbid_promise(now, ballot, released) {
             return fx.reply(responder, self.acceptor.nack().into());
@@ -113,8 +116,10 @@ impl Paxos {
         let Role::Candidate(candidate) = &mut self.role else {
             return ignore(Ignored::StaleBallot, fx);
         };
-        let (from, call) = (reply.from(), reply.call());
-        let (page_end, committed) = (reply.reply().slots.end, reply.reply().committed);
+        let from = reply.from();
+        let call = reply.call();
+        let page_end = reply.reply().slots.end;
+        let committed = reply.reply().committed;
         if candidate.on_promise(reply).is_err() {
             return ignore(Ignored::StaleBallot, fx);
         }
@@ -140,7 +145,8 @@ impl Paxos {
             unreachable!("only a candidate wins an election");
         };
         let leader = candidate.into_leader();
-        let (ballot, start) = (leader.ballot(), leader.watermark().slots.start);
+        let ballot = leader.ballot();
+        let start = leader.watermark().slots.start;
         let gaps = leader.adopted_end().0 - start.0 - leader.adopted_slots().len() as u64;
         let is_state_ahead = self.delivery.next > leader.adopted_end();
         self.role = Role::Leader(leader);

@@ -56,7 +56,8 @@ impl Paxos {
 
     /// Passes a proposal to this node's acceptor, saves the vote, and returns the reply.
     fn vote(&mut self, proposal: Proposal, fx: &mut Fx) -> Reply {
-        let (slot, bytes) = (proposal.slot, proposal.value.size());
+        let slot = proposal.slot;
+        let bytes = proposal.value.size();
         self.instances.observe_slot(slot);
         let save = |record| {
             self.compaction.save(record, fx);
@@ -68,7 +69,8 @@ impl Paxos {
 
     /// Counts a vote, and learns the value if the vote completes a quorum.
     pub(super) fn on_accepted(&mut self, now: Time, reply: &PeerReply<Accepted>, fx: &mut Fx) {
-        let (voter, Accepted { ballot, slot }) = (reply.from(), *reply.reply());
+        let voter = reply.from();
+        let Accepted { ballot, slot } = *reply.reply();
         self.known_votes.insert(KnownVote { voter, ballot, slot });
         let Role::Leader(leader) = &mut self.role else { return ignore(Ignored::StaleBallot, fx) };
         self.replication.on_vote(now, voter, reply.call());

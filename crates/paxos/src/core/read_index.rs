@@ -91,9 +91,12 @@ impl Paxos {
 
     /// Ends the round if a quorum has confirmed it. The leader confirms by the same rule as a peer.
     pub(super) fn finish_round(&mut self, fx: &mut Fx) {
-        let has_confirmed = |node| match node == self.config.me {
-            true => self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot)),
-            false => self.reads.confirmations.get(&node) >= Some(&self.reads.read_seq),
+        let has_confirmed = |node| {
+            if node == self.config.me {
+                self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot))
+            } else {
+                self.reads.confirmations.get(&node) >= Some(&self.reads.read_seq)
+            }
         };
         if self.membership.is_quorum(has_confirmed) {
             self.reads.confirmed.extend(self.reads.confirming.drain(..));

@@ -149,8 +149,9 @@ impl Paxos {
 
     /// Sends a new proposal to every peer whose window has room.
     pub(super) fn replicate(&mut self, now: Time, proposal: &Proposal, fx: &mut Fx) {
-        let (slot, bytes, watermark) =
-            (proposal.slot, proposal.value.size(), self.next_watermark());
+        let slot = proposal.slot;
+        let bytes = proposal.value.size();
+        let watermark = self.next_watermark();
         let is_recovered = self.is_recovered(slot);
         let replication = &mut self.replication;
         let in_flight_kib =
@@ -232,7 +233,9 @@ impl Paxos {
         if matches!(&self.role, Role::Leader(leader) if leader.has_chosen(slot)) {
             return responders;
         }
-        responders.into_iter().for_each(|client| refuse(client, RequestError::OutcomeUnknown, fx));
+        for client in responders {
+            refuse(client, RequestError::OutcomeUnknown, fx);
+        }
         Vec::new()
     }
 
@@ -248,7 +251,8 @@ impl Paxos {
         let mut known = std::mem::take(&mut self.replication.peers);
         let new = || Progress { last_reply_at: now, ..Progress::default() };
         let peers = self.peers().map(|node| (node, known.remove(&node).unwrap_or_else(new)));
-        (self.replication.peers, self.replication.heartbeat_at) = (peers.collect(), now);
+        self.replication.peers = peers.collect();
+        self.replication.heartbeat_at = now;
     }
 }
 
@@ -313,7 +317,9 @@ impl Replication {
 
     /// Removes as many queued commands as fit in one batch, and returns the batch with its slot.
     fn next_batch(&mut self, config: &Config) -> (Slot, Value) {
-        let (mut commands, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut commands = Vec::new();
+        let mut responders = Vec::new();
+        let mut bytes = 0;
         while commands.len() < config.tuning.max_batch_commands
             && let Some((command, responder)) = self.queue.pop_front_if(|(command, _)| {
                 commands.is_empty() || bytes + command.len() <= config.tuning.max_batch_bytes
@@ -384,9 +390,9 @@ impl Replication {
         self.next_slot = self.next_slot.max(start);
         self.undecided = self.undecided.split_off(&start);
         for (_, responders) in self.responders.extract_if(..start, |_, _| true) {
-            responders
-                .into_iter()
-                .for_each(|client| refuse(client, RequestError::OutcomeUnknown, fx));
+            for client in responders {
+                refuse(client, RequestError::OutcomeUnknown, fx);
+            }
         }
     }
 
@@ -412,7 +418,8 @@ impl Progress {
         let lag = committed.0.saturating_sub(reply.committed.0);
         let is_close = lag <= CLOSE_LAG_SLOTS && reply.is_disk_healthy;
         self.close_replies = if is_close { self.close_replies.saturating_add(1) } else { 0 };
-        (self.last_reply_at, self.lag) = (now, Some(lag));
+        self.last_reply_at = now;
+        self.lag = Some(lag);
         self.is_disk_stalled = !reply.is_disk_healthy;
         self.is_paused &= self.is_disk_stalled;
     }
@@ -433,7 +440,9 @@ impl Progress {
     ) {
         if now >= self.last_reply_at.plus(config.tuning.election_timeout) {
             // The peer is down or cut off, so the values are probably lost.
-            self.in_flight.values_mut().for_each(|value| value.arrives_by = now);
+            for value in self.in_flight.values_mut() {
+                value.arrives_by = now;
+            }
         }
         let is_on_its_way =
             |value: &&InTransit| value.bytes >= LARGE_VALUE_BYTES && now < value.arrives_by;

@@ -72,7 +72,8 @@ impl Paxos {
             Role::Candidate(_) => "candidate",
             Role::Leader(_) => "leader",
         };
-        let (me, has_membership) = (self.config.me, self.has_membership());
+        let me = self.config.me;
+        let has_membership = self.has_membership();
         let has_disk = has_membership || self.founding.is_durable();
         let founders = self.founding.waiting_for().filter(|node| !has_membership && *node != me);
         Status {
@@ -97,7 +98,8 @@ impl Paxos {
     }
 
     fn peer_health(&self, node: NodeId) -> PeerHealth {
-        let (contact, progress) = (self.contacts.get(node), self.replication.peers.get(&node));
+        let contact = self.contacts.get(node);
+        let progress = self.replication.peers.get(&node);
         let last_contact = contact.last_reply_at.map(|at| self.now.since(at));
         let is_in_contact = !contact.is_refused
             && last_contact.is_some_and(|it| it < self.config.tuning.election_timeout);

@@ -74,7 +74,9 @@ impl<C> RawNode<C> {
         let download = &mut self.download;
         if download.deadline().is_some_and(|deadline| deadline <= turn_start) {
             let lost = Vec::from_iter(download.receiver.in_flight());
-            lost.into_iter().for_each(|request| download.receiver.on_failed(request));
+            for request in lost {
+                download.receiver.on_failed(request);
+            }
             download.doublings = (download.doublings + 1).min(MAX_DOUBLINGS);
         }
         while let Some((to, request)) = self.download.receiver.next_request(now) {
@@ -108,7 +110,8 @@ impl<C> RawNode<C> {
 
     /// Hands the next chunk to the program.
     pub(super) fn next_chunk(&mut self) -> Option<Event<C>> {
-        let (delivered, receiver) = (self.core().delivered(), &mut self.download.receiver);
+        let delivered = self.core().delivered();
+        let receiver = &mut self.download.receiver;
         let Chunk { tag: Tag { index, .. }, offset, bytes: data, .. } = receiver.next_chunk()?;
         receiver.on_written();
         // This node may have caught up from another peer's log.

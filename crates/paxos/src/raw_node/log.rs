@@ -81,7 +81,9 @@ impl Log {
         random: u64,
         records: Vec<StoredRecord>,
     ) -> Result<(Self, Vec<(Lsn, core::NodeRecord)>), Error> {
-        let (mut mark, mut core_records, mut loaded) = (None, Vec::new(), Vec::new());
+        let mut mark = None;
+        let mut core_records = Vec::new();
+        let mut loaded = Vec::new();
         for StoredRecord { number, data } in records {
             let damaged = |error| invalid_data(format!("record {number} is unreadable: {error}"));
             match record::decode(&data).map_err(damaged)? {
@@ -98,7 +100,8 @@ impl Log {
             _ => return Err(invalid_data("the first records of the log are missing").into()),
         };
         core_records.retain(|(lsn, _)| lsn.0 >= first_needed);
-        let (mut next, mut sizes) = (first_needed, VecDeque::new());
+        let mut next = first_needed;
+        let mut sizes = VecDeque::new();
         for (number, size) in loaded.into_iter().skip_while(|(number, _)| *number < first_needed) {
             if number != next {
                 return Err(invalid_data(format!("expected record {next}, found {number}")).into());
@@ -135,7 +138,8 @@ impl Log {
     fn append(&mut self, content: &Content) {
         let mut data = Vec::new();
         record::encode(content, &mut data);
-        let (number, size) = (self.first_needed + self.sizes.len() as u64, data.len() as u64);
+        let number = self.first_needed + self.sizes.len() as u64;
+        let size = data.len() as u64;
         self.sizes.push_back(size);
         self.bytes += size;
         self.growth += size;

@@ -47,9 +47,10 @@ impl<C> Requests<C> {
         if is_queued {
             self.dequeue();
         }
-        let error = match is_queued || is_read {
-            true => RequestError::NotLeader(None),
-            false => RequestError::OutcomeUnknown,
+        let error = if is_queued || is_read {
+            RequestError::NotLeader(None)
+        } else {
+            RequestError::OutcomeUnknown
         };
         Some(Event::Failed { client, error })
     }
@@ -77,7 +78,8 @@ impl<C> RawNode<C> {
         } else if is_full {
             self.events.push_back(Event::Failed { client, error: RequestError::Busy });
         } else {
-            let (id, is_read) = (self.next_id().seq, matches!(request, LocalRequest::ReadIndex(_)));
+            let id = self.next_id().seq;
+            let is_read = matches!(request, LocalRequest::ReadIndex(_));
             self.requests.pending.insert(id, Pending { client, is_read, deadline: None });
             self.requests.queue.push_back((id, request));
             self.requests.queue_bytes += bytes;

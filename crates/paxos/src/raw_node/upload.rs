@@ -67,7 +67,8 @@ impl Source {
         let missing = CHUNK_BYTES + 1 - self.partial.len();
         self.data.by_ref().take(missing as u64).read_to_end(&mut self.partial)?;
         let rest = self.partial.split_off(self.partial.len().min(CHUNK_BYTES));
-        let (offset, bytes) = (self.offset, mem::replace(&mut self.partial, rest));
+        let offset = self.offset;
+        let bytes = mem::replace(&mut self.partial, rest);
         self.offset += bytes.len() as u64;
         let total = if self.partial.is_empty() { self.offset } else { UNKNOWN_SIZE };
         let chunk = Chunk { tag: self.tag, offset, total, bytes: bytes.into() };

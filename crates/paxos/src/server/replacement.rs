@@ -77,7 +77,7 @@ impl Group {
         timeout: Duration,
     ) -> Result<(), ReplaceError> {
         self.addrs.insert(new, address.to_owned().into());
-        let mut nodes = Vec::from_iter(self.addrs.keys().copied());
+        let mut nodes: Vec<_> = self.addrs.keys().copied().collect();
         let config = PeersConfig {
             identity: Identity::client_of(CLUSTER),
             service: SERVICE.to_owned(),
@@ -101,7 +101,7 @@ impl Group {
                     ChangeError::Pending
                     | ChangeError::Lagging { .. }
                     | ChangeError::NoMajority { .. } => {
-                        retries.set_cause(to, format!("{to}: {error}"))
+                        retries.set_cause(to, format!("{to}: {error}"));
                     }
                     _ => return Err(ReplaceError::Refused(error)),
                 },

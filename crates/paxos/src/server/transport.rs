@@ -75,8 +75,10 @@ pub(super) async fn start(
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
     let listener = network.listen(listen).await;
     let listener = listener.map_err(|error| StartError::Listen(listen.to_string(), error))?;
-    let (identity, limits) = (Identity::fixed(CLUSTER, me), ConnectionLimits::PEER);
-    let (budget, on_message) = (Budget::new(), Arc::clone(&deliver));
+    let identity = Identity::fixed(CLUSTER, me);
+    let limits = ConnectionLimits::PEER;
+    let budget = Budget::new();
+    let on_message = Arc::clone(&deliver);
     let service = RpcService::from_fn(limits, move |peer, message: Message| {
         if peer == Some(message.from())
             && let Some(permit) = budget.reserve(size(&message))
@@ -90,7 +92,9 @@ pub(super) async fn start(
         .mount(replacement::SERVICE, replacement_service(Arc::clone(&deliver)))
         .start(listener);
 
-    let (service, addrs, seed) = (SERVICE.to_owned(), BTreeMap::new(), me.0.into());
+    let service = SERVICE.to_owned();
+    let addrs = BTreeMap::new();
+    let seed = me.0.into();
     let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
     let peers = PerClassTransport::<Message, ()>::new(&network, config, connection_class);
     let (queue, mut outgoing) = unbounded_channel::<(Message, OwnedSemaphorePermit)>();
@@ -102,7 +106,8 @@ pub(super) async fn start(
         budgets: BTreeMap::new(),
     };
     running.tasks.spawn(outgoing.for_each_concurrent(None, move |(message, permit)| {
-        let (to, deliver) = (message.to(), Arc::clone(&deliver));
+        let to = message.to();
+        let deliver = Arc::clone(&deliver);
         send(peers.clone(), message).map(move |result| {
             if let Err(CallError::NotConnected(_) | CallError::ConnectionLost) = result {
                 deliver(Incoming::Unreachable(to), permit);

@@ -78,7 +78,8 @@ impl<T: Copy + Default + Eq> Receiver<T> {
         match &mut self.download {
             Some(download) if !download.is_paused => {}
             Some(download) if download.tag == tag => {
-                (download.source, download.is_paused) = (from, false);
+                download.source = from;
+                download.is_paused = false;
             }
             // Another peer offers a different snapshot. Retry the old source before starting over.
             Some(Download {
@@ -87,7 +88,9 @@ impl<T: Copy + Default + Eq> Receiver<T> {
                 *is_paused = false;
             }
             _ => {
-                let (source, total, window) = (from, UNKNOWN_SIZE, 1);
+                let source = from;
+                let total = UNKNOWN_SIZE;
+                let window = 1;
                 self.download =
                     Some(Download { source, tag, total, window, ..Download::default() });
             }
@@ -124,7 +127,8 @@ impl<T: Copy + Default + Eq> Receiver<T> {
         };
         let len = bytes.len() as u64;
         if offset == 0 {
-            (download.chunk_bytes, download.next_offset) = (len, len);
+            download.chunk_bytes = len;
+            download.next_offset = len;
         }
         let is_valid = (total == download.total || total.max(download.total) == UNKNOWN_SIZE)
             && (offset < total && (1..=MAX_CHUNK_BYTES).contains(&bytes.len()) || total == 0)
@@ -137,7 +141,8 @@ impl<T: Copy + Default + Eq> Receiver<T> {
         *part = Part::Arrived(bytes);
         (download.window, download.total) =
             (window.clamp(1, MAX_WINDOW), total.min(download.total));
-        (download.is_paused, download.pauses) = (false, 0);
+        download.is_paused = false;
+        download.pauses = 0;
         download.parts.retain(|other, _| *other < total || *other == offset);
     }
 
@@ -163,7 +168,9 @@ impl<T: Copy + Default + Eq> Receiver<T> {
             && let Some((part @ Part::Requested, _)) = download.parts.get_mut(&request.offset)
         {
             download.pauses += u32::from(!download.is_paused);
-            (*part, download.is_paused, download.window) = (Part::Failed, true, 1);
+            *part = Part::Failed;
+            download.is_paused = true;
+            download.window = 1;
         }
     }
 

@@ -154,7 +154,7 @@ impl Cluster<'_> {
             Some(Step::SendRequests) => self.send_requests(),
             Some(Step::Operate) => self.operate(has_faults),
             Some(Step::RestoreDisk(node)) => {
-                self.replicas[index(node)].restore_disk(&mut self.world)
+                self.replicas[index(node)].restore_disk(&mut self.world);
             }
             Some(Step::InjectFault) if has_faults => self.inject_fault(),
             Some(Step::InjectFault) => {
@@ -175,10 +175,13 @@ impl Cluster<'_> {
 
     /// Passes `message` to its recipient, and may tell its sender that the connection broke.
     fn deliver(&mut self, message: Message) {
-        let (world, from, to) = (&mut self.world, message.from(), message.to());
-        let (rate, count) = match self.replicas[index(to)].is_running() {
-            true => (world.rates.false_report, &mut world.report.false_unreachable_reports),
-            false => (world.rates.true_report, &mut world.report.unreachable_reports),
+        let world = &mut self.world;
+        let from = message.from();
+        let to = message.to();
+        let (rate, count) = if self.replicas[index(to)].is_running() {
+            (world.rates.false_report, &mut world.report.false_unreachable_reports)
+        } else {
+            (world.rates.true_report, &mut world.report.unreachable_reports)
         };
         if world.rng.chance(rate) {
             *count += 1;
@@ -189,7 +192,8 @@ impl Cluster<'_> {
 
     /// Lets the operator go on with a task. New ones begin only during the faults.
     fn operate(&mut self, has_faults: bool) {
-        let (next, target) = (self.world.within(100), self.pick_replica(950));
+        let next = self.world.within(100);
+        let target = self.pick_replica(950);
         self.world.steps.insert(next, Step::Operate);
         self.operator.advance(target, &mut self.replicas, &mut self.world);
         if self.operator.replaced_lost_nodes >= REPLACEMENTS {
@@ -251,8 +255,10 @@ impl Cluster<'_> {
     }
 
     fn inject_fault(&mut self) {
-        let (target, other) = (self.pick_replica(500), self.pick_replica(0));
-        let (node, peer) = (self.replicas[target].id(), self.replicas[other].id());
+        let target = self.pick_replica(500);
+        let other = self.pick_replica(0);
+        let node = self.replicas[target].id();
+        let peer = self.replicas[other].id();
         let world = &mut self.world;
         let next = world.within(600);
         world.steps.insert(next, Step::InjectFault);
@@ -268,7 +274,11 @@ impl Cluster<'_> {
         let can_damage_state = !self.has_operator
             && self.replicas.iter().any(|it| it.id() != node && it.saved_index() >= saved);
         match world.rng.below(18) {
-            0 => self.replicas.iter_mut().for_each(|replica| replica.crash(world)),
+            0 => {
+                for replica in &mut self.replicas {
+                    replica.crash(world);
+                }
+            }
             1 | 2 if can_damage_state => self.replicas[target].restart_without_state(world),
             1..=3 => self.replicas[target].crash(world),
             4 if can_empty_disk => self.replicas[target].restart_on_empty_disk(world),

@@ -51,7 +51,7 @@ impl Operator {
         let Some(membership) = world.checker.memberships().newest().filter(|_| is_due) else {
             return;
         };
-        let voters = Vec::from_iter(membership.voters.keys().copied());
+        let voters: Vec<_> = membership.voters.keys().copied().collect();
         let leader = voters.iter().copied().find(|voter| replicas[index(*voter)].is_leader());
         let follower = pick(&mut world.rng, &voters);
         let old = leader.filter(|_| world.rng.chance(200)).unwrap_or(follower);
@@ -122,7 +122,8 @@ impl Operator {
             Task::Remove(_) => &mut world.report.removed_voters,
         } += 1;
         self.replaced_lost_nodes += u64::from(matches!(task, Task::Replace { is_lost: true, .. }));
-        (self.task, self.operations_at_end) = (None, None);
+        self.task = None;
+        self.operations_at_end = None;
         self.next_task_at = world.within(MAX_PAUSE_MILLIS);
     }
 }

@@ -249,7 +249,9 @@ impl Replica {
 
     /// Ends the node with its disk and its unfinished write. Its clients give up.
     pub(super) fn lose_for_good(&mut self) {
-        (self.process, self.removed_disk, self.resume_at) = (None, None, NEVER);
+        self.process = None;
+        self.removed_disk = None;
+        self.resume_at = NEVER;
     }
 
     pub(super) fn wake_time(&self) -> Time {
@@ -260,7 +262,8 @@ impl Replica {
 
     /// Restarts the node if it is crashed, and runs one turn of its loop.
     pub(super) fn wake(&mut self, world: &mut World) {
-        let (id, has_own_disk) = (self.id(), self.has_own_disk());
+        let id = self.id();
+        let has_own_disk = self.has_own_disk();
         let process =
             self.process.get_or_insert_with(|| Process::start(&self.config, &mut self.disk, world));
         let result = process.turn(&mut self.disk, world);
@@ -330,7 +333,9 @@ struct Process {
 
 impl Process {
     fn start(config: &Config, disk: &mut Disk, world: &mut World) -> Self {
-        let (id, applied, request_timeout) = (config.me, disk.saved_index, config.request_timeout);
+        let id = config.me;
+        let applied = disk.saved_index;
+        let request_timeout = config.request_timeout;
         let config = Config { seed: Some(world.rng.next_u64()), ..config.clone() };
         world.trace(format_args!(
             "{id} starts at index {applied}, with {} records",
@@ -396,9 +401,10 @@ impl Process {
                     let millis = if world.rng.chance(world.rates.disk_stall) { 2000 } else { 4 };
                     // A write of a membership may hang until a crash, while the state moves on.
                     let has_change = std::mem::take(&mut self.has_new_membership);
-                    match has_change && world.rng.chance(world.rates.crash_at_change) {
-                        true => self.inbox.insert(world.within(800), Input::Crash),
-                        false => self.inbox.insert(world.within(millis), Input::FinishWrite),
+                    if has_change && world.rng.chance(world.rates.crash_at_change) {
+                        self.inbox.insert(world.within(800), Input::Crash);
+                    } else {
+                        self.inbox.insert(world.within(millis), Input::FinishWrite);
                     }
                 }
                 None => break,
@@ -459,7 +465,9 @@ impl Process {
                 self.state = world.history.state_at(index).expect("the sender had this state");
                 let is_across = world.membership_at(self.applied) < world.membership_at(index);
                 world.report.snapshots_across_changes += u64::from(is_across);
-                (self.applied, disk.saved_index, self.is_installing) = (index, index, false);
+                self.applied = index;
+                disk.saved_index = index;
+                self.is_installing = false;
                 world.report.snapshots += 1;
                 self.node.snapshot_installed(index);
             }
@@ -467,7 +475,8 @@ impl Process {
     }
 
     fn on_event(&mut self, event: Event<u64>, disk: &mut Disk, world: &mut World) {
-        let (id, applied) = (self.id, self.applied);
+        let id = self.id;
+        let applied = self.applied;
         if !matches!(event, Event::Send(_) | Event::SnapshotChunk(_)) {
             world.trace(format_args!("  {id} outputs {event:?}"));
         }

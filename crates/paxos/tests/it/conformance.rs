@@ -14,7 +14,8 @@ use wal::{
 
 #[test]
 fn file_storage_conforms() {
-    let (node, config) = (NodeId(1), wal::Config::small());
+    let node = NodeId(1);
+    let config = wal::Config::small();
     check_storage(|disk: &SimDisk| {
         if disk.list()?.is_empty() {
             wal::init(disk, wal::random_disk_id(), node, &config).map_err(io::Error::other)?;
@@ -47,7 +48,7 @@ impl SavedStorage {
     fn save(&mut self, name: &str, first_needed: u64) -> io::Result<()> {
         let records = self.memory.load()?.into_iter().filter(|r| r.number >= first_needed);
         let mut bytes = Vec::new();
-        record::encode(&Vec::from_iter(records.map(|r| (r.number, r.data))), &mut bytes);
+        record::encode(&records.map(|r| (r.number, r.data)).collect::<Vec<_>>(), &mut bytes);
         if self.bug == Bug::NeverSyncs {
             let _ = self.disk.remove(name);
             return self.disk.open(name, true)?.write_at(0, &bytes);

@@ -186,7 +186,8 @@ impl Counter {
     }
 
     fn start(&mut self, id: usize) {
-        let (addrs, dir) = (self.addrs.map(|addr| addr.to_string()).join(","), self.data_dir(id));
+        let addrs = self.addrs.map(|addr| addr.to_string()).join(",");
+        let dir = self.data_dir(id);
         let arguments = format!("{addrs}\nserve\n{id}\n{}", dir.display());
         let stderr = File::create(dir.with_extension("err")).unwrap();
         let test = "examples::counter_tcp_survives_sigkill";
@@ -235,11 +236,14 @@ impl Counter {
 #[test]
 fn counter_tcp_survives_sigkill() {
     if let Ok(arguments) = env::var(ARGUMENTS) {
-        return counter_tcp::run(&Vec::from_iter(arguments.lines())).unwrap();
+        return counter_tcp::run(&arguments.lines().collect::<Vec<_>>()).unwrap();
     }
-    let (addrs, dir) = (free_addrs(), TempDir::new().unwrap());
+    let addrs = free_addrs();
+    let dir = TempDir::new().unwrap();
     let mut counter = Counter { running: BTreeMap::new(), addrs, dir, acknowledged: 0, unknown: 0 };
-    (1..=3).for_each(|id| counter.start(id));
+    for id in 1..=3 {
+        counter.start(id);
+    }
     counter.add(3);
 
     // The others go on without the leader, and compact their logs beyond what it has.
@@ -259,7 +263,9 @@ fn counter_tcp_survives_sigkill() {
     counter.add(3);
     counter.running.clear();
     let third = old_leader % 3 + 1;
-    (1..=3).filter(|id| *id != third).for_each(|id| counter.start(id));
+    for id in (1..=3).filter(|id| *id != third) {
+        counter.start(id);
+    }
     counter.add(3);
     counter.check_total();
     assert!(counter.acknowledged.count_ones() > 50, "most additions succeeded");
@@ -289,18 +295,20 @@ fn counter_tcp_survives_sigkill() {
 #[test]
 fn instances_tarpc_keeps_its_decisions_across_sigkill() {
     if let Ok(arguments) = env::var(ARGUMENTS) {
-        return drop(instances_tarpc::run(&Vec::from_iter(arguments.lines())).unwrap());
+        return drop(instances_tarpc::run(&arguments.lines().collect::<Vec<_>>()).unwrap());
     }
-    let (addrs, dir) = (free_addrs().map(|it| it.to_string()).join(","), TempDir::new().unwrap());
+    let addrs = free_addrs().map(|it| it.to_string()).join(",");
+    let dir = TempDir::new().unwrap();
     let start = |id: u16| {
         let test = "examples::instances_tarpc_keeps_its_decisions_across_sigkill";
         let arguments = format!("{addrs}\n{id}\nserve\n{}/{id}", dir.path().display());
         Process::start(test, &arguments, Stdio::inherit())
     };
     let repeat_until = |id: u16, command: &str, prefix: &str| {
-        let (line, started) = (format!("{addrs} {id} {command}"), Instant::now());
+        let line = format!("{addrs} {id} {command}");
+        let started = Instant::now();
         loop {
-            match instances_tarpc::run(&Vec::from_iter(line.split(' '))) {
+            match instances_tarpc::run(&line.split(' ').collect::<Vec<_>>()) {
                 Ok(output) if output.starts_with(prefix) => return output,
                 other => assert!(started.elapsed() < TEST_TIMEOUT, "{line}: {other:?}"),
             }

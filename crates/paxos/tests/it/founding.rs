@@ -89,9 +89,11 @@ impl Model for Disks {
         let mut steps = Vec::new();
         for disk in (0..self.0.len()).filter(|disk| self.founded(*disk).is_none()) {
             let others = self.0.iter().enumerate().filter(|(other, _)| node(*other) != node(disk));
-            let answers = Vec::from_iter(others.flat_map(|(other, records)| {
-                records.iter().map(move |record| (node(other), answer(record)))
-            }));
+            let answers: Vec<_> = others
+                .flat_map(|(other, records)| {
+                    records.iter().map(move |record| (node(other), answer(record)))
+                })
+                .collect();
             for first in &answers {
                 for second in answers.iter().filter(|second| second.0 > first.0 || *second == first)
                 {

@@ -25,7 +25,8 @@ fn data() -> Value {
 }
 
 fn roster() -> Roster {
-    let (node, member) = (NodeId(2), Member::new(DiskId(300), "b:7"));
+    let node = NodeId(2);
+    let member = Member::new(DiskId(300), "b:7");
     let list = [(NodeId(1), Member::new(DiskId(9), "a:7")), (node, member.clone())].into();
     Roster { node, member, founders: [NodeId(1), node].into(), origin: "kv".into(), list }
 }
@@ -40,7 +41,9 @@ fn membership() -> Arc<Membership> {
 fn records_match_golden_bytes() {
     let mut golden = Golden::new("tests/golden/records.txt");
     golden.section("a version byte, then the record; a value is a no-op, a batch or a membership");
-    let (ballot, slot, committed) = (ballot(), Slot(70_000), Slot(5));
+    let ballot = ballot();
+    let slot = Slot(70_000);
+    let committed = Slot(5);
     let values = [
         Record::Promised { ballot },
         Record::Accepted { ballot, slot, value: data(), committed },
@@ -58,7 +61,7 @@ fn records_match_golden_bytes() {
         NodeRecord::Addresses([(NodeId(2), ("d:7".into(), 1))].into()),
         NodeRecord::KnownVotes(vec![KnownVote { voter: NodeId(2), ballot, slot }]),
     ];
-    let values = Vec::from_iter(values.map(NodeRecord::from).into_iter().chain(others));
+    let values: Vec<_> = values.map(NodeRecord::from).into_iter().chain(others).collect();
     let variants = simulator::variants!(NodeRecord:
         "promised" => NodeRecord::Agreement(Record::Promised { .. }),
         "accepted" => NodeRecord::Agreement(Record::Accepted { .. }),
@@ -84,7 +87,9 @@ fn records_match_golden_bytes() {
 #[test]
 fn peer_messages_match_golden_bytes() {
     let mut golden = Golden::new("tests/golden/calls.txt");
-    let (ballot, slot, value) = (ballot(), Slot(70_000), data());
+    let ballot = ballot();
+    let slot = Slot(70_000);
+    let value = data();
     let watermark = Watermark {
         start: Slot(1),
         end: Slot(3),
@@ -141,12 +146,17 @@ fn add_envelopes(golden: &mut Golden) {
 }
 
 fn add_replies(golden: &mut Golden) {
-    let (ballot, slot, committed, value) = (ballot(), Slot(70_000), Slot(5), data());
+    let ballot = ballot();
+    let slot = Slot(70_000);
+    let committed = Slot(5);
+    let value = data();
     let done = vec![(NodeId(1), Slot(2))];
     golden.section("replies");
     let votes = vec![KnownVote { voter: NodeId(1), ballot, slot }];
     let vote = Proposal { slot, ballot, value: value.clone() };
-    let (healthy_leader, floor, is_campaigning) = (Some(ballot), committed, true);
+    let healthy_leader = Some(ballot);
+    let floor = committed;
+    let is_campaigning = true;
     let replies = [
         Reply::Promise(Promise {
             ballot,
@@ -221,7 +231,8 @@ fn record_with_a_slot_out_of_range_is_refused() {
             Record::Checkpoint { promised: ballot, floor: end, committed: Slot(0) },
             Record::Checkpoint { promised: ballot, floor: Slot(0), committed: end },
         ] {
-            let (record, mut bytes) = (NodeRecord::from(record), Vec::new());
+            let record = NodeRecord::from(record);
+            let mut bytes = Vec::new();
             protocol::record::encode(&record, &mut bytes);
             let decoded = protocol::record::decode::<NodeRecord>(&bytes);
             assert_eq!(decoded.is_ok(), is_valid, "{record:?}");

@@ -50,7 +50,7 @@ impl Group {
         while !self.connected().all(condition) {
             assert!(started.elapsed() < TEST_TIMEOUT, "timed out");
             std::thread::sleep(self.running.values().map(Peer::timeout).min().unwrap());
-            for id in Vec::from_iter(self.running.keys().copied()) {
+            for id in self.running.keys().copied().collect::<Vec<_>>() {
                 while let Some(message) = self.node(id).poll().unwrap() {
                     if self.cut_off.contains(&id) == self.cut_off.contains(&message.to().0)
                         && let Some(peer) = self.running.get_mut(&message.to().0)
@@ -66,7 +66,7 @@ impl Group {
     #[track_caller]
     fn decided(&mut self, slot: u64) -> Bytes {
         self.run_until(&|node| node.status(Slot(slot)) != Fate::Pending);
-        let mut fates = Vec::from_iter(self.connected().map(|node| node.status(Slot(slot))));
+        let mut fates: Vec<_> = self.connected().map(|node| node.status(Slot(slot))).collect();
         fates.dedup();
         let [Fate::Decided(value)] = &fates[..] else { panic!("slot {slot}: {fates:?}") };
         value.clone()
@@ -76,7 +76,9 @@ impl Group {
 #[test]
 fn slots_are_decided_and_forgotten_across_restarts() {
     let mut group = Group::new(config);
-    (1..=3).for_each(|id| group.open(id));
+    for id in 1..=3 {
+        group.open(id);
+    }
     assert_eq!((group.running[&1].min(), group.running[&1].max()), (Slot(0), None));
 
     // Start slots out of order and on different nodes. All three compete for slot 1.
@@ -95,7 +97,9 @@ fn slots_are_decided_and_forgotten_across_restarts() {
 
     // A majority decides without n3, which catches up after its restart.
     group.running.remove(&3);
-    (1..=2).for_each(|id| group.node(id).done(Slot(1)));
+    for id in 1..=2 {
+        group.node(id).done(Slot(1));
+    }
     group.node(2).start(Slot(2), "by a majority").unwrap();
     assert_eq!(group.decided(2), "by a majority");
     group.open(3);
@@ -108,7 +112,9 @@ fn slots_are_decided_and_forgotten_across_restarts() {
     assert_eq!(group.node(1).status(Slot(1)), Fate::Forgotten);
 
     group.running.clear();
-    (1..=3).for_each(|id| group.open(id));
+    for id in 1..=3 {
+        group.open(id);
+    }
     assert_eq!(group.node(2).status(Slot(1)), Fate::Forgotten);
     assert_eq!(group.decided(7), "seven");
     assert_eq!(group.decided(2), "by a majority");
@@ -116,7 +122,9 @@ fn slots_are_decided_and_forgotten_across_restarts() {
     assert_eq!(group.decided(8), "after the restart");
 
     // A program that continues after `max` must not pick a forgotten slot.
-    (1..=3).for_each(|id| group.node(id).done(Slot(8)));
+    for id in 1..=3 {
+        group.node(id).done(Slot(8));
+    }
     group.run_until(&|node| node.min() == Slot(9));
     group.running.clear();
     group.open(1);
@@ -130,11 +138,15 @@ fn one_of_five(id: u16) -> Config {
 #[test]
 fn three_of_five_founders_decide_before_the_others_start() {
     let mut group = Group::new(one_of_five);
-    (2..=4).for_each(|id| group.open(id));
+    for id in 2..=4 {
+        group.open(id);
+    }
     group.node(3).start(Slot(0), "early").unwrap();
     assert_eq!(group.decided(0), "early");
 
-    [1, 5].into_iter().for_each(|id| group.open(id));
+    for id in [1, 5] {
+        group.open(id);
+    }
     group.node(1).start(Slot(0), "late").unwrap();
     assert_eq!(group.decided(0), "early");
 }
@@ -142,8 +154,12 @@ fn three_of_five_founders_decide_before_the_others_start() {
 #[test]
 fn three_of_five_founders_decide_while_the_others_are_cut_off() {
     let mut group = Group { cut_off: vec![1, 2], ..Group::new(one_of_five) };
-    (1..=5).for_each(|id| group.open(id));
-    (0..2).for_each(|slot| group.node(1).start(Slot(slot), "minority").unwrap());
+    for id in 1..=5 {
+        group.open(id);
+    }
+    for slot in 0..2 {
+        group.node(1).start(Slot(slot), "minority").unwrap();
+    }
     group.node(5).start(Slot(0), "majority").unwrap();
     assert_eq!(group.decided(0), "majority");
     assert_eq!(group.node(1).status(Slot(0)), Fate::Pending);

@@ -41,7 +41,8 @@ struct Envelope {
 
 impl Envelope {
     fn describe(&self) -> String {
-        let (from, to) = (self.from + 1, self.to + 1);
+        let from = self.from + 1;
+        let to = self.to + 1;
         match &self.payload {
             Payload::Request(request) => format!("n{to} <- n{from}  {request:?}"),
             Payload::Reply(reply) => format!("n{to} <- n{from}  {reply:?}"),
@@ -258,7 +259,7 @@ impl World {
                 .map(|deadline| deadline.0.saturating_sub(self.now.0))
                 .hash(&mut hasher);
         }
-        let mut messages = Vec::from_iter(self.in_flight.iter().map(Envelope::describe));
+        let mut messages: Vec<_> = self.in_flight.iter().map(Envelope::describe).collect();
         messages.sort_unstable();
         messages.hash(&mut hasher);
         self.acknowledged.hash(&mut hasher);
@@ -284,7 +285,8 @@ impl World {
                 "apply order: two nodes have delivered different logs\n{difference}"
             ));
         }
-        let (first, second) = (self.acked_slot(FIRST), self.acked_slot(SECOND));
+        let first = self.acked_slot(FIRST);
+        let second = self.acked_slot(SECOND);
         if second.is_some_and(|second| first.is_none_or(|first| second <= first)) {
             return Err(format!(
                 "linearizability: the second command is in {second:?}, the first in {first:?}"
@@ -358,7 +360,9 @@ impl simulator::Model for State<'_> {
 }
 
 fn replay(mut world: World, path: &[Choice]) -> World {
-    path.iter().for_each(|choice| world.apply(*choice));
+    for choice in path {
+        world.apply(*choice);
+    }
     world
 }
 

@@ -31,7 +31,8 @@ fn leader(world: &World<SimCluster>) -> Option<NodeId> {
 /// Runs five nodes under load for a second.
 fn start(seed: u64, configure: fn(&mut Config)) -> World<SimCluster> {
     let mut cluster = SimCluster::new(5, Mode::Append);
-    (cluster.configure, cluster.remaining_commands) = (configure, WORKLOAD_COMMANDS);
+    cluster.configure = configure;
+    cluster.remaining_commands = WORKLOAD_COMMANDS;
     let mut world = cluster.into_world(FaultPlan::fault_free(seed, Duration::ZERO));
     world.start();
     run_millis(&mut world, 1000);
@@ -67,7 +68,7 @@ fn deaf_leader_loses_its_lease() {
 
 /// Sometimes injects a fault that is aimed at the lease of `leader`, or starts a transfer.
 fn disturb(world: &mut World<SimCluster>, rng: &mut Rng, leader: NodeId) {
-    let peers = Vec::from_iter(world.system.nodes.iter().copied().filter(|node| *node != leader));
+    let peers: Vec<_> = world.system.nodes.iter().copied().filter(|node| *node != leader).collect();
     let peer = peers[rng.below(peers.len() as u64) as usize];
     match rng.below(120) {
         0 => world.inject(&Fault::Pause(leader, Duration::from_millis(rng.range(50, 800)))),
@@ -104,9 +105,9 @@ fn leases_and_transfers_survive_random_faults() {
         world.start();
         while world.now() < end {
             run_millis(&mut world, 10);
-            nodes.iter().for_each(|node| {
-                world.submit(*node, REQUEST_ID, LocalRequest::ReadIndex(Bytes::new()).into())
-            });
+            for node in &nodes {
+                world.submit(*node, REQUEST_ID, LocalRequest::ReadIndex(Bytes::new()).into());
+            }
             if let Some(leader) = leader(&world) {
                 disturb(&mut world, &mut rng, leader);
             }

@@ -219,7 +219,8 @@ impl Hash for Disk {
 impl Node {
     /// Handles `event`, or does nothing if it does not apply.
     fn handle(&mut self, event: Event, world: &mut World) {
-        let (me, append) = (self.me, |record| self.unsynced.push(record));
+        let me = self.me;
+        let append = |record| self.unsynced.push(record);
         match (event, &mut self.role) {
             (Event::Campaign, _) => self.campaign(world),
             (Event::Prepare(prepare), _) => {
@@ -268,9 +269,11 @@ impl Node {
                 world.note(LOST_ROLE, self.role != Role::Follower);
                 world.note(LOST_RECORD, !self.unsynced.is_empty());
                 world.note(LOST_VALUE, chosen_log != self.chosen_log);
-                (self.acceptor, self.chosen_log, self.role) =
-                    (acceptor, chosen_log, Role::Follower);
-                (self.unsynced, self.held) = (Vec::new(), Vec::new());
+                self.acceptor = acceptor;
+                self.chosen_log = chosen_log;
+                self.role = Role::Follower;
+                self.unsynced = Vec::new();
+                self.held = Vec::new();
             }
             (Event::Promise(..) | Event::Accepted(..) | Event::Skip(_), _) => {}
         }
@@ -367,7 +370,9 @@ impl Node {
             }
             self.disk.0.push(record);
         }
-        self.held.drain(..).for_each(|(to, event)| world.send(&[to], &event));
+        for (to, event) in self.held.drain(..) {
+            world.send(&[to], &event);
+        }
     }
 
     /// Deletes all records that the last durable checkpoint replaces.
@@ -393,7 +398,8 @@ fn check(nodes: [&Node; 3]) -> Result<bool, String> {
     if let Some(message) = nodes.iter().find_map(|node| node.history.panic.as_ref()) {
         return Err(format!("role assertions: {message}"));
     }
-    let (mut chosen, mut quorums) = (BTreeMap::new(), BTreeSet::new());
+    let mut chosen = BTreeMap::new();
+    let mut quorums = BTreeSet::new();
     for vote @ (slot, ballot, value) in nodes.iter().flat_map(|node| &node.history.votes) {
         if nodes.iter().filter(|node| node.history.votes.contains(vote)).count() < 2 {
             continue;

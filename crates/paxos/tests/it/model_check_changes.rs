@@ -114,7 +114,8 @@ fn checker_refuses_a_value_above_a_membership_that_its_leader_knew() {
     let next = state.nodes[0].membership.apply(&MembershipChange::Promote(id(3))).unwrap();
     let values = [Value::Membership(next.into()), Value::Data("above".into())];
     let mut vote = |node, round, slot: usize| {
-        let (ballot, value) = (Ballot { round, node: id(0) }, values[slot].clone());
+        let ballot = Ballot { round, node: id(0) };
+        let value = values[slot].clone();
         let slot = Slot(slot as u64);
         state.save(node, Some(Record::Accepted { ballot, slot, value, committed: Slot(0) }))
     };
@@ -129,7 +130,8 @@ fn checker_refuses_a_value_above_a_membership_that_its_leader_knew() {
 #[test]
 fn random_runs_of_150_steps() {
     let reached = simulator::seeds(4000, |seed| {
-        let (mut rng, mut state) = (Rng::new(seed), State::new());
+        let mut rng = Rng::new(seed);
+        let mut state = State::new();
         for _ in 0..STEPS {
             let Some(step) = state.draw(&mut rng) else { break };
             simulator::event!("{}", state.describe(&step));
@@ -230,7 +232,8 @@ impl State {
         match *step {
             Step::Campaign { node, seen } => {
                 let Node { acceptor, membership, .. } = &mut self.nodes[node];
-                let (stamp, mut record) = (membership.clone(), None);
+                let stamp = membership.clone();
+                let mut record = None;
                 let candidate = Candidate::new(stamp.clone(), id(node), acceptor, seen);
                 let candidate = candidate.save(|it| record = Some(it));
                 self.proposers.push(Proposer::Candidate(candidate, stamp, BTreeSet::new()));
@@ -244,7 +247,8 @@ impl State {
             Step::Accept { proposal, node } => self.accept(self.sent[proposal].clone(), node),
             Step::CountVotes { proposer } => {
                 let Leading { leader, votes, stale_read, .. } = self.leading(proposer);
-                let (ballot, number) = (leader.ballot(), leader.membership().number);
+                let ballot = leader.ballot();
+                let number = leader.membership().number;
                 for (node, slot) in std::mem::take(votes) {
                     let vote = PeerReply::new(id(node), Accepted { ballot, slot });
                     leader.on_accepted(&vote).expect("the vote is at this ballot");
@@ -256,7 +260,8 @@ impl State {
             }
             Step::Heartbeat { proposer, node } => {
                 let leader = &self.leading(proposer).leader;
-                let (stamp, chosen) = (leader.membership().clone(), leader.watermark());
+                let stamp = leader.membership().clone();
+                let chosen = leader.watermark();
                 if self.check_stamp(node, &stamp) {
                     let Node { acceptor, chosen_log, .. } = &mut self.nodes[node];
                     for vote in acceptor.votes(chosen.slots.clone()) {
@@ -303,7 +308,9 @@ impl State {
             unreachable!("only a candidate prepares");
         };
         asked.insert(node);
-        let (prepare, stamp, mut record) = (candidate.prepare(id(node)), stamp.clone(), None);
+        let prepare = candidate.prepare(id(node));
+        let stamp = stamp.clone();
+        let mut record = None;
         self.note(TWO_BEHIND, self.nodes[node].membership.number >= stamp.number + 2);
         if self.check_stamp(node, &stamp)
             && let Ok(promise) = self.nodes[node].acceptor.on_prepare(prepare)
@@ -314,7 +321,8 @@ impl State {
             if candidate.has_won() {
                 let leader = candidate.clone().into_leader();
                 simulator::event!("  {} wins in {stamp}", leader.ballot());
-                let (next_slot, votes) = (leader.watermark().slots.start, BTreeSet::new());
+                let next_slot = leader.watermark().slots.start;
+                let votes = BTreeSet::new();
                 let leading = Leading { leader, next_slot, votes, stale_read: None };
                 self.proposers[proposer] = Proposer::Leader(leading);
             }
@@ -338,7 +346,8 @@ impl State {
     }
 
     fn accept(&mut self, sent: Sent, node: usize) -> Result<(), String> {
-        let (Sent { proposer, stamp, proposal }, mut record) = (sent, None);
+        let Sent { proposer, stamp, proposal } = sent;
+        let mut record = None;
         if self.check_stamp(node, &stamp) {
             let Proposal { ballot, slot, .. } = proposal;
             match self.nodes[node].acceptor.on_proposal(proposal) {
@@ -359,7 +368,8 @@ impl State {
             self.check_stamp(node, &theirs);
             return Ok(());
         }
-        let (from, end) = (self.committed(node), self.committed(peer));
+        let from = self.committed(node);
+        let end = self.committed(peer);
         let memberships = self.checker.memberships();
         self.note(SKIPPED_MEMBERSHIP, is_snapshot && memberships.at(from) != memberships.at(end));
         let value = self.nodes[peer].chosen_log.value(from).cloned();
@@ -393,7 +403,8 @@ impl State {
             if stale_read.is_none() && Some(read_index) >= known {
                 continue;
             }
-            let (ballot, membership) = (leader.ballot(), leader.membership());
+            let ballot = leader.ballot();
+            let membership = leader.membership();
             let can_confirm = |node: &usize| {
                 let Node { acceptor, membership: own, .. } = &self.nodes[*node];
                 acceptor.promised() <= ballot && own.number <= membership.number
@@ -428,7 +439,8 @@ impl State {
     /// Adds the steps that a leader can take.
     fn add_steps_of_leader(&self, proposer: usize, leading: &Leading, steps: &mut Vec<Step>) {
         let Leading { leader, next_slot, votes, .. } = leading;
-        let (membership, chosen) = (leader.membership(), leader.watermark().slots);
+        let membership = leader.membership();
+        let chosen = leader.watermark().slots;
         let open = next_slot.0 - chosen.end.0;
         if next_slot.0 < SLOTS && open < WINDOW && leader.can_propose(*next_slot) {
             steps.push(Step::Propose { proposer, change: None });
@@ -444,7 +456,8 @@ impl State {
             let is_news = |vote: &Proposal| {
                 vote.ballot == leader.ballot() && it.chosen_log.value(vote.slot).is_none()
             };
-            let (own, theirs) = (it.membership.number, membership.number);
+            let own = it.membership.number;
+            let theirs = membership.number;
             if own < theirs || (own == theirs && it.acceptor.votes(chosen.clone()).any(is_news)) {
                 steps.push(Step::Heartbeat { proposer, node });
             }
@@ -481,7 +494,8 @@ impl Model for State {
     fn actions(&self) -> Vec<Step> {
         let mut steps = Vec::with_capacity(64);
         for (node, it) in self.nodes.iter().enumerate() {
-            let (campaigns, promised) = (self.proposers.len(), it.acceptor.promised());
+            let campaigns = self.proposers.len();
+            let promised = it.acceptor.promised();
             if it.membership.is_voter(id(node)) && campaigns < CAMPAIGNS {
                 // The node has heard of all earlier rounds, or only of its own promise.
                 steps.push(Step::Campaign { node, seen: campaigns as u64 });

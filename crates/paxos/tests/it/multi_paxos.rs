@@ -141,7 +141,8 @@ impl SystemUnderTest for Group {
         }
         let logged = |slot: &Slot| self.log.get(slot.0 as usize);
         if let Some((slot, value)) = self.acknowledged.iter().find(|(s, v)| logged(s) != Some(v)) {
-            let (rule, found) = ("An acknowledged command is delivered in its slot", logged(slot));
+            let rule = "An acknowledged command is delivered in its slot";
+            let found = logged(slot);
             return Err(format!("{rule}, but slot {slot} has {found:?} instead of {value:?}"));
         }
         match view.cores().find(|(node, _)| self.delivered[node] < self.log.len()) {
@@ -156,7 +157,8 @@ impl SystemUnderTest for Group {
 
 /// Returns random faults, with further partitions that last long enough for an election.
 fn plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
-    let (mut plan, mut rng) = (FaultPlan::random(seed, nodes, FAULT_PHASE), Rng::new(seed));
+    let mut plan = FaultPlan::random(seed, nodes, FAULT_PHASE);
+    let mut rng = Rng::new(seed);
     for _ in 0..rng.below(12) {
         let at = Time::ZERO.plus(rng.between(Duration::ZERO, FAULT_PHASE));
         let (left, right) = nodes.iter().partition(|_| rng.chance(500));
@@ -171,7 +173,7 @@ fn plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
 
 /// Runs one simulation, and returns how often each kind of event happened.
 fn run(seed: u64) -> [(&'static str, u64); 7] {
-    let nodes = Vec::from_iter((1..=[3, 3, 5][seed as usize % 3]).map(NodeId));
+    let nodes: Vec<_> = (1..=[3, 3, 5][seed as usize % 3]).map(NodeId).collect();
     let group = Group { nodes: nodes.clone(), ..Group::default() };
     let mut world = World::new(group, &nodes, plan(seed, &nodes));
     let advance = |world: &mut World<Group>, duration| {
@@ -183,7 +185,9 @@ fn run(seed: u64) -> [(&'static str, u64); 7] {
 
     // A majority must be enough, so in half of the runs a minority never returns.
     if seed.is_multiple_of(2) {
-        nodes[..nodes.len() / 2].iter().for_each(|node| world.destroy(*node));
+        for node in &nodes[..nodes.len() / 2] {
+            world.destroy(*node);
+        }
     }
     world.heal_all();
     world.system.goal = Some(world.system.acknowledged.len() + FINAL_COMMANDS);
@@ -193,7 +197,8 @@ fn run(seed: u64) -> [(&'static str, u64); 7] {
         advance(&mut world, COMMAND_INTERVAL);
     }
 
-    let (group, view) = (&world.system, world.view());
+    let group = &world.system;
+    let view = world.view();
     let records = nodes.iter().flat_map(|node| view.durable(*node));
     let fetched = records.filter(|(_, record)| matches!(record, Record::Learned { .. }));
     [

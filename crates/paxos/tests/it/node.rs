@@ -83,7 +83,8 @@ impl Member {
 
     /// Polls the node to the end of its turn, and returns its messages.
     fn turn(&mut self, now: Time) -> Vec<Message> {
-        let (mut sent, mut polls) = (Vec::new(), 0..1_000_000);
+        let mut sent = Vec::new();
+        let mut polls = 0..1_000_000;
         while self.error.is_none() {
             assert!(polls.next().is_some(), "progress: a turn of a node does not end");
             if let Some(job) = self.job.take_if(|_| !self.is_disk_stalled) {
@@ -94,7 +95,7 @@ impl Member {
                 Ok(Some(Work::Event(Event::Send(message)))) => sent.push(message),
                 Ok(Some(Work::Event(event))) => self.events.push(event),
                 Ok(Some(Work::Disk(job))) => {
-                    assert!(self.job.replace(job).is_none(), "write order: two jobs")
+                    assert!(self.job.replace(job).is_none(), "write order: two jobs");
                 }
                 Ok(None) => break,
                 Err(error) => self.error = Some(error),

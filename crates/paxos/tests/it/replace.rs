@@ -23,7 +23,8 @@ fn group(voters: usize) -> Membership {
 }
 
 fn healthy(node: NodeId) -> PeerHealth {
-    let (last_contact, lag) = (Some(Duration::ZERO), Some(0));
+    let last_contact = Some(Duration::ZERO);
+    let lag = Some(0);
     PeerHealth { node, last_contact, lag, is_disk_stalled: false, is_refused: false }
 }
 
@@ -33,7 +34,8 @@ fn replacement() -> Replacement {
 
 /// Returns all changes of a replacement whose new node catches up at once.
 fn changes(plan: &Replacement, mut group: Membership, old: PeerHealth) -> Vec<MembershipChange> {
-    let (peers, mut changes) = ([old, healthy(NEW)], Vec::new());
+    let peers = [old, healthy(NEW)];
+    let mut changes = Vec::new();
     while let Step::Change(change) = plan.next_step(&group, &peers).unwrap() {
         group = group.apply(&change).unwrap();
         changes.push(change);

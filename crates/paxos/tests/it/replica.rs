@@ -61,7 +61,8 @@ fn proposal(slot: u64, ballot: Ballot, text: &str) -> Proposal {
 
 /// Recovers a node that has saved `records` since the founding of its group.
 fn recover(config: Config, applied: Slot, records: Vec<NodeRecord>) -> Result<Paxos, ConfigError> {
-    let (seed, records) = (7, founded(&config).chain((1..).map(Lsn).zip(records)));
+    let seed = 7;
+    let records = founded(&config).chain((1..).map(Lsn).zip(records));
     Paxos::recover(config, seed, applied, records)
 }
 
@@ -238,7 +239,9 @@ impl Harness {
 
     /// Runs the node's timers for `millis`, in steps of 5 ms.
     fn run_millis(&mut self, millis: u64) {
-        (0..millis / 5).for_each(|_| self.wake(Duration::from_millis(5)));
+        for _ in 0..millis / 5 {
+            self.wake(Duration::from_millis(5));
+        }
     }
 
     /// Returns the recipients of the calls that match `filter`, in order.

@@ -18,9 +18,11 @@ fn run_millis(world: &mut World<SimCluster>, millis: u64) {
 #[test]
 fn restored_node_stops_and_its_group_continues() {
     simulator::seeds(20, |seed| {
-        let (mut rng, count) = (Rng::new(seed), [3, 5][seed as usize % 2]);
+        let mut rng = Rng::new(seed);
+        let count = [3, 5][seed as usize % 2];
         let mut cluster = SimCluster::new(count, Mode::Append);
-        (cluster.remaining_commands, cluster.mean_interval) = (1000, Duration::from_millis(20));
+        cluster.remaining_commands = 1000;
+        cluster.mean_interval = Duration::from_millis(20);
         let [restored, other] = [(); 2].map(|()| cluster.nodes[rng.below(count.into()) as usize]);
         let mut world = cluster.into_world(FaultPlan::fault_free(seed, Duration::from_secs(60)));
         world.start();
@@ -47,9 +49,11 @@ fn restored_node_stops_and_its_group_continues() {
 #[test]
 fn restored_node_stops_after_a_restart_of_all_nodes() {
     simulator::seeds(20, |seed| {
-        let (mut rng, count) = (Rng::new(seed), [3, 5][seed as usize % 2]);
+        let mut rng = Rng::new(seed);
+        let count = [3, 5][seed as usize % 2];
         let mut cluster = SimCluster::new(count, Mode::Append);
-        (cluster.remaining_commands, cluster.mean_interval) = (1000, Duration::from_millis(20));
+        cluster.remaining_commands = 1000;
+        cluster.mean_interval = Duration::from_millis(20);
         let mut nodes = cluster.nodes.clone();
         let restored = nodes[rng.below(count.into()) as usize];
         let mut world = cluster.into_world(FaultPlan::fault_free(seed, Duration::from_secs(60)));
@@ -57,7 +61,9 @@ fn restored_node_stops_after_a_restart_of_all_nodes() {
         run_millis(&mut world, rng.below(1000));
         let copy = world.view().durable(restored).to_vec();
         run_millis(&mut world, 3000);
-        nodes.iter().for_each(|node| world.inject(&Fault::Crash(*node)));
+        for node in &nodes {
+            world.inject(&Fault::Crash(*node));
+        }
         world.replace_log(restored, copy.clone());
         world.system.restored = Some(restored);
         nodes.rotate_left(rng.below(count.into()) as usize);

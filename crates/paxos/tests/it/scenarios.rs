@@ -157,7 +157,9 @@ fn value_of_single_proposer_is_chosen() {
 #[test]
 fn proposers_with_same_value_agree() {
     run_scenario(3, |scenario| {
-        (1..=3).for_each(|node| scenario.start(node, 1, "77"));
+        for node in 1..=3 {
+            scenario.start(node, 1, "77");
+        }
         scenario.expect_decided(1, 3, "77");
     });
 }
@@ -165,7 +167,9 @@ fn proposers_with_same_value_agree() {
 #[test]
 fn proposers_with_different_values_agree() {
     run_scenario(3, |scenario| {
-        (1..=3).for_each(|node| scenario.start(node, 2, &format!("{}", 99 + node)));
+        for node in 1..=3 {
+            scenario.start(node, 2, &format!("{}", 99 + node));
+        }
         scenario.wait_decided(2, 3, 10_000);
     });
 }
@@ -245,7 +249,9 @@ fn min_advances_only_when_all_nodes_are_done() {
             }
             scenario.run_millis(200);
         }
-        (1..=6).for_each(|node| scenario.start(node, 7 + u64::from(node), "poke"));
+        for node in 1..=6 {
+            scenario.start(node, 7 + u64::from(node), "poke");
+        }
         let started_at = scenario.world.now();
         while (1..=6).any(|node| scenario.min_slot(node) != 1) {
             assert!(
@@ -264,17 +270,25 @@ fn forgetting_frees_memory() {
     simulator::seeds(1, |seed| {
         let mut scenario = Scenario::new(seed, 3);
         let big = "x".repeat(1_000_000);
-        (0..10).for_each(|slot| scenario.start(slot as u16 % 3 + 1, slot, &big));
-        (0..10).for_each(|slot| drop(scenario.wait_decided(slot, 3, 10_000)));
+        for slot in 0..10 {
+            scenario.start(slot as u16 % 3 + 1, slot, &big);
+        }
+        for slot in 0..10 {
+            scenario.wait_decided(slot, 3, 10_000);
+        }
         assert!(scenario.retained_bytes() >= 30_000_000);
-        (1..=3).for_each(|node| {
+        for node in 1..=3 {
             scenario.submit(node, LocalRequest::Done(Slot(10)));
-        });
-        (0..3).for_each(|slot| scenario.start(slot as u16 + 1, 11 + slot, "tiny"));
+        }
+        for slot in 0..3 {
+            scenario.start(slot as u16 + 1, 11 + slot, "tiny");
+        }
         scenario.run_millis(3000);
         assert!((1..=3).all(|node| scenario.min_slot(node) == 11), "Min is 11 everywhere in 3 s");
         assert!(scenario.retained_bytes() < 1_000_000, "less than 1 MB is kept");
-        (0..3).for_each(|slot| scenario.start(2, slot, "again"));
+        for slot in 0..3 {
+            scenario.start(2, slot, "again");
+        }
         scenario.run_millis(1000);
         for slot in 0..3 {
             let fate = fate(&scenario.world, 2, slot);
@@ -287,11 +301,15 @@ fn forgetting_frees_memory() {
 #[test]
 fn max_is_kept_after_slots_are_forgotten() {
     run_scenario(3, |scenario| {
-        (0..=10).for_each(|slot| scenario.start(1, slot, "v"));
-        (0..=10).for_each(|slot| drop(scenario.wait_decided(slot, 3, 10_000)));
-        (1..=3).for_each(|node| {
+        for slot in 0..=10 {
+            scenario.start(1, slot, "v");
+        }
+        for slot in 0..=10 {
+            scenario.wait_decided(slot, 3, 10_000);
+        }
+        for node in 1..=3 {
             scenario.submit(node, LocalRequest::Done(Slot(10)));
-        });
+        }
         scenario.run_millis(1000);
         for node in 1..=3 {
             assert_eq!(scenario.min_and_max(node), (Slot(11), Some(Slot(10))));
@@ -305,9 +323,13 @@ fn decide_slots(scenario: &mut Scenario, slots: u64, window: u64) {
         if slot >= window {
             scenario.wait_decided(slot - window, 3, 20_000);
         }
-        (1..=3).for_each(|node| scenario.start(node, slot, &format!("{slot}-{node}")));
+        for node in 1..=3 {
+            scenario.start(node, slot, &format!("{slot}-{node}"));
+        }
     }
-    (0..slots).for_each(|slot| drop(scenario.wait_decided(slot, 3, 20_000)));
+    for slot in 0..slots {
+        scenario.wait_decided(slot, 3, 20_000);
+    }
 }
 
 #[test]
@@ -442,7 +464,9 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
             let node = NodeId(1 + scenario.rng.below(5) as u16);
             scenario.inject(&Fault::Restart(node));
             if live_count < 3 {
-                (1..=5).for_each(|node| scenario.inject(&Fault::Restart(NodeId(node))));
+                for node in 1..=5 {
+                    scenario.inject(&Fault::Restart(NodeId(node)));
+                }
             }
         }
         if scenario.rng.chance(400) {

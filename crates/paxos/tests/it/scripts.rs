@@ -76,14 +76,16 @@ fn abbreviate(text: &str) -> String {
 
 /// Describes a node's promise, its chosen values, and its votes in the other slots.
 pub fn describe(core: &Paxos) -> String {
-    let (promised, chosen_log) = (core.acceptor().promised(), core.chosen_log());
+    let promised = core.acceptor().promised();
+    let chosen_log = core.chosen_log();
     let votes = core.acceptor().votes(Slot(0)..Slot::END);
     let votes = votes.map(|vote| (vote.slot, format!("{:?}@{}", vote.value, vote.ballot)));
     let chosen =
         chosen_log.values_from(Slot(0)).map(|(slot, value)| (slot, format!("{value:?} chosen")));
-    let (floor, committed) = (chosen_log.floor(), chosen_log.committed());
+    let floor = chosen_log.floor();
+    let committed = chosen_log.committed();
     let mut line = format!("promised {promised}, floor {floor}, committed {committed}:");
-    for (slot, text) in BTreeMap::from_iter(votes.chain(chosen)) {
+    for (slot, text) in votes.chain(chosen).collect::<BTreeMap<_, _>>() {
         let _ = write!(line, " {slot}={text}");
     }
     line
@@ -252,7 +254,8 @@ impl PaxosScript {
     fn change(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         let node = NodeId(next_number(&mut args)? as u16);
-        let (kind, id) = (args.next_pos(), NodeId(next_number(&mut args)? as u16));
+        let kind = args.next_pos();
+        let id = NodeId(next_number(&mut args)? as u16);
         let address = args.next_pos().unwrap_or_default().to_owned();
         let member = self.runner.core(id).and_then(|core| core.status().member).unwrap_or_default();
         let change = match kind {
@@ -379,17 +382,20 @@ impl PaxosScript {
     fn inject(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         let fields: Vec<&str> = std::iter::from_fn(|| args.next_pos()).collect();
-        let (from, to) = (NodeId(fields[0].parse()?), NodeId(fields[1].parse()?));
+        let from = NodeId(fields[0].parse()?);
+        let to = NodeId(fields[1].parse()?);
         let (round, node) = fields[3].split_once('.').ok_or("a ballot is missing")?;
         let ballot = Ballot { round: round.parse()?, node: NodeId(node.parse()?) };
         let slot = Slot(fields.get(4).map_or(Ok(0), |slot| slot.parse())?);
         let value = Value::Data(Bytes::from(fields.get(5).unwrap_or(&"x").to_string()));
-        let (watermark, slots) = (Watermark::default(), slot..Slot::END);
+        let watermark = Watermark::default();
+        let slots = slot..Slot::END;
         if command.name == "reply" {
             let reply: Reply = match fields[2] {
                 "accepted" => Accepted { ballot, slot }.into(),
                 "fetch" => {
-                    let (committed, floor) = (Slot(0), Slot(0));
+                    let committed = Slot(0);
+                    let floor = Slot(0);
                     let chosen = vec![(slot, value)];
                     paxos::core::FetchReply { chosen, committed, floor, snapshot: None }.into()
                 }

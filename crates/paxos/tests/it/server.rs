@@ -124,7 +124,8 @@ fn requests_are_answered_and_emptied_storage_is_refused() {
     run(async {
         let addrs = free_addrs();
         let [mut leader, second, mut third] = start_group(&addrs, &memory).await;
-        let (handle, largest) = (leader.handle.clone(), vec![7; 1 << 20]);
+        let handle = leader.handle.clone();
+        let largest = vec![7; 1 << 20];
         std::thread::scope(|scope| _ = scope.spawn(|| handle.propose(&largest[..], 1).unwrap()));
         assert_eq!(
             leader.committed(&largest, Some(1)).await,
@@ -187,7 +188,8 @@ fn stopping_leader_hands_over_and_a_removed_member_stops() {
 fn timing_dead_leader_is_replaced_before_the_election_timeout() {
     run(async {
         let [leader, second, _third] = start_group(&free_addrs(), &memory).await;
-        let (dead, died_at) = (leader.id, Instant::now());
+        let dead = leader.id;
+        let died_at = Instant::now();
         drop(leader);
         wait_until(&|| second.handle.leader().is_some_and(|it| it != dead)).await;
         assert!(died_at.elapsed() < ELECTION_TIMEOUT / 2, "{:?}", died_at.elapsed());
@@ -206,7 +208,8 @@ async fn start_other(mut config: Config, address: &str) -> Server {
 #[test]
 fn one_call_replaces_the_own_leading_node_or_a_dead_one_at_its_address() {
     run(async {
-        let (addrs, address) = (free_addrs(), free_addrs()[0].to_string());
+        let addrs = free_addrs();
+        let address = free_addrs()[0].to_string();
         let [mut leader, second, mut third] = start_group(&addrs, &memory).await;
         let fourth = start_other(Config::join(NodeId(4)), &address).await;
         // The second call repeats a replacement that is complete.
@@ -231,7 +234,8 @@ fn failed_replacement_names_its_cause() {
     run(async {
         let [leader, second, _third] = start_group(&free_addrs(), &memory).await;
         let [joining, foreign, closed] = free_addrs().map(|addr| addr.to_string());
-        let (new, unknown) = (NodeId(4), NodeId(9));
+        let new = NodeId(4);
+        let unknown = NodeId(9);
         let joiner = start_other(Config::join(new), &joining).await;
         let result = joiner.handle.replace(leader.id, new, &joining, TEST_TIMEOUT).await;
         assert_eq!(result, Err(ReplaceError::NotAMember));
@@ -288,9 +292,11 @@ impl Read for CountingReader {
 fn snapshot_arrives_no_faster_than_it_is_read() {
     run(async {
         const LEN: usize = 4 << 20;
-        let (addrs, dir) = (free_addrs(), TempDir::new().unwrap());
+        let addrs = free_addrs();
+        let dir = TempDir::new().unwrap();
         let storage = |id: NodeId| -> Box<dyn Storage + Send> {
-            let (dir, config) = (dir.path().join(id.to_string()), wal::Config::small());
+            let dir = dir.path().join(id.to_string());
+            let config = wal::Config::small();
             if !dir.exists() {
                 wal::NodeStorage::init(&dir, id, &config).unwrap();
             }
@@ -367,7 +373,8 @@ fn start_names_the_cause_of_a_failure() {
 #[test]
 fn two_of_three_founders_serve_and_the_third_catches_up() {
     run(async {
-        let (ids, addrs) = ([1, 2, 3].map(NodeId), free_addrs());
+        let ids = [1, 2, 3].map(NodeId);
+        let addrs = free_addrs();
         let start = async |id| {
             let config = Config {
                 can_found_with_majority: true,
@@ -379,7 +386,8 @@ fn two_of_three_founders_serve_and_the_third_catches_up() {
             let (handle, events) = server::start(config, None, memory(id), 0).await.unwrap();
             Server { id, handle, events }
         };
-        let (mut leader, _follower) = (start(ids[0]).await, start(ids[1]).await);
+        let mut leader = start(ids[0]).await;
+        let _follower = start(ids[1]).await;
         leader.handle.propose("a", 1).unwrap();
         leader.committed(b"a", Some(1)).await;
         start(ids[2]).await.committed(b"a", None).await;

@@ -235,14 +235,14 @@ impl SystemUnderTest for SimCluster {
             Action::Reply { reply, .. } => {
                 match reply {
                     Reply::Promise(promise) => {
-                        self.paged_promises += u64::from(promise.slots.end < Slot::END)
+                        self.paged_promises += u64::from(promise.slots.end < Slot::END);
                     }
                     Reply::Nack(nack) => {
                         self.refused_slots +=
-                            u64::from(nack.committed > Slot(0) && nack.promised == self.elected)
+                            u64::from(nack.committed > Slot(0) && nack.promised == self.elected);
                     }
                     Reply::FetchReply(page) => {
-                        self.successful_fetches += u64::from(!page.chosen.is_empty())
+                        self.successful_fetches += u64::from(!page.chosen.is_empty());
                     }
                     _ => {}
                 }

@@ -101,7 +101,9 @@ fn large_values_on_a_narrow_link_do_not_depose_the_leader() {
     simulator::seeds(3, |seed| {
         let (mut group, leader) = start(seed, 20, 8, 1);
         let elections = group.system.elections;
-        (1..=10).for_each(|request_id| group.submit(leader, request_id, large_command()));
+        for request_id in 1..=10 {
+            group.submit(leader, request_id, large_command());
+        }
         // Sending the ten values takes 10.5 s, so the limit leaves almost no time for resending.
         wait_until(&mut group, 12, &|group| has_delivered(group, 10));
         assert!(group.system.errors.is_empty(), "no command has failed");

@@ -125,7 +125,7 @@ fn restored(snapshots: SnapshotFile, path: &Path) -> Option<(u64, String)> {
 
 /// Returns the only file in `dir`.
 fn only_file(dir: &Path) -> PathBuf {
-    let files = Vec::from_iter(fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()));
+    let files: Vec<_> = fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()).collect();
     assert_eq!(files.len(), 1, "{files:?}");
     files[0].clone()
 }
@@ -245,7 +245,8 @@ fn saved_initial_state_is_never_replaced_by_an_empty_one() {
 #[test]
 fn files_stay_in_place_when_the_working_directory_changes() {
     simulator::in_own_process(|| {
-        let (dir, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let dir = TempDir::new().unwrap();
+        let other = TempDir::new().unwrap();
         std::env::set_current_dir(&dir).unwrap();
         let mut storage = open(Path::new("log"));
         let mut snapshots = SnapshotFile::open("snapshot").unwrap();

@@ -106,7 +106,7 @@ fn node_keeps_its_guarantees_while_members_are_replaced() {
 #[test]
 fn same_seed_gives_same_report() {
     simulator::seeds(2, |seed| {
-        assert_eq!(run_with_replacements(seed), run_with_replacements(seed))
+        assert_eq!(run_with_replacements(seed), run_with_replacements(seed));
     });
     simulator::seeds(5, |seed| assert_eq!(run(seed), run(seed)));
 }

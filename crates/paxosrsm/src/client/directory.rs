@@ -61,7 +61,8 @@ impl Directory {
         given: BTreeMap<NodeId, Addr>,
         lookup: Option<Lookup>,
     ) -> Arc<Self> {
-        let (newest, failures) = (watch::Sender::new(unnumbered(&given)), Arc::new(Notify::new()));
+        let newest = watch::Sender::new(unnumbered(&given));
+        let failures = Arc::new(Notify::new());
         let is_node = peers.identity().node().is_some();
         let interval = if is_node { NODE_POLL_INTERVAL } else { CLIENT_POLL_INTERVAL };
         Arc::new_cyclic(|directory| {
@@ -93,7 +94,9 @@ impl Directory {
     /// they came from a node that does not know of its removal.
     fn nodes(&self) -> Vec<NodeId> {
         let newest = self.newest.borrow();
-        Vec::from_iter(BTreeSet::from_iter(newest.addrs.keys().chain(self.given().keys()).copied()))
+        Vec::from_iter(
+            newest.addrs.keys().chain(self.given().keys()).copied().collect::<BTreeSet<_>>(),
+        )
     }
 
     /// Adopts `members` if they are newer, or if they are the founders and only some were given.
@@ -128,15 +131,21 @@ impl Directory {
         self.newest.send_modify(|known| {
             let mut given = self.given();
             let old = known.addrs.keys().chain(given.keys());
-            old.filter(|node| !found.contains_key(node)).for_each(|node| self.peers.remove(*node));
-            found.iter().for_each(|(node, addr)| self.peers.set_addr(*node, addr.clone()));
-            (*known, *given) = (unnumbered(&found), found);
+            for node in old.filter(|node| !found.contains_key(node)) {
+                self.peers.remove(*node);
+            }
+            for (node, addr) in &found {
+                self.peers.set_addr(*node, addr.clone());
+            }
+            *known = unnumbered(&found);
+            *given = found;
         });
     }
 
     /// Switches between the given and the learned address of `node` if one of them has failed.
     pub(super) fn on_error(&self, node: NodeId, error: &CallError) {
-        let (known, given) = (self.newest.borrow(), self.given());
+        let known = self.newest.borrow();
+        let given = self.given();
         let (Some(given), Some(learned)) = (given.get(&node), known.addrs.get(&node)) else {
             return;
         };

@@ -138,9 +138,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
     }
 
     fn admit(&mut self, request: Pending, decoded: Decoded, out: &mut Vec<Action>) {
-        let event = match decoded.is_command {
-            true => Event::Command(request, *decoded.value.downcast().expect(SAME_TYPE)),
-            false => Event::Query(request, *decoded.value.downcast().expect(SAME_TYPE)),
+        let event = if decoded.is_command {
+            Event::Command(request, *decoded.value.downcast().expect(SAME_TYPE))
+        } else {
+            Event::Query(request, *decoded.value.downcast().expect(SAME_TYPE))
         };
         self.step(event, out);
     }

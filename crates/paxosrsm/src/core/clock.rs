@@ -66,14 +66,16 @@ impl GroupClock {
             None => self.median((voters.len() / 2 + 1).max(2)),
         };
         let (Some(epoch), Some(median)) = (self.epoch, median) else {
-            (self.epoch, self.differs_since) = (self.epoch.or(median), None);
+            self.epoch = self.epoch.or(median);
+            self.differs_since = None;
             return self.epoch;
         };
         let is_far = epoch.saturating_sub(median) > MAX_READING_DELAY
             || median.saturating_sub(epoch) > MAX_CLOCK_OFFSET;
         self.differs_since = is_far.then(|| self.differs_since.unwrap_or(now));
         if self.differs_since.map_or(epoch < median, |since| now.since(since) >= STEP_AFTER) {
-            (self.epoch, self.differs_since) = (Some(median), None);
+            self.epoch = Some(median);
+            self.differs_since = None;
         }
         // A deadline that counted from the old time could pass with the coming step ahead.
         self.epoch.filter(|epoch| median.saturating_sub(*epoch) <= MAX_CLOCK_OFFSET)
@@ -84,7 +86,7 @@ impl GroupClock {
         if self.readings.len() < min_readings {
             return None;
         }
-        let mut ascending = Vec::from_iter(self.readings.values().map(|(epoch, _)| *epoch));
+        let mut ascending: Vec<_> = self.readings.values().map(|(epoch, _)| *epoch).collect();
         ascending.sort_unstable();
         let median = ascending[(ascending.len() - 1) / 2];
         let is_agreed = ascending[ascending.len() / 2] - median <= MAX_CLOCK_OFFSET;

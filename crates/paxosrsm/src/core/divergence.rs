@@ -110,7 +110,8 @@ impl<C: Consensus> Replica<C> {
         let Some(membership) = self.consensus.membership() else { return };
         let Comparison { recent, reported, differences } = &mut self.comparison;
         differences.retain(|(peer, _), _| membership.member(*peer).is_some());
-        let ([before_last, last], applied) = (*reported, self.applied);
+        let [before_last, last] = *reported;
+        let applied = self.applied;
         *reported = [last, applied];
         if applied != last && !self.backlog.is_within_entry() {
             // The replicas of a quiet group are at the same index.

@@ -56,7 +56,8 @@ impl Downloader {
 
     fn finish(&mut self) {
         self.receiver.finish();
-        (self.file, self.phase) = (None, Phase::Receiving);
+        self.file = None;
+        self.phase = Phase::Receiving;
     }
 }
 
@@ -187,7 +188,9 @@ impl<C: Consensus> Replica<C> {
         self.downloader.finish();
         self.snapshots.on_durable(upto, restored.size);
         self.application.set_machine(restored.machine);
-        (self.delivered, self.applied, self.applied_hash) = (upto, upto, restored.applied_hash);
+        self.delivered = upto;
+        self.applied = upto;
+        self.applied_hash = restored.applied_hash;
         self.comparison = Comparison::new(restored.applied_hash);
         self.space.on_snapshot_installed();
         fx.output_immediately(Output::SnapshotInstalled(upto));

@@ -37,7 +37,8 @@ impl<C: Consensus> Replica<C> {
         request: ClientRequest,
         fx: &mut Effects<Self>,
     ) {
-        let (query, bytes) = ((!request.is_command).then(|| request.clone()), request.bytes.len());
+        let query = (!request.is_command).then(|| request.clone());
+        let bytes = request.bytes.len();
         let is_full = self.forwarded.len() >= MAX_FORWARDED
             || self.forwarded_bytes + bytes > MAX_FORWARDED_BYTES;
         if is_full {

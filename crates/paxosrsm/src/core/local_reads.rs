@@ -71,7 +71,7 @@ impl<C: Consensus> Replica<C> {
         match consistency {
             Consistency::Stale => self.read_at(now, self.end_of_next_entry(), read, fx),
             Consistency::Linearizable if is_full => {
-                fx.reply_immediately(read.responder, RequestError::Busy)
+                fx.reply_immediately(read.responder, RequestError::Busy);
             }
             Consistency::Linearizable => {
                 reads.arrived_bytes += read.bytes.len();
@@ -82,7 +82,8 @@ impl<C: Consensus> Replica<C> {
 
     /// Step 1, after each input: asks for the index of the reads that have arrived. A leader asks itself.
     pub(super) fn ask_for_read_index(&mut self, fx: &mut Effects<Self>) {
-        let (reads, leader) = (&mut self.local_reads, self.consensus.leader());
+        let reads = &mut self.local_reads;
+        let leader = self.consensus.leader();
         // A former leader may never reply.
         if let Some((.., unanswered)) = reads.asking.take_if(|(asked, ..)| Some(*asked) != leader) {
             Self::fail_reads(unanswered, RequestError::NotLeader(leader), fx);
@@ -106,9 +107,10 @@ impl<C: Consensus> Replica<C> {
         fx: &mut Effects<Self>,
     ) {
         // Requests of this replica to itself have no id, so only one of them can be told from a query.
-        match self.local_reads.confirming.insert((responder.peer(), responder.request_id())) {
-            true => self.read(now, Bytes::new(), responder, fx),
-            false => fx.reply_immediately(responder, RequestError::Busy),
+        if self.local_reads.confirming.insert((responder.peer(), responder.request_id())) {
+            self.read(now, Bytes::new(), responder, fx);
+        } else {
+            fx.reply_immediately(responder, RequestError::Busy);
         }
     }
 
@@ -135,6 +137,8 @@ impl<C: Consensus> Replica<C> {
     }
 
     fn fail_reads(reads: Vec<Pending>, error: RequestError, fx: &mut Effects<Self>) {
-        reads.into_iter().for_each(|read| fx.reply_immediately(read.responder, error));
+        for read in reads {
+            fx.reply_immediately(read.responder, error);
+        }
     }
 }

@@ -34,12 +34,15 @@ impl<C: Consensus> Replica<C> {
         let max_result_bytes = self.backlog.result_bytes + MAX_RESULT_BYTES;
         while !self.actions.is_empty() || !self.scheduled.urgent.is_empty() {
             let mut actions = mem::take(&mut self.actions);
-            actions.drain(..).for_each(|action| self.run_action(action, fx));
+            for action in actions.drain(..) {
+                self.run_action(action, fx);
+            }
             self.actions = actions;
             let Some(query) = self.scheduled.urgent.pop_front() else { return };
-            match self.backlog.result_bytes < max_result_bytes {
-                true => self.run_query(query, fx),
-                false => self.scheduled.later.push_back(Action::Evaluate(query)),
+            if self.backlog.result_bytes < max_result_bytes {
+                self.run_query(query, fx);
+            } else {
+                self.scheduled.later.push_back(Action::Evaluate(query));
             }
         }
     }
@@ -47,14 +50,15 @@ impl<C: Consensus> Replica<C> {
     fn run_action(&mut self, action: Action, fx: &mut Effects<Self>) {
         match action {
             Action::Propose(_) | Action::Read(_) | Action::Evaluate(_) => {
-                self.scheduled.later.push_back(action)
+                self.scheduled.later.push_back(action);
             }
             Action::EvaluateNow(query) => self.scheduled.urgent.push_back(query),
             Action::Reply(Pending { responder, is_local, .. }, result) => {
                 self.backlog.result_bytes += result.len();
-                match is_local {
-                    true => fx.reply_immediately(responder, LocalResult(result, self.applied)),
-                    false => fx.reply_immediately(responder, ClientReply::local(result)),
+                if is_local {
+                    fx.reply_immediately(responder, LocalResult(result, self.applied));
+                } else {
+                    fx.reply_immediately(responder, ClientReply::local(result));
                 }
             }
             Action::Reject(request) => {
@@ -80,7 +84,8 @@ impl<C: Consensus> Replica<C> {
 
     /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
     pub(super) fn check_leadership(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let (leader, reachable) = (self.consensus.leader(), self.consensus.reachable_leader());
+        let leader = self.consensus.leader();
+        let reachable = self.consensus.reachable_leader();
         if mem::replace(&mut self.reported_leader, reachable) != reachable {
             fx.output_immediately(Output::Leader(reachable));
         }
@@ -105,7 +110,7 @@ impl<C: Consensus> Replica<C> {
         while let Some(action) = self.scheduled.later.pop_front() {
             match action {
                 Action::Propose(request) | Action::Read(request) if !self.is_leader() => {
-                    self.run_action(Action::Reject(request), fx)
+                    self.run_action(Action::Reject(request), fx);
                 }
                 Action::Propose(command) => self.propose(now, command.bytes, command.responder, fx),
                 Action::Read(query) => self.read(now, query.bytes, query.responder, fx),

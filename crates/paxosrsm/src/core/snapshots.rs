@@ -94,8 +94,11 @@ impl SnapshotState {
 
     pub(super) fn on_durable(&mut self, upto: Slot, size: u64) {
         self.previous = self.next_previous;
-        (self.durable, self.size, self.is_damaged) = (upto, size, false);
-        (self.paused_until, self.next_pause) = (None, Duration::ZERO);
+        self.durable = upto;
+        self.size = size;
+        self.is_damaged = false;
+        self.paused_until = None;
+        self.next_pause = Duration::ZERO;
     }
 
     /// Starts a pause, because each attempt may write the whole state and logs an error.
@@ -195,7 +198,7 @@ impl<C: Consensus> Replica<C> {
     pub(super) fn on_job_done(&mut self, now: Time, result: JobResult, fx: &mut Effects<Self>) {
         match result {
             JobResult::Saved(upto, size) if self.snapshots.writing == Some(upto) => {
-                self.on_snapshot_saved(now, upto, size, fx)
+                self.on_snapshot_saved(now, upto, size, fx);
             }
             JobResult::Saved(..) => {}
             JobResult::Failed(upto) if self.snapshots.writing == Some(upto) => {
@@ -216,7 +219,9 @@ impl<C: Consensus> Replica<C> {
             JobResult::Hashed(digest) => {
                 self.snapshots.is_hashing = false;
                 let requests = self.snapshots.digest_requests.drain(..);
-                requests.for_each(|request| fx.reply_immediately(request, digest));
+                for request in requests {
+                    fx.reply_immediately(request, digest);
+                }
             }
         }
     }
@@ -310,7 +315,8 @@ impl<C: Consensus> Replica<C> {
             return fx.reply_immediately(responder, unavailable(request));
         };
         if responder.peer().is_some() {
-            (self.snapshots.served, self.snapshots.served_at) = (tag, now);
+            self.snapshots.served = tag;
+            self.snapshots.served_at = now;
             self.snapshots.retention.hold(now, total);
         }
         fx.reply_immediately(responder, SnapshotFileChunk { tag, offset, total, bytes });

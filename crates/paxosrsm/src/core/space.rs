@@ -93,12 +93,15 @@ impl SpaceState {
 
     pub(super) fn on_snapshot_started(&mut self, upto: Slot, durable: Slot) {
         self.started = (upto, self.bytes_after(durable));
-        (self.applied_bytes, self.freed_bytes, self.stuck_intervals) = (0, 0, 0);
+        self.applied_bytes = 0;
+        self.freed_bytes = 0;
+        self.stuck_intervals = 0;
     }
 
     /// Forgets the commands applied so far, because a peer's snapshot includes them.
     pub(super) fn on_snapshot_installed(&mut self) {
-        (self.applied_bytes, self.freed_bytes) = (0, 0);
+        self.applied_bytes = 0;
+        self.freed_bytes = 0;
     }
 
     /// Returns the bytes of the commands that the durable snapshot lacks.
@@ -134,7 +137,8 @@ impl<C: Consensus> Replica<C> {
         memory: Option<MemoryUse>,
         fx: &mut Effects<Self>,
     ) {
-        (self.space.is_disk_full, self.space.memory) = (disk == 0, memory);
+        self.space.is_disk_full = disk == 0;
+        self.space.memory = memory;
         let memory = memory.map(|it| self.with_margins(it));
         let own = PeerHeadroom {
             disk,
@@ -228,7 +232,7 @@ impl<C: Consensus> Replica<C> {
         let voters = self.consensus.membership().map(|membership| &membership.voters);
         let me = self.config.me;
         let all = self.space.peers.iter().map(|(node, (it, _))| (*it, *node)).chain([(own, me)]);
-        let mut ascending = Vec::from_iter(all.clone().map(|(it, node)| (it.disk, node)));
+        let mut ascending: Vec<_> = all.clone().map(|(it, node)| (it.disk, node)).collect();
         ascending.retain(|(_, node)| *node == me || voters.is_some_and(|it| it.contains_key(node)));
         ascending.sort_unstable();
         let majority = voters.map_or(0, BTreeMap::len) / 2 + 1;

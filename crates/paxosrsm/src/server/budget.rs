@@ -127,7 +127,8 @@ impl Admitted {
         }
         // The server drops this handler when the client gives up, but the request stays in the replica's
         // queues. A client that retries after each timeout could otherwise fill all of them.
-        let (replica, charge) = (replica.clone(), self.charge.take());
+        let replica = replica.clone();
+        let charge = self.charge.take();
         let wait = async move { (replica.request(peer, request).await, charge) };
         let Ok(Ok((reply, charge))) = tokio::spawn(timeout(MAX_DEADLINE, wait)).await else {
             return Err(InboxClosed);

@@ -134,7 +134,8 @@ impl<E> Builder<E> {
     ///
     /// This also sets the [`budget`](Self::budget) to [that of the limit](MemoryLimit::budget).
     pub fn memory(mut self, limit: MemoryLimit) -> Self {
-        (self.options.budget, self.options.memory) = (limit.budget(), Some(limit));
+        self.options.budget = limit.budget();
+        self.options.memory = Some(limit);
         self
     }
 
@@ -225,21 +226,22 @@ impl<E> Builder<E> {
             let opened = tokio::task::spawn_blocking(move || open_dir(&dir, me)).await;
             self.storages.push(opened.expect("opening a directory does not panic")?);
         }
-        let founders =
-            Vec::from_iter(self.members().0.keys().copied().filter(|_| !self.is_joining));
+        let founders: Vec<_> =
+            self.members().0.keys().copied().filter(|_| !self.is_joining).collect();
         let with_engine = |storage| ((self.new_engine)(me, &founders), storage);
         Ok((self.options, self.storages.into_iter().map(with_engine).collect()))
     }
 
     fn check(&self) -> Result<(), String> {
-        let (NodeId(me), members) = (self.me(), &self.members().0);
+        let NodeId(me) = self.me();
+        let members = &self.members().0;
         if !members.contains_key(&self.me()) {
             return Err(format!("the members lack this node: add {me}=HOST:PORT"));
         }
         if self.is_joining && members.len() == 1 {
             return Err("there is no group to join: list its members too".to_owned());
         }
-        let groups = BTreeSet::from_iter(self.storages.iter().map(|storage| storage.group));
+        let groups: BTreeSet<_> = self.storages.iter().map(|storage| storage.group).collect();
         if self.dir.is_some() != groups.is_empty() || groups.len() < self.storages.len() {
             return Err("call exactly one of `data`, `in_memory` and `storage`".to_owned());
         }
@@ -248,7 +250,8 @@ impl<E> Builder<E> {
 }
 
 fn open_dir(dir: &Path, me: NodeId) -> Result<NodeStorage, OpenError> {
-    let (disk, config) = (RealDisk::create(dir)?, wal::Config::default());
+    let disk = RealDisk::create(dir)?;
+    let config = wal::Config::default();
     if let Err(OpenError::Empty { .. }) = DiskIdentity::peek(&disk) {
         wal::init(&disk, wal::random_disk_id(), me, &config)?;
     }

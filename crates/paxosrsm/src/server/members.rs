@@ -61,7 +61,9 @@ impl AddressBook {
                 continue;
             };
             if old.get(&node) != Some(&addr) {
-                self.pools.iter().for_each(|pool| pool.set_addr(node, addr.clone()));
+                for pool in &self.pools {
+                    pool.set_addr(node, addr.clone());
+                }
             }
             members.insert(node, addr);
         }
@@ -137,7 +139,8 @@ impl<Q, R> StartingReplica<Q, R> {
 
 impl<Q, R> Startup<Q, R> {
     pub(super) async fn run(self) -> io::Result<()> {
-        let (network, identity) = (&*self.network, &self.book.identity);
+        let network = &*self.network;
+        let identity = &self.book.identity;
         let is_new = identity.cluster().is_none();
         if is_new && let Some(parent) = &self.parent {
             self.set_cluster(net::learn_cluster(network, identity, parent).await)?;

@@ -91,7 +91,8 @@ impl<S: Service> Client<S> {
     }
 
     fn from_untyped(connections: Connections<()>, seed: u64) -> Self {
-        let (permits, idle) = (Semaphore::new(MAX_REQUESTS), Mutex::new((Vec::new(), seed)));
+        let permits = Semaphore::new(MAX_REQUESTS);
+        let idle = Mutex::new((Vec::new(), seed));
         let shared = Arc::new(Shared { connections: connections.with_keepalive(), permits, idle });
         Self { shared, service: PhantomData, timeout: TIMEOUT }
     }
@@ -106,9 +107,12 @@ impl<S: Service> Client<S> {
     /// came in time. Another call could apply it a second time. After any other error it is not applied.
     pub async fn submit(&self, command: S::Command) -> Result<S::Response, Error> {
         S::validate_command(self.connections().node(), &command).map_err(refusal)?;
-        let start = |clerk: &mut Clerk| match S::is_idempotent(&command) {
-            true => clerk.submit_idempotent(&command),
-            false => clerk.submit(&command),
+        let start = |clerk: &mut Clerk| {
+            if S::is_idempotent(&command) {
+                clerk.submit_idempotent(&command)
+            } else {
+                clerk.submit(&command)
+            }
         };
         let response = self.run(start).await.map_err(|error| explain(error, &command))?;
         S::Response::decode(&response).ok_or_else(|| {
@@ -144,7 +148,8 @@ impl<S: Service> Client<S> {
     }
 
     async fn run(&self, start: impl FnOnce(&mut Clerk) -> Attempt) -> Result<Bytes, ClientError> {
-        let (shared, retries) = (&*self.shared, Retries::new(self.timeout));
+        let shared = &*self.shared;
+        let retries = Retries::new(self.timeout);
         if shared.connections.servers().is_empty() {
             return Err(ClientError::Unreachable(": the list of members is empty".to_owned()));
         }

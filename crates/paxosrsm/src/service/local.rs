@@ -145,7 +145,8 @@ impl<S: Service, E: ConsensusEngine> Local<S, E> {
         consistency: Consistency,
     ) -> Result<(S::QueryResult, Slot), ReadError> {
         S::validate_query(&query).map_err(ReadError::Invalid)?;
-        let (query, is_stale) = (query.to_bytes(), consistency == Consistency::Stale);
+        let query = query.to_bytes();
+        let is_stale = consistency == Consistency::Stale;
         let mut has_joined = true;
         let attempts = async {
             loop {

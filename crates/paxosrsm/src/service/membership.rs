@@ -139,7 +139,7 @@ async fn take_step(
     use MembershipError::Stalled;
     let Some((leader, Status { membership: Some(membership), peers, .. })) = leader(group).await
     else {
-        let causes = String::from_iter(group.connect_errors().iter().map(|it| format!("; {it}")));
+        let causes: String = group.connect_errors().iter().map(|it| format!("; {it}")).collect();
         return Err(Stalled(format!("no leader answers, so start a majority{causes}")));
     };
     let member = async {
@@ -218,7 +218,7 @@ async fn leader(group: &Connections<()>) -> Option<(NodeId, Status)> {
         (status.role == Role::Leader).then_some((leader, status))
     };
     // All are asked at once, so that a silent member costs no time.
-    let mut answers = FuturesUnordered::from_iter(group.known_members().into_iter().map(ask));
+    let mut answers: FuturesUnordered<_> = group.known_members().into_iter().map(ask).collect();
     loop {
         if let Some(leader) = answers.next().await? {
             return Some(leader);

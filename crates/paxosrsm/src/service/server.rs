@@ -53,14 +53,16 @@ impl<E: ConsensusEngine> Builder<E> {
     /// If an option is invalid, the address is not available, or the directory is damaged, in use, or
     /// that of another or a removed node. What the group has against the node, [`Server::wait`] returns.
     pub async fn start<S: Service>(self, initial: S) -> Result<Server<S, E>, OpenError> {
-        let (me, mut members) = (self.me(), self.members().clone());
+        let me = self.me();
+        let mut members = self.members().clone();
         let (node, mut replicas) = open(self, move |_| Sessions::new(initial.clone())).await?;
         if members.0[&me].as_str().ends_with(":0") {
             members.0.insert(me, node.addr.clone());
         }
         let replica = replicas.remove(0);
         let local = Local::new(me, replica.handle.clone(), replica.publications);
-        let (node, network) = (node.with_handle(replica.handle), replica.network);
+        let node = node.with_handle(replica.handle);
+        let network = replica.network;
         Ok(Server {
             node,
             network,
@@ -78,8 +80,10 @@ impl<S: Service, E: ConsensusEngine> Server<S, E> {
     #[must_use]
     pub fn client(&self) -> Client<S> {
         let connect = || {
-            let (network, identity) = (Arc::clone(&self.network), self.identity.to_client());
-            let (addrs, seed) = (self.members.0.clone(), net::random_nonce());
+            let network = Arc::clone(&self.network);
+            let identity = self.identity.to_client();
+            let addrs = self.members.0.clone();
+            let seed = net::random_nonce();
             Client::with_connections(
                 Connections::with_identity(network, identity, addrs, seed),
                 seed,

@@ -87,7 +87,8 @@ fn leader_refuses_requests_while_it_is_two_seconds_behind() {
 
 #[test]
 fn backlog_beyond_128_mib_is_applied_without_a_pause() {
-    let (mut node, command) = (within_entry(2), Bytes::from(vec![0; 1 << 20]));
+    let mut node = within_entry(2);
+    let command = Bytes::from(vec![0; 1 << 20]);
     for _ in 0..130 {
         node.submit(None, Request::command(command.clone()));
         run_for(&mut node, 0);
@@ -104,7 +105,8 @@ fn backlog_counts_toward_the_size_of_the_state_and_the_used_memory() {
     let Some(Reply::Status(status)) = node.call(None, Request::Status) else { panic!("no status") };
     assert_eq!(status.replica.state_bytes / 1000, 220);
 
-    let (limit_bytes, data_limit_bytes) = (1_000_000, u64::MAX);
+    let limit_bytes = 1_000_000;
+    let data_limit_bytes = u64::MAX;
     let memory = MemoryUse { limit_bytes, data_limit_bytes, ..MemoryUse::default() };
     node.call(None, Request::Headroom(u64::MAX, Some(memory)));
     let Some((.., Request::PeerHeadroom(headroom))) = node.sent.pop() else { panic!("no report") };
@@ -127,7 +129,8 @@ fn local_reads_beyond_the_limits_of_their_queues_are_refused() {
     // The first linearizable read is in flight, and does not count.
     for (consistency, in_flight) in [(Consistency::Stale, 0), (Consistency::Linearizable, 1)] {
         for (bytes, limit) in [(0, 16_384), (1 << 20, 32)] {
-            let (mut node, query) = (within_entry(2), Bytes::from(vec![0; bytes]));
+            let mut node = within_entry(2);
+            let query = Bytes::from(vec![0; bytes]);
             let mut last = 0;
             for _ in 0..=limit + in_flight {
                 last = node.submit(None, Request::LocalRead(query.clone(), consistency));

@@ -93,7 +93,9 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
-        let (mut group, mut nodes, faults) = (Group::new(), Vec::new(), FaultInjector::new());
+        let mut group = Group::new();
+        let mut nodes = Vec::new();
+        let faults = FaultInjector::new();
         let budgets = [(); 3].map(|()| Budget::new(|| MIB));
         for (id, budget) in (1..).zip(&budgets) {
             let network = Arc::new(faults.wrap(group.network.clone(), &format!("n{id}")));
@@ -150,7 +152,8 @@ async fn dropped_reply_tells_the_client_whether_its_request_may_have_been_applie
     let group = Fixture::new().await;
     let Fixture { leader, follower, .. } = group;
     for (full, to) in [(leader, leader), (leader, follower), (follower, follower)] {
-        let (held, before) = (group.fill(full, Pool::Replies).unwrap(), group.commands().await);
+        let held = group.fill(full, Pool::Replies).unwrap();
+        let before = group.commands().await;
         assert_eq!(group.call(to, false, &asking(2000)).await, BUSY);
         assert_eq!(group.call(to, true, &asking(2000)).await, Err(RequestError::OutcomeUnknown));
         assert_eq!(group.commands().await, before + 1);
@@ -187,7 +190,8 @@ async fn refusals_of_large_messages_are_spread_out_but_arrive_before_the_timeout
         (Pool::Requests, large_request, 50, 781),
         (Pool::Requests, asking(0), 50, 0),
     ] {
-        let (_held, start) = (group.fill(group.leader, pool).unwrap(), Instant::now());
+        let _held = group.fill(group.leader, pool).unwrap();
+        let start = Instant::now();
         let results = join_all((0..count).map(|_| group.call(group.leader, false, &ask))).await;
         assert_eq!(results, vec![BUSY; count]);
         let millis = start.elapsed().as_millis();
@@ -198,7 +202,8 @@ async fn refusals_of_large_messages_are_spread_out_but_arrive_before_the_timeout
 /// The server counts a reply only after the replica's step, so one step must not produce many.
 #[test]
 fn large_responses_are_spread_over_time() {
-    let (me, config) = (NodeId(1), paxos::Config::new(NodeId(1), [NodeId(1)]));
+    let me = NodeId(1);
+    let config = paxos::Config::new(NodeId(1), [NodeId(1)]);
     let paxos = Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config));
     let replica = Replica::new(Config::new(me), paxos.unwrap(), Restored::initial(Zeros));
     let mut node = simulator::Driver::new(DurableCore::new(me, replica, Lsn(0)));

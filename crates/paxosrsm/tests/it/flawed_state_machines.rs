@@ -76,7 +76,9 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
             let mut snapshot = count.to_le_bytes().to_vec();
             put_bytes(&mut snapshot, &last);
             snapshot.extend_from_slice(&(words.len() as u64).to_le_bytes());
-            words.iter().for_each(|word| put_bytes(&mut snapshot, word));
+            for word in &words {
+                put_bytes(&mut snapshot, word);
+            }
             if FLAW == ACCEPTS_TRUNCATED_SNAPSHOT {
                 snapshot.extend_from_slice(b"unchecked trailer");
             }
@@ -89,7 +91,8 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
         input.read_to_end(&mut snapshot).ok()?;
         let snapshot = Bytes::from(snapshot);
         let mut reader = Reader::new(&snapshot);
-        let (count, last) = (reader.u64()?, reader.bytes()?);
+        let count = reader.u64()?;
+        let last = reader.bytes()?;
         let words = (0..reader.u64()?).map(|_| reader.bytes()).collect::<Option<Vec<_>>>()?;
         let machine =
             Self { words: Arc::new(Mutex::new(words)), count, last, query_count: Cell::new(0) };

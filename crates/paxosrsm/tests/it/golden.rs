@@ -36,7 +36,8 @@ fn decode<T: Codec>(bytes: &[u8]) -> T {
 #[test]
 fn stored_formats_match_golden_bytes() {
     let mut golden = golden_file("formats");
-    let (client, seq) = (ClientId::lowest(0x0102), SeqNum(3));
+    let client = ClientId::lowest(0x0102);
+    let seq = SeqNum(3);
     golden.section("session commands, which wrap a command of the state machine");
     let variants = simulator::variants!(Command<Raw>:
         "register" => Command::Register { .. },
@@ -78,7 +79,8 @@ fn stored_formats_match_golden_bytes() {
     let mut sessions = Sessions::with_limit(CommandRecorder::default(), 4);
     sessions.apply(Command::Register { nonce: 0 });
     sessions.apply(Command::Register { nonce: 0 });
-    let (client, seq) = (ClientId::lowest(1), SeqNum(1));
+    let client = ClientId::lowest(1);
+    let seq = SeqNum(1);
     sessions.apply(Command::Execute { client, seq, command: Raw(Bytes::from("hi")) });
     let snapshot = sessions.snapshot().into_bytes();
     let restored = paxosrsm::state_machine::restore::<Sessions<CommandRecorder>>(&Bytes::from(
@@ -161,7 +163,8 @@ fn status() -> NodeStatus {
 #[test]
 fn replica_messages_match_golden_bytes() {
     let mut golden = golden_file("calls");
-    let (upto, bytes) = (Slot(300), Bytes::from_static(b"xyz"));
+    let upto = Slot(300);
+    let bytes = Bytes::from_static(b"xyz");
     golden.section("requests");
     let requests = [
         Request::Consensus(7),
@@ -299,7 +302,8 @@ fn decoding_random_bytes_never_panics() {
 fn count_beyond_end_of_input_is_rejected() {
     let restore = |session_count: u64| {
         // The capacity admits any count, so only the end of the input can reject it.
-        let (next_client_id, capacity) = (1, usize::MAX as u64);
+        let next_client_id = 1;
+        let capacity = usize::MAX as u64;
         let table = [next_client_id, capacity, session_count].map(u64::to_le_bytes).concat();
         let mut snapshot = paxosrsm::LazySnapshot::from_serde(2, Bytes::from(table)).into_bytes();
         snapshot.extend(CommandRecorder::default().snapshot().into_bytes());

@@ -50,19 +50,25 @@ async fn node_that_has_not_joined_refuses_to_read() {
 #[tokio::test(start_paused = true)]
 async fn task_runs_on_each_leader_until_that_stops_leading() {
     let mut servers = Group::new().start_all::<Tally>().await;
-    let (client, runner) = (servers[&1].client(), Arc::new(Mutex::new(())));
+    let client = servers[&1].client();
+    let runner = Arc::new(Mutex::new(()));
     let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
-    let tasks = Vec::from_iter(servers.iter().map(|(&id, server)| {
-        let (local, runner, started) = (server.local(), runner.clone(), started.clone());
-        tokio::spawn(async move {
-            let task = || async {
-                let _running = runner.try_lock().expect("the previous task has ended");
-                started.send(id).unwrap();
-                std::future::pending().await
-            };
-            local.while_leader(task).await
+    let tasks: Vec<_> = servers
+        .iter()
+        .map(|(&id, server)| {
+            let local = server.local();
+            let runner = runner.clone();
+            let started = started.clone();
+            tokio::spawn(async move {
+                let task = || async {
+                    let _running = runner.try_lock().expect("the previous task has ended");
+                    started.send(id).unwrap();
+                    std::future::pending::<()>().await;
+                };
+                local.while_leader(task).await;
+            })
         })
-    }));
+        .collect();
     client.submit(0).await.unwrap();
     let first = timeout(WAIT, starts.recv()).await.unwrap().unwrap();
     assert_eq!(leader(&client).await.me.0, first);
@@ -97,7 +103,8 @@ async fn subscriber_that_is_more_than_4096_commands_behind_is_told_so() {
 #[tokio::test(start_paused = true)]
 async fn subscriber_learns_of_a_snapshot_and_can_go_on_after_it() {
     let mut group = Group::new();
-    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let mut servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
     servers[&3].local().query(()).await.unwrap();
     servers.remove(&3).unwrap().crash().await.unwrap();
     for _ in 0..1500 {
@@ -114,7 +121,8 @@ async fn subscriber_learns_of_a_snapshot_and_can_go_on_after_it() {
 
 #[tokio::test]
 async fn crashed_server_restarts_at_once_in_its_directory_and_at_its_address() {
-    let (dir, network) = (tempfile::tempdir().unwrap(), Group::new().network);
+    let dir = tempfile::tempdir().unwrap();
+    let network = Group::new().network;
     let mut handles = Vec::new();
     for total in 1..=5 {
         let builder = Server::builder(NodeId(1), NodeAddrs([(NodeId(1), "n1".into())].into()));

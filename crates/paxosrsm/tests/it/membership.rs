@@ -21,7 +21,8 @@ async fn size(client: &Client<Tally>) -> (usize, usize) {
 
 #[tokio::test(start_paused = true)]
 async fn group_grows_from_one_node_and_shrinks_by_its_leaders() {
-    let (mut group, mut servers) = (Group::new(), BTreeMap::new());
+    let mut group = Group::new();
+    let mut servers = BTreeMap::new();
     for id in 1..=3 {
         let builder = Server::builder(NodeId(id), members([1, id])).join(id > 1);
         let builder = builder.network(group.network.clone()).storage(group.storage(id));
@@ -49,7 +50,8 @@ async fn group_grows_from_one_node_and_shrinks_by_its_leaders() {
 #[tokio::test(start_paused = true)]
 async fn learner_reads_the_latest_write_and_can_become_a_voter() {
     let mut group = Group::new();
-    let (_servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let _servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
     let learner = group.start::<Tally>(4).await;
     client.add_learner(NodeId(4), "n4").await.unwrap();
     assert_eq!(size(&client).await, (3, 1));
@@ -62,7 +64,8 @@ async fn learner_reads_the_latest_write_and_can_become_a_voter() {
 #[tokio::test(start_paused = true)]
 async fn removal_that_would_cost_the_majority_names_the_dead_node() {
     let mut group = Group::new();
-    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let mut servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
     client.submit(0).await.unwrap();
     servers.remove(&3).unwrap().crash().await.unwrap();
     sleep(client.timeout).await;
@@ -78,7 +81,8 @@ async fn removal_that_would_cost_the_majority_names_the_dead_node() {
 #[tokio::test(start_paused = true)]
 async fn survivor_recovers_once_the_others_are_down_and_grows_again() {
     let mut group = Group::new();
-    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let mut servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
     client.submit(0).await.unwrap();
     assert_eq!(servers[&1].local().query(()).await, Ok(1));
     for id in [1, 2] {
@@ -88,7 +92,8 @@ async fn survivor_recovers_once_the_others_are_down_and_grows_again() {
     assert!(matches!(refused, Err(SurvivorError::MemberIsUp(NodeId(3)))));
     servers.remove(&3).unwrap().crash().await.unwrap();
     group.builder(1).recover(Tally::default()).await.unwrap().save().unwrap();
-    let (_survivor, new) = (group.start::<Tally>(1).await, group.start::<Tally>(4).await);
+    let _survivor = group.start::<Tally>(1).await;
+    let new = group.start::<Tally>(4).await;
     assert_eq!(client.submit(0).await, Ok(2));
     client.add_voter(NodeId(4), "n4").await.unwrap();
     assert_eq!((size(&client).await, new.local().query(()).await), ((2, 0), Ok(2)));
@@ -142,7 +147,8 @@ async fn first_node_restarts_with_join_and_is_then_refused_with_an_empty_directo
 #[tokio::test(start_paused = true)]
 async fn member_that_returns_after_a_recovery_stops_and_keeps_the_lost_commands() {
     let mut group = Group::new();
-    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let mut servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
     servers[&1].local().query(()).await.unwrap();
     servers.remove(&1).unwrap().crash().await.unwrap();
     client.submit(0).await.unwrap();
@@ -150,7 +156,8 @@ async fn member_that_returns_after_a_recovery_stops_and_keeps_the_lost_commands(
         server.crash().await.unwrap();
     }
     group.builder(1).recover(Tally::default()).await.unwrap().save().unwrap();
-    let (survivor, mut returned) = (group.start::<Tally>(1).await, group.start::<Tally>(2).await);
+    let survivor = group.start::<Tally>(1).await;
+    let mut returned = group.start::<Tally>(2).await;
     timeout(Duration::from_secs(60), returned.wait()).await.unwrap().unwrap();
     drop(returned);
     assert_eq!(survivor.local().query(()).await, Ok(0));

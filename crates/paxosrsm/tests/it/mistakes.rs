@@ -81,7 +81,8 @@ async fn wrong_options_are_named() {
 #[tokio::test(start_paused = true)]
 async fn command_that_is_sent_too_early_stops_old_replica_until_its_upgrade() {
     let mut group = Group::new();
-    let (servers, client) = (group.start_all::<Last<Old>>().await, group.client::<Last<New>>());
+    let servers = group.start_all::<Last<Old>>().await;
+    let client = group.client::<Last<New>>();
     client.submit(New::Push).await.unwrap();
     assert_eq!(client.submit(New::Clear).await, Err(Error::Malformed));
     sleep(SETTLE_TIME).await;
@@ -188,7 +189,7 @@ async fn reported_index(draw: Draw, later_commands: u32) -> (u64, u64) {
     }
     sleep(SETTLE_TIME).await;
     let statuses = statuses(&client).await;
-    let reports = Vec::from_iter(statuses.iter().flat_map(|it| it.differences.values()));
+    let reports: Vec<_> = statuses.iter().flat_map(|it| it.differences.values()).collect();
     assert_eq!(reports.len(), 6, "each replica reports both others");
     assert_eq!(reports, [reports[0]; 6]);
     (index, reports[0].0)

@@ -101,7 +101,7 @@ async fn inject_faults(
     let progress = async || {
         let before = pushed.to_vec();
         let has_grown = |(now, before): (&Cell<u32>, &Cell<u32>)| now.get() > before.get() + 2;
-        until("writes", async || pushed.iter().zip(&before).all(has_grown).then_some(())).await
+        until("writes", async || pushed.iter().zip(&before).all(has_grown).then_some(())).await;
     };
     let leader = async || {
         let statuses: Result<Vec<_>, _> = client.status().await.into_values().collect();
@@ -139,7 +139,8 @@ async fn write_under_faults() {
     let group = Group::new();
     let mut client = Client::<Queue>::new(group.members(3).parse().unwrap());
     client.timeout = TIMEOUT;
-    let (pushed, is_done) = (vec![Cell::new(0); WRITERS], Cell::new(false));
+    let pushed = vec![Cell::new(0); WRITERS];
+    let is_done = Cell::new(false);
     let write = async |writer: usize| {
         while !is_done.get() {
             let job = format!("{writer} {}", pushed[writer].get());
@@ -162,7 +163,7 @@ async fn write_under_faults() {
 #[test]
 fn each_job_is_kept_once_through_kills_a_lost_disk_and_a_restart() {
     match env::var(ARGUMENTS) {
-        Ok(args) => example::run(&Vec::from_iter(args.lines())).unwrap(),
+        Ok(args) => example::run(&args.lines().collect::<Vec<_>>()).unwrap(),
         Err(_) => write_under_faults(),
     }
 }

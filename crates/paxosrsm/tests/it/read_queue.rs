@@ -35,7 +35,8 @@ fn query_is_not_answered_without_a_quorum() {
 #[test]
 fn large_query_results_are_spread_over_steps() {
     const QUERIES: u64 = 16;
-    let (config, seed) = (paxos::Config::new(ME, vec![ME]), 1);
+    let config = paxos::Config::new(ME, vec![ME]);
+    let seed = 1;
     let paxos = Paxos::recover(config.clone(), seed, Slot(0), paxos::testing::founded(&config))
         .expect("valid options");
     // Every query returns the last word.
@@ -70,7 +71,8 @@ fn follower_reads_only_with_an_index_that_it_has_asked_for_after_the_read() {
     let mut node = Follower::new();
     node.answer_fetch(Slot(0), Slot(1));
     let read = Request::LocalRead(Bytes::new(), Consistency::Linearizable);
-    let (first, second) = (node.0.submit(None, read.clone()), node.0.submit(None, read));
+    let first = node.0.submit(None, read.clone());
+    let second = node.0.submit(None, read);
     for index in [Slot(1), Slot(2)] {
         let Some((leader, call, Request::GetReadIndex(_))) = node.0.sent.pop() else {
             panic!("the follower has not asked for index {index}: {:?}", node.0.replies)

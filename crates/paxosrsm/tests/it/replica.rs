@@ -161,7 +161,9 @@ fn log_is_truncated_only_after_the_snapshot_is_durable() {
 #[test]
 fn empty_commands_lead_to_a_snapshot() {
     let mut node = start(CommandRecorder::default(), 80);
-    (0..10).for_each(|_| submit(&mut node, ""));
+    for _ in 0..10 {
+        submit(&mut node, "");
+    }
     assert!(take_pending_snapshot(&mut node).is_some());
 }
 
@@ -226,7 +228,9 @@ fn single_node_keeps_log_since_previous_snapshot() {
 fn status_reveals_replicas_that_respond_differently() {
     let status_after = |commands: usize, initial: &[Bytes]| {
         let mut node = start(CommandRecorder(initial.to_vec()), NO_SNAPSHOTS);
-        (0..commands).for_each(|_| submit(&mut node, "a"));
+        for _ in 0..commands {
+            submit(&mut node, "a");
+        }
         let Some(Reply::Status(status)) = call(&mut node, Request::Status) else { panic!() };
         status.replica
     };
@@ -239,7 +243,9 @@ fn status_reveals_replicas_that_respond_differently() {
 #[test]
 fn concurrent_digest_requests_are_all_answered() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
-    (0..3).for_each(|_| assert_eq!(call(&mut node, Request::Digest), None));
+    for _ in 0..3 {
+        assert_eq!(call(&mut node, Request::Digest), None);
+    }
     assert!(matches!(node.outputs[..], [Output::Job(Job::Hash(..)), ..]));
     simulator::assert_choice(node.outputs.len() == 1, "concurrent digest requests share one job");
     let digest = paxosrsm::snapshot::Digest { applied: Slot(0), state_hash: 7 };
@@ -349,9 +355,11 @@ fn status_reports_stalled_disk() {
 fn restarted_group_of_one_truncates_at_first_snapshot() {
     let mut config = paxos::Config::new(ME, vec![ME]);
     config.tuning.trailing_slots = 0;
-    let (mut records, mut restored) = (Vec::new(), Restored::initial(CommandRecorder::default()));
+    let mut records = Vec::new();
+    let mut restored = Restored::initial(CommandRecorder::default());
     for _ in 0..3 {
-        let (previous, saved) = (restored.applied, Lsn(records.len() as u64));
+        let previous = restored.applied;
+        let saved = Lsn(records.len() as u64);
         let log = (1..).map(Lsn).zip(records.clone());
         let paxos = paxos::core::Paxos::recover(config.clone(), 1, previous, log).unwrap();
         let replica = Replica::new(Config::new(ME), paxos, restored);

@@ -91,7 +91,7 @@ fn counts_by_slice(evaluate_now: bool) -> Vec<Vec<u64>> {
     for _ in 0..100 {
         node.run_until(node.now.plus(Duration::from_millis(10)));
         let replies = queries.iter().filter_map(|query| node.take_reply(*query));
-        slices.push(Vec::from_iter(replies.map(count)));
+        slices.push(replies.map(count).collect::<Vec<_>>());
     }
     slices.retain(|counts| !counts.is_empty());
     slices

@@ -102,7 +102,7 @@ async fn concurrent_commands_count_once_and_survive_a_restart_from_snapshots() {
         tokio::spawn(async move { client.submit(number).await.unwrap() })
     };
     let totals = join_all((0..1000).map(submit)).await.into_iter().flatten();
-    assert_eq!(BTreeSet::from_iter(totals), BTreeSet::from_iter(1..=1000));
+    assert_eq!(BTreeSet::from_iter(totals), (1..=1000).collect::<BTreeSet<_>>());
     sleep(Duration::from_secs(3)).await;
     for status in statuses(&client).await {
         simulator::assert_choice(
@@ -120,7 +120,8 @@ async fn concurrent_commands_count_once_and_survive_a_restart_from_snapshots() {
 #[tokio::test(start_paused = true)]
 async fn dropped_request_leaves_its_session_to_the_next() {
     let mut group = Group::new();
-    let (_servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let _servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
     client.submit(0).await.unwrap();
     assert_eq!(client.submit(1).now_or_never(), None);
     let total = client.submit(2).await.unwrap();
@@ -141,7 +142,8 @@ async fn client_that_was_given_one_founder_outlives_it() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_leaves_a_new_leader() {
     let mut group = Group::new();
-    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let mut servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
     client.submit(0).await.unwrap();
     sleep(Duration::from_secs(3)).await;
     let old = leader(&client).await.me;
@@ -152,7 +154,8 @@ async fn shutdown_leaves_a_new_leader() {
 #[tokio::test(start_paused = true)]
 async fn client_outlives_the_replacement_of_all_founders() {
     let mut group = Group::new();
-    let (mut servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let mut servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
     for (old, new) in [(1, 4), (2, 5), (3, 6)] {
         client.submit(0).await.unwrap();
         servers.insert(new, group.start(new).await);
@@ -168,7 +171,8 @@ async fn client_outlives_the_replacement_of_all_founders() {
 #[tokio::test(start_paused = true)]
 async fn failed_replacement_names_its_cause() {
     let mut group = Group::new();
-    let (_servers, client) = (group.start_all::<Tally>().await, group.client::<Tally>());
+    let _servers = group.start_all::<Tally>().await;
+    let client = group.client::<Tally>();
     let replace = async |old, new, addr| client.replace(NodeId(old), NodeId(new), addr).await;
     let error = replace(3, 4, "n4").await.unwrap_err().to_string();
     assert!(error.contains("start n4 with `join`"), "{error}");
@@ -182,7 +186,8 @@ async fn failed_replacement_names_its_cause() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_requests_end_within_the_timeout() {
-    let (client, start) = (Group::new().client::<Tally>(), Instant::now());
+    let client = Group::new().client::<Tally>();
+    let start = Instant::now();
     let results = join_all((0..200).map(|number| client.submit(number))).await;
     assert!(results.iter().all(|result| matches!(result, Err(Error::Unreachable(_)))));
     assert!(start.elapsed() < client.timeout + Duration::from_secs(1));

@@ -45,7 +45,8 @@ fn client_id_has_the_next_number_and_the_given_nonce() {
 #[test]
 fn duplicate_request_returns_cached_response() {
     let mut sessions = Sessions::new(CommandRecorder::default());
-    let (first, second) = (register(&mut sessions), register(&mut sessions));
+    let first = register(&mut sessions);
+    let second = register(&mut sessions);
     assert_eq!(execute(&mut sessions, first, 1, "a"), Response::Done(1));
     assert_eq!(execute(&mut sessions, second, 1, "b"), Response::Done(2));
     assert_eq!(execute(&mut sessions, first, 1, "a"), Response::Done(1));
@@ -183,7 +184,8 @@ fn eviction_is_identical_on_all_replicas() {
             let cached = first.cached_response(&command);
             simulator::event!("replica 1 looks up {command:?}: {cached:?}");
             if rng.chance(800) {
-                let (response, other) = (first.apply(command.clone()), second.apply(command));
+                let response = first.apply(command.clone());
+                let other = second.apply(command);
                 simulator::event!("  both replicas apply it: {response:?}");
                 assert!(
                     cached.is_none_or(|cached| cached == response),

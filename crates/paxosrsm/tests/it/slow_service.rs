@@ -51,9 +51,10 @@ impl Service for Slow {
 async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Slow>) -> u32) {
     let mut group = Group::new();
     let _servers = group.start_all::<Slow>().await;
-    let clients = Vec::from_iter((0..clients).map(|_| group.client::<Slow>()));
+    let clients: Vec<_> = (0..clients).map(|_| group.client::<Slow>()).collect();
     clients[0].query(()).await.unwrap();
-    let (term, start) = (leader(&clients[0]).await.consensus.term, Instant::now());
+    let term = leader(&clients[0]).await.consensus.term;
+    let start = Instant::now();
     CALLS.set(0);
     let requests = Cell::new(0);
     let repeat = async |client| {
@@ -94,7 +95,8 @@ async fn follower_votes_while_it_catches_up_but_answers_only_stale_reads() {
     client.query(()).await.unwrap();
     let before = leader(&client).await;
     servers.rotate_left(before.me.0.into());
-    let (lagging, other) = (servers.remove(0), servers.remove(0));
+    let lagging = servers.remove(0);
+    let other = servers.remove(0);
     lagging.shutdown().await.unwrap();
     for _ in 0..30 {
         join_all((0..64).map(|_| client.submit(false).map(Result::unwrap))).await;
@@ -129,7 +131,8 @@ async fn replica_that_applies_its_log_again_does_not_become_the_next_leader() {
     for round in 0..8 {
         sleep(Duration::from_secs(15)).await;
         let NodeId(old) = servers[&1].local().leader().borrow().unwrap();
-        let (restarted, current) = (old % 3 + 1, (old + 1) % 3 + 1);
+        let restarted = old % 3 + 1;
+        let current = (old + 1) % 3 + 1;
         servers.remove(&restarted).unwrap().crash().await.unwrap();
         servers.extend([start(restarted).await]);
         sleep(Duration::from_secs(1)).await;

@@ -131,7 +131,9 @@ impl Follower {
     /// Like `send_chunks`, and then reports the chunks as written.
     fn round_trip(&mut self) -> usize {
         let count = self.send_chunks();
-        (0..count).for_each(|_| self.report(JobResult::ChunkWritten(true)));
+        for _ in 0..count {
+            self.report(JobResult::ChunkWritten(true));
+        }
         count
     }
 
@@ -305,7 +307,9 @@ fn log_is_kept_only_briefly_when_it_makes_memory_short() {
     for (millis, resident_bytes, floor) in [(0, 600_000, 10), (3000, 500_000, 10), (0, 600_000, 20)]
     {
         node.wait(millis);
-        let (limit_bytes, data_bytes, data_limit_bytes) = (1_000_000, 0, 500_000);
+        let limit_bytes = 1_000_000;
+        let data_bytes = 0;
+        let data_limit_bytes = 500_000;
         let memory = MemoryUse {
             resident_bytes,
             limit_bytes,
@@ -332,7 +336,9 @@ fn download_outlasts_full_memory_but_not_a_full_disk() {
         let mut node = Follower::new();
         node.snapshot_at(10);
         node.serve_chunk(10);
-        (0..10).for_each(|_| _ = node.0.call(None, headroom.clone()));
+        for _ in 0..10 {
+            node.0.call(None, headroom.clone());
+        }
         assert_eq!(node.snapshot_at(20), floor, "{headroom:?}");
     }
 }

@@ -60,8 +60,8 @@ async fn use_service() {
     assert!(request(&first, "POST /hold/12/ann").any(|line| line.contains("ann")));
     assert!(request(&first, "POST /book/12/ann").any(|line| line.contains("ann")));
     let others = format!(",1={}", first.replica);
-    let (second, third) =
-        (start(dir.path(), 2, &others).await, start(dir.path(), 3, &others).await);
+    let second = start(dir.path(), 2, &others).await;
+    let third = start(dir.path(), 3, &others).await;
     assert!(request(&third, "GET /seats").any(|line| line.contains("ann")));
     let mut changes = request(&third, "GET /changes");
     assert!(changes.any(|line| line.contains("ann")));
@@ -82,7 +82,7 @@ async fn use_service() {
 #[test]
 fn service_grows_streams_and_runs_its_job_on_the_next_leader() {
     match env::var(ARGUMENTS) {
-        Ok(args) => example::run(&Vec::from_iter(args.lines())).unwrap(),
+        Ok(args) => example::run(&args.lines().collect::<Vec<_>>()).unwrap(),
         Err(_) => use_service(),
     }
 }

@@ -126,7 +126,8 @@ impl Persister {
         let state = std::mem::replace(state, State::missing());
         let logged_bytes = std::mem::take(&mut self.bytes_since_checkpoint);
         if self.is_durable && state.is_complete() && !state.is_unused() {
-            (self.old_copy, self.abandoned_bytes) = (Some(state), 0);
+            self.old_copy = Some(state);
+            self.abandoned_bytes = 0;
         } else {
             self.abandoned_bytes += logged_bytes;
         }
@@ -165,7 +166,8 @@ impl Persister {
     /// Discards everything before the current transfer, once the records so far are durable.
     fn drop_old_copy(&mut self, fx: &mut Effects<Replica>) {
         if let Some(wiped_lsn) = self.wiped_lsn.take() {
-            (self.discarded, self.abandoned_bytes) = (self.old_copy.take(), 0);
+            self.discarded = self.old_copy.take();
+            self.abandoned_bytes = 0;
             self.free_discarded_keys();
             fx.truncate_log(wiped_lsn);
         }
@@ -181,7 +183,8 @@ impl Persister {
     fn reset(&mut self) -> Option<Incarnation> {
         let incarnation = self.incarnation.filter(|_| self.is_durable)?;
         self.incarnations = vec![incarnation];
-        (self.bytes_since_checkpoint, self.checkpoint) = (0, None);
+        self.bytes_since_checkpoint = 0;
+        self.checkpoint = None;
         Some(incarnation)
     }
 
@@ -288,7 +291,8 @@ impl Replica {
 
     /// Refills the write budget, frees discarded keys, and shrinks the log if disk space is short.
     pub(super) fn on_space(&mut self, available_bytes: u64, fx: &mut Effects<Self>) {
-        let (persister, state_bytes) = (&mut self.persister, self.state.transfer_bytes());
+        let persister = &mut self.persister;
+        let state_bytes = self.state.transfer_bytes();
         persister.available_bytes = available_bytes;
         persister.free_discarded_keys();
         // Keep space for the unwritten part of a checkpoint, and for the operations that are logged
@@ -328,7 +332,7 @@ impl Replica {
         for (lsn, record) in records {
             match record {
                 Record::Joined(incarnation) => {
-                    push_incarnation(&mut persister.incarnations, incarnation)
+                    push_incarnation(&mut persister.incarnations, incarnation);
                 }
                 Record::Initialized(incarnation) => {
                     state = State::empty();
@@ -336,7 +340,8 @@ impl Replica {
                 }
                 Record::Wiped(incarnation) => {
                     persister.retire(&mut state);
-                    (persister.wiped_lsn, persister.checkpoint) = (Some(lsn), None);
+                    persister.wiped_lsn = Some(lsn);
+                    persister.checkpoint = None;
                     persister.incarnations = vec![incarnation];
                 }
                 Record::Checkpoint(incarnations) => persister.incarnations = incarnations,
@@ -353,7 +358,8 @@ impl Replica {
         let can_inherit = state.is_complete() && config.is_durable && !is_stale;
         let inherited = if can_inherit { persister.incarnations.clone() } else { Vec::new() };
         let pinger = Pinger::new(config.me, config.addr.clone(), inherited);
-        let (view, role) = (View::default(), RoleState::Idle);
+        let view = View::default();
+        let role = RoleState::Idle;
         let budget = WriteBudget::default();
         Self {
             config,

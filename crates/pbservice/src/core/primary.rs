@@ -95,7 +95,9 @@ impl Replica {
                 RequestStatus::New => {
                     let is_admitted = self.budget.try_spend(ITEM_OVERHEAD + submit.command.size());
                     if is_admitted || matches!(submit.command, Command::Delete(_)) {
-                        let (session, seq, command) = (submit.session, submit.seq, submit.command);
+                        let session = submit.session;
+                        let seq = submit.seq;
+                        let command = submit.command;
                         let item = StreamItem::Apply { session, seq, command };
                         return self.apply_and_forward(now, responder, item, fx);
                     }

@@ -43,21 +43,25 @@ fn run_transfer(seed: u64) -> usize {
     }
     // The remains of an earlier transfer must not affect the result.
     let mut target = if rng.chance(500) { State::missing() } else { partial_state(&mut rng) };
-    let (max_bytes, max_rows) = (1 + rng.below(40) as usize, 1 + rng.below(3) as usize);
+    let max_bytes = 1 + rng.below(40) as usize;
+    let max_rows = 1 + rng.below(3) as usize;
     target.apply(&source.begin_transfer());
-    let (mut progress, mut chunks) = (TransferProgress::start(), 0);
+    let mut progress = TransferProgress::start();
+    let mut chunks = 0;
     while progress != TransferProgress::Complete {
         assert!(!target.is_complete() && target.digest() != source.digest());
         for _ in 0..rng.below(4) {
             let item = random_item(&mut rng, &source);
-            let (at_source, at_target) = (source.apply(&item), target.apply(&item));
+            let at_source = source.apply(&item);
+            let at_target = target.apply(&item);
             let is_consistent = at_target == at_source || at_target == ApplyOutcome::NoResponse;
             assert!(is_consistent, "{item:?} gave {at_source:?} and {at_target:?}");
         }
         let (chunk, next) = source.next_chunk_with_limits(&progress, max_bytes, max_rows);
         assert!(chunk.is_within_limits());
         target.apply(&chunk);
-        (progress, chunks) = (next, chunks + 1);
+        progress = next;
+        chunks = chunks + 1;
         assert_eq!(target.progress(), &progress);
     }
     assert_eq!(target, source);
@@ -72,7 +76,8 @@ fn run_transfer(seed: u64) -> usize {
 
 /// Returns the state left by an interrupted transfer.
 fn partial_state(rng: &mut Rng) -> State {
-    let (mut source, mut partial) = (State::empty(), State::missing());
+    let mut source = State::empty();
+    let mut partial = State::missing();
     for _ in 0..30 {
         let item = random_item(rng, &source);
         source.apply(&item);
@@ -133,7 +138,8 @@ fn chunk_exceeds_limit_by_at_most_one_pair() {
     }
     let huge = Bytes::from(vec![0; MAX_VALUE]);
     state.apply(&apply_item(1, 2, Command::Put(b("0000"), huge)));
-    let (mut progress, mut keys) = (TransferProgress::start(), 0);
+    let mut progress = TransferProgress::start();
+    let mut keys = 0;
     while matches!(progress, TransferProgress::Keys(_)) {
         let (chunk, next) = state.next_chunk(&progress);
         let StreamItem::Keys { pairs, .. } = &chunk else { panic!("{chunk:?}") };

@@ -114,7 +114,8 @@ async fn pair_recovers_from_directories_in_either_order() {
                 client.append(b("log"), b(&value)).await.expect("append");
                 expected += &value;
             }
-            let (n1, n2) = (cluster.pb_status(1).await, cluster.pb_status(2).await);
+            let n1 = cluster.pb_status(1).await;
+            let n2 = cluster.pb_status(2).await;
             assert!(n1.is_complete && n2.is_complete, "both are complete in {view}");
             cluster.cut_power(&[NodeId(1), NodeId(2)]).await;
             for id in *order {

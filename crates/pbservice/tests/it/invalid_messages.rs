@@ -240,7 +240,8 @@ async fn forged_forward_is_rejected() {
         as_primary.call(n2, forward).await.expect("call"),
         Err(ForwardError::NotFromPrimary)
     );
-    let (stale, known) = (ViewNum(view.number.0 - 1), view.number);
+    let stale = ViewNum(view.number.0 - 1);
+    let known = view.number;
     let forward = ForwardBatch { view: stale, ..forged.clone() };
     let result = as_primary.call(n2, forward).await.expect("call");
     assert_eq!(result, Err(ForwardError::StaleView { stale, known }));

@@ -61,7 +61,8 @@ fn append(key: &str, value: &str) -> Command {
 
 /// Builds a request in session 1.
 fn submit(seq: u64, command: Command) -> Request {
-    let (session, seq) = (SessionId::lowest(1), SeqNum(seq));
+    let session = SessionId::lowest(1);
+    let seq = SeqNum(seq);
     Request::Submit(Submit { session, seq, command })
 }
 

@@ -179,7 +179,8 @@ impl PbRunner {
             // All unsynced records survive.
             "crash" => self.runner.crash(NodeId(next_number()?), usize::MAX),
             "cut" | "heal" => {
-                let (a, b) = (NodeId(next_number()?), NodeId(next_number()?));
+                let a = NodeId(next_number()?);
+                let b = NodeId(next_number()?);
                 for pair in [(a, b), (b, a)] {
                     if command.name == "cut" {
                         self.cut_links.insert(pair);
@@ -191,8 +192,9 @@ impl PbRunner {
             "servers" => {
                 for server in 1..=3 {
                     let Some(Node::Server(pb)) = self.runner.core(NodeId(server)) else { continue };
-                    let (role, keys, is_complete) =
-                        (pb.role(), pb.state().len(), pb.state().is_complete());
+                    let role = pb.role();
+                    let keys = pb.state().len();
+                    let is_complete = pb.state().is_complete();
                     let view = pb.view().number;
                     self.runner.print(&format!(
                         "n{server}: view {view}, {role:?}, {keys} keys, complete: {is_complete}"
@@ -217,15 +219,18 @@ impl PbRunner {
         let mut key = |key: &str| -> Result<u64, ScriptError> {
             Ok(args.take_key(key).map_or(Ok(0), str::parse)?)
         };
-        let (view, first, up_to) =
-            (ViewNum(key("view")?), Position(key("first")?), Position(key("up_to")?));
+        let view = ViewNum(key("view")?);
+        let first = Position(key("first")?);
+        let up_to = Position(key("up_to")?);
         let claimed_sender = args.take_key("by").map(parse_member).transpose()?;
         let mut next_arg =
             || -> Result<&str, ScriptError> { Ok(args.next_pos().ok_or("missing argument")?) };
-        let (kind, target) = (next_arg()?, next_arg()?);
+        let kind = next_arg()?;
+        let target = next_arg()?;
         match kind {
             "forward" => {
-                let (from, to) = (NodeId(target.parse()?), NodeId(next_arg()?.parse()?));
+                let from = NodeId(target.parse()?);
+                let to = NodeId(next_arg()?.parse()?);
                 let mut items = Vec::new();
                 while let Some(name) = args.next_pos() {
                     items.push(parse_item(name)?);
@@ -342,7 +347,8 @@ fn golden_scripts_match_and_cover_every_rejection() {
         }
         assert!(output.contains(&format!("Ignored({reason:?})")), "{reason:?} occurs in no script");
     }
-    let (stale, known) = (ViewNum(1), ViewNum(2));
+    let stale = ViewNum(1);
+    let known = ViewNum(2);
     let errors = [
         ForwardError::StaleView { stale, known },
         ForwardError::NotBackup,
@@ -427,7 +433,8 @@ fn abbreviate(text: &str) -> String {
             line.replace_range(at..=at, gap);
         }
         while let Some(run) = find_long_run(&line) {
-            let (letter, length) = (line[run.clone()].chars().next(), run.len());
+            let letter = line[run.clone()].chars().next();
+            let length = run.len();
             line.replace_range(run, &format!("{}*{length}", letter.unwrap_or(' ')));
         }
         // Drop the closing parentheses of the wrappers that were removed above.

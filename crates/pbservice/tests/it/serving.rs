@@ -67,7 +67,8 @@ async fn serve_through_view_changes(network: Arc<dyn Network>) {
     assert_eq!(client.get(b("kept")).await, Ok(Some(b("for later"))));
     assert_eq!(client.delete(b("new")).await, Ok(true));
     exercise_client(&mut client).await;
-    let (primary, backup) = (cluster.pb_status(2).await, cluster.pb_status(3).await);
+    let primary = cluster.pb_status(2).await;
+    let backup = cluster.pb_status(3).await;
     assert_eq!((primary.role, backup.role), (ServerRole::PairedPrimary, ServerRole::Backup));
     assert_eq!((primary.keys, primary.bytes), (backup.keys, backup.bytes));
     assert_eq!(primary.sessions, backup.sessions);
@@ -199,7 +200,8 @@ async fn interrupted_transfer_completes_later() {
         }
     }
     cluster.wait_for_members(1, Some(2)).await;
-    let (primary, backup) = (cluster.pb_status(1).await, cluster.pb_status(2).await);
+    let primary = cluster.pb_status(1).await;
+    let backup = cluster.pb_status(2).await;
     assert_eq!((primary.keys, primary.bytes), (backup.keys, backup.bytes));
     cluster.kill(NodeId(1));
     assert_eq!(client.get(b("log")).await, Ok(Some(b("xxxx"))));

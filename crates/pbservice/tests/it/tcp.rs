@@ -129,7 +129,8 @@ async fn saturating_clients_do_not_starve_pings() {
             let client = pbservice::Client::new(connections.clone(), number);
             let mut client = recorder.wrap(client);
             tokio::spawn(async move {
-                let (own_key, shared_key) = (b(&format!("own {number}")), b("all"));
+                let own_key = b(&format!("own {number}"));
+                let shared_key = b("all");
                 let mut step = 0_u64;
                 while tokio::time::Instant::now() < end {
                     let value = b(&format!("{number}.{step}"));

@@ -106,7 +106,8 @@ impl Router {
             self.leaders.insert(gid, to);
             to
         });
-        (search.gid, search.to) = (gid, to);
+        search.gid = gid;
+        search.to = to;
         Next::Send { delay, membership }
     }
 

@@ -167,9 +167,10 @@ impl Environment for Tokio {
         let group = self.connections.group_at(gid, addrs(members));
         let mut client = RetryingClient::new(group, self.nonce());
         Box::pin(async move {
-            match request.is_command {
-                true => client.submit_without_session(request.bytes, timeout).await,
-                false => client.query(request.bytes, timeout).await,
+            if request.is_command {
+                client.submit_without_session(request.bytes, timeout).await
+            } else {
+                client.query(request.bytes, timeout).await
             }
         })
     }

@@ -87,7 +87,8 @@ impl Client {
     /// this client is cut off, the shardmaster will expire the id, so the attempts go on until one
     /// succeeds.
     pub async fn renew_id_if_due(&self) {
-        let (now, state) = (self.environment().now(), &self.shared.master.renewal);
+        let now = self.environment().now();
+        let state = &self.shared.master.renewal;
         let timeout = self.limits().master_timeout;
         let should_wait = {
             let mut renewal = lock(state);
@@ -172,7 +173,8 @@ impl Client {
     }
 
     async fn call_or_share(&self, request: MasterRequest) -> Result<(), String> {
-        let (shared, requested_at) = (&self.shared, self.environment().now());
+        let shared = &self.shared;
+        let requested_at = self.environment().now();
         let is_fetch = matches!(request, MasterRequest::FetchMap(_));
         let caller = if is_fetch { &shared.master.maps } else { &shared.master.ids };
         let mut caller = caller.lock().await;
@@ -197,7 +199,8 @@ impl Client {
     }
 
     async fn fetch_map(&self) -> Result<(), Error> {
-        let (shared, environment) = (&self.shared, self.environment());
+        let shared = &self.shared;
+        let environment = self.environment();
         match environment.query_master(Query::Map(None), shared.limits.master_timeout).await {
             Ok(QueryResult::Map(map)) => shared.clerk().set_latest_map(shared.common.share(map)),
             Ok(_) => return Err(Error::Malformed),
@@ -211,8 +214,10 @@ impl Client {
     }
 
     async fn register(&self) -> Result<(), Error> {
-        let (shared, environment) = (&self.shared, self.environment());
-        let (started, nonce) = (environment.now(), environment.nonce());
+        let shared = &self.shared;
+        let environment = self.environment();
+        let started = environment.now();
+        let nonce = environment.nonce();
         let timeout = shared.limits.master_timeout * REGISTER_TIMEOUTS;
         let response = environment.submit_to_master(Command::Register { nonce }, timeout).await?;
         let Response::Registered(id) = response else { return Err(Error::Malformed) };

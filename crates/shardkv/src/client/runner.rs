@@ -33,7 +33,9 @@ impl<'a, T: Task<Reply: 'a>> Runner<'a, T> {
         task: T,
         send: impl Fn(T::Request) -> BoxFuture<'a, T::Reply> + Send + 'a,
     ) -> Self {
-        let (client, send, calls) = (client.clone(), Box::new(send), FuturesUnordered::new());
+        let client = client.clone();
+        let send = Box::new(send);
+        let calls = FuturesUnordered::new();
         Self { task, client, send, calls, timer: None, has_started: false }
     }
 
@@ -47,7 +49,8 @@ impl<'a, T: Task<Reply: 'a>> Runner<'a, T> {
     /// Waits for the next input, and lets the task handle it. Dropping the future loses no input.
     pub async fn step(&mut self) {
         let input = poll_fn(|context| self.poll_input(context)).await;
-        let (client, environment) = (&self.client, self.client.environment());
+        let client = &self.client;
+        let environment = self.client.environment();
         let calls = self.task.step(environment.now(), input, &|it| client.group_by_owner(it));
         for Call { id, delay, request } in calls {
             let mut reply = (self.send)(request);
@@ -69,7 +72,8 @@ impl<'a, T: Task<Reply: 'a>> Runner<'a, T> {
     }
 
     fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Input<T::Reply>> {
-        let (environment, deadline) = (self.client.environment(), self.task.deadline());
+        let environment = self.client.environment();
+        let deadline = self.task.deadline();
         // The deadline comes first, so that a stream of replies cannot postpone it.
         if !self.has_started || deadline.is_some_and(|it| it <= environment.now()) {
             self.has_started = true;

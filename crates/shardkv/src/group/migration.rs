@@ -116,7 +116,8 @@ impl<A: Attachment> Group<A> {
         }
         if let Some(owned) = self.owned.get_mut(&shard) {
             self.last_held.insert(shard, config);
-            (owned.phase, owned.shard.changes) = (Phase::Serving, ChangeTracker::default());
+            owned.phase = Phase::Serving;
+            owned.shard.changes = ChangeTracker::default();
             if to == Gid::NONE {
                 self.retire(shard, to, config, false);
             } else if to != self.gid {
@@ -124,9 +125,10 @@ impl<A: Attachment> Group<A> {
                 owned.phase = Phase::Outgoing { to, config };
             }
         } else if to == self.gid {
-            let phase = match previous_owner.is_some() {
-                true => Phase::Incoming { config, cursor: TransferCursor::Start },
-                false => Phase::Serving,
+            let phase = if previous_owner.is_some() {
+                Phase::Incoming { config, cursor: TransferCursor::Start }
+            } else {
+                Phase::Serving
             };
             self.owned.insert(shard, OwnedShard { phase, shard: Shard::default() });
         }
@@ -264,7 +266,9 @@ impl<A: Attachment> Group<A> {
         while let Some((&shard, _)) = self.owned.first_key_value() {
             self.retire(shard, Gid::NONE, self.map.num, true);
         }
-        self.retired.values_mut().for_each(|retired| retired.is_dropped = true);
+        for retired in self.retired.values_mut() {
+            retired.is_dropped = true;
+        }
     }
 
     /// Turns an owned shard into a [`RetiredShard`] of `config`.

@@ -30,7 +30,8 @@ impl<A: Attachment> Group<A> {
             return QueryResult::ConfigNotReached;
         }
         let chunk = |shard: &Shard<A>, is_frozen| {
-            let (expired, top_layer) = (self.expired, self.top_layer);
+            let expired = self.expired;
+            let top_layer = self.top_layer;
             let chunk = shard.chunk(from, is_frozen, self.max_chunk_bytes);
             QueryResult::Chunk(TransferChunk { expired, top_layer, ..chunk })
         };

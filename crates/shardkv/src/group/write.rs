@@ -60,7 +60,8 @@ impl<A: Attachment> Group<A> {
     ) -> Response {
         let Some(key) = request.key().cloned() else { return Response::Refused };
         let WriteRequest { id, first_incomplete, op } = request;
-        let (is_expired, max_records) = (self.is_expired(id.client), self.max_records);
+        let is_expired = self.is_expired(id.client);
+        let max_records = self.max_records;
         self.update_if_serving(self.map.shard_of(&key), |shard| {
             if is_expired {
                 return Response::ClientExpired;

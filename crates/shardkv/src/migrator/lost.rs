@@ -40,9 +40,10 @@ impl Migrator {
             }
             let is_reassigned =
                 self.latest_map.assignment(shard).is_some_and(|it| it.since > config);
-            let command = match is_reassigned {
-                true => MigratorCommand::Abandon { shard, config },
-                false => MigratorCommand::StartEmpty { shard, config },
+            let command = if is_reassigned {
+                MigratorCommand::Abandon { shard, config }
+            } else {
+                MigratorCommand::StartEmpty { shard, config }
             };
             self.send(purpose, MigratorRequest::LocalCommand(Command::Migrator(command)), requests);
         }

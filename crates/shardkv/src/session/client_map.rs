@@ -33,7 +33,7 @@ impl<V> ClientMap<V> {
     /// Returns the entries of the selected clients, in order.
     pub(super) fn sorted(&self, is_selected: impl Fn(ClientId) -> bool) -> Vec<(ClientId, &V)> {
         let entries = self.0.iter().map(|(client, value)| (*client, value));
-        let mut entries = Vec::from_iter(entries.filter(|(client, _)| is_selected(*client)));
+        let mut entries: Vec<_> = entries.filter(|(client, _)| is_selected(*client)).collect();
         entries.sort_unstable_by_key(|(client, _)| *client);
         entries
     }
@@ -85,7 +85,9 @@ mod tests {
     #[test]
     fn removed_clients_free_their_memory() {
         let mut map = map_of(10_000);
-        (10..10_000).for_each(|number| map.remove(ClientId::lowest(number)));
+        for number in 10..10_000 {
+            map.remove(ClientId::lowest(number));
+        }
         assert_eq!(map, map_of(10));
         let bytes = map.0.allocation_size();
         assert!(bytes <= map_of(20).0.allocation_size(), "10 clients take {bytes} bytes");

@@ -222,7 +222,9 @@ fn unreachable_group_causes_refresh_of_map() {
 #[test]
 fn request_goes_back_through_earlier_owners() {
     let mut harness = Harness::new(1, &[1, 2, 3]);
-    (2..=3).for_each(|gid| harness.assign(0, gid));
+    for gid in 2..=3 {
+        harness.assign(0, gid);
+    }
     let mut clerk = clerk(harness.master.latest().clone());
     let (mut pending, _) = clerk.submit(put("0a"));
     let mut next = |result| expect_send(clerk.on_result(&mut pending, result)).gid.0;
@@ -242,7 +244,9 @@ fn old_owner_is_tried_after_request_ran_out_of_time() {
 #[test]
 fn request_to_dead_group_is_split_between_old_owners() {
     let mut harness = Harness::new(2, &[1, 2, 3]);
-    (0..2).for_each(|shard| harness.assign(shard, 3));
+    for shard in 0..2 {
+        harness.assign(shard, 3);
+    }
     let mut clerk = clerk(harness.master.latest().clone());
     let (mut concurrent, _) = clerk.submit(TwoShards);
     let (mut pending, mut step) = clerk.submit(TwoShards);
@@ -331,7 +335,9 @@ fn dropped_request_is_never_declared_finished() {
 #[test]
 fn dropped_requests_beyond_the_limit_are_not_declared_finished_either() {
     let mut clerk = clerk(first_map());
-    (0..=MAX_OPEN_REQUESTS).for_each(|_| _ = clerk.open_request());
+    for _ in 0..=MAX_OPEN_REQUESTS {
+        clerk.open_request();
+    }
     let (mut pending, _) = clerk.submit(put("0a"));
     let closed =
         closed_by(&expect_send(clerk.on_result(&mut pending, replied(&Response::SessionFull))));

@@ -52,7 +52,9 @@ async fn concurrent_appends_apply_exactly_once_during_migration() {
         async move { client.append(key, b(&format!("[{number}]"))).await }
     };
     let mut tasks = tokio::task::JoinSet::new();
-    (0..200).for_each(|number| drop(tasks.spawn(append(number))));
+    for number in 0..200 {
+        tasks.spawn(append(number));
+    }
     cluster.join(2).await;
     while let Some(result) = tasks.join_next().await {
         result.expect("no panic").expect("appended");

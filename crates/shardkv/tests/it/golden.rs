@@ -63,7 +63,8 @@ fn chunk() -> TransferChunk {
 }
 
 fn commands() -> Vec<Command> {
-    let (shard, config) = (ShardId(1), ConfigNum(300));
+    let shard = ShardId(1);
+    let config = ConfigNum(300);
     let map = Harness::new(4, &[1, 2]).master.latest().clone();
     vec![
         write_command(id(300, 5), 2, append("k", "v")),
@@ -122,7 +123,10 @@ fn all_queries() -> Vec<Query> {
 }
 
 fn query_results() -> Vec<QueryResult> {
-    let (shard, config, from, members) = (ShardId(1), ConfigNum(300), Gid(1), members(1));
+    let shard = ShardId(1);
+    let config = ConfigNum(300);
+    let from = Gid(1);
+    let members = members(1);
     let migrations = PendingMigrations {
         config,
         expired: expired(7),
@@ -263,7 +267,8 @@ fn encodings_match_golden_bytes() {
 
 #[test]
 fn group_passes_state_machine_conformance_suite() {
-    let (shard, config) = (ShardId(2), ConfigNum(3));
+    let shard = ShardId(2);
+    let config = ConfigNum(3);
     let mut script = commands();
     script.extend([
         write_command(id(300, 4), 2, put("2l", "v")),

@@ -161,7 +161,8 @@ fn chunk_with_an_invalid_attachment_item_is_refused_whole() {
     write(&mut old, id(1, 1), append("0k", "a"));
     reserve(&mut old, 1, "0k");
     apply(&mut old, MigratorCommand::Freeze { shard: SHARD, config: CONFIG });
-    let (valid, before) = (next_chunk(&old, &new), new.clone());
+    let valid = next_chunk(&old, &new);
+    let before = new.clone();
     let mut of_other_shard = Vec::new();
     encode(&(ClientId::lowest(1), b("1k")), &mut of_other_shard);
     for item in [of_other_shard.into(), b("nonsense")] {

@@ -14,7 +14,7 @@ use crate::fixture::{Harness, append, b, id, write};
 /// Runs the migrators of all groups but `dead`, which does not answer either.
 fn migrate_without(harness: &mut Harness, dead: u32) {
     let live = harness.groups.keys().filter(|gid| gid.0 != dead);
-    let mut migrators = Vec::from_iter(live.map(|gid| (*gid, harness.migrator(*gid))));
+    let mut migrators: Vec<_> = live.map(|gid| (*gid, harness.migrator(*gid))).collect();
     for _ in 0..64 {
         for (gid, migrator) in &mut migrators {
             drive(migrator, |request| match request {
@@ -62,7 +62,8 @@ fn shard_of_lost_group_starts_empty_with_higher_versions() {
 #[test]
 fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
     let runs = simulator::seeds(500, |seed| {
-        let (mut harness, mut rng) = (one_shard(), Rng::new(seed));
+        let mut harness = one_shard();
+        let mut rng = Rng::new(seed);
         for _ in 0..rng.below(60) {
             let gid = Gid(1 + rng.below(4) as u32);
             let step = rng.below(6);
@@ -86,10 +87,13 @@ fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
         harness.change(Change::DeclareLost(Gid(1)));
         migrate_without(&mut harness, 1);
         simulator::event!("group 1 is declared lost, and the other migrators run");
-        harness.groups.values().for_each(|group| simulator::event!("  {}", describe_group(group)));
+        for group in harness.groups.values() {
+            simulator::event!("  {}", describe_group(group));
+        }
         let latest = harness.master.latest().clone();
         assert!(harness.overview().is_installed(latest.num), "complete migration: a group waits");
-        let (mut servers, owner) = (servers(&harness), latest.owner(ShardId(0)));
+        let mut servers = servers(&harness);
+        let owner = latest.owner(ShardId(0));
         servers.retain(|gid| *gid != 1);
         assert!(servers == [owner.0], "complete migration: {owner} is not the only one to serve");
         let is_kept = value(harness.group(owner.0), "0k") == Some(b("a"));

@@ -72,7 +72,9 @@ fn fetch(from: TransferCursor) -> MigratorRequest {
 }
 
 fn install(from: TransferCursor, chunk: &TransferChunk) -> MigratorRequest {
-    let (shard, config, chunk) = (ShardId(0), ConfigNum(2), chunk.clone());
+    let shard = ShardId(0);
+    let config = ConfigNum(2);
+    let chunk = chunk.clone();
     MigratorRequest::LocalCommand(Command::Migrator(MigratorCommand::Install {
         shard,
         config,
@@ -358,7 +360,8 @@ fn drop_is_not_repeated_while_in_flight() {
 #[test]
 fn dropped_shard_is_freed_in_sequential_steps() {
     let mut migrator = Migrator::new(Gid(1));
-    let (shard, config) = (ShardId(0), ConfigNum(2));
+    let shard = ShardId(0);
+    let config = ConfigNum(2);
     let migrations =
         PendingMigrations { dropped: vec![(shard, config)], ..PendingMigrations::default() };
     let commands = |requests: Requests| -> Requests {

@@ -124,15 +124,17 @@ impl<'a> State<'a> {
                 query => self.harness.run(gid, query),
             });
         }
-        self.latest.clone().into_iter().for_each(|message| self.send(message));
+        for message in self.latest.clone() {
+            self.send(message);
+        }
     }
 
     /// Asks the shardmaster for a change, which it may refuse.
     fn change(&mut self, change: Change) {
         self.harness.master.apply(shardmaster::Command::Change(change));
         let map = self.harness.master.latest();
-        let groups = Vec::from_iter(map.groups.keys().map(|gid| gid.0));
-        let owners = Vec::from_iter(map.shards().map(|(_, assignment)| assignment.gid.0));
+        let groups: Vec<_> = map.groups.keys().map(|gid| gid.0).collect();
+        let owners: Vec<_> = map.shards().map(|(_, assignment)| assignment.gid.0).collect();
         event!("{} has the groups {groups:?}, and its shards belong to {owners:?}", map.num);
     }
 
@@ -145,7 +147,8 @@ impl<'a> State<'a> {
         if let MigratorReply::Response(Response::Done(_)) = reply
             && let MigratorRequest::LocalCommand(Command::Write(WriteRequest { id, .. })) = request
         {
-            let (client, seq) = (id.client.number as u8 - 1, id.seq.0 as u8);
+            let client = id.client.number as u8 - 1;
+            let seq = id.seq.0 as u8;
             let is_new = self.acknowledged.insert(self.scenario.token(client, seq));
             if is_new && seq < self.scenario.requests {
                 self.send_append(client, seq + 1);
@@ -194,7 +197,8 @@ impl<'a> State<'a> {
                 let count = value.iter().filter(|byte| **byte == token).count();
                 let is_in_shard = self.scenario.shard(client, seq) == shard.0 as u8;
                 if count > 1 || (count == 0 && is_in_shard && self.acknowledged.contains(&token)) {
-                    let (token, value) = (char::from(token), String::from_utf8_lossy(value));
+                    let token = char::from(token);
+                    let value = String::from_utf8_lossy(value);
                     return Err(format!(
                         "exactly once: append {token:?} occurs {count} times in {value:?}"
                     ));
@@ -217,16 +221,18 @@ impl<'a> State<'a> {
         if map.groups.is_empty() || overview.is_installed(map.num) && map.shards().all(is_served) {
             return state.check().map_err(|error| format!("{error}, once the migrators finish"));
         }
-        let groups = Vec::from_iter(state.harness.groups.values().map(describe_group)).join("\n");
+        let groups =
+            state.harness.groups.values().map(describe_group).collect::<Vec<_>>().join("\n");
         Err(format!("complete migration: the migrators never install {}:\n{groups}", map.num))
     }
 
     /// Returns a message to deliver. Half of the time it is one that a migrator has just sent, so
     /// that migrations make progress.
     fn random_message(&self, rng: &mut Rng) -> Message {
-        let messages: Vec<_> = match rng.chance(500) && !self.latest.is_empty() {
-            true => self.latest.iter().collect(),
-            false => self.sent.values().collect(),
+        let messages: Vec<_> = if rng.chance(500) && !self.latest.is_empty() {
+            self.latest.iter().collect()
+        } else {
+            self.sent.values().collect()
         };
         Rc::clone(messages[rng.below(messages.len() as u64) as usize])
     }
@@ -293,7 +299,7 @@ fn search(scenario: Scenario<'_>, depth: usize) {
 
 /// Searches without a depth limit, from a store in which all groups have joined.
 fn search_joined(scenario: Scenario<'_>) {
-    let harness = Harness::new(scenario.shards, &Vec::from_iter(1..=scenario.groups));
+    let harness = Harness::new(scenario.shards, &(1..=scenario.groups).collect::<Vec<_>>());
     search_from(State { harness, ..State::new(scenario) }, usize::MAX);
 }
 
@@ -324,14 +330,13 @@ fn invariants_hold_with_two_clients_during_migration() {
 #[test]
 #[ignore = "runs in soak"]
 fn invariants_hold_on_long_random_walks() {
-    let (leave, reassign) = (
-        Change::Leave { gids: [Gid(1)].into(), allow_empty: true },
-        Change::Move(ShardId(0), Gid(2)),
-    );
+    let leave = Change::Leave { gids: [Gid(1)].into(), allow_empty: true };
+    let reassign = Change::Move(ShardId(0), Gid(2));
     let changes = [joining(&[2]), joining(&[3]), leave, reassign, joining(&[1])];
     let scenario = Scenario { groups: 3, shards: 2, clients: 4, requests: 3, changes: &changes };
     let walks = simulator::seeds(2, |seed| {
-        let (mut rng, mut state) = (Rng::new(seed), State::new(scenario));
+        let mut rng = Rng::new(seed);
+        let mut state = State::new(scenario);
         for _ in 0..1000 {
             // One step in a hundred changes the configuration.
             let message = state.random_message(&mut rng);
@@ -352,10 +357,8 @@ fn invariants_hold_on_long_random_walks() {
 #[test]
 #[ignore = "runs in soak"]
 fn invariants_hold_when_new_owner_leaves_early() {
-    let (reassign, leave) = (
-        Change::Move(ShardId(0), Gid(2)),
-        Change::Leave { gids: [Gid(2)].into(), allow_empty: true },
-    );
+    let reassign = Change::Move(ShardId(0), Gid(2));
+    let leave = Change::Leave { gids: [Gid(2)].into(), allow_empty: true };
     let changes = [reassign, leave];
     search_joined(Scenario { groups: 2, shards: 1, clients: 1, requests: 1, changes: &changes });
 }
@@ -374,7 +377,9 @@ fn invariants_hold_when_shard_skips_a_group() {
 fn invariants_hold_while_changes_overtake_migrations() {
     let scenario = Scenario { groups: 4, shards: 2, clients: 2, requests: 3, changes: &[] };
     simulator::seeds(20, |seed| {
-        let (mut rng, mut state, mut stalled) = (Rng::new(seed), State::new(scenario), Gid::NONE);
+        let mut rng = Rng::new(seed);
+        let mut state = State::new(scenario);
+        let mut stalled = Gid::NONE;
         for step in 0..1000 {
             let gid = Gid(1 + rng.below(4) as u32);
             if rng.chance(25) {

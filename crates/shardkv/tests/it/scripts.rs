@@ -133,7 +133,8 @@ impl Runner for ScriptRunner {
                 self.migrators.remove(&gid).map(|_| String::new()).ok_or("no leader")?
             }
             "get" => {
-                let (group, key) = (self.harness.group(gid.0), next_arg()?);
+                let group = self.harness.group(gid.0);
+                let key = next_arg()?;
                 if group.shard_for_key(key.as_bytes()).is_none() {
                     return Ok(format!("{gid}  replies wrong group"));
                 }
@@ -141,7 +142,8 @@ impl Runner for ScriptRunner {
                 format!("{gid}  replies {:?}", String::from_utf8_lossy(&value))
             }
             "append" => {
-                let (request, op) = (next_arg()?, append(&next_arg()?, &next_arg()?));
+                let request = next_arg()?;
+                let op = append(&next_arg()?, &next_arg()?);
                 let (client, seq) = request.split_once('/').ok_or("expected CLIENT/SEQ")?;
                 match write(self.harness.group(gid.0), id(client.parse()?, seq.parse()?), op) {
                     Response::Done(kvpaxos::Response::Written(version)) => {

@@ -234,9 +234,11 @@ fn snapshot_shares_the_sessions_of_unchanged_shards() {
 #[test]
 fn sessions_encode_alike_in_whichever_order_their_clients_came() {
     let encoded = |clients: Vec<u64>| {
-        let (mut sessions, mut bytes) =
-            (shardkv::layer::ShardSessions::<()>::default(), Vec::new());
-        clients.into_iter().for_each(|client| sessions.update(id(client, 1).client, |_| ()));
+        let mut sessions = shardkv::layer::ShardSessions::<()>::default();
+        let mut bytes = Vec::new();
+        for client in clients {
+            sessions.update(id(client, 1).client, |_| ());
+        }
         sessions.expire(expired(400), |_, ()| false);
         paxosrsm::state_machine::encode(&sessions, &mut bytes);
         (bytes, Vec::from_iter(sessions.items(0)))

@@ -250,7 +250,8 @@ fn dropped_shard_is_freed_in_batches() {
     write_all(harness.group(1), (0..2500).map(|number| put(&format!("0/{number}"), "x")));
     harness.assign(0, 2);
     harness.finish_migrations();
-    let (shard, config) = (ShardId(0), ConfigNum(2));
+    let shard = ShardId(0);
+    let config = ConfigNum(2);
     let group = harness.group(1);
     // Returns the number of keys left in the old copy, and whether it is dropped.
     let mut apply = |command| {
@@ -307,7 +308,8 @@ fn item(key: Bytes, value: Bytes, version: u64) -> TransferItem {
 }
 
 fn deletion(key: &str, version: u64) -> TransferItem {
-    let (key, version) = (b(key), Version(version));
+    let key = b(key);
+    let version = Version(version);
     TransferItem::Change(table::Change { key, version, write: Write::Delete })
 }
 
@@ -356,7 +358,8 @@ fn replayed_migration_commands_change_nothing() {
     write(harness.group(1), id(1, 1), append("0k", "x"));
     let old = harness.master.latest().clone();
     harness.begin_migration(0);
-    let (shard, config) = (ShardId(0), ConfigNum(2));
+    let shard = ShardId(0);
+    let config = ConfigNum(2);
     // Record every command of the migration, and replay them at the end.
     let mut sent = vec![
         (2, Command::Migrator(MigratorCommand::Reconfigure(Box::new(old)))),

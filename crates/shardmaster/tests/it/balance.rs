@@ -17,7 +17,8 @@ fn count_moves(before: &[Gid], after: &[Gid], groups: &BTreeSet<Gid>) -> (usize,
     let moved = before.iter().zip(after).filter(|(a, b)| a != b).count();
     let mut counts: Vec<usize> = groups.iter().map(|gid| count(before, gid)).collect();
     counts.sort_unstable_by(|a, b| b.cmp(a));
-    let (share, remainder) = (before.len() / groups.len(), before.len() % groups.len());
+    let share = before.len() / groups.len();
+    let remainder = before.len() % groups.len();
     let kept = counts.iter().enumerate().map(|(rank, count)| {
         let share = share + usize::from(rank < remainder);
         (*count).min(share)
@@ -40,12 +41,20 @@ fn ids<'a>(gids: impl IntoIterator<Item = &'a Gid>) -> Vec<u32> {
 /// Returns a line for each group, with its shard counts.
 fn describe_counts(before: &[Gid], after: &[Gid], groups: &BTreeSet<Gid>) -> String {
     let line = |gid: &Gid| {
-        let (had, has) = (count(before, gid), count(after, gid));
+        let had = count(before, gid);
+        let has = count(after, gid);
         let kept = before.iter().zip(after).filter(|owners| *owners == (gid, gid)).count();
         let name = if gid.is_some() { gid.to_string() } else { "no owner".to_owned() };
         format!("\n{name}: {had} before, {has} after (lost {}, gained {})", had - kept, has - kept)
     };
-    BTreeSet::from_iter(before.iter().chain(after).chain(groups)).into_iter().map(line).collect()
+    before
+        .iter()
+        .chain(after)
+        .chain(groups)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .map(line)
+        .collect()
 }
 
 fn assert_balanced(before: &[Gid], after: &[Gid], groups: &BTreeSet<Gid>) {
@@ -73,7 +82,7 @@ fn every_small_assignment_is_balanced_with_the_fewest_moves() {
         for number in 0..8 << (2 * shards) {
             // Three bits select the groups, and two more bits the owner of each shard.
             let groups = (1..=3).filter(|gid| (number >> (gid - 1)) & 1 == 1).map(Gid).collect();
-            let before = Vec::from_iter((0..shards).map(|at| Gid((number >> (3 + 2 * at)) & 3)));
+            let before: Vec<_> = (0..shards).map(|at| Gid((number >> (3 + 2 * at)) & 3)).collect();
             simulator::begin_run();
             simulator::event!(
                 "balance the owners {:?} among the groups {:?}",
@@ -97,9 +106,11 @@ fn every_small_assignment_is_balanced_with_the_fewest_moves() {
 fn balancing_is_deterministic_even_and_minimal() {
     simulator::seeds(100, |seed| {
         let mut rng = Rng::new(seed);
-        let (shards, max_gid) = (rng.range(1, 40), rng.range(1, 20));
+        let shards = rng.range(1, 40);
+        let max_gid = rng.range(1, 20);
         let mut master = ShardMaster::new(Scheme::HashTag, shards as u16);
-        let (mut replica, mut groups) = (master.clone(), BTreeSet::new());
+        let mut replica = master.clone();
+        let mut groups = BTreeSet::new();
         for _ in 0..100 {
             let gids: Vec<u32> =
                 (0..=rng.below(3)).map(|_| 1 + rng.below(max_gid) as u32).collect();
@@ -132,7 +143,7 @@ fn balancing_is_deterministic_even_and_minimal() {
                         after,
                         before,
                         "fewest moves: a refused change has moved a shard"
-                    )
+                    );
                 }
                 (_, Change::Move(shard, to)) => {
                     before[usize::from(shard.0)] = to;

@@ -48,7 +48,9 @@ fn oldest_ids_expire_early_when_too_many_are_valid() {
 fn copy_skips_the_ids_that_a_group_refuses() {
     let mut copy = ShardMaster::new(Scheme::HashTag, 1);
     let expired = ExpiredClients { below: ClientId::lowest(1000) };
-    let (gid, installed, load) = (Gid(1), ConfigNum(0), Vec::new());
+    let gid = Gid(1);
+    let installed = ConfigNum(0);
+    let load = Vec::new();
     copy.apply(Command::Report(GroupReport {
         gid,
         members: Default::default(),

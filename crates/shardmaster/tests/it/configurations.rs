@@ -70,7 +70,7 @@ fn invalid_change_creates_no_configuration() {
 fn given_owners_replace_only_the_balancing_of_the_first_join() {
     let Change::Join(groups) = join(&[1, 2]) else { panic!("expected Join") };
     let start = |owners: &[Gid]| ShardMaster::with_owners(Scheme::HashTag, groups.clone(), owners);
-    let owners = |map: &ShardMap| Vec::from_iter(map.assignments.iter().map(|shard| shard.gid));
+    let owners = |map: &ShardMap| map.assignments.iter().map(|shard| shard.gid).collect::<Vec<_>>();
     let mut joined = ShardMaster::new(Scheme::HashTag, 4);
     let balanced = owners(&assert_applied(&mut joined, join(&[1, 2])));
     assert_eq!(start(&balanced), Ok(joined));
@@ -122,7 +122,8 @@ fn configuration_records_previous_owners() {
 }
 
 fn poll(master: &ShardMaster, gid: u32, current: u64) -> QueryResult {
-    let (gid, current) = (Gid(gid), ConfigNum(current));
+    let gid = Gid(gid);
+    let current = ConfigNum(current);
     master.query(Query::NextConfig { gid, current, identity: IDENTITY, membership: 0 })
 }
 
@@ -202,7 +203,9 @@ fn group_with_only_copy_keeps_draining() {
 fn join_with_conflicting_nodes_is_refused() {
     let mut master = ShardMaster::new(Scheme::HashTag, 10);
     assert_applied(&mut master, join(&[1, 2]));
-    (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));
+    for gid in 1..=2 {
+        report(&mut master, gid, 1, &[]);
+    }
     let (node, _) = members(1).pop_first().expect("the group has members");
     let join_with = |gid: u32, members: GroupMembers| {
         Change::Join(BTreeMap::from([(Gid(gid), group(members))]))
@@ -238,12 +241,16 @@ fn rejoining_does_not_complete_pending_migration() {
     let mut master = ShardMaster::new(Scheme::HashTag, 1);
     assert_applied(&mut master, join(&[1, 2, 3]));
     let owner = master.latest().owner(ShardId(0)).0;
-    (1..=3).for_each(|gid| report(&mut master, gid, 1, &[]));
+    for gid in 1..=3 {
+        report(&mut master, gid, 1, &[]);
+    }
     assert_applied(&mut master, leave(&[owner]));
     let left_at = master.latest().num.0;
     let successor = master.latest().owner(ShardId(0)).0;
     let others = (1..=3).filter(|gid| ![owner, successor].contains(gid));
-    others.for_each(|gid| report(&mut master, gid, left_at, &[]));
+    for gid in others {
+        report(&mut master, gid, left_at, &[]);
+    }
     assert_applied(&mut master, leave(&[successor]));
     assert_applied(&mut master, join(&[successor]));
     assert!(!is_installed(&master, left_at), "only the original owner has the shard");
@@ -325,7 +332,9 @@ fn full_history_refuses_changes_and_names_the_slowest_group() {
     report(&mut master, 1, 2, &[]);
     assert_refused(&mut master, join(&[3]), Refusal::HistoryFull(Gid(2)));
     assert_applied(&mut master.clone(), leave(&[1]));
-    (1..=2).for_each(|gid| report(&mut master, gid, 5, &[]));
+    for gid in 1..=2 {
+        report(&mut master, gid, 5, &[]);
+    }
     assert_applied(&mut master, join(&[3]));
 }
 
@@ -435,7 +444,8 @@ fn report_of_missing_configuration_stops_all_changes() {
         let mut master = ShardMaster::new(Scheme::HashTag, 4);
         assert_applied(&mut master, join(&[1]));
         // The group still waits for a shard of configuration 2.
-        let (adopted, installed) = (ConfigNum(2), ConfigNum(1));
+        let adopted = ConfigNum(2);
+        let installed = ConfigNum(1);
         let (members, expired, load) = Default::default();
         let report = GroupReport { gid: Gid(gid), members, adopted, installed, expired, load };
         master.apply(Command::Report(report));

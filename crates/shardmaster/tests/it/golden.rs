@@ -13,7 +13,8 @@ use shardmaster::{
 
 fn commands() -> Vec<Command> {
     let change = Command::Change;
-    let (gid, installed) = (Gid(1), ConfigNum(300));
+    let gid = Gid(1);
+    let installed = ConfigNum(300);
     vec![
         change(join(&[1, 300])),
         change(leave(&[1, 300])),
@@ -38,7 +39,8 @@ fn commands() -> Vec<Command> {
 }
 
 fn responses() -> Vec<Response> {
-    let (gid, num) = (Gid(300), ConfigNum(300));
+    let gid = Gid(300);
+    let num = ConfigNum(300);
     let refusals = [
         Refusal::GroupExists(gid),
         Refusal::NoSuchGroup(gid),
@@ -98,10 +100,12 @@ fn master() -> ShardMaster {
         master.apply(command);
     }
     let shards = master.latest().shards_of(Gid(1)).map(|shard| shard.0);
-    let load = Vec::from_iter(shards.zip([300, 200]));
+    let load: Vec<_> = shards.zip([300, 200]).collect();
     report(&mut master, 1, 1, &load);
     for _ in 0..3 {
-        (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));
+        for gid in 1..=2 {
+            report(&mut master, gid, 1, &[]);
+        }
         master.apply(Command::Tick);
     }
     assert_eq!(master.latest().num, ConfigNum(2), "a shard was moved");

@@ -63,7 +63,9 @@ fn superseded_replicas_get_no_configuration_and_report_no_progress() {
     assert!(report_members(&mut master, membership(5, 8)));
     report(&mut master, 1, 2, &[]);
     for (membership, gets_one) in [(0, false), (5, true)] {
-        let (gid, current, identity) = (Gid(1), ConfigNum(1), IDENTITY);
+        let gid = Gid(1);
+        let current = ConfigNum(1);
+        let identity = IDENTITY;
         let result = master.query(Query::NextConfig { gid, current, identity, membership });
         assert!(matches!(result, QueryResult::NextConfig(map, _) if map.is_some() == gets_one));
     }

@@ -28,7 +28,9 @@ fn imbalanced_master() -> ShardMaster {
 /// Advances the clock while both groups keep reporting.
 fn advance(master: &mut ShardMaster, ticks: u64) {
     for _ in 0..ticks {
-        (1..=2).for_each(|gid| report(master, gid, 0, &[]));
+        for gid in 1..=2 {
+            report(master, gid, 0, &[]);
+        }
         assert_eq!(master.apply(Command::Tick), Response::Ok);
     }
 }

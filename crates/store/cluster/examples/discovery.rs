@@ -40,7 +40,7 @@ impl Directory {
 
     /// Applies changes until exactly the services `names` are live.
     async fn wait_for(&mut self, names: &[&str]) -> Result<(), cluster::Error> {
-        let keys = Vec::from_iter(names.iter().map(|name| format!("{PREFIX}{name}")));
+        let keys: Vec<_> = names.iter().map(|name| format!("{PREFIX}{name}")).collect();
         while !self.services.keys().eq(&keys) {
             // After `WatchEnded`, a long-lived program would open the directory again.
             self.watch.next().await?.apply_to(&mut self.services);

@@ -188,7 +188,7 @@ impl Admin {
         loop {
             let known = self.registry.clone();
             let call = |node| self.connections.call(&known, node, request());
-            let mut replies = FuturesUnordered::from_iter(known.nodes_of(FIRST_SET).map(call));
+            let mut replies: FuturesUnordered<_> = known.nodes_of(FIRST_SET).map(call).collect();
             while let Some(reply) = replies.next().await {
                 match reply {
                     Err(CallError::Denied(denied)) => return Err(AdminError::Denied(denied)),

@@ -94,9 +94,9 @@ impl Client {
         addrs: &str,
         cluster: Option<ClusterId>,
     ) -> Result<Self, Error> {
-        let addrs = Vec::from_iter(addrs.split(',').map(|addr| Addr::from(addr.trim())));
-        let (location, seed) =
-            (discover(&network, &addrs, cluster, DEFAULT_TIMEOUT).await?, random_nonce());
+        let addrs: Vec<_> = addrs.split(',').map(|addr| Addr::from(addr.trim())).collect();
+        let location = discover(&network, &addrs, cluster, DEFAULT_TIMEOUT).await?;
+        let seed = random_nonce();
         let store = datastore::Client::new(location.store(&network, seed).into(), seed);
         let transactions = store.txn2pc().clone();
         let locks = location.locks(&network, seed);
@@ -125,7 +125,7 @@ impl Client {
             None => store.latest_map().await?.into(),
         };
         // The map may be from before the first join. Asking for a group that it lacks renews it.
-        let gids = BTreeSet::from_iter(map.groups.keys().copied().chain([FIRST_SET]));
+        let gids: BTreeSet<_> = map.groups.keys().copied().chain([FIRST_SET]).collect();
         let ask = |gid| Box::pin(store.request(GroupQuery(gid, Query::TopLayer), deadline));
         Ok(select_ok(gids.into_iter().map(ask)).await.map(drop)?)
     }
@@ -203,7 +203,8 @@ impl Client {
     /// Returns all keys of `range`. Each was current at some moment of the call, but together they
     /// are not a snapshot. For a large range, read pages with [`datastore::Client::scan`].
     pub async fn list(&self, range: KeyRange) -> Result<BTreeMap<Bytes, Entry>, Error> {
-        let (mut entries, mut next) = (BTreeMap::new(), Some(range.start));
+        let mut entries = BTreeMap::new();
+        let mut next = Some(range.start);
         while let Some(start) = next {
             let page =
                 self.store.scan(Scan::new(KeyRange { start, end: range.end.clone() })).await?;
@@ -253,7 +254,8 @@ impl Client {
     /// Opens a session of the lock service. It renews itself, and its locks are released `lease` after
     /// this program has died.
     pub async fn lock_session(&self, lease: Duration) -> Result<Session, Error> {
-        let (options, timeout) = (OwnerOptions::session(lease), self.transactions.timeout);
+        let options = OwnerOptions::session(lease);
+        let timeout = self.transactions.timeout;
         Ok(Session::open(self.locks.clone(), options, timeout, random_nonce()).await?)
     }
 }

@@ -62,7 +62,8 @@ impl Connections {
             network: &Arc<dyn Network>,
             identity: &Identity,
         ) -> paxosrsm::client::Connections<V> {
-            let (network, seed) = (Arc::clone(network), net::random_nonce());
+            let network = Arc::clone(network);
+            let seed = net::random_nonce();
             paxosrsm::client::Connections::with_identity(
                 network,
                 identity.clone(),
@@ -88,7 +89,8 @@ impl Connections {
         registry: &Registry,
         group: GroupId,
     ) -> paxosrsm::client::Connections<()> {
-        let (gid, addrs) = (group.gid(), addrs_of(registry, group.set()));
+        let gid = group.gid();
+        let addrs = addrs_of(registry, group.set());
         match group {
             GroupId::Shards(_) => self.groups.to_group(gid, &addrs).untyped(),
             GroupId::Registry => self.registry.to_group(gid, &addrs).untyped(),
@@ -132,7 +134,8 @@ impl Connections {
     /// Returns the oldest prepared transaction of each group whose leader reports one, with its age.
     pub(crate) async fn oldest_prepared(&self, view: &Overview) -> Vec<(Gid, TxnHandle, Duration)> {
         let ask = async |&gid: &Gid| {
-            let (group, query) = (GroupId::Shards(gid), txn2pc::Query::OldestPrepared.to_bytes());
+            let group = GroupId::Shards(gid);
+            let query = txn2pc::Query::OldestPrepared.to_bytes();
             let leader = view.leader(group)?.node;
             let result = self.group(&view.registry, group).query_once(leader, query).await.ok()?;
             match Codec::decode(&result)? {
@@ -175,7 +178,7 @@ impl Connections {
     /// Like [`read`](Self::read), but asks all nodes at once, so that a silent one costs no time.
     pub(crate) async fn read_from_any(&self, known: &Registry) -> Option<Registry> {
         let read = |node| Box::pin(self.read(known, Some(node)).map(|it| it.ok_or(())));
-        let reads = Vec::from_iter(known.nodes_of(FIRST_SET).map(read));
+        let reads: Vec<_> = known.nodes_of(FIRST_SET).map(read).collect();
         Some((!reads.is_empty()).then(|| select_ok(reads))?.await.ok()?.0)
     }
 
@@ -197,12 +200,12 @@ impl Connections {
         book: &Registry,
         contacts: &mut Contacts,
     ) -> Overview {
-        let groups = Vec::from_iter(registry.sets.keys().copied().flat_map(GroupId::of_set));
+        let groups: Vec<_> = registry.sets.keys().copied().flat_map(GroupId::of_set).collect();
         let polls = join_all(registry.nodes.keys().map(|node| self.poll(registry, book, *node)));
         let surveys = join_all(groups.iter().map(|group| self.survey(book, *group)));
         let (polls, surveys) = join(polls, surveys).await;
-        let polls = BTreeMap::from_iter(registry.nodes.keys().copied().zip(polls));
-        let groups = BTreeMap::from_iter(groups.into_iter().zip(surveys));
+        let polls: BTreeMap<_, _> = registry.nodes.keys().copied().zip(polls).collect();
+        let groups: BTreeMap<_, _> = groups.into_iter().zip(surveys).collect();
         // A node in a crash loop answers while it reads its logs, and one with a hung disk always does.
         let activity = |node: NodeId| match registry.set_of(node) {
             Some(gid) if registry.is_staying(node) => GroupId::of_set(gid)
@@ -218,7 +221,9 @@ impl Connections {
             if 2 * working <= set.nodes.len()
                 && groups[&GroupId::Shards(*gid)].leader_status().is_none()
             {
-                set.nodes.iter().for_each(|node| contacts.excuse(*node));
+                for node in &set.nodes {
+                    contacts.excuse(*node);
+                }
             }
         }
         let mut view = Overview {
@@ -313,7 +318,8 @@ fn report(group: &GroupStatus) -> GroupReport {
         it.consensus.role == Role::Leader && it.consensus.membership.as_ref() == newest
     });
     let leader = leaders.max_by_key(|it| it.consensus.term).and_then(|it| {
-        let (membership, peers) = (it.consensus.membership.clone()?, it.consensus.peers.clone());
+        let membership = it.consensus.membership.clone()?;
+        let peers = it.consensus.peers.clone();
         Some(LeaderReport { node: it.me, membership, peers })
     });
     GroupReport { replicas: statuses().map(replica).collect(), leader }

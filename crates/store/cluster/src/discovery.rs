@@ -67,7 +67,8 @@ impl Location {
     /// Returns connections to the sharded store. `seed` randomizes their backoff.
     #[must_use]
     pub fn store(&self, network: &Arc<dyn Network>, seed: u64) -> shardkv::Connections {
-        let (shared, identity) = (Arc::clone(network), Identity::client_of(self.cluster));
+        let shared = Arc::clone(network);
+        let identity = Identity::client_of(self.cluster);
         let groups =
             paxosrsm::client::Connections::with_identity(shared, identity, [].into(), seed);
         shardkv::Connections::from_parts(groups, self.connect(network, seed ^ 1))
@@ -93,7 +94,8 @@ impl Location {
                 Some(addrs_of(&location.read_registry(network).await?, FIRST_SET))
             })
         });
-        let (identity, addrs) = (Identity::client_of(self.cluster), self.first_set.clone());
+        let identity = Identity::client_of(self.cluster);
+        let addrs = self.first_set.clone();
         paxosrsm::client::Connections::with_identity(Arc::clone(network), identity, addrs, seed)
             .with_lookup(lookup)
     }
@@ -101,9 +103,8 @@ impl Location {
     /// Reads the registry from its leader, through any of the given addresses. A node's own copy
     /// would not do: that of a node which is cut off would replace newer knowledge.
     pub(crate) async fn read_registry(&self, network: &Arc<dyn Network>) -> Option<Registry> {
-        let mut reads = FuturesUnordered::from_iter(
-            self.given.iter().map(|addr| self.read_through(network, addr)),
-        );
+        let mut reads: FuturesUnordered<_> =
+            self.given.iter().map(|addr| self.read_through(network, addr)).collect();
         loop {
             if let Some(registry) = reads.next().await? {
                 return Some(registry);
@@ -129,9 +130,8 @@ pub(crate) async fn find_registry(
     timeout: Duration,
 ) -> Result<Registry, AdminError> {
     let deadline = deadline_after(timeout);
-    let mut attempts = FuturesUnordered::from_iter(
-        addrs.iter().map(|addr| ask_until(network, addr, cluster, deadline)),
-    );
+    let mut attempts: FuturesUnordered<_> =
+        addrs.iter().map(|addr| ask_until(network, addr, cluster, deadline)).collect();
     let mut causes = Vec::new();
     while let Some(result) = attempts.next().await {
         match result {

@@ -98,7 +98,7 @@ pub fn decide(me: &Description, answers: &Answers) -> Decision {
         }
         // A node may be listed under two names.
         _ => Decision::Found(
-            BTreeSet::from_iter(nodes().map(|(_, node)| node.instance)).len().max(1),
+            nodes().map(|(_, node)| node.instance).collect::<BTreeSet<_>>().len().max(1),
         ),
     }
 }

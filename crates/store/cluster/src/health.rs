@@ -78,7 +78,7 @@ impl Report {
     #[must_use]
     pub fn memory(&self) -> BTreeMap<NodeId, MemoryUse> {
         let replicas = self.groups.iter().flat_map(|(_, group)| group.replicas());
-        let mut all = Vec::from_iter(replicas.filter_map(|it| Some((it.me, it.memory?))));
+        let mut all: Vec<_> = replicas.filter_map(|it| Some((it.me, it.memory?))).collect();
         all.sort_by_key(|(_, memory)| memory.data_bytes);
         all.into_iter().collect()
     }
@@ -373,7 +373,8 @@ impl GroupStatus {
     /// that it still has its disk.
     #[must_use]
     pub fn member_health(&self, node: NodeId) -> MemberHealth {
-        let (state, peer) = (self.state(node), self.peer(node));
+        let state = self.state(node);
+        let peer = self.peer(node);
         let replica = self.replica(node).filter(|_| state != MemberState::Refused);
         MemberHealth {
             state,
@@ -467,9 +468,10 @@ impl GroupStatus {
     pub(crate) fn availability(&self) -> Health {
         let count = format!("{} of {} nodes up", self.count_up(), self.voters().len());
         // A successful read proves enough votes, but says nothing about disks.
-        let voting_at_most = match self.can_read && self.leader().is_some() {
-            true => self.voters().into_iter().filter(|node| self.may_vote(*node)).count(),
-            false => self.count_up(),
+        let voting_at_most = if self.can_read && self.leader().is_some() {
+            self.voters().into_iter().filter(|node| self.may_vote(*node)).count()
+        } else {
+            self.count_up()
         };
         let (state, text) = match self.leader() {
             _ if voting_at_most < self.majority() => {
@@ -601,7 +603,7 @@ pub fn of_sharded(groups: &[GroupStatus], shards: ShardCounts) -> Health {
         findings.push((HealthLevel::Healthy, format!("in each group {tolerated} more can fail")));
     }
     findings.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
-    let texts = Vec::from_iter(findings.iter().map(|(_, text)| text.as_str())).join("; ");
+    let texts = findings.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>().join("; ");
     let moving = shards.moving.map_or(String::new(), |count| format!("; shards moving: {count}"));
     Health(findings[0].0, texts + &moving)
 }

@@ -54,14 +54,15 @@ pub async fn cluster(
         Ok(mut admin) => admin.overview().await,
         Err(error) => return Report::unreachable(error),
     };
-    let (registry, identity) = (&view.registry, Identity::client_of(view.registry.cluster));
+    let registry = &view.registry;
+    let identity = Identity::client_of(view.registry.cluster);
     let connections = Connections::new(network, &identity);
     let inspect = |id: GroupId, query| {
         inspect_group(id.gid(), connections.group(registry, id), query, time_limit)
     };
     let master = addrs_of(registry, FIRST_SET);
     let store = shardkv::Connections::with_identity(Arc::clone(network), identity, master, SEED);
-    let up = Vec::from_iter(registry.nodes.keys().copied().filter(|node| view.is_up(*node)));
+    let up: Vec<_> = registry.nodes.keys().copied().filter(|node| view.is_up(*node)).collect();
     let (sharded, (registry_group, _), (locks, _), remarks, unreached, oldest) = tokio::join!(
         inspect_sharded(&store, time_limit),
         inspect(GroupId::Registry, Bytes::new()),
@@ -72,7 +73,7 @@ pub async fn cluster(
     );
     let (sharded, counts, shards) = sharded;
     let Health(store_level, _) = health::of_sharded(&sharded, counts);
-    let mut groups = BTreeMap::from_iter(sharded.into_iter().map(|it| (group_id(it.gid), it)));
+    let mut groups: BTreeMap<_, _> = sharded.into_iter().map(|it| (group_id(it.gid), it)).collect();
     // The shardmaster does not know a group that has yet to join, and may be down.
     let others =
         registry.sets.keys().map(|gid| group_id(*gid)).filter(|id| !groups.contains_key(id));
@@ -151,8 +152,8 @@ async fn survey(
     given: &[NodeId],
     time_limit: Duration,
 ) -> GroupStatus {
-    let addrs =
-        Vec::from_iter(given.iter().filter_map(|node| Some((*node, connections.addr(*node)?))));
+    let addrs: Vec<_> =
+        given.iter().filter_map(|node| Some((*node, connections.addr(*node)?))).collect();
     let nodes = ask_replicas(connections, given, time_limit).await;
     let mut group = GroupStatus::of_replies(nodes);
     for _ in 0..MAX_SURVEY_ROUNDS {
@@ -229,7 +230,8 @@ async fn inspect_groups(
         None => shardmaster::Client::new(store.master().clone(), SEED).newest_known_map().await,
     };
     let mut groups = vec![master];
-    let (mut counts, mut shards) = (ShardCounts::default(), ShardView::default());
+    let mut counts = ShardCounts::default();
+    let mut shards = ShardView::default();
     if let Some(map) = &map {
         shards.owners = map.assignments.iter().map(|assignment| assignment.gid).collect();
         shards.moving = overview.iter().flat_map(moving_shards).collect();
@@ -240,10 +242,11 @@ async fn inspect_groups(
         for (group, result) in
             join_all(map.groups.keys().copied().chain(draining).map(inspect)).await
         {
-            let (gid, is_full) = (group.gid, group.has_full_node());
+            let gid = group.gid;
+            let is_full = group.has_full_node();
             groups.push(group);
             if let Some(QueryResult::Overview(own)) = result.as_ref().and_then(Codec::decode) {
-                let serving = BTreeSet::from_iter(own.serving.iter().map(|(shard, _)| *shard));
+                let serving: BTreeSet<_> = own.serving.iter().map(|(shard, _)| *shard).collect();
                 for shard in map.shards_of(gid).filter(|it| is_full && !serving.contains(it)) {
                     counts.without_space += 1;
                     counts.example_without_space.get_or_insert(shard);

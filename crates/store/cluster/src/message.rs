@@ -112,8 +112,9 @@ pub(crate) fn connect(
         Request::Unreached => 2 * CALL_TIMEOUT,
         _ => CALL_TIMEOUT,
     };
-    let (service, limits, seed) =
-        (SERVICE.to_owned(), ConnectionLimits::CLIENT, net::random_nonce());
+    let service = SERVICE.to_owned();
+    let limits = ConnectionLimits::CLIENT;
+    let seed = net::random_nonce();
     Peers::new(
         Arc::clone(network),
         PeersConfig { identity, service, addrs, limits, call_timeout, seed },
@@ -141,11 +142,15 @@ pub(crate) async fn ask(
     request: Request,
     connect_timeout: Duration,
 ) -> Result<Reply, Failure> {
-    let (addr, hello) = (Addr::from(addr), Identity::client().hello(INFO_SERVICE));
+    let addr = Addr::from(addr);
+    let hello = Identity::client().hello(INFO_SERVICE);
     let info = fetch_info(&**network, &addr, &hello, connect_timeout).await;
-    let info = info.map_err(|error| match error.is_denied() {
-        true => Failure::Denied(error.to_string()),
-        false => Failure::Other(error.to_string()),
+    let info = info.map_err(|error| {
+        if error.is_denied() {
+            Failure::Denied(error.to_string())
+        } else {
+            Failure::Other(error.to_string())
+        }
     })?;
     if !info.services.iter().any(|name| name == SERVICE) {
         return Err(Failure::Other("it runs `synod serve`, not `synod start`".to_owned()));

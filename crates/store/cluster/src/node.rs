@@ -87,7 +87,8 @@ async fn run(
     file: Option<NodeFile>,
     shutdown: CancellationToken,
 ) -> Result<(), NodeError> {
-    let (router, bound) = (Arc::new(Router::new(Arc::clone(&config.network))), listener.addr());
+    let router = Arc::new(Router::new(Arc::clone(&config.network)));
+    let bound = listener.addr();
     let live = async {
         let instance = net::random_nonce();
         let enter = entry::enter(&config, &router, &bound, instance, &dir, file);

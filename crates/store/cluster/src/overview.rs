@@ -184,7 +184,8 @@ impl Overview {
             let memory_bytes = replica.memory.map(|it| it.data_bytes);
             // The size of the state counts each overwrite since the latest snapshot, and the memory does not.
             let bytes = replica.bytes.min(memory_bytes.unwrap_or(u64::MAX));
-            let (memory_bytes, disk_bytes) = (memory_bytes.unwrap_or(bytes), disk_bytes_for(bytes));
+            let memory_bytes = memory_bytes.unwrap_or(bytes);
+            let disk_bytes = disk_bytes_for(bytes);
             let needed = Room { memory_bytes, quota_bytes: bytes, disk_bytes };
             Some(needed.zip_with(self.room(node).with_tolerance(), u64::min))
         };

@@ -63,7 +63,7 @@ pub fn plan(view: &Overview) -> Vec<Step> {
     // Of the sets with a majority, that with the fewest working nodes is the first to get a spare.
     let repair = |phase| {
         let sets = sets().filter(|gid| view.registry.sets[gid].phase == phase);
-        let mut sets = Vec::from_iter(sets.filter(|gid| needs_repair(view, *gid)));
+        let mut sets: Vec<_> = sets.filter(|gid| needs_repair(view, *gid)).collect();
         let working = |gid| view.registry.nodes_of(gid).filter(|node| view.is_up(*node)).count();
         sets.sort_by_key(|gid| (view.memberships(*gid).is_none(), working(*gid)));
         [displace, fill, replace]
@@ -306,9 +306,10 @@ fn give_up_node(view: &Overview, gid: Gid) -> Option<Change> {
     let is_empty =
         |node| view.replica(GroupId::Shards(gid), node).is_some_and(|it| it.membership.is_none());
     let node = view.registry.nodes_of(gid).find(|node| !is_empty(*node))?;
-    Some(match view.registry.is_staying(node) {
-        true => Change::Leave { node, successor: None, drain: None },
-        false => Change::Retire(node),
+    Some(if view.registry.is_staying(node) {
+        Change::Leave { node, successor: None, drain: None }
+    } else {
+        Change::Retire(node)
     })
 }
 
@@ -379,6 +380,6 @@ impl fmt::Display for Step {
 
 /// Returns `node 2` or `nodes 2, 3`.
 pub(crate) fn name_nodes(nodes: impl IntoIterator<Item = NodeId>) -> String {
-    let ids = Vec::from_iter(nodes.into_iter().map(|node| node.0.to_string()));
+    let ids: Vec<_> = nodes.into_iter().map(|node| node.0.to_string()).collect();
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(", "))
 }

@@ -87,7 +87,9 @@ impl Probe {
             _ if info.cluster.is_none() => node.waits.push("it waits for its cluster".to_owned()),
             Hosted::ByRegistry => node.add_set(network, addr).await,
             Hosted::Groups(groups) => {
-                groups.iter().for_each(|it| node.add_group(network, addr, *it))
+                for it in groups {
+                    node.add_group(network, addr, *it);
+                }
             }
             Hosted::Kvpaxos => node.add::<Sessions<kvpaxos::Store>>(network, addr, "kv", Gid::NONE),
         }
@@ -102,10 +104,13 @@ impl Probe {
                 let registry = admin.registry();
                 let set = registry.set_of(self.id);
                 let groups = set.into_iter().flat_map(GroupId::of_set);
-                groups.for_each(|group| self.add_group(network, addr, group));
+                for group in groups {
+                    self.add_group(network, addr, group);
+                }
                 self.registry = Some(registry.clone());
                 self.may_learn = set.is_some_and(|gid| {
-                    let (nodes, staying) = (registry.nodes_of(gid), registry.staying(gid).count());
+                    let nodes = registry.nodes_of(gid);
+                    let staying = registry.staying(gid).count();
                     nodes.count() == staying && staying.is_multiple_of(2)
                 });
                 // Its machine has lost a disk, and the group does not survive the loss of another.
@@ -127,12 +132,13 @@ impl Probe {
     }
 
     fn add_group(&mut self, network: &Arc<dyn Network>, addr: &Addr, group: GroupId) {
-        let (name, gid) = (&group.label(), group.gid());
+        let name = &group.label();
+        let gid = group.gid();
         match group {
             GroupId::Shards(_) => self.add::<shardkv::Group>(network, addr, name, gid),
             GroupId::Registry => self.add::<Sessions<Registry>>(network, addr, name, gid),
             GroupId::Shardmaster => {
-                self.add::<Sessions<shardmaster::ShardMaster>>(network, addr, name, gid)
+                self.add::<Sessions<shardmaster::ShardMaster>>(network, addr, name, gid);
             }
             GroupId::Locks => self.add::<lockmgr::LockStateMachine>(network, addr, name, gid),
         }
@@ -151,7 +157,8 @@ impl Probe {
             net::random_nonce(),
         );
         let connections = all.to_replica(gid, self.id, addr.clone()).untyped();
-        let (group, has_shards) = (name.to_owned(), gid.is_some());
+        let group = name.to_owned();
+        let has_shards = gid.is_some();
         self.replicas.push(Replica { group, has_shards, connections, status: None });
     }
 
@@ -184,7 +191,8 @@ impl Replica {
 
     /// Returns the replica's status together with that of the leader that it names.
     async fn with_leader(&self, me: NodeId) -> GroupStatus {
-        let mut replies = Vec::from_iter(self.status.clone().map(|status| (me, Ok(status))));
+        let mut replies: Vec<_> =
+            self.status.clone().map(|status| (me, Ok(status))).into_iter().collect();
         let leader = self.status.as_ref().and_then(|status| status.replica.consensus.leader);
         if let Some(leader) = leader.filter(|leader| *leader != me) {
             let is_needed = true;

@@ -134,11 +134,12 @@ impl StoppedNode {
         if let Some(logged) = logged.filter(|it| it.version > view.registry.version) {
             view = self.survey(network, logged, addrs).await?;
         }
-        let (group, file) = (&mut self.group, &mut self.files.file);
+        let group = &mut self.group;
+        let file = &mut self.files.file;
         let remarks = match &mut self.services {
             Some(services) => services.prepare(group, file, view, network, timeout).await?,
             None => {
-                let first_set = Vec::from_iter(addrs_of(&view.registry, FIRST_SET).into_values());
+                let first_set: Vec<_> = addrs_of(&view.registry, FIRST_SET).into_values().collect();
                 let addrs = if addrs.is_empty() { &first_set } else { addrs };
                 vec![prepare_later_set(group, network, addrs, cluster, timeout).await?]
             }
@@ -252,7 +253,7 @@ impl Services {
             remarks.push(remark.to_owned());
         }
         let mut registry = view.registry;
-        let nodes = Vec::from_iter(registry.nodes.keys().map(|node| node.0.to_string()));
+        let nodes: Vec<_> = registry.nodes.keys().map(|node| node.0.to_string()).collect();
         remarks.push(format!("the registry has the nodes {}", nodes.join(", ")));
 
         // The shardmaster may not know yet of every group that the registry lists.
@@ -264,7 +265,9 @@ impl Services {
         }
         maps.sort_by_key(|map| map.num);
         let shardmaster = self.shardmaster.machine_mut().service_mut();
-        maps.into_iter().for_each(|map| history::restore(shardmaster, map));
+        for map in maps {
+            history::restore(shardmaster, map);
+        }
         remarks.push(shards::prepare_master(shardmaster, &store).await);
 
         let identity = Identity::fixed(registry.cluster, file.id);
@@ -283,7 +286,7 @@ impl Services {
         remarks.push(remark.to_owned());
 
         // The planner would miss those that were leaving already.
-        let others = Vec::from_iter(registry.nodes_of(FIRST_SET).filter(|node| *node != file.id));
+        let others: Vec<_> = registry.nodes_of(FIRST_SET).filter(|node| *node != file.id).collect();
         registry.displaced.extend(others);
         registry.skip_ids();
         self.registry.machine_mut().service_mut().clone_from(&registry);
@@ -329,7 +332,8 @@ impl Files {
             Err(SurvivorError::NoMember) => return Err(RecoveryError::Removed(self.file.id)),
             result => result?,
         };
-        let (applied, membership) = (survivor.applied(), Arc::clone(survivor.membership()));
+        let applied = survivor.applied();
+        let membership = Arc::clone(survivor.membership());
         self.replicas.push(ReplicaSummary { group, applied, membership });
         self.others.extend(survivor.others().map(|(node, addr)| (node, addr.into())));
         Ok(survivor)

@@ -231,7 +231,8 @@ impl Registry {
             Change::Register(entry) => self.register(entry)?,
             Change::Move(node, address, zone) => {
                 let entry = self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?;
-                (entry.address, entry.zone) = (address, zone);
+                entry.address = address;
+                entry.zone = zone;
                 require(entry.is_valid())?;
             }
             Change::Report(node, build) => {
@@ -254,7 +255,9 @@ impl Registry {
             }
             Change::Retire(node) => {
                 require(self.nodes.remove(&node).is_some_and(|entry| entry.is_leaving))?;
-                self.sets.values_mut().for_each(|set| _ = set.nodes.remove(&node));
+                for set in self.sets.values_mut() {
+                    set.nodes.remove(&node);
+                }
                 self.retired.insert(node);
             }
             Change::Form(nodes) => {

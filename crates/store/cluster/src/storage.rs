@@ -113,14 +113,15 @@ impl NodeFile {
     ///
     /// If the file is missing, corrupt or of another format version.
     pub fn read(root: &dyn Disk) -> Result<Self, NodeError> {
-        let (bytes, dir) =
-            (wal::directory::read_file(root, NODE_FILE).map_err(failed)?, root.location());
+        let bytes = wal::directory::read_file(root, NODE_FILE).map_err(failed)?;
+        let dir = root.location();
         let corrupt = || {
             NodeError::Damaged(format!("{dir} has a file `node` that is corrupt or not Synod's"))
         };
         let rest = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk());
         let (version, rest) = rest.ok_or_else(corrupt)?;
-        let (found, supported) = (u32::from_le_bytes(*version), FORMAT_VERSION);
+        let found = u32::from_le_bytes(*version);
+        let supported = FORMAT_VERSION;
         if found != supported {
             let file = NODE_FILE.to_owned();
             return Err(OpenError::UnknownVersion { dir, file, found, supported }.into());
@@ -157,14 +158,16 @@ impl DataDir {
         let dir = Self { root: storage.disk("")?, storage };
         let damaged =
             |problem: &str| NodeError::Damaged(format!("{} {problem}", dir.root.location()));
-        let (files, present) = (dir.root.list().map_err(failed)?, dir.groups()?);
+        let files = dir.root.list().map_err(failed)?;
+        let present = dir.groups()?;
         if files.iter().any(|name| name == wal::directory::IDENTITY_FILE) {
             return Err(NodeError::OtherService(dir.root.location()));
         }
         if !files.iter().any(|name| name == NODE_FILE) {
-            return match present.is_empty() {
-                true => Ok((dir, None)),
-                false => Err(damaged("has replicas, but has lost its file `node`")),
+            return if present.is_empty() {
+                Ok((dir, None))
+            } else {
+                Err(damaged("has replicas, but has lost its file `node`"))
             };
         }
         let file = NodeFile::read(&*dir.root)?;
@@ -200,11 +203,10 @@ impl DataDir {
     pub(crate) fn save(&self, file: &NodeFile) -> Result<(), NodeError> {
         let bytes = file.encode();
         // A node must be able to start on a full disk.
-        match wal::directory::read_file(&*self.root, NODE_FILE).is_ok_and(|saved| saved == bytes) {
-            true => self.root.sync_dir().map_err(failed)?,
-            false => {
-                wal::directory::write_atomically(&*self.root, NODE_FILE, &bytes).map_err(failed)?
-            }
+        if wal::directory::read_file(&*self.root, NODE_FILE).is_ok_and(|saved| saved == bytes) {
+            self.root.sync_dir().map_err(failed)?;
+        } else {
+            wal::directory::write_atomically(&*self.root, NODE_FILE, &bytes).map_err(failed)?;
         }
         // The file has the id now, so it does not matter whether this succeeds.
         drop(self.root.remove(DISK_ID_FILE));

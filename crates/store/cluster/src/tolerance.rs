@@ -49,7 +49,7 @@ fn of_group(registry: &Registry, voters: &Voters) -> (usize, usize) {
     let majority = voters.len() / 2 + 1;
     let nodes = up.values().sum::<usize>().saturating_sub(majority);
     let mut lost = up.remove("").unwrap_or_default();
-    let mut sizes = Vec::from_iter(up.into_values());
+    let mut sizes: Vec<_> = up.into_values().collect();
     // The largest zones are the worst to lose.
     sizes.sort_by_key(|size| Reverse(*size));
     let is_survived = |size: &usize| {

@@ -120,7 +120,8 @@ impl BackupDriver {
     /// `nonce` must be random outside a simulation.
     #[must_use]
     pub fn new(groups: Vec<Gid>, shards: u16, pause_limit: Duration, nonce: u64) -> Self {
-        let (id, stage) = (BackupId { number: 0, nonce }, Stage::Inventory);
+        let id = BackupId { number: 0, nonce };
+        let stage = Stage::Inventory;
         let (sources, open_txns, reads) = Default::default();
         Self { id, pause_limit, shards, groups, stage, sources, open_txns, reads }
     }
@@ -206,7 +207,8 @@ impl BackupDriver {
         }
         let highest = found.values().map(|inventory| inventory.last_backup.number).max();
         self.id.number = highest.unwrap_or(0).saturating_add(1);
-        (self.groups, self.stage) = (found.keys().copied().collect(), Stage::Pause);
+        self.groups = found.keys().copied().collect();
+        self.stage = Stage::Pause;
         Ok(())
     }
 
@@ -215,7 +217,7 @@ impl BackupDriver {
         for &(gid, ShardCopy { shard, keys, has_prepared, .. }) in &self.sources {
             let txns = |is_selected: &dyn Fn(&OpenTxn) -> bool| {
                 let selected = self.open_txns.iter().filter(|(_, txn)| is_selected(txn));
-                Vec::from_iter(selected.map(|(id, _)| *id))
+                selected.map(|(id, _)| *id).collect::<Vec<_>>()
             };
             let reads = match stage {
                 Stage::Prepared if has_prepared => vec![ImageQuery::Prepared(TxnId::NONE)],
@@ -265,7 +267,9 @@ impl BackupDriver {
             }
             _ => return Err(BackupFailed::ImageLost),
         };
-        next.into_iter().for_each(|next| reads.push_front((shard, next)));
+        for next in next {
+            reads.push_front((shard, next));
+        }
         Ok(entries)
     }
 

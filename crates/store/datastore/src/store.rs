@@ -250,7 +250,9 @@ impl<P: Lower> Store<P> {
         if let Some(hints) = self.group().wrong_group_for_all(shards) {
             return Response::WrongGroup(hints);
         }
-        shards.iter().for_each(|shard| self.participant.borrow_mut().update_table(*shard, update));
+        for shard in shards {
+            self.participant.borrow_mut().update_table(*shard, update);
+        }
         let versions = shards.iter().filter_map(|&id| Some((id, self.table(id)?.last_version())));
         Response::LastVersions(versions.collect())
     }

@@ -55,7 +55,8 @@ impl ChangesQuery {
     /// Reads the changes. `table` returns the table of a shard that is served here.
     pub fn read<'a>(&self, table: impl Fn(ShardId) -> Option<&'a Table>) -> Changes {
         let mut reply = Changes::default();
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for &(shard, after) in &self.after {
             let Some(table) = table(shard) else {
                 reply.moved.push(shard);
@@ -74,7 +75,8 @@ impl ChangesQuery {
                     reply.is_partial = true;
                     break;
                 }
-                (count, examined) = (count + 1, change.version);
+                count = count + 1;
+                examined = change.version;
                 if self.range.contains(&change.key) {
                     bytes += change.size();
                     reply.changes.push((shard, change.clone()));

@@ -115,7 +115,8 @@ impl Server {
         account: &Arc<Account>,
         counts: &Counts,
     ) -> Response {
-        let (start, command) = (Instant::now(), command(&request));
+        let start = Instant::now();
+        let command = command(&request);
         let has_login = request.headers().contains_key(header::AUTHORIZATION);
         let admit = || Caller::admit(&self.shared, request.headers(), endpoints, account);
         let caller = (!PROBES.contains(&request.uri().path())).then(admit).transpose();
@@ -133,7 +134,8 @@ impl Server {
             }
             Err(error) => error.into_response(),
         };
-        let (status, headers) = (response.status(), response.headers_mut());
+        let status = response.status();
+        let headers = response.headers_mut();
         for (name, value) in COMMON_HEADERS {
             headers.entry(name).or_insert(HeaderValue::from_static(value));
         }

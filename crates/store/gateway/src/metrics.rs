@@ -114,7 +114,8 @@ impl Metrics {
         *count += 1;
         if logged_at.is_none_or(|it| it.elapsed() >= REFUSAL_LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
-            let (protocol, cause) = (PROTOCOLS[protocol as usize], cause.explain());
+            let protocol = PROTOCOLS[protocol as usize];
+            let cause = cause.explain();
             tracing::warn!("refused the {protocol} client {peer} ({count} so far): {cause}");
         }
     }
@@ -128,7 +129,8 @@ impl Metrics {
             }
         }
         for (protocol, clones) in PROTOCOLS.into_iter().zip(&self.connections) {
-            let (help, open) = ("Open connections to the gateway.", Arc::strong_count(clones) - 1);
+            let help = "Open connections to the gateway.";
+            let open = Arc::strong_count(clones) - 1;
             samples.gauge("synod_connections", help, &[("protocol", protocol)], open as f64);
         }
         for (&(protocol, command), requests) in lock(&self.requests).iter() {

@@ -105,7 +105,8 @@ async fn ready(State(routes): State<Arc<Routes>>) -> Response {
     if routes.shared.stopping.is_cancelled() {
         return verdict(&["it is stopping".to_owned()]);
     }
-    let (monitor, shared) = (Arc::clone(&routes.monitor), Arc::clone(&routes.shared));
+    let monitor = Arc::clone(&routes.monitor);
+    let shared = Arc::clone(&routes.shared);
     let obstacles = async move {
         let of_node = monitor.readiness().await;
         // A client cannot work if its node does not, so the node's reasons say more.
@@ -137,8 +138,8 @@ async fn metrics(State(routes): State<Arc<Routes>>) -> Response {
     let monitor = Arc::clone(&routes.monitor);
     let mut samples = routes.metrics.get(async move { monitor.metrics().await }).await;
     routes.shared.metrics.add_to(&mut samples);
-    let (help, bytes) =
-        ("Use of the connections' memory budget.", routes.shared.budget.memory_bytes());
+    let help = "Use of the connections' memory budget.";
+    let bytes = routes.shared.budget.memory_bytes();
     samples.gauge("synod_connection_memory_bytes", help, &[], bytes as f64);
     ([(header::CONTENT_TYPE, CONTENT_TYPE)], samples.into_text()).into_response()
 }

@@ -131,7 +131,7 @@ impl Outage {
     /// other request, and a request that waits may still succeed.
     async fn find(client: &Client) -> Option<Self> {
         let map = client.shardkv().map().filter(|map| map.groups.len() + map.removed.len() > 1)?;
-        let all = BTreeSet::from_iter(map.groups.keys().copied());
+        let all: BTreeSet<_> = map.groups.keys().copied().collect();
         let replies = ask(client, &all, Query::Shardkv(shardkv::Query::TopLayer)).await;
         let (working, mut down): (BTreeSet<_>, _) =
             all.iter().partition(|it| replies.contains_key(it));
@@ -189,8 +189,8 @@ async fn unserved_shards(
 ) -> BTreeMap<ShardId, Gid> {
     let holders = |shard| once(map.owner(shard)).chain(map.sources(shard));
     let with_group = |(shard, _)| Some((shard, holders(shard).find(|gid| down.contains(gid))?));
-    let mut shards = BTreeMap::from_iter(map.shards().filter_map(with_group));
-    let others = &BTreeSet::from_iter(shards.keys().flat_map(|shard| holders(*shard))) - down;
+    let mut shards: BTreeMap<_, _> = map.shards().filter_map(with_group).collect();
+    let others = &shards.keys().flat_map(|shard| holders(*shard)).collect::<BTreeSet<_>>() - down;
     for shard in served_shards(client, &others).await {
         shards.remove(&shard);
     }
@@ -231,7 +231,7 @@ async fn lasting_locks(
 /// Sends `query` to the leaders of `groups`, and returns the results that arrive in time.
 async fn ask(client: &Client, groups: &BTreeSet<Gid>, query: Query) -> BTreeMap<Gid, QueryResult> {
     let requests = groups.iter().map(|gid| ShardRequest::GroupQuery(*gid, query.clone()));
-    let replies = join_all(Vec::from_iter(requests.map(|it| client.request(it)))).await;
+    let replies = join_all(requests.map(|it| client.request(it)).collect::<Vec<_>>()).await;
     let results = groups.iter().zip(replies).filter_map(|(gid, reply)| match reply {
         Ok(ShardReply::QueryResult(result)) => Some((*gid, result)),
         _ => None,

@@ -41,8 +41,8 @@ pub(crate) struct Server(Arc<Context>);
 
 impl Server {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let ((clients, scripts, cursors, queues), started_at) =
-            (Default::default(), Instant::now());
+        let (clients, scripts, cursors, queues) = Default::default();
+        let started_at = Instant::now();
         Self(Arc::new(Context { shared, clients, scripts, cursors, queues, started_at }))
     }
 

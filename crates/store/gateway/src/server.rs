@@ -96,7 +96,8 @@ impl Gateway {
             listener.set_nonblocking(true)?;
             tokio::net::TcpListener::from_std(listener)
         };
-        let (redis, http) = (redis.map(register).transpose()?, http.map(register).transpose()?);
+        let redis = redis.map(register).transpose()?;
+        let http = http.map(register).transpose()?;
         let (servers, shutdown) = Servers::start(store, users, limits, monitor);
         let stopping = servers.shared.stopping.clone();
         let acceptor = Acceptor { servers, certificates, tasks: <_>::default() };
@@ -178,7 +179,8 @@ impl Servers {
         limits: CurrentLimits,
         monitor: Arc<dyn Monitor>,
     ) -> (Arc<Self>, DropGuard) {
-        let (shutdown, metrics) = (CancellationToken::new(), Arc::<Metrics>::default());
+        let shutdown = CancellationToken::new();
+        let metrics = Arc::<Metrics>::default();
         let budget = Arc::new(Budget::new(limits(), Arc::clone(&metrics)));
         let stopping = shutdown.child_token();
         let shared = Arc::new(Shared {

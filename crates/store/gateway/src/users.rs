@@ -220,7 +220,8 @@ impl Users {
         if self.is_open() {
             return self.anonymous.clone();
         }
-        let (login, file) = (login?, self.file.read().unwrap_or_else(PoisonError::into_inner));
+        let login = login?;
+        let file = self.file.read().unwrap_or_else(PoisonError::into_inner);
         let Entry { password_sha256, role, prefixes, scripts } = file.users.get(&login.name)?;
         bool::from(password_sha256.ct_eq(&login.password_sha256)).then(|| {
             Arc::new(Permissions { role: *role, prefixes: prefixes.clone(), scripts: *scripts })

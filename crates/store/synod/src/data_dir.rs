@@ -77,7 +77,9 @@ impl Drop for DataDir {
             names.retain(|name| is_node_file(name) && !earlier.contains(name));
             // The identity goes first, so that a node cannot start from the rest.
             names.sort_by_key(|name| name != IDENTITY_FILE);
-            names.iter().for_each(|name| _ = self.disk.remove(name));
+            for name in &names {
+                let _ = self.disk.remove(name);
+            }
         }
         remove_empty(&self.new_dirs);
     }
@@ -89,7 +91,9 @@ fn is_node_file(name: &str) -> bool {
 }
 
 fn remove_empty(dirs: &[PathBuf]) {
-    dirs.iter().for_each(|dir| _ = fs::remove_dir(dir));
+    for dir in dirs {
+        let _ = fs::remove_dir(dir);
+    }
 }
 
 /// Returns whether the directory `path` exists. Fails if something else is in its place, or if it

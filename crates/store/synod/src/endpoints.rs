@@ -126,11 +126,12 @@ impl Endpoints {
             Self::Nodes(nodes) => nodes.clone(),
             Self::Seeds(_) => NodeAddrs(info.addrs.clone()),
         };
-        let others = BTreeSet::from_iter(nodes.0.values().chain(&given).filter(|it| **it != addr));
+        let others: BTreeSet<_> =
+            nodes.0.values().chain(&given).filter(|it| **it != addr).collect();
         let replies = join_all(others.into_iter().map(|addr| ask(addr, CLUSTER_CHECK_TIMEOUT)));
         let replies = replies.await.into_iter().filter_map(|(addr, info)| Some((addr, info.ok()?)));
         let node = info.node;
-        let replies = Vec::from_iter([(&addr, info)].into_iter().chain(replies));
+        let replies: Vec<_> = [(&addr, info)].into_iter().chain(replies).collect();
         check_one_service(&replies)?;
         let found = replies.iter().find_map(|(_, info)| info.cluster);
         if expected.zip(found).is_some_and(|(expected, found)| expected != found) {
@@ -194,7 +195,7 @@ async fn first_reply(
     if let Some((addr, error)) = causes.iter().find(|(_, error)| error.is_denied()) {
         return Err(CliError::new(Exit::Environment, format!("not applied: {addr}: {error}")));
     }
-    let causes = Vec::from_iter(causes.iter().map(|(addr, error)| format!("{addr} ({error})")));
+    let causes: Vec<_> = causes.iter().map(|(addr, error)| format!("{addr} ({error})")).collect();
     let hint = match addrs {
         [addr] if addr.as_str() == DEFAULT_ADDR => "run `synod start`, or pass --addr",
         _ => "is the address right, and is it running?",

@@ -60,7 +60,8 @@ pub(crate) fn describe_entry(
 ) -> String {
     let value = value.map(|(sign, value)| format!(" {sign} {}", output::escape_cell(value)));
     let expiry = expiry.map(|expiry| format!(", {expiry}")).unwrap_or_default();
-    let (key, value) = (output::escape_cell(key), value.unwrap_or_default());
+    let key = output::escape_cell(key);
+    let value = value.unwrap_or_default();
     format!("{key}{value}  (version {}{expiry})", version.0)
 }
 

@@ -63,8 +63,8 @@ pub(crate) async fn layer_of_store(
 ) -> Result<Service, Error> {
     // A group that has left may still serve shards.
     let gids = map.groups.keys().chain(map.removed.keys()).filter(|gid| !map.is_lost(**gid));
-    let calls =
-        Vec::from_iter(gids.map(|gid| Box::pin(layer_of_group(store.group(*gid, map), timeout))));
+    let calls: Vec<_> =
+        gids.map(|gid| Box::pin(layer_of_group(store.group(*gid, map), timeout))).collect();
     if calls.is_empty() {
         return Err(Error::Unreachable(": no group has joined yet".to_owned()));
     }

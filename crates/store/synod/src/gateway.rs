@@ -166,9 +166,11 @@ impl Ports {
         store: Option<&str>,
         monitor: impl Monitor,
     ) -> Result<Option<Gateway>, CliError> {
-        let (Self { redis, http, users, memory, remarks }, certificates) =
-            (self, security::server_certificates());
-        remarks.iter().for_each(|remark| eprintln!("this process {remark}"));
+        let Self { redis, http, users, memory, remarks } = self;
+        let certificates = security::server_certificates();
+        for remark in &remarks {
+            eprintln!("this process {remark}");
+        }
         if redis.is_none() && http.is_none() {
             return Ok(None);
         }
@@ -183,8 +185,8 @@ impl Ports {
             eprintln!("without users, only /health and /ready answer: {hint}");
         }
         let store = store.map(|addrs| Store::new(security::network(), addrs));
-        let (monitor, memory) =
-            (Arc::new(monitor), memory.unwrap_or_else(|| memory::limit_up_to(u64::MAX)));
+        let monitor = Arc::new(monitor);
+        let memory = memory.unwrap_or_else(|| memory::limit_up_to(u64::MAX));
         let limits = Arc::new(move || Limits::within(&memory));
         let config = Config { redis, http, store, certificates, users, limits, monitor };
         Ok(Some(Gateway::start(config)?))
@@ -207,9 +209,10 @@ pub(crate) async fn serve(flags: &ServeFlags, format: Format) -> Result<(), CliE
             "the gateway has no port: give --redis or --http a free address",
         ));
     };
-    let (addr, signals) = (first.local_addr()?.to_string(), Signals::install(None)?);
+    let addr = first.local_addr()?.to_string();
+    let signals = Signals::install(None)?;
     let nodes = flags.addr.clone().unwrap_or_default().addrs();
-    let store = Vec::from_iter(nodes.iter().map(Addr::as_str)).join(",");
+    let store = nodes.iter().map(Addr::as_str).collect::<Vec<_>>().join(",");
     let gateway = ports.start(Some(&store), monitor::of_gateway(nodes))?;
     signals.announce(&addr, format)?;
     signals.wait().await;

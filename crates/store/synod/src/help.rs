@@ -53,7 +53,8 @@ fn join_paragraphs(command: Command) -> Command {
     let command = command.mut_subcommands(join_paragraphs);
     let Some(help) = command.get_after_help().map(ToString::to_string) else { return command };
     let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
-    let (mut text, mut previous) = (String::new(), "");
+    let mut text = String::new();
+    let mut previous = "";
     for line in help.lines() {
         text.push(if is_prose(previous) && is_prose(line) { ' ' } else { '\n' });
         text += line;
@@ -74,9 +75,10 @@ pub(crate) fn pointer(command: &Command, error: &clap::Error) -> Option<String> 
         }
         ErrorKind::UnknownArgument => {
             let word = word(ContextKind::InvalidArg)?;
-            Some(match word.starts_with('-') {
-                true => format!("there is no flag {word} here: {}", advise_flag(command, &word)?),
-                false => format!("`{word}` is one word too many: {}", advise_word(command)?),
+            Some(if word.starts_with('-') {
+                format!("there is no flag {word} here: {}", advise_flag(command, &word)?)
+            } else {
+                format!("`{word}` is one word too many: {}", advise_word(command)?)
             })
         }
         _ => None,

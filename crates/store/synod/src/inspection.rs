@@ -47,7 +47,8 @@ impl Inspection {
         time_limit: Duration,
     ) -> Result<Self, CliError> {
         // A store that is down is a result, which only `--wait` delays.
-        let (network, should_retry) = (security::network(), false);
+        let network = security::network();
+        let should_retry = false;
         let contact = endpoints.contact(cluster, time_limit, should_retry).await?;
         if contact.kind == NodeKind::Node {
             let report = inspect::cluster(&network, &contact.given, contact.cluster, time_limit);

@@ -43,7 +43,8 @@ impl LoadGuard {
         if snapshot_bytes + log_bytes < limit / SMALL_FILES_DIVISOR {
             return Ok(Self(None));
         }
-        let (snapshot, log) = (ByteSize(snapshot_bytes), ByteSize(log_bytes));
+        let snapshot = ByteSize(snapshot_bytes);
+        let log = ByteSize(log_bytes);
         let sizes = format!(
             "{} has {snapshot} of snapshots and {log} of log files, and the memory limit is {}",
             data.display(),
@@ -52,9 +53,10 @@ impl LoadGuard {
         let system_bytes = memory::system_bytes();
         let max_resident = (system_bytes - system_bytes / MARGIN_DIVISOR)
             .min(limit.saturating_add(limit / TOLERANCE_DIVISOR));
-        let step = match limit < system_bytes {
-            true => "raise --memory",
-            false => "give the container or machine more memory",
+        let step = if limit < system_bytes {
+            "raise --memory"
+        } else {
+            "give the container or machine more memory"
         };
         // Other programs on the machine may leave less than the limit, so a kill remains possible.
         let mut warning = Some(format!("loading the data takes over half of the memory: {sizes}"));
@@ -109,12 +111,13 @@ impl LoadGuard {
 /// directory reports what cannot be read.
 fn file_bytes(data: &Path) -> (u64, u64) {
     let list = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-    let (mut snapshot_bytes, mut log_bytes) = (0, 0);
+    let mut snapshot_bytes = 0;
+    let mut log_bytes = 0;
     for replica in list(data) {
         let file = |it: fs::DirEntry| {
             Some((it.file_name().into_string().ok()?, it.metadata().ok()?.len()))
         };
-        let files = Vec::from_iter(list(&replica.path()).filter_map(file));
+        let files: Vec<_> = list(&replica.path()).filter_map(file).collect();
         let named = |prefix| {
             files
                 .iter()

@@ -81,7 +81,8 @@ pub(crate) fn write_line(line: &[u8]) {
 
 /// Waits up to [`FLUSH_TIMEOUT`] until all queued lines are written.
 pub(crate) fn flush() {
-    let (deadline, (marker, written)) = (Instant::now() + FLUSH_TIMEOUT, bounded(0));
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    let (marker, written) = bounded(0);
     if QUEUE.get().is_some_and(|queue| queue.send_deadline(Queued::Flush(marker), deadline).is_ok())
     {
         let _ = written.recv_deadline(deadline);

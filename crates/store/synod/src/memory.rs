@@ -32,7 +32,8 @@ impl MemoryFlag {
         let limit = limit_up_to(self.memory.unwrap_or(u64::MAX));
         let bytes = (limit.bytes)();
         if bytes < MemoryLimit::MIN_BYTES {
-            let (has, needs) = (ByteSize(bytes), ByteSize(MemoryLimit::MIN_BYTES));
+            let has = ByteSize(bytes);
+            let needs = ByteSize(MemoryLimit::MIN_BYTES);
             let limit =
                 if self.memory == Some(bytes) { "--memory" } else { "its container's limit" };
             let message = format!("a node needs {needs} of memory, and has {has}: raise {limit}");
@@ -48,7 +49,8 @@ pub(crate) fn limit_up_to(max_bytes: u64) -> MemoryLimit {
     let bytes = cached(LIMIT_INTERVAL, system_bytes().min(max_bytes), move || {
         Some(container_bytes()?.min(max_bytes))
     });
-    let (mut system, limit) = (System::new().ok(), Arc::clone(&bytes));
+    let mut system = System::new().ok();
+    let limit = Arc::clone(&bytes);
     let mut read_resident = move || {
         let resident = this_process(system.as_mut()?)?.memory();
         limit_huge_pages(limit(), resident);
@@ -69,7 +71,8 @@ fn cached(
     Arc::new(move || {
         let (read, read_at, value) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
         if read_at.elapsed() >= interval {
-            (*read_at, *value) = (Instant::now(), read().unwrap_or(*value));
+            *read_at = Instant::now();
+            *value = read().unwrap_or(*value);
         }
         *value
     })

@@ -79,7 +79,10 @@ impl Monitor for ServiceMonitor {
         Box::pin(async {
             if !self.has_node {
                 let error = self.endpoints.check_one_service().await.err();
-                return Vec::from_iter(error.map(|it| it.message.replace("not applied: ", "")));
+                return error
+                    .map(|it| it.message.replace("not applied: ", ""))
+                    .into_iter()
+                    .collect::<Vec<_>>();
             }
             let mut obstacles = self.inner.readiness().await;
             if obstacles.is_empty() {

@@ -34,7 +34,7 @@ pub(crate) use row;
 
 /// Joins items with commas.
 pub(crate) fn comma_separated(items: impl Iterator<Item = impl ToString>) -> String {
-    Vec::from_iter(items.map(|item| item.to_string())).join(", ")
+    items.map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats a table cell that may have no value.
@@ -99,9 +99,10 @@ pub(crate) fn print_line(bytes: impl AsRef<[u8]>) -> Result<(), CliError> {
 /// Prints stored data and a newline. On a terminal, escapes control characters other than tabs and
 /// newlines, because they could hide or rewrite text.
 pub(crate) fn print_data(bytes: &[u8]) -> Result<(), CliError> {
-    match io::stdout().is_terminal() {
-        true => print_line(escape_except(bytes, "\t\n")),
-        false => print_line(bytes),
+    if io::stdout().is_terminal() {
+        print_line(escape_except(bytes, "\t\n"))
+    } else {
+        print_line(bytes)
     }
 }
 
@@ -125,9 +126,10 @@ pub(crate) fn escape_cell(bytes: &[u8]) -> String {
 fn escape_except(bytes: &[u8], allowed: &str) -> String {
     let mut text = String::new();
     for c in String::from_utf8_lossy(bytes).chars() {
-        match c.is_control() && !allowed.contains(c) {
-            true => text.extend(c.escape_default()),
-            false => text.push(c),
+        if c.is_control() && !allowed.contains(c) {
+            text.extend(c.escape_default());
+        } else {
+            text.push(c);
         }
     }
     text

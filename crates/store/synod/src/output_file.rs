@@ -130,9 +130,10 @@ impl Draft<'_> {
             Sink::Temporary(temporary, path) => {
                 set_access(temporary.as_file(), path, file.mode);
                 temporary.as_file().sync_all()?;
-                match file.can_replace {
-                    true => temporary.persist(path)?,
-                    false => temporary.persist_noclobber(path)?,
+                if file.can_replace {
+                    temporary.persist(path)?
+                } else {
+                    temporary.persist_noclobber(path)?
                 };
                 File::open(parent_dir(path))?.sync_all()
             }
@@ -190,7 +191,7 @@ impl Target {
 /// read them.
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     let missing = dir.ancestors().take_while(|it| !it.as_os_str().is_empty() && !it.exists());
-    let parents = Vec::from_iter(missing.map(parent_dir));
+    let parents: Vec<_> = missing.map(parent_dir).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     parents.into_iter().try_for_each(|parent| File::open(parent)?.sync_all())
 }

@@ -25,7 +25,8 @@ pub(crate) async fn inspect(
 ) -> Result<Pair, String> {
     let start = Instant::now();
     let view_status = loop {
-        let (time_left, is_needed) = (time_limit.saturating_sub(start.elapsed()), true);
+        let time_left = time_limit.saturating_sub(start.elapsed());
+        let is_needed = true;
         match ask_node(time_left, is_needed, || store.view_status()).await {
             Err(error) if store.is_misconfigured() => return Err(error),
             Err(_) if start.elapsed() + RETRY_INTERVAL < time_limit => sleep(RETRY_INTERVAL).await,

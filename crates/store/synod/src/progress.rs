@@ -38,7 +38,8 @@ impl Progress {
             return;
         }
         self.shown_at = Instant::now();
-        let (action, expected) = (self.action, self.expected_keys.max(keys));
+        let action = self.action;
+        let expected = self.expected_keys.max(keys);
         let line = format!("{action}: {keys} of {expected} keys, {}", ByteSize(bytes));
         if self.is_terminal {
             self.width = self.width.max(line.len());

@@ -68,7 +68,8 @@ impl Service {
 
     /// Writes the service's name into `dir`, unless it has one.
     pub(crate) fn claim(self, dir: &Path) -> Result<(), CliError> {
-        let (path, can_replace) = (dir.join(SERVICE_FILE), false);
+        let path = dir.join(SERVICE_FILE);
+        let can_replace = false;
         if path.exists() {
             return Ok(());
         }

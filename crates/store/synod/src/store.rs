@@ -226,7 +226,8 @@ async fn check_has_group(
     node: NodeId,
     timeout: Duration,
 ) -> Result<(), CliError> {
-    let (tcp, seed) = (security::network(), std::process::id().into());
+    let tcp = security::network();
+    let seed = std::process::id().into();
     let master = shardmaster::Connections::with_identity(tcp, identity, master.0.clone(), seed);
     let local = master.query_once(node, shardmaster::Query::LocalMap.to_bytes()).await;
     let local = local.ok().as_ref().and_then(Codec::decode);
@@ -265,9 +266,10 @@ pub(crate) async fn delete_prefix(
         CliError::new(Exit::Unknown, format!("a request failed ({error}); {hint}"))
     };
     let first_seed = u64::from(std::process::id());
-    let (store, seeds) = (store_addr.connect(first_seed)?, (first_seed..).take(DELETE_CLIENTS));
-    let mut clients =
-        Vec::from_iter(seeds.map(|seed| store_addr.client_over(&store, seed, timeout)));
+    let store = store_addr.connect(first_seed)?;
+    let seeds = (first_seed..).take(DELETE_CLIENTS);
+    let mut clients: Vec<_> =
+        seeds.map(|seed| store_addr.client_over(&store, seed, timeout)).collect();
     let mut range = KeyRange::prefix(prefix);
     let mut deleted = 0;
     loop {
@@ -276,7 +278,8 @@ pub(crate) async fn delete_prefix(
             keys.extend(page.into_iter().map(|(key, _)| key));
             Ok(())
         };
-        let (limit, projection) = (DELETE_BATCH_KEYS, Projection::Keys);
+        let limit = DELETE_BATCH_KEYS;
+        let projection = Projection::Keys;
         let scan = Scan { range: range.clone(), limit, projection };
         let next = clients[0].scan(scan, &mut collect).await;
         let next = next.map_err(|error| if deleted == 0 { error } else { incomplete(error) })?;
@@ -429,7 +432,7 @@ impl Client {
                 client.put_many(pairs.collect()).await?;
             }
             Kind::Shard(client) if layer != Service::Shardkv => {
-                put_by_group(client.txn2pc(), puts).await?
+                put_by_group(client.txn2pc(), puts).await?;
             }
             Kind::Shard(_) | Kind::Pb(_) => {
                 for (key, value, _) in puts {
@@ -536,7 +539,7 @@ async fn put_by_group(client: &txn2pc::Client, puts: Vec<Put>) -> Result<(), Cli
         ops.extend(deadline.map(|deadline| (key, Op::Expire(Expiry::At(deadline)))));
     }
     for shards in groups.into_values() {
-        for part in Vec::from_iter(shards.into_values()).chunks(txn2pc::MAX_PARTICIPANTS) {
+        for part in shards.into_values().collect::<Vec<_>>().chunks(txn2pc::MAX_PARTICIPANTS) {
             client.txn(MiniTransaction { compares: Vec::new(), ops: part.concat() }).await?;
         }
     }

@@ -113,7 +113,8 @@ pub(crate) struct SupervisedCommand {
 impl SupervisedCommand {
     /// Starts `command`, which is a program and its arguments, with these additional variables.
     pub(crate) fn start(command: &[String], variables: &[(&str, String)]) -> io::Result<Self> {
-        let (child_exits, descendants) = (signal(SignalKind::child())?, Descendants::adopt()?);
+        let child_exits = signal(SignalKind::child())?;
+        let descendants = Descendants::adopt()?;
         let (reader, requests) = io::pipe()?;
         // The supervisor inherits the pipe as an additional descriptor: the standard ones belong to
         // the command.
@@ -166,7 +167,8 @@ impl SupervisedCommand {
 pub(crate) fn run_if_supervisor() -> Option<Result<i32, CliError>> {
     let mut arguments = std::env::args_os();
     arguments.next().filter(|name| name == PROGRAM_NAME)?;
-    let (requests, program) = (arguments.next()?, arguments.next()?);
+    let requests = arguments.next()?;
+    let program = arguments.next()?;
     let mut command = Command::new(program);
     command.args(arguments);
     let run = || {
@@ -178,11 +180,13 @@ pub(crate) fn run_if_supervisor() -> Option<Result<i32, CliError>> {
 
 async fn supervise(requests: File, mut command: Command) -> Result<i32, CliError> {
     let mut requests = pipe::Receiver::from_file(requests)?;
-    let (mut signals, mut child_exits) = (Signals::new()?, signal(SignalKind::child())?);
+    let mut signals = Signals::new()?;
+    let mut child_exits = signal(SignalKind::child())?;
     let descendants = Descendants::adopt()?;
     let child = command.spawn().with_context(|| format!("cannot run {:?}", command.get_program()));
     let pid = Pid::from_child(&child?);
-    let (mut is_signalled, mut is_closed) = (false, false);
+    let mut is_signalled = false;
+    let mut is_closed = false;
     let status = loop {
         let request = tokio::select! {
             biased;
@@ -258,7 +262,8 @@ impl Descendants {
         for (parent, pid) in entries.filter_map(|entry| read_running_process(&entry)) {
             children.entry(parent).or_default().push(pid);
         }
-        let (mut found, mut parents) = (Vec::new(), vec![getpid()]);
+        let mut found = Vec::new();
+        let mut parents = vec![getpid()];
         while let Some(parent) = parents.pop() {
             let mut next = children.remove(&parent.as_raw_pid()).unwrap_or_default();
             next.retain(|pid| !self.unrelated.contains(pid));
@@ -271,7 +276,9 @@ impl Descendants {
     /// Sends a signal to each, and returns whether there was any.
     fn signal(&self, signal: Signal) -> bool {
         let running = self.running();
-        running.iter().for_each(|pid| _ = kill_process(*pid, signal));
+        for pid in &running {
+            let _ = kill_process(*pid, signal);
+        }
         !running.is_empty()
     }
 
@@ -296,8 +303,10 @@ fn read_running_process(entry: &fs::DirEntry) -> Option<(i32, Pid)> {
     let stat = fs::read(entry.path().join("stat")).ok()?;
     // The fields follow the program's name, which is in parentheses and may contain any byte.
     let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
-    let fields = Vec::from_iter(fields.split_whitespace());
-    let (state, parent, threads) = (*fields.first()?, fields.get(1)?, *fields.get(17)?);
+    let fields: Vec<_> = fields.split_whitespace().collect();
+    let state = *fields.first()?;
+    let parent = fields.get(1)?;
+    let threads = *fields.get(17)?;
     // A zombie with further threads is a process whose main thread alone has ended.
     (state != "Z" || threads != "1").then_some((parent.parse().ok()?, pid))
 }

@@ -184,8 +184,8 @@ pub(crate) fn quote(bytes: &[u8]) -> String {
     if bytes.len() <= MAX_QUOTED_BYTES {
         return format!("\"{}\"", bytes.escape_ascii());
     }
-    let (head, tail) =
-        (&bytes[..MAX_QUOTED_BYTES / 2], &bytes[bytes.len() - MAX_QUOTED_BYTES / 2..]);
+    let head = &bytes[..MAX_QUOTED_BYTES / 2];
+    let tail = &bytes[bytes.len() - MAX_QUOTED_BYTES / 2..];
     format!("\"{}…{}\" ({} bytes)", head.escape_ascii(), tail.escape_ascii(), bytes.len())
 }
 

@@ -143,8 +143,8 @@ impl<'a> PrefixTree<'a> {
 
     /// Returns whether `short` is a prefix of `long` or equal to it.
     pub(crate) fn is_prefix(&self, short: Prefix, long: Prefix) -> bool {
-        let (ancestor, descendant) =
-            (&self.nodes[short.node as usize], &self.nodes[long.node as usize]);
+        let ancestor = &self.nodes[short.node as usize];
+        let descendant = &self.nodes[long.node as usize];
         short.depth <= long.depth
             && ancestor.enter <= descendant.enter
             && descendant.enter < ancestor.exit

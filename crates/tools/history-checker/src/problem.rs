@@ -240,7 +240,8 @@ fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Op
         (Invocation::Append { value, .. }, _) => Effect::Append(value),
         (Invocation::Delete { .. }, _) => Effect::Set(KeyState::Missing),
         (Invocation::Cas { expect, value: to, .. }, outcome) => {
-            let (expect, to) = (optional_value(expect.as_deref()), value(to));
+            let expect = optional_value(expect.as_deref());
+            let to = value(to);
             match outcome {
                 Completion::Ok(ReturnValue::Swapped(true)) if is_trusted => {
                     Effect::Swap { expect, to }

@@ -226,7 +226,8 @@ impl<'p, 'a> Search<'p, 'a> {
 
     /// Pushes a choice point over the minimal required operations, the most promising last.
     fn push_frame(&mut self) {
-        let (first_choice, allowed) = (self.choices.len(), self.allowed_write());
+        let first_choice = self.choices.len();
+        let allowed = self.allowed_write();
         let ops = &self.problem.ops;
         let next_read = self.current.pending_reads.first().map(|index| &ops[index as usize]);
         let expected = next_read.and_then(Op::expected_state);

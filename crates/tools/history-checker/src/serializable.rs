@@ -117,7 +117,8 @@ pub fn check_serializable(history: &[Operation]) -> TxnVerdict {
 
 /// Returns the keys that are written other than by a transaction that appends a unique element.
 fn keys_without_lists(history: &[Operation]) -> BTreeSet<Key<'_>> {
-    let (mut keys, mut elements) = (BTreeSet::new(), BTreeSet::new());
+    let mut keys = BTreeSet::new();
+    let mut elements = BTreeSet::new();
     for operation in history {
         let may_have_applied = operation.outcome != Completion::Fail;
         match &operation.action {
@@ -213,7 +214,7 @@ impl<'a> Checker<'a> {
                 _ if self.skipped_keys.contains(key) => {}
                 StepKind::Write | StepKind::Add | StepKind::Condition => {}
                 StepKind::Append => {
-                    own_appends.entry(key).or_default().extend(parse_element(&step.value))
+                    own_appends.entry(key).or_default().extend(parse_element(&step.value));
                 }
                 StepKind::Read => {
                     let Some(mut observed) = parse_list(&step.value) else { continue };
@@ -224,7 +225,8 @@ impl<'a> Checker<'a> {
                     }
                     let own_suffix = own_appends.get(key).map_or(&[][..], Vec::as_slice);
                     if !observed.ends_with(own_suffix) {
-                        let (reader, key) = (self.txns[txn], quote(key));
+                        let reader = self.txns[txn];
+                        let key = quote(key);
                         let text =
                             format!("{reader} did not see its own appends to {key}: {observed:?}");
                         return Err(self.anomaly(&[txn], text));
@@ -241,7 +243,8 @@ impl<'a> Checker<'a> {
     /// duplicate or unwritten element.
     fn check_reads(&self) -> Result<(), Anomaly> {
         for (txn, key, observed) in &self.reads {
-            let (reader, list) = (self.txns[*txn], &self.lists[key]);
+            let reader = self.txns[*txn];
+            let list = &self.lists[key];
             if !list.starts_with(observed) {
                 let txns = [*txn, self.list_readers[key]];
                 let key = quote(key);
@@ -264,12 +267,14 @@ impl<'a> Checker<'a> {
         }
         for (key, list) in &self.lists {
             for (index, element) in list.iter().enumerate() {
-                let (key_name, reader) = (quote(key), self.list_readers[key]);
+                let key_name = quote(key);
+                let reader = self.list_readers[key];
                 let Some(append) = self.appends.get(&(*key, element.clone())) else {
                     let text = format!("{key_name} has {element}, which was never appended");
                     return Err(self.anomaly(&[reader], text));
                 };
-                let (writer, txns) = (self.txns[append.txn], [append.txn, reader]);
+                let writer = self.txns[append.txn];
+                let txns = [append.txn, reader];
                 if writer.outcome == Completion::Fail {
                     let text = format!("{key_name} has {element} of {writer}, which aborted");
                     return Err(self.anomaly(&txns, text));
@@ -393,7 +398,9 @@ fn find_cycle(
     // Repeatedly remove nodes without incoming edges, which cannot be on a cycle (Kahn's
     // algorithm).
     let mut in_degree = vec![0_u32; nodes];
-    edges.iter().flatten().for_each(|(to, _)| in_degree[*to] += 1);
+    for (to, _) in edges.iter().flatten() {
+        in_degree[*to] += 1;
+    }
     let mut sources: Vec<usize> = (0..nodes).filter(|node| in_degree[*node] == 0).collect();
     let mut remaining = nodes;
     while let Some(node) = sources.pop() {

@@ -44,9 +44,12 @@ struct Violation {
 
 impl Violation {
     fn of_key(violation: &Counterexample) -> Self {
-        let remark = |id| match id == violation.culprit.id {
-            true => "The history was linearizable until this returned.",
-            false => "",
+        let remark = |id| {
+            if id == violation.culprit.id {
+                "The history was linearizable until this returned."
+            } else {
+                ""
+            }
         };
         let operations = violation.counterexample.iter().map(|op| (op.id, remark(op.id).into()));
         let reason = violation.to_string().lines().next().unwrap_or_default().to_owned();
@@ -261,6 +264,7 @@ fn operation_to_json(operation: &Operation, row: usize, keys: &BTreeMap<&[u8], u
 }
 
 fn mark_to_json(mark: &Mark) -> Value {
-    let (at, until) = (seconds(mark.at), mark.until.map(seconds));
+    let at = seconds(mark.at);
+    let until = mark.until.map(seconds);
     json!({"at": at, "until": until, "mark": mark.mark, "kind": mark.kind})
 }

@@ -53,6 +53,6 @@ impl<'a> Arguments<'a> {
 
 pub(crate) fn node_named(name: &str, nodes: &[NodeId]) -> Result<NodeId> {
     let node = nodes.iter().find(|node| node.to_string() == name);
-    let names = || Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(", ");
+    let names = || nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
     node.copied().with_context(|| format!("there is no node {name}; use one of {}", names()))
 }

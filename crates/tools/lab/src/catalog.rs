@@ -41,7 +41,8 @@ impl Script {
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let title = text.lines().next().and_then(|line| line.strip_prefix("# "));
         let chapter = text.lines().nth(1).and_then(|line| line.strip_prefix("# Chapter: "));
-        let (title, chapter) = (title.unwrap_or(&name).to_owned(), chapter.map(String::from));
+        let title = title.unwrap_or(&name).to_owned();
+        let chapter = chapter.map(String::from);
         Ok(Self { name, title, chapter, next: None, text })
     }
 

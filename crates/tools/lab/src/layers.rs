@@ -68,18 +68,21 @@ pub(crate) fn start(arguments: &mut Arguments<'_>) -> Result<Box<dyn Simulation>
     // The process has this mutant enabled already, or runs the commands without it.
     arguments.0.take_key("mutant");
     let mut plan = reliable_plan(arguments.option("seed", (0, u64::MAX))?.unwrap_or(1));
-    (plan.profile.delay, plan.profile.sync_latency) = (DELAY, DELAY);
+    plan.profile.delay = DELAY;
+    plan.profile.sync_latency = DELAY;
     let mut group = GroupParams::new(arguments.option("replicas", (1, 5))?.unwrap_or(3) as u16);
     if let "paxos" | "kvpaxos" = layer {
         group.spares = arguments.option("spares", (0, 1))?.unwrap_or(0) as u16;
     }
     if let Some(bytes) = arguments.option("snapshot", (1, 1 << 30))? {
-        (group.snapshot_bytes, group.trailing_slots) = (bytes, 0);
+        group.snapshot_bytes = bytes;
+        group.trailing_slots = 0;
     }
     let load = arguments.option("load", (0, 2))?.unwrap_or(0) as usize;
     ensure!(load == 0 || !matches!(layer, "paxos" | "txn2pc"), "this layer has no random clients");
     let mut workload = WorkloadParams { max_think_time: THINK_TIME, ..WorkloadParams::SCRIPTED };
-    (workload.mix.keys, workload.mix.has_cas) = (2, false);
+    workload.mix.keys = 2;
+    workload.mix.has_cas = false;
     let setup = Setup { plan, group, workload, clients: CLIENTS + load };
     Ok(match layer {
         "pbservice" => {
@@ -185,7 +188,7 @@ impl Replicas {
         has_clients: bool,
         presenter: Groups,
     ) -> Session<Self> {
-        let nodes = Vec::from_iter((1..=group.replicas + group.spares).map(NodeId));
+        let nodes: Vec<_> = (1..=group.replicas + group.spares).map(NodeId).collect();
         let spare = nodes.last().copied().filter(|_| group.spares > 0);
         let mut cluster =
             KvCluster::new(kv::Params { group, workload, ..kv::Params::new(0) }, plan);

@@ -73,7 +73,7 @@ async fn run(flags: Flags) -> Result<()> {
         });
     }
     let (guided, _) = Script::read_course(&catalog.root)?;
-    let mut layers = Vec::from_iter(guided.into_iter().filter_map(|script| script.chapter));
+    let mut layers: Vec<_> = guided.into_iter().filter_map(|script| script.chapter).collect();
     layers.dedup();
     ensure!(layers.contains(&flags.layer), "there is no such layer; use {}", layers.join(", "));
     let mut fragment = format!("#layer={}", flags.layer);
@@ -123,9 +123,10 @@ fn read_json(path: &Path) -> Result<Value> {
 
 fn percent_encode(text: &str) -> String {
     text.bytes().fold(String::new(), |mut encoded, byte| {
-        let _ = match byte.is_ascii_alphanumeric() {
-            true => write!(encoded, "{}", char::from(byte)),
-            false => write!(encoded, "%{byte:02X}"),
+        let _ = if byte.is_ascii_alphanumeric() {
+            write!(encoded, "{}", char::from(byte))
+        } else {
+            write!(encoded, "%{byte:02X}")
         };
         encoded
     })

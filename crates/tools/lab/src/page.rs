@@ -39,7 +39,8 @@ pub fn export(title: &str, mut run: Value, assets: Assets) -> String {
         last["violation"] = json!(Violation::new(failure.to_owned()));
     }
     // Most nodes and messages are the same in many frames, which therefore refer to them by number.
-    let (mut parts, mut numbers) = (Vec::new(), BTreeMap::new());
+    let mut parts = Vec::new();
+    let mut numbers = BTreeMap::new();
     let mut share = |part: &mut Value| {
         *part = json!(*numbers.entry(part.to_string()).or_insert_with_key(|text| {
             parts.push(text.clone());
@@ -60,9 +61,11 @@ pub fn export(title: &str, mut run: Value, assets: Assets) -> String {
             .into_iter()
             .for_each(|it: &mut Map<_, _>| it.retain(|_, v| !v.is_null()));
     }
-    let frames = Vec::from_iter(frames.iter().map(Value::to_string)).join(",\n");
+    let frames = frames.iter().map(Value::to_string).collect::<Vec<_>>().join(",\n");
     let is_alone = assets == Assets::Inline;
-    let (mutant, links, parts) = (&run["mutant"], &run["links"], parts.join(",\n"));
+    let mutant = &run["mutant"];
+    let links = &run["links"];
+    let parts = parts.join(",\n");
     let head = json!({ "title": title, "mutant": mutant, "links": links, "is_alone": is_alone });
     let data = format!("{{\"run\": {head},\n\"parts\": [\n{parts}],\n\"frames\": [\n{frames}]}}");
     document(&data, assets)

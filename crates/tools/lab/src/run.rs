@@ -77,9 +77,10 @@ impl Run {
             frame.lines = self.lines.len() + usize::from(frame.steps == 0);
             frame.steps += earlier.unwrap_or(0);
         }
-        self.lines.push(match is_next {
-            true => format!("step {}", earlier.unwrap_or(0) + steps),
-            false => command.to_string(),
+        self.lines.push(if is_next {
+            format!("step {}", earlier.unwrap_or(0) + steps)
+        } else {
+            command.to_string()
         });
         Ok(frames)
     }

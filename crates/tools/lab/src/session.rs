@@ -164,7 +164,9 @@ impl<L: Layer> Simulation for Session<L> {
             }
             _ => match self.faults(name, arguments)? {
                 Some((faults, sentence)) => {
-                    faults.into_iter().for_each(|fault| L::inject(&mut self.cluster, fault));
+                    for fault in faults {
+                        L::inject(&mut self.cluster, fault);
+                    }
                     self.show_text(sentence);
                 }
                 None => self.act(name, arguments)?,
@@ -191,14 +193,19 @@ impl<L: Layer> Session<L> {
     /// Lets events happen in the order of their times.
     fn advance(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<()> {
         let now = self.cluster.world.now();
-        let (mut count, mut end, mut text) = (MAX_STEPS, Time(u64::MAX), None);
+        let mut count = MAX_STEPS;
+        let mut end = Time(u64::MAX);
+        let mut text = None;
         match name {
             "step" => count = arguments.number("a number of steps")?,
             "run" => end = now.plus(arguments.duration()?),
-            "next" => (end, text) = (now.plus(NEXT_TIMEOUT), Some("")),
+            "next" => {
+                end = now.plus(NEXT_TIMEOUT);
+                text = Some("");
+            }
             _ => {
                 (end, text) =
-                    (now.plus(UNTIL_TIMEOUT), Some(arguments.text("a part of a sentence")?))
+                    (now.plus(UNTIL_TIMEOUT), Some(arguments.text("a part of a sentence")?));
             }
         }
         ensure!((1..=MAX_STEPS).contains(&count), "take 1 to {MAX_STEPS} steps");
@@ -240,7 +247,7 @@ impl<L: Layer> Session<L> {
         let is_meant =
             |event: &&PendingEvent| event.name == text || !is_exact && event.name.contains(text);
         let Some(event) = events.iter().filter(is_meant).nth(nth - 1) else {
-            let names = Vec::from_iter(events.iter().map(|event| &*event.name));
+            let names: Vec<_> = events.iter().map(|event| &*event.name).collect();
             bail!("no such event is pending; these are: {}", names.join(", "));
         };
         if name == "drop" {
@@ -316,7 +323,7 @@ impl<L: Layer> Session<L> {
         arguments: &mut Arguments<'_>,
     ) -> Result<Option<(Vec<Fault>, String)>> {
         let machines = self.cluster.world.observe().nodes;
-        let nodes = Vec::from_iter(machines.iter().map(|node| node.id));
+        let nodes: Vec<_> = machines.iter().map(|node| node.id).collect();
         let cut = |a, b| [Fault::Cut(a, b), Fault::Cut(b, a)];
         let fault = match name {
             "crash" | "restart" => {
@@ -334,12 +341,14 @@ impl<L: Layer> Session<L> {
             "reconnect" => Fault::Reconnect(arguments.node(&nodes)?),
             "heal" => Fault::Heal,
             "delay" => {
-                let (from, to) = (arguments.node(&nodes)?, arguments.node(&nodes)?);
+                let from = arguments.node(&nodes)?;
+                let to = arguments.node(&nodes)?;
                 let delay = arguments.duration()?;
                 Fault::Delay(from, to, (delay, delay))
             }
             "cut" => {
-                let (a, b) = (arguments.node(&nodes)?, arguments.node(&nodes)?);
+                let a = arguments.node(&nodes)?;
+                let b = arguments.node(&nodes)?;
                 ensure!(a != b, "name two different nodes");
                 return Ok(Some((
                     cut(a, b).into(),
@@ -353,7 +362,7 @@ impl<L: Layer> Session<L> {
                 }
                 let others = || nodes.iter().filter(|node| !side.contains(node));
                 let cuts = side.iter().flat_map(|a| others().flat_map(|b| cut(*a, *b))).collect();
-                let names = Vec::from_iter(side.iter().map(NodeId::to_string)).join(" and ");
+                let names = side.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" and ");
                 return Ok(Some((
                     cuts,
                     format!("The network cuts {names} off from the other nodes."),

@@ -42,7 +42,8 @@ pub fn work() -> Result<()> {
     panic::set_hook(Box::new(|_| {}));
     let mut latest = Run::default();
     for line in std::io::stdin().lines() {
-        let (job, mut run) = (serde_json::from_str(&line?)?, std::mem::take(&mut latest));
+        let job = serde_json::from_str(&line?)?;
+        let mut run = std::mem::take(&mut latest);
         let result = panic::catch_unwind(panic::AssertUnwindSafe(|| answer(job, &mut run)));
         let result = result.unwrap_or_else(|panic| Err(anyhow!(simulator::panic_text(&*panic))));
         if result.is_ok() {

@@ -72,7 +72,8 @@ impl TestCluster {
     pub fn new(parts: Parts) -> Self {
         net::raise_open_file_limit();
         let (running, hosts, power_cuts) = Default::default();
-        let (faults, dir) = (FaultInjector::new(), TempDir::new().expect("a directory"));
+        let faults = FaultInjector::new();
+        let dir = TempDir::new().expect("a directory");
         Self { parts, faults, running, hosts, dir, power_cuts }
     }
 
@@ -85,7 +86,7 @@ impl TestCluster {
 
     /// Starts the replicas of `service`, numbered from `first`.
     async fn add_group(&mut self, service: Service, first: u16) {
-        let nodes = Vec::from_iter((first..first + self.parts.replicas).map(NodeId));
+        let nodes: Vec<_> = (first..first + self.parts.replicas).map(NodeId).collect();
         self.add_hosts(&service, free_addrs(&*self.parts.network, &nodes).await);
         for node in nodes {
             self.start(node).await;
@@ -146,8 +147,10 @@ impl TestCluster {
         storages: Vec<NodeStorage>,
     ) -> Result<Server, OpenError> {
         let Host { service, addrs, .. } = &self.hosts[&me];
-        let (service, addrs) = (service.clone(), addrs.clone());
-        let (network, directory) = (self.network(label), self.addrs());
+        let service = service.clone();
+        let addrs = addrs.clone();
+        let network = self.network(label);
+        let directory = self.addrs();
         self.parts.open(Launch { service, storages, network, me, addrs, directory }).await
     }
 
@@ -213,7 +216,7 @@ impl TestCluster {
             *self.disk(*node) = self.disk(*node).crash_image(seed);
             self.running.remove(node).expect("the node is running").stop()
         };
-        let shutdowns = Vec::from_iter(nodes.iter().map(stop));
+        let shutdowns: Vec<_> = nodes.iter().map(stop).collect();
         for result in futures_util::future::join_all(shutdowns).await {
             result.expect("no server has failed");
         }

@@ -80,7 +80,8 @@ impl<M: GroupMachine> Harness<M> {
         let master = ShardMaster::new(scheme, shards);
         let mut harness = Self { master, groups: BTreeMap::new(), members: BTreeMap::new() };
         if !gids.is_empty() {
-            let owners = Vec::from_iter(gids.iter().copied().map(Gid).cycle().take(shards.into()));
+            let owners: Vec<_> =
+                gids.iter().copied().map(Gid).cycle().take(shards.into()).collect();
             let master = ShardMaster::with_owners(scheme, joining_groups(gids), &owners);
             harness.master = master.expect("valid groups");
             for gid in gids {

@@ -57,7 +57,8 @@ async fn check_sharded(parts: Parts) -> Vec<Check> {
     let cluster = TestCluster::sharded_on(parts, Layer::Datastore, &[&[1, 2], &[3]]).await;
     cluster.join(1).await;
     cluster.join(2).await;
-    let (store, recorder) = (cluster.txn_connections(SEED), Recorder::new());
+    let store = cluster.txn_connections(SEED);
+    let recorder = Recorder::new();
     let connections = Connections::Shard(store.clone());
     let bank = Bank::start(&recorder, &store, SEED, ACCOUNTS, CLIENTS).await;
     let mut bank = bank.expect("progress: the accounts are opened");

@@ -98,9 +98,10 @@ fn record_resolved(operation: &mut Operation, is_committed: bool) {
     if let history_checker::Invocation::Txn { steps } = &mut operation.action {
         steps.retain(|step| step.kind != StepKind::Read);
     }
-    operation.outcome = match is_committed {
-        true => history_checker::Completion::Ok(history_checker::ReturnValue::Done),
-        false => history_checker::Completion::Fail,
+    operation.outcome = if is_committed {
+        history_checker::Completion::Ok(history_checker::ReturnValue::Done)
+    } else {
+        history_checker::Completion::Fail
     };
     operation.return_time = Some(u64::MAX);
 }
@@ -307,7 +308,7 @@ impl TxnWorker {
         match result {
             Ok(is_paid) => self.shared.transfers.update(|count| count + u64::from(is_paid)),
             Err(txn2pc::Error::OutcomeUnknown(handle)) => {
-                self.shared.in_doubt.borrow_mut().push((handle, None))
+                self.shared.in_doubt.borrow_mut().push((handle, None));
             }
             // Not applied: the balance was too low, or the store was unreachable.
             Err(_) => {}
@@ -320,12 +321,11 @@ impl TxnWorker {
         let oldest_list = self.shared.history.borrow().len() as u64 / TXNS_PER_NEW_LIST;
         let steps = (0..1 + self.rng.below(MAX_LIST_TXN_STEPS)).map(|index| {
             let key = format!("ledger/{}", oldest_list + self.rng.below(LISTS)).into_bytes();
-            match self.rng.chance(LIST_READS_PER_MILLE) {
-                true => TxnStep { kind: StepKind::Read, key, value: json!([]) },
-                false => {
-                    let item = format!("{}.{}.{index}", self.number, self.list_txns);
-                    TxnStep { kind: StepKind::Append, key, value: json!(item) }
-                }
+            if self.rng.chance(LIST_READS_PER_MILLE) {
+                TxnStep { kind: StepKind::Read, key, value: json!([]) }
+            } else {
+                let item = format!("{}.{}.{index}", self.number, self.list_txns);
+                TxnStep { kind: StepKind::Append, key, value: json!(item) }
             }
         });
         let mut steps: Vec<TxnStep> = steps.collect();

@@ -147,7 +147,7 @@ pub async fn observe(
     has_happened: impl Fn(&Overview) -> bool,
 ) -> Result<Overview, Error> {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
-    let addrs = Vec::from_iter(nodes.running().into_iter().map(|node| nodes.addr(node).clone()));
+    let addrs: Vec<_> = nodes.running().into_iter().map(|node| nodes.addr(node).clone()).collect();
     let connect = async { Admin::connect(&network, &addrs, TIMEOUT).await.map_err(check_failed) };
     let mut admin = unless_node_exits(nodes, connect).await?;
     let mut last_findings = Vec::new();
@@ -261,7 +261,7 @@ pub fn describe_shard_counts(map: &ShardMap) -> String {
 
 /// Returns `node 2` or `nodes 2, 3`.
 pub(crate) fn node_names(nodes: impl IntoIterator<Item = NodeId>) -> String {
-    let ids = Vec::from_iter(nodes.into_iter().map(|node| node.0.to_string()));
+    let ids: Vec<_> = nodes.into_iter().map(|node| node.0.to_string()).collect();
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(", "))
 }
 

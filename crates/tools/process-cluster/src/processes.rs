@@ -108,7 +108,7 @@ impl Processes {
             leader_lease: false,
             shard_layer: "datastore",
             down_after: None,
-            variables: Vec::from_iter(std::env::var(LOG_VAR).map(|filter| (LOG_VAR, filter))),
+            variables: std::env::var(LOG_VAR).map(|filter| (LOG_VAR, filter)).into_iter().collect(),
             join: None,
             registry: Registry::default(),
             proxy: None,
@@ -170,12 +170,15 @@ impl Processes {
     /// Gives each node the id that `registry` lists for its address, and notes the replica sets.
     pub fn follow(&mut self, registry: Registry) {
         // Of two nodes at one address, the one with the higher id is there now.
-        let ids = BTreeMap::from_iter(registry.nodes.iter().map(|(id, it)| (&*it.address, *id)));
+        let ids: BTreeMap<_, _> =
+            registry.nodes.iter().map(|(id, it)| (&*it.address, *id)).collect();
         for (old, addr) in self.all_advertised().0.clone() {
             let Some(&new) = ids.get(addr.as_str()) else { continue };
             rename(&mut self.peers.0, old, new);
             rename(&mut self.running, old, new);
-            self.proxy.iter_mut().for_each(|proxy| rename(&mut proxy.addresses.0, old, new));
+            for proxy in &mut self.proxy {
+                rename(&mut proxy.addresses.0, old, new);
+            }
         }
         self.registry = registry;
     }
@@ -213,7 +216,7 @@ impl Processes {
 
     /// Returns the addresses of the first `count` nodes, without their ids.
     fn first_addrs(&self, count: usize) -> String {
-        Vec::from_iter(self.all_advertised().0.values().take(count).map(Addr::as_str)).join(",")
+        self.all_advertised().0.values().take(count).map(Addr::as_str).collect::<Vec<_>>().join(",")
     }
 
     /// Returns the replicas of a group. [`Gid::NONE`] stands for the [endpoints](Self::endpoints).
@@ -330,7 +333,9 @@ impl Processes {
         self.kill(node)?;
         std::fs::remove_dir_all(self.data_dir(node))?;
         self.peers.0.remove(&node);
-        self.proxy.iter_mut().for_each(|proxy| _ = proxy.addresses.0.remove(&node));
+        for proxy in &mut self.proxy {
+            proxy.addresses.0.remove(&node);
+        }
         Ok(())
     }
 

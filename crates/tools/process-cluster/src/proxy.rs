@@ -58,9 +58,11 @@ impl Throttle {
     /// Queues `bytes` behind the earlier ones of `sender`, and returns when they will be sent.
     fn reserve(&self, sender: NodeId, bytes: usize) -> Instant {
         let time = Duration::from_secs_f64(bytes as f64 / self.bandwidth.get() as f64);
-        let (mut senders, now) = (self.senders(), Instant::now());
+        let mut senders = self.senders();
+        let now = Instant::now();
         let (busy_until, total) = senders.entry(sender).or_insert((now, Duration::ZERO));
-        (*busy_until, *total) = (now.max(*busy_until) + time, *total + time);
+        *busy_until = now.max(*busy_until) + time;
+        *total = *total + time;
         *busy_until
     }
 }
@@ -90,7 +92,8 @@ impl Proxy {
             let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
             listener.set_nonblocking(true)?;
             let target = std::mem::replace(addr, listener.local_addr()?.to_string().into());
-            let (throttle, partition) = (throttle.clone(), changes.clone());
+            let throttle = throttle.clone();
+            let partition = changes.clone();
             let link = Link { caller: None, node: *node, target, delay, throttle, partition };
             tasks.push(link.accept(listener));
         }
@@ -108,7 +111,8 @@ impl Proxy {
     /// Returns how long each node has been sending, without what is still queued.
     pub(crate) fn sending_times(&self) -> BTreeMap<NodeId, Duration> {
         let Some(throttle) = &self.throttle else { return BTreeMap::new() };
-        let (senders, now) = (throttle.senders(), Instant::now());
+        let senders = throttle.senders();
+        let now = Instant::now();
         senders.iter().map(|(node, (until, total))| (*node, *total - (*until - now))).collect()
     }
 }
@@ -142,7 +146,8 @@ impl Link {
         let hello = handshake::read_hello(&mut caller).await?;
         let mut node = TcpNetwork.connect(&self.target).await?;
         let info = handshake::client_handshake(&mut node, &hello).await?;
-        (self.caller, self.node) = (hello.node, info.node);
+        self.caller = hello.node;
+        self.node = info.node;
         self.wait_while_partitioned().await;
         handshake::write_reply(&mut caller, Ok(info)).await?;
         let (mut from_caller, mut to_caller) = caller.split();

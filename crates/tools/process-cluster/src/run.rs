@@ -250,7 +250,8 @@ impl Testbed {
         let after = cluster::observe(&mut self.nodes, "a replacement", is_replaced).await?.registry;
         self.reconnect();
         let new = node_names(after.nodes_of(gid).filter(|node| before.set_of(*node).is_none()));
-        let (old, elapsed_ms) = (old.0, started.elapsed().as_millis());
+        let old = old.0;
+        let elapsed_ms = started.elapsed().as_millis();
         self.recorder.end_mark(&format!("killed node {old},"));
         let text = format!("{new} replaced node {old}, {cause}, in {elapsed_ms} ms");
         self.recorder.mark(MarkKind::Restart, text);
@@ -321,9 +322,10 @@ impl Testbed {
     fn check_available(&self) -> Check {
         let now = self.recorder.now();
         let outage = longest_outage(&self.recorder.operations(), now, &self.expected_outages);
-        let result = match outage <= self.options.max_outage {
-            true => Ok(()),
-            false => Err(check_failed(format!("a key was unavailable for {outage:.1?}"))),
+        let result = if outage <= self.options.max_outage {
+            Ok(())
+        } else {
+            Err(check_failed(format!("a key was unavailable for {outage:.1?}")))
         };
         ("available", "no tolerable fault caused a long outage", result)
     }

@@ -42,7 +42,7 @@ impl TxnKeys {
             keys.push((number, total_weight(keys) + ((number + 1) as f64).powf(-mix.zipf)));
         }
         let needed = if mix.cross > Some(0) { mix.span } else { 1 };
-        let groups = Vec::from_iter(groups.into_values());
+        let groups: Vec<_> = groups.into_values().collect();
         (groups.len() >= needed).then_some(Self { mix, prefix, groups })
     }
 
@@ -73,7 +73,7 @@ impl TxnKeys {
             let index = index.unwrap_or(0);
             if cross.is_some() { candidates.swap_remove(index) } else { candidates[index] }
         };
-        let groups = Vec::from_iter((0..group_count).map(draw_group));
+        let groups: Vec<_> = (0..group_count).map(draw_group).collect();
         let draw_key = |keys: &&Vec<(u64, f64)>| {
             let point = fraction(rng) * total_weight(keys);
             let (number, _) = keys[keys.partition_point(|(_, sum)| *sum < point)];

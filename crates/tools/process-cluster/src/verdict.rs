@@ -128,7 +128,9 @@ fn outages(operations: &[Operation], end: u64) -> Vec<Range<u64>> {
     for operation in operations.iter().filter(|op| matches!(op.outcome, Completion::Ok(_))) {
         acks.entry(operation.key()).or_default().extend(operation.return_time);
     }
-    acks.values_mut().for_each(|times| times.sort_unstable());
+    for times in acks.values_mut() {
+        times.sort_unstable();
+    }
     let requests = operations.iter().filter(|op| op.key().is_some() && op.call_time < end);
     let outages = requests.map(|request| {
         let from = request.call_time;

@@ -126,7 +126,7 @@ impl Worker {
         let last_seen = &mut self.last_seen[key_index as usize];
         match (action, outcome) {
             (Invocation::Get { .. }, Completion::Ok(ReturnValue::Value(value))) => {
-                *last_seen = value
+                *last_seen = value;
             }
             (Invocation::Put { value, .. }, Completion::Ok(_)) => *last_seen = Some(value),
             (Invocation::Delete { .. }, Completion::Ok(_)) => *last_seen = None,

@@ -93,7 +93,9 @@ pub(crate) fn main() {
         let system = CounterSystem { requests: 0, replies: 0, skips_save };
         let mut world = World::new(system, &nodes, plan);
         let result = world.run(Duration::from_secs(5));
-        let (run, crashes, replies) = (world.hash(), world.crashes, world.system.replies);
+        let run = world.hash();
+        let crashes = world.crashes;
+        let replies = world.system.replies;
         println!("seed {seed}, run {run:x}: {crashes} crashes, {replies} replies: {result:?}");
         assert_eq!(result.is_err(), skips_save);
     }

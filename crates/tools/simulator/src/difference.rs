@@ -39,11 +39,13 @@ pub fn text_difference(found: &str, expected: &str) -> String {
     if found == expected {
         return "the difference is in a part that `Debug` does not print".into();
     }
-    let [found, expected] = [found, expected].map(|text| Vec::from_iter(text.chars()));
+    let [found, expected] = [found, expected].map(|text| text.chars().collect::<Vec<_>>());
     let at = found.iter().zip(&expected).take_while(|(a, b)| a == b).count();
     // The open brackets, each with the start of the item that contains the bracket.
-    let (mut open, mut item) = (Vec::new(), 0);
-    let (mut chars, mut is_quoted) = (found[..at].iter().enumerate(), false);
+    let mut open = Vec::new();
+    let mut item = 0;
+    let mut chars = found[..at].iter().enumerate();
+    let mut is_quoted = false;
     while let Some((index, char)) = chars.next() {
         match char {
             '\\' => _ = chars.next(),
@@ -54,14 +56,14 @@ pub fn text_difference(found: &str, expected: &str) -> String {
             '}' | ']' | ')' => item = open.pop().map_or(item, |(outer, _)| outer),
             // A tuple stays in one piece, because its first part is often a key.
             ',' if open.last().is_none_or(|(_, bracket)| found[*bracket] != '(') => {
-                item = index + 1
+                item = index + 1;
             }
             _ => {}
         }
     }
     open.retain(|(_, bracket)| found[*bracket] != '(');
-    let mut path =
-        Vec::from_iter(open.iter().map(|(start, end)| clip(&found[*start..*end], BEFORE)));
+    let mut path: Vec<_> =
+        open.iter().map(|(start, end)| clip(&found[*start..*end], BEFORE)).collect();
     path.retain(|field| !field.is_empty());
     let start = item.max(at.saturating_sub(BEFORE));
     path.extend((start > item).then(|| clip(&found[item..at], BEFORE / 2)));

@@ -70,10 +70,10 @@ impl<C: Core> Driver<C> {
     pub fn next_action(&mut self) -> Option<Action<C>> {
         self.durable_core.next_action().inspect(|action| match action {
             Action::Send { to, request, .. } => {
-                self.trace(format_args!("  it sends {to} {request:?}"))
+                self.trace(format_args!("  it sends {to} {request:?}"));
             }
             Action::Reply { request_id, reply } => {
-                self.trace(format_args!("  it answers #{request_id}: {reply:?}"))
+                self.trace(format_args!("  it answers #{request_id}: {reply:?}"));
             }
             Action::Output(output) => self.trace(format_args!("  it outputs {output:?}")),
             Action::TruncateLog(lsn) => self.trace(format_args!("  it truncates below {lsn:?}")),

@@ -232,7 +232,8 @@ impl FaultPlan {
     fn add_rare_fault(&mut self, seed: u64, nodes: &[NodeId], duration: Duration) {
         let mut rng = Rng::new(seed).fork(RARE_FAULT_STREAM);
         let mut random_node = || nodes[rng.below(nodes.len() as u64) as usize];
-        let (node, peer) = (random_node(), random_node());
+        let node = random_node();
+        let peer = random_node();
         let start = Time::ZERO.plus(rng.between(Duration::from_millis(50), duration / 2));
         let end = start.plus(rng.between(Duration::from_millis(100), duration / 2));
         let (fault, recovery) = match rng.below(16) {

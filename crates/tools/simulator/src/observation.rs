@@ -46,7 +46,10 @@ pub trait Presenter<S: SystemUnderTest> {
 
     /// Says what an event has changed at a node, most important first.
     fn effects(&self, system: &S, step: &Step<'_, S::Core>) -> Vec<Effect> {
-        Vec::from_iter(step.saved.iter().map(|it| Effect::new(format!("saves {it:.80?}"), None)))
+        step.saved
+            .iter()
+            .map(|it| Effect::new(format!("saves {it:.80?}"), None))
+            .collect::<Vec<_>>()
     }
 }
 
@@ -77,7 +80,8 @@ impl<C: Core> Message<C> {
 
 impl<C: Core> Clone for Message<C> {
     fn clone(&self) -> Self {
-        let (from, to) = (self.from.clone(), self.to.clone());
+        let from = self.from.clone();
+        let to = self.to.clone();
         Self { from, to, request: self.request.clone(), reply: self.reply.clone(), ..*self }
     }
 }

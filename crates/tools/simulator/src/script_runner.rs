@@ -347,7 +347,8 @@ impl<C: Core> ScriptRunner<C> {
         assert!(self.last_request_id < MAX_REQUESTS, "the nodes never stop sending");
         let envelope = self.in_flight.remove(index);
         let now = self.now;
-        let (from, to) = (envelope.from, envelope.to);
+        let from = envelope.from;
+        let to = envelope.to;
         let description = format_message(&envelope.message);
         if !(self.is_hidden)(&description) {
             self.print_line(format!("{from} -> {to}  {description}"));
@@ -356,7 +357,7 @@ impl<C: Core> ScriptRunner<C> {
         let Some(durable_core) = state.durable_core.as_mut() else { return };
         match envelope.message {
             Message::Request(request) => {
-                durable_core.on_request(now, envelope.request_id, Some(from), request)
+                durable_core.on_request(now, envelope.request_id, Some(from), request);
             }
             Message::Reply(reply) if state.incarnation == envelope.incarnation => {
                 durable_core.on_reply(now, from, envelope.call, reply);

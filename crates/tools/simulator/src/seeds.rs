@@ -14,7 +14,8 @@ use crate::{
 /// If `run` panics. The message contains the command that replays the seed. A soak round runs all
 /// its seeds and lists every failure.
 pub fn seeds<T>(count: u64, mut run: impl FnMut(u64) -> T) -> Vec<T> {
-    let (mut results, mut failures) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut failures = Vec::new();
     for seed in seed_range(count) {
         match try_seed(seed, &mut run) {
             Ok(result) => results.push(result),

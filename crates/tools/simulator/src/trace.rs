@@ -29,7 +29,9 @@ macro_rules! event {
 
 #[doc(hidden)]
 pub fn print_event(event: fmt::Arguments<'_>) {
-    event.to_string().lines().for_each(|line| eprintln!("| {line}"));
+    for line in event.to_string().lines() {
+        eprintln!("| {line}");
+    }
 }
 
 /// Returns whether events are printed.

@@ -479,7 +479,8 @@ impl<S: SystemUnderTest> World<S> {
 
     fn enqueue(&mut self, at: Time, event: Event<S::Core>, is_released: bool) {
         self.seq += 1;
-        let (seq, is_slowed) = (self.seq, false);
+        let seq = self.seq;
+        let is_slowed = false;
         self.note_scheduled(seq, &event);
         self.queue.push(Reverse(ScheduledEvent { at, seq, is_slowed, is_released, event }));
     }
@@ -502,7 +503,7 @@ impl<S: SystemUnderTest> World<S> {
 
     fn release(&mut self, link: (NodeId, NodeId), rate: u64) {
         let Some((_, messages)) = self.held.get_mut(&link) else { return };
-        for event in Vec::from_iter(messages.extract_if(.., |_| self.rng.chance(rate))) {
+        for event in messages.extract_if(.., |_| self.rng.chance(rate)).collect::<Vec<_>>() {
             let at = self.now.plus(self.rng.between(Duration::ZERO, self.plan.profile.delay.0));
             self.enqueue(at, event, true);
         }
@@ -703,7 +704,8 @@ impl<S: SystemUnderTest> World<S> {
             return;
         }
         if force || state.wake_at.is_none_or(|scheduled| at < scheduled) {
-            let (at, incarnation) = (at.max(self.now), state.incarnation);
+            let at = at.max(self.now);
+            let incarnation = state.incarnation;
             state.wake_at = Some(at);
             self.schedule_at(at, Event::Wake { node, incarnation });
         }

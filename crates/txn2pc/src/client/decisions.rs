@@ -30,7 +30,8 @@ impl Client {
         let (Some(map), Some(first)) = (self.store.map(), decisions.first()) else {
             return Ok(None);
         };
-        let (gid, (sender, statuses)) = (map.owner(first.shard), oneshot::channel());
+        let gid = map.owner(first.shard);
+        let (sender, statuses) = oneshot::channel();
         {
             let mut batches = lock(&self.shared.batches);
             let batch = batches.entry(gid).or_default();
@@ -59,7 +60,7 @@ impl Client {
             _ => Vec::new().into_iter(),
         });
         for (count, caller) in callers {
-            let own = statuses.as_mut().map(|statuses| Vec::from_iter(statuses.take(count)));
+            let own = statuses.as_mut().map(|statuses| statuses.take(count).collect::<Vec<_>>());
             // If a shard has moved, the caller's clerk must learn that from a reply of its own.
             let is_served =
                 |own: &Vec<_>| own.len() == count && !own.contains(&TxnStatus::WrongGroup);

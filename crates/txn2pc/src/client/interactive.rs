@@ -96,8 +96,10 @@ impl Client {
     }
 
     fn begin_with(&self, start: TxnStart, deadline: Option<Time>, is_pessimistic: bool) -> OpenTxn {
-        let (client, state) = (self.clone(), Mutex::default());
-        let (start, clock_check) = (Mutex::new(start), tokio::sync::Mutex::default());
+        let client = self.clone();
+        let state = Mutex::default();
+        let start = Mutex::new(start);
+        let clock_check = tokio::sync::Mutex::default();
         OpenTxn(Txn {
             inner: Arc::new(Inner { client, start, clock_check, deadline, is_pessimistic, state }),
         })
@@ -116,8 +118,10 @@ impl Client {
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let (mut start, deadline) = (self.txn_start(), self.deadline());
-        let (mut attempts, mut backoff) = (0, MIN_BACKOFF);
+        let mut start = self.txn_start();
+        let deadline = self.deadline();
+        let mut attempts = 0;
+        let mut backoff = MIN_BACKOFF;
         let mut kept_locks = TxnState::default();
         loop {
             let txn = self.begin_with(start, Some(deadline), attempts >= OPTIMISTIC_ATTEMPTS);
@@ -201,7 +205,7 @@ impl Txn {
     ) -> Result<Vec<ReadResult>, Error> {
         let reads = self.read_cached(&keys, for_update || self.inner.is_pessimistic).await?;
         let unversioned = keys.iter().zip(reads).filter(|(_, read)| read.lacks_version());
-        let unversioned = Vec::from_iter(unversioned.map(|(key, _)| key.clone()));
+        let unversioned: Vec<_> = unversioned.map(|(key, _)| key.clone()).collect();
         self.fetch(&unversioned, ReadKind::Repeated).await?;
         self.state().cached(&keys)
     }
@@ -209,9 +213,10 @@ impl Txn {
     async fn read(&self, key: Bytes, for_update: bool) -> Result<Option<Bytes>, Error> {
         let own_ops = self.state().ops_on(&key);
         let is_overwritten = matches!(own_ops.first(), Some((_, Op::Put(_) | Op::Delete)));
-        let read = match is_overwritten {
-            true => ReadResult::default(),
-            false => self.read_cached(std::slice::from_ref(&key), for_update).await?.remove(0),
+        let read = if is_overwritten {
+            ReadResult::default()
+        } else {
+            self.read_cached(std::slice::from_ref(&key), for_update).await?.remove(0)
         };
         if own_ops.is_empty() {
             return Ok(read.value);
@@ -250,7 +255,8 @@ impl Txn {
     }
 
     fn buffer(&self, key: impl Into<Bytes>, op: Op) {
-        let (key, state) = (key.into(), &mut *self.state());
+        let key = key.into();
+        let state = &mut *self.state();
         state.op_indexes.entry(key.clone()).or_default().push(state.ops.len());
         state.ops.push((key, op));
     }
@@ -325,7 +331,7 @@ impl OpenTxn {
                     state.ops.clear();
                     state.op_indexes.clear();
                 }
-                let keys = || Vec::from_iter(state.read_set.keys().cloned());
+                let keys = || state.read_set.keys().cloned().collect::<Vec<_>>();
                 (state.ops.is_empty().then(keys), state.bytes() > MAX_BYTES_PER_GROUP / 2)
             };
             // A read-only transaction normally only validates its reads. After repeated failures it

@@ -153,8 +153,8 @@ impl SnapshotRead {
             .take(request_id)
             .filter(|(sent_in, _)| *sent_in == self.round && !self.is_finished());
         let Some((round, indexes)) = current else { return Vec::new() };
-        let (is_validating, is_single_group) =
-            (self.is_validating(), indexes.len() == self.keys.len());
+        let is_validating = self.is_validating();
+        let is_single_group = indexes.len() == self.keys.len();
         match result {
             RequestResult::Reply(ShardReply::QueryResult(QueryResult::Unchanged))
                 if is_validating => {}

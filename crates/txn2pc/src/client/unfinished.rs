@@ -83,7 +83,7 @@ impl Client {
             let query = Query::TxnStatus(TxnId::NONE, shard);
             self.request_alone(ShardRequest::Query(vec![shard], query))
         };
-        let replies = try_join_all(Vec::from_iter(shards.iter().map(ask)));
+        let replies = try_join_all(shards.iter().map(ask).collect::<Vec<_>>());
         if let Some(Ok(_)) = self.environment().timeout_at(deadline, replies).await {
             return Ok(());
         }
@@ -103,7 +103,8 @@ impl Client {
         coordinator: Coordinator,
         deadline: Time,
     ) -> oneshot::Receiver<Option<Result<Outcome, ClientExpired>>> {
-        let (txn, (caller, outcome)) = (id.id(), oneshot::channel());
+        let txn = id.id();
+        let (caller, outcome) = oneshot::channel();
         let attempt = Attempt::new(id.into_open(), coordinator, deadline, self.shared.limits);
         self.shared.unfinished.coordinators.send_modify(|count| *count += 1);
         self.environment()
@@ -149,7 +150,8 @@ impl Client {
     /// The groups' recovery managers release the transaction's locks. This only serves to close its id.
     fn finish_later(&self, mut attempt: Box<Attempt>, is_unknown: bool) -> BoxFuture<'static, ()> {
         self.environment().trace("coordinator gave up");
-        let (mut store, shared) = (self.store.clone(), Arc::downgrade(&self.shared));
+        let mut store = self.store.clone();
+        let shared = Arc::downgrade(&self.shared);
         store.timeout = self.shared.limits.recovery_timeout;
         let turn = Arc::clone(&self.shared.unfinished.turn);
         Box::pin(async move {

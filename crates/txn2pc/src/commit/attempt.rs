@@ -74,8 +74,10 @@ impl Attempt {
         if self.is_decided_everywhere() {
             return Ok(self.open);
         }
-        let (id, participants) = (self.open.id(), self.participants.clone());
-        let (should_fence, log_first) = (true, false);
+        let id = self.open.id();
+        let participants = self.participants.clone();
+        let should_fence = true;
+        let log_first = false;
         // The shard whose vote has decided may be the one that is down, so a known decision is kept.
         let resolver = match self.is_committed() {
             Some(commit) => Resolver::decided(id, participants, commit, log_first),

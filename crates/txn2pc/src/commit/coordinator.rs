@@ -345,7 +345,8 @@ impl Coordinator {
     ) -> Vec<Call> {
         let Some(resolver) = &mut self.resolver else { return Vec::new() };
         let requests = resolver.on_result(request_id, result, by_owner);
-        let (status, is_finished) = (resolver.status(), resolver.is_finished());
+        let status = resolver.status();
+        let is_finished = resolver.is_finished();
         if self.outcome.is_none() {
             self.outcome = match status {
                 Some(GlobalTxnStatus::Committed) if self.votes.len() == self.participants.len() => {
@@ -390,7 +391,9 @@ impl Coordinator {
         if by_owner(&self.participants).len() > 1 {
             return self.prepare(&self.participants.clone(), by_owner);
         }
-        let (id, first_incomplete, body) = (self.id, self.id.seq, self.body.clone());
+        let id = self.id;
+        let first_incomplete = self.id.seq;
+        let body = self.body.clone();
         let exec = Command::Exec {
             leader_time: body.time_placeholder(),
             id,

@@ -96,7 +96,7 @@ impl Participant {
     /// An abort is recorded even in a full session. It may have overtaken its prepare, whose locks would
     /// then stay for as long as another participant is down.
     pub(crate) fn decide(&mut self, decisions: Vec<Decision>) -> Response {
-        let shards = Vec::from_iter(decisions.iter().map(|decision| decision.shard));
+        let shards: Vec<_> = decisions.iter().map(|decision| decision.shard).collect();
         if let Some(hints) = self.group.wrong_group_for_all(&shards) {
             return Response::WrongGroup(hints);
         }
@@ -108,7 +108,9 @@ impl Participant {
             self.update_served(shard, |shard| {
                 let (status, writes) =
                     shard.attachment.decide(id, commit, &participants, is_expired);
-                writes.iter().for_each(|(key, write)| shard.write(key, write));
+                for (key, write) in &writes {
+                    shard.write(key, write);
+                }
                 status
             })
         };
@@ -221,7 +223,7 @@ impl Participant {
         for (key, write) in &plan.writes {
             intents[self.shard_index(shards, key)].writes.push((key.clone(), write.clone()));
         }
-        let written = BTreeSet::from_iter(plan.writes.iter().map(|(key, _)| key));
+        let written: BTreeSet<_> = plan.writes.iter().map(|(key, _)| key).collect();
         for key in body.keys().filter(|key| !written.contains(key)) {
             intents[self.shard_index(shards, key)].reads.push(key.clone());
         }

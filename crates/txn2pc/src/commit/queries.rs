@@ -32,7 +32,8 @@ impl Participant {
         if let Some(wrong_group) = self.group.wrong_group(&shards) {
             return QueryResult::WrongGroup(wrong_group);
         }
-        let (mut found, mut bytes_left) = (Vec::with_capacity(keys.len()), MAX_RESULT_BYTES);
+        let mut found = Vec::with_capacity(keys.len());
+        let mut bytes_left = MAX_RESULT_BYTES;
         for key in keys {
             let shard = self.shard(self.group.map().shard_of(key));
             shard.count_operation();
@@ -116,7 +117,8 @@ impl Participant {
                         if !participants.is_empty() =>
                     {
                         let id = TxnId { client, seq: *seq };
-                        let (commit, participants) = (outcome.is_committed(), participants.clone());
+                        let commit = outcome.is_committed();
+                        let participants = participants.clone();
                         Some(Decision { id, shard: shard_id, commit, participants })
                     }
                     _ => None,

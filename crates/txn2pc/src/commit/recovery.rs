@@ -163,7 +163,8 @@ impl Resolver {
     fn fence(&mut self, shards: &[ShardId]) -> Vec<Call> {
         let send = |shard: &ShardId| {
             self.statuses.remove(shard);
-            let (id, participants) = (self.id, self.participants.clone());
+            let id = self.id;
+            let participants = self.participants.clone();
             let command =
                 Command::Fence { id, first_incomplete: SeqNum(0), shard: *shard, participants };
             let request = ShardRequest::Command(vec![*shard], command);
@@ -258,7 +259,8 @@ impl Resolver {
         delay: Duration,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<Call> {
-        let (id, commit) = (self.id, self.status == Some(GlobalTxnStatus::Committed));
+        let id = self.id;
+        let commit = self.status == Some(GlobalTxnStatus::Committed);
         let can_wait = self.was_decided && !self.is_logging_decision;
         let send = |group_shards: Vec<ShardId>| {
             let decision =
@@ -506,7 +508,8 @@ impl RecoveryManager {
         // back, its own recovery manager determines the decision.
         let timed_out = matches!(result, RequestResult::Timeout | RequestResult::NoSpace(_));
         let requests = resolver.on_result(request_id, result, by_owner);
-        let (is_finished, has_status) = (resolver.is_finished(), resolver.status().is_some());
+        let is_finished = resolver.is_finished();
+        let has_status = resolver.status().is_some();
         if is_finished || (timed_out && has_status) {
             self.resolvers.remove(&id);
             self.event = Some(if timed_out {

@@ -87,7 +87,8 @@ impl LockQueue {
     /// In rare cases the table cannot take the request, which is then returned. It can go on without locks,
     /// because the state machine still detects a conflict.
     pub(super) fn enter(&mut self, cx: &mut Context<'_>, mut waiter: Waiter) -> Option<Waiter> {
-        let (id, owner) = (waiter.id, lock_owner(waiter.id));
+        let id = waiter.id;
+        let owner = lock_owner(waiter.id);
         merge_locks(&mut waiter.locks);
         if let Some(&(seq, ref earlier)) = self.waiters.get(&owner) {
             if mem::discriminant(&earlier.kind) == mem::discriminant(&waiter.kind) {
@@ -249,11 +250,14 @@ impl LockQueue {
         if self.table.state().memory_bytes() >= MAX_TABLE_BYTES {
             return Reply::Refused(Refusal::TableFull(TableLimit::Entries));
         }
-        let (owner, discipline, lease) = (lock_owner(id), Discipline::TwoPhase, Some(LOCK_LEASE));
+        let owner = lock_owner(id);
+        let discipline = Discipline::TwoPhase;
+        let lease = Some(LOCK_LEASE);
         let options = OwnerOptions { discipline, lease, lock_delay: Duration::ZERO };
         self.apply(cx, LockCommand::Register { owner, start_ts, options });
         let request_id = LockRequestId { owner, seq: self.last_seq };
-        let (specs, wait_policy) = (locks.to_vec(), WaitPolicy::Timeout(QUEUE_TIMEOUT));
+        let specs = locks.to_vec();
+        let wait_policy = WaitPolicy::Timeout(QUEUE_TIMEOUT);
         self.apply(cx, LockCommand::Acquire(Acquire { request_id, specs, wait_policy }))
     }
 
@@ -275,7 +279,8 @@ impl LockQueue {
 
 impl Default for LockQueue {
     fn default() -> Self {
-        let (table, latest_start) = (Table::without_tokens(Policy::WoundWait), StartTimestamp(0));
+        let table = Table::without_tokens(Policy::WoundWait);
+        let latest_start = StartTimestamp(0);
         let (events, waiters) = Default::default();
         Self { table, events, waiters, bytes: 0, last_seq: SeqNum(0), latest_start }
     }
@@ -296,7 +301,8 @@ impl Waiter {
 
     /// A plain write carries no start timestamp. The caller sets one if the write must queue.
     pub(super) fn plain_write(request: Pending, write: WriteRequest) -> Self {
-        let (id, locks) = (write.id, Vec::from_iter(write.op.key().map(|key| lock(key, true))));
+        let id = write.id;
+        let locks = write.op.key().map(|key| lock(key, true)).into_iter().collect::<Vec<_>>();
         Self { request, kind: Kind::PlainWrite(write), id, start: StartTimestamp(0).into(), locks }
     }
 

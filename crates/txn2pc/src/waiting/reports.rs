@@ -12,7 +12,7 @@ impl TxnScheduler {
     pub(super) fn complete_report(&self, cx: &Context<'_>, result: &mut QueryResult) {
         match result {
             QueryResult::PreparedTxns(txns) => {
-                let mut waiters = Vec::from_iter(self.queue.waiters().take(MAX_LISTED_WAITERS));
+                let mut waiters: Vec<_> = self.queue.waiters().take(MAX_LISTED_WAITERS).collect();
                 let reads = self.reads.blockers().map(|id| (TxnId::NONE, vec![lock_owner(id)]));
                 waiters.extend(reads.take(MAX_LISTED_WAITERS));
                 for txn in txns {

@@ -86,9 +86,10 @@ impl StuckDetector {
         let blocks_older = waiter.is_some_and(|waiter| waiter < priority);
         // A transaction for which clients wait gets less time, and is checked more often.
         let is_blocking = waiter.is_some() || blocks_read;
-        let (timeout, max_interval) = match is_blocking {
-            true => (ABANDON_TIMEOUT.max(txn.abandon_timeout / 2), MAX_CHECK_INTERVAL),
-            false => (txn.abandon_timeout, MAX_IDLE_CHECK_INTERVAL),
+        let (timeout, max_interval) = if is_blocking {
+            (ABANDON_TIMEOUT.max(txn.abandon_timeout / 2), MAX_CHECK_INTERVAL)
+        } else {
+            (txn.abandon_timeout, MAX_IDLE_CHECK_INTERVAL)
         };
         let seems_abandoned = cx.now.local.since(txn.since) >= timeout;
         if is_blocking || seems_abandoned {
@@ -114,7 +115,9 @@ impl StuckDetector {
         // every attempt. A retry keeps its start timestamp, so this timeout grows with each attempt.
         let abandon_timeout =
             (2 * timestamps::age(now, start)).clamp(ABANDON_TIMEOUT, MAX_ABANDON_TIMEOUT);
-        let (participants, since, interval) = (shards.to_vec(), now.local, MIN_CHECK_INTERVAL);
+        let participants = shards.to_vec();
+        let since = now.local;
+        let interval = MIN_CHECK_INTERVAL;
         let next_check = since.plus(interval);
         let new = Tracked { participants, since, start, abandon_timeout, interval, next_check };
         self.checks.insert((self.tracked.entry(id).or_insert(new).next_check, id));

@@ -21,13 +21,15 @@ impl TxnScheduler {
         self.decisions.forget_lost(cx.now);
         self.forget_lost_writes(cx);
         let prepared = cx.participant.prepared();
-        for id in Vec::from_iter(self.stuck.tracked.keys().copied()) {
+        for id in self.stuck.tracked.keys().copied().collect::<Vec<_>>() {
             // A request has begun to wait for the transaction, or its shard has migrated away.
             if self.queue.oldest_waiter_behind(id).is_some() || !prepared.contains(&id) {
                 self.stuck.check_soon(cx.now, id);
             }
         }
-        prepared.into_iter().for_each(|id| self.adopt(cx, id));
+        for id in prepared {
+            self.adopt(cx, id);
+        }
     }
 
     /// Called when the state machine has refused a request because of the locks of `blocker`.

@@ -25,7 +25,9 @@ async fn value(txn: &Txn, key: &'static str) -> String {
 /// Sets `x` and `k`, which are in different groups, to 10, and deletes `z`.
 async fn reset_keys(client: &Client) {
     let set = |txn: Txn| async move {
-        ["x", "k"].into_iter().for_each(|key| txn.put(key, "10"));
+        for key in ["x", "k"] {
+            txn.put(key, "10");
+        }
         txn.delete("z");
         Ok(())
     };
@@ -57,7 +59,9 @@ async fn check_read_for_update(client1: &Client, client2: &Client) {
 async fn check_read_skew_with_delete(client1: &Client, client2: &Client) {
     let (t1, t2) = begin(client1, client2).await;
     assert_eq!(value(&t1, "x").await, "10");
-    ["x", "k"].into_iter().for_each(|key| t2.put(key, "20"));
+    for key in ["x", "k"] {
+        t2.put(key, "20");
+    }
     assert!(!is_conflict(t2.commit().await));
     t1.delete("k");
     assert!(is_conflict(t1.commit().await), "t1 read x before t2, but deleted k after it");
@@ -80,7 +84,8 @@ async fn check_read_only_anomaly(client1: &Client, client2: &Client) {
 #[tokio::test]
 async fn isolation_anomalies_are_prevented() {
     let mut cluster = start_cluster().await;
-    let (client1, client2) = (cluster.txn_client(1), cluster.txn_client(2));
+    let client1 = cluster.txn_client(1);
+    let client2 = cluster.txn_client(2);
     let map = client1.shardkv().latest_map().await.expect("a map");
     assert_ne!(map.owner(map.shard_of(&b("x"))), map.owner(map.shard_of(&b("k"))));
 

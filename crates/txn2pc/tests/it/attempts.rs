@@ -33,10 +33,12 @@ fn attempt(
         harness.master.latest(),
         AckAt::Votes,
     );
-    let (mut requests, mut sent) =
-        (coordinator.start(&|shards| harness.group_by_owner(shards)), Vec::new());
+    let mut requests = coordinator.start(&|shards| harness.group_by_owner(shards));
+    let mut sent = Vec::new();
     loop {
-        late.iter().for_each(|request| drop(harness.route(request.clone())));
+        for request in late {
+            harness.route(request.clone());
+        }
         if coordinator.is_finished() {
             return (
                 sent,

@@ -111,7 +111,8 @@ fn blocked_command_is_retried_after_backoff() {
 
 #[test]
 fn blocked_read_is_retried_only_if_it_has_one_key() {
-    let (mut clerk, blocked) = (clerk(first_map()), QueryResult::Blocked(id(9, 9)));
+    let mut clerk = clerk(first_map());
+    let blocked = QueryResult::Blocked(id(9, 9));
     let [one_key, two_keys] = [vec![b("0a")], vec![b("0a"), b("0b")]].map(|keys| {
         let (mut pending, _) =
             clerk.submit(ShardRequest::Query(vec![ShardId(0)], Query::Read(keys)));

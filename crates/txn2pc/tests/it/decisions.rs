@@ -28,12 +28,13 @@ fn run(
 ) -> Vec<&'static str> {
     simulator::begin_run();
     let by_owner = |shards: &[ShardId]| shards.chunks(shards_per_group).map(Vec::from).collect();
-    let (mut requests, mut unanswered) =
-        (driver.step(Time::ZERO, Input::Wake, &by_owner), Vec::new());
+    let mut requests = driver.step(Time::ZERO, Input::Wake, &by_owner);
+    let mut unanswered = Vec::new();
     while !requests.is_empty() {
         let Call { id: request_id, request, .. } = requests.remove(0);
         assert!(request_id.0 < 30, "the requests never end");
-        let (name, shard) = (describe_request(&request), shards_of(&request)[0]);
+        let name = describe_request(&request);
+        let shard = shards_of(&request)[0];
         let result = answer(name, shard.0.into());
         let reply = result.as_ref().map_or("no reply yet".into(), describe_result);
         simulator::event!("{name} at {shard}: {reply}");
@@ -132,7 +133,8 @@ fn coordinator_asks_a_shard_again_that_has_moved_or_is_omitted() {
 #[test]
 fn coordinator_counts_every_vote_of_a_reply() {
     let votes = vec![(ShardId(0), Vote::WrongGroup), (ShardId(1), Vote::Yes(vec![RESULT]))];
-    let (mut coordinator, mut first) = (coordinator(), Some(reply(Response::Votes(votes))));
+    let mut coordinator = coordinator();
+    let mut first = Some(reply(Response::Votes(votes)));
     run(&mut coordinator, 2, |name, shard| match name {
         "exec" => Some(RequestResult::Reply(ShardReply::Split)),
         "prepare" => Some(first.take().unwrap_or_else(|| yes(shard as u16))),

@@ -18,7 +18,8 @@ pub async fn start_cluster() -> TestCluster {
     cluster.join(2).await;
     let mut master = cluster.master();
     let map = master.map(None).await.expect("a map");
-    let (x, k) = (map.shard_of(b"x"), map.shard_of(b"k"));
+    let x = map.shard_of(b"x");
+    let k = map.shard_of(b"k");
     if map.owner(x) == map.owner(k) {
         let num = master.move_shard(k, shardkv::Gid(3 - map.owner(x).0)).await.expect("move");
         assert_eq!(master.wait_until_installed(num, Duration::from_secs(20)).await, Ok(true));
@@ -61,7 +62,8 @@ async fn transfers_conserve_total_while_group_joins() {
         client.ack_at = [AckAt::Votes, AckAt::DecisionLogged][worker as usize % 2];
         workers.spawn(async move {
             for round in 0..40 {
-                let (from, to) = ((worker + round) % 10, (worker * 3 + round * 7) % 10);
+                let from = (worker + round) % 10;
+                let to = (worker * 3 + round * 7) % 10;
                 match client.txn(transfer(from, to, 7)).await {
                     Ok(_) | Err(Error::Aborted(AbortReason::OutOfBounds(_))) => {}
                     other => panic!("unexpected result: {other:?}"),
@@ -148,7 +150,8 @@ async fn timing_crashed_client_leaves_nothing_locked() {
         let id = store.open_request().await.expect("an id").id();
         for number in [0, other].into_iter().take(prepared_shards) {
             let body = MiniTransaction::single(account(number), Op::Put(b("7")));
-            let (first_incomplete, participants) = (id.seq, participants.clone());
+            let first_incomplete = id.seq;
+            let participants = participants.clone();
             let prepare = Command::Prepare {
                 leader_time: None,
                 id,
@@ -231,12 +234,15 @@ async fn failed_transaction_leaves_no_writes_or_locks() {
 #[tokio::test]
 async fn timing_oversized_or_canceled_transaction_releases_locks() {
     let mut cluster = start_cluster().await;
-    let (client1, client2) = (cluster.txn_client(1), cluster.txn_client(2));
+    let client1 = cluster.txn_client(1);
+    let client2 = cluster.txn_client(2);
     let large = Bytes::from(vec![7; 900_000]);
     for _ in 0..3 {
         let txn = client1.begin();
         txn.get_for_update("first").await.expect("read");
-        ["first", "second", "third"].into_iter().for_each(|key| txn.put(key, large.clone()));
+        for key in ["first", "second", "third"] {
+            txn.put(key, large.clone());
+        }
         assert_eq!(txn.commit().await, Err(Error::TooLarge));
         let started = Instant::now();
         client2

@@ -72,7 +72,8 @@ fn abort_reasons() -> Vec<AbortReason> {
 }
 
 fn votes() -> Vec<Vote> {
-    let (yes, committed) = (Vote::Yes(op_results()), Vote::Committed(op_results()));
+    let yes = Vote::Yes(op_results());
+    let committed = Vote::Committed(op_results());
     vec![
         yes,
         Vote::No(AbortReason::Preempted),
@@ -123,7 +124,9 @@ fn items() -> Vec<ShardTxnsItem> {
 }
 
 fn commands() -> Vec<Command> {
-    let (id, first_incomplete, start) = (id(300, 5), SeqNum(2), StartTimestamp(300).into());
+    let id = id(300, 5);
+    let first_incomplete = SeqNum(2);
+    let start = StartTimestamp(300).into();
     let shard = ShardId(1);
     let participants = vec![shard, ShardId(300)];
     let body = MiniTransaction { compares: keyed(compares()), ops: keyed(ops()) };
@@ -190,9 +193,12 @@ fn all_queries() -> Vec<Query> {
 
 fn query_results() -> Vec<QueryResult> {
     let shard = ShardId(1);
-    let (id, participants) = (id(300, 5), vec![shard, ShardId(300)]);
+    let id = id(300, 5);
+    let participants = vec![shard, ShardId(300)];
     let decision = Decision { id, shard, commit: true, participants: participants.clone() };
-    let (start_ts, writes, reads) = (StartTimestamp(300), vec![b("k")], vec![b("r")]);
+    let start_ts = StartTimestamp(300);
+    let writes = vec![b("k")];
+    let reads = vec![b("r")];
     let waiters = vec![id];
     let oldest = (id, participants.clone(), Duration::from_secs(300));
     let pending = PreparedTxn { id, start_ts, participants, writes, reads, waiters };
@@ -326,7 +332,8 @@ fn encodings_match_golden_bytes() {
 
 #[test]
 fn participant_passes_state_machine_conformance_suite() {
-    let (shard, config) = (ShardId(2), ConfigNum(3));
+    let shard = ShardId(2);
+    let config = ConfigNum(3);
     let decision = Decision { id: id(300, 4), shard, commit: true, participants: vec![shard] };
     let mut script = commands();
     script.extend([

@@ -46,7 +46,8 @@ fn on_each(keys: &[Bytes], ops: &[Op]) -> MiniTransaction {
 async fn contended_transactions_on_ten_thousand_keys_are_atomic() {
     for groups in [1, 2] {
         let cluster = start_groups(groups).await;
-        let (client, keys) = (cluster.txn_client(1), &keys(10_000));
+        let client = cluster.txn_client(1);
+        let keys = &keys(10_000);
         let extend = |for_update| {
             client.run(move |txn| async move {
                 txn.get_many_stored(keys.clone(), for_update).await?;
@@ -73,13 +74,15 @@ async fn contended_transactions_on_ten_thousand_keys_are_atomic() {
 #[tokio::test(start_paused = true)]
 async fn bulk_read_splits_large_replies_until_the_read_set_is_full() {
     let cluster = start_groups(1).await;
-    let (client, keys) = (cluster.txn_client(1), keys(8));
+    let client = cluster.txn_client(1);
+    let keys = keys(8);
     for (byte, key) in (0..).zip(&keys) {
         let put = Op::Put(vec![byte; MAX_VALUE].into());
         client.txn(MiniTransaction::single(key.clone(), put)).await.unwrap();
     }
     for for_update in [false, true] {
-        let (txn, order) = (client.begin(), [4, 0, 3, 0, 1]);
+        let txn = client.begin();
+        let order = [4, 0, 3, 0, 1];
         let some = order.map(|index: u8| keys[usize::from(index)].clone());
         let reads = txn.get_many_stored(some.into(), for_update).await.unwrap();
         assert!(reads.into_iter().map(|read| read.value.unwrap()[0]).eq(order));
@@ -101,7 +104,8 @@ fn counting_clock() -> StartTimestamp {
 async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
     const TURNS: usize = 30;
     for (width, millis) in [(0, 0), (0, 3), (8, 0), (8, 3)] {
-        let (cluster, attempts) = (start_groups(2).await, &Cell::new(0));
+        let cluster = start_groups(2).await;
+        let attempts = &Cell::new(0);
         let older = Cell::new(Some(cluster.txn_client(9).begin()));
         let take_turn = async |txn: txn2pc::Txn| {
             let read = txn.get_many_stored(vec![b("hot")], true).await?.remove(0);
@@ -112,7 +116,9 @@ async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
                 older.commit().await?;
             }
             tokio::time::sleep(Duration::from_millis(millis)).await;
-            keys(width).into_iter().for_each(|key| txn.put(key, ""));
+            for key in keys(width) {
+                txn.put(key, "");
+            }
             txn.put("hot", vec![0; read.value.unwrap_or_default().len() + 1]);
             Ok(())
         };
@@ -135,7 +141,8 @@ async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
 #[test]
 fn largest_records_and_intents_fit_into_an_install() {
     let mut harness = Harness::new(1, &[1]);
-    let (group, keys) = (harness.group(1), keys(MAX_OPERATIONS));
+    let group = harness.group(1);
+    let keys = keys(MAX_OPERATIONS);
     let get_many_times = |size, group: &mut _| {
         exec(group, id(size, 1), on_each(&[b("k")], &[Op::Put(vec![0; size as usize].into())]));
         exec(group, id(size, 2), on_each(&vec![b("k"); MAX_OPERATIONS], &[Op::Get]))
@@ -156,7 +163,8 @@ fn largest_records_and_intents_fit_into_an_install() {
 #[test]
 fn longest_list_of_open_requests_and_a_large_record_each_fit_into_an_install() {
     let mut harness = Harness::new(1, &[1]);
-    let (group, read) = (harness.group(1), id(1, 1));
+    let group = harness.group(1);
+    let read = id(1, 1);
     exec(group, id(2, 1), on_each(&[b("k")], &[Op::Put(vec![0; MAX_VALUE].into())]));
     exec(group, read, on_each(&[b("k")], &[Op::Get]));
     // Sequence numbers of this size have the longest encoding.
@@ -166,7 +174,7 @@ fn longest_list_of_open_requests_and_a_large_record_each_fit_into_an_install() {
     let close = CloseRequest { client: read.client, closed, shards: vec![ShardId(0)] };
     group.apply(shardkv::Command::Close(close).into());
     let items = group.group().serving(ShardId(0)).unwrap().attachment.items(0);
-    let sizes = Vec::from_iter(items.map(|item| codec::size(&item) as usize));
+    let sizes: Vec<_> = items.map(|item| codec::size(&item) as usize).collect();
     assert!(sizes.iter().sum::<usize>() > MAX_COMMAND_BYTES, "both are stored: {sizes:?}");
     assert!(sizes.iter().all(|size| size + 1024 < MAX_COMMAND_BYTES), "{sizes:?}");
 }

@@ -8,7 +8,8 @@ type World = layer_suites::direct::txn_model::World<Participant>;
 
 /// Searches all schedules within `limits`. Some must commit, and some must abort.
 fn search(ack_at: AckAt, limits: Limits) {
-    let (mut commits, mut aborts) = (false, false);
+    let mut commits = false;
+    let mut aborts = false;
     let states = explore(World::new(ack_at, limits), usize::MAX, |world| {
         commits |= world.coordinator.is_none() && world.committed;
         aborts |= world.coordinator.is_none() && world.aborted;

@@ -31,7 +31,8 @@ const AWAY: ShardId = ShardId(2);
 /// Begins the first transaction of `client`, and delivers `count` of its requests: first the two
 /// prepares, then the two decisions.
 fn run_txn(harness: &mut Harness, client: u64, keys: [&str; 2], count: usize) {
-    let (body, map) = (on_each_key(&keys, Op::Append(b("x"))), harness.master.latest());
+    let body = on_each_key(&keys, Op::Append(b("x")));
+    let map = harness.master.latest();
     let mut coordinator =
         Coordinator::new(id(client, 1), StartTimestamp(1), body, map, AckAt::Votes);
     let mut requests = coordinator.start(&|shards| harness.group_by_owner(shards));
@@ -84,7 +85,9 @@ fn unreachable_group_does_not_hide_other_orphans() {
     for client in 1..=100 {
         run_txn(&mut harness, client, ["0", if client <= 50 { "2" } else { "1" }], 4);
     }
-    harness.groups.values_mut().for_each(|group| expire(group, ClientId::lowest(100)));
+    for group in harness.groups.values_mut() {
+        expire(group, ClientId::lowest(100));
+    }
     recover(&mut harness, 1, Some(AWAY));
     for client in 1..=100 {
         assert_eq!(is_forgotten_by_group_1(&mut harness, client), client > 50, "client {client}");
@@ -104,7 +107,9 @@ fn transaction_stays_atomic_when_group_returns_after_client_expired() {
             recover(&mut harness, 1, Some(AWAY));
             assert!(!is_forgotten_by_group_1(&mut harness, 1));
             expire(harness.group(3), ClientId::lowest(1));
-            order.into_iter().for_each(|gid| recover(&mut harness, gid, None));
+            for gid in order {
+                recover(&mut harness, gid, None);
+            }
             assert_eq!([&harness.value("0"), &harness.value("2")], [&expected; 2]);
             assert!(harness.groups.values().all(|group| group.prepared().is_empty()));
             assert!(is_forgotten_by_group_1(&mut harness, 1));

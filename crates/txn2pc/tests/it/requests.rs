@@ -83,7 +83,7 @@ async fn lock_key_a(client: &Client, others: &[ShardId]) -> (TxnId, ShardRequest
     let shard = client.shardkv().map().expect("a map").shard_of(b"a");
     let mut participants = [&[shard], others].concat();
     participants.sort();
-    let numbers = Vec::from_iter(participants.iter().map(|shard| shard.0));
+    let numbers: Vec<_> = participants.iter().map(|shard| shard.0).collect();
     let prepare = prepare_command(id, append("a", "x"), &numbers);
     client.request(ShardRequest::Command(vec![shard], prepare)).await.expect("a vote");
     let decisions = vec![Decision { id, shard, commit: true, participants }];
@@ -120,7 +120,8 @@ async fn blocked_read_falls_back_to_command_then_read() {
 #[tokio::test]
 async fn blocked_read_succeeds_while_shardmaster_is_down() {
     let (mut cluster, stopped) = cluster_with_stopped_shard().await;
-    let (writer, mut reader) = (cluster.txn_client(1), cluster.shard_client(2));
+    let writer = cluster.txn_client(1);
+    let mut reader = cluster.shard_client(2);
     reader.timeout = Duration::from_secs(6);
     assert_eq!(reader.get(b("a")).await, Ok(None));
     let (_, commit) = lock_key_a(&writer, &[stopped]).await;
@@ -148,7 +149,9 @@ async fn refused_transaction_is_not_closed_while_its_coordinator_runs() {
     writer.timeout = Duration::from_secs(30);
     let txn = writer.begin();
     txn.get_for_update("a").await.expect("the lock");
-    ["{a}x", "{a}y"].into_iter().for_each(|key| txn.put(key, vec![0; MAX_VALUE * 2 / 3]));
+    for key in ["{a}x", "{a}y"] {
+        txn.put(key, vec![0; MAX_VALUE * 2 / 3]);
+    }
     txn.put(far.expect("a key"), "v");
     assert_eq!(txn.commit().await, Err(Error::TooLarge));
     // Each of these writes tells the shard which earlier requests are closed.
@@ -214,12 +217,15 @@ async fn only_its_own_client_closes_earlier_requests_with_a_fence() {
     cluster.join(1).await;
     let [owner, other] = [1, 2].map(|seed| cluster.txn_client(seed));
     let fence = async |client: &Client, id| {
-        let (first_incomplete, shard, participants) = (SeqNum(0), ShardId(0), vec![ShardId(0)]);
+        let first_incomplete = SeqNum(0);
+        let shard = ShardId(0);
+        let participants = vec![ShardId(0)];
         let fence = Command::Fence { id, first_incomplete, shard, participants };
         client.request(ShardRequest::Command(vec![shard], fence)).await
     };
     let open = owner.shardkv().open_request().await.expect("an id");
-    let (first, second) = (open.id(), owner.shardkv().open_request().await.expect("an id").id());
+    let first = open.id();
+    let second = owner.shardkv().open_request().await.expect("an id").id();
     owner.shardkv().close_request(open);
     for (client, status) in [(&other, TxnStatus::Aborted), (&owner, TxnStatus::Closed)] {
         fence(client, second).await.expect("a status");

@@ -38,7 +38,8 @@ struct ScriptRunner {
 
 impl ScriptRunner {
     fn new() -> Self {
-        let (actors, txns) = (BTreeMap::new(), BTreeMap::new());
+        let actors = BTreeMap::new();
+        let txns = BTreeMap::new();
         Self { harness: Harness::new(4, &[1, 2]), actors, txns, output: String::new() }
     }
 
@@ -71,7 +72,8 @@ impl ScriptRunner {
         let mut coordinator =
             Coordinator::new(id, StartTimestamp(number), body, &map, AckAt::Votes);
         let requests = coordinator.start(&|shards| self.harness.group_by_owner(shards));
-        let (shards, first) = (coordinator.participants().to_vec(), requests[0].request.clone());
+        let shards = coordinator.participants().to_vec();
+        let first = requests[0].request.clone();
         self.txns.insert(name.into(), (id, shards, first));
         self.actors
             .insert(name.into(), (Actor::Coordinator(Box::new(coordinator), false), requests));
@@ -110,7 +112,9 @@ impl ScriptRunner {
         });
         requests.extend(next_requests);
         self.print(&format!("{prefix}: {reply}"));
-        acknowledgment.into_iter().for_each(|acknowledgment| self.print(&acknowledgment));
+        for acknowledgment in acknowledgment {
+            self.print(&acknowledgment);
+        }
         Ok(true)
     }
 }
@@ -147,15 +151,16 @@ impl Runner for ScriptRunner {
             }
             "expire" => {
                 let client = self.txns[&name].0.client;
-                self.harness.groups.values_mut().for_each(|group| expire(group, client));
+                for group in self.harness.groups.values_mut() {
+                    expire(group, client);
+                }
             }
             "forget" => {
                 let (id, shards, _) = self.txns.get(&name).ok_or("no such transaction")?.clone();
                 let forget = Command::Forget(shards.into_iter().map(|shard| (id, shard)).collect());
-                self.harness
-                    .groups
-                    .values_mut()
-                    .for_each(|group| drop(group.apply(forget.clone())));
+                for group in self.harness.groups.values_mut() {
+                    group.apply(forget.clone());
+                }
             }
             "move" => {
                 let gid = args.next_pos().ok_or("missing group")?.parse()?;

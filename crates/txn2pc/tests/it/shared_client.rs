@@ -25,9 +25,9 @@ async fn many_tasks_on_one_key_all_commit() {
         })
     };
     let results = join_all((0..128).map(extend)).await;
-    let mut lengths = Vec::from_iter(results.into_iter().map(|result| result.expect("a commit")));
+    let mut lengths: Vec<_> = results.into_iter().map(|result| result.expect("a commit")).collect();
     lengths.sort_unstable();
-    assert_eq!(lengths, Vec::from_iter(0..128));
+    assert_eq!(lengths, (0..128).collect::<Vec<_>>());
     cluster.stop_all().await;
 }
 
@@ -38,9 +38,9 @@ async fn commit_overtakes_requests_that_wait_for_it() {
     let holder = client.begin();
     holder.get_for_update("x").await.expect("the lock");
     // These reads are polled only once, so they keep all `shardkv::Limits::DEFAULT.max_waiting_calls` permits.
-    let others =
-        Vec::from_iter((0..2 * shardkv::Limits::DEFAULT.max_waiting_calls).map(|_| client.begin()));
-    let mut waiting = Vec::from_iter(others.iter().map(|txn| txn.get_for_update("x").boxed()));
+    let others: Vec<_> =
+        (0..2 * shardkv::Limits::DEFAULT.max_waiting_calls).map(|_| client.begin()).collect();
+    let mut waiting: Vec<_> = others.iter().map(|txn| txn.get_for_update("x").boxed()).collect();
     for read in &mut waiting {
         assert!(tokio::task::unconstrained(read).now_or_never().is_none());
     }
@@ -84,7 +84,9 @@ async fn slow_client_adopts_the_time_of_the_leader() {
                 tokio::try_join!(txn.get_for_update("x"), txn.get_for_update("k")).expect("locks");
             }
             let before = txn.get("x").await.expect("a read").unwrap_or_default().len();
-            ["x", "k"].into_iter().for_each(|key| txn.append(key, "."));
+            for key in ["x", "k"] {
+                txn.append(key, ".");
+            }
             txn.commit().await.expect("the caller does not see the refusal");
             for read in client.get_many(vec![b("x"), b("k")]).await.expect("both") {
                 assert_eq!(read.value.expect("a value").len(), before + 1);
@@ -141,7 +143,9 @@ async fn values_that_are_passed_on_are_validated_and_get_their_version() {
                 assert_ne!(txn.get_stored("x").await?.version, Version(0));
             }
             if number % 3 != 2 {
-                ["x", "k"].into_iter().for_each(|key| txn.put(key, vec![0; length + 1]));
+                for key in ["x", "k"] {
+                    txn.put(key, vec![0; length + 1]);
+                }
             }
             Ok(())
         })

@@ -282,7 +282,8 @@ fn invalid_command_is_refused_and_changes_nothing() {
     let mut harness = Harness::with_scheme(Scheme::HashTag, 512, &[1]);
     let mut group = harness.groups.remove(&Gid(1)).expect("group 1");
     let keys = (0..1000).map(|number| b(&number.to_string()));
-    let by_shard = BTreeMap::from_iter(keys.map(|key| (group.group().map().shard_of(&key), key)));
+    let by_shard: BTreeMap<_, _> =
+        keys.map(|key| (group.group().map().shard_of(&key), key)).collect();
     let wide = |shards: usize| {
         let keys = by_shard.values().take(shards).cloned();
         MiniTransaction { compares: Vec::new(), ops: keys.map(|key| (key, Op::Delete)).collect() }
@@ -306,7 +307,8 @@ fn each_served_shard_votes_once() {
         assert_eq!(prepare(&mut group, id(1, 1), &ops, &[0, 1, 2]), expected);
     }
     let statuses = [0, 1, 2, 9].map(|shard| txn_status(&group, id(1, 1), shard));
-    let (prepared, wrong_group) = (TxnStatus::Prepared, TxnStatus::WrongGroup);
+    let prepared = TxnStatus::Prepared;
+    let wrong_group = TxnStatus::WrongGroup;
     assert_eq!(statuses, [prepared, wrong_group, prepared, wrong_group]);
     assert_eq!(decide(&mut group, id(1, 1), 1, true), wrong_group);
     assert_eq!(decide(&mut group, id(1, 1), 0, true), TxnStatus::Committed);
@@ -352,7 +354,8 @@ fn prepared_transaction_holds_locks_until_decided() {
 #[test]
 fn plain_write_is_blocked_by_any_lock_unless_it_is_a_duplicate() {
     for op in [Op::Get, Op::Put(b("x"))] {
-        let (mut group, holder) = (group_with_all_shards(4), id(1, 1));
+        let mut group = group_with_all_shards(4);
+        let holder = id(1, 1);
         let write = |seq| write_command(id(2, seq), "0k", "a");
         assert_eq!(group.apply(write(1)), write_done(1));
         prepare(&mut group, holder, &[("0k", op)], &[0]);
@@ -381,7 +384,8 @@ fn shard_keeps_voting_no_after_conflict_ends() {
 
 #[test]
 fn fence_blocks_prepare_and_is_kept_until_expiry() {
-    let (mut group, txn) = (group_with_all_shards(4), id(1, 1));
+    let mut group = group_with_all_shards(4);
+    let txn = id(1, 1);
     assert_eq!(decide(&mut group, txn, 0, true), TxnStatus::Absent, "the shard has not voted");
     let participants = vec![ShardId(0), ShardId(2)];
     let fence = Command::Fence {

@@ -68,7 +68,8 @@ impl Writers {
             if is_prepare { "prepared" } else { "executed" }
         );
         if is_prepare {
-            let (participants, start) = (participants.clone(), StartTimestamp(seq).into());
+            let participants = participants.clone();
+            let start = StartTimestamp(seq).into();
             group.apply(Command::Prepare {
                 leader_time: None,
                 id,
@@ -84,7 +85,8 @@ impl Writers {
         if self.rng.chance(250)
             && let Some(id) = self.prepared.pop()
         {
-            let (shard, commit) = (ShardId(0), self.rng.chance(500));
+            let shard = ShardId(0);
+            let commit = self.rng.chance(500);
             simulator::event!("{id} gets its {}", if commit { "commit" } else { "abort" });
             let decisions = vec![Decision { id, shard, commit, participants }];
             group.apply(Command::Decide { decisions, can_wait: false });
@@ -152,7 +154,8 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
     let chunk = |items| TransferChunk { items, next: TransferCursor::End, ..first.clone() };
     let intent = |participants: &[u16], written: &str, read: &str| {
         let participants = participants.iter().copied().map(ShardId).collect();
-        let (writes, reads) = (vec![(b(written), Write::Delete)], vec![b(read)]);
+        let writes = vec![(b(written), Write::Delete)];
+        let reads = vec![b(read)];
         let intent = Intent {
             participants,
             start_ts: StartTimestamp(1),
@@ -164,7 +167,8 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
         encode(&ShardTxnsItem::Intent(id(1, 2), intent), &mut bytes);
         TransferItem::Attachment(bytes.into())
     };
-    let (valid, before) = (intent(&[0], "0w", "0r"), harness.group(2).clone());
+    let valid = intent(&[0], "0w", "0r");
+    let before = harness.group(2).clone();
     for invalid in [
         intent(&[], "0b", "0c"),
         intent(&[0], "1b", "0c"),

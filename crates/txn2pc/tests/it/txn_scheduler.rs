@@ -36,7 +36,8 @@ impl Leader {
     /// Creates a leader at which transaction 1 has prepared a write of `0a`.
     fn new() -> Self {
         simulator::begin_run();
-        let (me, restored) = (NodeId(1), Restored::initial(Harness::new(1, &[1]).group(1).clone()));
+        let me = NodeId(1);
+        let restored = Restored::initial(Harness::new(1, &[1]).group(1).clone());
         let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
         let replica = Replica::new(Config::new(me), consensus, restored);
         let mut leader = Self(Driver::new(DurableCore::new(me, replica, Lsn(0))));
@@ -245,7 +246,8 @@ fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
 
 #[test]
 fn age_of_a_prepared_transaction_does_not_depend_on_its_start_timestamp() {
-    let (mut leader, minute) = (Leader::new(), Duration::from_secs(60));
+    let mut leader = Leader::new();
+    let minute = Duration::from_secs(60);
     leader.commit(1);
     // The sequence number is also the start timestamp, so the second transaction claims to be older.
     for (txn, key) in [(3, "0a"), (2, "0b")] {
@@ -369,13 +371,14 @@ fn locking_read_waits_for_proposed_write_of_its_key() {
 fn locking_read_waits_for_the_first_65_536_proposed_keys() {
     let mut leader = Leader::new();
     leader.commit(1);
-    let keys = Vec::from_iter((0..=65_536).map(|number| format!("0-{number}")));
+    let keys: Vec<_> = (0..=65_536).map(|number| format!("0-{number}")).collect();
     for (seq, keys) in (1..).zip(keys.chunks(4096)) {
-        let deletes = Vec::from_iter(keys.iter().map(|key| (&key[..], Op::Delete)));
+        let deletes: Vec<_> = keys.iter().map(|key| (&key[..], Op::Delete)).collect();
         let exec = exec_command(id(2, seq), 1, body(&deletes));
         leader.0.submit(None, Request::command(exec.to_bytes()));
     }
-    let (within, beyond) = (leader.lock(2, "0-65535"), leader.lock(3, "0-65536"));
+    let within = leader.lock(2, "0-65535");
+    let beyond = leader.lock(3, "0-65536");
     assert!(leader.take_result(beyond).is_some());
     assert_eq!(leader.take_result(within), None);
     leader.0.sync();

@@ -46,14 +46,16 @@ fn yes_vote_is_recorded_and_locks_its_keys() {
 
 #[test]
 fn no_vote_is_recorded_and_repeated() {
-    let (mut votes, no) = (ShardTxns::default(), Vote::No(AbortReason::TooLarge));
+    let mut votes = ShardTxns::default();
+    let no = Vote::No(AbortReason::TooLarge);
     assert_eq!(votes.vote_no(TXN, AbortReason::TooLarge, SHARDS), no);
     assert_eq!(votes.existing_vote(TXN, LIVE), Some(no));
 }
 
 #[test]
 fn expired_or_closed_transaction_keeps_its_vote_but_gets_no_new_one() {
-    let (mut votes, unknown) = (prepared(), id(1, 2));
+    let mut votes = prepared();
+    let unknown = id(1, 2);
     assert_eq!(votes.existing_vote(unknown, LIVE), None);
     assert_eq!(votes.existing_vote(unknown, EXPIRED), Some(Vote::ClientExpired));
     votes.records.close_below(TXN.client, SeqNum(3));
@@ -97,8 +99,8 @@ fn fence_records_a_no_vote_only_if_the_transaction_is_absent() {
 
 #[test]
 fn fence_succeeds_however_many_records_the_client_has() {
-    let (mut votes, mut seqs) =
-        (ShardTxns::default(), 1..4 * shardkv::Limits::DEFAULT.max_records as u64);
+    let mut votes = ShardTxns::default();
+    let mut seqs = 1..4 * shardkv::Limits::DEFAULT.max_records as u64;
     assert!(seqs.all(|seq| votes.fence(id(1, seq), SHARDS, LIVE) == TxnStatus::Aborted));
 }
 

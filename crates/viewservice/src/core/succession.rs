@@ -165,7 +165,9 @@ impl ViewState {
     }
 
     fn set_view(&mut self, view: View) {
-        (self.view, self.is_adopted, self.is_acknowledged) = (view, false, false);
+        self.view = view;
+        self.is_adopted = false;
+        self.is_acknowledged = false;
     }
 
     /// Issues the next incarnation. Returns the reply and the record to save.

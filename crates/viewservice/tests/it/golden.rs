@@ -181,7 +181,8 @@ fn status(outage: Option<Outage>) -> Reply {
 }
 
 fn replies() -> Vec<Reply> {
-    let (view_num, primary) = (ViewNum(300), server(1, 7));
+    let view_num = ViewNum(300);
+    let primary = server(1, 7);
     let unacknowledged =
         Outage::Unacknowledged { view: view_num, primary: primary.clone(), has_lost_state: true };
     let no_live_backup = Outage::NoLiveBackup {

@@ -87,7 +87,7 @@ fn pair(options: Options) -> ModelState {
     };
     let adopt = |cluster: &mut ModelState, node| {
         let view = cluster.memory.view.clone();
-        cluster.apply(Step::Adopt { node, view })
+        cluster.apply(Step::Adopt { node, view });
     };
     deliver_ping(&mut cluster, 1, None);
     adopt(&mut cluster, 1);

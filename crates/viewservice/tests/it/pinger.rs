@@ -42,7 +42,8 @@ fn joins_then_pings_every_interval() {
         assert!(pinger.deadline() <= now, "a ping is due");
         let member = Member { node: NodeId(2), incarnation: Incarnation(7) };
         let server = MemberAddr { member, addr: "host2".to_owned() };
-        let (inherited, view) = (vec![Incarnation(4)], ViewNum(3));
+        let inherited = vec![Incarnation(4)];
+        let view = ViewNum(3);
         let expected =
             Ping { server, view, is_backup_synced: true, inherited, is_backup_lost: false };
         assert_eq!(poll(&mut pinger, now), Some(Request::Ping(expected)));

@@ -34,7 +34,8 @@ fn replay_of_the_log_gives_the_state_before_the_restart() {
 
 #[test]
 fn replay_begins_with_the_state_of_the_first_checkpoint() {
-    let (saved, mut replayed) = (Harness::pair().core().state().clone(), ViewState::default());
+    let saved = Harness::pair().core().state().clone();
+    let mut replayed = ViewState::default();
     assert_eq!(replayed.replay(Record::Checkpoint(saved.clone()), true), Ok(()));
     assert_eq!(replayed, saved);
 }
@@ -232,7 +233,8 @@ fn truncated_log_recovers_full_state() {
 #[test]
 fn log_that_keeps_truncated_records_recovers_full_state() {
     let harness = Harness::pair();
-    let (mut log, state) = (harness.disk().to_vec(), harness.core().state());
+    let mut log = harness.disk().to_vec();
+    let state = harness.core().state();
     log.push((Lsn(log.len() as u64 + 1), Record::Checkpoint(state.clone())));
     for first in 0..log.len() {
         let recovered = ViewService::recover(log[first..].to_vec()).expect("the log is valid");
@@ -276,7 +278,8 @@ fn service_with_outdated_log_appoints_no_primary() {
     for newer_view in [3, u64::MAX] {
         let mut harness = Harness::pair();
         harness.restart_service();
-        let (logged, refused) = (harness.get(), Err(RequestError::NeverIssued));
+        let logged = harness.get();
+        let refused = Err(RequestError::NeverIssued);
         let deposed = Ping { is_backup_lost: true, ..harness.make_ping(1, 2) };
         for _ in 0..14 {
             harness.advance_ms(100);
@@ -302,7 +305,8 @@ fn incarnation_from_outdated_service_does_not_lock_server_out() {
 #[test]
 fn checkpoint_with_a_counter_out_of_range_is_refused() {
     let mut states: [ViewState; 2] = Default::default();
-    (states[0].last_incarnation.0, states[1].view.number.0) = (u64::MAX, u64::MAX);
+    states[0].last_incarnation.0 = u64::MAX;
+    states[1].view.number.0 = u64::MAX;
     for state in states {
         assert!(ViewService::recover([(Lsn(1), Record::Checkpoint(state))]).is_err());
     }

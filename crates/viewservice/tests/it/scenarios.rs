@@ -77,7 +77,8 @@ fn failover_millis(offset_ms: u64) -> u64 {
 #[test]
 fn failover_takes_five_to_six_ping_intervals() {
     let times: Vec<u64> = (0..100).map(failover_millis).collect();
-    let (fastest, slowest) = (times.iter().min().copied(), times.iter().max().copied());
+    let fastest = times.iter().min().copied();
+    let slowest = times.iter().max().copied();
     assert!(fastest > Some(500), "failover too early: {fastest:?}");
     assert!(slowest <= Some(600), "failover too late: {slowest:?}");
 }

@@ -49,7 +49,9 @@ impl Script {
             "join" => self.join(number(None)? as u16)?,
             "ping" => return self.ping(command),
             "pings" => {
-                let (count, server, view) = (number(None)?, number(None)?, number(None)?);
+                let count = number(None)?;
+                let server = number(None)?;
+                let view = number(None)?;
                 for _ in 0..count {
                     self.runner.wake(SERVICE_NODE, PING_INTERVAL);
                     let ping = self.make_ping(server as u16, view);
@@ -118,9 +120,12 @@ impl Script {
         let mut key = |key: &str| -> Result<Option<u64>, ScriptError> {
             Ok(args.take_key(key).map(str::parse).transpose()?)
         };
-        let (incarnation, inherited, sender) = (key("incarnation")?, key("inherits")?, key("as")?);
+        let incarnation = key("incarnation")?;
+        let inherited = key("inherits")?;
+        let sender = key("as")?;
         let mut number = || args.next_pos().ok_or("a number is missing").map(str::parse::<u64>);
-        let (server, view) = (number()?? as u16, number()??);
+        let server = number()?? as u16;
+        let view = number()??;
         let mut ping = self.make_ping(server, view);
         if let Some(incarnation) = incarnation {
             ping.server.member.incarnation = Incarnation(incarnation);

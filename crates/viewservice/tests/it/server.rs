@@ -55,7 +55,8 @@ impl TestServer {
             node.into(),
         );
         let pinger = Pinger::new(NodeId(node), format!("host{node}"), Vec::new());
-        let (view, start) = (View::default(), Instant::now());
+        let view = View::default();
+        let start = Instant::now();
         Self { peers, pinger, view, last_call: 0, start, errors: Vec::new() }
     }
 
@@ -127,7 +128,8 @@ fn summary(status: &Status) -> (u64, u16, u16, bool) {
 async fn connections_are_counted_and_closed_on_shutdown() {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
     let service = open(Arc::clone(&network), &Addr::any(), NodeStorage::in_memory(0)).await;
-    let (addr, counters) = (service.addr.clone(), Arc::clone(&service.counters));
+    let addr = service.addr.clone();
+    let counters = Arc::clone(&service.counters);
     let accepted = || counters.snapshot()["accepted"];
     assert_eq!(accepted(), 0);
     let client = ViewClient::new(Arc::clone(&network), addr.clone());

@@ -42,7 +42,8 @@ pub fn check_disk<M: Medium, D: Disk>(open: impl Fn(&M) -> io::Result<D>) {
         check_handle_survives_rename(&disk);
     });
     for_seeds(M::SEEDS, "Fail-stop", |mut rng| {
-        let (mut medium, mut model) = (M::default(), Model::default());
+        let mut medium = M::default();
+        let mut model = Model::default();
         for _ in 0..CUTS {
             let disk = healthy(open(&medium));
             model.check(&disk);
@@ -59,7 +60,9 @@ pub fn check_disk<M: Medium, D: Disk>(open: impl Fn(&M) -> io::Result<D>) {
     for_seeds(1, "Lost file", |_| {
         let medium = M::default();
         let disk = healthy(open(&medium));
-        [b"old", b"new"].iter().for_each(|text| healthy(write_atomically(&disk, "vote", *text)));
+        for text in &[b"old", b"new"] {
+            healthy(write_atomically(&disk, "vote", *text));
+        }
         for (name, damaged) in medium.without_each_file() {
             let found = open(&damaged).and_then(|disk| read_file(&disk, "vote"));
             assert!(found.ok().is_none_or(|text| text == b"new"), "a read is wrong without {name}");
@@ -88,7 +91,8 @@ struct Model {
 impl Model {
     fn change(&mut self, disk: &dyn Disk, rng: &mut Rng) -> io::Result<()> {
         let open = |name| disk.open(name, false).or_else(|_| disk.open(name, true));
-        let (log, bytes) = (open("log")?, random_bytes(rng, SAMPLE_LEN));
+        let log = open("log")?;
+        let bytes = random_bytes(rng, SAMPLE_LEN);
         disk.sync_dir()?;
         log.write_at(self.log.len() as u64, &bytes)?;
         log.sync()?;
@@ -118,7 +122,8 @@ impl Model {
         if found != self.identity && found != self.next_identity {
             broken("Identity", "a replaced file is missing, damaged or outdated");
         }
-        (self.identity, self.next_identity) = (found.clone(), found);
+        self.identity = found.clone();
+        self.next_identity = found;
     }
 }
 

@@ -50,7 +50,8 @@ pub fn check_log<L: Log>(open: impl Fn(Arc<dyn Disk>, Gid) -> io::Result<OpenedL
     let open_group = |disk: &SimDisk, group| open(Arc::new(disk.clone()), Gid(group));
     check_log_on(|disk: &SimDisk| open_group(disk, 1));
     for_seeds(1, FAIL_STOP, |mut rng| {
-        let (disk, mut models) = (SimDisk::new(), [Model::default(), Model::default()]);
+        let disk = SimDisk::new();
+        let mut models = [Model::default(), Model::default()];
         for group in [0, 1, 0, 1] {
             let opened = healthy(open_group(&disk, group as u32));
             healthy(models[group].recover(opened, Some("Identity")).write(3, &mut rng));
@@ -87,7 +88,8 @@ fn check_crashes<M: Medium, L: Log>(
     can_truncate: bool,
     rng: &mut Rng,
 ) {
-    let (mut medium, mut model) = (M::default(), Model::default());
+    let mut medium = M::default();
+    let mut model = Model::default();
     for cut in 0..CUTS {
         // A crash while the log is created may leave files that an operator has to remove.
         let is_cut_early = cut > 0 && rng.chance(250);
@@ -117,7 +119,8 @@ fn check_empty_log_continues<M: Medium, L: Log>(
     open: &impl Fn(&M) -> io::Result<OpenedLog<L>>,
     rng: &mut Rng,
 ) {
-    let (medium, mut model) = (M::default(), Model::default());
+    let medium = M::default();
+    let mut model = Model::default();
     for count_after_truncation in [0, 1, 0, 0] {
         let mut log = model.recover(healthy(open(&medium)), Some("Identity"));
         healthy(log.write(3, rng));
@@ -130,7 +133,8 @@ fn check_lost_files<M: Medium, L: Log>(
     open: &impl Fn(&M) -> io::Result<OpenedLog<L>>,
     rng: &mut Rng,
 ) {
-    let (medium, mut model) = (M::default(), Model::default());
+    let medium = M::default();
+    let mut model = Model::default();
     let mut log = model.recover(healthy(open(&medium)), None);
     healthy(log.write(3, rng));
     log.truncate_prefix(Lsn(3));
@@ -166,7 +170,8 @@ impl Model {
     /// that tests a single `guarantee`, the failure names that one.
     fn recover<L>(&mut self, opened: OpenedLog<L>, guarantee: Option<&str>) -> Checked<'_, L> {
         let (log, Lsn(first), records) = opened;
-        let (needed, durable) = (self.truncated + 1, self.durable);
+        let needed = self.truncated + 1;
+        let durable = self.durable;
         if !(1..=needed).contains(&first) {
             let detail = format!("record {needed} is needed, but the log starts at {first}");
             broken("Truncation", detail);
@@ -183,7 +188,8 @@ impl Model {
             broken(guarantee.unwrap_or(if lsn <= durable { "Durable" } else { "Intact" }), detail);
         }
         self.records.truncate(last as usize);
-        (self.submitted, self.durable) = (last, last);
+        self.submitted = last;
+        self.durable = last;
         Checked { log, model: self }
     }
 }
@@ -220,7 +226,9 @@ impl<L: Log> Checked<'_, L> {
 
     /// Appends `count` records, and waits until all records are durable.
     fn write(&mut self, count: usize, rng: &mut Rng) -> io::Result<()> {
-        (0..count).for_each(|_| self.append_small(rng));
+        for _ in 0..count {
+            self.append_small(rng);
+        }
         self.submit();
         let last = self.model.submitted;
         if self.model.durable == last {

@@ -83,7 +83,8 @@ impl Directory {
     }
 
     fn read(&self) -> io::Result<Files> {
-        let (mut files, mut folders) = (Files::new(), vec![PathBuf::new()]);
+        let mut files = Files::new();
+        let mut folders = vec![PathBuf::new()];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(self.path().join(&folder))? {
                 let name = folder.join(entry?.file_name());

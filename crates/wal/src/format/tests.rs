@@ -55,7 +55,8 @@ fn disk_format_matches_golden_bytes() {
     golden.add("segment", &sample_segment_header().encode());
     golden.section("the identity of a node, after init and after the first open");
     let disk = SimDisk::new();
-    let (id, node) = (protocol::DiskId(0x99AA_BBCC_DDEE_FF00), NodeId(0x0203));
+    let id = protocol::DiskId(0x99AA_BBCC_DDEE_FF00);
+    let node = NodeId(0x0203);
     init(&disk, id, node, &Config::small()).unwrap();
     golden.add("identity", &read_file(&disk, "identity").unwrap());
     let opened = DiskIdentity::open(&disk, node).unwrap();

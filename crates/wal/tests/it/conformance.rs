@@ -112,7 +112,9 @@ impl Disk for BuggyDisk {
         if !create && name == "vote" && self.bug == DiskBug::RecreatesLostFile {
             let _ = self.disk.open(name, true);
         }
-        let (disk, name, bug) = (self.disk.clone(), name.to_owned(), self.bug);
+        let disk = self.disk.clone();
+        let name = name.to_owned();
+        let bug = self.bug;
         let file = disk.open(&name, create)?;
         Ok(Arc::new(BuggyFile { disk, name, file, bug }))
     }
@@ -262,7 +264,8 @@ impl BuggyLog {
             LogBug::RestartsLsnsWhenEmpty if records.is_empty() => first = 1,
             _ => {}
         }
-        let (submitted, progress) = (first + records.len() as u64 - 1, Arc::default());
+        let submitted = first + records.len() as u64 - 1;
+        let progress = Arc::default();
         let mut kept = records.clone();
         if bug == LogBug::OverwritesRecoveredRecords {
             kept.fill(Vec::new());
@@ -273,7 +276,10 @@ impl BuggyLog {
 
     /// Returns a function that saves the present records.
     fn saver(&self) -> impl FnOnce() -> io::Result<()> + use<> {
-        let (disk, name, bug, mut bytes) = (self.disk.clone(), self.name.clone(), self.bug, vec![]);
+        let disk = self.disk.clone();
+        let name = self.name.clone();
+        let bug = self.bug;
+        let mut bytes = vec![];
         record::encode(&(self.first, &self.records), &mut bytes);
         move || {
             if let (LogBug::FallsBackToOlderFile, Ok(old)) = (bug, read_file(&*disk, &name)) {
@@ -305,7 +311,9 @@ impl Log for BuggyLog {
             _ => last,
         };
         let report = (is_new || self.bug == LogBug::ReportsEmptySubmit).then_some(lsn);
-        let (save, progress, bug) = (self.saver(), self.progress.clone(), self.bug);
+        let save = self.saver();
+        let progress = self.progress.clone();
+        let bug = self.bug;
         // The report comes first, which is harmless only if the caller waits for the whole job.
         let job = move || {
             let mut state = progress.lock().unwrap();
@@ -316,7 +324,9 @@ impl Log for BuggyLog {
                 progress.lock().unwrap().has_failed = true;
             }
         };
-        self.thread.take().into_iter().for_each(|thread| thread.join().unwrap());
+        for thread in self.thread.take() {
+            thread.join().unwrap();
+        }
         match bug {
             LogBug::ReportsBeforeItsThreadHasSynced => self.thread = Some(thread::spawn(job)),
             _ => job(),

@@ -67,7 +67,8 @@ fn missing_older_segment_is_corruption() {
 
 #[test]
 fn newest_segment_zeroed_except_last_record_is_corruption() {
-    let (disk, mut last) = (log_with_several_segments(), None);
+    let disk = log_with_several_segments();
+    let mut last = None;
     wal::internals::inspect(&disk, &mut |entry| last = Some((entry.file.to_owned(), entry.offset)))
         .unwrap();
     let (name, offset) = last.unwrap();

@@ -24,7 +24,8 @@ enum Outcome {
 fn random_corruption_is_harmless_or_detected() {
     let outcomes = simulator::seeds(2 * SHAPES.len() as u64, |seed| {
         let shape = SHAPES[seed as usize % SHAPES.len()];
-        let (sample, mut rng) = (SampleLog::new(shape, seed), Rng::new(seed));
+        let sample = SampleLog::new(shape, seed);
+        let mut rng = Rng::new(seed);
         let trials = if simulator::is_soak() { 2500 } else { 500 };
         let trial = |number| {
             let reopen = number % REOPEN_INTERVAL == 0;
@@ -59,8 +60,10 @@ fn bit_flip_in_any_byte_is_harmless_or_detected() {
 fn corrupt_randomly(files: &Files, rng: &mut Rng) -> Files {
     let mut below = |bound: usize| rng.below(bound as u64) as usize;
     let mut pick = || files.iter().nth(below(files.len())).expect("index in range");
-    let ((name, original), (other_name, other)) = (pick(), pick());
-    let (offset, other_offset) = (below(original.len()), below(other.len()));
+    let (name, original) = pick();
+    let (other_name, other) = pick();
+    let offset = below(original.len());
+    let other_offset = below(other.len());
     let unit = [1, 8, SECTOR_LEN, SECTOR_LEN][below(4)];
     let start = offset / unit * unit;
     let chunk = other[other_offset / unit * unit..].iter().take(unit * (1 + below(4)));
@@ -83,11 +86,16 @@ fn corrupt_randomly(files: &Files, rng: &mut Rng) -> Files {
         4 => {
             let [first, second] =
                 [(); 2].map(|()| SECTOR_LEN * below((original.len() / SECTOR_LEN).max(1)));
-            (0..SECTOR_LEN.min(original.len()))
-                .for_each(|byte| bytes.swap(first + byte, second + byte));
+            for byte in 0..SECTOR_LEN.min(original.len()) {
+                bytes.swap(first + byte, second + byte);
+            }
         }
         // A misdirected write, within the file or past its end.
-        5 | 6 => bytes[start..].iter_mut().zip(chunk).for_each(|(byte, new)| *byte = *new),
+        5 | 6 => {
+            for (byte, new) in bytes[start..].iter_mut().zip(chunk) {
+                *byte = *new;
+            }
+        }
         _ => bytes.extend(chunk),
     }
     corrupted

@@ -88,7 +88,9 @@ impl Crashes {
         rng: &mut Rng,
         mut check: impl FnMut(&mut Self, &SimDisk, bool),
     ) {
-        let (end, trace, depth) = (disk.trace_len(), disk.take_trace().unwrap(), self.0.len());
+        let end = disk.trace_len();
+        let trace = disk.take_trace().unwrap();
+        let depth = self.0.len();
         let changes = if simulator::is_tracing() { trace.describe() } else { Vec::new() };
         trace.for_each_crash_image(from, max_images, rng, |point, image| {
             self.0.extend(changes.iter().take(point).map(|change| format!("  disk: {change}")));
@@ -102,7 +104,9 @@ impl Crashes {
 
 impl Drop for Crashes {
     fn drop(&mut self) {
-        self.0.iter().for_each(|line| event!("{line}"));
+        for line in &self.0 {
+            event!("{line}");
+        }
     }
 }
 
@@ -194,7 +198,9 @@ impl Workload {
     }
 
     fn run(&mut self, steps: &[Step]) {
-        steps.iter().for_each(|step| self.step(*step).unwrap());
+        for step in steps {
+            self.step(*step).unwrap();
+        }
     }
 
     /// Runs `step` and checks up to `max_images` crash images after each disk change. On one image
@@ -206,7 +212,8 @@ impl Workload {
         // Until the step completes, only the records that were already durable must survive.
         let during =
             [0, 1].map(|id| Model { durable: before[id].durable, ..self.models[id].clone() });
-        let (mut images, sampler) = (0, &mut Rng::new(rng.next_u64()));
+        let mut images = 0;
+        let sampler = &mut Rng::new(rng.next_u64());
         Crashes::default().check_each(
             &self.disk,
             0,
@@ -258,7 +265,8 @@ fn every_small_workload_survives_every_crash() {
     const STEPS: [Step; 6] = [AppendSmall, AppendLarge, Submit, Rotate, Truncate(0), Reopen];
     let (max_steps, max_images, min_images) =
         if simulator::is_soak() { (4, 24, 100_000) } else { (3, 6, 5_000) };
-    let (mut rng, mut images) = (Rng::new(0), 0);
+    let mut rng = Rng::new(0);
+    let mut images = 0;
     for length in 1..=max_steps {
         for number in 0..STEPS.len().pow(length) {
             // Each digit of `number`, in base `STEPS.len()`, selects one step.
@@ -276,7 +284,8 @@ fn every_small_workload_survives_every_crash() {
 #[test]
 fn rotation_recycling_and_compaction_survive_every_crash() {
     simulator::seeds(1, |seed| {
-        let (mut workload, mut rng) = (Workload::new(), Rng::new(seed));
+        let mut workload = Workload::new();
+        let mut rng = Rng::new(seed);
         workload.run(&[AppendSmall, Submit]);
         for step in
             [AppendLarge, Submit, AppendLarge, Submit, AppendLarge, Submit, Truncate(1)].repeat(15)
@@ -293,7 +302,8 @@ fn rotation_recycling_and_compaction_survive_every_crash() {
 fn growing_segments_survive_every_crash() {
     let config = Config { first_segment_bytes: 12 << 10, segment_bytes: 96 << 10, ..tiny_config() };
     simulator::seeds(1, |seed| {
-        let (mut workload, mut rng) = (Workload::with_config(config), Rng::new(seed));
+        let mut workload = Workload::with_config(config);
+        let mut rng = Rng::new(seed);
         for step in [AppendLarge, Submit, Reopen, Rotate, Rotate, Truncate(1)].repeat(4) {
             workload.crash_during(step, 6, &mut rng);
         }
@@ -306,7 +316,8 @@ fn failed_sync_is_never_reported_durable() {
     simulator::seeds(8, |seed| {
         for after in 0..24 {
             let mut workload = Workload::new();
-            let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
+            let op = Some(DiskOp::Sync);
+            let kind = FaultKind::Eio;
             workload.disk.inject_fault(DiskFault { op, after, kind, is_permanent: false });
             event!("the disk will fail one sync, after {after} that succeed");
             let mut has_failed = false;
@@ -358,7 +369,8 @@ fn crash_during_repeated_recovery_loses_nothing() {
         log.append(b"vote");
         log.submit();
         drop(log);
-        let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
+        let op = Some(DiskOp::Sync);
+        let kind = FaultKind::Eio;
         disk.inject_fault(DiskFault { op, after, kind, is_permanent: false });
         if try_open_sim(&disk, config).is_ok() {
             break;

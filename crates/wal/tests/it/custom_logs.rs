@@ -32,7 +32,9 @@ fn used_disk() -> SimDisk {
 fn first_cluster_id_survives_a_restart_and_seeds_differ() {
     let disk = SimDisk::new();
     let first = start(&disk, NODE, &[1, 2]).unwrap();
-    [7, 8].into_iter().for_each(|id| first[0].cluster.save_id(ClusterId(id)).unwrap());
+    for id in [7, 8] {
+        first[0].cluster.save_id(ClusterId(id)).unwrap();
+    }
     let second = start(&disk, NODE, &[1, 2]).unwrap();
     assert_eq!(second[1].cluster.id(), Some(ClusterId(7)));
     assert!(first[0].seed != first[1].seed && first[0].seed != second[0].seed);

@@ -73,7 +73,10 @@ fn run_workload(disk: &SimDisk) -> Observed {
                         assert!(!is_poisoned, "Fail-stop: a record is reported after the error");
                         observed.durable[id] = durable.0;
                     }
-                    Err(_) => (is_poisoned, observed.has_failed) = (true, true),
+                    Err(_) => {
+                        is_poisoned = true;
+                        observed.has_failed = true;
+                    }
                 }
                 log.truncate_prefix(Lsn(observed.durable[id].saturating_sub(3).max(1)));
             }
@@ -83,9 +86,10 @@ fn run_workload(disk: &SimDisk) -> Observed {
                 let index = observed.durable[0];
                 let saved = save(&snapshots, StreamId(0), index);
                 event!("a new segment, a mark and snapshot {index}; saved: {}", saved.is_ok());
-                match saved.is_ok() {
-                    true => observed.snapshot = index,
-                    false => observed.has_failed = true,
+                if saved.is_ok() {
+                    observed.snapshot = index;
+                } else {
+                    observed.has_failed = true;
                 }
                 // A failed removal is harmless, so the workload continues.
                 observed.has_failed |=
@@ -123,7 +127,8 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed) {
 /// the fault.
 #[test]
 fn no_disk_error_loses_durable_data() {
-    let (mut cases, mut failed) = (0u64, 0u64);
+    let mut cases = 0u64;
+    let mut failed = 0u64;
     // The target `None` matches every operation. Soak runs also target each kind separately, which
     // adds cases where only that kind fails permanently.
     for op in FAULT_TARGETS.into_iter().filter(|op| op.is_none() || simulator::is_soak()) {

@@ -43,7 +43,9 @@ fn assert_refused(file: &str, forge: impl FnOnce(&mut [u8])) {
 
 fn assert_header_refused(fields: &[(usize, u64)]) {
     assert_refused(SEGMENT, |bytes| {
-        fields.iter().for_each(|(offset, value)| set(bytes, *offset, &value.to_le_bytes()));
+        for (offset, value) in fields {
+            set(bytes, *offset, &value.to_le_bytes());
+        }
         let checksum = crc32c_append(crc32c(&bytes[..12]), &bytes[16..SEGMENT_HEADER_LEN]);
         set(bytes, 12, &checksum.to_le_bytes());
     });

@@ -175,7 +175,8 @@ fn removed_group_may_be_unlisted_and_is_discarded_if_another_remains() {
         let disk = SimDisk::new();
         init(&disk, DISK, NODE, &inline_config()).unwrap();
         let open = |groups: &[u32]| {
-            let (disk, groups) = (disk.clone(), groups.iter().copied().map(Gid).collect());
+            let disk = disk.clone();
+            let groups = groups.iter().copied().map(Gid).collect();
             let disk = std::sync::Arc::new(disk);
             wal::NodeStorage::open_shared_on(disk, NODE, inline_config(), &groups)
         };
@@ -187,7 +188,9 @@ fn removed_group_may_be_unlisted_and_is_discarded_if_another_remains() {
         }
         assert!(matches!(open(&[1]), Err(OpenError::UnlistedGroup(Gid(2)))));
         let cluster = open(&[1, 2]).unwrap().remove(0).cluster;
-        removed.iter().for_each(|group| cluster.note_removed(Gid(*group)).unwrap());
+        for group in removed {
+            cluster.note_removed(Gid(*group)).unwrap();
+        }
         open(&[1]).unwrap()[0].wal.as_ref().unwrap().flush_mark();
         let found = open(&[1, 2]).unwrap().into_iter().map(|storage| storage.recovered.1.len());
         assert_eq!(Vec::from_iter(found), records_left);
@@ -197,10 +200,12 @@ fn removed_group_may_be_unlisted_and_is_discarded_if_another_remains() {
 #[test]
 fn files_stay_in_place_when_the_working_directory_changes() {
     simulator::in_own_process(|| {
-        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         let relative = std::path::Path::new(".");
         std::env::set_current_dir(&dir).unwrap();
-        let (disk, reader) = (RealDisk::open(relative).unwrap(), RealDisk::read_only(relative));
+        let disk = RealDisk::open(relative).unwrap();
+        let reader = RealDisk::read_only(relative);
         std::env::set_current_dir(&other).unwrap();
         wal::directory::write_atomically(&disk, "file", b"vote").unwrap();
         assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"vote");
@@ -213,7 +218,8 @@ fn files_stay_in_place_when_the_working_directory_changes() {
 fn segment_behind_a_symbolic_link_is_not_ignored() {
     use protocol::Log;
 
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let (wal, mut log) = super::log_with_record(dir.path(), b"old");
     wal.rotate();
     log.append(b"new");
@@ -222,7 +228,8 @@ fn segment_behind_a_symbolic_link_is_not_ignored() {
     let mut newest = String::new();
     wal::internals::inspect_dir(dir.path(), &mut |entry| entry.file.clone_into(&mut newest))
         .unwrap();
-    let (link, target) = (dir.path().join(&newest), other.path().join(&newest));
+    let link = dir.path().join(&newest);
+    let target = other.path().join(&newest);
     fs::rename(&link, &target).unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();
     assert_eq!(open_dir(dir.path(), Config::small()).1[0].records, [b"old", b"new"]);

@@ -29,7 +29,8 @@ fn read_files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 fn inspection_visits_all_records_and_matches_stats() {
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, inline_config());
-    let (mut small, mut large) = (wal.stream(StreamId(0)), wal.stream(StreamId(7)));
+    let mut small = wal.stream(StreamId(0));
+    let mut large = wal.stream(StreamId(7));
     for lsn in 1..=30u64 {
         small.append(&[lsn as u8; 100]);
         large.append(&[lsn as u8; 700]);
@@ -40,7 +41,9 @@ fn inspection_visits_all_records_and_matches_stats() {
     small.truncate_prefix(Lsn(11));
     large.truncate_prefix(Lsn(29));
     wal.flush_mark();
-    let (mut last, mut marks, mut truncations) = (BTreeMap::new(), 0, BTreeMap::new());
+    let mut last = BTreeMap::new();
+    let mut marks = 0;
+    let mut truncations = BTreeMap::new();
     let mut last_position = 0;
     let report = inspect(&disk, &mut |entry| {
         assert!(entry.position > last_position, "records out of order");
@@ -79,7 +82,8 @@ fn concurrent_writes_are_never_reported_as_corruption() {
         // The writers stop when this is dropped, which a failed assertion does too.
         let running = Arc::new(());
         for id in 0..3 {
-            let (mut log, running) = (wal.stream(StreamId(id)), Arc::downgrade(&running));
+            let mut log = wal.stream(StreamId(id));
+            let running = Arc::downgrade(&running);
             scope.spawn(move || {
                 let mut lsn = 0;
                 while running.strong_count() > 0 {
@@ -93,7 +97,9 @@ fn concurrent_writes_are_never_reported_as_corruption() {
                 }
             });
         }
-        let (mut torn, mut visited, mut inspections) = (0u64, 0u64, 0u64);
+        let mut torn = 0u64;
+        let mut visited = 0u64;
+        let mut inspections = 0u64;
         let mut inconclusive = 0u64;
         let target = if simulator::is_soak() { 300 } else { 100 };
         while inspections < target {

@@ -10,7 +10,8 @@ use super::{inline_config, open_dir, open_sim};
 fn idle_stream_does_not_pin_old_segments() {
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, inline_config());
-    let (mut idle, mut busy) = (wal.stream(StreamId(0)), wal.stream(StreamId(1)));
+    let mut idle = wal.stream(StreamId(0));
+    let mut busy = wal.stream(StreamId(1));
     idle.append(b"remember me");
     idle.append(b"and me");
     idle.submit();
@@ -53,7 +54,9 @@ fn truncation_survives_clean_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (wal, _) = open_dir(dir.path(), Config::small());
     let mut log = wal.stream(StreamId(0));
-    (0..10u8).for_each(|n| log.append(&[n]));
+    for n in 0..10u8 {
+        log.append(&[n]);
+    }
     log.submit();
     await_durable(&mut log, Lsn(10)).unwrap();
     log.truncate_prefix(Lsn(9));

@@ -24,7 +24,9 @@ const FILE: &str = "wal-000000000002";
 
 /// Writes one batch, with a record for each word.
 fn write(log: &mut FileLog, batch: &str) {
-    batch.split(' ').for_each(|record| log.append(record.as_bytes()));
+    for record in batch.split(' ') {
+        log.append(record.as_bytes());
+    }
     log.submit();
 }
 
@@ -32,7 +34,9 @@ fn log_with_batches(batches: &[&str]) -> (SimDisk, Wal, FileLog) {
     let disk = SimDisk::new();
     let (wal, _) = open_sim(&disk, tiny_config());
     let mut log = wal.stream(StreamId(0));
-    batches.iter().for_each(|batch| write(&mut log, batch));
+    for batch in batches {
+        write(&mut log, batch);
+    }
     (disk, wal, log)
 }
 
@@ -60,7 +64,8 @@ fn damage(disk: &SimDisk, position: usize, field: usize) {
 /// Changes a field of a header, but keeps its checksum valid.
 fn rewrite(disk: &SimDisk, position: usize, field: usize) {
     damage(disk, position, field);
-    let (bytes, offset) = (wal::directory::read_file(disk, FILE).unwrap(), offset_of(position));
+    let bytes = wal::directory::read_file(disk, FILE).unwrap();
+    let offset = offset_of(position);
     let checksum = crc32c::crc32c(&bytes[offset + 4..offset + RECORD_HEADER_LEN]);
     disk.open(FILE, false).unwrap().write_at(offset as u64, &checksum.to_le_bytes()).unwrap();
 }
@@ -68,7 +73,7 @@ fn rewrite(disk: &SimDisk, position: usize, field: usize) {
 /// Ends the disk's trace, and returns the kind of each operation.
 fn operations(disk: &SimDisk) -> String {
     let changes = disk.take_trace().unwrap().describe();
-    Vec::from_iter(changes.iter().filter_map(|change| change.split(' ').next())).join(", ")
+    changes.iter().filter_map(|change| change.split(' ').next()).collect::<Vec<_>>().join(", ")
 }
 
 /// A waker that notes what the disk has done until the wakeup.
@@ -120,7 +125,8 @@ fn unused_space_is_no_torn_tail() {
 
 #[test]
 fn durable_mark_is_the_last_position_of_the_previous_batch() {
-    let ((disk, ..), mut marks) = (log_with_batches(&["a b", "c d", "e"]), Vec::new());
+    let (disk, ..) = log_with_batches(&["a b", "c d", "e"]);
+    let mut marks = Vec::new();
     wal::internals::inspect(&disk, &mut |record| marks.push(record.durable_mark)).unwrap();
     assert_eq!(marks, [0, 0, 2, 2, 4]);
 }
@@ -152,7 +158,9 @@ fn damaged_record_that_a_later_mark_covers_is_corruption() {
     ] {
         // The header of c has the durable mark 2.
         let (disk, ..) = log_with_batches(&["a b", "c"]);
-        places.iter().for_each(|(position, field)| damage(&disk, *position, *field));
+        for (position, field) in places {
+            damage(&disk, *position, *field);
+        }
         assert_eq!(recover(&disk), "corruption at position 2", "after damage to {what}");
     }
 }

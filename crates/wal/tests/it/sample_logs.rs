@@ -54,7 +54,8 @@ pub(super) struct SampleLog {
 impl SampleLog {
     /// Generates a log with several segments and streams.
     pub(super) fn new(shape: Shape, seed: u64) -> Self {
-        let (disk, mut rng) = (SimDisk::new(), Rng::new(seed).fork(shape as u64));
+        let disk = SimDisk::new();
+        let mut rng = Rng::new(seed).fork(shape as u64);
         let mut submitted = vec![Vec::new(); STREAMS];
         let incarnations = if shape == Shape::Reopened { 4 } else { 1 };
         for incarnation in 0..incarnations {

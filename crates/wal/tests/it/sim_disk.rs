@@ -30,7 +30,8 @@ fn failed_sync_leaves_pages_readable_but_not_durable() {
     file.write_at(0, b"old").unwrap();
     file.sync().unwrap();
     file.write_at(0, b"new").unwrap();
-    let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
+    let op = Some(DiskOp::Sync);
+    let kind = FaultKind::Eio;
     disk.inject_fault(DiskFault { op, after: 0, kind, is_permanent: false });
     assert!(file.sync().is_err());
     file.sync().expect("the second sync finds nothing dirty");

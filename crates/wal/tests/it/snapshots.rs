@@ -134,7 +134,8 @@ fn failed_save_leaves_no_file() {
 
 #[test]
 fn incomplete_download_is_rejected() {
-    let (source, target) = (SimDisk::new(), SimDisk::new());
+    let source = SimDisk::new();
+    let target = SimDisk::new();
     let id = save(&store(&source), STREAM, 1).unwrap();
     let file = read_file(&source, &id.file_name()).unwrap();
     for cut in 0..file.len() {
@@ -181,7 +182,9 @@ fn old_snapshot_is_freed_in_steps_unless_it_has_another_link() {
     let disk = Arc::new(wal::RealDisk::open(dir.path()).unwrap());
     let path = |index| dir.path().join(SnapshotId { stream: STREAM, index }.file_name());
     let files = [1, 2].map(|index| std::fs::File::create(path(index)).unwrap());
-    files.iter().for_each(|file| file.set_len(20 << 20).unwrap());
+    for file in &files {
+        file.set_len(20 << 20).unwrap();
+    }
     std::fs::hard_link(path(2), dir.path().join("backup")).unwrap();
     SnapshotStore::new(disk.clone()).retain(STREAM, &|_| false).unwrap();
     assert_eq!(disk.list().unwrap(), ["backup"]);

@@ -18,10 +18,13 @@ fn briefly_full_disk_does_not_fail_log_later() {
     for inline in [true, false] {
         let disk = SimDisk::new();
         let (wal, _) = open_sim(&disk, Config { inline, ..inline_config() });
-        let (op, kind) = (Some(DiskOp::Create), FaultKind::Enospc);
+        let op = Some(DiskOp::Create);
+        let kind = FaultKind::Enospc;
         disk.inject_fault(DiskFault { op, after: 0, kind, is_permanent: false });
         let mut log = wal.stream(StreamId(0));
-        (1..=40).for_each(|lsn| write(&mut log, lsn));
+        for lsn in 1..=40 {
+            write(&mut log, lsn);
+        }
         assert!(disk.has_fault_fired());
     }
 }
@@ -40,7 +43,7 @@ fn segments_double_up_to_their_full_size_but_not_by_restarts() {
         let mut files = disk.usage().unwrap().files;
         files.retain(|(name, _)| name.starts_with("wal-"));
         files.sort();
-        Vec::from_iter(files.iter().map(|(_, len)| len >> 10))
+        files.iter().map(|(_, len)| len >> 10).collect::<Vec<_>>()
     };
     for _ in 0..3 {
         drop(open_sim(&disk, config));
@@ -48,7 +51,9 @@ fn segments_double_up_to_their_full_size_but_not_by_restarts() {
     }
     let (wal, _) = open_sim(&disk, config);
     let mut log = wal.stream(StreamId(0));
-    (0..150).for_each(|_| log.append(&[7; 10_000]));
+    for _ in 0..150 {
+        log.append(&[7; 10_000]);
+    }
     write(&mut log, 151);
     assert_eq!(sizes_kib(), [256, 256, 512, 1024, 1024]);
 }
@@ -92,7 +97,8 @@ fn reserve_suffices_to_restart_write_and_reclaim() {
         let (wal, _) = open_sim(&disk, config);
         // An idle stream pins the oldest segment, so only compaction can free that segment.
         write(&mut wal.stream(StreamId(1)), 1);
-        let (mut log, mut lsn) = (wal.stream(StreamId(0)), 0);
+        let mut log = wal.stream(StreamId(0));
+        let mut lsn = 0;
         while wal.space().available_bytes > 0 {
             lsn += 1;
             assert!(lsn < 500, "more records are durable than the disk can hold");
@@ -102,7 +108,9 @@ fn reserve_suffices_to_restart_write_and_reclaim() {
         drop((log, wal));
         let (wal, _) = open_sim(&disk, config);
         let mut log = wal.stream(StreamId(0));
-        (lsn + 1..lsn + 10).for_each(|lsn| write(&mut log, lsn));
+        for lsn in lsn + 1..lsn + 10 {
+            write(&mut log, lsn);
+        }
         log.truncate_prefix(Lsn(lsn));
         wal.flush_mark();
         assert!(wal.space().available_bytes > config.segment_bytes, "{:?}", wal.space());

@@ -62,7 +62,9 @@ impl ErraticPaxos {
         for output in self.outputs.extract_if(.., |_| !self.is_paused) {
             match output {
                 Output::Committed { index, responders, .. } if index < self.installed => {
-                    responders.into_iter().for_each(|it| fail(it, RequestError::OutcomeUnknown, fx))
+                    for it in responders {
+                        fail(it, RequestError::OutcomeUnknown, fx);
+                    }
                 }
                 output => fx.output_immediately(output),
             }
@@ -122,9 +124,10 @@ impl Consensus for ErraticPaxos {
     }
 
     fn read(&mut self, _: Time, query: Bytes, responder: Responder, fx: &mut Effects<Self>) {
-        match self.rng.chance(FAILURE_RATE) {
-            true => fail(responder, RequestError::Busy, fx),
-            false => self.call(fx, |paxos, fx| paxos.on_read(responder, query, fx)),
+        if self.rng.chance(FAILURE_RATE) {
+            fail(responder, RequestError::Busy, fx);
+        } else {
+            self.call(fx, |paxos, fx| paxos.on_read(responder, query, fx));
         }
     }
 
@@ -137,11 +140,13 @@ impl Consensus for ErraticPaxos {
     }
 
     fn install(&mut self, upto: Slot, fx: &mut Effects<Self>) {
-        (self.is_paused, self.installed) = (false, upto);
+        self.is_paused = false;
+        self.installed = upto;
         // Paxos was not paused, so it may have passed the snapshot by now.
-        match self.paxos.delivered() < upto {
-            true => self.call(fx, |paxos, fx| paxos.on_install(upto, fx)),
-            false => self.compact(upto, fx),
+        if self.paxos.delivered() < upto {
+            self.call(fx, |paxos, fx| paxos.on_install(upto, fx));
+        } else {
+            self.compact(upto, fx);
         }
     }
 

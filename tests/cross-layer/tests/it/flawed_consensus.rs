@@ -54,7 +54,7 @@ impl FlawedPaxos {
                     match flaw {
                         Flaw::LeavesGap if index == Slot(9) => self.next.0 += 1,
                         Flaw::CommitsTwice if index == Slot(9) => {
-                            self.commit(commands.clone(), Vec::new(), fx)
+                            self.commit(commands.clone(), Vec::new(), fx);
                         }
                         Flaw::SwapsResponders => responders.reverse(),
                         _ => {}
@@ -62,7 +62,7 @@ impl FlawedPaxos {
                     self.commit(commands, responders, fx);
                 }
                 (Flaw::RefusesAndCommits, Output::Failed { responder, .. }) => {
-                    fx.output_immediately(Output::Failed { responder, error: RequestError::Busy })
+                    fx.output_immediately(Output::Failed { responder, error: RequestError::Busy });
                 }
                 (_, output) => fx.output_immediately(output),
             }

@@ -56,7 +56,8 @@ async fn start_datastore(
     quota_bytes: u64,
 ) -> (Vec<RunningNode>, datastore::Client) {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
-    let (gid, me) = (Gid(1), NodeId(9));
+    let gid = Gid(1);
+    let me = NodeId(9);
     let master = addrs(&[me.0]);
     let storage = open(&new_disk(me.0, UNLIMITED_BYTES), me, Gid::NONE, UNLIMITED_BYTES);
     let master_node = shardmaster::server::open(

@@ -27,7 +27,8 @@ async fn lock_client_uses_only_its_cluster() {
     let service = Service::Locks(Policy::default());
     let cluster = TestCluster::group(Parts::default().in_memory(), service).await;
     let opens_session = async |identity| {
-        let (network, addrs) = (cluster.network("client"), cluster.addrs());
+        let network = cluster.network("client");
+        let addrs = cluster.addrs();
         let connections = lockmgr::Connections::with_identity(network, identity, addrs, 1);
         Session::open(connections, OwnerOptions::session(WAIT), WAIT, 1).await.is_ok()
     };
@@ -40,7 +41,8 @@ async fn sharded_client_uses_only_its_cluster() {
         TestCluster::sharded_on(Parts::default().in_memory(), Layer::Shardkv, &[&[1]]).await;
     cluster.join(1).await;
     let writes = async |identity| {
-        let (network, addrs) = (cluster.network("client"), cluster.addrs());
+        let network = cluster.network("client");
+        let addrs = cluster.addrs();
         let connections = shardkv::Connections::with_identity(network, identity, addrs, 1);
         shardkv::Client::new(connections, 1).put("key".into(), "value".into()).await.is_ok()
     };
@@ -51,13 +53,15 @@ async fn sharded_client_uses_only_its_cluster() {
 async fn primary_backup_and_view_clients_use_only_their_cluster() {
     let cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
     let writes = async |identity| {
-        let (network, addr) = (cluster.network("client"), cluster.view_addr());
+        let network = cluster.network("client");
+        let addr = cluster.view_addr();
         let connections = pbservice::Connections::with_identity(network, identity, addr, 1);
         pbservice::Client::new(connections, 1).put("key".into(), "value".into()).await.is_ok()
     };
     check(&cluster, &cluster.view_addr(), writes).await;
     let reads_view = async |identity| {
-        let (network, addr) = (cluster.network("client"), cluster.view_addr());
+        let network = cluster.network("client");
+        let addr = cluster.view_addr();
         viewservice::ViewClient::with_identity(network, identity, addr).status().await.is_ok()
     };
     check(&cluster, &cluster.view_addr(), reads_view).await;

@@ -7,7 +7,8 @@ use layer_suites::simulation::shard::throughput::{Benchmark, TxnMix};
 /// Returns the rate, and how busy the busiest CPU and the busiest link were, in percent.
 fn simulate(groups: u32, bandwidth: u64, duration: Duration) -> [f64; 3] {
     let mix = TxnMix { keys: 20_000, zipf: 0.0, writes: 2, cross: Some(0), span: 2 };
-    let (clients_per_group, warmup) = (64, duration / 2);
+    let clients_per_group = 64;
+    let warmup = duration / 2;
     let report =
         Benchmark { groups, clients_per_group, mix, bandwidth, warmup, duration, seed: 1 }.run();
     ["per_second", "cpu_percent", "busiest_link_percent"]

@@ -14,7 +14,7 @@ const CRATES: &str = "base/protocol base/net wal base/table paxos paxosrsm kvpax
 /// Adds the enums that derive `Deserialize` in the files below `path`.
 fn add_enums(golden: &mut Golden, package: &str, path: &Path) {
     if path.is_dir() {
-        let paths = BTreeSet::from_iter(fs::read_dir(path).unwrap().map(|it| it.unwrap().path()));
+        let paths: BTreeSet<_> = fs::read_dir(path).unwrap().map(|it| it.unwrap().path()).collect();
         return paths.iter().for_each(|path| add_enums(golden, package, path));
     }
     if path.extension().is_none_or(|extension| extension != "rs") {

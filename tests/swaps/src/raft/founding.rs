@@ -16,8 +16,8 @@ use super::{RaftCore, RaftEngine, RaftRecord, RaftReply, message::Received};
 impl RaftEngine {
     pub(super) fn founding(&self, seed: u64, saved: Option<Roster>) -> Founding {
         let disk = DiskId(Rng::new(seed).fork(self.me.0.into()).next_u64());
-        let (member, founders) =
-            (Member::new(disk, String::new()), self.members.iter().copied().collect());
+        let member = Member::new(disk, String::new());
+        let founders = self.members.iter().copied().collect();
         Founding::new(saved, Roster { node: self.me, member, founders, ..Roster::default() })
     }
 }
@@ -59,7 +59,8 @@ impl RaftCore {
     }
 
     fn start(&mut self, membership: Arc<Membership>, fx: &mut Effects<Self>) {
-        (self.founding, self.has_work) = (None, true);
+        self.founding = None;
+        self.has_work = true;
         if membership.voters.len() == 1 {
             self.node.campaign().expect("the only voter may campaign");
         }

@@ -66,7 +66,9 @@ impl Store {
         let mut store = Self::default();
         voters.sort_unstable();
         store.voters.set_voters(voters);
-        records.into_iter().for_each(|(lsn, record)| store.apply(lsn, record));
+        for (lsn, record) in records.into_iter() {
+            store.apply(lsn, record);
+        }
         let floor = store.floor();
         if floor > applied {
             return Err(format!(
@@ -136,7 +138,10 @@ impl Store {
     /// Applies a record. A replay can begin with entries whose `floor` comes only later.
     fn apply(&mut self, lsn: Lsn, record: RaftRecord) {
         match record {
-            RaftRecord::Vote(term, vote) => (self.term, self.vote) = (term, vote),
+            RaftRecord::Vote(term, vote) => {
+                self.term = term;
+                self.vote = vote;
+            }
             RaftRecord::Roster(roster) => self.roster = Some(*roster),
             RaftRecord::Founded(membership) => self.membership = Some(membership),
             RaftRecord::Entry(index, term, data) => {
@@ -169,7 +174,8 @@ impl Storage for Store {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        let (max_size, mut size) = (max_size.into().unwrap_or(u64::MAX), 0);
+        let max_size = max_size.into().unwrap_or(u64::MAX);
+        let mut size = 0;
         if low <= self.floor() {
             return Err(StorageError::Compacted.into());
         }
@@ -214,7 +220,8 @@ pub(super) fn entry(index: u64, term: u64, data: Bytes) -> Entry {
 pub(super) fn snapshot(index: u64, term: u64, voters: &ConfState) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
-    (metadata.index, metadata.term) = (index, term);
+    metadata.index = index;
+    metadata.term = term;
     metadata.set_conf_state(voters.clone());
     snapshot
 }

@@ -51,7 +51,8 @@ fn node_starts_after_a_power_cut_at_any_point_of_its_first_start() {
 fn space_of_truncated_records_is_reused() {
     let disk = SimDisk::new();
     let open = |disk: SimDisk| RedbLog::open(Arc::new(disk), Gid(1)).unwrap();
-    let ((mut log, ..), mut last) = (open(disk.clone()), 0);
+    let (mut log, ..) = open(disk.clone());
+    let mut last = 0;
     for round in 0..10 {
         // Small commits follow the truncation, because redb frees pages only in later ones.
         for len in [100_000; 20].into_iter().chain([1; 5]) {

@@ -21,7 +21,8 @@ fn start(seed: u64, configure: fn(&mut Command)) -> Run {
 impl Run {
     /// Waits for the run to pass, and returns its last line: `seed N hash H`, then counts with their names.
     fn summary(mut self) -> String {
-        let (status, mut printed) = (self.0.wait().unwrap(), String::new());
+        let status = self.0.wait().unwrap();
+        let mut printed = String::new();
         self.1.rewind().and_then(|()| self.1.read_to_string(&mut printed)).unwrap();
         if simulator::is_tracing() || !status.success() {
             print!("{printed}");
@@ -54,7 +55,7 @@ fn store_tells_the_truth_and_gets_healthy_again() {
         ahead = (seed + 1 < end).then(|| begin(seed + 1));
         this.summary()
     });
-    let hashes = BTreeSet::from_iter(summaries.iter().map(|line| line.split(' ').nth(3)));
+    let hashes: BTreeSet<_> = summaries.iter().map(|line| line.split(' ').nth(3)).collect();
     assert_eq!(hashes.len(), summaries.len(), "the hash must depend on the run");
     let of_faults =
         ["acknowledged", "unknown", "gateway_commits", "interrupted_syncs", "long_outages"];

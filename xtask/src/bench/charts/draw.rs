@@ -57,7 +57,7 @@ impl<'a> Axis<'a> {
             let all = Vec::from_iter(all);
             let first = all.partition_point(|tick| *tick <= min).saturating_sub(1);
             let last = all.partition_point(|tick| *tick < max).max(first + 1);
-            Vec::from_iter(all.into_iter().take(last + 1).skip(first))
+            all.into_iter().take(last + 1).skip(first).collect::<Vec<_>>()
         };
         let fine = ticks(&[1.0, 2.0, 5.0]);
         Self::at(label, if fine.len() > MAX_STEPS + 1 { ticks(&[1.0, 3.0]) } else { fine })
@@ -89,8 +89,8 @@ impl Chart {
         };
         let grid = (self.panels.len().div_ceil(2), self.panels.len().min(2));
         let panels_height = grid.0 as u32 * (PANEL_TITLE_HEIGHT + plot_height);
-        let (mut svg, size) =
-            (String::new(), (WIDTH, TITLE_HEIGHT + legend_height + panels_height));
+        let mut svg = String::new();
+        let size = (WIDTH, TITLE_HEIGHT + legend_height + panels_height);
         {
             let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
             area.fill(&WHITE)?;
@@ -104,7 +104,7 @@ impl Chart {
             let panels = area.margin(TITLE_HEIGHT + legend_height, 0, 0, 0).split_evenly(grid);
             for (area, (title, filter)) in panels.iter().zip(self.panels) {
                 area.draw(&Text::new(*title, (16, 9), ("sans-serif", 17, FontStyle::Bold)))?;
-                let rows = Vec::from_iter(rows.iter().filter(|row| matches(row, filter)));
+                let rows: Vec<_> = rows.iter().filter(|row| matches(row, filter)).collect();
                 ensure!(!rows.is_empty(), "{}: no row for {title}", self.file);
                 self.draw_panel(&area.margin(PANEL_TITLE_HEIGHT, 0, 0, 0), &rows)?;
             }
@@ -115,7 +115,8 @@ impl Chart {
     }
 
     fn draw_panel(&self, area: &Area<'_>, rows: &[&Value]) -> Result<()> {
-        let series = Vec::from_iter(self.series.iter().filter(|it| rows[0]["without"] != it.side));
+        let series: Vec<_> =
+            self.series.iter().filter(|it| rows[0]["without"] != it.side).collect();
         let sides = series.iter().map(|series| series.side);
         match self.kind {
             Kind::Bars => {
@@ -138,11 +139,13 @@ impl Chart {
 
     /// Draws a labeled bar for the rates of each series.
     fn draw_bars(area: &Area<'_>, series: &[&Series], rates: &[Vec<f64>]) -> Result<()> {
-        let (left, right) = (186, area.dim_in_pixel().0 as i32 - 70);
+        let left = 186;
+        let right = area.dim_in_pixel().0 as i32 - 70;
         let (_, greatest) = range(rates.concat());
         let x = |rate: f64| left + (rate / greatest * f64::from(right - left)) as i32;
         for ((series, rates), row) in series.iter().zip(rates).zip(0..) {
-            let (y, (min, max)) = (BAR_HEIGHT as i32 * row + 14, range(rates.iter().copied()));
+            let y = BAR_HEIGHT as i32 * row + 14;
+            let (min, max) = range(rates.iter().copied());
             let corners = [(left, y - 10), (x(median(rates)), y + 10)];
             area.draw(&Rectangle::new(corners, series.meaning.style().0.filled()))?;
             line(area, [(x(min), y), (x(max), y)], BLACK.into())?;
@@ -163,7 +166,10 @@ impl Chart {
         let markers = curves.iter().flat_map(|curve| &curve.markers);
         let y = Axis::covering(y_label, markers.flat_map(|(_, rounds)| rounds.iter().copied()));
         let (width, height) = area.dim_in_pixel();
-        let (left, right, bottom, top) = (76, width as i32 - 30, height as i32 - 48, 8);
+        let left = 76;
+        let right = width as i32 - 30;
+        let bottom = height as i32 - 48;
+        let top = 8;
         let pixel = |at: (f64, f64)| (x.pixel(at.0, (left, right)), y.pixel(at.1, (bottom, top)));
         for (tick, label) in &x.ticks {
             let at = x.pixel(*tick, (left, right));
@@ -213,7 +219,7 @@ fn stroke(meaning: Meaning) -> ShapeStyle {
 
 fn marker(area: &Area<'_>, (x, y): (i32, i32), meaning: Meaning) -> Result<()> {
     let (color, corners) = meaning.style();
-    let corners = Vec::from_iter(corners.iter().map(|corner| (x + corner.0, y + corner.1)));
+    let corners: Vec<_> = corners.iter().map(|corner| (x + corner.0, y + corner.1)).collect();
     Ok(area.draw(&Polygon::new(corners, color.filled()))?)
 }
 
@@ -252,7 +258,9 @@ fn tail(rounds: &Value) -> Result<Curve> {
     let mut counts = BTreeMap::<u64, f64>::new();
     for round in rounds.as_array().into_iter().flatten() {
         let histogram: Vec<(u64, f64)> = serde_json::from_value(round["histogram_us"].clone())?;
-        histogram.iter().for_each(|(micros, count)| *counts.entry(*micros).or_default() += count);
+        for (micros, count) in &histogram {
+            *counts.entry(*micros).or_default() += count;
+        }
     }
     ensure!(!counts.is_empty(), "the histogram is empty");
     let total: f64 = counts.values().sum();
@@ -284,7 +292,7 @@ mod tests {
         let first = json!([[1000, 4000], [2000, 3500], [9000, 20]]);
         let second = json!([[1000, 2000], [3000, 475], [90_000, 5]]);
         let curve = tail(&json!([{ "histogram_us": first }, { "histogram_us": second }]))?;
-        let latencies = Vec::from_iter(curve.markers.iter().map(|(_, latency)| latency[0]));
+        let latencies: Vec<_> = curve.markers.iter().map(|(_, latency)| latency[0]).collect();
         assert_eq!(latencies, [1.0, 2.0, 3.0, 9.0]);
         assert_eq!(curve.line.last().map(|(_, latency)| *latency), Some(9.0));
         Ok(())
@@ -293,7 +301,7 @@ mod tests {
     #[test]
     fn axis_is_logarithmic_and_covers_its_values() {
         let axis = Axis::covering("", [0.6, 42.0]);
-        let labels = Vec::from_iter(axis.ticks.iter().map(|(_, label)| &label[..]));
+        let labels: Vec<_> = axis.ticks.iter().map(|(_, label)| &label[..]).collect();
         assert_eq!(labels, ["0.5", "1", "2", "5", "10", "20", "50"]);
         assert_eq!([0.5, 5.0, 50.0].map(|value| axis.pixel(value, (200, 0))), [200, 100, 0]);
     }

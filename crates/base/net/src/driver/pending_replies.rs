@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn sweep_frees_only_abandoned_reply_channels() {
-        let (mut pending, mut waiting) = (PendingReplies::new(), Vec::new());
+        let mut pending = PendingReplies::new();
+        let mut waiting = Vec::new();
         let mut request_ids = Vec::new();
         for n in 0..10 * MIN_SWEEP {
             let (reply_tx, reply) = oneshot::channel();
@@ -59,7 +60,9 @@ mod tests {
             waiting.extend((n % 5 == 0).then_some((n, reply)));
             assert!(pending.waiting.len() <= MIN_SWEEP.max(2 * waiting.len()), "after {n}");
         }
-        request_ids.into_iter().zip(0..).for_each(|(request_id, n)| pending.reply(request_id, n));
+        for (request_id, n) in request_ids.into_iter().zip(0..) {
+            pending.reply(request_id, n);
+        }
         assert!(pending.waiting.is_empty());
         for (n, mut reply) in waiting {
             assert_eq!(reply.try_recv(), Ok(n));

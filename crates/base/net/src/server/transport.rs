@@ -202,12 +202,14 @@ impl Stream for ServerTransport {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if let Poll::Ready(item) = self.poll_message(cx) {
-            (self.frame_start, self.read_stall) = (None, Stall::default());
+            self.frame_start = None;
+            self.read_stall = Stall::default();
             return Poll::Ready(item);
         }
         // A frame that waits for its reservation is not read, so its sender cannot make progress.
         if self.framed.codec().reservation.is_some() {
-            let (bytes, blocks_frames) = (self.framed.read_buffer().len(), self.blocks_frames());
+            let bytes = self.framed.read_buffer().len();
+            let blocks_frames = self.blocks_frames();
             if self.read_stall.poll(cx, bytes, 0, blocks_frames).is_ready() {
                 return Poll::Ready(Some(Err(FrameError::Stalled)));
             }
@@ -238,7 +240,8 @@ impl Sink<Response<Outgoing>> for ServerTransport {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
         if Pin::new(&mut self.framed).poll_flush(cx)?.is_pending() {
-            let (bytes, refusals) = (self.framed.write_buffer().len(), self.replies.refusals());
+            let bytes = self.framed.write_buffer().len();
+            let refusals = self.replies.refusals();
             // Unwritten replies also stop the reading, perhaps in the middle of a frame.
             let blocks_frames = self.blocks_frames();
             return self

@@ -186,7 +186,9 @@ fn check(
         }
         cause => format!("is not valid ({cause})"),
     };
-    let (own, others, now) = (&chain[0], &chain[1..], UnixTime::now());
+    let own = &chain[0];
+    let others = &chain[1..];
+    let now = UnixTime::now();
     of_clients.verify_client_cert(own, others, now).map_err(describe)?;
     if role_of(own) < Some(role) {
         return Err(format!("lacks the role `{role}` (the DNS name {})", role.dns_name()));
@@ -242,8 +244,8 @@ impl Configs {
         let mut server = server.with_client_cert_verifier(of_clients).with_cert_resolver(own);
         // A resumed session would skip the check for expiry.
         client.resumption = Resumption::disabled();
-        (server.session_storage, server.send_tls13_tickets) =
-            (Arc::new(NoServerSessionStorage {}), 0);
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
         let [server, anonymous_server] = [server, anonymous_server].map(Arc::new);
         Ok(Self { client: Arc::new(client), server, anonymous_server, expires_at, files })
     }

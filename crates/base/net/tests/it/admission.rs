@@ -52,7 +52,8 @@ impl Fixture {
 #[tokio::test(start_paused = true)]
 async fn idle_clients_displace_neither_nodes_nor_active_clients() {
     let fixture = Fixture::new(4).await;
-    let (node, active) = (fixture.node(), fixture.client());
+    let node = fixture.node();
+    let active = fixture.client();
     let mut idle = Vec::new();
     for _ in 0..20 {
         echo(&node, "node").await;
@@ -85,7 +86,9 @@ async fn newcomer_is_served_although_every_place_is_taken() {
 #[tokio::test(start_paused = true)]
 async fn long_idle_client_is_closed_and_reconnects_without_an_error() {
     let fixture = Fixture::new(MAX_CONNECTIONS).await;
-    let (node, idle, active) = (fixture.node(), fixture.client(), fixture.client());
+    let node = fixture.node();
+    let idle = fixture.client();
+    let active = fixture.client();
     echo(&node, "once").await;
     echo(&idle, "once").await;
     for open in [3, 2, 2] {
@@ -111,7 +114,8 @@ async fn unfinished_frames_share_one_budget() {
         assert_eq!(was_read, number < fitting, "frame {number}");
         senders.push(stream);
     }
-    let (client, large) = (fixture.client(), Request::Echo(data.into()));
+    let client = fixture.client();
+    let large = Request::Echo(data.into());
     echo(&client, "small frames need no reservation").await;
     call(&fixture.node(), large.clone()).await.expect("nodes have their own budget");
     let mut waiting = Box::pin(call(&client, large.clone()));

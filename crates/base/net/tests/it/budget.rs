@@ -36,10 +36,12 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
-        let (pool_bytes, handled) =
-            (Arc::new(AtomicUsize::new(MIB)), Arc::<AtomicUsize>::default());
-        let (size, count) = (Arc::clone(&pool_bytes), Arc::clone(&handled));
-        let (network, budget) = (MemoryNetwork::new(), Budget::new(move || size.load(Relaxed)));
+        let pool_bytes = Arc::new(AtomicUsize::new(MIB));
+        let handled = Arc::<AtomicUsize>::default();
+        let size = Arc::clone(&pool_bytes);
+        let count = Arc::clone(&handled);
+        let network = MemoryNetwork::new();
+        let budget = Budget::new(move || size.load(Relaxed));
         let service = RpcService::from_fn(ConnectionLimits::PEER, move |_, bytes: usize| {
             count.fetch_add(1, Relaxed);
             std::future::ready(Ok(bytes::Bytes::from(vec![0; bytes])))
@@ -105,7 +107,8 @@ async fn caller_that_reads_nothing_is_closed_once_its_memory_is_needed() {
 #[tokio::test(start_paused = true)]
 async fn slow_reader_gets_its_reply_although_others_are_refused() {
     let fixture = Fixture::new().await;
-    let (mut slow, mut part) = (fixture.ask(1, MIB).await, vec![0; MIB / 16]);
+    let mut slow = fixture.ask(1, MIB).await;
+    let mut part = vec![0; MIB / 16];
     assert!(!fixture.has_room_for_reply());
     for _ in 0..16 {
         sleep(STALL_TIMEOUT * 3 / 4).await;
@@ -127,7 +130,8 @@ async fn requests_are_not_read_while_replies_pile_up() {
 
 #[tokio::test(start_paused = true)]
 async fn pool_for_frames_follows_the_size_of_the_budget() {
-    let (fixture, mut senders) = (Fixture::new().await, Vec::new());
+    let fixture = Fixture::new().await;
+    let mut senders = Vec::new();
     // More than the network buffers, so a write completes only if the server reads it.
     let data = vec![0; MIB / 2];
     for (pool_bytes, is_read) in [(4 * MIB, true), (4 * MIB, true), (MIB, false)] {
@@ -141,7 +145,8 @@ async fn pool_for_frames_follows_the_size_of_the_budget() {
 
 #[tokio::test(start_paused = true)]
 async fn sender_that_pauses_inside_a_frame_is_closed_once_another_frame_waits() {
-    let (fixture, data) = (Fixture::new().await, vec![0; MIB / 2]);
+    let fixture = Fixture::new().await;
+    let data = vec![0; MIB / 2];
     fixture.pool_bytes.store(3 * MIB / 2, Relaxed);
     let mut paused = fixture.ask(0, 0).await;
     paused.write_u32(MIB as u32).await.unwrap();

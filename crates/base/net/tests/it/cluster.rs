@@ -77,7 +77,8 @@ async fn without_a_cluster_id_only_a_founder_calls_and_it_adopts_no_id() {
 
 #[tokio::test(start_paused = true)]
 async fn node_says_why_it_waits_until_the_nodes_of_its_parent_agree() {
-    let (network, node) = (MemoryNetwork::new(), Identity::server(None, ME));
+    let network = MemoryNetwork::new();
+    let node = Identity::server(None, ME);
     let _server = serve(&network, &node).await;
     let parent = Parent { service: "echo", addrs: addrs(&[1, 2, 3]) };
     let _own = serve(&network, &Identity::fixed(OWN, NodeId(1))).await;
@@ -125,7 +126,8 @@ async fn node_stops_only_if_most_peers_or_parents_are_foreign_and_none_is_its_ow
 
 #[tokio::test(start_paused = true)]
 async fn handshake_fits_any_number_of_members_with_the_longest_addresses() {
-    let (network, node) = (MemoryNetwork::new(), Identity::fixed(ClusterId(u64::MAX), ME));
+    let network = MemoryNetwork::new();
+    let node = Identity::fixed(ClusterId(u64::MAX), ME);
     node.set_members((1000..2000).map(|id| (NodeId(id), "a".repeat(255).into())));
     let _server = serve(&network, &node).await;
     assert_eq!(refusal(&network, Identity::client().hello("echo")).await, None);

@@ -35,7 +35,8 @@ fn length_prefix_alone_allocates_no_memory() {
 
 #[test]
 fn write_buffer_shrinks_after_large_frame() {
-    let (mut codec, mut bytes) = (client(), BytesMut::new());
+    let mut codec = client();
+    let mut bytes = BytesMut::new();
     codec.encode(request(vec![7; 1 << 20]), &mut bytes).unwrap();
     bytes.advance(bytes.len());
     codec.encode(request("small"), &mut bytes).unwrap();

@@ -93,7 +93,8 @@ async fn request_is_handled_at_a_time_after_its_arrival() {
     const ALARM: Duration = Duration::from_millis(100);
     let node = single_node().await;
     wait_until("the core has started", || node.outputs() == ["started"]).await;
-    let (start, handle) = (Instant::now(), node.handle.clone());
+    let start = Instant::now();
+    let handle = node.handle.clone();
     node.log.on_next_poll(move || {
         tokio::time::advance(PAUSE).now_or_never();
         handle.send(Request::Alarm(ALARM)).now_or_never().expect("the inbox is not full");
@@ -153,7 +154,9 @@ async fn inbox_is_bounded_and_dropping_it_stops_driver() {
     let accepted = [1, 2, 3].map(|n| sender.send(Request::Save(n)).now_or_never().is_some());
     assert_eq!(accepted, [true, true, false]);
     drop(sender);
-    let (core, log, saved) = (Register::default(), ManualLog::default(), protocol::Lsn(0));
+    let core = Register::default();
+    let log = ManualLog::default();
+    let saved = protocol::Lsn(0);
     let config = DriverConfig {
         me: N1,
         core,
@@ -195,7 +198,8 @@ async fn core_reads_durable_value_from_peer() {
 
 #[tokio::test(start_paused = true)]
 async fn call_to_stopped_or_partitioned_peer_fails() {
-    let (faults, memory) = (FaultInjector::new(), Arc::new(MemoryNetwork::new()));
+    let faults = FaultInjector::new();
+    let memory = Arc::new(MemoryNetwork::new());
     let networks = [faults.wrap(memory.clone(), "n1"), faults.wrap(memory, "n2")].map(Arc::new);
     let [local, remote] = networks;
     let (n1, n2) = start_pair(local, &*remote).await;

@@ -74,7 +74,8 @@ pub async fn serve(network: &dyn Network) -> RunningNode {
 
 /// Starts server `n1` and a connected client `n2`, with fault injection between them.
 pub async fn connected(network: impl Network) -> (FaultInjector, RunningNode, EchoClient) {
-    let (faults, network) = (FaultInjector::new(), Arc::new(network));
+    let faults = FaultInjector::new();
+    let network = Arc::new(network);
     let server = serve(&faults.wrap(network.clone(), "n1")).await;
     let peers = peers(Arc::new(faults.wrap(network, "n2")), &server.addr);
     echo(&peers, "before").await;

@@ -216,7 +216,7 @@ async fn oversized_reply_fails_only_its_call() {
         match result {
             Ok(Reply::Bytes(bytes)) => assert!(fits && bytes.len() == count),
             Err(CallError::Remote(reason)) => {
-                assert!(!fits && reason.contains("fit a frame"), "{reason}")
+                assert!(!fits && reason.contains("fit a frame"), "{reason}");
             }
             other => panic!("{other:?}"),
         }

@@ -169,7 +169,8 @@ async fn unsent_request_still_times_out() {
 #[tokio::test]
 async fn calls_follow_address_change() {
     let network = Arc::new(MemoryNetwork::new());
-    let (old, new) = (echo_service::serve(&*network).await, echo_service::serve(&*network).await);
+    let old = echo_service::serve(&*network).await;
+    let new = echo_service::serve(&*network).await;
     let peers = echo_service::peers(network, &old.addr);
     echo_service::echo(&peers, "old").await;
     peers.set_addr(SERVER, new.addr.clone());
@@ -312,7 +313,8 @@ async fn call_from_a_restarted_node_ends_the_backoff_to_it() {
 #[tokio::test(start_paused = true)]
 async fn call_does_not_time_out_at_once_on_a_clock_that_lags() {
     let (_faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
-    let (sent_at, timeout) = (Instant::now(), Duration::from_millis(200));
+    let sent_at = Instant::now();
+    let timeout = Duration::from_millis(200);
     std::thread::sleep((sent_at + timeout).into_std().duration_since(std::time::Instant::now()));
     assert!(matches!(echo_service::call(&peers, Request::Hang).await, Err(CallError::TimedOut)));
     assert!(sent_at.elapsed() >= timeout / 10, "it has ended after {:?}", sent_at.elapsed());

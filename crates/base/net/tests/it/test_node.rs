@@ -74,7 +74,8 @@ impl Core for Register {
                 Request::Alarm(after) => self.alarm = Some(now.plus(after)),
                 Request::NoReply => {}
                 Request::CountDown(n) => {
-                    (self.last, self.next_count) = (n, Some(now));
+                    self.last = n;
+                    self.next_count = Some(now);
                     fx.reply(responder, Reply::Read(n));
                 }
             },
@@ -89,7 +90,7 @@ impl Core for Register {
                 }
             }
             Input::DiskHealthy(is_healthy) => {
-                fx.output_immediately(Label(if is_healthy { "healthy" } else { "stalled" }))
+                fx.output_immediately(Label(if is_healthy { "healthy" } else { "stalled" }));
             }
             Input::Wake if self.next_count.is_some() => {
                 std::thread::sleep(Duration::from_millis(5));
@@ -252,7 +253,8 @@ impl Node {
         let mut running = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), me))
             .mount_per_class("register", service)
             .start(listener);
-        let (core, log) = (Register::default(), ManualLog::default());
+        let core = Register::default();
+        let log = ManualLog::default();
         let outputs = Arc::new(Mutex::new(Vec::new()));
         let sink = Arc::clone(&outputs);
         let on_output = move |label| sink.lock().unwrap().push(label);

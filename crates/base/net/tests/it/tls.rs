@@ -45,7 +45,8 @@ impl Authority {
 
     /// Returns a directory with the files of `role`, whose certificate has the DNS name `name`.
     fn issue_named(&self, role: Role, name: String, expiry: SystemTime) -> TempDir {
-        let (dir, key) = (TempDir::new().unwrap(), KeyPair::generate().unwrap());
+        let dir = TempDir::new().unwrap();
+        let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([name]).unwrap();
         let since_1970 = expiry.duration_since(SystemTime::UNIX_EPOCH).unwrap();
         params.not_after = rcgen::date_time_ymd(1970, 1, 1) + since_1970;
@@ -100,7 +101,8 @@ async fn silent_handshakes_are_bounded_and_delay_nobody() {
     let memory = MemoryNetwork::new();
     let tls = over(memory.clone(), &Authority::new("ours").issue(Role::Node), Role::Node);
     let server = echo_service::serve(&*tls).await;
-    let (started, mut silent) = (tokio::time::Instant::now(), Vec::new());
+    let started = tokio::time::Instant::now();
+    let mut silent = Vec::new();
     for _ in 0..2 * MAX_HANDSHAKES {
         let mut stream = memory.connect(&server.addr).await.unwrap();
         // The start of a handshake record.
@@ -118,7 +120,8 @@ async fn silent_handshakes_are_bounded_and_delay_nobody() {
 
 #[tokio::test]
 async fn caller_cannot_choose_the_slow_key_exchange() {
-    let (memory, authority) = (MemoryNetwork::new(), Authority::new("ours"));
+    let memory = MemoryNetwork::new();
+    let authority = Authority::new("ours");
     let tls = over(memory.clone(), &authority.issue(Role::Node), Role::Node);
     let server = echo_service::serve(&*tls).await;
     // With its defaults, rustls asks for P-384 first.
@@ -144,7 +147,7 @@ async fn each_role_includes_the_lower_ones() {
         for (index, needed) in Role::ALL.into_iter().enumerate() {
             match echo_service::call(&peers, Request::Zeros(index)).await {
                 Err(CallError::Denied(denied)) => {
-                    assert!(role < needed && denied == Denied(needed))
+                    assert!(role < needed && denied == Denied(needed));
                 }
                 result => assert!(role >= needed && result.is_ok(), "{role}: {result:?}"),
             }
@@ -160,15 +163,16 @@ async fn each_role_includes_the_lower_ones() {
 #[tokio::test]
 async fn plain_text_and_tls_refuse_each_other() {
     let tls = Authority::new("ours").tcp(Role::Node);
-    let (secure, plain) =
-        (echo_service::serve(&*tls).await, echo_service::serve(&TcpNetwork).await);
+    let secure = echo_service::serve(&*tls).await;
+    let plain = echo_service::serve(&TcpNetwork).await;
     assert_denied(&TcpNetwork, &secure.addr, "uses TLS: pass --certs").await;
     assert_denied(&*tls, &plain.addr, "does not use TLS").await;
 }
 
 #[tokio::test]
 async fn server_refuses_foreign_expired_and_missing_certificates() {
-    let (ours, foreign) = (Authority::new("ours"), Authority::new("foreign"));
+    let ours = Authority::new("ours");
+    let foreign = Authority::new("foreign");
     let server = echo_service::serve(&*ours.tcp(Role::Node)).await;
     let expiry = SystemTime::now() + Duration::from_secs(3);
     let expiring = ours.issue_named(Role::Node, Role::Node.dns_name(), expiry);
@@ -194,7 +198,8 @@ async fn server_refuses_foreign_expired_and_missing_certificates() {
 
 #[tokio::test]
 async fn only_a_node_of_the_same_authority_can_be_a_server() {
-    let (ours, foreign) = (Authority::new("ours"), Authority::new("foreign"));
+    let ours = Authority::new("ours");
+    let foreign = Authority::new("foreign");
     for (impostor, message) in [
         (ours.tcp(Role::Admin), "node.synod.internal"),
         (foreign.tcp(Role::Node), "from another authority"),
@@ -220,12 +225,14 @@ async fn anonymous_client_gets_the_nodes_certificate() {
 
 #[tokio::test]
 async fn bad_files_are_ignored_and_renewed_ones_are_used() {
-    let (old, new) = (Authority::new("old"), Authority::new("new"));
+    let old = Authority::new("old");
+    let new = Authority::new("new");
     let dir = old.issue(Role::Node);
     let certificates = Certificates::load(dir.path(), Role::Node).unwrap();
     let server = echo_service::serve(&Tls::new(Arc::new(TcpNetwork), certificates.clone())).await;
     let read = |dir: &TempDir, name| fs::read_to_string(dir.path().join(name)).unwrap();
-    let (now, name) = (SystemTime::now(), Role::Node.dns_name());
+    let now = SystemTime::now();
+    let name = Role::Node.dns_name();
     let renewed = new.issue_named(Role::Node, name.clone(), now + 9 * DAY);
     let expired = old.issue_named(Role::Node, name, now - DAY);
     let of_client = old.issue_named(Role::Node, Role::Client.dns_name(), now + DAY);

@@ -51,10 +51,10 @@ impl Core for TestCore {
                 fx.save(n);
             }
             Input::Request { responder, request: Request::Duplicate } => {
-                fx.reply(responder, Reply::Done(0))
+                fx.reply(responder, Reply::Done(0));
             }
             Input::Request { responder, request: Request::Redirect } => {
-                fx.reply_immediately(responder, Redirected)
+                fx.reply_immediately(responder, Redirected);
             }
             Input::Request { responder, request: Request::Vote } => {
                 if responder.peer().is_some() {

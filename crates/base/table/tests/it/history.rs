@@ -15,7 +15,9 @@ fn watched_table() -> Table {
 #[test]
 fn position_outside_the_history_is_compacted() {
     let mut table = watched_table();
-    ["a", "b", "c"].into_iter().for_each(|key| put(&mut table, key));
+    for key in ["a", "b", "c"] {
+        put(&mut table, key);
+    }
     table.trim_history(table.history().expect("a history").bytes() - 1);
     let is_compacted = |table: &Table, after| table.changes_after(Version(after)).is_none();
     assert_eq!([0, 1, 3, 4].map(|after| is_compacted(&table, after)), [true, false, false, true]);
@@ -42,7 +44,9 @@ fn mirror_equals_the_table_whenever_it_was_listed() {
             for started in 0..=listed {
                 let mut mirror = list(earlier);
                 let changes = table.changes_after(Version(started as u64)).expect("a history");
-                changes.for_each(|change| change.clone().apply_to(&mut mirror));
+                for change in changes {
+                    change.clone().apply_to(&mut mirror);
+                }
                 assert_eq!(mirror, list(&table), "started at {started}, listed at {listed}");
             }
         }

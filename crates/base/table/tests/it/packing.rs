@@ -11,7 +11,9 @@ use crate::b;
 #[test]
 fn values_of_all_sizes_match_a_plain_map_also_in_earlier_clones() {
     simulator::seeds(10, |seed| {
-        let (mut rng, mut table, mut map) = (Rng::new(seed), Table::default(), BTreeMap::new());
+        let mut rng = Rng::new(seed);
+        let mut table = Table::default();
+        let mut map = BTreeMap::new();
         let mut clones = Vec::new();
         for step in 0..1000 {
             let key = Bytes::from(vec![b'k'; rng.below(60) as usize]);
@@ -57,7 +59,9 @@ fn tables_that_differ_only_in_a_value_are_unequal() {
 
 #[test]
 fn appends_between_reads_copy_each_byte_only_a_few_times() {
-    let (mut table, mut address, mut copied_bytes) = (Table::default(), std::ptr::null(), 0);
+    let mut table = Table::default();
+    let mut address = std::ptr::null();
+    let mut copied_bytes = 0;
     for _ in 0..MAX_VALUE / 64 {
         table.write(b"k", &Write::Append(vec![0; 64].into()));
         let value = table.get(b"k").unwrap().value;

@@ -6,7 +6,9 @@ use crate::{b, put};
 
 fn table_with(keys: &[&str]) -> Table {
     let mut table = Table::default();
-    keys.iter().for_each(|key| put(&mut table, key));
+    for key in keys {
+        put(&mut table, key);
+    }
     table
 }
 
@@ -18,7 +20,7 @@ fn scan(start: &str, limit: usize) -> Scan {
 fn text(page: &Page) -> String {
     let keys = page.entries.iter().map(|(key, _)| key.escape_ascii().to_string());
     let next = page.next.iter().map(|key| format!(">{}", key.escape_ascii()));
-    Vec::from_iter(keys.chain(next)).join(" ")
+    keys.chain(next).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -59,7 +61,8 @@ fn scan_page_is_bounded_in_keys_and_bytes() {
     assert_eq!(page_sizes(&table, "z", Projection::Keys), [0]);
     // A client may send any limit.
     for (limit, size) in [(0, 1), (7, 7), (MAX_PAGE_KEYS + 1, MAX_PAGE_KEYS)] {
-        let (range, projection) = (KeyRange::default(), Projection::Keys);
+        let range = KeyRange::default();
+        let projection = Projection::Keys;
         let page = Scan { range, limit, projection }.read([&table]);
         assert_eq!(page.entries.len(), size);
         assert!(page.entries.iter().all(|(_, entry)| entry.value.is_empty()));

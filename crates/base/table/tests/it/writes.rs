@@ -44,7 +44,7 @@ fn key_is_due_at_its_latest_deadline() {
     table.write(b"e", &Write::Delete);
     put(&mut table, "f");
     let expected = [(20, "b"), (25, "c"), (30, "a")].map(|(time, key)| (Timestamp(time), b(key)));
-    assert_eq!(Vec::from_iter(table.deadlines().cloned()), expected);
+    assert_eq!(table.deadlines().cloned().collect::<Vec<_>>(), expected);
 }
 
 fn counted_bytes(table: &Table) -> usize {
@@ -54,7 +54,8 @@ fn counted_bytes(table: &Table) -> usize {
 #[test]
 fn size_and_deadlines_stay_exact_under_writes_installs_and_frees() {
     simulator::seeds(20, |seed| {
-        let (mut rng, mut table) = (Rng::new(seed), Table::default());
+        let mut rng = Rng::new(seed);
+        let mut table = Table::default();
         for step in 0..1000 {
             let [key, value] = [(); 2].map(|()| Bytes::from(vec![b'x'; rng.below(8) as usize]));
             let deadline = rng.chance(500).then(|| Timestamp(rng.below(3)));
@@ -73,7 +74,7 @@ fn size_and_deadlines_stay_exact_under_writes_installs_and_frees() {
             }
             assert_eq!(table.bytes(), counted_bytes(&table), "step {step}");
             let due = |(key, entry): (Bytes, Entry)| Some((entry.deadline?, key));
-            let expected = BTreeSet::from_iter(table.iter_from(&[]).filter_map(due));
+            let expected: BTreeSet<_> = table.iter_from(&[]).filter_map(due).collect();
             assert!(table.deadlines().eq(&expected), "step {step}");
         }
     });

@@ -186,7 +186,8 @@ fn concurrent_appends_apply_once_on_every_replica() {
 fn raw_append(client: u64, seq: u64, token: &str) -> Bytes {
     let command =
         Command::Append(Bytes::from_static(b"counter"), Bytes::copy_from_slice(token.as_bytes()));
-    let (client, seq) = (ClientId::lowest(client), SeqNum(seq));
+    let client = ClientId::lowest(client);
+    let seq = SeqNum(seq);
     sessions::Command::Execute { client, seq, command }.to_bytes()
 }
 

@@ -45,7 +45,9 @@ fn assert_total_log_bytes(cluster: &KvCluster, max_bytes: u64, when: &str) {
 fn restart_all_and_put(cluster: &mut KvCluster, client: usize) {
     cluster.inject(Fault::CrashAll);
     cluster.run_for(Duration::from_millis(50));
-    NODES.iter().for_each(|node| cluster.restart(*node));
+    for node in &NODES {
+        cluster.restart(*node);
+    }
     cluster.execute(client, put("up", "again"));
 }
 
@@ -70,7 +72,8 @@ fn overwrites_keep_log_size_bounded() {
         assert_total_log_bytes(&cluster, 20_000, "after the crash");
         restart_all_and_put(&mut cluster, client);
         assert_total_log_bytes(&cluster, 20_000, "after the restart");
-        let (large, small) = (cluster.get(client, "large"), cluster.get(client, "small"));
+        let large = cluster.get(client, "large");
+        let small = cluster.get(client, "small");
         let expected = Some(vec![rounds as u8 - 1; 1000]);
         assert!(large == expected && small == Some(appended.into_bytes()), "a write was lost");
         cluster.quiesce_and_verify();
@@ -110,19 +113,19 @@ fn write_with_one_replica_missing(cluster: &mut KvCluster, client: usize, rng: &
     for round in 0..30 {
         let victim = 1 + rng.below(3) as u16;
         let crash = rng.chance(500);
-        match crash {
-            true => cluster.crash(victim),
-            false => {
-                let others: Vec<u16> = NODES.into_iter().filter(|node| *node != victim).collect();
-                cluster.partition(&[&[victim], &others]);
-            }
+        if crash {
+            cluster.crash(victim);
+        } else {
+            let others: Vec<u16> = NODES.into_iter().filter(|node| *node != victim).collect();
+            cluster.partition(&[&[victim], &others]);
         }
         for n in 0..10 + rng.below(10) {
             cluster.execute(client, put(&format!("k{}", n % 5), format!("{round}.{n}")));
         }
-        match crash {
-            true => cluster.restart(victim),
-            false => cluster.heal(),
+        if crash {
+            cluster.restart(victim);
+        } else {
+            cluster.heal();
         }
         cluster.wait_until_caught_up(Duration::from_secs(10));
         // Let pending snapshot writes finish.
@@ -221,7 +224,8 @@ fn replicas_restart_from_snapshot_with_bounded_log() {
         cluster.wait_until_caught_up(Duration::from_secs(1));
         cluster.restart_all();
         for node in 1..=3 {
-            let (upto, applied) = (newest_snapshot(&cluster, node).0, cluster.applied(node));
+            let upto = newest_snapshot(&cluster, node).0;
+            let applied = cluster.applied(node);
             let is_restored = applied.is_some_and(|applied| applied >= upto && upto >= 50);
             assert!(is_restored, "{node} is at {applied:?} with a snapshot of {upto}");
         }
@@ -246,7 +250,8 @@ fn large_commands_are_truncated_from_log() {
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, put("k", "small"));
         // The log may hold two commands: one being accepted, and one awaiting its snapshot.
-        let (mut peak, mut retained) = (0, 0);
+        let mut peak = 0;
+        let mut retained = 0;
         for _ in 0..20 {
             peak = peak.max(peak_log_bytes_during(
                 &mut cluster,

@@ -24,7 +24,9 @@ fn data_survives_power_loss_of_all_replicas() {
         cluster.run_for(Duration::from_secs(3));
         let is_blocked = cluster.is_busy(client);
         assert!(is_blocked, "a request completed while all servers were down");
-        (1..=3).for_each(|node| cluster.restart(node));
+        for node in 1..=3 {
+            cluster.restart(node);
+        }
         cluster.wait_until_idle(&[client], Duration::from_secs(5));
         assert_eq!(cluster.get(client, "a"), Some(b"[1][2][3]".to_vec()));
     });

@@ -24,7 +24,8 @@ fn minority_blocks_until_partition_heals() {
         cluster.wait_for_leader(&[3, 4, 5]);
         let majority_client = cluster.add_client(&[3, 4, 5]);
         cluster.execute(majority_client, put("1", "14"));
-        let (writer, reader) = (cluster.add_client(&[1]), cluster.add_client(&[2]));
+        let writer = cluster.add_client(&[1]);
+        let reader = cluster.add_client(&[2]);
         cluster.submit(writer, put("1", "15"));
         cluster.submit(reader, get("1"));
         cluster.run_for(Duration::from_secs(1));
@@ -47,8 +48,8 @@ fn minority_blocks_until_partition_heals() {
 #[test]
 fn majority_progresses_after_busy_replicas_are_partitioned() {
     scenario_on(10, kv_replicas(5), |cluster, _| {
-        let (minority_clients, majority_client) =
-            (cluster.add_clients(10, &[1, 2]), cluster.add_client(&[3, 4, 5]));
+        let minority_clients = cluster.add_clients(10, &[1, 2]);
+        let majority_client = cluster.add_client(&[3, 4, 5]);
         for round in 0..5 {
             cluster.heal();
             cluster.execute(majority_client, put("q", format!("{round}")));
@@ -148,8 +149,8 @@ fn isolated_leader_catches_up_after_healing() {
     scenario_on(10, kv_replicas(3), |cluster, _| {
         let old_leader = cluster.wait_for_leader(&[1, 2, 3]);
         let others = peers_of(old_leader);
-        let (isolated_client, majority_client) =
-            (cluster.add_client(&[old_leader]), cluster.add_client(&others));
+        let isolated_client = cluster.add_client(&[old_leader]);
+        let majority_client = cluster.add_client(&others);
         cluster.execute(majority_client, append("log", "[1]"));
         cluster.partition(&[&[old_leader], &others]);
         cluster.submit(isolated_client, append("log", "[2]"));
@@ -245,7 +246,8 @@ fn full_restarts_neither_lose_nor_duplicate_appends() {
         cluster.restart_all();
         cluster.execute(client, append("counter", "[102]"));
         cluster.wait_until_idle(&clients, Duration::from_secs(20));
-        let (counter, pending) = (cluster.get(client, "counter"), cluster.get(client, "pending"));
+        let counter = cluster.get(client, "counter");
+        let pending = cluster.get(client, "pending");
         assert_eq!((count_tokens(counter.as_ref()), count_tokens(pending.as_ref())), (102, 100));
     });
 }
@@ -265,9 +267,10 @@ fn short_partition_keeps_latency_bounded() {
         minority.push(second_node);
         let majority: Vec<u16> = (1..=5).filter(|node| !minority.contains(node)).collect();
         for (is_partitioned, seconds) in [(false, 5), (true, 1), (false, 5)] {
-            match is_partitioned {
-                true => cluster.partition(&[&minority, &majority]),
-                false => cluster.heal(),
+            if is_partitioned {
+                cluster.partition(&[&minority, &majority]);
+            } else {
+                cluster.heal();
             }
             cluster.run_workload(&clients, Duration::from_secs(seconds), &mut |client, number| {
                 own_key_action(&mut rng, client, number)

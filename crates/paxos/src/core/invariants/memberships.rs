@@ -58,9 +58,10 @@ impl Memberships {
             0 => chosen.group == used.group,
             _ => Arc::ptr_eq(chosen, used) || chosen == used,
         };
-        match self.chosen.values().rev().any(is_used) {
-            true => Ok(()),
-            false => Err(format!("one sequence: {node} uses {used}, which is not chosen")),
+        if self.chosen.values().rev().any(is_used) {
+            Ok(())
+        } else {
+            Err(format!("one sequence: {node} uses {used}, which is not chosen"))
         }
     }
 
@@ -71,7 +72,7 @@ impl Memberships {
     /// Checks and appends the membership that was just chosen in `slot`.
     pub(super) fn on_chosen(&mut self, slot: Slot, next: &Arc<Membership>) -> Result<(), String> {
         let last = self.newest().expect("only members vote");
-        let [before, after] = [last, next].map(|it| BTreeSet::from_iter(it.voters.keys()));
+        let [before, after] = [last, next].map(|it| it.voters.keys().collect::<BTreeSet<_>>());
         if next.number != last.number + 1 || before.symmetric_difference(&after).count() > 1 {
             return Err(format!("one sequence: {next} in slot {slot} follows {last}"));
         }

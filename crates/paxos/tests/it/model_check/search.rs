@@ -113,7 +113,8 @@ impl simulator::Model for State<'_> {
     type Action = Action;
 
     fn actions(&self) -> Vec<Action> {
-        let (world, mut actions) = (&mut *self.world.borrow_mut(), Vec::new());
+        let world = &mut *self.world.borrow_mut();
+        let mut actions = Vec::new();
         world.expanded += 1;
         for node in NODES {
             for event in numbers(self.enabled[node]) {
@@ -128,12 +129,14 @@ impl simulator::Model for State<'_> {
     }
 
     fn successor(&self, &Action(node, event, _): &Action) -> Self {
-        let (world, mut next) = (&mut *self.world.borrow_mut(), *self);
+        let world = &mut *self.world.borrow_mut();
+        let mut next = *self;
         next.apply(world, node, event);
         for node in NODES {
             // A leader counts votes at once.
-            numbers(next.enabled[node] & world.votes[node])
-                .for_each(|vote| next.apply(world, node, vote));
+            for vote in numbers(next.enabled[node] & world.votes[node]) {
+                next.apply(world, node, vote);
+            }
             next.drop_promises(world, node);
         }
         next
@@ -177,7 +180,8 @@ pub(super) fn search(bounds: Bounds, expected: &[&str]) {
     for slot in (1..=bounds.slots).filter(|_| bounds.truncates) {
         world.send(&NODES, &Event::Skip(Slot(slot)));
     }
-    let (enabled, world) = (mem::take(&mut world.sent), &RefCell::new(world));
+    let enabled = mem::take(&mut world.sent);
+    let world = &RefCell::new(world);
     let mut checked = BTreeSet::new();
     let states = simulator::explore(State { world, nodes: NODES, enabled }, usize::MAX, |state| {
         let world = &mut *world.borrow_mut();

@@ -38,7 +38,9 @@ impl Load {
     fn step(&mut self, mut link_bytes: usize) {
         self.group.node(self.leader).propose(vec![0; COMMAND_BYTES], 0);
         self.group.run(STEP_MILLIS);
-        (0..3).for_each(|member| self.handle_events(member));
+        for member in 0..3 {
+            self.handle_events(member);
+        }
         self.absent_for = self.absent_for.saturating_sub(1);
         for message in mem::take(&mut self.group.held) {
             match message.to() == id(self.lagging) {
@@ -51,7 +53,8 @@ impl Load {
         }
         while let Some((_, message)) = self.link.pop_front_if(|(left, _)| {
             let carried = link_bytes.min(*left);
-            (*left, link_bytes) = (*left - carried, link_bytes - carried);
+            *left = *left - carried;
+            link_bytes = link_bytes - carried;
             *left == 0
         }) {
             self.group.deliver([message]);
@@ -61,7 +64,8 @@ impl Load {
 
     fn handle_events(&mut self, member: usize) {
         for event in mem::take(&mut self.group.members[member].events) {
-            let (node, saved) = (self.group.node(member), &mut self.saved[member]);
+            let node = self.group.node(member);
+            let saved = &mut self.saved[member];
             match event {
                 Event::CompactionDue => {
                     *saved = node.status().applied;
@@ -101,11 +105,14 @@ fn catch_up(
     let state_bytes = state_mib << 20;
     // The node returns shortly before the second compaction.
     let absent_for = state_bytes as usize * 15 / 32 / COMMAND_BYTES;
-    let (saved, link) = ([0; 3], VecDeque::new());
+    let saved = [0; 3];
+    let link = VecDeque::new();
     let mut load =
         Load { group, leader, lagging, state_bytes, saved, link, absent_for, installed: 0 };
     let link_bytes = link_mb * 1_000_000 / STEPS_PER_SECOND;
-    (0..absent_for).for_each(|_| load.step(link_bytes));
+    for _ in 0..absent_for {
+        load.step(link_bytes);
+    }
     let steps = (0..seconds * STEPS_PER_SECOND).find(|_| {
         load.step(link_bytes);
         load.lag() < 10
@@ -118,7 +125,8 @@ fn catch_up(
 #[test]
 fn lagging_node_catches_up_under_load_with_one_snapshot() {
     let scaled_down = |config: &mut Config| {
-        (config.compact_after, config.tuning.trailing_bytes) = (16 << 20, 4 << 20);
+        config.compact_after = 16 << 20;
+        config.tuning.trailing_bytes = 4 << 20;
     };
     // On the slower link, the sender's program compacts twice before the node has caught up.
     assert_eq!([1000, 30].map(|link_mb| catch_up(scaled_down, 64, link_mb, 30)), [(1, true); 2]);

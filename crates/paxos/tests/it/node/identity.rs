@@ -22,7 +22,9 @@ fn first_start_needs_all_members_and_later_ones_a_majority() {
     assert_eq!(group.node(0).status().consensus.waiting_for, []);
 
     group.isolate(2);
-    (0..2).for_each(|member| group.restart(member, 0));
+    for member in 0..2 {
+        group.restart(member, 0);
+    }
     group.run(2000);
     let leader = group.leader_of(0);
     group.commit(leader, &["a"]);
@@ -79,7 +81,9 @@ fn messages_of_another_group_with_the_same_ids_are_ignored() {
 #[test]
 fn states_without_logs_do_not_found_a_group() {
     let mut group = Group::new(|_| {});
-    (0..3).for_each(|member| group.restart(member, 2));
+    for member in 0..3 {
+        group.restart(member, 2);
+    }
     group.run(500);
     assert!(group.members.iter().all(|member| matches!(member.error, Some(Error::StorageLost))));
 }

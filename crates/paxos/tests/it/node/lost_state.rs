@@ -8,7 +8,9 @@ use super::{Group, id};
 fn compacted() -> (Group, [usize; 3], u64) {
     let (mut group, members) = Group::elect(|config| config.tuning.trailing_slots = 0);
     let index = group.commit(members[0], &["a", "b", "c"]);
-    (0..3).for_each(|member| group.node(member).compact(index));
+    for member in 0..3 {
+        group.node(member).compact(index);
+    }
     group.run(10);
     (group, members, index)
 }
@@ -38,7 +40,9 @@ fn node_without_state_votes_and_delivers_only_after_a_snapshot() {
 #[test]
 fn group_without_any_state_says_so_and_serves_nothing_until_one_is_restored() {
     let (mut group, _, index) = compacted();
-    (0..3).for_each(|member| group.restart(member, 0));
+    for member in 0..3 {
+        group.restart(member, 0);
+    }
     for member in (0..3).cycle().take(120) {
         group.node(member).read(1);
         group.node(member).propose("d", 2);

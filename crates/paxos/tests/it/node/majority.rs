@@ -15,7 +15,9 @@ fn waiting_founders_can_turn_the_option_on_and_the_late_founder_votes() {
     group.run(2000);
     assert_eq!(group.node(0).leader(), None);
     group.configure = with_majority;
-    (0..3).for_each(|member| group.restart(member, 0));
+    for member in 0..3 {
+        group.restart(member, 0);
+    }
     group.run(2000);
     let leader = group.leader_of(0);
     group.commit(leader, &["a"]);

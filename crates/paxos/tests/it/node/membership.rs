@@ -35,7 +35,8 @@ impl Group {
         leader: usize,
         change: MembershipChange,
     ) -> Result<u64, RequestError> {
-        let (expected, seen) = (self.membership(leader).number, self.members[leader].events.len());
+        let expected = self.membership(leader).number;
+        let seen = self.members[leader].events.len();
         self.node(leader).change_membership(expected, change, ADMIN);
         self.run(300);
         let answer = self.members[leader].events[seen..].iter().find_map(|event| match event {

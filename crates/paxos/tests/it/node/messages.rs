@@ -11,7 +11,9 @@ use super::{Group, config, id};
 fn stream_carries_messages_and_refuses_anything_else() {
     let (group, _) = Group::elect(|_| {});
     let mut stream = Vec::new();
-    group.delivered.iter().for_each(|message| message.write_to(&mut stream).unwrap());
+    for message in &group.delivered {
+        message.write_to(&mut stream).unwrap();
+    }
     let mut rest = &stream[..];
     for message in &group.delivered {
         assert_eq!(Message::read_from(&mut rest).unwrap().to_bytes(), message.to_bytes());
@@ -29,9 +31,13 @@ fn largest_commands_fit_in_messages_that_are_not_urgent() {
     let (mut group, [leader, follower, _]) = Group::elect(|_| {});
     assert!(group.delivered.iter().all(Message::is_urgent), "elections and heartbeats");
     group.isolate(follower);
-    (0..3).for_each(|client| group.node(leader).propose(vec![1; 1 << 20], client));
+    for client in 0..3 {
+        group.node(leader).propose(vec![1; 1 << 20], client);
+    }
     group.run(10);
-    (0..3).for_each(|member| group.restart(member, 0));
+    for member in 0..3 {
+        group.restart(member, 0);
+    }
     group.isolate(leader);
     group.run(3000);
     assert_eq!(group.members[follower].commands().len(), 3);

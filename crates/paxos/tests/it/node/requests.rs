@@ -65,7 +65,9 @@ fn read_follows_the_commands_that_a_new_leader_recovers() {
 fn request_that_found_no_leader_is_never_committed() {
     let mut group = Group::new(|_| {});
     group.isolate(0);
-    (0..3).for_each(|member| group.node(member).propose("late", 1));
+    for member in 0..3 {
+        group.node(member).propose("late", 1);
+    }
     group.run(4999);
     assert_eq!(group.members[0].failed(), []);
     group.run(1);

@@ -10,7 +10,9 @@ use super::{Group, id};
 fn proposals_leave_before_the_write_and_votes_after_it() {
     let (mut group, [leader, follower, _]) = Group::elect(|_| {});
     let now = group.now;
-    (0..10).for_each(|client| group.node(leader).propose("a", client));
+    for client in 0..10 {
+        group.node(leader).propose("a", client);
+    }
     for _ in 0..2 {
         assert_eq!(group.node(leader).deadline(), Time::ZERO);
         let Ok(Some(Work::Event(Event::Send(accept)))) = group.node(leader).poll(now) else {
@@ -29,7 +31,8 @@ fn proposals_leave_before_the_write_and_votes_after_it() {
     let leader = &mut group.members[leader];
     leader.turn(now);
     assert_eq!(leader.committed(), [], "the leader's own vote is not durable");
-    (leader.job, leader.writes) = (Some(job), 0);
+    leader.job = Some(job);
+    leader.writes = 0;
     leader.turn(now);
     assert_eq!((leader.committed().len(), leader.writes), (10, 1));
 }

@@ -22,7 +22,8 @@ struct Voter {
 
 impl Voter {
     fn with_committed(committed: u64) -> Self {
-        let (mut voter, mut chosen_log) = (Self::default(), ChosenLog::default());
+        let mut voter = Self::default();
+        let mut chosen_log = ChosenLog::default();
         chosen_log.truncate_below(Slot(committed));
         voter.acceptor.forget_committed(&chosen_log);
         voter
@@ -105,7 +106,9 @@ fn acceptor_saves_each_new_promise_and_vote() {
 #[test]
 fn promise_reports_the_latest_vote_in_each_requested_slot() {
     let mut voter = Voter::default();
-    (0..3).for_each(|slot| _ = voter.accept(proposal(slot, LOW, "old")));
+    for slot in 0..3 {
+        let _ = voter.accept(proposal(slot, LOW, "old"));
+    }
     voter.accept(proposal(1, HIGH, "new")).unwrap();
     let promise = voter.acceptor.on_prepare(Prepare { ballot: OWN, slots: Slot(1)..Slot(2) });
     let Promise { slots, votes, .. } = promise.unwrap().save(drop);
@@ -159,7 +162,8 @@ fn candidate_wins_once_a_majority_has_promised_its_ballot() {
 #[test]
 fn promise_counts_once_its_parts_cover_all_uncommitted_slots() {
     let part = |slots| Promise { slots, ..promise(OWN, 0) };
-    let (first, last) = ((N2, &part(Slot(0)..Slot(4))), (N2, &part(Slot(4)..Slot::END)));
+    let first = (N2, &part(Slot(0)..Slot(4)));
+    let last = (N2, &part(Slot(4)..Slot::END));
     let whole = (N3, &promise(OWN, 0));
     assert!(!candidate(&[whole, first]).has_won(), "the last part is missing");
     assert!(!candidate(&[whole, last]).has_won(), "the first part is missing");

@@ -5,7 +5,8 @@ use paxos::{ConfigError, core::Fetch};
 
 /// Returns a log that was truncated below slot 5, and has that slot's chosen value.
 fn truncated_log() -> Vec<NodeRecord> {
-    let (promised, floor) = (ballot(1, N2), Slot(5));
+    let promised = ballot(1, N2);
+    let floor = Slot(5);
     vec![
         Record::Checkpoint { promised, floor, committed: floor }.into(),
         Record::Learned { slot: floor, value: value("v") }.into(),
@@ -109,7 +110,9 @@ fn node_does_not_lead_while_it_loads_a_snapshot() {
     node.run_millis(80);
     assert!(!node.core().is_leader());
     node.wake(Duration::from_millis(800));
-    (0..5).for_each(|_| assert_eq!(node.pre_vote(&ProbeReply::default()), None));
+    for _ in 0..5 {
+        assert_eq!(node.pre_vote(&ProbeReply::default()), None);
+    }
     node.call(None, LocalRequest::Install(Slot(5)));
     node.campaign();
 }

@@ -78,7 +78,8 @@ fn rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk() {
 /// The node lacks slot 0, and no snapshot arrives.
 #[test]
 fn node_that_cannot_deliver_stops_voting() {
-    let (ballot, value) = (ballot(1, N2), Value::Data(Bytes::from(vec![0; 1 << 20])));
+    let ballot = ballot(1, N2);
+    let value = Value::Data(Bytes::from(vec![0; 1 << 20]));
     let votes = |node: &mut Harness, slot, committed| {
         let watermark = Watermark { end: Slot(committed), ..Watermark::default() };
         let accept =

@@ -64,7 +64,9 @@ fn recovered_values_above_a_gap_are_announced_as_ranges() {
     let ballot =
         node.become_leader(slots.map(|slot| proposal(slot, ballot(1, N3), "old")).to_vec());
     assert!(node.proposals().iter().all(|(_, proposed)| *proposed == value("old")));
-    slots.into_iter().for_each(|slot| node.reply(N2, is_accept, vote(ballot, slot)));
+    for slot in slots {
+        node.reply(N2, is_accept, vote(ballot, slot));
+    }
     assert_eq!(node.decided(), slots);
     let Request::Peer(_, PeerRequest::Heartbeat(heartbeat)) = last_heartbeat(&mut node) else {
         unreachable!()
@@ -78,7 +80,8 @@ fn recovered_values_above_a_gap_are_announced_as_ranges() {
 #[test]
 fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
     for mode in [Mode::Explicit, Mode::Append] {
-        let (mut leader, mut follower) = (Harness::new(mode), Harness::new(mode));
+        let mut leader = Harness::new(mode);
+        let mut follower = Harness::new(mode);
         let ballot = leader.become_leader(Vec::new());
         if mode == Mode::Append {
             leader.append(1);

@@ -13,8 +13,10 @@ fn extreme_watermark(number: u64) -> Watermark {
 
 /// Returns peer requests with `number` as their slots and rounds.
 fn requests(number: u64) -> Vec<Request> {
-    let (ballot, slot) = (ballot(number, N2), Slot(number));
-    let (watermark, done) = (extreme_watermark(number), vec![(N1, slot), (N2, slot), (N3, slot)]);
+    let ballot = ballot(number, N2);
+    let slot = Slot(number);
+    let watermark = extreme_watermark(number);
+    let done = vec![(N1, slot), (N2, slot), (N3, slot)];
     let huge = Value::Data(Bytes::from(vec![0; 5 << 20]));
     vec![
         stamped(PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot::END }, None)),
@@ -52,7 +54,8 @@ fn requests(number: u64) -> Vec<Request> {
 }
 
 fn replies(number: u64) -> Vec<Reply> {
-    let (ballot, slot) = (ballot(number, N2), Slot(number));
+    let ballot = ballot(number, N2);
+    let slot = Slot(number);
     let committed = slot;
     let done = vec![(N2, slot)];
     let accepted = vec![proposal(number, ballot, "x")];
@@ -166,7 +169,8 @@ fn candidate_gives_up_on_huge_log_gap() {
 fn duplicate_promise_page_triggers_no_request() {
     let mut node = Harness::new(Mode::Explicit);
     let ballot = node.campaign();
-    let (call, sent_before) = (node.latest_call(N2, is_prepare), node.driver.sent.len());
+    let call = node.latest_call(N2, is_prepare);
+    let sent_before = node.driver.sent.len();
     let accepted = vec![proposal(3, super::ballot(1, N3), "x")];
     let page = Promise { ballot, committed: Slot(0), votes: accepted, slots: Slot(0)..Slot(4) };
     for _ in 0..3 {

@@ -144,7 +144,8 @@ fn first_grant_waits_for_the_disk() {
 
 #[test]
 fn only_the_holder_can_release_a_lease() {
-    let (mut node, earlier) = (follower(), ballot(4, N3));
+    let mut node = follower();
+    let earlier = ballot(4, N3);
     assert_eq!(ask(&mut node, earlier).lease_until, None, "a late heartbeat");
     assert!(!promises(&mut node, RIVAL, Some(earlier)));
     assert!(promises(&mut node, RIVAL, Some(LEADER)));
@@ -160,7 +161,9 @@ fn leader_reads_alone_while_the_grants_of_a_majority_last() {
         node.reply(N2, is_prepare, promise(ballot, 0));
         node.reply(N3, is_prepare, promise(ballot, 0));
         node.wake(Duration::ZERO);
-        [N2, N3][..peers].iter().for_each(|peer| grant(&mut node, *peer, ballot));
+        for peer in &[N2, N3][..peers] {
+            grant(&mut node, *peer, ballot);
+        }
         node.driver.now = node.driver.now.plus(millis(after));
         assert_eq!(reads_alone(&mut node), expected, "{peers} grants, {after} ms ago");
     }

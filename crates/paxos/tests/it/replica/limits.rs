@@ -20,7 +20,8 @@ fn value_above_size_limit_is_rejected() {
 #[test]
 fn full_command_queue_returns_busy() {
     let mut limited = config(Mode::Append);
-    (limited.tuning.max_queue_commands, limited.tuning.max_queue_bytes) = (3, 10);
+    limited.tuning.max_queue_commands = 3;
+    limited.tuning.max_queue_bytes = 10;
     for (sizes, rejections) in
         [(vec![1, 1, 1, 1], 1), (vec![9, 1], 0), (vec![10, 1], 1), (vec![11], 1)]
     {
@@ -53,7 +54,8 @@ fn trailing_log_is_bounded_by_slots_and_bytes() {
     for (slots, bytes, floor) in [(3, 1000, 3), (100, 20, 4), (100, 19, 5), (100, 0, 6), (9, 60, 0)]
     {
         let mut limited = config(Mode::Append);
-        (limited.tuning.trailing_slots, limited.tuning.trailing_bytes) = (slots, bytes);
+        limited.tuning.trailing_slots = slots;
+        limited.tuning.trailing_bytes = bytes;
         let mut node = Harness::recover(limited, Vec::new());
         let leader = ballot(1, N2);
         for slot in 0..7 {
@@ -111,7 +113,7 @@ fn invalid_config_is_rejected() {
     }
     assert_eq!(validate(|c| c.tuning.heartbeat_interval = c.tuning.election_timeout / 4), Ok(()));
     let too_short = validate(|c| {
-        c.tuning.heartbeat_interval = c.tuning.election_timeout / 4 + Duration::from_nanos(1)
+        c.tuning.heartbeat_interval = c.tuning.election_timeout / 4 + Duration::from_nanos(1);
     });
     assert_eq!(too_short, Err(ConfigError::ElectionTimeoutTooShort));
 }

@@ -65,7 +65,8 @@ fn forward_is_answered_when_slot_is_forgotten() {
     node.wake(Duration::from_millis(100));
     // All members have released the slots below 9, including the forwarded one.
     let done = vec![(N1, Slot(9)), (N2, Slot(9)), (N3, Slot(9))];
-    let (read_seq, committed) = (0, Slot(0));
+    let read_seq = 0;
+    let committed = Slot(0);
     let reply = HeartbeatReply {
         ballot: leader_ballot,
         read_seq,

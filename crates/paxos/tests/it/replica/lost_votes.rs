@@ -13,7 +13,8 @@ fn has_stopped(node: &Harness) -> bool {
 
 #[test]
 fn node_that_lacks_its_vote_stops_for_good() {
-    let (mut node, leader) = (Harness::new(Mode::Append), ballot(1, N2));
+    let mut node = Harness::new(Mode::Append);
+    let leader = ballot(1, N2);
     // A vote in a later slot does not hide the loss.
     node.call(Some(N2), accept(leader, 3, "v"));
     node.auto_sync = false;
@@ -35,7 +36,8 @@ fn node_that_lacks_its_vote_stops_for_good() {
 
 #[test]
 fn vote_that_was_committed_or_replaced_is_not_lost() {
-    let (promised, floor) = (ballot(2, N3), Slot(1));
+    let promised = ballot(2, N3);
+    let floor = Slot(1);
     let records = vec![
         Record::Learned { slot: Slot(1), value: value("v") }.into(),
         Record::Accepted { ballot: promised, slot: Slot(2), value: value("v"), committed: floor }
@@ -101,7 +103,8 @@ fn started_node_waits_a_second_for_a_silent_peer_before_it_campaigns() {
 
 #[test]
 fn known_votes_survive_restart_and_truncation() {
-    let (mut node, leader) = (Harness::new(Mode::Append), ballot(1, N2));
+    let mut node = Harness::new(Mode::Append);
+    let leader = ballot(1, N2);
     node.call(Some(N2), probe(N3, leader, 7));
     node.run_millis(1200);
     let records = node.driver.records.len();

@@ -20,7 +20,8 @@ fn candidate_wins_with_smallest_majority() {
 /// The order in which the promises arrive must not matter.
 #[test]
 fn p2c_leader_proposes_value_of_highest_vote() {
-    let (old, new) = ((ballot(1, N2), "old"), (ballot(2, N3), "new"));
+    let old = (ballot(1, N2), "old");
+    let new = (ballot(2, N3), "new");
     for ((own_ballot, own_value), (peer_ballot, peer_value)) in [(old, new), (new, old)] {
         let mut node = Harness::new(Mode::Append);
         node.call(Some(own_ballot.node), accept(own_ballot, 0, own_value));
@@ -32,7 +33,8 @@ fn p2c_leader_proposes_value_of_highest_vote() {
 #[test]
 fn gaps_are_filled_only_in_append_mode() {
     let accepted = || vec![proposal(0, ballot(1, N3), "a"), proposal(2, ballot(1, N3), "c")];
-    let (a, c) = ((Slot(0), value("a")), (Slot(2), value("c")));
+    let a = (Slot(0), value("a"));
+    let c = (Slot(2), value("c"));
     let mut node = Harness::new(Mode::Append);
     node.become_leader(accepted());
     assert_eq!(node.proposals(), [a.clone(), (Slot(1), Value::Noop), c.clone()]);
@@ -64,7 +66,8 @@ fn watermark_does_not_cover_votes_at_lower_ballots() {
         let mut node = Harness::new(Mode::Append);
         node.call(Some(vote_ballot.node), accept(vote_ballot, 0, "v"));
         let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
-        let (read_seq, done) = (0, Vec::new());
+        let read_seq = 0;
+        let done = Vec::new();
         let heartbeat =
             Heartbeat { ballot: ballot(2, N2), watermark, read_seq, sent_at: None, done };
         node.call(Some(N2), stamped(heartbeat));

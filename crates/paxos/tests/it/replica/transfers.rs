@@ -18,7 +18,8 @@ fn with_committed(committed: Slot) -> Harness {
 
 /// Delivers a heartbeat reply in which node 3 reports that it could take over.
 fn offer(node: &mut Harness, ballot: Ballot, committed: u64) {
-    let (can_take_over, committed) = (true, Slot(committed));
+    let can_take_over = true;
+    let committed = Slot(committed);
     let reply = HeartbeatReply { can_take_over, committed, ..heartbeat_reply(ballot, 0) };
     node.reply(N3, is_heartbeat, reply);
 }

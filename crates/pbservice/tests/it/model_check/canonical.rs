@@ -40,7 +40,8 @@ impl CanonicalState {
         let mut text = String::with_capacity(DEBUG_CAPACITY);
         write!(text, "{core:?}").expect("write to a string");
         let mut hasher = DefaultHasher::new();
-        let (mut ping, mut forward) = (None, None);
+        let mut ping = None;
+        let mut forward = None;
         // Cut off the view service's last fields, which do not affect the protocol.
         let mut remaining = text.split(", records_since_checkpoint: ").next().unwrap_or_default();
         // Find each `Time(n)` and `CallId(n)`, and hash the text between them as it is.

@@ -104,7 +104,8 @@ impl Model for ModelCheck {
     type Action = Action;
 
     fn actions(&self) -> Vec<Action> {
-        let (cluster, mut actions) = (&self.cluster, Vec::new());
+        let cluster = &self.cluster;
+        let mut actions = Vec::new();
         // Once all clients are done, no further violation can be observed.
         if cluster.is_done() || cluster.view().number.0 > self.last_view {
             return actions;
@@ -227,7 +228,7 @@ impl Model for ModelCheck {
                 cluster.start_new_incarnation(cluster.processes[process].node);
             }
             Action::StartWithSameNodeId(process) => {
-                cluster.start_new_incarnation(cluster.processes[process].node)
+                cluster.start_new_incarnation(cluster.processes[process].node);
             }
             Action::RestartService => cluster.restart_service(),
             Action::IsolatePrimary => cluster.isolated = cluster.primary(),
@@ -268,7 +269,7 @@ impl Model for ModelCheck {
             Action::BackupTimeout(at) => format!("{} reports its backup as lost", node(at)),
             Action::SuspectAllExcept(bits) => {
                 let pinging = (0..cluster.processes.len()).filter(|at| bits & 1 << at != 0);
-                format!("all but {:?} miss their pings", Vec::from_iter(pinging.map(node)))
+                format!("all but {:?} miss their pings", pinging.map(node).collect::<Vec<_>>())
             }
             Action::Restart(at) => format!("{} restarts empty", node(at)),
             Action::StartWithSameNodeId(at) => format!("a second process starts as {}", node(at)),

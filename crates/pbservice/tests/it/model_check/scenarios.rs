@@ -45,7 +45,8 @@ const UNLIMITED_FAULTS: Budget = Budget {
 
 /// Prepares `cluster` as the initial state of a search.
 fn configure(mut cluster: ModelState, reductions: Reductions, budget: Budget) -> ModelState {
-    (cluster.reductions, cluster.budget) = (reductions, budget);
+    cluster.reductions = reductions;
+    cluster.budget = budget;
     cluster.canonicalize();
     cluster
 }

@@ -151,7 +151,8 @@ impl ModelState {
 
     /// Returns a hash that is equal for equivalent states of the view service.
     pub(crate) fn service_digest(&mut self) -> u64 {
-        let (service, now) = (&self.service, self.service_now);
+        let service = &self.service;
+        let now = self.service_now;
         *self.service_digest.get_or_insert_with(|| CanonicalState::new(service, now).digest)
     }
 
@@ -205,7 +206,7 @@ impl ModelState {
         };
         let request_id = (client * MAX_PROGRAM_LEN + op_index) as u64;
         self.step(process, None, |durable_core, now| {
-            durable_core.on_request(now, request_id, None, request)
+            durable_core.on_request(now, request_id, None, request);
         });
     }
 
@@ -214,7 +215,7 @@ impl ModelState {
         for _ in 0..self.clients.len() {
             let open = Request::OpenSession(OpenSession { nonce: 0 });
             self.step(process, None, |durable_core, now| {
-                durable_core.on_request(now, SETUP_REQUEST_ID, None, open)
+                durable_core.on_request(now, SETUP_REQUEST_ID, None, open);
             });
         }
     }
@@ -258,13 +259,15 @@ impl ModelState {
     /// Delivers `message`. For a forward, `process` selects the recipient; otherwise it is unused.
     pub(crate) fn deliver(&mut self, message: &Message, process: usize) {
         let Message { from, call, payload, .. } = message;
-        let (from, call) = (*from, *call);
+        let from = *from;
+        let call = *call;
         match (&**payload, from, message.to) {
             (Payload::Request(Request::View(request)), Endpoint::Process(sender), _) => {
                 self.call_service(sender, call, request.clone());
             }
             (Payload::Request(request), Endpoint::Process(sender), _) => {
-                let (node, request) = (self.processes[sender].node, request.clone());
+                let node = self.processes[sender].node;
+                let request = request.clone();
                 self.step(process, Some((sender, call)), |durable_core, now| {
                     durable_core.on_request(now, PEER_REQUEST_ID, Some(node), request);
                 });
@@ -275,14 +278,15 @@ impl ModelState {
                     _ => SERVICE_NODE,
                 };
                 self.step(to, None, |durable_core, now| {
-                    durable_core.on_reply(now, node, call, reply.clone())
+                    durable_core.on_reply(now, node, call, reply.clone());
                 });
             }
             (Payload::ClientReply(op_index, result), _, Endpoint::Client(client)) => {
                 if self.clients[client].completed == *op_index {
                     self.history.on_return(client, result.clone());
                     let client = &mut self.clients[client];
-                    (client.completed, client.attempts) = (op_index + 1, 0);
+                    client.completed = op_index + 1;
+                    client.attempts = 0;
                     match result {
                         OpResult::Opened(session) => client.session = *session,
                         OpResult::Value(value) => client.last_read = Some(value.clone()),
@@ -342,8 +346,8 @@ impl ModelState {
             }
             Action::Reply { request_id: SETUP_REQUEST_ID, .. } => {}
             Action::Reply { request_id, reply } => {
-                let (client, op_index) =
-                    (request_id as usize / MAX_PROGRAM_LEN, request_id as usize % MAX_PROGRAM_LEN);
+                let client = request_id as usize / MAX_PROGRAM_LEN;
+                let op_index = request_id as usize % MAX_PROGRAM_LEN;
                 let result = match reply {
                     Reply::Client(Ok(ClientReply::Applied(_))) => OpResult::Done,
                     Reply::Client(Ok(ClientReply::Value(value))) => {
@@ -399,8 +403,8 @@ impl ModelState {
             self.deliver_all();
             for client in 0..self.clients.len() {
                 let primary = self.primary().map(|node| self.newest_process(node));
-                let (primary, state) =
-                    (primary.expect("the view has a primary"), &self.clients[client]);
+                let primary = primary.expect("the view has a primary");
+                let state = &self.clients[client];
                 if !state.is_done() {
                     self.send_request(client, state.completed, primary);
                 }

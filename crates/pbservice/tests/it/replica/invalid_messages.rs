@@ -23,7 +23,8 @@ fn apply_item(command: Command) -> StreamItem {
 }
 
 fn row(session: u64) -> SessionRow {
-    let (session, seq) = (SessionId::lowest(session), SeqNum(1));
+    let session = SessionId::lowest(session);
+    let seq = SeqNum(1);
     SessionRow { session, seq, response: Response::Written, last_used: session.number }
 }
 
@@ -159,7 +160,8 @@ fn out_of_order_chunks_are_rejected() {
 /// Asserts that a backup at `position` rejects `bad` without effect and then accepts `good`.
 fn assert_limit(position: usize, limit: &str, good: Vec<StreamItem>, bad: Vec<StreamItem>) {
     let mut backup = backup_at(position);
-    let (before, next) = (backup.core().state().clone(), position as u64 + 1);
+    let before = backup.core().state().clone();
+    let next = position as u64 + 1;
     assert_eq!(backup.deliver_items(next, bad), Err(ForwardError::Malformed), "{limit}");
     simulator::assert_same!(backup.core().state(), &before, "{limit}: nothing has changed");
     let up_to = Position(position as u64 + good.len() as u64);
@@ -220,7 +222,9 @@ fn chunk_limits_are_exact() {
     let rows =
         |count: u64| StreamItem::Sessions { rows: (1..=count).map(row).collect(), up_to: None };
     // The stream positions after which each kind of chunk is valid.
-    let (at_start, in_keys, in_sessions) = (0, 1, 2);
+    let at_start = 0;
+    let in_keys = 1;
+    let in_sessions = 2;
     for (position, limit, good, bad) in [
         (
             in_keys,
@@ -324,7 +328,8 @@ fn random_item(rng: &mut Rng) -> StreamItem {
             }
         }
         _ => {
-            let (session, seq) = (SessionId::lowest(edge_value(rng)), SeqNum(edge_value(rng)));
+            let session = SessionId::lowest(edge_value(rng));
+            let seq = SeqNum(edge_value(rng));
             let command = match rng.below(3) {
                 0 => Command::Put(key(rng), key(rng)),
                 1 => Command::Append(key(rng), key(rng)),

@@ -37,7 +37,9 @@ impl StateHistory {
                 && let Some(rest) = items.strip_prefix(&logged[..])
             {
                 assert_choice(rest.is_empty(), "a backup logs a forward in one record");
-                logged.iter().for_each(|item| _ = state.apply(item));
+                for item in logged {
+                    state.apply(item);
+                }
                 items = rest;
             }
             self.0.insert(*lsn, state.clone());
@@ -74,7 +76,9 @@ fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
             let restarted = Replica::recover(harness.config.clone(), records.iter().cloned());
             if restarted.state() != history.state_at(*up_to) {
                 simulator::begin_run();
-                records.iter().for_each(|(lsn, it)| simulator::event!("record {}: {it:?}", lsn.0));
+                for (lsn, it) in records {
+                    simulator::event!("record {}: {it:?}", lsn.0);
+                }
                 panic!(
                     "durability: this log recovers another state than the server had at its end\n{}",
                     simulator::difference(restarted.state(), history.state_at(*up_to))
@@ -107,7 +111,8 @@ fn random_command(rng: &mut Rng) -> Command {
 fn run_workload(seed: u64, operations: u64) -> (Harness, StateHistory, BTreeMap<Lsn, u64>) {
     let mut rng = Rng::new(seed);
     let mut harness = Harness::durable(member(1), CHECKPOINT_BYTES, Vec::new());
-    let (mut history, mut acked) = (StateHistory::new(&harness), BTreeMap::new());
+    let mut history = StateHistory::new(&harness);
+    let mut acked = BTreeMap::new();
     harness.deliver_view(view(1, &[member(1)]));
     history.record(&harness);
     harness.call(Request::OpenSession(OpenSession { nonce: 0 })).expect("open session");
@@ -305,7 +310,8 @@ fn log_bytes(harness: &Harness) -> usize {
 #[test]
 fn old_copy_survives_failed_transfers_in_bounded_log() {
     let (mut server, ..) = run_workload(1, 30);
-    let (old_copy, start) = (server.core().state().clone(), server.disk.len());
+    let old_copy = server.core().state().clone();
+    let start = server.disk.len();
     let max_bytes = log_bytes(&server) + 3 * CHECKPOINT_BYTES.max(old_copy.transfer_bytes());
     let deliver = |server: &mut Harness, first, items| {
         let view = server.core().view().number;
@@ -351,9 +357,13 @@ fn full_primary_refuses_puts_until_deletes_free_space() {
     let count = (0..200).take_while(|key| write(large(*key)).is_ok()).count();
     assert!(count > 35, "only {count} values fit");
     assert!(matches!(write(large(count)), Err(RequestError::NoSpace(_))));
-    (0..count / 3).for_each(|key| assert!(write(Command::Delete(b(&key.to_string()))).is_ok()));
+    for key in 0..count / 3 {
+        assert!(write(Command::Delete(b(&key.to_string()))).is_ok());
+    }
     // Overwriting never fills the disk.
-    (0..200).for_each(|_| assert!(write(large(0)).is_ok()));
+    for _ in 0..200 {
+        assert!(write(large(0)).is_ok());
+    }
 }
 
 #[test]

@@ -71,7 +71,8 @@ fn duplicate_request_returns_stored_response() {
     }
     assert_eq!(primary.call(submit(2, append("k", "b"))), done);
     assert_eq!(primary.call(submit(1, append("k", "a"))), Err(RequestError::StaleRequest));
-    let (session, seq) = (SessionId::lowest(9), SeqNum(1));
+    let session = SessionId::lowest(9);
+    let seq = SeqNum(1);
     let command = append("k", "x");
     let unknown_session = Request::Submit(Submit { session, seq, command });
     assert_eq!(primary.call(unknown_session), Err(RequestError::SessionExpired));

@@ -14,13 +14,15 @@ use super::*;
 fn transfer_resumes_after_lost_replies() {
     let mut primary = lone_primary();
     for seq in 1..=80 {
-        let (key, value) = (format!("{seq:02}"), "v".repeat(10_000));
+        let key = format!("{seq:02}");
+        let value = "v".repeat(10_000);
         primary.call(submit(seq, put(&key, &value))).expect("put");
     }
     primary.deliver_view(view(2, &[member(1), member(2)]));
     let mut backup = Harness::new(member(2));
     backup.deliver_view(view(2, &[member(1), member(2)]));
-    let (mut seq, mut forwards) = (80, 0);
+    let mut seq = 80;
+    let mut forwards = 0;
     while primary.core().role() == ServerRole::Transferring {
         let (call, forward) = primary.take_forward();
         // Every other reply is lost, while writes continue.

@@ -93,7 +93,8 @@ fn view_service_load_is_independent_of_request_count() {
         let mut cluster = PbCluster::paired(Params::new(2), reliable_plan(seed));
         let client = cluster.add_client();
         let calls = |cluster: &PbCluster| cluster.world.system.view_service_requests;
-        let (start, before) = (cluster.world.now(), calls(&cluster));
+        let start = cluster.world.now();
+        let before = calls(&cluster);
         for n in 0..100 {
             cluster.execute(client, put("a", format!("{n}")));
         }
@@ -107,7 +108,8 @@ fn view_service_load_is_independent_of_request_count() {
 
         let mut cluster = PbCluster::paired(Params::new(3), reliable_plan(seed));
         let client = cluster.add_client();
-        let (start, before) = (cluster.world.now(), calls(&cluster));
+        let start = cluster.world.now();
+        let before = calls(&cluster);
         for n in 0..500 {
             cluster.execute(client, put("a", format!("{n}")));
             let value = cluster.get(client, "a");
@@ -189,7 +191,8 @@ fn no_server_replies_after_last_copy_is_lost() {
         let is_blocked =
             cluster.is_busy(client) && cluster.is_busy(others[0]) && cluster.is_busy(others[1]);
         assert!(is_blocked, "a server replied without the data");
-        let (view, store) = (cluster.world.view(), &cluster.world.system);
+        let view = cluster.world.view();
+        let store = &cluster.world.system;
         assert!(store.is_data_lost(&view), "the data should be lost");
         cluster.quiesce_and_verify();
     });
@@ -302,7 +305,8 @@ fn only_current_primary_serves_requests() {
 }
 
 fn command_request(session: u64, seq: u64, command: Command) -> Request {
-    let (session, seq) = (SessionId::lowest(session), SeqNum(seq));
+    let session = SessionId::lowest(session);
+    let seq = SeqNum(seq);
     Request::Submit(Submit { session, seq, command })
 }
 
@@ -341,7 +345,8 @@ fn sessions_survive_failover_and_state_transfer() {
     scenario_on(10, pb_pair(3), |cluster, seed| {
         let reader = cluster.add_client();
         let session = open_session(cluster);
-        let (key, value) = (Bytes::from("raw"), Bytes::from("old"));
+        let key = Bytes::from("raw");
+        let value = Bytes::from("old");
         submit_raw(cluster, 1, command_request(session, 1, Command::Put(key.clone(), value)));
         let delete = command_request(session, 2, Command::Delete(key));
         assert_eq!(submit_raw(cluster, 1, delete.clone()), Response::Deleted(true));

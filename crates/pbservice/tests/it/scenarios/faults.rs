@@ -73,7 +73,8 @@ fn replace_primary_during_get(
     delay_secs: u64,
     timeout_secs: u64,
 ) -> (usize, usize, Time) {
-    let (reader, writer) = (cluster.add_client(), cluster.add_client());
+    let reader = cluster.add_client();
+    let writer = cluster.add_client();
     cluster.execute(reader, put("a", "1"));
     cluster.execute(reader, get("a"));
     // Even seeds cut the link in both directions. Odd seeds drop only the pings.
@@ -81,7 +82,8 @@ fn replace_primary_during_get(
         0 => cluster.cut_link(1, 0),
         _ => cluster.inject(Fault::Cut(NodeId(1), NodeId(0))),
     }
-    let (start, delay) = (cluster.world.now(), Duration::from_secs(delay_secs));
+    let start = cluster.world.now();
+    let delay = Duration::from_secs(delay_secs);
     let client = &mut cluster.world.system.clients.all[reader];
     client.delays.insert(NodeId(1), (delay, delay + Duration::from_millis(200)));
     client.timeout = Duration::from_secs(timeout_secs);
@@ -96,7 +98,8 @@ fn replace_primary_during_get(
 #[test]
 fn deposed_primary_serves_no_stale_read() {
     scenario_on(10, pb_pair(2), |cluster, seed| {
-        let (delay_secs, timeout_secs) = (4, 10);
+        let delay_secs = 4;
+        let timeout_secs = 10;
         let (reader, _, start) =
             replace_primary_during_get(cluster, seed, delay_secs, timeout_secs);
         // Without replies from the view service, the old primary keeps its view.
@@ -125,7 +128,8 @@ fn deposed_primary_with_crashed_backup_serves_nothing() {
         });
         cluster.restart(2);
         cluster.wait_until_paired(Duration::from_secs(2));
-        let (delay_secs, timeout_secs) = (5, 6);
+        let delay_secs = 5;
+        let timeout_secs = 6;
         let (reader, writer, start) =
             replace_primary_during_get(&mut cluster, seed, delay_secs, timeout_secs);
         cluster.restart(3);
@@ -154,7 +158,8 @@ fn slow_primary_is_replaced_without_stale_reads() {
     scenario(10, |seed| {
         let mut rng = Rng::new(seed).fork(0x8223);
         let mut cluster = PbCluster::paired(Params::new(2 + seed as u16 % 2), reliable_plan(seed));
-        let (old_clients, writer) = (cluster.add_clients(3), cluster.add_client());
+        let old_clients = cluster.add_clients(3);
+        let writer = cluster.add_client();
         for client in &old_clients {
             cluster.execute(*client, put(&format!("own{client}"), "0"));
         }
@@ -301,7 +306,8 @@ struct CrashInjector {
 
 impl CrashInjector {
     fn new(cluster: &PbCluster, seed: u64, interval: Duration) -> Self {
-        let (rng, next_crash) = (Rng::new(seed).fork(0x8213), cluster.world.now().plus(interval));
+        let rng = Rng::new(seed).fork(0x8213);
+        let next_crash = cluster.world.now().plus(interval);
         Self { rng, interval, next_crash, restarts: Vec::new(), crashes: 0 }
     }
 
@@ -333,7 +339,8 @@ impl CrashInjector {
 fn repeated_crashes_lose_nothing() {
     scenario(10, |seed| {
         let mut cluster = paired_cluster(3, seed, seed % 2 == 1);
-        let (clients, mut rng) = (cluster.add_clients(2), Rng::new(seed));
+        let clients = cluster.add_clients(2);
+        let mut rng = Rng::new(seed);
         let mut injector = CrashInjector::new(&cluster, seed, Duration::from_secs(2));
         for _ in 0..1000 {
             if let Some(victim) = injector.crash_if_due(&mut cluster, &[1, 2, 3]) {
@@ -389,7 +396,8 @@ fn run_replacements(seed: u64, loss: u64) {
         cluster.run_for(Duration::from_millis(20));
     }
     cluster.wait_until_idle(&clients, MAX_LATENCY);
-    let (waited, crashes) = (cluster.max_latency(), injector.crashes);
+    let waited = cluster.max_latency();
+    let crashes = injector.crashes;
     simulator::assert_choice(crashes >= 15, "each run has time for 15 crashes");
     assert!(waited < MAX_LATENCY, "a client waited {waited:?}");
     cluster.quiesce_and_verify();

@@ -31,7 +31,8 @@ fn assert_served_only_by(cluster: &mut ShardedCluster, clients: &[usize], alive:
     }
     cluster.run_for(Duration::from_secs(10));
     for (client, key) in clients.iter().zip(KEYS) {
-        let (answered, owner) = (!cluster.is_busy(*client), cluster.owner(key));
+        let answered = !cluster.is_busy(*client);
+        let owner = cluster.owner(key);
         assert!(
             answered == alive.contains(&owner),
             "{key} belongs to group {owner}, answered: {answered}"
@@ -80,7 +81,8 @@ fn migration_succeeds_with_one_replica_down_per_group() {
             cluster.crash(10 * gid + 1 + (seed % 3) as u16);
         }
         cluster.join(&[1]);
-        let (clients, keys) = (cluster.add_clients(10), keys(20));
+        let clients = cluster.add_clients(10);
+        let keys = keys(20);
         cluster.execute_per_key(&clients, &keys, |key| put(key, key));
         for (joining, leaving) in [(2, 1), (3, 2)] {
             cluster.join(&[joining]);
@@ -102,7 +104,8 @@ fn run_rounds(
 ) {
     let mut cluster = ShardedCluster::with_groups(3, 3, seed, loss);
     cluster.join(&[1, 2, 3]);
-    let (clients, mut rng) = (cluster.add_clients(clients), Rng::new(seed));
+    let clients = cluster.add_clients(clients);
+    let mut rng = Rng::new(seed);
     for round in 0..rounds {
         for client in &clients {
             cluster.submit(*client, append(KEYS[client % 10], format!("[{client}.{round}]")));
@@ -128,7 +131,9 @@ fn random_move(cluster: &mut ShardedCluster, rng: &mut Rng) {
 #[test]
 fn concurrent_appends_survive_random_moves() {
     scenario(10, |seed| {
-        let (loss, clients, rounds) = (100 * (seed % 2), 11, 3);
+        let loss = 100 * (seed % 2);
+        let clients = 11;
+        let rounds = 3;
         run_rounds(seed, loss, clients, rounds, random_move);
     });
 }
@@ -137,13 +142,14 @@ fn concurrent_appends_survive_random_moves() {
 fn many_clients_survive_leaves_and_joins() {
     scenario(10, |seed| {
         let mut round = 0;
-        let (clients, rounds) = (100, 5);
+        let clients = 100;
+        let rounds = 5;
         run_rounds(seed, NO_LOSS, clients, rounds, |cluster, _| {
             round += 1;
             let leaving = 1 + round % 3;
             cluster.leave(&[leaving]);
             cluster.join(&[leaving]);
-        })
+        });
     });
 }
 
@@ -207,7 +213,7 @@ fn latency_is_bounded_under_constant_migration() {
             plan.profile.call_timeout = Duration::from_millis(20);
             params.workload.timeout = Duration::from_millis(80);
         }
-        assert_latency_below(params, plan, Duration::from_secs(4))
+        assert_latency_below(params, plan, Duration::from_secs(4));
     });
 }
 
@@ -216,8 +222,8 @@ fn latency_is_bounded_under_rolling_crashes() {
     scenario(2, |seed| {
         let mut params = five_client_params(NO_LOSS);
         params.change_interval = Some(Duration::from_secs(4));
-        let (mut plan, mut rng) =
-            (FaultPlan::fault_free(seed, Duration::from_secs(50)), Rng::new(seed));
+        let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(50));
+        let mut rng = Rng::new(seed);
         for round in 1..24 {
             let at = Time::ZERO.plus(Duration::from_secs(2 * round));
             for gid in 0..=3 {
@@ -227,7 +233,7 @@ fn latency_is_bounded_under_rolling_crashes() {
             }
         }
         plan.faults.sort_by_key(|(at, _)| *at);
-        assert_latency_below(params, plan, Duration::from_secs(2))
+        assert_latency_below(params, plan, Duration::from_secs(2));
     });
 }
 

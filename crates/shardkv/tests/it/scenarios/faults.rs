@@ -22,7 +22,8 @@ use protocol::{NodeId, Rng, codec};
 fn replicas_that_missed_configurations_catch_up() {
     scenario_on(10, unjoined_groups(3, NO_LOSS), |cluster, _| {
         cluster.join(&[1]);
-        let (clients, keys) = (cluster.add_clients(10), keys(20));
+        let clients = cluster.add_clients(10);
+        let keys = keys(20);
         cluster.execute_per_key(&clients, &keys, |key| put(key, key));
         let mut suffix = String::new();
         for replica in 1..=3_u16 {
@@ -53,7 +54,8 @@ fn retry_of_an_applied_large_write_is_not_logged() {
     const WRITES: usize = 30;
     scenario(3, |seed| {
         let mut params = Params::new(1, 3, 10);
-        (params.workload.loss, params.workload.timeout) = (300, Duration::from_millis(200));
+        params.workload.loss = 300;
+        params.workload.timeout = Duration::from_millis(200);
         // The replicas lose no messages among themselves, so they apply a write before its retry.
         let mut cluster = ShardedCluster::new(params, reliable_plan(seed));
         cluster.join(&[1]);
@@ -71,12 +73,14 @@ fn retry_of_an_applied_large_write_is_not_logged() {
 fn migration_survives_restart_of_all_groups() {
     scenario_on(10, compacting_groups(3, 3000, 0), |cluster, _| {
         cluster.join(&[1]);
-        let (clients, keys) = (cluster.add_clients(10), keys(20));
+        let clients = cluster.add_clients(10);
+        let keys = keys(20);
         cluster.execute_per_key(&clients, &keys, |key| put(key, key));
         let mut suffix = String::new();
         for round in 0..6_u32 {
             // Rotate all shards through all groups.
-            let (joining, leaving) = ((round + 1) % 3 + 1, round % 3 + 1);
+            let joining = (round + 1) % 3 + 1;
+            let leaving = round % 3 + 1;
             cluster.join(&[joining]);
             for client in &clients {
                 cluster.submit(*client, append(&keys[*client], "~"));
@@ -125,14 +129,16 @@ fn total_bytes(usage: &[(NodeId, u64, u64)]) -> u64 {
 fn migrated_shards_are_deleted_from_disk() {
     scenario_on(10, compacting_groups(3, 500, 0), |cluster, _| {
         cluster.join(&[1]);
-        let (clients, keys) = (cluster.add_clients(1), keys(30));
+        let clients = cluster.add_clients(1);
+        let keys = keys(30);
         let value = |key: &str| format!("{key:x<1000}");
         cluster.execute_per_key(&clients, &keys, |key| put(key, value(key)));
         cluster.run_for(Duration::from_secs(5));
         let one_group = total_bytes(&disk_usage(cluster));
         for round in 0..6_u32 {
             // All shards move to the next group, for two full rotations.
-            let (joining, leaving) = ((round + 1) % 3 + 1, round % 3 + 1);
+            let joining = (round + 1) % 3 + 1;
+            let leaving = round % 3 + 1;
             cluster.join(&[joining]);
             cluster.drain(&[leaving]);
             cluster.assert_values(&clients, &keys, value);
@@ -170,7 +176,8 @@ fn reconfigure_with_stopped_group(seed: u64) {
     let before = KEYS.map(|key| cluster.owner(key));
     cluster.stop_group(1);
     cluster.join(&[4, 5]);
-    let (mut served, mut waiting) = (Vec::new(), Vec::new());
+    let mut served = Vec::new();
+    let mut waiting = Vec::new();
     for ((client, key), old_owner) in clients.iter().zip(KEYS).zip(before) {
         cluster.submit(*client, append(key, "+"));
         if old_owner == 1 { waiting.push(*client) } else { served.push(*client) }
@@ -216,7 +223,8 @@ fn unmoved_shards_are_served_during_migration() {
         cluster.wait_until_installed();
         let clients = cluster.populate(10);
         let before = cluster.map();
-        let (start, mut answered) = (cluster.world.now(), 0_u64);
+        let start = cluster.world.now();
+        let mut answered = 0_u64;
         let mut max_latency = Duration::ZERO;
         let mut has_joined = false;
         let mut unmoved = KEYS.map(|_| true);
@@ -265,7 +273,9 @@ fn running_groups_serve_while_others_are_stopped() {
         cluster.wait_until_installed();
         let clients = cluster.populate(10);
         let stopped = [1 + (seed % 5) as u32, 1 + ((seed + 2) % 5) as u32];
-        stopped.iter().for_each(|gid| cluster.stop_group(*gid));
+        for gid in &stopped {
+            cluster.stop_group(*gid);
+        }
         let mut alive = Vec::new();
         for (client, key) in clients.iter().zip(KEYS) {
             cluster.submit(*client, get(key));
@@ -317,7 +327,8 @@ fn throughput(seed: u64, groups: u32) -> u64 {
             Invocation::Put { key, .. } => before.owner(before.shard_of(key)) == *gid,
             _ => false,
         };
-        let (owned, total) = (history.iter().filter(is_owned).count(), history.len());
+        let owned = history.iter().filter(is_owned).count();
+        let total = history.len();
         assert!(
             owned * 2 * groups as usize > total,
             "{gid} served only {owned} of {total} operations"
@@ -343,7 +354,9 @@ fn throughput_scales_with_group_count() {
 fn disk_usage_is_bounded_under_constant_migration() {
     scenario_on(1, compacting_groups(3, 20_000, 0), |cluster, seed| {
         cluster.join(&[1, 2, 3]);
-        let (clients, keys, mut rng) = (cluster.add_clients(10), keys(30), Rng::new(seed));
+        let clients = cluster.add_clients(10);
+        let keys = keys(30);
+        let mut rng = Rng::new(seed);
         let mut samples = Vec::new();
         let seconds = if simulator::is_shallow() { 200 } else { 600 };
         for second in 0..seconds {

@@ -103,7 +103,8 @@ fn concurrent_changes_succeed_with_one_replica_unreachable() {
             );
         }
         cluster.wait_for_admins();
-        let (expected, joined) = ((1..=count).collect(), joined_groups(&cluster));
+        let expected = (1..=count).collect();
+        let joined = joined_groups(&cluster);
         assert!(joined == expected, "{joined:?}");
         let num = cluster.map().num;
         assert!(num == ConfigNum(3 * u64::from(count)), "{num}");
@@ -186,7 +187,8 @@ fn drained_group_can_be_stopped_immediately() {
     scenario(10, |seed| {
         let mut cluster = ShardedCluster::with_groups(3, 3, seed, 20 * (seed % 3));
         cluster.join(&[1, 2]);
-        let (clients, keys) = (cluster.add_clients(5), keys(20));
+        let clients = cluster.add_clients(5);
+        let keys = keys(20);
         cluster.execute_per_key(&clients, &keys, |key| put(key, key));
         for (added, removed) in [(3, 1), (1, 2), (2, 3), (3, 2)] {
             cluster.join(&[added]);

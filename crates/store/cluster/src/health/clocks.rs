@@ -12,7 +12,7 @@ use crate::{planner::Severity, registry::GroupId};
 pub(super) fn findings(groups: &BTreeMap<GroupId, GroupStatus>) -> Vec<(Severity, String)> {
     let of_group = |(id, group): (&GroupId, &GroupStatus)| {
         let without_time = group.leader_status().and_then(|leader| missing_time(*id, leader));
-        Vec::from_iter(without_time.into_iter().chain(group.replicas().filter_map(wrong_clock)))
+        without_time.into_iter().chain(group.replicas().filter_map(wrong_clock)).collect::<Vec<_>>()
     };
     groups.iter().flat_map(of_group).collect()
 }
@@ -42,8 +42,8 @@ fn missing_time(group: GroupId, leader: &ReplicaStatus) -> Option<(Severity, Str
 
 /// Begins a sentence about the offset of a clock, if that is too large.
 fn describe(NodeId(id): NodeId, millis: i64) -> Option<String> {
-    let (seconds, side) =
-        (millis.unsigned_abs() as f64 / 1e3, if millis > 0 { "ahead of" } else { "behind" });
+    let seconds = millis.unsigned_abs() as f64 / 1e3;
+    let side = if millis > 0 { "ahead of" } else { "behind" };
     (seconds > MAX_CLOCK_OFFSET.as_secs_f64())
         .then(|| format!("the clock of node {id} is {seconds:.1} s {side}"))
 }

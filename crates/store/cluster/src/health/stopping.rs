@@ -67,8 +67,9 @@ fn check_group(
     if current.len() >= group.majority() {
         return Ok(());
     }
-    Err(StopObstacle::NotYet(match missing.is_empty() {
-        true => format!("{id} has too few voters to go on without it"),
-        false => format!("{id} waits for {} to be up and to catch up", name_nodes(missing)),
+    Err(StopObstacle::NotYet(if missing.is_empty() {
+        format!("{id} has too few voters to go on without it")
+    } else {
+        format!("{id} waits for {} to be up and to catch up", name_nodes(missing))
     }))
 }

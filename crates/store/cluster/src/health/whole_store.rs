@@ -90,7 +90,7 @@ fn judge(
     stuck: Vec<(Severity, String)>,
 ) -> Report {
     let alarms = groups.values().filter_map(|group| Some((HealthLevel::Alarm, group.alarm()?)));
-    let outages = Vec::from_iter(alarms.chain(shards.findings()));
+    let outages: Vec<_> = alarms.chain(shards.findings()).collect();
     let mut findings = set_findings(view, groups, unreached);
     // No spare replaces a node while the registry has no leader.
     let can_repair = view.leader(GroupId::Registry).is_some();

@@ -101,7 +101,8 @@ pub(super) async fn enter(
         ..Description::default()
     };
     let last_call = LastCall::default();
-    let (description, calls) = (me.clone(), last_call.clone());
+    let description = me.clone();
+    let calls = last_call.clone();
     let service = RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request| {
         std::future::ready(Ok(match request {
             Request::Describe(from) => {
@@ -147,7 +148,7 @@ async fn reenter(
     // Two replicas with one disk id could each vote once. So this comes before they start.
     match describe(&config.network, &file.address, None, CONNECT_TIMEOUT).await {
         Ok(other) if other.instance == me.instance => {
-            _ = address.get_or_insert(file.address.clone())
+            _ = address.get_or_insert(file.address.clone());
         }
         Ok(other) if other.disk == me.disk => return Err(NodeError::Copy(file.address)),
         _ if address.is_some() => {}

@@ -56,7 +56,7 @@ async fn hand_over(host: &Host, book: &Registry, group: GroupId) -> Option<()> {
     let ask =
         |node| async move { (node, host.connections.call(book, node, Request::Unreached).await) };
     let voters = status.peers.iter().filter(|it| membership.is_voter(it.node) && has_caught_up(it));
-    let mut replies = FuturesUnordered::from_iter(voters.map(|peer| ask(peer.node)));
+    let mut replies: FuturesUnordered<_> = voters.map(|peer| ask(peer.node)).collect();
     let (successor, theirs) = loop {
         match replies.next().await? {
             (node, Ok(Reply::Unreached(theirs))) if is_better(&theirs, &before) => {
@@ -82,7 +82,7 @@ pub(super) async fn unreached(host: &Host) -> BTreeSet<GroupId> {
         .sets
         .iter()
         .filter(|(_, set)| set.phase != Phase::Founding && !set.nodes.contains(&host.id));
-    let mut groups = Vec::from_iter(sets.map(|(gid, _)| GroupId::Shards(*gid)));
+    let mut groups: Vec<_> = sets.map(|(gid, _)| GroupId::Shards(*gid)).collect();
     groups.extend((book.set_of(host.id) != Some(FIRST_SET)).then_some(GroupId::Shardmaster));
     let answers = join_all(groups.iter().map(|group| answers(host, book, *group))).await;
     groups

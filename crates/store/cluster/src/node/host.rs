@@ -184,7 +184,8 @@ impl Host {
 
     fn learn(&self, answers: &Answers<Failure>) -> Result<(), NodeError> {
         let cluster = self.registry.borrow().cluster;
-        let (mut has_found_own, mut foreign) = (false, None);
+        let mut has_found_own = false;
+        let mut foreign = None;
         for (addr, answer) in answers {
             let Ok(Description { member: Some((node, registry)), addresses, .. }) = answer else {
                 continue;
@@ -211,7 +212,8 @@ impl Host {
 
     /// Returns the next change that this node's entry in `registry` needs.
     fn correction(&self, registry: &Registry) -> Option<Change> {
-        let (entry, build) = (registry.nodes.get(&self.id)?, Build::default());
+        let entry = registry.nodes.get(&self.id)?;
+        let build = Build::default();
         if entry.address != self.address || entry.zone != self.config.zone {
             return Some(Change::Move(self.id, self.address.clone(), self.config.zone.clone()));
         }

@@ -21,12 +21,14 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(400);
 const BUSY_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(super) async fn run(host: &Host) -> Infallible {
-    let (mut term, mut contacts) = (None, Contacts::default());
+    let mut term = None;
+    let mut contacts = Contacts::default();
     loop {
         let book = host.address_book();
-        let status = match book.set_of(host.id) == Some(FIRST_SET) {
-            true => host.connections.status(&book, GroupId::Registry, host.id).await,
-            false => None,
+        let status = if book.set_of(host.id) == Some(FIRST_SET) {
+            host.connections.status(&book, GroupId::Registry, host.id).await
+        } else {
+            None
         };
         let leading =
             status.map(|it| it.consensus).filter(|it| it.role == Role::Leader).map(|it| it.term);
@@ -44,7 +46,9 @@ pub(super) async fn run(host: &Host) -> Infallible {
 
 /// Returns whether a change is in progress, or `None` if the round was cut short.
 async fn round(host: &Host, contacts: &mut Contacts) -> Option<bool> {
-    let (connections, me, book) = (&host.connections, Some(host.id), host.address_book());
+    let connections = &host.connections;
+    let me = Some(host.id);
+    let book = host.address_book();
     let registry = connections.read(&book, me).await?;
     if registry.version == 0 {
         let found = Change::Found(Box::new(host.registry.borrow().clone()));

@@ -57,7 +57,8 @@ impl Replicas {
 
     /// Follows the registry until the node is retired or shut down, or a replica fails.
     pub(super) async fn run(&mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
-        let (mut changes, mut checks) = (self.host.registry.subscribe(), interval(CHECK_INTERVAL));
+        let mut changes = self.host.registry.subscribe();
+        let mut checks = interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let registry = changes.borrow_and_update().clone();
@@ -70,9 +71,10 @@ impl Replicas {
                 return if was_in_contact { Ok(()) } else { Err(NodeError::Retired(self.file.id)) };
             }
             self.start_missing().await?;
-            self.host.state().free_bytes = match self.file.replicas.is_empty() {
-                true => self.dir.spawn_blocking(|dir| dir.free_bytes()).await,
-                false => None,
+            self.host.state().free_bytes = if self.file.replicas.is_empty() {
+                self.dir.spawn_blocking(|dir| dir.free_bytes()).await
+            } else {
+                None
             };
             tokio::select! {
                 () = shutdown.cancelled() => return Ok(()),
@@ -90,7 +92,7 @@ impl Replicas {
     /// Saves a newer registry, and deletes and creates replicas as it says.
     async fn adopt(&mut self, registry: Registry) -> Result<(), NodeError> {
         let own = registry.set_of(self.file.id).filter(|_| registry.is_staying(self.file.id));
-        let mut missing = Vec::from_iter(own.into_iter().flat_map(GroupId::of_set));
+        let mut missing: Vec<_> = own.into_iter().flat_map(GroupId::of_set).collect();
         missing.retain(|group| !self.file.replicas.contains(group));
         if let Some(&group) = missing.first()
             && !self.may_create(&registry, group).await?
@@ -128,7 +130,8 @@ impl Replicas {
     /// Returns whether to create the missing replica of `group` now. Fails if this node would found the
     /// group a second time. Any other old copy is refused by the group, which knows the node by another disk.
     async fn may_create(&self, registry: &Registry, group: GroupId) -> Result<bool, NodeError> {
-        let (set, me) = (&registry.sets[&group.set()], self.file.id);
+        let set = &registry.sets[&group.set()];
+        let me = self.file.id;
         if set.founder != me {
             return Ok(true);
         }
@@ -168,7 +171,7 @@ impl Replicas {
 
     /// Stops the replicas that cannot learn of new addresses by themselves. They start again with them.
     async fn stop_stranded(&mut self) -> Result<(), NodeError> {
-        for group in Vec::from_iter(self.running.keys().copied()) {
+        for group in self.running.keys().copied().collect::<Vec<_>>() {
             let book = self.host.address_book();
             let Replica { server, book: old } = &self.running[&group];
             let is_new = |node: NodeId, known: Option<&String>| {
@@ -181,9 +184,10 @@ impl Replicas {
                 let mut first_set = book.nodes_of(FIRST_SET);
                 let is_unknown = |node| is_new(node, members.addrs.get(&node));
                 // A replica that has never heard from the shardmaster may know only dead nodes of it.
-                match members.number == 0 && group.set() != FIRST_SET {
-                    true => first_set.any(is_unknown),
-                    false => first_set.all(is_unknown),
+                if members.number == 0 && group.set() != FIRST_SET {
+                    first_set.any(is_unknown)
+                } else {
+                    first_set.all(is_unknown)
                 }
             });
             if has_lost_shardmaster || has_lost_peers(&self.host, &book, group).await {
@@ -242,7 +246,9 @@ async fn next_end(running: &mut BTreeMap<GroupId, Replica>) -> Option<(GroupId, 
 
 /// Starts the server of a replica's layer, behind the node's router.
 async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<Replica, OpenError> {
-    let (me, book, options) = (host.id, host.address_book(), &host.config);
+    let me = host.id;
+    let book = host.address_book();
+    let options = &host.config;
     let is_founder = book.sets.get(&group.set()).is_some_and(|set| set.founder == me);
     let founders: &[_] = if is_founder { &[me] } else { &[] };
     let mut engine = MultiPaxos::new(me, founders)
@@ -272,7 +278,8 @@ async fn open(host: &Host, group: GroupId, mut storage: NodeStorage) -> Result<R
         .peer_service(peer_service);
     let server = match group {
         GroupId::Shards(_) => {
-            let (master, clock) = (addrs_of(&book, FIRST_SET), Arc::clone(&options.clock));
+            let master = addrs_of(&book, FIRST_SET);
+            let clock = Arc::clone(&options.clock);
             let server = datastore::server::open(builder.wall_clock(clock), master).await?;
             let members = server.handle.clone();
             return Ok(Replica { server: server.with_handle(Some(members)), book });

@@ -73,9 +73,10 @@ async fn change_removal(
     let Ok(Some(change)) = planned else {
         // The view may lack the effect of the operator's previous request.
         let registry = host.connections.read(&book, Some(host.id)).await.ok_or(NO_MAJORITY)?;
-        return match registry.version == view.registry.version {
-            true => Ok(Reply::Removal(planned.map(drop))),
-            false => Err(Refusal::Outdated.to_string()),
+        return if registry.version == view.registry.version {
+            Ok(Reply::Removal(planned.map(drop)))
+        } else {
+            Err(Refusal::Outdated.to_string())
         };
     };
     let command = Command(view.registry.version, change);

@@ -51,7 +51,7 @@ pub fn findings(view: &Overview) -> Vec<Finding> {
         };
         found.into_iter().map(move |(severity, text)| Finding { set, severity, text })
     };
-    let mut all = Vec::from_iter(view.registry.sets.keys().flat_map(of_set));
+    let mut all: Vec<_> = view.registry.sets.keys().flat_map(of_set).collect();
     // Only one set is told to use the spares for its spread, and only if no repair needs them. An operator
     // who removed a second node for the same spare would dissolve a group.
     let mut has_turn = all.iter().all(|it| it.severity == Severity::Remark);
@@ -140,15 +140,15 @@ fn down(view: &Overview, gid: Gid, node: NodeId) -> Option<(Severity, String)> {
         return None;
     }
     let mut replicas = GroupId::of_set(gid).filter_map(|group| view.replica(group, node));
-    let (fault, step) = replicas.find_map(|it| it.state.fault(node)).unwrap_or_else(|| match view
-        .emptied
-        .contains(&node)
-    {
-        true => (
-            format!("node {id} has lost its data directory"),
-            "restart it with the original --data",
-        ),
-        false => (format!("node {id} is down"), "start it again"),
+    let (fault, step) = replicas.find_map(|it| it.state.fault(node)).unwrap_or_else(|| {
+        if view.emptied.contains(&node) {
+            (
+                format!("node {id} has lost its data directory"),
+                "restart it with the original --data",
+            )
+        } else {
+            (format!("node {id} is down"), "start it again")
+        }
     });
     let seconds = view.down_after.saturating_sub(time).as_secs();
     Some(match (view.spare_in_place_of(node), choose_spare(view, gid, Some(node))) {
@@ -211,7 +211,8 @@ fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
 
 /// Explains a set that could have more voters with the cluster's number of nodes, but gets no spare.
 fn too_few_nodes(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
-    let (nodes, replicas) = (view.registry.staying(gid).count(), view.registry.replicas);
+    let nodes = view.registry.staying(gid).count();
+    let replicas = view.registry.replicas;
     let text = format!("{gid} has only {nodes} of its {replicas} nodes: add a node");
     (voters_among(nodes) < view.registry.possible_voters()).then_some((Severity::Blocked, text))
 }
@@ -228,7 +229,7 @@ fn poor_spread(view: &Overview, gid: Gid) -> Option<(String, String)> {
         return None;
     }
     let candidates = registry.staying(gid).chain(free_spares(view, None));
-    let unknown = Vec::from_iter(candidates.filter(|node| registry.zone(*node).is_empty()));
+    let unknown: Vec<_> = candidates.filter(|node| registry.zone(*node).is_empty()).collect();
     if !unknown.is_empty() {
         let step = format!("restart {} with --zone", name_nodes(unknown));
         return Some((format!("{gid} may not survive the loss of a zone"), step));
@@ -240,7 +241,8 @@ fn poor_spread(view: &Overview, gid: Gid) -> Option<(String, String)> {
 
 /// Returns the next step for a set that has too many voters in the zone of the node `crowded`.
 fn spreading_step(view: &Overview, gid: Gid, crowded: NodeId) -> String {
-    let (registry, id) = (&view.registry, crowded.0);
+    let registry = &view.registry;
+    let id = crowded.0;
     // A zone may have a minority of a complete set: one of three nodes, or two of five.
     let is_full =
         |node: &NodeId| count_in_zone(view, registry.staying(gid), *node) >= registry.replicas / 2;
@@ -253,7 +255,8 @@ fn spreading_step(view: &Overview, gid: Gid, crowded: NodeId) -> String {
         return add;
     }
     if let Some(spare) = fitting_spare(view, gid, Some(crowded)).filter(|it| !is_full(it)) {
-        let (zone, spare) = (registry.zone(spare), spare.0);
+        let zone = registry.zone(spare);
+        let spare = spare.0;
         return format!(
             "run `synod node remove {id}`, so that node {spare} in zone {zone} takes over"
         );

@@ -36,12 +36,13 @@ fn change_voters(
     let LeaderReport { membership, peers, .. } = leader;
     let peer = |node: NodeId| peers.iter().find(|peer| peer.node == node);
     let learners = membership.learners.keys().copied();
-    let ready = Vec::from_iter(learners.filter(|node| peer(*node).is_some_and(has_caught_up)));
+    let ready: Vec<_> = learners.filter(|node| peer(*node).is_some_and(has_caught_up)).collect();
     let promotion = ready.first().copied().map(MembershipChange::Promote);
     // Of several voters that leave, a dead one goes first.
     let unwanted = membership.voters.keys().copied().filter(|node| !wanted.contains(node));
     let old = unwanted.min_by_key(|node| peer(*node).is_none_or(has_caught_up));
-    let (voters, replicas) = (membership.voters.len(), view.registry.replicas);
+    let voters = membership.voters.len();
+    let replicas = view.registry.replicas;
     if voters.is_multiple_of(2) {
         let has_candidate = wanted.iter().any(|node| !membership.is_voter(*node))
             || view.spares().count() + view.future_spares() > 0;

@@ -208,7 +208,8 @@ fn successor_to_dismiss(
     gid: Gid,
     node: NodeId,
 ) -> Result<Option<NodeId>, RemovalRefusal> {
-    let (registry, too_late) = (&view.registry, RemovalRefusal::TooLate(node));
+    let registry = &view.registry;
+    let too_late = RemovalRefusal::TooLate(node);
     let memberships = memberships(view, gid)?;
     // The step that was planned from this view may have been taken already.
     let is_changing = GroupId::of_set(gid).any(|group| {
@@ -227,9 +228,12 @@ fn successor_to_dismiss(
 
 /// Returns the memberships of the groups of a set. Fails unless each has a leader.
 fn memberships(view: &Overview, gid: Gid) -> Result<Vec<&Membership>, RemovalRefusal> {
-    view.memberships(gid).ok_or_else(|| match missing_voters_of_set(view, gid).is_empty() {
-        true => RemovalRefusal::Electing(gid),
-        false => RemovalRefusal::NoMajority(gid),
+    view.memberships(gid).ok_or_else(|| {
+        if missing_voters_of_set(view, gid).is_empty() {
+            RemovalRefusal::Electing(gid)
+        } else {
+            RemovalRefusal::NoMajority(gid)
+        }
     })
 }
 

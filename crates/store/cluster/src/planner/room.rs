@@ -38,7 +38,7 @@ fn share(view: &Overview, sets: impl Iterator<Item = Gid>, parts: usize) -> Room
 /// being copied. A spare is named with the first such set.
 pub(super) fn remarks(view: &Overview) -> impl Iterator<Item = (Gid, String)> {
     let registry = &view.registry;
-    let needs = Vec::from_iter(registry.sets.keys().map(|gid| (*gid, view.needed_room(*gid))));
+    let needs: Vec<_> = registry.sets.keys().map(|gid| (*gid, view.needed_room(*gid))).collect();
     let remark = move |node: NodeId| {
         let is_copied_to = |gid| {
             let leader = view.leader(GroupId::Shards(gid));
@@ -50,7 +50,8 @@ pub(super) fn remarks(view: &Overview) -> impl Iterator<Item = (Gid, String)> {
             (registry.is_spare(node) || is_copied_to(gid)).then_some((gid, shortage))
         })?;
         let role = if registry.is_spare(node) { ", a spare," } else { "" };
-        let (id, remedy) = (node.0, shortage.resource.remedy());
+        let id = node.0;
+        let remedy = shortage.resource.remedy();
         let text = format!(
             "node {id}{role} is too small for {gid}: it {shortage}; restart it with {remedy}"
         );

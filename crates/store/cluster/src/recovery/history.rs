@@ -38,7 +38,8 @@ pub(super) fn add_implied_moves(gid: Gid, maps: &mut [ShardMap]) {
     for index in 1..maps.len() {
         let [.., map, next] = &mut maps[..=index] else { continue };
         for (shard, assignment) in next.shards().filter(|(_, it)| it.since == next.num) {
-            let (owner, previous) = (map.owner(shard), assignment.previous_owner);
+            let owner = map.owner(shard);
+            let previous = assignment.previous_owner;
             let holder = if next.sources(shard).any(|it| it == gid) { gid } else { previous };
             if previous.is_some() && previous != owner && (holder == gid) != (owner == gid) {
                 map.assignments[usize::from(shard.0)] =

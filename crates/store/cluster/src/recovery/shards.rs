@@ -30,7 +30,8 @@ pub(super) async fn prepare_master(master: &mut ShardMaster, store: &Connections
     loop {
         let latest = master.latest().clone();
         let gids = latest.groups.keys().chain(latest.removed.keys());
-        let (mut newer, mut silent) = (BTreeMap::new(), Vec::new());
+        let mut newer = BTreeMap::new();
+        let mut silent = Vec::new();
         for &gid in gids.filter(|gid| **gid != FIRST_SET && !latest.is_lost(**gid)) {
             let maps = adopted_maps(store.group(gid, &latest)).await;
             if maps.is_empty() && latest.groups.contains_key(&gid) {
@@ -40,7 +41,9 @@ pub(super) async fn prepare_master(master: &mut ShardMaster, store: &Connections
         }
         if !newer.is_empty() {
             // These may list further groups and other addresses, so ask again.
-            newer.into_values().for_each(|map| history::restore(master, map));
+            for map in newer.into_values() {
+                history::restore(master, map);
+            }
             continue;
         }
         let mut remark = format!("the shardmaster goes on from {}", latest.num);
@@ -107,9 +110,11 @@ pub(super) async fn catch_up(
     store: &Connections,
     timeout: Duration,
 ) -> Result<String, RecoveryError> {
-    let (identity, state) = (survivor.membership().group, survivor.machine_mut());
+    let identity = survivor.membership().group;
+    let state = survivor.machine_mut();
     let group = state.group();
-    let (gid, overview) = (group.gid(), master.overview().await?);
+    let gid = group.gid();
+    let overview = master.overview().await?;
     let is_listed = overview.map.group_info(gid).is_some_and(|info| info.identity == identity);
     if group.map().num > overview.map.num {
         let num = group.map().num;
@@ -193,11 +198,13 @@ async fn missed_maps(
         Master::Running(_) => installed.next().max(first).min(overview.map.num),
         Master::Recovered(..) => overview.map.num,
     };
-    let (mut maps, oldest) = (Vec::new(), master.map(overview.oldest.max(first).min(last)).await?);
+    let mut maps = Vec::new();
+    let oldest = master.map(overview.oldest.max(first).min(last)).await?;
     for num in (first.0..=last.0).map(ConfigNum) {
-        maps.push(match num < oldest.num {
-            true => history::interpolate(group.map(), &oldest, num),
-            false => master.map(num).await?,
+        maps.push(if num < oldest.num {
+            history::interpolate(group.map(), &oldest, num)
+        } else {
+            master.map(num).await?
         });
     }
     history::add_implied_moves(group.gid(), &mut maps);
@@ -212,7 +219,9 @@ async fn served_elsewhere(
     store: &Connections,
     timeout: Duration,
 ) -> Result<BTreeSet<ShardId>, RecoveryError> {
-    let (gid, latest, draining) = (group.gid(), &overview.map, overview.draining_groups());
+    let gid = group.gid();
+    let latest = &overview.map;
+    let draining = overview.draining_groups();
     let assigned = missed.iter().flat_map(|map| map.shards_of(gid));
     let mut moved: BTreeSet<_> = group.owned().map(|(shard, _)| shard).chain(assigned).collect();
     let is_settled = |shard: &ShardId| {
@@ -264,7 +273,8 @@ fn finish_moves(
     installed: ConfigNum,
 ) -> BTreeSet<ShardId> {
     use MigratorCommand::{Abandon, Drop, Freeze, StartEmpty};
-    let (mut commands, mut emptied) = (Vec::new(), BTreeSet::new());
+    let mut commands = Vec::new();
+    let mut emptied = BTreeSet::new();
     for (shard, owned) in state.group().owned() {
         match (owned.phase.clone(), elsewhere.contains(&shard)) {
             (Phase::Outgoing { config, .. }, true) => {
@@ -280,7 +290,9 @@ fn finish_moves(
             _ => {}
         }
     }
-    commands.into_iter().for_each(|command| apply(state, command));
+    for command in commands {
+        apply(state, command);
+    }
     emptied
 }
 
@@ -294,7 +306,7 @@ async fn end_dropped_shards(
 ) -> BTreeSet<ShardId> {
     let mut emptied = BTreeSet::new();
     for (shard, phase) in
-        Vec::from_iter(state.group().owned().map(|(shard, owned)| (shard, owned.phase.clone())))
+        state.group().owned().map(|(shard, owned)| (shard, owned.phase.clone())).collect::<Vec<_>>()
     {
         let Phase::Incoming { config, cursor, .. } = phase else { continue };
         let query = Query::Chunk { shard, config, from: cursor }.to_bytes();

@@ -9,7 +9,8 @@ const HOUR: u64 = 3_600_000_000;
 
 fn floor(last_token: u64, taken: u64, restored: u64) -> u64 {
     let summary = datastore::BackupSummary { keys: 0, last_version: Version(0) };
-    let (time, last_token) = (Timestamp(taken), Token(last_token));
+    let time = Timestamp(taken);
+    let last_token = Token(last_token);
     Header { cluster: <_>::default(), time, summary, last_token }.token_floor(Timestamp(restored)).0
 }
 

@@ -41,7 +41,8 @@ async fn clients_sessions_and_watches_follow_a_first_set_to_new_addresses() {
     // It starts late, so that it is a spare and no node of the first set keeps its address.
     simulation.start(4).await;
     simulation.wait_for_layout(4, 1).await;
-    let (client, unused) = (client_of(&simulation, 4).await, client_of(&simulation, 4).await);
+    let client = client_of(&simulation, 4).await;
+    let unused = client_of(&simulation, 4).await;
     let mut admin =
         Admin::connect(&simulation.network("admin"), &[addr(4)], TIMEOUT).await.unwrap();
     let session = client.lock_session(LEASE).await.unwrap();
@@ -113,7 +114,8 @@ async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
 #[tokio::test(start_paused = true)]
 async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
     let mut simulation = Simulation::with(3, 1).await;
-    let (used, unused) = (client_of(&simulation, 1).await, client_of(&simulation, 1).await);
+    let used = client_of(&simulation, 1).await;
+    let unused = client_of(&simulation, 1).await;
     let mut admin = simulation.admin().await;
     assert_works(&used).await;
     simulation.faults.isolate("client");
@@ -142,7 +144,8 @@ async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
 #[tokio::test(start_paused = true)]
 async fn client_reaches_a_group_while_any_has_a_leader() {
     let mut simulation = Simulation::with(6, 2).await;
-    let (client, limit) = (client_of(&simulation, 1).await, Duration::from_secs(3));
+    let client = client_of(&simulation, 1).await;
+    let limit = Duration::from_secs(3);
     client.reaches_a_group(limit).await.unwrap();
     let registry = simulation.admin().await.overview().await.registry;
     for (set, is_reached) in registry.sets.values().zip([true, false]) {
@@ -164,7 +167,8 @@ async fn operator_never_sees_the_empty_registry_of_a_cluster_that_is_being_found
     }
     let look = async |millis| {
         sleep(Duration::from_millis(millis)).await;
-        let (network, time_limit) = (simulation.network("admin"), Duration::from_millis(40));
+        let network = simulation.network("admin");
+        let time_limit = Duration::from_millis(40);
         let mut admin = Admin::connect(&network, &[addr(1)], time_limit).await.ok()?;
         Some(admin.overview().await.registry.version)
     };

@@ -36,7 +36,8 @@ async fn two_clocks_that_differ_expire_nothing_and_are_named() {
     let mut simulation = start().await;
     let client = simulation.client().await;
     client.put_expiring("k", "v", Expiry::In(MINUTE)).await.unwrap();
-    let (id, report) = (simulation.id(1).await.0, simulation.status().await);
+    let id = simulation.id(1).await.0;
+    let report = simulation.status().await;
     assert!(report.contains(&format!("the clock of node {id} is 3600.0 s ahead")), "{report}");
 
     for machine in 1..=3 {

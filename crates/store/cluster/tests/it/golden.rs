@@ -36,7 +36,8 @@ fn entry() -> NodeEntry {
 
 fn registry() -> Registry {
     let mut registry = Registry::founded(ClusterId(8), 5, 3, entry());
-    (registry.retired, registry.displaced) = ([NodeId(2), NODE].into(), [NODE].into());
+    registry.retired = [NodeId(2), NODE].into();
+    registry.displaced = [NODE].into();
     registry.dropped = [GID].into();
     registry
 }
@@ -276,7 +277,8 @@ fn add_parts_of_replies(golden: &mut Golden) {
 fn files_match_golden_bytes() {
     let mut golden = golden("files");
     golden.section("a node's file: magic, version, checksum, record");
-    let (replicas, address) = (GroupId::of_set(FIRST_SET).collect(), "h:1".into());
+    let replicas = GroupId::of_set(FIRST_SET).collect();
+    let address = "h:1".into();
     let file = NodeFile { id: NODE, disk: DiskId(9), address, replicas, registry: registry() };
     golden.add("node", &file.encode());
 

@@ -19,7 +19,7 @@ use protocol::{DiskId, Gid, NodeId};
 /// a hung disk, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a learner,
 /// and `b` is far behind.
 fn group(gid: u32, letters: &str) -> GroupStatus {
-    let members = Vec::from_iter((1..).map(NodeId).zip(letters.chars()));
+    let members: Vec<_> = (1..).map(NodeId).zip(letters.chars()).collect();
     let member = |node: NodeId| Member::new(DiskId(node.0.into()), format!("host:{}", node.0));
     let of_role = |is_learner| {
         let nodes = members.iter().filter(move |(_, letter)| (*letter == 'l') == is_learner);
@@ -27,10 +27,8 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
     };
     let membership = Membership { learners: of_role(true), ..Membership::founded(of_role(false)) };
     let peers = members[1..].iter().map(|&(node, letter)| {
-        let (last_contact, lag) = (
-            Some(std::time::Duration::ZERO),
-            (letter != 'd').then_some(if letter == 'b' { 1000 } else { 0 }),
-        );
+        let last_contact = Some(std::time::Duration::ZERO);
+        let lag = (letter != 'd').then_some(if letter == 'b' { 1000 } else { 0 });
         PeerHealth { node, last_contact, lag, is_disk_stalled: false, is_refused: false }
     });
     let nodes = members.iter().map(|&(node, letter)| {
@@ -45,7 +43,8 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
         consensus.member = Some(member(if letter == 'w' { NodeId(99) } else { node }));
         consensus.leader = (letter != 'c').then_some(NodeId(1));
         if node.0 == 1 {
-            (consensus.role, consensus.peers) = (Role::Leader, peers.clone().collect());
+            consensus.role = Role::Leader;
+            consensus.peers = peers.clone().collect();
         }
         (node, if "d?".contains(letter) { Err("refused".to_owned()) } else { Ok(status) })
     });
@@ -121,7 +120,8 @@ fn node_is_safe_to_stop_if_the_other_voters_that_have_caught_up_are_a_majority()
     // The leader still remembers node 3 as caught up.
     let mut returned = group(0, "uuu");
     let leader = &mut returned.nodes[0].1.as_mut().unwrap().replica;
-    (leader.consensus.committed.0, leader.applied.0) = (1000, 1000);
+    leader.consensus.committed.0 = 1000;
+    leader.applied.0 = 1000;
     assert!(!is_safe(returned));
     assert!(check_stop(&Registry::default(), &Report::unreachable(""), NodeId(2)).is_err());
 }

@@ -16,7 +16,8 @@ type Images = BTreeMap<u16, Arc<SimStorage>>;
 
 /// Starts a first set, and then `spares` one by one. Returns an image of each spare.
 async fn with_spares(spares: &[u16]) -> (Simulation, Images) {
-    let (mut simulation, mut images) = (Simulation::with(3, 1).await, Images::new());
+    let mut simulation = Simulation::with(3, 1).await;
+    let mut images = Images::new();
     for &machine in spares {
         simulation.start(machine).await;
         simulation.wait_for_layout(machine.into(), 1).await;
@@ -49,7 +50,8 @@ fn read_file(storage: &SimStorage) -> NodeFile {
 
 /// Returns a copy of `image` that has saved `registry`, and has lost its power before it created a replica.
 fn with_registry(image: &SimStorage, registry: Registry) -> Arc<SimStorage> {
-    let (copy, file) = (image.crash_image(0), NodeFile { registry, ..read_file(image) });
+    let copy = image.crash_image(0);
+    let file = NodeFile { registry, ..read_file(image) };
     let root = copy.disk("").unwrap();
     wal::directory::write_atomically(&*root, cluster::storage::NODE_FILE, &file.encode()).unwrap();
     copy

@@ -71,7 +71,9 @@ impl Model {
             memory: None,
             ..Self::default()
         };
-        (1..zones.len()).for_each(|index| _ = model.join(&zone(index)));
+        for index in 1..zones.len() {
+            model.join(&zone(index));
+        }
         model
     }
 
@@ -97,14 +99,16 @@ impl Model {
     }
 
     pub fn remove(&mut self, node: NodeId) -> Result<(), RemovalRefusal> {
-        plan_removal(&self.observe(), node)?.into_iter().for_each(|change| self.change(change));
+        for change in plan_removal(&self.observe(), node)? {
+            self.change(change);
+        }
         Ok(())
     }
 
     pub fn cancel_removal(&mut self, node: NodeId) -> Result<(), RemovalRefusal> {
-        plan_cancellation(&self.observe(), node)?
-            .into_iter()
-            .for_each(|change| self.change(change));
+        for change in plan_cancellation(&self.observe(), node)? {
+            self.change(change);
+        }
         Ok(())
     }
 
@@ -161,7 +165,8 @@ impl Model {
         let replica = |node| {
             let membership = membership.member(node).map(|_| Arc::clone(membership));
             let state = if membership.is_some() { MemberState::Up } else { MemberState::NoMember };
-            let (disk, bytes) = (Some(self.registry.nodes[&node].disk), self.group_bytes);
+            let disk = Some(self.registry.nodes[&node].disk);
+            let bytes = self.group_bytes;
             (
                 node,
                 ReplicaReport {
@@ -236,7 +241,8 @@ impl Model {
 
     /// Runs rounds for `time`, and returns the steps that took effect.
     pub fn run(&mut self, time: Duration) -> Vec<Step> {
-        let (end, mut done) = (self.now.plus(time), Vec::new());
+        let end = self.now.plus(time);
+        let mut done = Vec::new();
         while self.now < end {
             self.finish_copies();
             let steps = plan(&self.observe());

@@ -78,7 +78,7 @@ async fn group_serves_after_a_power_failure_before_the_registry_is_back() {
     let mut simulation = Simulation::with(6, 2).await;
     let view = simulation.wait_for_layout(6, 2).await;
     let client = simulation.client().await.with_timeout(Duration::from_secs(2));
-    let keys = Vec::from_iter((0..8).map(|key| key.to_string()));
+    let keys: Vec<_> = (0..8).map(|key| key.to_string()).collect();
     for key in &keys {
         client.put(key.clone(), "value").await.unwrap();
     }
@@ -223,7 +223,8 @@ async fn node_of_another_cluster_does_not_start() {
 #[tokio::test(start_paused = true)]
 async fn silent_callers_do_not_keep_clients_out() {
     let simulation = Simulation::with(3, 1).await;
-    let (network, mut silent) = (simulation.network("stranger"), Vec::new());
+    let network = simulation.network("stranger");
+    let mut silent = Vec::new();
     for machine in [1, 2, 3].repeat(2 * MAX_HANDSHAKES) {
         silent.push(network.connect(&addr(machine)).await.unwrap());
     }
@@ -236,11 +237,13 @@ async fn silent_callers_do_not_keep_clients_out() {
 #[tokio::test(start_paused = true)]
 async fn learner_downloads_at_a_limited_rate() {
     let mut simulation = Simulation::with(3, 1).await;
-    let (client, value) = (simulation.client().await, cluster::Bytes::from(vec![0; 1 << 20]));
+    let client = simulation.client().await;
+    let value = cluster::Bytes::from(vec![0; 1 << 20]);
     for key in 0..70 {
         client.put(key.to_string(), value.clone()).await.unwrap();
     }
-    let (old, mut admin) = (simulation.id(2).await, simulation.admin().await);
+    let old = simulation.id(2).await;
+    let mut admin = simulation.admin().await;
     simulation.wipe(2).await;
     let is_noticed = async {
         while admin.overview().await.registry.is_staying(old) {
@@ -381,7 +384,8 @@ async fn last_node_to_return_after_a_long_outage_of_its_set_is_not_replaced() {
 #[tokio::test(start_paused = true)]
 async fn wiped_first_node_without_join_founds_no_second_cluster() {
     let mut simulation = Simulation::new(0).await;
-    let (listen, network) = (net::Addr::from(cluster::DEFAULT_ADDR), simulation.network("db1"));
+    let listen = net::Addr::from(cluster::DEFAULT_ADDR);
+    let network = simulation.network("db1");
     simulation.join = vec![listen.clone()];
     let first = Config { listen, network, join: Vec::new(), ..simulation.config(1) };
     simulation.nodes.insert(1, Node::start(first.clone()).await.unwrap());
@@ -398,12 +402,13 @@ async fn wiped_first_node_without_join_founds_no_second_cluster() {
 #[tokio::test(start_paused = true)]
 async fn removal_of_a_leader_that_has_just_failed_waits_for_the_election() {
     let simulation = Simulation::with(7, 2).await;
-    let (mut admin, group) = (simulation.admin().await, GroupId::Shards(Gid(2)));
+    let mut admin = simulation.admin().await;
+    let group = GroupId::Shards(Gid(2));
     let view = admin.overview().await;
     let leader = view.leader(group).unwrap().node;
     // The others can reach the registry's leader, but elect nobody until the links are back.
     let label = |node| view.registry.nodes[&node].address.split(':').next().unwrap();
-    let others = Vec::from_iter(view.registry.nodes_of(Gid(2)).filter(|node| *node != leader));
+    let others: Vec<_> = view.registry.nodes_of(Gid(2)).filter(|node| *node != leader).collect();
     simulation.faults.cut(label(others[0]), label(others[1]));
     simulation.faults.isolate(label(leader));
     sleep(Duration::from_secs(4)).await;

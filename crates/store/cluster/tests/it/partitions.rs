@@ -38,11 +38,13 @@ async fn keys_are_unlocked_although_their_leader_cannot_reach_the_other_group() 
     let leader = label(&view, view.leader(SECOND_GROUP).unwrap().node);
     let addr = format!("{leader}:7001");
     let local = Client::connect_over(simulation.network(leader), &addr).await.unwrap();
-    let keys = Vec::from_iter((0..8).map(|key| format!("k{key}")));
+    let keys: Vec<_> = (0..8).map(|key| format!("k{key}")).collect();
     let write = async |value: &'static str| {
         let keys = &keys;
         let body = |txn: cluster::Txn| async move {
-            keys.iter().for_each(|key| txn.put(key.clone(), value));
+            for key in keys {
+                txn.put(key.clone(), value);
+            }
             Ok(())
         };
         local.transaction(body).await
@@ -82,9 +84,13 @@ async fn leaders_stay_while_another_group_is_down() {
     let simulation = Simulation::with(6, 2).await;
     let mut admin = simulation.admin().await;
     let view = admin.overview().await;
-    view.registry.nodes_of(Gid(2)).for_each(|node| simulation.faults.isolate(label(&view, node)));
+    for node in view.registry.nodes_of(Gid(2)) {
+        simulation.faults.isolate(label(&view, node));
+    }
     let leaders = |view: &Overview| {
-        Vec::from_iter(GroupId::of_set(Gid(1)).map(|group| view.leader(group).map(|it| it.node)))
+        GroupId::of_set(Gid(1))
+            .map(|group| view.leader(group).map(|it| it.node))
+            .collect::<Vec<_>>()
     };
     for _ in 0..20 {
         sleep(Duration::from_secs(1)).await;

@@ -116,11 +116,13 @@ fn follow(model: &mut Model, text: &str) {
 fn named_steps_mend_every_spread() {
     simulator::seeds(60, |seed| {
         let mut rng = protocol::Rng::new(seed);
-        let (replicas, count) = ([3, 5][rng.below(2) as usize], rng.range(3, 12));
+        let replicas = [3, 5][rng.below(2) as usize];
+        let count = rng.range(3, 12);
         let zones = (1..count).map(|_| ['a', 'a', 'b', 'b', 'c', '-'][rng.below(6) as usize]);
-        let zones = String::from_iter(zones.chain(['a']));
+        let zones: String = zones.chain(['a']).collect();
         let mut model = Model::settled(replicas, &zones);
-        let (sets, mut steps) = (model.registry.sets.len(), Vec::new());
+        let sets = model.registry.sets.len();
+        let mut steps = Vec::new();
         while let Some(finding) = findings(&model.observe()).into_iter().next() {
             follow(&mut model, &finding.text);
             model.settle();

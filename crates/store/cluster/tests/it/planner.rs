@@ -17,17 +17,16 @@ const GROUP_2: GroupId = GroupId::Shards(Gid(2));
 
 /// Settles, and returns the steps that concern `group` or the registry's nodes, as the log has them.
 fn story(model: &mut Model, group: GroupId) -> Vec<String> {
-    let others = Vec::from_iter(
-        GroupId::of_set(FIRST_SET).filter(|it| *it != group).map(|it| format!("{it}:")),
-    );
+    let others: Vec<_> =
+        GroupId::of_set(FIRST_SET).filter(|it| *it != group).map(|it| format!("{it}:")).collect();
     let steps = model.settle().into_iter().map(|step| step.to_string());
     steps.filter(|step| !others.iter().any(|other| step.starts_with(other))).collect()
 }
 
 #[track_caller]
 fn assert_finding(model: &mut Model, severity: Severity, text: &str) {
-    let found =
-        Vec::from_iter(findings(&model.observe()).into_iter().map(|it| (it.severity, it.text)));
+    let found: Vec<_> =
+        findings(&model.observe()).into_iter().map(|it| (it.severity, it.text)).collect();
     assert!(matches!(&found[..], [(s, t)] if *s == severity && t.contains(text)), "{found:?}");
 }
 
@@ -43,7 +42,9 @@ fn two_nodes_are_a_voter_and_a_learner() {
     assert_eq!(findings(&model.observe()), []);
     model.join("");
     model.settle();
-    GroupId::of_set(FIRST_SET).for_each(|group| assert_eq!(model.voters(group), [1, 2, 3]));
+    for group in GroupId::of_set(FIRST_SET) {
+        assert_eq!(model.voters(group), [1, 2, 3]);
+    }
 }
 
 #[test]
@@ -223,7 +224,9 @@ fn removal_that_could_not_finish_is_refused() {
 #[test]
 fn three_removals_at_once_share_one_draining_group() {
     let mut model = Model::settled(3, "------");
-    [1, 2, 4].into_iter().for_each(|node| model.remove(NodeId(node)).unwrap());
+    for node in [1, 2, 4] {
+        model.remove(NodeId(node)).unwrap();
+    }
     assert_eq!(model.remove(NodeId(5)), Err(RemovalRefusal::NoSpare(NodeId(5))));
     model.settle();
     assert_eq!(model.voters(GROUP_1), [3, 5, 6]);
@@ -272,7 +275,9 @@ fn repair_gets_past_addresses_that_have_changed_hands() {
         ];
         changes.rotate_left(usize::from(!is_move_first));
         model.down.insert(NodeId(1));
-        changes.into_iter().for_each(|change| model.change(change));
+        for change in changes {
+            model.change(change);
+        }
         model.join("");
         model.settle();
         assert_eq!(findings(&model.observe()), [], "{:?}", model.groups[&GROUP_1]);
@@ -388,12 +393,15 @@ fn drain_that_would_not_fit_is_refused() {
         (40, QUOTA_BYTES, refusal(Resource::Disk, 3200, 1260)),
     ] {
         let mut model = Model::settled(3, "------");
-        (model.group_bytes, model.available_bytes) = (QUOTA_BYTES * percent / 100, available_bytes);
+        model.group_bytes = QUOTA_BYTES * percent / 100;
+        model.available_bytes = available_bytes;
         assert_eq!(model.remove(NodeId(6)), expected, "{percent} % with {available_bytes} free");
     }
     for (data_bytes, expected) in [(400, Ok(())), (600, refusal(Resource::Memory, 1200, 900))] {
         let mut model = Model::settled(3, "------");
-        let (resident_bytes, limit_bytes, data_limit_bytes) = (0, 2000, 1000);
+        let resident_bytes = 0;
+        let limit_bytes = 2000;
+        let data_limit_bytes = 1000;
         model.memory = Some(MemoryUse {
             resident_bytes,
             limit_bytes,
@@ -419,7 +427,9 @@ fn stuck_drain() -> Model {
 fn draining_set_is_repaired_and_further_nodes_form_a_set() {
     let mut model = stuck_drain();
     model.down.insert(NodeId(5));
-    (0..5).for_each(|_| _ = model.join(""));
+    for _ in 0..5 {
+        model.join("");
+    }
     model.settle();
     assert_eq!(model.voters(GROUP_2), [4, 7, 11]);
     assert!(model.shards.joined.contains_key(&Gid(3)));
@@ -490,7 +500,9 @@ fn node_that_always_crashes_before_it_has_caught_up_is_replaced() {
         model.down.insert(NodeId(2));
         model.observe();
         model.down.clear();
-        (0..10).for_each(|_| _ = model.observe());
+        for _ in 0..10 {
+            model.observe();
+        }
     }
     model.down.insert(NodeId(2));
     model.run(ROUND);
@@ -513,7 +525,9 @@ fn spare_goes_to_the_set_with_the_fewest_working_nodes() {
 fn machines_that_lack_their_volumes_form_no_set() {
     let mut model = Model::settled(3, "------");
     let empty = [4, 5].map(|node| model.wipe(NodeId(node)));
-    (0..3).for_each(|_| _ = model.join(""));
+    for _ in 0..3 {
+        model.join("");
+    }
     model.settle();
     assert!(empty.iter().all(|node| model.registry.is_spare(*node)));
 }

@@ -32,7 +32,7 @@ impl Run {
         let mut rng = Rng::new(seed);
         let replicas = [1, 3, 3, 3, 5][rng.below(5) as usize];
         let count = if rng.chance(100) { rng.range(30, 90) } else { rng.range(1, 12) };
-        let zones = String::from_iter((0..count).map(|_| ['a', 'b', 'c'][rng.below(3) as usize]));
+        let zones: String = (0..count).map(|_| ['a', 'b', 'c'][rng.below(3) as usize]).collect();
         let model = Model::founded(replicas, &zones);
         Self { model, rng, planned: Vec::new(), dead: BTreeSet::new(), voters: BTreeMap::new() }
     }
@@ -48,7 +48,7 @@ impl Run {
     }
 
     fn inject_event(&mut self) {
-        let nodes = Vec::from_iter(self.model.registry.nodes.keys().copied());
+        let nodes: Vec<_> = self.model.registry.nodes.keys().copied().collect();
         let node = nodes[self.rng.below(nodes.len() as u64) as usize];
         let can_die = self.can_lose(node) && !self.dead.contains(&node);
         match self.rng.below(40) {
@@ -100,7 +100,7 @@ impl Run {
                 );
                 assert!(count <= registry.replicas + 1, "{group} has {membership}");
                 let (before, earlier) = self.voters.entry(group).or_default();
-                let voters = BTreeSet::from_iter(membership.voters.keys().copied());
+                let voters: BTreeSet<_> = membership.voters.keys().copied().collect();
                 // Removing a voter whose disk is gone costs no tolerance.
                 let is_harmless = earlier.difference(&voters).all(|node| self.dead.contains(node));
                 if count % 2 == 1 {
@@ -121,7 +121,9 @@ impl Run {
         let nodes = self.model.registry.nodes.iter();
         let missing =
             nodes.filter(|(node, entry)| entry.is_leaving || self.dead.contains(node)).count();
-        (0..missing).for_each(|_| _ = self.model.join("b"));
+        for _ in 0..missing {
+            self.model.join("b");
+        }
         let mut added = BTreeSet::new();
         for step in self.model.settle() {
             match step {
@@ -142,7 +144,8 @@ impl Run {
 
     fn check_final_layout(&mut self) {
         let view = self.model.observe();
-        let (registry, found) = (&view.registry, findings(&view));
+        let registry = &view.registry;
+        let found = findings(&view);
         assert!(found.iter().all(|it| it.severity == Severity::Remark), "{found:?}");
         assert_eq!(plan(&view), []);
         assert!(registry.nodes.values().all(|node| !node.is_leaving), "a removal hangs");
@@ -165,7 +168,9 @@ impl Run {
 fn layout_stays_safe_and_comes_to_rest() {
     let counts = simulator::seeds(200, |seed| {
         let mut run = Run::new(seed);
-        (0..ROUNDS).for_each(|_| run.round());
+        for _ in 0..ROUNDS {
+            run.round();
+        }
         run.settle();
         run.check_final_layout();
         let registry = &run.model.registry;

@@ -99,14 +99,15 @@ impl Behind {
     /// Writes `KEYS`, and then stops one node of the set `gid`.
     async fn new(gid: Gid) -> Self {
         let mut simulation = Simulation::with(6, 2).await;
-        let (client, admin) = (simulation.client().await, simulation.admin().await);
+        let client = simulation.client().await;
+        let admin = simulation.admin().await;
         for key in KEYS {
             client.put(key, "old").await.unwrap();
         }
         sleep(Duration::from_secs(1)).await;
         let registry = admin.registry();
         let machine = |node| (1..=6).find(|it| addr(*it).as_str() == registry.nodes[&node].address);
-        let machines = Vec::from_iter(registry.nodes_of(gid).filter_map(machine));
+        let machines: Vec<_> = registry.nodes_of(gid).filter_map(machine).collect();
         simulation.kill(machines[0]).await;
         let master =
             shardmaster::Connections::new(simulation.network("operator"), admin.first_set(), 0);
@@ -152,7 +153,8 @@ const KEYS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k",
 async fn survivor_keeps_its_keys_however_many_configurations_it_has_missed() {
     for (own, other) in [(Gid(1), Gid(2)), (Gid(2), Gid(1))] {
         let mut cluster = Behind::new(own).await;
-        let (ours, theirs) = (cluster.keys_of(own).await, cluster.keys_of(other).await);
+        let ours = cluster.keys_of(own).await;
+        let theirs = cluster.keys_of(other).await;
         cluster.move_for_good(ours[0], other).await;
         cluster.simulation.client().await.put(ours[0], "new").await.unwrap();
         for _ in 0..=shardmaster::limits::MIN_RETAINED_CONFIGS / 2 {

@@ -64,8 +64,8 @@ async fn directories_of_this_build_keep_all_state() {
 #[tokio::test(start_paused = true)]
 async fn node_reports_its_build_after_a_downgrade() {
     let mut simulation = Simulation::with(3, 1).await;
-    let (node, registry) =
-        (simulation.id(3).await, simulation.wait_for_layout(3, 1).await.registry);
+    let node = simulation.id(3).await;
+    let registry = simulation.wait_for_layout(3, 1).await.registry;
     let later = Build { version: "9.0.0".into(), wire: VersionRange { oldest: 1, newest: 9 } };
     let identity = Identity::caller(Some(node));
     let connections = connect(&simulation, &registry, identity, Gid::NONE);
@@ -87,8 +87,8 @@ async fn node_reports_its_build_after_a_downgrade() {
 #[tokio::test(start_paused = true)]
 async fn node_serves_the_service_names_of_0_1() {
     let simulation = Simulation::with(3, 1).await;
-    let (network, peer) =
-        (simulation.network("db2"), Identity::caller(Some(simulation.id(2).await)));
+    let network = simulation.network("db2");
+    let peer = Identity::caller(Some(simulation.id(2).await));
     let names = ["shards", "registry", "master", "lock"].into_iter().flat_map(|group| {
         ["", "-replica", "-replica-control"].map(|suffix| format!("{group}{suffix}"))
     });
@@ -142,7 +142,8 @@ async fn check(folder: &Path) {
 /// Fills a new cluster, and saves a backup and what a crash of its nodes leaves.
 async fn write(folder: &Path) {
     let simulation = Simulation::with(3, 1).await;
-    let (client, view) = (simulation.client().await, simulation.wait_for_layout(3, 1).await);
+    let client = simulation.client().await;
+    let view = simulation.wait_for_layout(3, 1).await;
     let _first = write_part(&client, PARTS[0]).await;
     fs::create_dir_all(folder).unwrap();
     write_backup(&client, &view.registry, &folder.join("backup")).await;
@@ -194,10 +195,12 @@ async fn write_part(client: &Client, part: &str) -> Session {
 /// Lets two shards vote for a transaction, and sends no decision.
 async fn prepare(client: &Client, part: &str) {
     let client = client.transactions();
-    let (map, keys) = (client.shardkv().latest_map().await.unwrap(), ["ada", "bob"]);
+    let map = client.shardkv().latest_map().await.unwrap();
+    let keys = ["ada", "bob"];
     let mut participants = keys.map(|name| map.shard_of(&key(part, name)));
     participants.sort();
-    let (id, start) = (client.shardkv().open_request().await.unwrap().id(), client.txn_start());
+    let id = client.shardkv().open_request().await.unwrap().id();
+    let start = client.txn_start();
     for key in keys.map(|name| key(part, name)) {
         let shards = vec![map.shard_of(&key)];
         let prepare = txn2pc::Command::Prepare {
@@ -215,7 +218,8 @@ async fn prepare(client: &Client, part: &str) {
 async fn write_backup(client: &Client, registry: &Registry, path: &Path) {
     let mut backup = client.store().backup().await.unwrap();
     let last_token = client.locks().skip_tokens(lockmgr::Token(0), TIMEOUT).await.unwrap();
-    let (cluster, summary) = (registry.cluster, backup.summary());
+    let cluster = registry.cluster;
+    let summary = backup.summary();
     let header = Header { cluster, time: Timestamp(0), summary, last_token };
     let mut writer = Writer::new(fs::File::create(path).unwrap(), header).unwrap();
     while let Some(page) = backup.next_page().await.unwrap() {
@@ -229,7 +233,8 @@ async fn write_backup(client: &Client, registry: &Registry, path: &Path) {
 /// Makes every replica save a snapshot of all that its group has applied.
 async fn take_snapshots(simulation: &Simulation, registry: &Registry) {
     type Shardmaster = Sessions<shardmaster::ShardMaster>;
-    let (client, nodes) = (Identity::client, [1, 2, 3].map(NodeId));
+    let client = Identity::client;
+    let nodes = [1, 2, 3].map(NodeId);
     for group in [
         connect::<shardkv::Group>(simulation, registry, client(), FIRST_SET).untyped(),
         connect::<Sessions<Registry>>(simulation, registry, client(), Gid::NONE).untyped(),

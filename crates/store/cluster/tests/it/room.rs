@@ -16,7 +16,9 @@ const SMALL: Room = Room { memory_bytes: 300, ..Room::UNLIMITED };
 /// Returns a settled cluster whose groups each have `bytes` of data, and memory for 1,000.
 fn filled(zones: &str, bytes: u64) -> Model {
     let mut model = Model::settled(3, zones);
-    let (resident_bytes, limit_bytes, data_limit_bytes) = (0, 2000, QUOTA_BYTES);
+    let resident_bytes = 0;
+    let limit_bytes = 2000;
+    let data_limit_bytes = QUOTA_BYTES;
     model.memory = Some(MemoryUse {
         resident_bytes,
         limit_bytes,
@@ -29,7 +31,7 @@ fn filled(zones: &str, bytes: u64) -> Model {
 }
 
 fn texts(model: &mut Model) -> String {
-    Vec::from_iter(findings(&model.observe()).into_iter().map(|it| it.text)).join("\n")
+    findings(&model.observe()).into_iter().map(|it| it.text).collect::<Vec<_>>().join("\n")
 }
 
 #[test]
@@ -129,8 +131,8 @@ fn step_for_a_poor_spread_names_the_small_spare_of_the_missing_zone() {
         let spare = model.join("c");
         model.rooms.insert(spare, SMALL);
         model.settle();
-        let (texts, step) =
-            (texts(&mut model), format!("zone a: restart node {} with more memory", spare.0));
+        let texts = texts(&mut model);
+        let step = format!("zone a: restart node {} with more memory", spare.0);
         assert!(texts.contains(&step), "{texts}");
     }
 }

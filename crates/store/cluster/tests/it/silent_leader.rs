@@ -27,9 +27,10 @@ async fn requests_at_any_replica_wait_for_at_most_one_timeout() {
     simulation.faults.isolate(view.registry.nodes[&leader].address.trim_end_matches(":7001"));
     let started = Instant::now();
     let waits = join_all(clients.iter().map(async |(client, is_writer)| {
-        match is_writer {
-            true => _ = client.append("k".into(), "x".into()).await.unwrap(),
-            false => _ = client.get("k".into()).await.unwrap(),
+        if *is_writer {
+            _ = client.append("k".into(), "x".into()).await.unwrap();
+        } else {
+            _ = client.get("k".into()).await.unwrap();
         }
         started.elapsed()
     }))

@@ -157,7 +157,8 @@ impl Simulation {
 
     pub fn config(&mut self, machine: u16) -> Config {
         let error = self.clock_errors.get(&machine).copied().unwrap_or_default();
-        let (started, epoch) = (self.started, UNIX_EPOCH + Duration::from_secs(1_000_000) + error);
+        let started = self.started;
+        let epoch = UNIX_EPOCH + Duration::from_secs(1_000_000) + error;
         let network = self.network(&format!("db{machine}"));
         Config {
             clock: Arc::new(move || epoch + started.elapsed()),
@@ -215,7 +216,7 @@ impl Simulation {
     }
 
     pub async fn client(&self) -> Client {
-        let addrs = Vec::from_iter(self.addrs().iter().map(Addr::to_string)).join(",");
+        let addrs = self.addrs().iter().map(Addr::to_string).collect::<Vec<_>>().join(",");
         Client::connect_over(self.network("client"), &addrs).await.unwrap()
     }
 

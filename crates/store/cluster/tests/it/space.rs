@@ -161,16 +161,19 @@ async fn refused_transactions_leave_neither_records_nor_locks() {
     let assert_refused = async |keys: &[&String]| {
         let write = async |txn: txn2pc::Txn| {
             txn.get_for_update(full.clone()).await?;
-            keys.iter().for_each(|key| txn.put((*key).clone(), "v"));
+            for key in keys {
+                txn.put((*key).clone(), "v");
+            }
             Ok(())
         };
         let error = client.transaction(write).await.unwrap_err().to_string();
         assert!(error.contains("out of space"), "{error}");
     };
-    let (group, node) =
-        (store.environment().connections().unwrap().group(Gid(1), &map), simulation.id(1).await);
+    let group = store.environment().connections().unwrap().group(Gid(1), &map);
+    let node = simulation.id(1).await;
     let commands = async || group.status(node).await.unwrap().replica.commands;
-    let (before, started) = (commands().await, Instant::now());
+    let before = commands().await;
+    let started = Instant::now();
     for _ in 0..10 {
         assert_refused(&[&full]).await;
     }
@@ -217,9 +220,10 @@ async fn node_follows_a_change_of_its_memory_limit() {
 /// Starts three nodes whose data is limited by their memory, or else by their quota.
 async fn start_limited(by_memory: bool) -> (Simulation, Client) {
     let memory = MemoryLimit { bytes: Arc::new(|| MEMORY_BYTES), resident_bytes: Arc::new(|| 0) };
-    match by_memory {
-        true => start_with(|_, config| config.memory = Some(memory.clone())).await,
-        false => start().await,
+    if by_memory {
+        start_with(|_, config| config.memory = Some(memory.clone())).await
+    } else {
+        start().await
     }
 }
 
@@ -269,7 +273,8 @@ async fn limits_stay_lifted_during_a_long_restore_and_return_after_it_is_killed(
         Config { join: Vec::new(), is_single_node: true, quota_bytes: 1, ..simulation.config(1) };
     simulation.nodes.insert(1, Node::start(config).await.unwrap());
     simulation.wait_for_layout(1, 1).await;
-    let (mut admin, client) = (simulation.admin().await, simulation.client().await);
+    let mut admin = simulation.admin().await;
+    let client = simulation.client().await;
     timeout(BEYOND_LEASE, admin.while_restoring(std::future::pending::<()>())).await.unwrap_err();
     client.put("k", "v").await.unwrap();
     sleep(BEYOND_LEASE).await;

@@ -15,14 +15,17 @@ const STEP: &str = "run `synod txn resolve ";
 
 /// Cuts two sets off from each other, and leaves a transaction on both prepared only in `near`.
 async fn prepare_across_cut(simulation: &Simulation, near: Gid, far: Gid) {
-    let (client, view) = (simulation.client().await, simulation.admin().await.overview().await);
+    let client = simulation.client().await;
+    let view = simulation.admin().await.overview().await;
     let map = client.store().shardkv().latest_map().await.unwrap();
     let keys = &[near, far].map(|gid| {
         let mut keys = (0..100).map(|key| key.to_string());
         keys.find(|key| map.owner(map.shard_of(key.as_bytes())) == gid).unwrap()
     });
     let write = |txn: Txn| async move {
-        keys.iter().for_each(|key| txn.put(key.clone(), "value"));
+        for key in keys {
+            txn.put(key.clone(), "value");
+        }
         Ok(())
     };
     // These writes wait until both shards have reached their groups.
@@ -60,8 +63,9 @@ async fn transaction_is_not_stuck_while_it_is_young_or_its_group_has_just_return
     let mut view = Simulation::with(3, 1).await.admin().await.overview().await;
     let txn = TxnHandle { id: TxnId::NONE, participants: vec![ShardId(0)] };
     let short_time = Duration::from_secs(15);
-    let (up, back, down) =
-        (Contact::Up(LONG_TIME), Contact::Up(short_time), Contact::Down(LONG_TIME));
+    let up = Contact::Up(LONG_TIME);
+    let back = Contact::Up(short_time);
+    let down = Contact::Down(LONG_TIME);
     for (age, contacts, is_stuck) in [
         (LONG_TIME, [up, up, down], true),
         (short_time, [up, up, up], false),

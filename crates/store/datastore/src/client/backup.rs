@@ -34,7 +34,8 @@ impl Client {
     pub async fn backup(&self) -> Result<Backup, BackupError> {
         let environment = self.shardkv().environment();
         let deadline = environment.now().plus(self.shardkv().timeout.saturating_mul(2));
-        let (mut attempts, mut limit) = (1, self.limits.first_pause);
+        let mut attempts = 1;
+        let mut limit = self.limits.first_pause;
         loop {
             let mut backup = self.new_backup(limit).await.map_err(Error::widen)?;
             let Err(failure) = backup.take_images().await else { return Ok(backup) };
@@ -43,7 +44,8 @@ impl Client {
                 return Err(failure);
             }
             environment.trace("backup repeated with a longer pause");
-            (attempts, limit) = (attempts + 1, MAX_PAUSE.min(2 * limit));
+            attempts = attempts + 1;
+            limit = MAX_PAUSE.min(2 * limit);
         }
     }
 

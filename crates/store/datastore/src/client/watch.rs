@@ -43,7 +43,8 @@ impl Client {
         let current = Position::new(cluster, &range, first_shard, versions);
         let progress = WatchProgress::new(range, current, saved)?;
         // The reference count of `shared` is the number of watches that use its connections.
-        let (shared, timeout) = (self.watches.get(own), own.timeout);
+        let shared = self.watches.get(own);
+        let timeout = own.timeout;
         let client = (*shared).clone();
         let send = move |query: ChangesQuery| {
             let mut client = (*shared).clone();
@@ -124,7 +125,8 @@ fn read_in_background(
     client: &shardkv::Client,
     query: ChangesQuery,
 ) -> BoxFuture<'static, Result<Changes, Error>> {
-    let ((mut sender, reply), read) = (oneshot::channel(), read_changes(client.clone(), query));
+    let (mut sender, reply) = oneshot::channel();
+    let read = read_changes(client.clone(), query);
     client.environment().spawn(Box::pin(async move {
         tokio::select! {
             biased;
@@ -138,7 +140,7 @@ fn read_in_background(
 
 /// Sends a query, with retries. One that cannot wait also follows its shards to other groups.
 async fn read_changes(client: shardkv::Client, query: ChangesQuery) -> Result<Changes, Error> {
-    let asked = Vec::from_iter(query.after.iter().map(|(shard, _)| *shard));
+    let asked: Vec<_> = query.after.iter().map(|(shard, _)| *shard).collect();
     if query.can_wait {
         let request = ShardQuery(asked.clone(), Query::Changes(query));
         return match client.request(request, client.deadline()).await? {

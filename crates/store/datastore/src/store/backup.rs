@@ -236,8 +236,9 @@ impl<P: Lower> Store<P> {
             Phase::Incoming { config, .. } => Some((shard, config)),
             Phase::Serving | Phase::Outgoing { .. } => None,
         });
-        let copies = BTreeMap::from_iter(self.copies().map(|(copy, _)| (copy.shard, copy)));
-        let (copies, incoming) = (copies.into_values().collect(), incoming.collect());
+        let copies: BTreeMap<_, _> = self.copies().map(|(copy, _)| (copy.shard, copy)).collect();
+        let copies = copies.into_values().collect();
+        let incoming = incoming.collect();
         Inventory { last_backup: self.backup.id, copies, incoming }
     }
 
@@ -248,7 +249,8 @@ impl<P: Lower> Store<P> {
         let frozen = frozen.map(|(id, config, copy)| (id, Some((copy.to, config)), &copy.shard));
         let served = self.group().served_shards().map(|(id, shard)| (id, None, shard));
         frozen.chain(served).map(|(shard, frozen_for, state)| {
-            let (keys, last_version) = (state.table().len() as u64, state.last_version());
+            let keys = state.table().len() as u64;
+            let last_version = state.last_version();
             let has_prepared = !state.attachment.intents.is_empty();
             (ShardCopy { shard, frozen_for, keys, has_prepared, last_version }, state)
         })

@@ -46,7 +46,9 @@ impl<P: Lower> Store<P> {
     }
 
     fn delete(&mut self, keys: Vec<Bytes>) {
-        keys.iter().for_each(|key| self.participant.borrow_mut().delete_if_unlocked(key));
+        for key in &keys {
+            self.participant.borrow_mut().delete_if_unlocked(key);
+        }
     }
 
     /// Returns the time at which a tick would next have an effect.

@@ -58,7 +58,8 @@ impl<P: Lower> Scheduler<Store<P>> for StoreScheduler<P::Scheduler> {
                 self.set_timers(now.local, store);
             }
             Event::Leading(false) => {
-                (self.is_leader, self.backup) = (false, None);
+                self.is_leader = false;
+                self.backup = None;
                 self.timer.set_next_due(None);
                 out.extend(self.watchers.drain().chain(self.due_reads.drain()).map(Action::Reject));
             }
@@ -136,7 +137,8 @@ impl<S> StoreScheduler<S> {
             return;
         }
         self.timer.set_next_due(store.next_due());
-        let (id, phase) = (store.backup.id, store.backup.phase);
+        let id = store.backup.id;
+        let phase = store.backup.phase;
         let is_timed = self.backup.is_some_and(|timed| (timed.0, timed.1) == (id, phase));
         if !is_timed {
             self.backup = match phase {

@@ -39,7 +39,7 @@ impl HistoryBudget {
 
 impl<P: Lower> Store<P> {
     pub(crate) fn changes(&self, query: &ChangesQuery) -> QueryResult {
-        let shards = Vec::from_iter(query.after.iter().map(|(shard, _)| *shard));
+        let shards: Vec<_> = query.after.iter().map(|(shard, _)| *shard).collect();
         match self.group().wrong_group_for_all(&shards) {
             Some(wrong_group) => QueryResult::WrongGroup(wrong_group),
             None => QueryResult::Changes(query.read(|shard| self.table(shard))),
@@ -81,7 +81,7 @@ impl<P: Lower> Store<P> {
     /// Shrinks the histories below their usual budget, because space runs short.
     pub(super) fn shrink_histories(&mut self, max_bytes: u64) {
         let Some(cap) = self.participant().cap(history_bytes, max_bytes) else { return };
-        let served = Vec::from_iter(self.group().served_shards().map(|(shard, _)| shard));
+        let served: Vec<_> = self.group().served_shards().map(|(shard, _)| shard).collect();
         self.update_tables(&served, TableUpdate::TrimHistory(cap));
     }
 

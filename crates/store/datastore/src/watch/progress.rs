@@ -83,7 +83,8 @@ impl Task for WatchProgress {
     ) -> Vec<Call<ChangesQuery>> {
         let Input::Reply(id, reply) = input else { return self.open_queries(by_owner) };
         if let Some(shards) = self.queries.take(id) {
-            (self.has_all_queries, self.failure) = (false, reply.as_ref().err().cloned());
+            self.has_all_queries = false;
+            self.failure = reply.as_ref().err().cloned();
             self.on_reply(&shards, reply.unwrap_or_default());
         }
         Vec::new()
@@ -142,7 +143,9 @@ impl WatchProgress {
             self.position.set(shard, change.version);
             return Ok(Some(change));
         }
-        self.examined.drain(..).for_each(|(shard, version)| self.position.set(shard, version));
+        for (shard, version) in self.examined.drain(..) {
+            self.position.set(shard, version);
+        }
         if self.is_compacted { Err(WatchEnded::Compacted) } else { Ok(None) }
     }
 
@@ -170,7 +173,7 @@ impl WatchProgress {
         &self,
         by_owner: impl Fn(&[ShardId]) -> Vec<Vec<ShardId>>,
     ) -> Vec<Vec<ShardId>> {
-        let moved = BTreeSet::from_iter(self.moved.iter().flatten());
+        let moved: BTreeSet<_> = self.moved.iter().flatten().collect();
         let settled = self.position.shards().filter(|shard| !moved.contains(shard)).collect_vec();
         let sets = by_owner(&settled).into_iter().filter(|set| !set.is_empty());
         sets.chain(self.moved.iter().cloned()).collect()
@@ -200,7 +203,9 @@ impl WatchProgress {
         }
         self.last_read = reply.examined.last().map_or(self.last_read, |(shard, _)| *shard);
         if !reply.is_partial {
-            reply.examined.iter().for_each(|(shard, _)| _ = self.unconfirmed.remove(shard));
+            for (shard, _) in &reply.examined {
+                self.unconfirmed.remove(shard);
+            }
         }
         self.pending.extend(reply.changes);
         self.examined.extend(reply.examined);
@@ -255,7 +260,9 @@ impl Position {
 
     fn set(&mut self, shard: ShardId, version: Version) {
         let index = usize::from(shard.0.wrapping_sub(self.first_shard.0));
-        self.versions.get_mut(index).into_iter().for_each(|seen| *seen = version);
+        for seen in self.versions.get_mut(index) {
+            *seen = version;
+        }
     }
 }
 

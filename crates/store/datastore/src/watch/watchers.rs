@@ -85,7 +85,8 @@ impl Watchers {
         if self.held.is_empty() {
             return self.searched.clear();
         }
-        let (mut keys, mut versions) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut versions = Vec::new();
         for (&shard, &searched) in &self.searched {
             match table(shard).and_then(|table| Some((table, table.changes_after(searched)?))) {
                 Some((table, _)) if table.last_version() == searched => {}
@@ -136,9 +137,10 @@ impl Watchers {
         should_release: impl Fn(&ChangesQuery) -> bool,
     ) {
         for held in std::mem::take(&mut self.held) {
-            match should_release(&held.query) {
-                true => out.push(self.release(held)),
-                false => self.held.push_back(held),
+            if should_release(&held.query) {
+                out.push(self.release(held));
+            } else {
+                self.held.push_back(held);
             }
         }
     }

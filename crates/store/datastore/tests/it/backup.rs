@@ -35,7 +35,8 @@ fn back_up(
     after_pause: impl FnOnce(&mut Harness),
 ) -> Result<Vec<String>, BackupFailed> {
     let mut driver = BackupDriver::new(gids.iter().copied().map(Gid).collect(), 2, LIMIT, 0);
-    let (mut pairs, mut after_pause) = (Vec::new(), Some(after_pause));
+    let mut pairs = Vec::new();
+    let mut after_pause = Some(after_pause);
     while !driver.requests().is_empty() {
         if let Some(after_pause) = after_pause.take_if(|_| driver.summary().is_some()) {
             after_pause(harness);
@@ -162,7 +163,9 @@ fn frozen_copy_counts_only_while_its_new_owner_waits_for_it() {
     harness.finish_migrations();
     harness.assign(0, 3);
     let config = harness.master.latest().num;
-    (1..=3).for_each(|gid| assert!(harness.reconfigure(Gid(gid))));
+    for gid in 1..=3 {
+        assert!(harness.reconfigure(Gid(gid)));
+    }
     harness.group(1).apply(freeze(config));
     assert!(!harness.group(1).group().is_serving(ShardId(0)));
     assert_eq!(back_up(&mut harness, (&[1, 2, 3], None), |_| {}).unwrap(), ["0a=old", "1a=v"]);

@@ -28,7 +28,7 @@ const LATER: Duration = Duration::from_secs(1);
 /// Returns a group in which `0last` expires after the keys of ten ticks, and `0stays` never.
 fn group_with_backlog() -> Store {
     let mut group = Harness::new(2, &[1]).group(1).clone();
-    let keys = Vec::from_iter((0..10 * MAX_KEYS_PER_TICK).map(|number| format!("0{number}")));
+    let keys: Vec<_> = (0..10 * MAX_KEYS_PER_TICK).map(|number| format!("0{number}")).collect();
     let expiring = |key| [(key, Op::Put(b("1"))), (key, Op::Expire(Expiry::At(Timestamp(9))))];
     let ops = keys.iter().map(String::as_str).chain(["0last"]).flat_map(expiring);
     group.apply(exec((1, 1), &Vec::from_iter(ops)));
@@ -59,7 +59,8 @@ fn scan(prefix: &str) -> Query {
 
 #[test]
 fn read_waits_until_the_log_has_deleted_its_due_key() {
-    let (group, keys) = (group_with_backlog(), vec![b("0last"), b("0stays")]);
+    let group = group_with_backlog();
+    let keys = vec![b("0last"), b("0stays")];
     let table = group.group().serving(ShardId(0)).expect("a served shard").table();
     let version = table.get(b"0last").expect("the key").version;
     for query in [
@@ -102,7 +103,8 @@ fn write_does_not_see_a_key_that_the_tick_has_left() {
 
 #[test]
 fn read_is_held_only_while_its_leader_can_delete_the_key() {
-    let (group, mut scheduler) = (group_with_backlog(), LoneScheduler::default());
+    let group = group_with_backlog();
+    let mut scheduler = LoneScheduler::default();
     let is_held = |scheduler: &mut LoneScheduler, key| {
         scheduler.step(&group, Event::Leading(true));
         scheduler.step(&group, Event::Query(Pending::own(&get(key)), get(key))).is_none()

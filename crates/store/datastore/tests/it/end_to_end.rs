@@ -71,7 +71,7 @@ async fn listing_is_in_order_within_one_shard_and_across_groups() {
             client.shardkv().put(key, b("v")).await.expect("put");
         }
         let page = client.scan(Scan::new(KeyRange::prefix(prefix))).await.expect("a page");
-        let listed = Vec::from_iter(page.entries.into_iter().map(|(key, _)| key));
+        let listed: Vec<_> = page.entries.into_iter().map(|(key, _)| key).collect();
         assert_eq!((listed, page.next), (keys(prefix, count), None));
     }
 }
@@ -92,7 +92,8 @@ async fn listing_returns_each_key_once_while_its_shard_moves() {
     };
     let list_repeatedly = async {
         while !is_moved.get() {
-            let (mut listed, mut scan) = (Vec::new(), Scan::new(KeyRange::prefix("key/")));
+            let mut listed = Vec::new();
+            let mut scan = Scan::new(KeyRange::prefix("key/"));
             loop {
                 let page = client.scan(scan.clone()).await.expect("a page");
                 listed.extend(page.entries.into_iter().map(|(key, _)| key));
@@ -114,7 +115,9 @@ async fn prefix_with_a_hash_tag_needs_only_its_own_group() {
     client.shardkv().put(b("user{7}/a"), b("v")).await.expect("put");
     let map = client.shardkv().latest_map().await.expect("a map");
     let other = 3 - map.owner(map.shard_of(b"{7}")).0;
-    cluster.members(other).into_keys().for_each(|node| cluster.kill(node));
+    for node in cluster.members(other).into_keys() {
+        cluster.kill(node);
+    }
     let page = client.scan(Scan::new(KeyRange::prefix("user{7}"))).await.expect("a page");
     assert_eq!((page.entries.len(), page.next), (1, None));
     assert_eq!(page.entries[0].0, "user{7}/a");
@@ -130,7 +133,8 @@ async fn scan_finds_every_key_once_despite_migration() {
     let map = client.shardkv().latest_map().await.expect("a map");
     let shard = map.shard_of(b"{7}");
     put_all(&client, &keys("{7}/", 10_000), "v").await;
-    let (mut found, mut next) = (Vec::new(), Some(b("{7}")));
+    let mut found = Vec::new();
+    let mut next = Some(b("{7}"));
     for moves in 0.. {
         let Some(start) = next else { break };
         let range = KeyRange { start, ..KeyRange::prefix("{7}") };
@@ -220,7 +224,8 @@ async fn watch_follows_moves_and_a_failover_and_resumes_from_its_position() {
 #[tokio::test]
 async fn many_watches_of_one_client_get_their_changes() {
     let cluster = one_group(Parts::fast()).await;
-    let (client, mut watches) = (cluster.datastore_client(1), Vec::new());
+    let client = cluster.datastore_client(1);
+    let mut watches = Vec::new();
     for _ in 0..3 * net::limits::MAX_CLIENT_IN_FLIGHT {
         watches.push(client.watch(KeyRange::prefix("a"), None).await.expect("a watch"));
     }
@@ -247,8 +252,8 @@ async fn full_leader_keeps_the_history_until_the_others_could_report_their_space
     let mut store = Harness::new(1, &[1]).group(1).clone();
     store.apply(Command::StartWatch(vec![ShardId(0)]));
     put(&mut store, 1, "k", "v");
-    let (network, ids): (Arc<dyn Network>, _) =
-        (Arc::new(MemoryNetwork::new()), [1, 2, 3].map(NodeId));
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let ids = [1, 2, 3].map(NodeId);
     let addrs = BTreeMap::from(ids.map(|id| (id, id.to_string().into())));
     let mut servers = BTreeMap::new();
     for me in ids {
@@ -284,9 +289,11 @@ async fn put_two_pages(client: &Client, value: &str) {
 #[tokio::test]
 async fn backup_is_the_store_at_its_start_while_writes_go_on() {
     let cluster = one_group(Parts::fast()).await;
-    let (reader, writer) = (cluster.datastore_client(1), cluster.datastore_client(2));
+    let reader = cluster.datastore_client(1);
+    let writer = cluster.datastore_client(2);
     put_two_pages(&writer, "old").await;
-    let (mut backup, mut values) = (reader.backup().await.expect("a backup"), Vec::new());
+    let mut backup = reader.backup().await.expect("a backup");
+    let mut values = Vec::new();
     assert_eq!(backup.summary().last_version, Version(2 * MAX_PAGE_KEYS as u64));
     while let Some(page) = backup.next_page().await.expect("a page") {
         values.extend(page.into_iter().map(|(_, entry)| entry.value));
@@ -298,7 +305,8 @@ async fn backup_is_the_store_at_its_start_while_writes_go_on() {
 #[tokio::test]
 async fn later_backup_fails_a_download_instead_of_mixing_two_moments() {
     let cluster = one_group(Parts::fast()).await;
-    let (reader, writer) = (cluster.datastore_client(1), cluster.datastore_client(2));
+    let reader = cluster.datastore_client(1);
+    let writer = cluster.datastore_client(2);
     put_two_pages(&writer, "old").await;
     let mut backup = reader.backup().await.expect("a backup");
     backup.next_page().await.expect("a page");

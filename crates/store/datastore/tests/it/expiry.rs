@@ -139,7 +139,7 @@ fn operations_keep_replace_or_remove_the_deadline() {
         let mut harness = Harness::new(1, &[1]);
         let group = harness.group(1);
         put_expiring(group, (1, 100), "a", 30);
-        group.apply(exec((2, 110), &Vec::from_iter(ops.iter().map(|op| ("a", op.clone())))));
+        group.apply(exec((2, 110), &ops.iter().map(|op| ("a", op.clone())).collect::<Vec<_>>()));
         assert_eq!((value(group, "a"), deadline(group, "a")), (expected.map(b), expected_deadline));
         tick(group, 130);
         let survivor = expected.filter(|_| expected_deadline != Some(130));

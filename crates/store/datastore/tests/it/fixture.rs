@@ -63,7 +63,9 @@ pub fn freeze(config: ConfigNum) -> Command {
 
 /// Builds an `Exec`. If it sets a deadline, it has the leader's time `now`.
 pub fn exec((client, now): (u64, u64), ops: &[(&str, Op)]) -> Command {
-    let (id, body, start) = (id(client), body(ops), StartTimestamp(client).into());
+    let id = id(client);
+    let body = body(ops);
+    let start = StartTimestamp(client).into();
     let leader_time = body.time_placeholder().map(|_| Timestamp(now));
     txn2pc::Command::Exec { leader_time, id, first_incomplete: id.seq, body, start }.into()
 }
@@ -83,7 +85,8 @@ pub fn prepare(client: u64, ops: &[(&str, Op)]) -> Command {
 
 /// Builds the `Decide` for shard 0.
 pub fn decide(client: u64, commit: bool) -> Command {
-    let (shard, participants) = (ShardId(0), PARTICIPANTS.into());
+    let shard = ShardId(0);
+    let participants = PARTICIPANTS.into();
     let decisions = vec![Decision { id: id(client), shard, commit, participants }];
     txn2pc::Command::Decide { decisions, can_wait: false }.into()
 }
@@ -104,7 +107,8 @@ pub struct Leader(pub Driver<Replica<SingleNode>>);
 
 impl Leader {
     pub fn new(group: &Store) -> Self {
-        let (me, restored) = (NodeId(1), Restored::initial(group.clone()));
+        let me = NodeId(1);
+        let restored = Restored::initial(group.clone());
         let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
         let replica = Replica::new(Config::new(me), consensus, restored);
         Self(Driver::new(DurableCore::new(me, replica, Lsn(0))))
@@ -149,7 +153,8 @@ impl LoneScheduler {
 
     /// Makes one step, which must have at most one action.
     pub fn step(&mut self, group: &Store, event: Event<Store>) -> Option<Action> {
-        let (local, mut out) = (self.now, Vec::new());
+        let local = self.now;
+        let mut out = Vec::new();
         let now = Now { local, group: self.epoch.map(|epoch| epoch + local.since(Time::ZERO)) };
         self.scheduler.step(now, group, event, &mut out);
         assert!(out.len() <= 1, "{out:?}");

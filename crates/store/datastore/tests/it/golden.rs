@@ -41,7 +41,8 @@ fn wrong_group() -> WrongGroup {
 }
 
 fn backup_replies() -> Vec<BackupReply> {
-    let (shard, config) = (ShardId(1), ConfigNum(300));
+    let shard = ShardId(1);
+    let config = ConfigNum(300);
     let copy = |frozen_for| ShardCopy {
         shard,
         frozen_for,
@@ -49,8 +50,8 @@ fn backup_replies() -> Vec<BackupReply> {
         has_prepared: true,
         last_version: Version(300),
     };
-    let (copies, incoming) =
-        (vec![copy(None), copy(Some((Gid(2), config)))], vec![(shard, config)]);
+    let copies = vec![copy(None), copy(Some((Gid(2), config)))];
+    let incoming = vec![(shard, config)];
     vec![
         BackupReply::Inventory(Inventory { last_backup: BACKUP, copies, incoming }),
         BackupReply::Ok,
@@ -94,7 +95,8 @@ fn queries() -> Vec<Query> {
     let shard = ShardId(1);
     let scan = |range, projection| Query::Scan(vec![shard], Scan { range, limit: 300, projection });
     let image = |query| Query::Backup(BackupQuery::Image(BACKUP, shard, query));
-    let (range, after) = (KeyRange::prefix("p"), vec![(shard, Version(300))]);
+    let range = KeyRange::prefix("p");
+    let after = vec![(shard, Version(300))];
     vec![
         scan(range.clone(), Projection::Keys),
         scan(KeyRange::default(), Projection::Values),
@@ -219,7 +221,8 @@ fn encodings_match_golden_bytes() {
 #[test]
 fn store_passes_state_machine_conformance_suite() {
     let harness = mid_migration();
-    let (shard, config) = (ShardId(0), harness.master.latest().num);
+    let shard = ShardId(0);
+    let config = harness.master.latest().num;
     let mut script = commands();
     script.extend([
         decide(4, true),
@@ -232,7 +235,8 @@ fn store_passes_state_machine_conformance_suite() {
     let mut queries = queries();
     // The image of a backup is not in snapshots.
     queries.retain(|query| !matches!(query, Query::Backup(BackupQuery::Image(..))));
-    let (after, from) = (vec![(shard, Version(1))], TransferCursor::Start);
+    let after = vec![(shard, Version(1))];
+    let from = TransferCursor::Start;
     queries.extend([
         Query::Scan(vec![shard], Scan::new(KeyRange::default())),
         Query::Changes(ChangesQuery { range: KeyRange::default(), after, can_wait: false }),

@@ -57,7 +57,9 @@ fn new_owner_continues_the_history_and_has_most_of_it_before_the_freeze() {
     put(harness.group(1), 1, "0before the watch", "v");
     start_watch(harness.group(1), &[0]);
     let large = Bytes::from(vec![7; 40 << 10]);
-    (2..=30).for_each(|client| put(harness.group(1), client, "0a", large.clone()));
+    for client in 2..=30 {
+        put(harness.group(1), client, "0a", large.clone());
+    }
     harness.begin_migration(0);
     while matches!(harness.copy_chunk().next, TransferCursor::History(..)) {}
     let (_, copy) = harness.groups[&Gid(2)].group().owned().next().expect("an incoming shard");
@@ -80,7 +82,9 @@ fn group_discards_its_oldest_changes_whichever_shard_has_the_most() {
     put(group, 1, "1old", "v");
     let value = Bytes::from(vec![7; MAX_VALUE]);
     let fit = (MAX_HISTORY_BYTES / MAX_VALUE) as u64 - 1;
-    (0..fit).for_each(|number| put(group, 2 + number, "0busy", value.clone()));
+    for number in 0..fit {
+        put(group, 2 + number, "0busy", value.clone());
+    }
     assert_eq!(versions(&changes(group, &[(1, 0), (0, 0)])), [1, 1]);
     put(group, 2 + fit, "0busy", value);
     assert!(changes(group, &[(0, 0)]).is_compacted && changes(group, &[(1, 0)]).is_compacted);
@@ -122,7 +126,9 @@ fn shrinking_cuts_the_largest_history_and_waits_for_the_end_of_a_pause() {
     let group = harness.group(1);
     start_watch(group, &[0, 1]);
     put(group, 1, "1small", "v");
-    (2..=4).for_each(|client| put(group, client, "0large", vec![7; 1000]));
+    for client in 2..=4 {
+        put(group, client, "0large", vec![7; 1000]);
+    }
     assert_eq!(group.shrink_command(4000), None);
     let backup = BackupId { number: 1, nonce: 0 };
     group.apply(Command::Backup(BackupCommand::Pause(backup, MAX_PAUSE)));

@@ -180,7 +180,8 @@ fn store() -> Store<Spy> {
 
 #[test]
 fn every_hook_of_the_lower_layer_is_called_through_the_store() {
-    let (me, restored) = (NodeId(1), Restored::initial(store()));
+    let me = NodeId(1);
+    let restored = Restored::initial(store());
     let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
     let replica = Replica::new(Config::new(me), consensus, restored);
     let mut leader = Driver::new(DurableCore::new(me, replica, Lsn(0)));

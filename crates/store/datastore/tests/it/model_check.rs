@@ -80,7 +80,8 @@ impl BackupWorld {
 
     fn apply(&mut self, index: usize, request: BackupRequest) -> BackupReply {
         let group = Rc::make_mut(&mut self.world.groups[index]);
-        let (was_paused, reply) = (group.is_paused(), deliver_backup(group, request));
+        let was_paused = group.is_paused();
+        let reply = deliver_backup(group, request);
         if group.is_paused() && !was_paused {
             let mut image = Vec::new();
             encode(&*group, &mut image);
@@ -152,7 +153,7 @@ impl Model for BackupWorld {
 
     fn actions(&self) -> Vec<BackupAction> {
         let allowed = self.world.actions().into_iter().filter(|action| !self.is_refused(action));
-        let mut actions = Vec::from_iter(allowed.map(BackupAction::Transaction));
+        let mut actions: Vec<_> = allowed.map(BackupAction::Transaction).collect();
         actions.extend((self.writes_left > 0).then_some(BackupAction::Write));
         for (gid, _) in self.driver.iter().flat_map(BackupDriver::requests) {
             let index = gid.0 as usize - 1;
@@ -182,7 +183,8 @@ impl Model for BackupWorld {
             }
             BackupAction::Deliver(index) => {
                 let mut requests = self.driver.as_ref().expect("a driver").requests();
-                let (count, (gid, request)) = (requests.len(), requests.swap_remove(*index));
+                let count = requests.len();
+                let (gid, request) = requests.swap_remove(*index);
                 let reply = next.apply(*index, request);
                 next.replies.insert(gid, reply);
                 if let Some(driver) = next.driver.take_if(|_| next.replies.len() == count) {

@@ -20,7 +20,7 @@ fn read(group: &Store, start: &str, limit: usize) -> QueryResult {
 fn text(page: &Page) -> String {
     let keys = page.entries.iter().map(|(key, _)| key.escape_ascii().to_string());
     let next = page.next.iter().map(|key| format!(">{}", key.escape_ascii()));
-    Vec::from_iter(keys.chain(next)).join(" ")
+    keys.chain(next).collect::<Vec<_>>().join(" ")
 }
 
 fn page(group: &Store, start: &str, limit: usize) -> Page {
@@ -34,7 +34,9 @@ fn page(group: &Store, start: &str, limit: usize) -> Page {
 fn page_merges_shards_in_order_and_continues_at_the_next_key() {
     let mut harness = Harness::new(2, &[1]);
     let group = harness.group(1);
-    (1..).zip(["3", "0", "2", "1"]).for_each(|(client, key)| put(group, client, key, "v"));
+    for (client, key) in (1..).zip(["3", "0", "2", "1"]) {
+        put(group, client, key, "v");
+    }
     assert_eq!(text(&page(group, "", 2)), "0 1 >2");
     assert_eq!(text(&page(group, "2", 2)), "2 3");
 }
@@ -43,7 +45,9 @@ fn page_merges_shards_in_order_and_continues_at_the_next_key() {
 fn page_ends_before_a_prepared_insert_and_waits_only_there() {
     let mut harness = Harness::new(2, &[1]);
     let group = harness.group(1);
-    (1..).zip(["0a", "0c", "0d"]).for_each(|(client, key)| put(group, client, key, "v"));
+    for (client, key) in (1..).zip(["0a", "0c", "0d"]) {
+        put(group, client, key, "v");
+    }
     group.apply(prepare(9, &[("0b", Op::Put(b("v"))), ("0d", Op::Get)]));
     assert_eq!(text(&page(group, "", 10)), "0a >0b");
     assert_eq!(read(group, "0b", 10), QueryResult::Blocked(id(9)));
@@ -53,7 +57,9 @@ fn page_ends_before_a_prepared_insert_and_waits_only_there() {
 #[test]
 fn merge_hands_out_no_key_beyond_an_unread_group() {
     let mut harness = Harness::new(2, &[1, 2]);
-    (1..).zip(["0a", "0b", "0c"]).for_each(|(client, key)| put(harness.group(1), client, key, "v"));
+    for (client, key) in (1..).zip(["0a", "0b", "0c"]) {
+        put(harness.group(1), client, key, "v");
+    }
     put(harness.group(2), 1, "1a", "v");
     assert!(
         matches!(read(harness.group(1), "", 1), QueryResult::Page(_, it) if it == [ShardId(1)])
@@ -68,7 +74,9 @@ fn merge_hands_out_no_key_beyond_an_unread_group() {
 fn write_lock_ends_a_page_only_within_its_range() {
     let mut harness = Harness::new(2, &[1]);
     let group = harness.group(1);
-    (1..).zip(["0r", "0w"]).for_each(|(client, key)| put(group, client, key, "old"));
+    for (client, key) in (1..).zip(["0r", "0w"]) {
+        put(group, client, key, "old");
+    }
     group.apply(prepare(9, &[("0r", Op::Get), ("0w", Op::Put(b("new")))]));
     let scan = |prefix| group.query(query(Scan::new(KeyRange::prefix(prefix))));
     assert_eq!(scan("0w"), QueryResult::Blocked(id(9)));

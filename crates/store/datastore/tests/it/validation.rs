@@ -151,7 +151,8 @@ fn truncated_requests_are_malformed() {
 
 #[test]
 fn only_commands_that_let_others_go_on_are_urgent() {
-    let (id, first_incomplete) = (txn2pc::TxnId::NONE, shardkv::SeqNum(0));
+    let id = txn2pc::TxnId::NONE;
+    let first_incomplete = shardkv::SeqNum(0);
     let fence =
         txn2pc::Command::Fence { id, first_incomplete, shard: ShardId(0), participants: shards(1) };
     for (command, is_urgent) in [

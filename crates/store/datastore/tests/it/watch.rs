@@ -36,10 +36,13 @@ fn origin(shards: usize) -> Position {
 #[test]
 fn full_replies_skip_nothing_and_starve_no_shard() {
     let mut tables = [watched_table(), watched_table()];
-    (0..2 * MAX_EXAMINED_CHANGES).for_each(|number| put(&mut tables[0], &number.to_string()));
+    for number in 0..2 * MAX_EXAMINED_CHANGES {
+        put(&mut tables[0], &number.to_string());
+    }
     put(&mut tables[1], "quiet");
     let mut progress = WatchProgress::new(KeyRange::default(), origin(2), None).expect("a watch");
-    let (shards, mut rounds) = ([0, 1].map(ShardId), Vec::new());
+    let shards = [0, 1].map(ShardId);
+    let mut rounds = Vec::new();
     loop {
         let reply = progress.query(&shards).read(|shard| tables.get(usize::from(shard.0)));
         if reply.is_idle() {
@@ -56,7 +59,9 @@ fn full_replies_skip_nothing_and_starve_no_shard() {
 #[test]
 fn position_outside_the_history_is_compacted() {
     let mut table = watched_table();
-    ["a", "b", "c"].into_iter().for_each(|key| put(&mut table, key));
+    for key in ["a", "b", "c"] {
+        put(&mut table, key);
+    }
     table.trim_history(table.history().expect("a history").bytes() - 1);
     let is_compacted = |table: &Table, after| query("", after).read(|_| Some(table)).is_compacted;
     assert_eq!([0, 1, 3, 4].map(|after| is_compacted(&table, after)), [true, false, false, true]);
@@ -76,7 +81,9 @@ fn released(out: &mut Vec<Action>) -> Vec<ChangesQuery> {
 
 #[test]
 fn held_query_is_released_by_its_own_change_or_by_time() {
-    let (mut table, mut watchers, out) = (watched_table(), Watchers::default(), &mut Vec::new());
+    let mut table = watched_table();
+    let mut watchers = Watchers::default();
+    let out = &mut Vec::new();
     for prefix in ["a", "b"] {
         watchers.hold(Pending::own(&()), query(prefix, 0), |_| Some(&table), out);
     }
@@ -92,7 +99,9 @@ fn held_query_is_released_by_its_own_change_or_by_time() {
 
 #[test]
 fn held_queries_are_bounded_and_released_when_their_shard_leaves() {
-    let (table, mut watchers, out) = (watched_table(), Watchers::default(), &mut Vec::new());
+    let table = watched_table();
+    let mut watchers = Watchers::default();
+    let out = &mut Vec::new();
     for _ in 0..=MAX_HELD_QUERIES {
         watchers.hold(Pending::own(&()), query("a", 0), |_| Some(&table), out);
     }

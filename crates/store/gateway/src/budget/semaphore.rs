@@ -48,7 +48,8 @@ pub(crate) struct Permit {
 impl FairSemaphore {
     /// Creates a semaphore. Its error names the `holders` of its permits.
     pub(crate) fn new(permits: usize, holders: &'static str) -> Self {
-        let (shared, permits) = (Semaphore::new(UNITS).into(), permits.into());
+        let shared = Semaphore::new(UNITS).into();
+        let permits = permits.into();
         Self { shared, by_user: <_>::default(), permits, error: Busy(holders) }
     }
 

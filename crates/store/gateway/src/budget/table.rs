@@ -75,7 +75,8 @@ impl Table {
             self.evict(*oldest.expect("no set of ids is empty"), Refusal::Connections);
         }
         self.last_id += 1;
-        let (id, eviction) = (self.last_id, CancellationToken::new());
+        let id = self.last_id;
+        let eviction = CancellationToken::new();
         self.add(id, Connection { port, peer, user: None, bytes: 0, is_probing: false, eviction });
         (id, self.open[&id].eviction.clone())
     }

@@ -35,7 +35,8 @@ impl Caller {
         account: &Arc<Account>,
     ) -> Result<Self, Error> {
         let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-        let (host, origin) = (text("host"), text("origin"));
+        let host = text("host");
+        let origin = text("origin");
         let is_own = |origin: &str| {
             let pair = origin.split_once("://").zip(host);
             pair.is_some_and(|((_, authority), host)| authority.eq_ignore_ascii_case(host))

@@ -106,7 +106,8 @@ impl Timer {
 
     async fn expired(&self) {
         loop {
-            let ((phase, since), now) = (*lock(&self.0), Instant::now());
+            let (phase, since) = *lock(&self.0);
+            let now = Instant::now();
             let limit = if phase == Phase::Headers { HEADER_TIMEOUT } else { IDLE_TIMEOUT };
             if since + limit <= now {
                 return;

@@ -60,7 +60,8 @@ impl Error {
         let mut error = Self::unavailable(format!("not applied: {reason}"));
         match reason {
             CompareFailed(key, _) | NotANumber(key) | OutOfBounds(key) | StaleToken(key) => {
-                (error.status, error.body["key"]) = (status, json!(Data(key)));
+                error.status = status;
+                error.body["key"] = json!(Data(key));
             }
             AbortReason::TooLarge => error.status = StatusCode::PAYLOAD_TOO_LARGE,
             AbortReason::Conflict(_)

@@ -33,8 +33,9 @@ pub(super) async fn body(
     }
     let read = async {
         // Each chunk is copied: a list of tiny chunks would be much larger than their content.
-        let (mut chunks, mut all, mut charge) =
-            (body.into_data_stream(), Vec::new(), account.charge(0));
+        let mut chunks = body.into_data_stream();
+        let mut all = Vec::new();
+        let mut charge = account.charge(0);
         while let Some(chunk) = chunks.next().await {
             let chunk =
                 chunk.map_err(|_| Error::bad_request("the body is cut off or malformed"))?;

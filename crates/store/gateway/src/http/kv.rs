@@ -30,7 +30,8 @@ pub(super) async fn get(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Error> {
-    let (key, []) = (input::path_argument(&uri), input::query(&uri, [])?);
+    let key = input::path_argument(&uri);
+    let [] = input::query(&uri, [])?;
     caller.check(Role::Read, &key)?;
     let _permit = caller.account.store_permit(1, key.len()).await?;
     caller.account.outages().check_reads([&key])?;
@@ -46,9 +47,10 @@ pub(super) async fn get(
         return Err(precondition_failed(AbortReason::CompareFailed(key, Some(version))));
     }
     let expiry = AppendHeaders(deadline.map(|deadline| ("synod-expires-at", json::time(deadline))));
-    Ok(match headers.get(header::IF_NONE_MATCH).is_some_and(matches) {
-        true => (StatusCode::NOT_MODIFIED, etag(version), expiry, ()).into_response(),
-        false => (etag(version), expiry, value).into_response(),
+    Ok(if headers.get(header::IF_NONE_MATCH).is_some_and(matches) {
+        (StatusCode::NOT_MODIFIED, etag(version), expiry, ()).into_response()
+    } else {
+        (etag(version), expiry, value).into_response()
     })
 }
 
@@ -58,7 +60,8 @@ pub(super) async fn put(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Error> {
-    let (key, [ttl]) = (input::path_argument(&uri), input::query(&uri, ["ttl"])?);
+    let key = input::path_argument(&uri);
+    let [ttl] = input::query(&uri, ["ttl"])?;
     caller.check(Role::Write, &key)?;
     let expiry = ttl.map_or(Ok(Expiry::Never), |ttl| input::ttl(&ttl))?;
     let mut ops = vec![Op::Put(input::body(body, MAX_VALUE, &caller.account).await?)];
@@ -74,7 +77,8 @@ pub(super) async fn delete(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, Error> {
-    let (key, []) = (input::path_argument(&uri), input::query(&uri, [])?);
+    let key = input::path_argument(&uri);
+    let [] = input::query(&uri, [])?;
     let results = write(&caller, &key, &headers, vec![Op::Delete]).await?;
     let [OpResult::Deleted(existed)] = results[..] else { return Err(Error::lost_result()) };
     Ok(Json(json!({"key": json::Data(key), "deleted": existed})))
@@ -100,7 +104,8 @@ async fn write(
         }
         compares.push(Compare::Absent);
     }
-    let (client, key) = (caller.client().await?.transactions().clone(), key.clone());
+    let client = caller.client().await?.transactions().clone();
+    let key = key.clone();
     let permit = caller.account.store_permit(0, ops.iter().map(Op::size).sum()).await?;
     // The user may have been restricted while the body arrived.
     caller.check(Role::Write, &key)?;

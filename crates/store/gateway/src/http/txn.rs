@@ -155,7 +155,7 @@ pub(super) async fn run(
         caller.check(if op.is_read_only() { Role::Read } else { Role::Write }, key)?;
     }
     caller.account.outages().check_transaction(&body)?;
-    let keys = Vec::from_iter(body.ops.iter().map(|(key, _)| key.clone()));
+    let keys: Vec<_> = body.ops.iter().map(|(key, _)| key.clone()).collect();
     let client = caller.client().await?.transactions().clone();
     let results = permit.run(async move { client.txn(body).await }).await?;
     let mut bytes = 0;
@@ -165,7 +165,7 @@ pub(super) async fn run(
         describe(key, if bytes > MAX_READ_BYTES { OpResult::Discarded } else { result })
     });
     // A tree of all results would have twenty times the size of their text.
-    let results = Vec::from_iter(results.map(|result| result.to_string())).join(",");
+    let results = results.map(|result| result.to_string()).collect::<Vec<_>>().join(",");
     Ok(reply(format_args!(r#"{{"committed":true,"results":[{results}]}}"#)))
 }
 
@@ -194,7 +194,8 @@ pub(super) async fn outcome(
     method: Method,
     uri: Uri,
 ) -> Result<Json<Value>, Error> {
-    let (handle, []) = (input::path_argument(&uri), input::query(&uri, [])?);
+    let handle = input::path_argument(&uri);
+    let [] = input::query(&uri, [])?;
     let handle: TxnHandle = String::from_utf8_lossy(&handle).parse().map_err(Error::bad_request)?;
     let should_resolve = method == Method::POST;
     if should_resolve {

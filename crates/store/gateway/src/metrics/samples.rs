@@ -59,7 +59,8 @@ impl Samples {
     }
 
     pub(crate) fn into_text(self) -> String {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
         text
@@ -90,8 +91,9 @@ impl Value {
             Self::Counter(value) => encoder.encode_counter::<NoLabelSet, _, f64>(value, None),
             Self::Histogram(histogram) => {
                 let bounds = Histogram::bounds().map(|bound| bound.as_secs_f64());
-                let buckets = Vec::from_iter(bounds.chain([f64::INFINITY]).zip(histogram.counts));
-                let (sum, count) = (histogram.sum_us as f64 / 1e6, histogram.counts.iter().sum());
+                let buckets: Vec<_> = bounds.chain([f64::INFINITY]).zip(histogram.counts).collect();
+                let sum = histogram.sum_us as f64 / 1e6;
+                let count = histogram.counts.iter().sum();
                 encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
             }
         }

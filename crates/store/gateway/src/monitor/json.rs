@@ -26,7 +26,8 @@ pub fn report(report: &Report) -> String {
         }
     }
     rows.extend(report.idle.iter().map(|IdleNode { node, address, role, state }| {
-        let (is_up, state) = (*state == MemberState::Up, state.name());
+        let is_up = *state == MemberState::Up;
+        let state = state.name();
         json!({"node": node.0, "address": address, "up": is_up, "state": state, "role": role})
     }));
     let mut details = json!({});

@@ -72,7 +72,9 @@ pub(super) async fn add_node(
     round_trips.retain(|peer, _| measured.contains_key(peer));
     for (peer, time) in measured {
         let histogram = round_trips.entry(peer).or_default();
-        time.into_iter().for_each(|time| histogram.record(time));
+        for time in time {
+            histogram.record(time);
+        }
         let name = "synod_network_peer_round_trip_time_seconds";
         let help = "Round trips to a peer, one for each scrape.";
         samples.histogram(name, help, &[("peer", &peer.0.to_string())], histogram);
@@ -93,7 +95,7 @@ fn add_voters_up(
         return;
     };
     let seen = GroupStatus::of_replies(vec![(status.replica.me, Ok(status.clone()))]);
-    let voters = Vec::from_iter(membership.voters.keys().map(|it| (*it, seen.is_working(*it))));
+    let voters: Vec<_> = membership.voters.keys().map(|it| (*it, seen.is_working(*it))).collect();
     let up = voters.iter().filter(|(_, is_up)| *is_up).count();
     let help = "Voters that work, as far as this leader knows, including itself.";
     samples.gauge("synod_server_voters_up", help, &[("group", group)], up as f64);
@@ -134,7 +136,7 @@ async fn measure_peers(node: &Probe) -> BTreeMap<NodeId, Option<Duration>> {
             peers.entry(peer.node).or_insert(replica);
         }
     }
-    let calls = Vec::from_iter(peers.into_iter().map(|(peer, replica)| measure(replica, peer)));
+    let calls: Vec<_> = peers.into_iter().map(|(peer, replica)| measure(replica, peer)).collect();
     join_all(calls).await.into_iter().collect()
 }
 

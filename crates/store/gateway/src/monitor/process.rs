@@ -22,8 +22,8 @@ pub(super) fn samples(started_at: SystemTime, certificates: Option<&Certificates
         samples.counter("process_cpu_seconds_total", "User and system CPU time.", &[], seconds);
     }
     let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).ok().map(|it| it.as_secs_f64());
-    let (started_at, expires_at) =
-        (unix(started_at), certificates.and_then(|it| unix(it.expires_at())));
+    let started_at = unix(started_at);
+    let expires_at = certificates.and_then(|it| unix(it.expires_at()));
     let open_files = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
     let max_files = getrlimit(Resource::Nofile).current.map(|limit| limit as f64);
     for (name, help, value) in [
@@ -33,7 +33,9 @@ pub(super) fn samples(started_at: SystemTime, certificates: Option<&Certificates
         ("process_max_fds", "The limit of open file descriptors.", max_files),
         ("synod_certificate_expiry_timestamp_seconds", "When the certificate expires.", expires_at),
     ] {
-        value.into_iter().for_each(|value| samples.gauge(name, help, &[], value));
+        for value in value {
+            samples.gauge(name, help, &[], value);
+        }
     }
     samples
 }

@@ -55,7 +55,8 @@ impl StoreMonitor {
 
     /// Returns the monitor of a process that runs no node, and reaches its cluster at `addrs`.
     pub fn of_gateway(network: Arc<dyn Network>, addrs: Vec<Addr>) -> Self {
-        let (started_at, round_trips) = (SystemTime::now(), Mutex::default());
+        let started_at = SystemTime::now();
+        let round_trips = Mutex::default();
         Self { network, addrs, node: None, certificates: None, started_at, round_trips }
     }
 

@@ -114,8 +114,8 @@ impl Client {
             }
             ("script|flush", _) => context.scripts.clear(),
             ("info", sections) => {
-                let (clients, uptime) =
-                    (lock(&context.clients).len(), context.started_at.elapsed());
+                let clients = lock(&context.clients).len();
+                let uptime = context.started_at.elapsed();
                 return Ok(introspection::info(
                     sections,
                     self.endpoints.local.port(),
@@ -138,7 +138,8 @@ impl Client {
             }
             Some(None) => return Err(err("Protocol version is not an integer or out of range")),
         };
-        let (mut options, mut name) = (args.get(1..).unwrap_or_default(), self.name.clone());
+        let mut options = args.get(1..).unwrap_or_default();
+        let mut name = self.name.clone();
         while let [first, rest @ ..] = options {
             options = match (option(first).as_str(), rest) {
                 ("auth", [user, password, rest @ ..]) => {
@@ -157,7 +158,8 @@ impl Client {
             };
         }
         context.shared.users.permissions(self.login.as_deref()).ok_or_else(no_login)?;
-        (self.resp, self.name) = (resp, name);
+        self.resp = resp;
+        self.name = name;
         Ok(Reply::Map(vec![
             ("server", Reply::bulk("redis")),
             ("version", Reply::bulk(REDIS_VERSION)),
@@ -170,7 +172,8 @@ impl Client {
     }
 
     fn log_in(&mut self, user: &[u8], password: &[u8], context: &Context) -> Result<(), Reply> {
-        let (users, login) = (&context.shared.users, Login::new(user, password));
+        let users = &context.shared.users;
+        let login = Login::new(user, password);
         if users.permissions(Some(&login)).is_none() || (users.is_open() && user != DEFAULT_USER) {
             self.failed_logins += 1;
             context.shared.metrics.refusal(Protocol::Redis, Refusal::Login, self.endpoints.peer);
@@ -186,9 +189,11 @@ impl Client {
     fn describe(&self) -> String {
         let Self { id, db: Database(db), latest: (command, bytes, sent_at), .. } = self;
         let Endpoints { peer, local } = self.endpoints;
-        let (age, idle) = (self.connected_at.elapsed().as_secs(), sent_at.elapsed().as_secs());
+        let age = self.connected_at.elapsed().as_secs();
+        let idle = sent_at.elapsed().as_secs();
         let name = text(self.name.as_deref().unwrap_or_default());
-        let (user, resp) = (self.login.as_ref().map_or("default", |it| &it.name), self.resp as u8);
+        let user = self.login.as_ref().map_or("default", |it| &it.name);
+        let resp = self.resp as u8;
         format!(
             "id={id} addr={peer} laddr={local} fd=-1 name={name} age={age} idle={idle} flags=N \
              db={db} sub=0 psub=0 ssub=0 multi=-1 qbuf={bytes} qbuf-free=0 argv-mem=0 multi-mem=0 \
@@ -205,19 +210,20 @@ pub(super) fn no_login() -> Reply {
 fn parse_name(name: &Bytes) -> Result<Option<Bytes>, Reply> {
     /// The maximum length of a connection's name, in bytes.
     const MAX_BYTES: usize = 1024;
-    match name.len() <= MAX_BYTES && name.iter().all(u8::is_ascii_graphic) {
-        true => Ok(Some(name.clone()).filter(|name| !name.is_empty())),
-        false => Err(err("Client names cannot contain spaces, newlines or special characters.")),
+    if name.len() <= MAX_BYTES && name.iter().all(u8::is_ascii_graphic) {
+        Ok(Some(name.clone()).filter(|name| !name.is_empty()))
+    } else {
+        Err(err("Client names cannot contain spaces, newlines or special characters."))
     }
 }
 
 fn list(args: &[Bytes], context: &Context) -> Result<Reply, Reply> {
     let clients = lock(&context.clients);
-    let mut listed = Vec::from_iter(clients.values());
+    let mut listed: Vec<_> = clients.values().collect();
     match args {
         [] => {}
         [filter, ids @ ..] if option(filter) == "id" => {
-            let ids = BTreeSet::from_iter(ids.iter().filter_map(|id| integer(id)));
+            let ids: BTreeSet<_> = ids.iter().filter_map(|id| integer(id)).collect();
             listed.retain(|client| ids.contains(&(client.id as i64)));
         }
         [filter, kind] if option(filter) == "type" => listed.retain(|_| option(kind) == "normal"),

@@ -180,8 +180,8 @@ fn parse_one_key(name: &str, key: Bytes, args: &[Bytes]) -> Result<Command, Repl
             )
         }
         ("setbit", [offset, bit]) => {
-            let (offset, bit) =
-                (bit_offset(offset)?, integer(bit).filter(|bit| matches!(bit, 0 | 1)));
+            let offset = bit_offset(offset)?;
+            let bit = integer(bit).filter(|bit| matches!(bit, 0 | 1));
             let bit = bit.ok_or_else(|| err("bit is not an integer or out of range"))?;
             Command::SetBit(key, offset, bit == 1)
         }
@@ -230,7 +230,8 @@ fn parse_other(name: &str, keys: Vec<Bytes>, args: &[Bytes]) -> Result<Command, 
             Command::MSet { pairs, if_absent: name == "msetnx" }
         }
         ("rename" | "renamenx", _) => {
-            let (from, to) = (keys[0].clone(), keys[1].clone());
+            let from = keys[0].clone();
+            let to = keys[1].clone();
             Command::Rename { from, to, if_absent: name == "renamenx" }
         }
         ("copy", [_, to, options @ ..]) => parse_copy(&keys, to, options)?,
@@ -242,7 +243,9 @@ fn parse_other(name: &str, keys: Vec<Bytes>, args: &[Bytes]) -> Result<Command, 
 }
 
 fn parse_set(options: &[Bytes]) -> Result<Set, Reply> {
-    let (mut set, mut timing, mut options) = (PLAIN_SET, Timing::default(), options.iter());
+    let mut set = PLAIN_SET;
+    let mut timing = Timing::default();
+    let mut options = options.iter();
     while let Some(name) = options.next() {
         match option(name).as_str() {
             "nx" if set.must_exist != Some(true) => set.must_exist = Some(false),
@@ -258,7 +261,8 @@ fn parse_set(options: &[Bytes]) -> Result<Set, Reply> {
 }
 
 fn parse_getex(key: Bytes, options: &[Bytes]) -> Result<Command, Reply> {
-    let (mut timing, mut options) = (Timing::default(), options.iter());
+    let mut timing = Timing::default();
+    let mut options = options.iter();
     while let Some(name) = options.next() {
         timing.add(&option(name), "persist", &mut options)?;
     }
@@ -323,7 +327,8 @@ fn parse_bitcount(args: &[Bytes]) -> Result<Read, Reply> {
         [start, end, unit] => (start, end, option(unit)),
         _ => return Err(syntax_error()),
     };
-    let (start, end) = (integer_arg(start)?, integer_arg(end)?);
+    let start = integer_arg(start)?;
+    let end = integer_arg(end)?;
     match unit.as_str() {
         "bit" => Ok(Read::BitCount(start, end, 1)),
         _ if unit == "byte" || (end < start && start < 0) => Ok(Read::BitCount(start, end, 8)),
@@ -332,21 +337,24 @@ fn parse_bitcount(args: &[Bytes]) -> Result<Read, Reply> {
 }
 
 fn parse_copy(keys: &[Bytes], target: &Bytes, options: &[Bytes]) -> Result<Command, Reply> {
-    let (from, mut to) = (keys[0].clone(), keys[1].clone());
-    let (mut if_absent, mut options) = (true, options.iter());
+    let from = keys[0].clone();
+    let mut to = keys[1].clone();
+    let mut if_absent = true;
+    let mut options = options.iter();
     while let Some(name) = options.next() {
         match option(name).as_str() {
             "replace" => if_absent = false,
             "db" => {
-                to =
-                    Database::parse(options.next().ok_or_else(syntax_error)?)?.stored_key(target)?
+                to = Database::parse(options.next().ok_or_else(syntax_error)?)?
+                    .stored_key(target)?;
             }
             _ => return Err(syntax_error()),
         }
     }
-    match from == to {
-        true => Err(err("source and destination objects are the same")),
-        false => Ok(Command::Copy { from, to, if_absent }),
+    if from == to {
+        Err(err("source and destination objects are the same"))
+    } else {
+        Ok(Command::Copy { from, to, if_absent })
     }
 }
 

@@ -67,7 +67,8 @@ impl Connection {
         shutdown: &CancellationToken,
     ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(&mut *stream);
-        let (mut stopped, mut charge) = (pin!(shutdown.cancelled()), account.charge(0));
+        let mut stopped = pin!(shutdown.cancelled());
+        let mut charge = account.charge(0);
         let mut handled_bytes = 0;
         while !(shutdown.is_cancelled() || (self.session.is_closing && self.is_flushed)) {
             let deadline = self.check_login(account);
@@ -102,7 +103,8 @@ impl Connection {
                 }
                 count = self.input.bytes.read(&mut reader, max_bytes), if may_read => {
                     let count = count?;
-                    (self.input.has_ended, self.input.has_more) = (count == 0, count == max_bytes);
+                    self.input.has_ended = count == 0;
+                    self.input.has_more = count == max_bytes;
                     handled_bytes = count;
                 }
                 () = &mut stopped => break,
@@ -150,7 +152,9 @@ impl Connection {
         let mut replies = BytesMut::new();
         if !self.input.pending.is_empty() {
             self.is_flushed = false;
-            self.anonymous.iter_mut().for_each(|(_, commands)| *commands += 1);
+            for (_, commands) in &mut self.anonymous {
+                *commands += 1;
+            }
             Box::pin(self.session.step(&mut self.input.pending, &mut replies)).await;
             self.output.push(&replies);
         } else if let Some(error) = self.input.error.clone() {
@@ -199,7 +203,8 @@ impl Input {
     fn decode(&mut self, is_logged_in: bool) -> usize {
         // A login changes the limits for the requests after it.
         let max_pending = if is_logged_in { MAX_BATCH } else { 1 };
-        let (mut size, mut consumed) = (self.pending.iter().map(Request::size).sum::<usize>(), 0);
+        let mut size = self.pending.iter().map(Request::size).sum::<usize>();
+        let mut consumed = 0;
         while self.pending.len() < max_pending && size < MAX_PENDING_BYTES && self.error.is_none() {
             let Some(chunk) = self.bytes.0.front_mut() else { break };
             consumed += chunk.len();

@@ -19,7 +19,8 @@ pub(super) struct Database(pub(super) u8);
 
 impl Database {
     pub(super) fn parse(arg: &[u8]) -> Result<Self, Reply> {
-        let (min, max) = (i32::MIN, i32::MAX);
+        let min = i32::MIN;
+        let max = i32::MAX;
         let range =
             |_| err(format_args!("value is out of range, value must between {min} and {max}"));
         let number = i32::try_from(integer_arg(arg)?).map_err(range)?;
@@ -33,9 +34,10 @@ impl Database {
             0 => key.clone(),
             number => [&MARK[..], &[number], key].concat().into(),
         };
-        match stored.len() <= MAX_KEY {
-            true => Ok(stored),
-            false => Err(err(format_args!("a key may have at most {MAX_KEY} bytes"))),
+        if stored.len() <= MAX_KEY {
+            Ok(stored)
+        } else {
+            Err(err(format_args!("a key may have at most {MAX_KEY} bytes")))
         }
     }
 
@@ -49,9 +51,6 @@ impl Database {
 
     /// Returns the first key of this database from `stored` on. Only database 0 has a gap.
     pub(super) fn skip_others(self, stored: Bytes) -> Bytes {
-        match Self::of(&stored).0 == self {
-            true => stored,
-            false => [&MARK[..], &[COUNT]].concat().into(),
-        }
+        if Self::of(&stored).0 == self { stored } else { [&MARK[..], &[COUNT]].concat().into() }
     }
 }

@@ -82,7 +82,8 @@ impl Executor {
 
     /// Returns `None` if the job needs the general form, and nothing is applied.
     async fn run_in_direct_form(&mut self, job: &Job) -> Result<Option<Vec<Reply>>, Reply> {
-        let (mut batch, mut commands) = (Batch::default(), Vec::new());
+        let mut batch = Batch::default();
+        let mut commands = Vec::new();
         for (key, version) in &job.watched {
             batch.body.compares.push((key.clone(), Compare::Version(*version)));
         }
@@ -110,8 +111,8 @@ impl Executor {
         for block in &job.blocks {
             self.check_block(block)?;
         }
-        let writes_of = |block: &Block| Vec::from_iter(block.iter().flat_map(Step::writes));
-        let mut writes = Vec::from_iter(job.blocks.iter().map(writes_of));
+        let writes_of = |block: &Block| block.iter().flat_map(Step::writes).collect::<Vec<_>>();
+        let mut writes: Vec<_> = job.blocks.iter().map(writes_of).collect();
         let outcomes = self.context.queues.run(job, Arc::clone(&self.account), client).await;
         writes.truncate(outcomes.len());
         let reply = |outcome| match outcome {
@@ -222,7 +223,7 @@ impl Executor {
         // All blocks of a transaction fail with the same handle.
         if self.unresolved.last().is_none_or(|last| last.handle != handle) {
             // The keys are copied, so that they do not keep their requests in memory.
-            let keys = BTreeSet::from_iter(keys.map(|key| Bytes::copy_from_slice(key)));
+            let keys: BTreeSet<_> = keys.map(|key| Bytes::copy_from_slice(key)).collect();
             let bytes: usize = keys.iter().map(|key| key.len() + ARGUMENT_MEMORY).sum();
             let _charge = self.account.charge(size_of::<UnknownWrite>() + bytes);
             self.unresolved.push(UnknownWrite { handle, keys, _charge });

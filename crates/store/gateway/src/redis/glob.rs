@@ -19,9 +19,10 @@ impl Default for Glob {
 
 impl Glob {
     pub(super) fn new(pattern: &Bytes) -> Result<Self, Reply> {
-        match pattern.len() <= MAX_PATTERN_BYTES {
-            true => Ok(Self(pattern.clone())),
-            false => Err(err(format_args!("a pattern may have at most {MAX_PATTERN_BYTES} bytes"))),
+        if pattern.len() <= MAX_PATTERN_BYTES {
+            Ok(Self(pattern.clone()))
+        } else {
+            Err(err(format_args!("a pattern may have at most {MAX_PATTERN_BYTES} bytes")))
         }
     }
 
@@ -32,14 +33,19 @@ impl Glob {
 
     pub(super) fn matches(&self, mut text: &[u8]) -> bool {
         // After a mismatch only the last star takes one more byte, which keeps the time quadratic.
-        let (mut pattern, mut last_star) = (&self.0[..], None);
+        let mut pattern = &self.0[..];
+        let mut last_star = None;
         while let [byte, rest @ ..] = text {
             if let [b'*', after_star @ ..] = pattern {
-                (pattern, last_star) = (after_star, Some((after_star, text)));
+                pattern = after_star;
+                last_star = Some((after_star, text));
             } else if let Some(after_byte) = match_byte(pattern, *byte) {
-                (pattern, text) = (after_byte, rest);
+                pattern = after_byte;
+                text = rest;
             } else if let Some((after_star, [_, retry @ ..])) = last_star {
-                (pattern, text, last_star) = (after_star, retry, Some((after_star, retry)));
+                pattern = after_star;
+                text = retry;
+                last_star = Some((after_star, retry));
             } else {
                 return false;
             }

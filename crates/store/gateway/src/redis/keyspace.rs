@@ -108,7 +108,8 @@ impl Keyspace {
             }
             Command::SetBit(key, offset, is_set) => {
                 let old = self.get(key).and_then(|value| value.get(offset / 8).copied());
-                let (byte, mask) = (old.unwrap_or(0), 0x80 >> (offset % 8));
+                let byte = old.unwrap_or(0);
+                let mask = 0x80 >> (offset % 8);
                 let new = if *is_set { byte | mask } else { byte & !mask };
                 if old != Some(new) {
                     self.overwrite(key, offset / 8, &[new])?;
@@ -159,7 +160,8 @@ impl Keyspace {
             Read::Bit(offset) => Reply::flag(bit(*offset)),
             Read::BitCount(start, end, unit) => {
                 let Range { start, end } = positions(*start, *end, value.len() * 8 / unit);
-                let (start, end) = (start * unit, end * unit);
+                let start = start * unit;
+                let end = end * unit;
                 let bytes = start / 8..end.div_ceil(8);
                 let outside =
                     (bytes.start * 8..start).chain(end..bytes.end * 8).filter(|at| bit(*at));
@@ -222,7 +224,8 @@ impl Keyspace {
 
     /// Returns whether `condition` holds. No deadline counts as the latest one.
     fn allows(&self, key: &Bytes, expiry: Expiry, condition: ExpireIf) -> bool {
-        let (ExpireIf { nx, xx, gt, lt }, new) = (condition, expiry.deadline(self.now));
+        let ExpireIf { nx, xx, gt, lt } = condition;
+        let new = expiry.deadline(self.now);
         match self.deadline(key) {
             None => !xx && !gt,
             old => !nx && (!gt || new > old) && (!lt || new < old),

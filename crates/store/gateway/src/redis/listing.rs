@@ -94,7 +94,9 @@ impl Listing {
     ) -> Result<Reply, Error> {
         let cursor = str::from_utf8(cursor).ok().and_then(|text| text.parse::<u64>().ok());
         let cursor = cursor.ok_or_else(|| err("invalid cursor"))?;
-        let (mut pattern, mut count, mut wants_strings) = (Glob::default(), DEFAULT_COUNT, true);
+        let mut pattern = Glob::default();
+        let mut count = DEFAULT_COUNT;
+        let mut wants_strings = true;
         for pair in options.chunks(2) {
             match (option(&pair[0]).as_str(), pair.get(1)) {
                 ("match", Some(arg)) => pattern = Glob::new(arg)?,
@@ -107,7 +109,9 @@ impl Listing {
         pages.rest.retain(|_| wants_strings);
         // With an unknown cursor the listing begins again. `SCAN` may repeat keys.
         if let Some(next) = lock(&cursors.0).get(&cursor).cloned().as_ref() {
-            pages.rest.iter_mut().for_each(|range| range.start = next.max(&range.start).clone());
+            for range in &mut pages.rest {
+                range.start = next.max(&range.start).clone();
+            }
         }
         let keys = pages.next(count.min(PAGE_KEYS)).await?.unwrap_or_default();
         let cursor = pages.rest.last().map_or(0, |rest| {
@@ -121,7 +125,9 @@ impl Listing {
     }
 
     async fn keys(&self, pattern: Glob) -> Result<Reply, Error> {
-        let (mut pages, mut all, mut bytes) = (self.pages(pattern)?, Vec::new(), 0);
+        let mut pages = self.pages(pattern)?;
+        let mut all = Vec::new();
+        let mut bytes = 0;
         let mut charge = self.account.charge(0);
         while let Some(keys) = pages.next(PAGE_KEYS).await? {
             bytes += keys.iter().map(|key| key.len() + ITEM_OVERHEAD).sum::<usize>();
@@ -146,7 +152,8 @@ impl Listing {
     }
 
     async fn count(&self) -> Result<Reply, Error> {
-        let (mut pages, mut count) = (self.pages(Glob::default())?, 0);
+        let mut pages = self.pages(Glob::default())?;
+        let mut count = 0;
         while let Some(keys) = pages.next(PAGE_KEYS).await? {
             count += keys.len();
         }

@@ -98,7 +98,7 @@ impl Queues {
         // A job with `WATCH` runs alone: versions do not show the writes of the jobs before it.
         let count = if job.watched.is_empty() { MAX_QUEUE_KEYS } else { 0 };
         let keys = job.blocks.iter().flatten().flat_map(Step::reads).take(count);
-        let names = Vec::from_iter(keys.map(|key| (account.user(), key)));
+        let names: Vec<_> = keys.map(|key| (account.user(), key)).collect();
         let waiter =
             Arc::new(Waiter { job, account, since: Instant::now(), outcomes: <_>::default() });
         let found = names.iter().find_map(|name| lock(&self.0).get(name).cloned());
@@ -107,12 +107,15 @@ impl Queues {
             let state = State { max_blocks: MAX_SHARED_BLOCKS, ..State::default() };
             let queue = Arc::new(Queue { client, state: state.into() });
             lock(&self.0).extend(names.iter().map(|name| (name.clone(), Arc::clone(&queue))));
-            let (queues, running) = (Arc::clone(self), Arc::clone(&queue));
+            let queues = Arc::clone(self);
+            let running = Arc::clone(&queue);
             tokio::spawn(async move {
                 while running.has_jobs() {
                     running.run_transaction().await;
                 }
-                names.iter().for_each(|name| drop(lock(&queues.0).remove(name)));
+                for name in &names {
+                    lock(&queues.0).remove(name);
+                }
             });
             queue
         });
@@ -161,7 +164,8 @@ impl Queue {
     async fn run_transaction(&self) {
         let result = self.client.run(|txn| self.attempt(txn)).await;
         let mut state = lock(&self.state);
-        let (members, busy) = (std::mem::take(&mut state.members), state.busy.take());
+        let members = std::mem::take(&mut state.members);
+        let busy = state.busy.take();
         (state.permit, state.max_blocks) = (None, (2 * state.max_blocks).min(MAX_SHARED_BLOCKS));
         let mut outcomes: Outcomes = match result {
             Ok(replies) => replies.into_iter().map(Ok).collect(),
@@ -194,7 +198,8 @@ impl Queue {
     }
 
     fn choose_members(&self) -> Members {
-        let (mut state, mut bytes) = (lock(&self.state), 0);
+        let mut state = lock(&self.state);
+        let mut bytes = 0;
         let waiters = state.waiters.iter().filter_map(Weak::upgrade).take_while(|waiter| {
             let is_first = bytes == 0;
             bytes += waiter.job.bytes;
@@ -202,7 +207,9 @@ impl Queue {
         });
         let blocks = waiters.flat_map(|it| (0..it.job.blocks.len()).map(move |n| (it.clone(), n)));
         state.members = blocks.take(state.max_blocks).collect();
-        (state.chosen, state.permit, state.busy) = (state.members.len(), None, None);
+        state.chosen = state.members.len();
+        state.permit = None;
+        state.busy = None;
         state.members.clone()
     }
 
@@ -213,7 +220,7 @@ impl Queue {
     ) -> Result<Vec<Reply>, Failure> {
         let Waiter { account, job: Job { watched, .. }, .. } = &*Arc::clone(&members[0].0);
         let mut transaction = Transaction::new(txn, account);
-        let reads = |members: &Members| Vec::from_iter(steps(members).flat_map(Step::reads));
+        let reads = |members: &Members| steps(members).flat_map(Step::reads).collect::<Vec<_>>();
         let mut keys = reads(&members);
         keys.extend(watched.keys().cloned());
         // A key that an outage has locked for reading can be read only without a lock.
@@ -234,9 +241,10 @@ impl Queue {
         drop(permit);
         let has_scripts = steps(&members).any(|step| matches!(step, Step::Script(_)));
         let work = execute(transaction, members, (!has_scripts).then(|| Arc::clone(account)));
-        let (transaction, replies) = match has_scripts {
-            true => Scripts::on_thread(account, || futures_executor::block_on(work)).await??,
-            false => work.await?,
+        let (transaction, replies) = if has_scripts {
+            Scripts::on_thread(account, || futures_executor::block_on(work)).await??
+        } else {
+            work.await?
         };
         // A script may have written keys that it has not declared.
         let written = transaction.keyspace.changes().map(|(key, _)| key);
@@ -247,7 +255,8 @@ impl Queue {
         };
         let mut state = lock(&self.state);
         state.members.truncate(replies.len());
-        (state.has_written, state.permit) = (transaction.finish(), permit);
+        state.has_written = transaction.finish();
+        state.permit = permit;
         Ok(replies)
     }
 }
@@ -263,9 +272,11 @@ async fn execute(
     members: Members,
     paced: Option<Arc<Account>>,
 ) -> Result<(Transaction, Vec<Reply>), Error> {
-    let (mut all, started_at) = (Vec::new(), Instant::now());
+    let mut all = Vec::new();
+    let started_at = Instant::now();
     for (waiter, index) in members {
-        let (before, mut replies) = (transaction.keyspace.checkpoint(), Vec::new());
+        let before = transaction.keyspace.checkpoint();
+        let mut replies = Vec::new();
         let is_first = all.is_empty();
         let deadline = started_at + if is_first { script::MAX_DURATION } else { DEFER_AFTER };
         let is_deferred = || !is_first && Instant::now() > deadline;

@@ -96,7 +96,9 @@ impl Reply {
             (Self::Array(items) | Self::Set(items), _) => {
                 let is_set = matches!((self, resp), (Self::Set(_), Resp::V3));
                 line(output, if is_set { '~' } else { '*' }, items.len());
-                items.iter().for_each(|item| item.encode(resp, output));
+                for item in items {
+                    item.encode(resp, output);
+                }
             }
             (Self::Map(pairs), _) => {
                 match resp {

@@ -111,7 +111,8 @@ impl Scripts {
             (self.load(&args[1], &listing.account).await?, args[1].clone())
         };
         let is_read_only = name.ends_with("_ro");
-        let (keys, args) = (keys.to_vec(), rest.to_vec());
+        let keys = keys.to_vec();
+        let args = rest.to_vec();
         Ok(Call { digest, source, keys, args, is_read_only, listing, cursors })
     }
 }

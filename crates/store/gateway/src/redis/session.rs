@@ -124,14 +124,15 @@ impl Session {
     /// whole `MULTI` blocks of these. Returns the names and replies of those that have run, if any.
     async fn run_batch(&mut self, mut pending: &[Request]) -> Vec<(&'static str, Reply)> {
         let Some(user) = self.user().filter(|_| self.multi.is_none()) else { return Vec::new() };
-        let (mut job, mut blocks) = (Job::default(), Vec::new());
+        let mut job = Job::default();
+        let mut blocks = Vec::new();
         while blocks.len() < self.max_blocks
             && let Some(specs) = self.first_block(pending, &user)
         {
             let requests = pending.split_off(..specs.len()).expect("the block is pending");
             let commands =
                 specs.iter().zip(requests).filter(|(spec, _)| spec.kind != Kind::Control);
-            let commands = Vec::from_iter(commands.map(|(spec, request)| (*spec, &request.args)));
+            let commands: Vec<_> = commands.map(|(spec, request)| (*spec, &request.args)).collect();
             match self.prepare_block(&commands, &user).await {
                 Ok(block) => job.blocks.push(block),
                 Err(error) => {
@@ -178,7 +179,9 @@ impl Session {
         let (spec, user) = match admitted {
             Ok(admitted) => admitted,
             Err(error) => {
-                self.multi.iter_mut().for_each(|multi| multi.has_error = true);
+                for multi in &mut self.multi {
+                    multi.has_error = true;
+                }
                 // A request that is too large has lost its arguments.
                 let names_keys = request.args.len() > 1 || request.is_too_large;
                 if name == "watch" && names_keys {
@@ -211,9 +214,10 @@ impl Session {
         }
         multi.memory += request.memory();
         // Listing is not atomic, and a login could be tried many times at once.
-        match spec.kind == Kind::Listing || matches!(spec.name, "auth" | "hello") {
-            true => Err(err("Command not allowed inside a transaction")),
-            false => Ok(spec),
+        if spec.kind == Kind::Listing || matches!(spec.name, "auth" | "hello") {
+            Err(err("Command not allowed inside a transaction"))
+        } else {
+            Ok(spec)
         }
     }
 
@@ -228,8 +232,8 @@ impl Session {
             ("reset", _) => {
                 let Client { id, endpoints, connected_at, failed_logins, .. } = self.client;
                 self.client = Client::new(id, endpoints);
-                (self.client.connected_at, self.client.failed_logins) =
-                    (connected_at, failed_logins);
+                self.client.connected_at = connected_at;
+                self.client.failed_logins = failed_logins;
                 self.end_transaction();
                 return Ok(Reply::status("RESET"));
             }
@@ -261,7 +265,8 @@ impl Session {
         commands: &[(&Spec, impl AsRef<[Bytes]>)],
         user: &Arc<Permissions>,
     ) -> Result<Block, Reply> {
-        let (mut block, mut bytes) = (Block::new(), 0);
+        let mut block = Block::new();
+        let mut bytes = 0;
         for (spec, args) in commands {
             let step = self.prepare(spec, args.as_ref(), user).await;
             if let Step::Command(Command::Constant(reply)) = &step {

@@ -177,9 +177,10 @@ pub(super) fn lookup(args: &[Bytes], user: &Permissions) -> Result<&'static Spec
         }
     };
     let count = args.len() as i64;
-    match count == spec.arity || (spec.arity < 0 && count >= -spec.arity) {
-        true => spec.authorize(args, user).map(|()| spec),
-        false => Err(wrong_arity(spec.name)),
+    if count == spec.arity || (spec.arity < 0 && count >= -spec.arity) {
+        spec.authorize(args, user).map(|()| spec)
+    } else {
+        Err(wrong_arity(spec.name))
     }
 }
 

@@ -106,7 +106,8 @@ impl Transaction {
 
     /// Reads those of `keys` that the transaction does not know yet.
     pub(super) async fn load(&mut self, keys: Vec<Bytes>, should_lock: bool) -> Result<(), Error> {
-        let missing = BTreeSet::from_iter(keys.into_iter().filter(|key| !self.keyspace.knows(key)));
+        let missing: BTreeSet<_> =
+            keys.into_iter().filter(|key| !self.keyspace.knows(key)).collect();
         if missing.is_empty() {
             return Ok(());
         }

@@ -33,12 +33,14 @@ async fn metric(http: &mut Http, suffix: &str) -> usize {
 #[tokio::test]
 async fn full_port_tells_a_client_why_and_answers_probes() {
     let cluster = Cluster::start().await;
-    let (served, mut held) = (gateway(&cluster, Users::everybody()), Vec::new());
+    let served = gateway(&cluster, Users::everybody());
+    let mut held = Vec::new();
     for n in 0..3 * LIMITS.connections {
-        let (mut redis, mut http) =
-            (Redis::connect(served.redis).await, Http::connect(served.http).await);
+        let mut redis = Redis::connect(served.redis).await;
+        let mut http = Http::connect(served.http).await;
         assert_eq!(http.call("GET /health", "").await.status, 200);
-        let (pong, page) = (redis.call("ping").await, http.call("GET /v1/kv/", "").await);
+        let pong = redis.call("ping").await;
+        let page = http.call("GET /v1/kv/", "").await;
         if n < LIMITS.connections {
             assert_eq!((&*pong, page.status), ("+PONG", 200));
         } else {
@@ -56,7 +58,8 @@ async fn full_port_tells_a_client_why_and_answers_probes() {
 #[tokio::test]
 async fn slow_probe_does_not_give_way_to_new_connections() {
     let mut cluster = Cluster::start().await;
-    let (served, mut held) = (gateway(&cluster, Users::everybody()), Vec::new());
+    let served = gateway(&cluster, Users::everybody());
+    let mut held = Vec::new();
     for node in cluster.nodes.drain(..) {
         node.shutdown().await.unwrap();
     }
@@ -106,7 +109,7 @@ async fn connection_that_holds_the_most_is_closed_whatever_it_holds() {
     let value = "v".repeat(MAX_VALUE);
     cluster.client.put("big", value.clone()).await.unwrap();
     let part = &value[1..];
-    let keys = Vec::from_iter((0..1000).map(|n| format!("{n:01000}")));
+    let keys: Vec<_> = (0..1000).map(|n| format!("{n:01000}")).collect();
     let watch = keys.chunks(20).flat_map(|keys| encode(&[&["watch".into()], keys].concat()));
     for (protocol, input) in [
         ("redis", format!("*3\r\n$4\r\necho\r\n${MAX_VALUE}\r\n{value}").into_bytes()),
@@ -119,7 +122,8 @@ async fn connection_that_holds_the_most_is_closed_whatever_it_holds() {
         ),
         ("http", b"GET /v1/kv/big HTTP/1.1\r\n\r\n".repeat(100)),
     ] {
-        let (served, mut large) = (gateway(&cluster, Users::everybody()), Vec::new());
+        let served = gateway(&cluster, Users::everybody());
+        let mut large = Vec::new();
         let mut small = Redis::connect(served.redis).await;
         small.pipeline(&["multi", "strlen big", &format!("exists{}", " a".repeat(500))]).await;
         for _ in 0..6 {
@@ -158,7 +162,8 @@ async fn pipeline_that_is_sent_whole_is_served_within_the_budget_and_closed_beyo
 
 #[tokio::test]
 async fn lowered_limits_close_what_holds_too_much_and_refuse_new_connections() {
-    let (cluster, limits) = (Cluster::start().await, Arc::new(Mutex::new(Limits::default())));
+    let cluster = Cluster::start().await;
+    let limits = Arc::new(Mutex::new(Limits::default()));
     let current = Arc::clone(&limits);
     let current = Arc::new(move || *current.lock().unwrap());
     let served = cluster.gateway_following(Arc::new(TcpNetwork), Users::everybody(), current);

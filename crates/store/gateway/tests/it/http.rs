@@ -26,7 +26,8 @@ async fn start() -> (Cluster, Served, Http) {
 #[tokio::test]
 async fn binary_keys_and_values_are_those_of_the_store() {
     let (cluster, _served, mut http) = start().await;
-    let (key, path) = (Bytes::from_static(b"a//\xff+ b"), "/v1/kv/a//%FF+%20b");
+    let key = Bytes::from_static(b"a//\xff+ b");
+    let path = "/v1/kv/a//%FF+%20b";
     http.call(&format!("GET {path}"), "").await.assert_error(404, "key does not exist");
     let written = http.call(&format!("PUT {path}"), b"\0\xfe").await;
     let (value, version) = cluster.client.get_versioned(key.clone()).await.unwrap().unwrap();
@@ -48,13 +49,16 @@ async fn binary_keys_and_values_are_those_of_the_store() {
 #[tokio::test]
 async fn conditional_requests_compare_the_version() {
     let (_cluster, _served, mut http) = start().await;
-    let (get, put, delete) = ("GET /v1/kv/a", "PUT /v1/kv/a", "DELETE /v1/kv/a");
+    let get = "GET /v1/kv/a";
+    let put = "PUT /v1/kv/a";
+    let delete = "DELETE /v1/kv/a";
     for header in ["If-Match: *", "If-Match: \"0\""] {
         http.call_with(put, header, "0").await.assert_error(412, "not applied");
     }
     let old = http.call_with(put, "If-None-Match: *", "1").await.header("etag").unwrap().to_owned();
     assert_eq!(http.call_with(put, "If-None-Match: *", "0").await.json(412)["key"], "a");
-    let (if_old, unless_old) = (format!("If-Match: {old}"), format!("If-None-Match: \"x\", {old}"));
+    let if_old = format!("If-Match: {old}");
+    let unless_old = format!("If-None-Match: \"x\", {old}");
     assert_eq!(http.call_with(get, &unless_old, "").await.status, 304);
     let new = http.call_with(put, &if_old, "2").await.json(200)["version"].clone();
     for line in [get, put, delete] {
@@ -83,7 +87,8 @@ async fn key_with_a_ttl_shows_its_deadline_and_is_deleted() {
 
 /// Follows `next` from `path`, and returns the entries of each page.
 async fn pages(http: &mut Http, path: &str) -> Vec<Vec<Value>> {
-    let (mut pages, mut next) = (Vec::new(), json!(path));
+    let mut pages = Vec::new();
+    let mut next = json!(path);
     while let Some(path) = next.as_str() {
         let page = http.call(&format!("GET {path}"), "").await.json(200);
         pages.push(page["entries"].as_array().unwrap().clone());
@@ -94,7 +99,7 @@ async fn pages(http: &mut Http, path: &str) -> Vec<Vec<Value>> {
 }
 
 fn keys(pages: &[Vec<Value>]) -> Value {
-    pages.iter().map(|page| Value::from_iter(page.iter().map(|it| it["key"].clone()))).collect()
+    pages.iter().map(|page| page.iter().map(|it| it["key"].clone()).collect::<Value>()).collect()
 }
 
 #[tokio::test]
@@ -212,8 +217,8 @@ async fn watch_resumes_at_another_gateway_without_a_gap_or_a_repeat() {
         first.data,
         json!({"change": "put", "key": "w", "value": "1\n", "version": version})
     );
-    let (other, after_first) =
-        (cluster.gateway(Users::everybody()), format!("Last-Event-ID: {}", first.id));
+    let other = cluster.gateway(Users::everybody());
+    let after_first = format!("Last-Event-ID: {}", first.id);
     let all = ["put", "append", "delete"];
     for (header, expected) in [(&beginning, &all[..]), (&after_first, &all[1..])] {
         let mut http = Http::connect(other.http).await;
@@ -258,7 +263,7 @@ async fn without_a_majority_reads_fail_and_a_transaction_is_resolved_later() {
     for line in ["POST /v1/txn/999-1.1@0,1", "GET /v1/txn/999-1.1@0,1"] {
         assert_eq!(http.call(line, "").await.json(200)["status"], "unknown", "{line}");
     }
-    let addrs = Vec::from_iter(cluster.nodes.iter().map(|node| Addr::from(node.addr())));
+    let addrs: Vec<_> = cluster.nodes.iter().map(|node| Addr::from(node.addr())).collect();
     for node in cluster.nodes.split_off(1) {
         node.shutdown().await.unwrap();
     }

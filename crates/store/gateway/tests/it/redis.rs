@@ -60,7 +60,7 @@ async fn database_0_is_the_store_and_the_others_are_apart() {
     assert_eq!(cluster.client.get("a").await.unwrap().unwrap(), "zero");
     assert_eq!(redis.call("flushdb").await, "+OK");
     let all = async || {
-        Vec::from_iter(cluster.client.list(KeyRange::prefix("")).await.unwrap().into_keys())
+        cluster.client.list(KeyRange::prefix("")).await.unwrap().into_keys().collect::<Vec<_>>()
     };
     assert_eq!(all().await, [Bytes::from_static(b"\xFFd\x0Fa")]);
     assert_eq!(redis.call("flushall").await, "+OK");
@@ -114,7 +114,10 @@ async fn pipeline_has_the_replies_of_its_commands_one_by_one() {
             ":1,+OK,-ERR value is not an integer or out of range,:2",
         ),
     ] {
-        assert_eq!(redis.pipeline(&Vec::from_iter(commands.split(','))).await.join(","), replies);
+        assert_eq!(
+            redis.pipeline(&commands.split(',').collect::<Vec<_>>()).await.join(","),
+            replies
+        );
     }
 }
 
@@ -198,8 +201,8 @@ async fn concurrent_commands_of_the_general_form_lose_no_update() {
 #[tokio::test]
 async fn scan_finds_every_key_also_with_the_cursor_of_another_gateway() {
     let (cluster, _served, mut redis) = start().await;
-    let keys = BTreeSet::from_iter((0..500).map(|n| format!("user:{n}")));
-    let pairs = String::from_iter(keys.iter().map(|key| format!(" {key} v")));
+    let keys: BTreeSet<_> = (0..500).map(|n| format!("user:{n}")).collect();
+    let pairs: String = keys.iter().map(|key| format!(" {key} v")).collect();
     redis
         .pipeline(&[
             &format!("mset other v {pairs}"),
@@ -210,8 +213,8 @@ async fn scan_finds_every_key_also_with_the_cursor_of_another_gateway() {
         .await;
     let elsewhere = cluster.gateway(Users::everybody());
     let first = Redis::connect(elsewhere.redis).await.call("scan 0").await;
-    let (mut cursor, mut found) =
-        (first.split(' ').nth(1).unwrap()[1..].to_owned(), BTreeSet::new());
+    let mut cursor = first.split(' ').nth(1).unwrap()[1..].to_owned();
+    let mut found = BTreeSet::new();
     while cursor != "0" {
         assert!(cursor.parse::<u64>().unwrap() < 1 << 53);
         let reply = redis.call(&format!("scan {cursor} match *s[a-e]r:?* count 70")).await;

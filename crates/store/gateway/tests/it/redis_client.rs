@@ -43,7 +43,7 @@ impl Redis {
     /// Sends all `lines` at once, and returns their replies.
     pub(crate) async fn pipeline(&mut self, lines: &[impl AsRef<str>]) -> Vec<String> {
         let commands = lines.iter().map(|line| encode(&shlex::split(line.as_ref()).unwrap()));
-        self.send(&Vec::from_iter(commands.flatten())).await;
+        self.send(&commands.flatten().collect::<Vec<_>>()).await;
         let mut replies = Vec::new();
         for _ in lines {
             replies.push(self.reply().await.expect("the connection is open"));
@@ -62,7 +62,8 @@ impl Redis {
     }
 
     async fn read_reply(&mut self) -> io::Result<String> {
-        let (mut items, mut missing) = (Vec::new(), 1);
+        let mut items = Vec::new();
+        let mut missing = 1;
         while missing > 0 {
             let mut line = String::new();
             self.0.read_line(&mut line).await?;

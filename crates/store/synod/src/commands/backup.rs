@@ -63,7 +63,8 @@ async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals)
     let store = client.require(Feature::Backups).await?;
     let mut backup = store.backup().await?;
     let cluster = store.shardkv().cluster();
-    let (cluster, summary) = (cluster.unwrap_or_default(), backup.summary());
+    let cluster = cluster.unwrap_or_default();
+    let summary = backup.summary();
     // Asking after the backup's moment covers every token that its keys hold.
     let last_token = skip_tokens(&store_addr, Token(0), flags.client.timeout).await?;
     let header = Header { cluster, time: SystemTime::now().into(), summary, last_token };
@@ -99,7 +100,8 @@ pub(crate) async fn skip_tokens(
 }
 
 fn describe(header: &Header, Totals { keys, bytes, checksum }: Totals) -> String {
-    let (size, cluster) = (ByteSize(bytes), header.cluster);
+    let size = ByteSize(bytes);
+    let cluster = header.cluster;
     let time = humantime::format_rfc3339_seconds(output::printable_time(header.time));
     format!("{keys} keys ({size}) of cluster {cluster} at {time}, checksum {checksum:08x}")
 }

@@ -190,7 +190,8 @@ async fn run_workload(
         let connections: Vec<_> = seeds.map(connect).collect();
         for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
             let mut rng = Rng::new(flags.seed).fork(number);
-            let (lock_count, options) = (flags.keys, OwnerOptions::session(REQUEST_TIMEOUT));
+            let lock_count = flags.keys;
+            let options = OwnerOptions::session(REQUEST_TIMEOUT);
             let session =
                 Session::open(connections, options, REQUEST_TIMEOUT, rng.next_u64()).await?;
             clients.push(async move || {
@@ -246,7 +247,8 @@ async fn measure_with_load(
 ) -> Result<Value, CliError> {
     let busiest_link = async {
         tokio::time::sleep(flags.warmup).await;
-        let (started, before) = (std::time::Instant::now(), nodes.sending_times());
+        let started = std::time::Instant::now();
+        let before = nodes.sending_times();
         tokio::time::sleep(flags.duration).await;
         let times = nodes.sending_times().into_iter();
         let times = times.map(|(node, time)| time - before.get(&node).copied().unwrap_or_default());
@@ -269,10 +271,10 @@ async fn delete_keys(store_addr: &StoreAddr, kind: WorkloadKind) {
     match store::delete_prefix(store_addr, prefix(kind).into(), REQUEST_TIMEOUT).await {
         Ok(_) => {}
         Err(error) if error.exit == Exit::Usage => {
-            eprintln!("the benchmark's keys stay, because {error}")
+            eprintln!("the benchmark's keys stay, because {error}");
         }
         Err(_) => {
-            eprintln!("cannot delete the benchmark's keys: run synod delete --prefix {KEY_PREFIX}")
+            eprintln!("cannot delete the benchmark's keys: run synod delete --prefix {KEY_PREFIX}");
         }
     }
 }
@@ -284,7 +286,8 @@ fn format_report(flags: &BenchFlags, report: &Value) -> String {
     let [servers, client] = ["server_cpu_us_per_op", "client_cpu_us_per_op"]
         .map(|name| report[name].as_f64().map_or("unknown".into(), |us| format!("{us:.1} us")));
     let kind = value_name(&flags.workload);
-    let (clients, size) = (flags.clients(), flags.size);
+    let clients = flags.clients();
+    let size = flags.size;
     let load = report["busiest_link_percent"].as_f64().map_or(String::new(), |link| {
         let cpu = report["cpu_percent"].as_f64().unwrap_or_default();
         format!("\nin use: {link:.0} % of the busiest link, {cpu:.0} % of this machine's CPUs")

@@ -157,8 +157,10 @@ fn issue(
     if trusted.is_empty() {
         write(&target.join(CA_FILE), &authorities, CERTIFICATE_MODE, true)?;
     } else if !trusted.contains(authorities.trim()) {
-        let (theirs, ours) = (target.join(CA_FILE), dir.join(CA_FILE));
-        let (theirs, ours) = (theirs.display(), ours.display());
+        let theirs = target.join(CA_FILE);
+        let ours = dir.join(CA_FILE);
+        let theirs = theirs.display();
+        let ours = ours.display();
         let message = format!("not applied: {theirs} lacks this authority: append {ours} to it");
         return Err(CliError::new(Exit::Refused, message).into());
     }
@@ -186,7 +188,8 @@ fn read_authority(dir: &Path) -> anyhow::Result<(String, Issuer<'static, KeyPair
         anyhow::Ok((certificate, issuer))
     };
     read().map_err(|cause| {
-        let (dir, hint) = (dir.display(), "correct --certs, or run `synod cert create-ca`");
+        let dir = dir.display();
+        let hint = "correct --certs, or run `synod cert create-ca`";
         anyhow::anyhow!("cannot use {CA_FILE} and {CA_KEY_FILE} in {dir} ({cause}): {hint}")
     })
 }
@@ -199,7 +202,8 @@ fn params(
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, subject);
     let now = rcgen::date_time_ymd(1970, 1, 1) + SystemTime::UNIX_EPOCH.elapsed()?;
-    (params.not_before, params.not_after) = (now - BACKDATING, now + lifetime);
+    params.not_before = now - BACKDATING;
+    params.not_after = now + lifetime;
     // The default comes from the key, and so would repeat at a renewal.
     params.serial_number = Some(net::random_nonce().into());
     Ok(params)

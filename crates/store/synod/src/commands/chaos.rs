@@ -88,9 +88,10 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
         let end = Instant::now() + flags.duration;
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
         let faults = async {
-            match flags.replace {
-                true => replace_nodes(&mut testbed, end).await,
-                false => kill_nodes(&mut testbed, end).await,
+            if flags.replace {
+                replace_nodes(&mut testbed, end).await
+            } else {
+                kill_nodes(&mut testbed, end).await
             }
         };
         testbed.moves = tokio::try_join!(moves, faults)?.0;
@@ -130,7 +131,7 @@ async fn kill_new_groups(
 
 /// Returns the groups of a sharded store, and [`Gid::NONE`] for any other.
 fn groups(testbed: &Testbed) -> Vec<Gid> {
-    let gids = Vec::from_iter(testbed.nodes.registry.sets.keys().copied());
+    let gids: Vec<_> = testbed.nodes.registry.sets.keys().copied().collect();
     if gids.is_empty() { vec![Gid::NONE] } else { gids }
 }
 
@@ -138,7 +139,8 @@ fn groups(testbed: &Testbed) -> Vec<Gid> {
 /// group keeps its majority.
 async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
     let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
-    let (nodes, gids) = (testbed.nodes.running(), groups(testbed));
+    let nodes = testbed.nodes.running();
+    let gids = groups(testbed);
     sleep_until(end.min(Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS))).await;
     loop {
         let next_kill = Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS);
@@ -165,7 +167,7 @@ async fn replace_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliErr
     sleep_until(end.min(Instant::now() + FIRST_LOSS)).await;
     for gid in groups(testbed).into_iter().cycle() {
         let next_loss = Instant::now() + REPLACE_INTERVAL;
-        let replicas = Vec::from_iter(testbed.nodes.members(gid).0.into_keys());
+        let replicas: Vec<_> = testbed.nodes.members(gid).0.into_keys().collect();
         let mut old = replicas[rng.below(replicas.len() as u64) as usize];
         testbed.begin_change();
         if old != testbed.wait_for_leader(gid, None).await? {

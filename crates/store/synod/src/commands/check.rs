@@ -59,7 +59,8 @@ pub(crate) fn check_history(file: &Path, html: &HtmlFlag, format: Format) -> Res
     }
     let counts = report.counts;
     let txn_verdict = history_checker::check_serializable(&history.operations);
-    let (linearizable, serializable) = (judge_keys(&report), judge_txns(&txn_verdict));
+    let linearizable = judge_keys(&report);
+    let serializable = judge_txns(&txn_verdict);
     let verdict = match (linearizable, serializable) {
         ("fail", _) | (_, "fail") => "fail",
         ("pass", "pass") if report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0) => {
@@ -101,7 +102,7 @@ fn judge_keys(report: &history_checker::CheckReport) -> &'static str {
             return "fail";
         }
         (Verdict::Ok, keys) => {
-            eprintln!("not checked: single operations on {keys} keys that transactions write")
+            eprintln!("not checked: single operations on {keys} keys that transactions write");
         }
         (unknown, _) => eprintln!("{unknown}"),
     }

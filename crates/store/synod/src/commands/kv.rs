@@ -179,9 +179,10 @@ pub(crate) async fn execute(
         }
         KvCommand::Get(flags) => get(client, flags, format).await,
         KvCommand::Delete { key, prefix: false, base64 } => {
-            match client.delete(decode_key(&key, base64)?).await? {
-                true => output::print_result(format, &json!({"deleted": true}), "", "ok, deleted"),
-                false => Err(not_found(&[key])),
+            if client.delete(decode_key(&key, base64)?).await? {
+                output::print_result(format, &json!({"deleted": true}), "", "ok, deleted")
+            } else {
+                Err(not_found(&[key]))
             }
         }
         // Most likely an unset shell variable.

@@ -81,7 +81,8 @@ pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliErro
     let start = Instant::now();
     let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
     let layer = store_addr.client(flags.writers.client.timeout)?.layer().await?;
-    let (file, input_format) = (flags.file.clone(), flags.format);
+    let file = flags.file.clone();
+    let input_format = flags.format;
     let read = move |batches: &mut Batches| read_lines(&file, input_format, layer, batches);
     let written = write_all(&store_addr, &flags.writers, Duration::ZERO, read).await;
     let Written { count: lines, input } = written.map_err(|error| {
@@ -157,7 +158,8 @@ impl Batches {
     pub(crate) fn push(&mut self, put: Put) -> Result<(), CliError> {
         let (key, value, _) = &put;
         let client = crc32c::crc32c(key) as usize % self.0.len();
-        let (queue, size) = (&mut self.0[client], key.len() + value.len());
+        let queue = &mut self.0[client];
+        let size = key.len() + value.len();
         if queue.unsent.len() == MAX_BATCH_LINES || queue.unsent_bytes + size > MAX_BATCH_BYTES {
             queue.send()?;
         }
@@ -205,9 +207,10 @@ fn read_lines(
     layer: Service,
     batches: &mut Batches,
 ) -> Result<(), CliError> {
-    let input: Box<dyn Read> = match file == Path::new("-") {
-        true => Box::new(std::io::stdin()),
-        false => Box::new(File::open(file)?),
+    let input: Box<dyn Read> = if file == Path::new("-") {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(File::open(file)?)
     };
     let (mut input, is_crlf) = detect_line_ends(BufReader::with_capacity(MAX_BATCH_BYTES, input))?;
     let mut line_number = 0_u64;
@@ -271,9 +274,12 @@ fn parse_line(
     input_format: InputFormat,
     layer: Service,
 ) -> Result<Put, CliError> {
-    let check_size = |part: &str, bytes: &[u8], limit: usize| match bytes.len() <= limit {
-        true => Ok(()),
-        false => Err(CliError::new(Exit::Refused, format!("the {part} exceeds {limit} bytes"))),
+    let check_size = |part: &str, bytes: &[u8], limit: usize| {
+        if bytes.len() <= limit {
+            Ok(())
+        } else {
+            Err(CliError::new(Exit::Refused, format!("the {part} exceeds {limit} bytes")))
+        }
     };
     check_size("line", &line, MAX_LINE_BYTES)?;
     line.pop_if(|last| *last == b'\n');

@@ -252,7 +252,8 @@ async fn run_locked(
     ];
     let mut command = SupervisedCommand::start(&flags.command, &variables)
         .with_context(|| format!("cannot run {:?}", flags.command[0]))?;
-    let (mut is_terminated, mut is_killed) = (false, false);
+    let mut is_terminated = false;
+    let mut is_killed = false;
     let lease_ends = |part_left| wait_until_lease_ends(session, flags.lease.mul_f64(part_left));
     let code = loop {
         tokio::select! {
@@ -261,7 +262,8 @@ async fn run_locked(
             loss = lease_ends(KILL_AT_LEASE_LEFT), if !is_killed => {
                 command.kill();
                 eprintln!("synod: killing the command, because of the lock on `{name}`: {loss}");
-                (is_terminated, is_killed) = (true, true);
+                is_terminated = true;
+                is_killed = true;
             }
             loss = lease_ends(TERMINATE_AT_LEASE_LEFT), if !is_terminated => {
                 command.terminate();

@@ -131,7 +131,8 @@ async fn connect(flags: &ClientFlags) -> Result<Admin, CliError> {
     let should_retry = true;
     let contact = flags.endpoints().contact(flags.cluster(), flags.timeout, should_retry).await?;
     if contact.kind != NodeKind::Node {
-        let (addr, kind) = (contact.addr, contact.kind.name());
+        let addr = contact.addr;
+        let kind = contact.kind.name();
         return Err(CliError::usage(format!(
             "{addr}: this is {kind} of `synod serve`, whose members are fixed: `synod status` lists \
              them; `synod node` is for a cluster of `synod start`"
@@ -146,13 +147,14 @@ async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
     let mut rows = Vec::new();
     for (&node, entry) in &view.registry.nodes {
         let set = view.registry.set_of(node);
-        let groups = Vec::from_iter(set.into_iter().flat_map(GroupId::of_set));
+        let groups: Vec<_> = set.into_iter().flat_map(GroupId::of_set).collect();
         let is_leader = |group| view.leader(group).is_some_and(|leader| leader.node == node);
         let reports = groups.iter().filter_map(|group| view.replica(*group, node));
         let bytes = reports.map(|report| report.bytes).reduce(|sum, bytes| sum + bytes);
         let has_keys = |gid: &Gid| view.has_data(GroupId::Shards(*gid), node);
         let keys = set.filter(has_keys).and_then(|gid| key_counts.get(&gid));
-        let (state, names) = (state(view, node), groups.iter().map(ToString::to_string));
+        let state = state(view, node);
+        let names = groups.iter().map(ToString::to_string);
         let leads = groups.iter().filter(|group| is_leader(**group)).map(ToString::to_string);
         let object = json!({
             "node": node.0, "address": entry.address, "zone": entry.zone, "state": state,
@@ -185,11 +187,15 @@ async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
     }
     let rows = if format == Format::Table { fit_width(rows) } else { rows };
     output::print_table(format, &COLUMNS, &rows)?;
-    let texts = Vec::from_iter(findings(view).into_iter().map(|finding| finding.text));
+    let texts: Vec<_> = findings(view).into_iter().map(|finding| finding.text).collect();
     match format {
         Format::Json => output::print_json(&json!({"nodes": rows.len(), "findings": texts}))?,
         // Each line of plain output is a node.
-        Format::Plain => texts.iter().for_each(|text| eprintln!("{text}")),
+        Format::Plain => {
+            for text in &texts {
+                eprintln!("{text}");
+            }
+        }
         Format::Table => {
             texts.iter().flat_map(|text| wrap(text, MAX_WIDTH)).try_for_each(output::print_line)?;
         }
@@ -218,7 +224,8 @@ fn state(view: &Overview, node: NodeId) -> &'static str {
 
 /// Returns the number of keys of each group that answers.
 async fn count_keys(view: &Overview) -> BTreeMap<Gid, u64> {
-    let (identity, seed) = (Identity::client_of(view.registry.cluster), std::process::id().into());
+    let identity = Identity::client_of(view.registry.cluster);
+    let seed = std::process::id().into();
     let store = shardkv::Connections::with_identity(security::network(), identity, [].into(), seed);
     let count = async |&gid: &Gid| {
         let leader = view.leader(GroupId::Shards(gid))?.node;
@@ -241,7 +248,7 @@ fn fit_width(rows: Vec<Vec<String>>) -> Vec<Vec<String>> {
     let zone_width = width(zone).min(room.saturating_sub(MIN_WRAPPED_WIDTH).max(MIN_WRAPPED_WIDTH));
     let mut fitted = Vec::new();
     for mut row in rows {
-        let letters = Vec::from_iter(row[zone].chars());
+        let letters: Vec<_> = row[zone].chars().collect();
         let mut zones = letters.chunks(zone_width).map(String::from_iter);
         let mut groups = wrap(&row[replicas], room.saturating_sub(zone_width)).into_iter();
         for _ in 0..zones.len().max(groups.len()) {
@@ -272,14 +279,13 @@ async fn safe_to_stop(
     wait: Duration,
     format: Format,
 ) -> Result<(), CliError> {
-    let (start, mut shown) = (Instant::now(), String::new());
+    let start = Instant::now();
+    let mut shown = String::new();
     loop {
         let (reason, error) = match inspect_for_stop(client, name).await {
             Ok((NodeId(id), Ok(()))) => {
-                let (object, text) = (
-                    json!({"node": id, "safe_to_stop": true}),
-                    format!("node {id} is safe to stop"),
-                );
+                let object = json!({"node": id, "safe_to_stop": true});
+                let text = format!("node {id} is safe to stop");
                 return output::print_result(format, &object, "", &text);
             }
             Ok((NodeId(id), Err(StopObstacle::Never(reason)))) => {
@@ -311,7 +317,8 @@ async fn inspect_for_stop(
     name: &NodeName,
 ) -> Result<(NodeId, Result<(), StopObstacle>), CliError> {
     let view = connect(client).await?.overview().await;
-    let (node, registry) = (find(&view, name)?, &view.registry);
+    let node = find(&view, name)?;
+    let registry = &view.registry;
     // An id with a typing error votes in no group, and would be safe.
     if !registry.nodes.contains_key(&node) {
         return Err(AdminError::from(RemovalRefusal::NoSuchNode(node)).into());
@@ -336,9 +343,10 @@ async fn remove(
         admin.remove(node).await?;
         wait_until_retired(admin, node, wait).await?;
     }
-    let fate = match admin.registry().displaced.contains(&node) {
-        true => "may hold writes that the cluster lacks: see `synod node export --help`",
-        false => "is no longer needed, unless its set was recovered without it",
+    let fate = if admin.registry().displaced.contains(&node) {
+        "may hold writes that the cluster lacks: see `synod node export --help`"
+    } else {
+        "is no longer needed, unless its set was recovered without it"
     };
     let text = format!("node {} is removed; its data directory {fate}", node.0);
     output::print_result(format, &json!({"node": node.0, "removed": true}), "", &text)
@@ -378,7 +386,9 @@ async fn wait_until_retired(
     wait: Duration,
 ) -> Result<(), CliError> {
     let start = Instant::now();
-    let (mut unblocked_at, mut shown, mut has_left) = (start, Vec::new(), false);
+    let mut unblocked_at = start;
+    let mut shown = Vec::new();
+    let mut has_left = false;
     loop {
         let view = admin.overview().await;
         if view.registry.retired.contains(&node) {
@@ -391,8 +401,10 @@ async fn wait_until_retired(
         has_left = !view.registry.is_staying(node);
         let found = findings(&view);
         let steps = found.iter().filter(|finding| finding.severity == Severity::InProgress);
-        let steps = Vec::from_iter(steps.map(|finding| finding.text.clone()));
-        steps.iter().filter(|step| !shown.contains(*step)).for_each(|step| eprintln!("{step}"));
+        let steps: Vec<_> = steps.map(|finding| finding.text.clone()).collect();
+        for step in steps.iter().filter(|step| !shown.contains(*step)) {
+            eprintln!("{step}");
+        }
         // A node that is down does not stop the steps, as long as its group has a majority.
         let is_draining = view.registry.sets.values().any(|set| set.phase == Phase::Draining);
         let is_needed =

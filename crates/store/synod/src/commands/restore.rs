@@ -72,7 +72,8 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
         let failed = |error| read_error(&path, error);
         let (mut reader, _) = Reader::open(file).map_err(failed)?;
         let mut progress = Progress::new("restoring", totals.keys);
-        let (now, mut expired) = (Timestamp::from(SystemTime::now()), 0_u64);
+        let now = Timestamp::from(SystemTime::now());
+        let mut expired = 0_u64;
         while let Some(put @ (.., deadline)) = reader.next_key().map_err(failed)? {
             expired += u64::from(deadline.is_some_and(|deadline| deadline <= now));
             batches.push(put)?;
@@ -110,9 +111,10 @@ pub(crate) fn check(path: &Path, format: Format) -> Result<(), CliError> {
 }
 
 fn open(path: &Path) -> Result<File, CliError> {
-    let file = match path == Path::new("-") {
-        true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
-        false => File::open(path),
+    let file = if path == Path::new("-") {
+        io::stdin().as_fd().try_clone_to_owned().map(File::from)
+    } else {
+        File::open(path)
     };
     let file = file.map_err(|error| read_error(path, error.into()))?;
     if file.is_terminal() {

@@ -60,7 +60,8 @@ pub(crate) async fn run(
     let has_values = !flags.keys_only && !flags.count_only;
     let projection = if has_values { Projection::Values } else { Projection::Keys };
     let scan = Scan { range: flags.range(), limit: flags.limit.unwrap_or(usize::MAX), projection };
-    let (mut count, mut ambiguous) = (0, 0);
+    let mut count = 0;
+    let mut ambiguous = 0;
     let mut on_page = |page: Vec<_>| {
         count += page.len();
         if flags.count_only || page.is_empty() {

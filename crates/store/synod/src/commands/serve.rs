@@ -281,9 +281,10 @@ impl NodeFlags {
         role.service.check_may_use(data)?;
         let mut dir = if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }?;
         // A wrong directory is reported below, in preference to a busy port.
-        let is_right_dir = match self.bootstrap {
-            true => dir.is_empty(),
-            false => wal::directory::DiskIdentity::peek(&*dir.disk)?.node == id,
+        let is_right_dir = if self.bootstrap {
+            dir.is_empty()
+        } else {
+            wal::directory::DiskIdentity::peek(&*dir.disk)?.node == id
         };
         if is_right_dir {
             // The port is closed again: during a long recovery, clients should try another node.
@@ -295,7 +296,9 @@ impl NodeFlags {
         }
         let config = wal::Config::default();
         let mut storages = NodeStorage::open_shared_on(dir.disk.clone(), id, config, &role.groups)?;
-        storages.iter_mut().for_each(|storage| storage.quota_bytes = role.quota_bytes);
+        for storage in &mut storages {
+            storage.quota_bytes = role.quota_bytes;
+        }
         Ok((StartingNode { flags: self, role, dir }, storages))
     }
 
@@ -317,7 +320,8 @@ impl NodeFlags {
         format: Format,
     ) -> Result<(), CliError> {
         let signals = Signals::install(Some(role.id.0))?;
-        let (addr, data) = (gateway::local_addr(server.addr.as_str()), self.data.clone());
+        let addr = gateway::local_addr(server.addr.as_str());
+        let data = self.data.clone();
         let monitor = role.monitor(addr, data.unwrap_or_default());
         let _gateway = self.monitor.bind()?.start(None, monitor)?;
         signals.announce(server.addr.as_str(), format)?;
@@ -362,11 +366,11 @@ impl ReplicaFlags {
         if self.listen.is_none() {
             security::check_reachable(
                 own,
-                &Vec::from_iter(self.peers.0.values()),
+                &self.peers.0.values().collect::<Vec<_>>(),
                 "add --listen 0.0.0.0:PORT",
             )?;
         }
-        let founders = Vec::from_iter(self.peers.0.keys().copied());
+        let founders: Vec<_> = self.peers.0.keys().copied().collect();
         paxos::Config::new(NodeId(id), founders.clone()).validate().map_err(CliError::usage)?;
         // Only nodes with the same origin found a group, so this keeps different services apart.
         let origin = format!("synod serve {service}");
@@ -413,7 +417,7 @@ async fn run_shard(layer: Service, flags: &ShardFlags, format: Format) -> Result
     if let (None, Some(own)) = (&replica.listen, replica.peers.0.get(&NodeId(replica.id))) {
         security::check_reachable(
             own,
-            &Vec::from_iter(master.0.values()),
+            &master.0.values().collect::<Vec<_>>(),
             "add --listen 0.0.0.0:PORT",
         )?;
     }

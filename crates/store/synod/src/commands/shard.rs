@@ -364,7 +364,8 @@ impl Admin {
         };
         let draining = overview.draining_groups();
         let shardmaster::Overview { map, installed, .. } = overview;
-        let (mut moving, mut behind) = (map.shards_of(Gid::NONE).count(), String::new());
+        let mut moving = map.shards_of(Gid::NONE).count();
+        let mut behind = String::new();
         for &gid in
             map.groups.keys().chain(&draining).filter(|gid| installed.get(gid) < Some(&map.num))
         {
@@ -472,9 +473,10 @@ impl Admin {
         let left_at: Option<Vec<ConfigNum>> = left_at.collect();
         let left_at = left_at.filter(|_| !gids.iter().any(|gid| map.groups.contains_key(gid)));
         left_at.and_then(|configs| configs.into_iter().max()).ok_or_else(|| {
-            let hint = match map.removed.contains_key(&absent) {
-                true => "it has left but may still be needed; drain it separately",
-                false => "if it has left, it is no longer needed",
+            let hint = if map.removed.contains_key(&absent) {
+                "it has left but may still be needed; drain it separately"
+            } else {
+                "if it has left, it is no longer needed"
             };
             CliError::new(Exit::NotFound, format!("there is no {absent}: {hint}"))
         })
@@ -492,7 +494,7 @@ impl Admin {
             match check_quorum(&nodes) {
                 Ok((leader, _)) => break leader.replica.clone(),
                 Err(_) if Instant::now() < deadline && !group.is_misconfigured() => {
-                    sleep(RETRY_INTERVAL).await
+                    sleep(RETRY_INTERVAL).await;
                 }
                 Err(problem) => {
                     let error = nodes.iter().find_map(|(_, status)| status.as_ref().err());
@@ -504,9 +506,8 @@ impl Admin {
                 }
             }
         };
-        let voters = BTreeSet::from_iter(
-            leader.consensus.membership.iter().flat_map(|it| it.voters.keys().copied()),
-        );
+        let voters: BTreeSet<_> =
+            leader.consensus.membership.iter().flat_map(|it| it.voters.keys().copied()).collect();
         if !voters.iter().eq(peers.0.keys()) {
             let voters = output::comma_separated(voters.iter().map(|node| node.0));
             return Err(CliError::new(
@@ -535,7 +536,7 @@ impl Admin {
             let ops_per_second = overview.load.get(&gid).copied().unwrap_or_default();
             let nodes = map.members(gid).into_iter().flatten();
             let nodes =
-                Vec::from_iter(nodes.map(|(id, addr)| format!("{}={addr}", id.0))).join(",");
+                nodes.map(|(id, addr)| format!("{}={addr}", id.0)).collect::<Vec<_>>().join(",");
             let shards = map.shards_of(gid).count();
             let has_left = !map.groups.contains_key(&gid);
             let object = json!({
@@ -568,8 +569,8 @@ impl Admin {
             let message = format!("{num} does not exist yet: {} is the latest", map.num);
             return Err(CliError::new(Exit::NotFound, message));
         }
-        let groups = Vec::from_iter(map.groups.keys().map(|gid| gid.0));
-        let owners = Vec::from_iter(map.assignments.iter().map(|assignment| assignment.gid.0));
+        let groups: Vec<_> = map.groups.keys().map(|gid| gid.0).collect();
+        let owners: Vec<_> = map.assignments.iter().map(|assignment| assignment.gid.0).collect();
         let object = json!({"config": map.num.0, "groups": groups, "shards": owners});
         output::print_result(
             self.format,
@@ -597,8 +598,8 @@ async fn check_group_id(
     group: &paxosrsm::client::Connections<shardkv::Group>,
 ) -> Result<(), CliError> {
     let ask = |node: &NodeId| tokio::time::timeout(PROBE_TIMEOUT, group.status(*node));
-    let replies =
-        Vec::from_iter(join_all(group.servers().iter().map(ask)).await.into_iter().flatten());
+    let replies: Vec<_> =
+        join_all(group.servers().iter().map(ask)).await.into_iter().flatten().collect();
     let is_foreign = replies.iter().any(|reply| matches!(reply, Err(CallError::UnexpectedReply)));
     if is_foreign && !replies.iter().any(Result::is_ok) {
         let message = "that group has another id: give --group one of its nodes' --groups";

@@ -72,12 +72,13 @@ pub(crate) async fn run(
         format,
         is_timing: false,
     };
-    let result = match io::stdin().is_terminal() {
-        true => shell.run_interactive(flags).await,
-        false => tokio::select! {
+    let result = if io::stdin().is_terminal() {
+        shell.run_interactive(flags).await
+    } else {
+        tokio::select! {
             result = shell.run_script(flags.keep_going) => result,
             _ = ctrl_c() => return Err(interrupted()),
-        },
+        }
     };
     if let Some(client) = shell.client {
         client.drain().await;
@@ -91,7 +92,7 @@ fn all_addresses(given: Endpoints, store_addr: &StoreAddr) -> String {
         Endpoints::Nodes(nodes) => nodes.to_string(),
         Endpoints::Seeds(seeds) => {
             let addrs = seeds.into_iter().chain(store_addr.nodes().0.into_values());
-            Vec::from_iter(BTreeSet::from_iter(addrs.map(|addr| addr.to_string()))).join(",")
+            Vec::from_iter(addrs.map(|addr| addr.to_string()).collect::<BTreeSet<_>>()).join(",")
         }
     }
 }
@@ -122,9 +123,10 @@ fn read_command() -> Result<String, CliError> {
             break;
         }
     }
-    match text.len() < MAX_COMMAND_BYTES {
-        true => Ok(text),
-        false => Err(CliError::usage(format!("a command exceeds {MAX_COMMAND_BYTES} bytes"))),
+    if text.len() < MAX_COMMAND_BYTES {
+        Ok(text)
+    } else {
+        Err(CliError::usage(format!("a command exceeds {MAX_COMMAND_BYTES} bytes")))
     }
 }
 
@@ -216,7 +218,8 @@ impl Shell {
                 Action::Builtin(Builtin::Timing) => self.is_timing = !self.is_timing,
                 Action::Builtin(Builtin::Output { format }) => self.format = format,
                 Action::KeyValue(command, format) => {
-                    let (store_addr, timeout) = (self.store_addr.clone(), self.timeout);
+                    let store_addr = self.store_addr.clone();
+                    let timeout = self.timeout;
                     kv::execute(command, self.client()?, &store_addr, timeout, format).await?;
                 }
                 Action::Txn(steps) => {
@@ -261,9 +264,10 @@ impl Shell {
             None => return Err(interrupted()),
         };
         // The child has reported the cause. A script adds the line.
-        Err(match is_interactive {
-            true => CliError::silent(exit_for(code)),
-            false => CliError::new(exit_for(code), format!("the command exited with {code}")),
+        Err(if is_interactive {
+            CliError::silent(exit_for(code))
+        } else {
+            CliError::new(exit_for(code), format!("the command exited with {code}"))
         })
     }
 }

@@ -94,7 +94,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
         network: security::network(),
         ..Config::new(&flags.data)
     };
-    let others = Vec::from_iter(config.join.iter().chain(&config.advertise));
+    let others: Vec<_> = config.join.iter().chain(&config.advertise).collect();
     security::check_reachable(&config.listen, &others, "use --listen 0.0.0.0:PORT")?;
     security::check_listen(&config.listen)?;
     data_dir::check_creatable(&flags.data)?;

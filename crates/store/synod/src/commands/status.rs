@@ -33,7 +33,8 @@ pub(crate) struct StatusFlags {
 
 /// Repeats the inspection until its result is final or `--wait` has passed, and prints the last one.
 pub(crate) async fn run(flags: &StatusFlags, format: Format) -> Result<(), CliError> {
-    let (start, client) = (Instant::now(), &flags.client);
+    let start = Instant::now();
+    let client = &flags.client;
     loop {
         let inspection =
             Inspection::of(&client.endpoints(), client.cluster(), client.timeout).await?;

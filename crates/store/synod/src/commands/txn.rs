@@ -254,14 +254,15 @@ const MAX_PRINTED_KEYS: usize = 32;
 /// Prints the prepared transactions of each group that answers.
 async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> {
     let gids = BTreeSet::from_iter(client.shardkv().serving_groups().await?);
-    let (mut rows, mut silent) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut silent = Vec::new();
     let query = |gid| {
-        let (client, request) =
-            (client.clone(), ShardRequest::GroupQuery(gid, Query::PreparedTxns));
+        let client = client.clone();
+        let request = ShardRequest::GroupQuery(gid, Query::PreparedTxns);
         (gid, tokio::spawn(async move { client.request(request).await }))
     };
     // Start all queries before waiting for the first.
-    let queries = Vec::from_iter(gids.into_iter().map(query));
+    let queries: Vec<_> = gids.into_iter().map(query).collect();
     for (gid, query) in queries {
         let reply = query.await.expect("a query does not panic");
         let Ok(ShardReply::QueryResult(QueryResult::PreparedTxns(prepared))) = reply else {
@@ -276,7 +277,7 @@ async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> 
             };
             let writes = cells(&txn.writes);
             let reads = cells(&txn.reads);
-            let blocked = Vec::from_iter(txn.waiters.iter().map(ToString::to_string));
+            let blocked: Vec<_> = txn.waiters.iter().map(ToString::to_string).collect();
             let object = json!({
                 "transaction": handle,
                 "group": gid.0,

@@ -96,9 +96,10 @@ pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
         WalCommand::Dump { dir, .. } if data_dir::is_of_start(dir) => {
             let replicas = replica_directories(dir)?;
             let names = output::comma_separated(replicas.iter().map(|path| path.display()));
-            Err(CliError::usage(match replicas.is_empty() {
-                true => format!("{} belongs to a spare, which has no log", dir.display()),
-                false => format!("each replica has its own log: pass one of {names}"),
+            Err(CliError::usage(if replicas.is_empty() {
+                format!("{} belongs to a spare, which has no log", dir.display())
+            } else {
+                format!("each replica has its own log: pass one of {names}")
             }))
         }
         WalCommand::Dump { dir, stream } => dump(dir, *stream, format),

@@ -70,10 +70,8 @@ pub(crate) async fn run(flags: &WatchFlags, format: Format) -> Result<(), CliErr
     let range = KeyRange::prefix(flags.prefix.clone());
     let origin = if saved.is_some() { "the saved position" } else { "now on" };
     let watch = client.require(Feature::Watches).await?.watch(range.clone(), saved).await?;
-    let listing = match should_list {
-        true => Some(Listing::print(&mut client, range, format).await?),
-        false => None,
-    };
+    let listing =
+        if should_list { Some(Listing::print(&mut client, range, format).await?) } else { None };
     let mut watcher = Watcher { watch, listing, file, save_time: Instant::now() };
     let mut interruption = pin!(signals::interruption()?);
     watcher.save()?;

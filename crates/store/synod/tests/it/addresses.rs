@@ -16,11 +16,13 @@ use crate::{
 
 #[test]
 fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
-    let (one_group, sharded) = (TestCluster::kv(), start_two_groups());
+    let one_group = TestCluster::kv();
+    let sharded = start_two_groups();
     let locks = TestCluster::launch(Topology::Locks);
     let pair = TestCluster::launch(Topology::PrimaryBackup { durable: false });
     let [kv, master, lock, pb] = [&one_group, &sharded, &locks, &pair].map(|it| it.addr(NODES[0]));
-    let (shard, view) = (sharded.addr(NodeId(11)), pair.addr(viewservice::SERVICE_NODE));
+    let shard = sharded.addr(NodeId(11));
+    let view = pair.addr(viewservice::SERVICE_NODE);
     for addr in [kv, master, view] {
         assert_ok(&run(&format!("put k {addr} --addr {addr}")));
         assert_eq!(assert_ok(&run(&format!("get k --addr {addr}"))), addr.as_str());
@@ -46,7 +48,8 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
 fn missing_group_and_wrong_group_id_are_named_at_once() {
     let store = TestCluster::launch(Topology::Sharded(vec![vec![1]]));
     store.run_ok("shard groups");
-    let (start, peers) = (Instant::now(), store.members(Gid(1)));
+    let start = Instant::now();
+    let peers = store.members(Gid(1));
     for line in ["put k v", "get k", "scan", "txn run 'get k'"] {
         assert_fails(&store.run(line), EXIT_ENVIRONMENT, "no group has joined");
     }

@@ -84,7 +84,9 @@ impl Deployment {
 
     fn survive_faults(&mut self) {
         let last = self.nodes.len() - 1;
-        (0..=last).for_each(|index| self.survive_crash(index));
+        for index in 0..=last {
+            self.survive_crash(index);
+        }
         if !lacks_linux("the step with a full disk") {
             self.survive_full_disk(last);
         }
@@ -92,7 +94,9 @@ impl Deployment {
         // Check that `last` has recovered: crash one of its peers, so that the group needs it.
         self.survive_crash(last - 1);
         self.nodes.iter_mut().for_each(Node::kill);
-        (0..=last).for_each(|index| self.restart(index));
+        for index in 0..=last {
+            self.restart(index);
+        }
         self.assert_serves();
         self.survive_lost_disk(last);
     }
@@ -134,11 +138,14 @@ impl Deployment {
         let node = &self.nodes[index];
         let exported = self.variables.lines().find_map(|line| line.strip_prefix(variable));
         let right = node.flag(flag).or(exported).unwrap().to_owned();
-        let wrong = Vec::from_iter(right.split(',').map(|peer| match peer.split_once('=') {
-            Some((id, _)) if Some(id) == node.flag("--id") => peer.to_owned(),
-            Some((id, _)) => format!("{id}={WRONG_ADDR}"),
-            None => WRONG_ADDR.to_owned(),
-        }));
+        let wrong: Vec<_> = right
+            .split(',')
+            .map(|peer| match peer.split_once('=') {
+                Some((id, _)) if Some(id) == node.flag("--id") => peer.to_owned(),
+                Some((id, _)) => format!("{id}={WRONG_ADDR}"),
+                None => WRONG_ADDR.to_owned(),
+            })
+            .collect();
         self.wait_until_healthy();
         let line = node.line.replace(&format!("{flag} {right}"), "");
         self.restart_with(index, &format!("{line} {flag} {}", wrong.join(",")));
@@ -202,9 +209,9 @@ fn single_group_survives_faults() {
 fn sharded_store_survives_faults() {
     // Enough keys that each transaction needs both groups.
     let mut store = Deployment::start(&["shards", "transfer"], 9, |store| {
-        let steps = String::from_iter((0..12).map(|key| format!(" 'add counter/{key} 1'")));
+        let steps: String = (0..12).map(|key| format!(" 'add counter/{key} 1'")).collect();
         let output = store.run(&format!("txn run{steps}"));
-        let sums = BTreeSet::from_iter(output.lines().filter_map(|line| line.split('\t').nth(1)));
+        let sums: BTreeSet<_> = output.lines().filter_map(|line| line.split('\t').nth(1)).collect();
         assert_eq!(sums.len(), 1, "{output}");
         sums.first().unwrap().parse().unwrap()
     });

@@ -108,9 +108,12 @@ fn restore_refuses_what_cannot_fit_and_finishes_in_a_store_that_it_fills() {
         store.started()
     };
     let lines = |prefix: &str, count| {
-        String::from_iter((0..count).map(|key| format!("{prefix}{key}\t{}\n", "v".repeat(100_000))))
+        (0..count)
+            .map(|key| format!("{prefix}{key}\t{}\n", "v".repeat(100_000)))
+            .collect::<String>()
     };
-    let (old, new) = (start("1GiB"), start("4MB"));
+    let old = start("1GiB");
+    let new = start("4MB");
     let restore = |flags| new.run(&format!("restore {:?} {flags}", old.dir.path().join("saved")));
     assert_ok(&old.run_with_stdin("load -", lines("k", 50)));
     old.run_ok("backup saved");
@@ -118,7 +121,9 @@ fn restore_refuses_what_cannot_fit_and_finishes_in_a_store_that_it_fills() {
     assert_eq!(new.run_ok("scan --count-only"), "0");
 
     // The remaining keys exceed the quota by a tenth.
-    (44..50).for_each(|key| drop(old.run_ok(&format!("delete k{key}"))));
+    for key in 44..50 {
+        old.run_ok(&format!("delete k{key}"));
+    }
     old.run_ok("backup saved --force");
     assert_ok(&new.run_with_stdin("load -", lines("other", 5)));
     assert_fails(&restore("--force"), EXIT_REFUSED, "the store's other keys");
@@ -131,7 +136,8 @@ fn restore_refuses_what_cannot_fit_and_finishes_in_a_store_that_it_fills() {
 
 #[test]
 fn backup_is_piped_into_restore() {
-    let (old, new) = (TestCluster::one_node(), TestCluster::one_node());
+    let old = TestCluster::one_node();
+    let new = TestCluster::one_node();
     fill(&old);
     let mut backup = old.command("backup -").stdout(Stdio::piped()).spawn().unwrap();
     assert_ok(&new.command("restore -").stdin(backup.stdout.take().unwrap()).output().unwrap());

@@ -65,7 +65,8 @@ fn single_key_workloads_run_on_existing_store() {
 
 #[test]
 fn lease_setting_of_nodes_does_not_apply_to_bench() {
-    let (store, dir) = (TestCluster::store(), tempdir());
+    let store = TestCluster::store();
+    let dir = tempdir();
     let config = dir.path().join("shared.toml");
     std::fs::write(&config, "leader-lease = true").expect("a writable directory");
     let arguments =

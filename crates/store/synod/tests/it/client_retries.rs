@@ -38,7 +38,8 @@ struct Store {
 
 impl Store {
     async fn start(kind: Kind) -> Self {
-        let (network, faults) = (MemoryNetwork::new(), FaultInjector::new());
+        let network = MemoryNetwork::new();
+        let faults = FaultInjector::new();
         let servers = Arc::new(faults.wrap(Arc::new(network.clone()), SERVERS));
         let parts = Parts::default().in_memory().network(servers.clone());
         let cluster = match kind {
@@ -69,7 +70,8 @@ impl Store {
 
     async fn client(&self, label: &str, timeout: Duration) -> Client {
         let seed = timeout.as_millis() as u64;
-        let (network, addrs) = (|| self.network(label), || self.cluster.addrs());
+        let network = || self.network(label);
+        let addrs = || self.cluster.addrs();
         let sharded = || {
             let connections = txn2pc::Connections::new(network(), addrs(), 0);
             txn2pc::Client::new(connections, seed).with_timeout(timeout)
@@ -156,7 +158,8 @@ async fn not_applied_is_true_whenever_the_time_ends() {
     for kind in [Kind::Kv, Kind::Pb, Kind::Shard, Kind::Txn, Kind::Lock] {
         let store = Store::start(kind).await;
         let write = async |step: u32| {
-            let (name, timeout) = (format!("client-{step}"), latency * step / 4);
+            let name = format!("client-{step}");
+            let timeout = latency * step / 4;
             let mut client = store.client(&name, timeout).await;
             store.faults.delay(&name, SERVERS, latency);
             store.faults.delay(SERVERS, &name, latency);

@@ -24,7 +24,8 @@ const OPEN_FILES: usize = 64;
 
 /// Builds the command for a node that may open [`OPEN_FILES`] files and takes frequent snapshots.
 fn node_command(store: &TestCluster, node: NodeId) -> Command {
-    let (mut command, data) = (program("sh"), store.data_dir(node));
+    let mut command = program("sh");
+    let data = store.data_dir(node);
     command.args(["-c", &format!("ulimit -n {OPEN_FILES} && exec \"$0\" \"$@\""), synod_path()]);
     command.args(["serve", "kvpaxos"]);
     command.args(["--id", &node.0.to_string(), "--peers", &store.endpoints().to_string()]);

@@ -40,10 +40,12 @@ async fn start_mirror(client: &::cluster::Client) -> watch::Receiver<Mirror> {
 /// Takes backups while shards with accounts move. A leader is killed as every second one begins.
 async fn take_backups(testbed: &mut Testbed, dir: &Path) {
     let Connections::Shard(store) = testbed.connections.clone() else { panic!("a sharded store") };
-    let (mut master, mut rng) = (cluster::master_client(store.shardkv()), Rng::new(testbed.seed));
+    let mut master = cluster::master_client(store.shardkv());
+    let mut rng = Rng::new(testbed.seed);
     for number in 0..BACKUPS {
-        let (map, mut last) = (cluster::shard_map(store.shardkv()).await.unwrap(), None);
-        let groups = Vec::from_iter(map.groups.keys().copied());
+        let map = cluster::shard_map(store.shardkv()).await.unwrap();
+        let mut last = None;
+        let groups: Vec<_> = map.groups.keys().copied().collect();
         let first = rng.below(ACCOUNTS - MOVES_PER_BACKUP as u64);
         for account in (first..).take(MOVES_PER_BACKUP) {
             let shard = map.shard_of(format!("{{branch/{account}}}").as_bytes());
@@ -69,7 +71,8 @@ async fn take_backups(testbed: &mut Testbed, dir: &Path) {
 #[tokio::test]
 #[ignore = "long"]
 async fn backups_have_the_right_total_and_a_mirror_equals_the_store() {
-    let (dir, backups) = (tempdir(), tempdir());
+    let dir = tempdir();
+    let backups = tempdir();
     let options =
         RunOptions { clients: 4, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
     let mut testbed = Testbed::new(Topology::Start(6), options, dir.path()).unwrap();

@@ -32,9 +32,10 @@ const SEED: u64 = 1;
 /// Lets `demo` and `chaos` tolerate [`MAX_OUTAGE`], except in a soak run.
 fn with_max_outage(line: &str) -> String {
     let has_faults = line.starts_with("demo") || line.starts_with("chaos");
-    match has_faults && !line.contains("--max-outage") && !simulator::is_soak() {
-        true => format!("{line} --max-outage {MAX_OUTAGE:?}"),
-        false => line.to_owned(),
+    if has_faults && !line.contains("--max-outage") && !simulator::is_soak() {
+        format!("{line} --max-outage {MAX_OUTAGE:?}")
+    } else {
+        line.to_owned()
     }
 }
 
@@ -384,7 +385,7 @@ async fn partition_stalls_clients_until_it_heals() {
 fn replies_for_other_keys_do_not_hide_outage() {
     let get = |key: &str, at| Operation::invoked(at, at, at, Invocation::Get { key: key.into() });
     let served = |key, at| get(key, at).completed(at + 1, ReturnValue::Value(None));
-    let mut history = Vec::from_iter((0..100).map(|at| served("up", at)));
+    let mut history: Vec<_> = (0..100).map(|at| served("up", at)).collect();
     history.extend([served("down", 5), get("down", 10).failed(20), get("down", 20)]);
     assert_eq!(process_cluster::longest_outage(&history, 100, &[]).as_nanos(), 90);
     history.push(served("down", 59));

@@ -29,7 +29,7 @@ fn start_flags(file: &str) -> String {
     let words = lines.flat_map(str::split_whitespace).filter(|word| !matches!(*word, "-" | "\\"));
     let words = words.map(|word| word.trim_matches(['[', ']', '"', ',']));
     let flags = words.skip_while(|word| *word != "start").skip(1);
-    Vec::from_iter(flags.take_while(|word| word.starts_with("--"))).join(" ")
+    flags.take_while(|word| word.starts_with("--")).collect::<Vec<_>>().join(" ")
 }
 
 #[test]

@@ -55,7 +55,9 @@ impl Drop for Mount {
 }
 
 fn restart_all(store: &mut TestCluster) {
-    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &NODES {
+        store.kill(*node).unwrap();
+    }
     store.start_all().unwrap();
 }
 
@@ -69,7 +71,9 @@ fn fill(store: &TestCluster, bytes: usize) -> usize {
 }
 
 fn delete_until_writable(store: &TestCluster, keys: usize) {
-    (0..keys).for_each(|key| drop(store.run_ok(&format!("delete {key}"))));
+    for key in 0..keys {
+        store.run_ok(&format!("delete {key}"));
+    }
     wait_until("writes are accepted", || exit_code(&store.run("put k v")) == 0);
 }
 
@@ -156,7 +160,9 @@ fn pair_that_lost_its_view_service_is_exported_to_new_store() {
     old.start(service).unwrap();
     old.wait_for_exit(service);
     assert!(old.log(service).contains("synod wal export"), "{}", old.log(service));
-    NODES.into_iter().for_each(|node| old.kill(node).unwrap());
+    for node in NODES {
+        old.kill(node).unwrap();
+    }
     // Find the highest `view N {nPRIMARY#...` in the servers' output, as the help advises.
     let logs = NODES.map(|node| old.log(node)).concat();
     let views = logs.split("view ").filter_map(|text| {

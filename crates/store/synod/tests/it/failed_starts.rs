@@ -40,7 +40,8 @@ fn start_and_kill(host: &TestCluster, line: &str) {
 fn busy_port_leaves_no_directory_and_changes_no_file() {
     let host = TestCluster::unstarted(Topology::Kv);
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (busy, free) = (taken.local_addr().unwrap(), host.addr(NODES[0]));
+    let busy = taken.local_addr().unwrap();
+    let free = host.addr(NODES[0]);
     let parent = host.dir.path().join("new");
     for service in SERVICES {
         let fail = |flags| host.run(&format!("{service}{busy} --data new/node {flags}"));
@@ -61,7 +62,9 @@ fn mistaken_restart_of_a_cluster_node_changes_no_file() {
     let [_, other, node] = NODES;
     store.run_ok("put k v");
     store.kill(node).unwrap();
-    let (dir, own, busy) = (store.data_dir(node), store.addr(node), store.addr(other));
+    let dir = store.data_dir(node);
+    let own = store.addr(node);
+    let busy = store.addr(other);
     let before = checksums(&dir);
     for (flags, exit, message) in [
         (format!("--listen {busy}"), EXIT_ENVIRONMENT, "cannot listen"),

@@ -46,8 +46,8 @@ fn second_start_is_refused_after_a_search_for_stale_lock_files() {
 
 #[test]
 fn idle_node_of_any_service_stops_when_its_directory_is_moved() {
-    let (sharded, pb) =
-        (Topology::Sharded(vec![vec![1]]), Topology::PrimaryBackup { durable: true });
+    let sharded = Topology::Sharded(vec![vec![1]]);
+    let pb = Topology::PrimaryBackup { durable: true };
     for topology in [Topology::Kv, Topology::Locks, sharded, pb, Topology::Start(3)] {
         let mut store = TestCluster::launch(topology);
         for node in store.running() {
@@ -78,6 +78,8 @@ fn data_is_readable_by_its_owner_alone() {
     cluster.kill(NODES[0]).unwrap();
     for dir in [store.data_dir(NODES[0]), cluster.data_dir(NODES[0])] {
         assert_private(&dir);
-        paths_below(&dir).iter().for_each(|path| assert_private(path));
+        for path in &paths_below(&dir) {
+            assert_private(path);
+        }
     }
 }

@@ -229,7 +229,9 @@ impl TestCluster {
         self.start_all().unwrap();
         let nodes = self.running();
         wait_until("the nodes listen and know their cluster", || {
-            nodes.iter().for_each(|node| self.check_alive(*node).unwrap());
+            for node in &nodes {
+                self.check_alive(*node).unwrap();
+            }
             nodes.iter().all(|node| {
                 // A view service has its cluster id before it listens.
                 let log = self.log(*node);
@@ -264,7 +266,8 @@ impl TestCluster {
             Topology::Sharded(_) => "SYNOD_MASTER",
             Topology::PrimaryBackup { .. } => "SYNOD_VIEW",
         };
-        let (mut command, addr) = (command(line), self.client_addr());
+        let mut command = command(line);
+        let addr = self.client_addr();
         command.env("SYNOD_ADDR", &addr).env(variable, &addr).current_dir(&self.dir);
         command
     }
@@ -356,7 +359,9 @@ impl Drop for TestCluster {
         for node in self.peers.0.keys().filter(|_| std::thread::panicking()) {
             let log = self.log(*node);
             let skipped = log.lines().count().saturating_sub(SHOWN_LOG_LINES);
-            log.lines().skip(skipped).for_each(|line| eprintln!("{node}: {line}"));
+            for line in log.lines().skip(skipped) {
+                eprintln!("{node}: {line}");
+            }
         }
     }
 }

@@ -12,7 +12,8 @@ const MAX_START_TIME: Duration = Duration::from_secs(1);
 
 #[test]
 fn one_node_serves_keys_transactions_and_locks() {
-    let (dir, addrs) = (tempdir(), free_addresses([1]).unwrap());
+    let dir = tempdir();
+    let addrs = free_addresses([1]).unwrap();
     let addr = &addrs.0[&NodeId(1)];
     let run_ok = |verb: &str, rest: &str| assert_ok(&run(&format!("{verb} --addr {addr} {rest}")));
     let spawned = Instant::now();

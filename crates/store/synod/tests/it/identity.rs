@@ -46,7 +46,8 @@ fn restart(store: &mut TestCluster, node: NodeId) {
 
 #[test]
 fn empty_disk_does_not_take_up_an_id_that_has_voted() {
-    let (mut store, [n1, n2, n3]) = (TestCluster::kv(), NODES);
+    let mut store = TestCluster::kv();
+    let [n1, n2, n3] = NODES;
     store.run_ok("put x 0");
     store.wait_for_status("3 of 3 nodes up");
     store.kill(n3).unwrap();
@@ -62,7 +63,8 @@ fn empty_disk_does_not_take_up_an_id_that_has_voted() {
 
 #[test]
 fn older_copy_of_a_directory_is_stopped() {
-    let (mut store, [n1, n2, n3]) = (TestCluster::store(), NODES);
+    let mut store = TestCluster::store();
+    let [n1, n2, n3] = NODES;
     store.run_ok("put x 0");
     store.wait_for_status("healthy: 3 of 3 nodes up");
     store.kill(n2).unwrap();
@@ -89,7 +91,8 @@ fn older_copy_of_a_directory_is_stopped() {
 
 #[test]
 fn older_copy_is_stopped_after_a_restart_of_all_nodes() {
-    let (mut store, [_, n2, _]) = (TestCluster::store(), NODES);
+    let mut store = TestCluster::store();
+    let [_, n2, _] = NODES;
     store.run_ok("put x 0");
     store.kill(n2).unwrap();
     copy_disk(&store, n2);
@@ -102,9 +105,13 @@ fn older_copy_is_stopped_after_a_restart_of_all_nodes() {
         shell.send_input("put x 1\n");
         shell.wait_for_output("ok, version");
     }
-    NODES.into_iter().for_each(|node| store.kill(node).unwrap());
+    for node in NODES {
+        store.kill(node).unwrap();
+    }
     restore_disk(&store, n2);
-    NODES.into_iter().for_each(|node| store.start(node).unwrap());
+    for node in NODES {
+        store.start(node).unwrap();
+    }
     assert_refused(&mut store, n2, "is an older copy");
     assert_eq!(store.run_ok("get x"), "1");
 }
@@ -114,9 +121,15 @@ fn copies_of_all_stopped_nodes_take_the_store_back() {
     let mut store = TestCluster::store();
     for (value, change) in [(1, copy_disk as fn(&TestCluster, NodeId)), (2, restore_disk)] {
         store.run_ok(&format!("put x {value}"));
-        NODES.into_iter().for_each(|node| store.kill(node).unwrap());
-        NODES.into_iter().for_each(|node| change(&store, node));
-        NODES.into_iter().for_each(|node| store.start(node).unwrap());
+        for node in NODES {
+            store.kill(node).unwrap();
+        }
+        for node in NODES {
+            change(&store, node);
+        }
+        for node in NODES {
+            store.start(node).unwrap();
+        }
         store.wait_for_status("healthy: 3 of 3 nodes up");
         assert_eq!(store.run_ok("get x"), "1");
     }
@@ -148,7 +161,8 @@ fn pair_refuses_empty_view_service_and_refills_empty_server() {
         wait_until("the server has registered", || store.log(node).contains(" in view"));
     }
     store.kill(SERVICE_NODE).unwrap();
-    let (dir, kept) = (store.data_dir(SERVICE_NODE), store.dir.path().join("kept"));
+    let dir = store.data_dir(SERVICE_NODE);
+    let kept = store.dir.path().join("kept");
     fs::rename(&dir, &kept).unwrap();
     store.start(SERVICE_NODE).unwrap();
     assert_refused(&mut store, SERVICE_NODE, "servers of an older cluster");
@@ -201,7 +215,9 @@ fn node_of_another_cluster_is_refused() {
 fn directory_pins_id_service_and_voters_but_not_addresses() {
     let mut store = TestCluster::kv();
     store.run_ok("put k v");
-    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &NODES {
+        store.kill(*node).unwrap();
+    }
     for (line, message) in [
         ("serve kvpaxos --id 2", "belongs to node n1"),
         ("serve shardmaster --id 1", "belongs to `synod serve kvpaxos`"),
@@ -258,7 +274,9 @@ fn client_learns_the_group_from_one_address() {
 #[test]
 fn new_node_says_whom_it_waits_for_and_services_do_not_found_a_group_together() {
     let mut store = TestCluster::unstarted(Topology::Kv);
-    NODES[..2].iter().for_each(|node| store.start(*node).unwrap());
+    for node in &NODES[..2] {
+        store.start(*node).unwrap();
+    }
     let cause = format!("waits for {} (Connection refused", store.addr(NODES[2]));
     wait_until("the node names the cause", || store.log(NODES[0]).contains(&cause));
     assert_fails(&store.run("get k --timeout 500ms"), EXIT_ENVIRONMENT, &cause);

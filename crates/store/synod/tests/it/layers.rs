@@ -112,7 +112,9 @@ fn layers_share_neither_a_store_nor_a_directory() {
     let mut store = TestCluster::unstarted(Topology::Sharded(vec![vec![1], vec![2]]));
     for (layer, nodes) in [("shardkv", &[1, 2, 3, 11, 12, 13][..]), ("txn2pc", &[21, 22, 23])] {
         store.shard_layer = layer;
-        nodes.iter().for_each(|node| store.start(NodeId(*node)).unwrap());
+        for node in nodes {
+            store.start(NodeId(*node)).unwrap();
+        }
     }
     let [first, second] = [1, 2].map(|gid| join_flags(&store, gid));
     let refusal = "group 2 runs txn2pc, but the other groups run shardkv";
@@ -133,7 +135,9 @@ fn replica_of_another_layer_is_refused_by_its_group() {
     let mut store = TestCluster::unstarted(Topology::Sharded(vec![vec![1]]));
     for (layer, nodes) in [("txn2pc", &[1, 2, 3, 11, 12][..]), ("shardkv", &[13])] {
         store.shard_layer = layer;
-        nodes.iter().for_each(|node| store.start(NodeId(*node)).unwrap());
+        for node in nodes {
+            store.start(NodeId(*node)).unwrap();
+        }
     }
     let is_refused = || store.log(NodeId(13)).contains("does not provide this service");
     wait_until("the replica is refused", is_refused);

@@ -50,11 +50,13 @@ fn stopped_leader_answers_no_stale_read_when_it_continues() {
     // Otherwise the `Prepare` of its successor would wait in its socket.
     cluster.partition(Partition::FromNodes(leader));
     cluster.run_ok("put k new");
-    let others = Vec::from_iter(cluster.pids().into_iter().filter(|pid| *pid != leader_pid));
+    let others: Vec<_> = cluster.pids().into_iter().filter(|pid| *pid != leader_pid).collect();
     let log_start = cluster.log(leader).len();
 
     // Only its clock can tell the old leader that it must not answer this read.
-    others.iter().for_each(|other| signal(*other, Signal::STOP));
+    for other in &others {
+        signal(*other, Signal::STOP);
+    }
     reader.send_input("get k\n");
     signal(leader_pid, Signal::CONT);
     wait_until("the leader steps down", || {
@@ -64,7 +66,9 @@ fn stopped_leader_answers_no_stale_read_when_it_continues() {
             .any(|line| line.contains("knows no leader") && line.ends_with("group=1"))
     });
     cluster.partition(Partition::None);
-    others.iter().for_each(|other| signal(*other, Signal::CONT));
+    for other in &others {
+        signal(*other, Signal::CONT);
+    }
     assert_eq!(reader.output().lines().filter(|line| *line == "old").count(), 1, "a stale read");
     reader.wait_for_output("new");
 }

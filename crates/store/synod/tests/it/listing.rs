@@ -5,8 +5,8 @@ use crate::harness::{TestCluster, assert_ok};
 fn check_listing(store: &TestCluster) {
     // More keys than one page has, written out of order.
     let count = 2 * datastore::MAX_PAGE_KEYS + 10;
-    let keys = Vec::from_iter((0..count).map(|n| format!("k/{n:04}")));
-    let lines = String::from_iter(keys.iter().rev().map(|key| format!("{key}\tv\n")));
+    let keys: Vec<_> = (0..count).map(|n| format!("k/{n:04}")).collect();
+    let lines: String = keys.iter().rev().map(|key| format!("{key}\tv\n")).collect();
     assert_ok(&store.run_with_stdin("load -", lines + "a\t1\nk\t2\nk0\t3\n"));
     let list = |flags: &str| store.run_ok(&format!("scan --keys-only {flags}"));
     assert_eq!(list(""), format!("a\nk\n{}\nk0", keys.join("\n")));
@@ -27,7 +27,8 @@ fn check_listing(store: &TestCluster) {
     }
 
     // The cursor holds although its key is deleted.
-    let (mut listed, mut after) = (Vec::new(), String::new());
+    let mut listed = Vec::new();
+    let mut after = String::new();
     loop {
         let page = list(&format!("--prefix k/ --limit 700 --after '{after}'"));
         let Some(last) = page.lines().last() else { break };

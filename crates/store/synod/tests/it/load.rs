@@ -49,13 +49,17 @@ fn failed_load_reports_cause_and_can_be_repeated() {
     );
 
     let text = format!("{}\nlarge\t{}\n\tno key\na\tb\tc", tsv_lines(8000), "v".repeat(1 << 20));
-    NODES[1..].iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &NODES[1..] {
+        store.kill(*node).unwrap();
+    }
     assert_fails(
         &store.run_with_stdin("load - --timeout 300ms", &text),
         EXIT_UNKNOWN,
         "repeat the load",
     );
-    NODES[1..].iter().for_each(|node| store.start(*node).unwrap());
+    for node in &NODES[1..] {
+        store.start(*node).unwrap();
+    }
     assert_eq!(
         json_lines(&assert_ok(&store.run_with_stdin("load - -o json", &text)))[0]["loaded"],
         8003

@@ -135,7 +135,9 @@ fn ignored_signals_stay_ignored_in_the_command() {
     let service = TestCluster::launch(Topology::Locks);
     let script = "echo started; read x; kill -HUP $$; kill -INT $$";
     let mut holder = start_with(&service, "--ignore-signal=HUP,INT", "", script);
-    [Signal::HUP, Signal::INT].into_iter().for_each(|kind| signal(holder.child.id(), kind));
+    for kind in [Signal::HUP, Signal::INT] {
+        signal(holder.child.id(), kind);
+    }
     holder.send_input("\n");
     assert_eq!(holder.wait_for_exit().0, 0);
 }
@@ -168,7 +170,9 @@ fn command_gets_sigterm_and_then_sigkill_without_renewals() {
         format!("trap '' TERM; {FAMILY}; trap 'echo got TERM' TERM; echo started; wait; wait");
     let mut holder = start(&service, "--lease 10s --timeout 5s", &script);
     let family = Noted::read(&service);
-    NODES.iter().for_each(|node| service.kill(*node).unwrap());
+    for node in &NODES {
+        service.kill(*node).unwrap();
+    }
     holder.wait_for_output("got TERM");
     wait_until("the command has ended", || family.running().is_empty());
     service.start_all().unwrap();
@@ -183,7 +187,9 @@ fn command_that_was_told_to_stop_does_not_count_as_a_success() {
     let mut service = TestCluster::launch(Topology::Locks);
     let script = "trap 'echo got TERM; exit 0' TERM; echo started; read x";
     let mut holder = start(&service, "--lease 6s", script);
-    NODES.iter().for_each(|node| service.kill(*node).unwrap());
+    for node in &NODES {
+        service.kill(*node).unwrap();
+    }
     holder.wait_for_output("got TERM");
     service.start_all().unwrap();
     assert_eq!(holder.wait_for_exit().0, EXIT_UNKNOWN);

@@ -169,8 +169,12 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
             while tokens.borrow().len() < target {
                 sleep(Duration::from_millis(5)).await;
             }
-            victims.iter().for_each(|node| service.kill(*node).expect("the node is killed"));
-            victims.iter().for_each(|node| service.start(*node).expect("the node restarts"));
+            for node in victims {
+                service.kill(*node).expect("the node is killed");
+            }
+            for node in victims {
+                service.start(*node).expect("the node restarts");
+            }
         }
         is_done.set(true);
     };

@@ -113,7 +113,7 @@ impl Manual {
     #[track_caller]
     pub(crate) fn run_session(&mut self, name: &str, new_nodes: usize) -> String {
         let (_, rest) = PAGES.split_once(&format!("<!-- session: {name} -->\n```text")).unwrap();
-        let block = String::from_iter(rest.split_once("```").unwrap().0.lines().map(on_machine));
+        let block: String = rest.split_once("```").unwrap().0.lines().map(on_machine).collect();
         let block = self.with_free_addresses(&block);
         let bin = Path::new(synod_path()).parent().unwrap();
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
@@ -184,7 +184,7 @@ impl Manual {
 
     #[track_caller]
     pub(crate) fn assert_printed(&self, text: &str) {
-        let output = String::from_iter(self.shells.iter().map(BackgroundProcess::output));
+        let output: String = self.shells.iter().map(BackgroundProcess::output).collect();
         assert!(output.contains(text), "{output}");
     }
 

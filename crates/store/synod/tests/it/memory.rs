@@ -37,7 +37,9 @@ fn full_nodes_stay_within_their_memory_restart_and_delete() {
     assert!(keys > Some(150), "the store was full after {keys:?} values");
     assert_peaks_below_limit(&store);
 
-    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &NODES {
+        store.kill(*node).unwrap();
+    }
     store.start_all().unwrap();
     store.wait_for_status("out of space");
     let status = stdout(&store.run("status"));
@@ -47,7 +49,9 @@ fn full_nodes_stay_within_their_memory_restart_and_delete() {
     );
     assert_eq!(store.run_ok("get 150"), value);
     wait_until("writes are refused", || exit_code(&store.run("put k v")) == EXIT_REFUSED);
-    (0..10).for_each(|key| drop(store.run_ok(&format!("delete {key}"))));
+    for key in 0..10 {
+        store.run_ok(&format!("delete {key}"));
+    }
     wait_until("writes are accepted", || exit_code(&store.run("put k v")) == 0);
     assert_peaks_below_limit(&store);
 }
@@ -78,7 +82,7 @@ fn node_stops_with_a_sentence_if_its_log_does_not_fit_and_loses_nothing() {
     store.variables.push(("SYNOD_SNAPSHOT_SIZE", "1GiB".into()));
     let mut store = store.started();
     let value = "v".repeat(100_000);
-    let lines = String::from_iter((0..2400).map(|key| format!("{key}\t{value}\n")));
+    let lines: String = (0..2400).map(|key| format!("{key}\t{value}\n")).collect();
     assert_ok(&store.run_with_stdin("load -", lines));
     store.kill(NODES[0]).unwrap();
     store.variables.push(("SYNOD_MEMORY", "256MiB".into()));

@@ -45,7 +45,9 @@ impl Nodes {
     /// Starts three nodes, and waits until they have nothing left to change.
     fn launch() -> Self {
         let mut nodes = Self::unstarted();
-        (1..=3).for_each(|machine| nodes.start(machine));
+        for machine in 1..=3 {
+            nodes.start(machine);
+        }
         nodes.wait_for_verdict("healthy: 3 of 3");
         nodes
     }
@@ -55,7 +57,8 @@ impl Nodes {
     }
 
     fn start(&mut self, machine: u16) {
-        let (addr, join) = (self.addr(machine), [1, 2, 3].map(|it| self.addr(it)).join(","));
+        let addr = self.addr(machine);
+        let join = [1, 2, 3].map(|it| self.addr(it)).join(",");
         let flags = format!("--data {machine} --quota 1GiB --memory 512MiB --redis off");
         self.spawn(machine, &format!("start --listen {addr} --join {join} {flags}"));
     }
@@ -146,9 +149,13 @@ fn node_is_healthy_throughout_and_ready_only_with_a_majority() {
     let mut nodes = Nodes::unstarted();
     nodes.start(1);
     assert_eq!(nodes.get(1, "/ready"), (503, "it waits for its cluster\n".to_owned()));
-    [2, 3].into_iter().for_each(|machine| nodes.start(machine));
+    for machine in [2, 3] {
+        nodes.start(machine);
+    }
     nodes.wait_for_verdict("healthy: 3 of 3");
-    (1..=3).for_each(|machine| nodes.wait_for(machine, "/ready", 200, "ok"));
+    for machine in 1..=3 {
+        nodes.wait_for(machine, "/ready", 200, "ok");
+    }
 
     nodes.running.remove(&3);
     nodes.wait_for(1, "/v1/status", 200, "degraded: 2 of 3");
@@ -197,8 +204,8 @@ fn status_has_the_objects_of_the_command_and_callers_share_one_survey() {
     // No two surveys are equal, because each has the age of the counters.
     let start = Instant::now();
     let answers = std::thread::scope(|scope| {
-        let callers = Vec::from_iter((0..32).map(|_| scope.spawn(|| nodes.get(3, "/v1/status"))));
-        BTreeSet::from_iter(callers.into_iter().map(|caller| caller.join().unwrap()))
+        let callers: Vec<_> = (0..32).map(|_| scope.spawn(|| nodes.get(3, "/v1/status"))).collect();
+        callers.into_iter().map(|caller| caller.join().unwrap()).collect::<BTreeSet<_>>()
     });
     assert!(answers.len() as u64 <= start.elapsed().as_secs() + 1, "{} surveys", answers.len());
     wait_until("a new survey is served", || !answers.contains(&nodes.get(3, "/v1/status")));
@@ -210,7 +217,9 @@ fn metrics_follow_writes_and_a_failover() {
     let names = ["synod_server_write_duration_seconds", "synod_disk_wal_fsync_duration_seconds"];
     let counts = |nodes: &Nodes| names.map(|name| nodes.total(&format!("{name}_count")));
     let [writes, syncs] = counts(&nodes);
-    (0..5).for_each(|key| drop(nodes.run_ok(&format!("put {key} value"))));
+    for key in 0..5 {
+        nodes.run_ok(&format!("put {key} value"));
+    }
     wait_until("all replicas have the keys", || nodes.total("synod_keys") == 15.0);
     wait_until(
         "the writes are counted",
@@ -229,8 +238,8 @@ fn metrics_follow_writes_and_a_failover() {
     wait_until("the keys take memory", || nodes.metric(1, "synod_memory_data_bytes") > Some(0.0));
     assert_eq!(nodes.metric(1, "synod_shards{group=\"1\",phase=\"serving\"}"), Some(256.0));
 
-    let (leader, changes) =
-        (nodes.leader("1"), "synod_server_leader_changes_seen_total{group=\"1\"}");
+    let leader = nodes.leader("1");
+    let changes = "synod_server_leader_changes_seen_total{group=\"1\"}";
     let follower = leader % 3 + 1;
     let before = nodes.metric(follower, changes).unwrap();
     assert!(before < 10.0, "{before} changes");
@@ -253,13 +262,13 @@ fn each_metric_of_the_manual_and_the_rules_exists_and_promtool_accepts_both() {
     let text = nodes.get(leader, "/metrics").1;
     let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     // The next test checks the one that needs TLS.
-    let served = BTreeSet::from_iter(names.chain(["synod_certificate_expiry_timestamp_seconds"]));
+    let served: BTreeSet<_> = names.chain(["synod_certificate_expiry_timestamp_seconds"]).collect();
     let [manual, rules] = ["guides/monitoring.md", "deploy/alerts.yaml"].map(|name| {
         let text = fs::read_to_string(doc(name)).unwrap();
         let words = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
         let names = words.filter(|it| it.starts_with("synod_") || it.starts_with("process_"));
         let names = names.filter(|it| *it != "synod_").map(|it| it.trim_end_matches("_bucket"));
-        BTreeSet::from_iter(names.map(str::to_owned))
+        names.map(str::to_owned).collect::<BTreeSet<_>>()
     });
     assert_eq!(Vec::from_iter(&manual), Vec::from_iter(served));
     assert!(rules.len() >= 5 && rules.is_subset(&manual), "{rules:?}");
@@ -269,7 +278,8 @@ fn each_metric_of_the_manual_and_the_rules_exists_and_promtool_accepts_both() {
     }
     let scrape = nodes.dir.path().join("scrape");
     fs::write(&scrape, &text).unwrap();
-    let (mut metrics, mut rules) = (Command::new("promtool"), Command::new("promtool"));
+    let mut metrics = Command::new("promtool");
+    let mut rules = Command::new("promtool");
     metrics.args(["check", "metrics"]).stdin(fs::File::open(scrape).unwrap());
     rules.args(["check", "rules"]).arg(doc("deploy/alerts.yaml"));
     assert_ok(&metrics.output().unwrap());
@@ -286,7 +296,8 @@ fn node_with_certificates_is_ready_and_reports_their_expiry() {
     let host = nodes.addr(1).split_once(':').unwrap().0;
     nodes.run_ok(&format!("cert create-node {host} --certs ca --to node --valid-for 10d"));
     let password = nodes.run_ok("user add reader --role read --users users -o plain");
-    let (addr, http) = (nodes.addr(1), nodes.addr(HTTP + 1));
+    let addr = nodes.addr(1);
+    let http = nodes.addr(HTTP + 1);
     let line =
         format!("start --listen {addr} --http {http} --redis off --certs node --users users");
     let _node = BackgroundProcess::start(command(&line).current_dir(&nodes.dir));

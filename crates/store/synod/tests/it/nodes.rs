@@ -129,7 +129,9 @@ fn writes_survive_full_crash_and_wiped_node_cannot_vote() {
         "in use by another process",
     );
     store.run_ok("append k b");
-    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &NODES {
+        store.kill(*node).unwrap();
+    }
     let start = Instant::now();
     assert_fails(&store.run("append k never --timeout 500ms"), EXIT_ENVIRONMENT, "not applied");
     assert!(start.elapsed() >= Duration::from_millis(500), "the client gave up early");

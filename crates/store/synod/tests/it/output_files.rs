@@ -49,7 +49,8 @@ fn output_goes_into_a_named_pipe() {
 #[test]
 fn output_goes_through_a_link_and_is_private() {
     let store = store_with_history();
-    let (link, target) = (store.dir.path().join("sub/link"), store.dir.path().join("sub/target"));
+    let link = store.dir.path().join("sub/link");
+    let target = store.dir.path().join("sub/target");
     fs::create_dir(store.dir.path().join("sub")).and_then(|()| symlink("target", &link)).unwrap();
     for (line, text) in WRITERS {
         // The target is missing at first, and then has other contents.
@@ -141,8 +142,8 @@ fn concurrent_commands_add_each_user_once() {
         let line = format!("user add user-{} --role read --users users", number / 2);
         host.command(&line).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
     };
-    let commands = Vec::from_iter((0..16).map(add));
-    let mut exits = Vec::from_iter(commands.into_iter().map(|mut it| it.wait().unwrap().code()));
+    let commands: Vec<_> = (0..16).map(add).collect();
+    let mut exits: Vec<_> = commands.into_iter().map(|mut it| it.wait().unwrap().code()).collect();
     exits.sort();
     assert_eq!(exits, [[Some(0); 8], [Some(EXIT_REFUSED); 8]].concat());
     assert_eq!(read(&host, "users").matches("[users.user-").count(), 8);
@@ -174,7 +175,7 @@ fn certificate_command_that_has_written_only_the_key_can_be_repeated() {
 #[test]
 fn next_command_deletes_the_file_of_a_killed_command_but_not_of_a_running_one() {
     let host = TestCluster::unstarted(Topology::Kv);
-    let files = || Vec::from_iter(fs::read_dir(host.dir.path().join("sub")).unwrap().flatten());
+    let files = || fs::read_dir(host.dir.path().join("sub")).unwrap().flatten().collect::<Vec<_>>();
     fs::create_dir(host.dir.path().join("sub")).unwrap();
     // The first write to a file kills this command with SIGXFSZ.
     let script = "ulimit -c 0; ulimit -f 0; exec \"$0\" user add a --role read --users sub/users";

@@ -117,7 +117,9 @@ fn in_memory_data_survives_one_crash_but_not_two() {
         assert_eq!(store.run_ok("get k"), "abab");
         store.kill(NODE_1).unwrap();
         store.kill(NODE_2).unwrap();
-        NODES.iter().for_each(|node| store.start(*node).unwrap());
+        for node in &NODES {
+            store.start(*node).unwrap();
+        }
         store.wait_for_status("came back empty");
         assert_fails(&store.run("get k --timeout 1s"), EXIT_ENVIRONMENT, "not applied");
         store.wait_for_status("not serving: view ");
@@ -208,10 +210,14 @@ fn view_service_with_old_directory_stops_store_until_current_one_is_back() {
     store.wait_for_status("healthy");
     store.kill(NODE_1).unwrap();
     store.run_ok("put k new");
-    [NODE_2, SERVICE_NODE].iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &[NODE_2, SERVICE_NODE] {
+        store.kill(*node).unwrap();
+    }
 
     fs::rename(&dir, &current).and_then(|()| fs::rename(&old, &dir)).unwrap();
-    [SERVICE_NODE, NODE_2].iter().for_each(|node| store.start(*node).unwrap());
+    for node in &[SERVICE_NODE, NODE_2] {
+        store.start(*node).unwrap();
+    }
     store.wait_for_status("not serving: the view service runs from an old copy");
     store.start(NODE_1).unwrap();
     assert_fails(&store.run("put k lost --timeout 500ms"), EXIT_ENVIRONMENT, "not applied");
@@ -220,7 +226,9 @@ fn view_service_with_old_directory_stops_store_until_current_one_is_back() {
         fs::read_to_string(&log).unwrap().contains("has not registered: the view service runs")
     });
 
-    store.running().into_iter().for_each(|node| store.kill(node).unwrap());
+    for node in store.running() {
+        store.kill(node).unwrap();
+    }
     fs::rename(&dir, &old).and_then(|()| fs::rename(&current, &dir)).unwrap();
     store.start_all().unwrap();
     assert_eq!(store.run_ok("get k"), "new");

@@ -59,7 +59,7 @@ fn only_one_of_the_last_two_groups_leaves() {
 fn only_one_of_two_removals_gets_the_last_spare() {
     let mut store = TestCluster::launch(Topology::Start(4));
     store.run_ok("put k v");
-    let nodes = Vec::from_iter(store.endpoints().0.into_keys());
+    let nodes: Vec<_> = store.endpoints().0.into_keys().collect();
     let lines = [0, 1].map(|index| format!("node remove {}", nodes[index].0));
     let winner = race(&store, [&lines[0], &lines[1]], "no spare");
     assert_eq!(store.wait_for_exit(nodes[winner]), Some(0));
@@ -109,10 +109,15 @@ fn new_client_reads_while_shardmaster_has_no_majority() {
 #[test]
 fn group_without_space_for_its_shard_is_reported_and_can_leave() {
     let mut store = start(&[1, 2]);
-    let _nodes = Vec::from_iter(store.members(Gid(2)).0.into_keys().map(|node| {
-        let line = store.kill_for_restart(node) + " --quota 100000B";
-        BackgroundProcess::start(&mut store.command(&line))
-    }));
+    let _nodes: Vec<_> = store
+        .members(Gid(2))
+        .0
+        .into_keys()
+        .map(|node| {
+            let line = store.kill_for_restart(node) + " --quota 100000B";
+            BackgroundProcess::start(&mut store.command(&line))
+        })
+        .collect();
     for key in 0..8 {
         assert_ok(&store.run_with_stdin(&format!("put {key} -"), "v".repeat(60_000)));
     }
@@ -135,7 +140,9 @@ fn group_without_space_for_its_shard_is_reported_and_can_leave() {
 fn manual_replaces_a_lost_group_which_cannot_join_again() {
     let mut manual = Manual::new();
     manual.run_session("shards", 9);
-    (11..=13).for_each(|id| manual.node(id).kill());
+    for id in 11..=13 {
+        manual.node(id).kill();
+    }
     manual.run_session("lost group", 3);
     manual.run("shard leave --group 1 --lost");
     manual.wait_for_verdict("healthy");

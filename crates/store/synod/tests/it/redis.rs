@@ -62,8 +62,8 @@ fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
     let listen: SocketAddr = free_addresses([1]).unwrap().0[&NodeId(1)].as_str().parse().unwrap();
     let [taken, http] =
         [listen.port() - 622, listen.port() + 1079].map(|port| SocketAddr::new(listen.ip(), port));
-    let (start, _listener) =
-        (format!("start --listen {listen}"), TcpListener::bind(taken).unwrap());
+    let start = format!("start --listen {listen}");
+    let _listener = TcpListener::bind(taken).unwrap();
     assert_fails(&host.run(&format!("{start} --redis {taken}")), EXIT_ENVIRONMENT, "in use");
     assert_fails(&host.run(&format!("{start} --redis 0.0.0.0:0")), EXIT_USAGE, "--insecure");
     assert_fails(&host.run(&format!("{start} --users none")), EXIT_ENVIRONMENT, "users file");
@@ -79,7 +79,7 @@ fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
     assert!(node.output().contains(&format!("http://{http}")), "{}", node.output());
     let assert_remark = |name: &str, addr: SocketAddr| {
         let text = unwrapped(&host.run(&format!("status --wait 1m --addr {listen}")));
-        let remarks = Vec::from_iter(text.lines().filter(|line| line.contains("runs without")));
+        let remarks: Vec<_> = text.lines().filter(|line| line.contains("runs without")).collect();
         assert!(text.starts_with("healthy") && remarks.len() == 1, "{text}");
         assert!(remarks[0].contains(&format!("runs without {name}")), "{text}");
         assert!(remarks[0].contains(&addr.to_string()), "{text}");
@@ -111,7 +111,8 @@ async fn idle_deaf_and_oversized_clients_cost_little_memory() {
     let mut redis = Redis::connect(addr).await;
     redis.call("get a").await;
 
-    let (before, mut idle) = (resident_mib(), Vec::new());
+    let before = resident_mib();
+    let mut idle = Vec::new();
     let limit = getrlimit(Resource::Nofile);
     for _ in 0..1000.min(limit.maximum.unwrap_or(u64::MAX) / 20).max(16) {
         idle.push(Redis::connect(addr).await);

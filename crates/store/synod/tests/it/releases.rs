@@ -19,17 +19,16 @@ const VERSION_OFFSET: usize = 8;
 /// Returns the contents of all files below `dir`.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let read = |path: PathBuf| match path.is_dir() {
-        true => files(&path),
-        false => [(path.clone(), fs::read(path).unwrap())].into(),
+    let read = |path: PathBuf| {
+        if path.is_dir() { files(&path) } else { [(path.clone(), fs::read(path).unwrap())].into() }
     };
     paths.flat_map(read).collect()
 }
 
 /// Returns three stopped machines with the directories and the backup of a release.
 fn machines_of(release: &str) -> Machines {
-    let (machines, folder) =
-        (Machines::unstarted(3), Path::new("../../../tests/data").join(release));
+    let machines = Machines::unstarted(3);
+    let folder = Path::new("../../../tests/data").join(release);
     for (path, bytes) in files(&folder) {
         let copy = machines.path("").join(path.strip_prefix(&folder).unwrap());
         fs::create_dir_all(copy.parent().unwrap()).and_then(|()| fs::write(copy, bytes)).unwrap();
@@ -92,7 +91,8 @@ fn directory_with_a_newer_file_is_refused_untouched() {
     for kind in ["node", "locks/identity", "locks/wal-", "locks/snap-"] {
         let machines = machines_of("0.1");
         let dir = machines.path("data-1");
-        let (own, before) = (raise_version(&dir, kind, VERSION_OFFSET), files(&dir));
+        let own = raise_version(&dir, kind, VERSION_OFFSET);
+        let before = files(&dir);
         for line in [&machines.line(1), "node recover --data data-1 --yes", "wal verify data-1"] {
             let (code, log) = machines.spawn(line).wait_for_exit();
             let message = format!("format version 99 and this program reads version {own}");

@@ -15,11 +15,15 @@ use crate::{
 
 /// Stops all of `nodes`, passes each directory and the path of its copy to `action`, and restarts.
 fn while_stopped(store: &mut TestCluster, nodes: &[NodeId], action: fn(PathBuf, PathBuf)) {
-    nodes.iter().for_each(|node| store.kill(*node).unwrap());
+    for node in nodes {
+        store.kill(*node).unwrap();
+    }
     for node in nodes {
         action(store.data_dir(*node), store.data_dir(*node).with_extension("copy"));
     }
-    nodes.iter().for_each(|node| store.start(*node).unwrap());
+    for node in nodes {
+        store.start(*node).unwrap();
+    }
 }
 
 fn take_copy(store: &mut TestCluster, nodes: &[NodeId]) {
@@ -100,12 +104,16 @@ fn writes_after_restore_of_shardmaster_are_not_taken_for_retries() {
 fn writes_after_restore_of_shardmaster_subdirectories_are_not_taken_for_retries() {
     let mut store = TestCluster::store();
     take_copy(&mut store, &NODES);
-    (0..5).for_each(|_| _ = store.run_ok("append k o"));
+    for _ in 0..5 {
+        store.run_ok("append k o");
+    }
     while_stopped(&mut store, &NODES, |dir, copy| {
         let [dir, copy] = [dir, copy].map(|path| path.join("shardmaster"));
         fs::remove_dir_all(&dir).and_then(|()| fs::rename(copy, dir)).unwrap();
     });
-    (0..5).for_each(|_| _ = store.run_ok("append k n"));
+    for _ in 0..5 {
+        store.run_ok("append k n");
+    }
     assert_eq!(store.run_ok("get k"), "ooooonnnnn");
 }
 

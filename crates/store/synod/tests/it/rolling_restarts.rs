@@ -79,9 +79,9 @@ async fn run_transactions([load]: &[Load; 1], NodeAddrs(master): NodeAddrs, seed
     let connections = txn2pc::Connections::new(Arc::new(TcpNetwork), master, seed);
     let mut client = txn2pc::Client::new(connections, seed);
     client.timeout = TIMEOUT;
-    let keys = Vec::from_iter((0..6).map(|key| bytes::Bytes::from(format!("{seed}/{key}"))));
+    let keys: Vec<_> = (0..6).map(|key| bytes::Bytes::from(format!("{seed}/{key}"))).collect();
     let add = Op::Add { delta: 1, min: 0, max: i64::MAX };
-    let ops = Vec::from_iter(keys.iter().map(|key| (key.clone(), add.clone())));
+    let ops: Vec<_> = keys.iter().map(|key| (key.clone(), add.clone())).collect();
     for count in (1..).take_while(|_| load.goes_on()) {
         load.time(client.txn(MiniTransaction { compares: Vec::new(), ops: ops.clone() })).await;
         let reads = load.time(client.get_many(keys.clone())).await;
@@ -120,7 +120,8 @@ fn restart_all<const N: usize>(
     cluster.variables.push(("SYNOD_LOG", "info,tarpc=off".into()));
     let mut cluster = cluster.started();
     cluster.wait_for_status("healthy");
-    let (loads, endpoints) = (Arc::new([(); N].map(|()| Load::default())), cluster.endpoints());
+    let loads = Arc::new([(); N].map(|()| Load::default()));
+    let endpoints = cluster.endpoints();
     let shared = Arc::clone(&loads);
     let clients = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -134,7 +135,9 @@ fn restart_all<const N: usize>(
         }
     };
     wait_for_requests();
-    loads.iter().for_each(|load| load.slowest_micros.store(0, Relaxed));
+    for load in loads.iter() {
+        load.slowest_micros.store(0, Relaxed);
+    }
     let mut handovers = 0;
     for node in cluster.running().repeat(2) {
         cluster.run_ok(&format!("node safe-to-stop {}", node.0));
@@ -142,7 +145,9 @@ fn restart_all<const N: usize>(
         wait_for_requests();
         cluster.start(node).unwrap();
     }
-    loads.iter().for_each(|load| load.is_over.store(true, Relaxed));
+    for load in loads.iter() {
+        load.is_over.store(true, Relaxed);
+    }
     clients.join().unwrap();
     let groups = 3 + cluster.registry.sets.len();
     assert!(handovers >= groups, "only {handovers} leaders were stopped");

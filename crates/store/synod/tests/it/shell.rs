@@ -55,7 +55,8 @@ fn script_stops_at_first_failure() {
 
 #[test]
 fn script_runs_client_commands_with_settings_of_shell() {
-    let (store, other) = (TestCluster::store(), TestCluster::one_node());
+    let store = TestCluster::store();
+    let other = TestCluster::one_node();
     fs::write(store.dir.path().join("pairs"), "a\t1\n").unwrap();
     let line = format!("shell -o json --addr {}", store.addr(NODES[0]));
     let script = format!(
@@ -66,7 +67,8 @@ fn script_runs_client_commands_with_settings_of_shell() {
     fs::write(store.dir.path().join("script"), script).unwrap();
     let script = fs::File::open(store.dir.path().join("script")).unwrap();
     let output = command(&line).current_dir(&store.dir).stdin(script).output().unwrap();
-    let (printed, errors) = (stdout(&output), stderr(&output));
+    let printed = stdout(&output);
+    let errors = stderr(&output);
     let code = exit_code(&store.run("node remove 9"));
     assert_eq!(exit_code(&output), code, "{errors}");
     assert!(errors.ends_with(&format!("line 7: the command exited with {code}")), "{errors}");
@@ -182,7 +184,9 @@ fn ctrl_c_interrupts_command_but_not_shell() {
     let line = format!("shell --addr {}", store.client_addr());
     let Some(mut shell) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
     shell.wait_for_output("synod> ");
-    store.running().into_iter().for_each(|node| store.kill(node).unwrap());
+    for node in store.running() {
+        store.kill(node).unwrap();
+    }
     shell.send_input("put a 1\r");
     shell.wait_for_output("\r\n");
     wait_until("the command is interrupted", || {

@@ -21,7 +21,8 @@ fn server_survives_reload_signals_and_a_closed_standard_error() {
         // The server exits if this test fails, because its standard input is then closed.
         server.current_dir(&dir).env("SYNOD_EXIT_WITH_PARENT", "1").stdin(Stdio::piped());
         let mut server = server.stderr(Stdio::piped()).spawn().unwrap();
-        let (_input, log) = (server.stdin.take(), BufReader::new(server.stderr.take().unwrap()));
+        let _input = server.stdin.take();
+        let log = BufReader::new(server.stderr.take().unwrap());
         assert!(log.lines().any(|line| line.unwrap().contains("is listening on")), "{line}");
         // The server writes to the closed pipe when it stops.
         for kind in [Signal::HUP, Signal::USR1, Signal::USR2, Signal::PIPE, Signal::TERM] {

@@ -55,7 +55,9 @@ impl Operator {
 
     /// Writes more than the log retains after a snapshot, so a lagging node needs the snapshot.
     fn exceed_log_retention(&mut self) {
-        (0..18).for_each(|_| self.put([0], &vec![b'v'; 1 << 20].into()));
+        for _ in 0..18 {
+            self.put([0], &vec![b'v'; 1 << 20].into());
+        }
     }
 
     fn call<T>(&self, call: impl Future<Output = Result<T, net::CallError>>) -> Option<T> {
@@ -101,7 +103,9 @@ impl Operator {
 /// be running.
 pub(crate) fn take_snapshot(store: &TestCluster, node: NodeId) -> PathBuf {
     let operator = Operator::new(store);
-    NODES.into_iter().for_each(|peer| operator.wait_until_caught_up(node, peer));
+    for peer in NODES {
+        operator.wait_until_caught_up(node, peer);
+    }
     operator.snapshot(&[node]);
     snapshot_files(store, node).pop().unwrap()
 }
@@ -109,7 +113,7 @@ pub(crate) fn take_snapshot(store: &TestCluster, node: NodeId) -> PathBuf {
 /// Makes `node` install a peer's snapshot, from which its log then continues. Returns its file.
 pub(crate) fn install_snapshot(store: &mut TestCluster, node: NodeId) -> PathBuf {
     let mut operator = Operator::new(store);
-    let peers = Vec::from_iter(NODES.into_iter().filter(|peer| *peer != node));
+    let peers: Vec<_> = NODES.into_iter().filter(|peer| *peer != node).collect();
     store.kill(node).unwrap();
     operator.exceed_log_retention();
     operator.snapshot(&peers);
@@ -238,12 +242,15 @@ fn large_store_takes_and_installs_snapshots_without_pause() {
     let mut operator = Operator::new(&store);
     let [leader, other, lagging] = operator.leader_first();
     let term = operator.status(leader).replica.consensus.term;
-    (0..KEYS).step_by(1000).for_each(|first| operator.put(first..first + 1000, &VALUE));
+    for first in (0..KEYS).step_by(1000) {
+        operator.put(first..first + 1000, &VALUE);
+    }
     let loaded_mb = memory_mb(&store, leader, "VmRSS:");
 
     let is_done = Arc::new(AtomicBool::new(false));
     let writers = [1, 2, 3, 4].map(|seed| {
-        let (mut writer, mut rng) = (Operator::new(&store), protocol::Rng::new(seed));
+        let mut writer = Operator::new(&store);
+        let mut rng = protocol::Rng::new(seed);
         writer.put([0], &VALUE);
         record_slow_calls(&is_done, move || writer.put([rng.below(KEYS)], &VALUE))
     });
@@ -253,7 +260,9 @@ fn large_store_takes_and_installs_snapshots_without_pause() {
         file.write_all_at(&VALUE, 0).and_then(|()| file.sync_data()).unwrap();
         std::thread::sleep(Duration::from_millis(2));
     });
-    (0..3).for_each(|_| operator.snapshot(&NODES));
+    for _ in 0..3 {
+        operator.snapshot(&NODES);
+    }
     store.kill(lagging).unwrap();
     operator.exceed_log_retention();
     operator.snapshot(&[leader, other]);
@@ -262,7 +271,8 @@ fn large_store_takes_and_installs_snapshots_without_pause() {
     is_done.store(true, Relaxed);
 
     let puts = writers.map(|writer| writer.join().unwrap()).concat();
-    let (slowest, own) = (slowest_call(&puts, &[]), slowest_call(&puts, &stalls.join().unwrap()));
+    let slowest = slowest_call(&puts, &[]);
+    let own = slowest_call(&puts, &stalls.join().unwrap());
     println!("slowest put without the time in which the disk stalled: {own:?}");
     let syncs = NODES.map(|node| operator.status(node).log.unwrap().max_sync_us);
     let sync = Duration::from_micros(syncs.into_iter().max().unwrap());

@@ -58,7 +58,8 @@ impl Machines {
 
     /// Returns the one command line of a machine.
     pub(crate) fn line(&self, machine: u16) -> String {
-        let join = Vec::from_iter((1..=self.founders).map(|founder| self.addr(founder))).join(",");
+        let join =
+            (1..=self.founders).map(|founder| self.addr(founder)).collect::<Vec<_>>().join(",");
         format!("start --listen {} --data data-{machine} --join {join}", self.addr(machine))
     }
 
@@ -69,7 +70,9 @@ impl Machines {
     /// Starts machines, and waits until the store serves through each of them.
     #[track_caller]
     pub(crate) fn start(&mut self, machines: impl IntoIterator<Item = u16> + Clone) {
-        machines.clone().into_iter().for_each(|machine| self.start_unready(machine));
+        for machine in machines.clone() {
+            self.start_unready(machine);
+        }
         for machine in machines {
             self.running.get_mut(&machine).unwrap().wait_for_output("the store is ready");
         }
@@ -243,7 +246,7 @@ fn list_names_what_is_missing_and_removal_does_not_hang_without_a_majority() {
     wait_until("the list names the node", || {
         cluster.list().1.to_string().contains("is down: start")
     });
-    let logs = || String::from_iter(cluster.running.values().map(BackgroundProcess::output));
+    let logs = || cluster.running.values().map(BackgroundProcess::output).collect::<String>();
     wait_until("the log names the node", || {
         logs().contains(&format!("{} is down", cluster.addr(3)))
     });
@@ -295,7 +298,8 @@ fn list_fits_100_columns_with_a_long_zone() {
 #[test]
 fn wrong_flags_name_the_fix_and_leave_no_directory() {
     let host = Machines::unstarted(1);
-    let (own, taken) = (host.addr(1), TcpListener::bind("127.0.0.1:0").unwrap());
+    let own = host.addr(1);
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     fs::write(host.path("file"), "").unwrap();
     for (flags, exit, pointer) in [
         ("0.0.0.0:0 --insecure".to_owned(), EXIT_USAGE, "--single-node"),

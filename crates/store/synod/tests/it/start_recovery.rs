@@ -14,7 +14,7 @@ use crate::{
 const KEYS: usize = 20;
 
 fn write_keys(cluster: &Machines) -> String {
-    let pairs = String::from_iter((0..KEYS).map(|key| format!(" k{key} v")));
+    let pairs: String = (0..KEYS).map(|key| format!(" k{key} v")).collect();
     cluster.run_ok(&format!("mset{pairs}"));
     cluster.run_ok("scan")
 }
@@ -110,7 +110,9 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     });
     let lost_id = number(&cluster.node(7)["node"]);
     cluster.lose(&[1, 2, 7]);
-    [4, 5, 6].into_iter().for_each(|machine| cluster.start_unready(machine));
+    for machine in [4, 5, 6] {
+        cluster.start_unready(machine);
+    }
 
     let output = cluster.run("node recover --data data-3 -o json");
     assert!(exit_code(&output) == EXIT_REFUSED && stderr(&output).contains("--yes"));
@@ -154,9 +156,11 @@ fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
 /// Recovers a group from `survivor`, which has missed the arrival of one shard and the
 /// departure of another.
 fn recover_behind_moves(gid: u32, lost: [u16; 2], survivor: u16) {
-    let (mut cluster, other) = (Machines::launch(6), 3 - gid);
+    let mut cluster = Machines::launch(6);
+    let other = 3 - gid;
     wait_until_healthy(&cluster, 6);
-    let ([kept, left], [arrived, _]) = (keys_of(&cluster, gid), keys_of(&cluster, other));
+    let [kept, left] = keys_of(&cluster, gid);
+    let [arrived, _] = keys_of(&cluster, other);
     cluster.run_ok(&format!("mset {kept} old {left} old {arrived} old"));
     wait_until_caught_up(&cluster);
     cluster.kill(&[survivor]);
@@ -282,7 +286,7 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
 
     let config = config(&cluster);
     let is_kept = |line: &&str| config["shards"][shard_of(&line[..line.len() - 2])] == 1;
-    let kept = Vec::from_iter(keys.lines().filter(is_kept)).join("\n");
+    let kept = keys.lines().filter(is_kept).collect::<Vec<_>>().join("\n");
     let [[first, _], [second, _]] = [1, 2].map(|gid| keys_of(&cluster, gid));
     assert_fails(&cluster.run("shard leave --group 2 --lost"), EXIT_REFUSED, "of group 2");
 

@@ -49,7 +49,9 @@ fn table_has_addresses_and_fits_however_many_nodes_are_dead() {
             let cause = format!("\nno reply from node {id} at {addr}: ");
             assert_eq!(text.matches(&cause).count(), 1, "{text}");
         }
-        store.running().into_iter().for_each(|node| store.kill(node).unwrap());
+        for node in store.running() {
+            store.kill(node).unwrap();
+        }
         assert!(
             assert_fits(&store.run("status -o table")).starts_with("not serving: cannot reach")
         );
@@ -62,7 +64,7 @@ fn log_columns_need_verbose() {
     store.wait_for_status("healthy");
     assert!(!store.run_ok("status --wait 1m -o table").contains("HASH"));
     let text = store.run_ok("status --wait 1m -o table --verbose");
-    let cells = Vec::from_iter(text.lines().skip(1).map(|line| line.split_whitespace().count()));
+    let cells: Vec<_> = text.lines().skip(1).map(|line| line.split_whitespace().count()).collect();
     assert!(text.contains("HASH") && cells[..4] == [16; 4], "{text}");
 }
 
@@ -89,7 +91,9 @@ fn exit_code_tells_whether_store_serves() {
 #[test]
 fn nodes_are_listed_while_shardmaster_has_no_majority() {
     let mut store = start_two_groups();
-    NODES[..2].iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &NODES[..2] {
+        store.kill(*node).unwrap();
+    }
     let output = store.run("status");
     assert_not_serving(&output, "not serving: the shardmaster has no majority");
     for row in ["\nshardmaster\t1\t-\tunreachable", "\nshardmaster\t3\t", "\n2\t13\t"] {
@@ -113,7 +117,9 @@ fn store_does_not_serve_while_its_group_cannot_learn_its_shards() {
 fn group_created_again_on_empty_disks_raises_alarm() {
     let mut store = start_two_groups();
     let nodes = [11, 12, 13].map(NodeId);
-    nodes.iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &nodes {
+        store.kill(*node).unwrap();
+    }
     for node in nodes {
         std::fs::remove_dir_all(store.data_dir(node)).unwrap();
         store.start(node).unwrap();

@@ -26,7 +26,9 @@ impl Nodes {
     fn launch(count: u16) -> Self {
         let addrs = process_cluster::free_addresses(1..=7).unwrap().0;
         let mut nodes = Self { running: BTreeMap::new(), addrs, dir: tempdir() };
-        (1..=count).for_each(|id| nodes.add(id, ""));
+        for id in 1..=count {
+            nodes.add(id, "");
+        }
         nodes
     }
 
@@ -123,7 +125,9 @@ fn dead_node_is_named_once_with_the_next_step() {
     assert_not_serving(&output, "no majority: start nodes 2, 3");
     assert!(!assert_fits(&output).contains("are fixed"));
 
-    [2, 3].into_iter().for_each(|id| nodes.add(id, ""));
+    for id in [2, 3] {
+        nodes.add(id, "");
+    }
     wait_until("the nodes are back", || nodes.verdict()[0].starts_with("healthy: 4 of 4"));
 }
 

@@ -20,7 +20,7 @@ fn start_store() -> Manual {
 #[track_caller]
 fn wait_for_layout(manual: &mut Manual, machines: &[&str], groups: usize) {
     let addr = |machine| manual.with_free_addresses(&format!("{machine}:7001"));
-    let expected = BTreeSet::from_iter(machines.iter().map(addr));
+    let expected: BTreeSet<_> = machines.iter().map(addr).collect();
     wait_until(&format!("the nodes are on {machines:?}"), || {
         let mut nodes = json_lines(&manual.run("node list -o json"));
         let is_final = nodes.pop().unwrap()["findings"] == Value::Array(Vec::new());
@@ -28,7 +28,8 @@ fn wait_for_layout(manual: &mut Manual, machines: &[&str], groups: usize) {
         is_final
             && nodes.iter().all(|node| node["state"] == "up")
             && BTreeSet::from_iter(addrs) == expected
-            && BTreeSet::from_iter(nodes.iter().map(|node| node["group"].as_u64())).len() == groups
+            && nodes.iter().map(|node| node["group"].as_u64()).collect::<BTreeSet<_>>().len()
+                == groups
     });
 }
 
@@ -75,7 +76,9 @@ fn nodes_are_safe_to_restart_and_a_dead_one_is_replaced() {
 fn store_moves_to_new_machines() {
     let mut manual = start_store();
     manual.run_session("move the nodes", 3);
-    ["db1", "db2", "db3"].into_iter().for_each(|machine| manual.node_on(machine).wait_for_exit());
+    for machine in ["db1", "db2", "db3"] {
+        manual.node_on(machine).wait_for_exit();
+    }
     assert_store_is_on(&mut manual, ["db4", "db5", "db6"]);
 }
 
@@ -86,9 +89,11 @@ fn store_grows_to_two_groups_and_shrinks() {
     manual.run_session("add nodes", 3);
     wait_for_layout(&mut manual, &["db1", "db2", "db3", "db4", "db5", "db6"], 2);
     // Enough keys that each group has some.
-    manual.run(&format!("mset{}", String::from_iter((0..20).map(|key| format!(" k/{key} v")))));
+    manual.run(&format!("mset{}", (0..20).map(|key| format!(" k/{key} v")).collect::<String>()));
     manual.run_session("remove nodes", 0);
-    ["db4", "db5", "db6"].into_iter().for_each(|machine| manual.node_on(machine).wait_for_exit());
+    for machine in ["db4", "db5", "db6"] {
+        manual.node_on(machine).wait_for_exit();
+    }
     assert_store_is_on(&mut manual, ["db1", "db2", "db3"]);
     assert_eq!(manual.run("scan --prefix k/").lines().count(), 20);
 }

@@ -47,7 +47,9 @@ impl Site {
     /// Starts three nodes of `synod start`.
     fn with_store() -> Self {
         let mut site = Self::new();
-        (1..=3).for_each(|node| site.spawn(&format!("{} --certs node", site.start_line(node))));
+        for node in 1..=3 {
+            site.spawn(&format!("{} --certs node", site.start_line(node)));
+        }
         site.run_ok("status --wait 1m --certs client");
         site
     }
@@ -187,7 +189,8 @@ fn single_group_uses_tls() {
 #[test]
 fn sharded_layers_have_roles() {
     let mut site = Site::new();
-    let (master, node) = (format!("1={}", site.addr(1)), format!("2={}", site.addr(2)));
+    let master = format!("1={}", site.addr(1));
+    let node = format!("2={}", site.addr(2));
     let flags = "--bootstrap --certs node";
     site.spawn(&format!("serve shardmaster {flags} --id 1 --data 1 --peers {master}"));
     let group = format!("--groups 1 --peers {node} --master {master}");
@@ -201,7 +204,8 @@ fn sharded_layers_have_roles() {
 #[test]
 fn lock_service_and_primary_backup_use_tls() {
     let mut site = Site::new();
-    let (view, locks) = (site.addr(1).to_owned(), site.addr(2).to_owned());
+    let view = site.addr(1).to_owned();
+    let locks = site.addr(2).to_owned();
     let flags = "--bootstrap --certs node";
     site.spawn(&format!("serve viewservice {flags} --data view --listen {view}"));
     site.spawn(&format!("serve lockmgr {flags} --id 1 --data locks --peers 1={locks}"));
@@ -324,8 +328,8 @@ fn user_add_prints_a_password_that_the_file_lacks() {
     let site = Site::new();
     let line = "user add shop --users users.toml --role write --prefix a/ --prefix b/ --scripts";
     let output = site.run(line);
-    let (password, file) =
-        (assert_ok(&output), fs::read_to_string(site.path("users.toml")).unwrap());
+    let password = assert_ok(&output);
+    let file = fs::read_to_string(site.path("users.toml")).unwrap();
     assert!(password.len() >= 32 && !file.contains(&password) && stderr(&output).is_empty());
     assert!(["\"write\"", "\"a/\"", "\"b/\"", "true"].iter().all(|it| file.contains(it)), "{file}");
     site.assert_refused(line, EXIT_REFUSED, "exists");

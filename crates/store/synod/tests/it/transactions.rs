@@ -28,7 +28,7 @@ fn history_passes_exactly_if_all_of_it_was_checked() {
                 r#"{{"id":{id},"client":1,"call":{id}0,"return":{id}1,"outcome":"ok",{operation}}}"#
             )
         };
-        let history = Vec::from_iter((1..).zip(operations).map(line)).join("\n");
+        let history = (1..).zip(operations).map(line).collect::<Vec<_>>().join("\n");
         let output = host.run_with_stdin("check history /dev/stdin -o json", &history);
         assert_eq!(exit_code(&output), exit, "{history}");
         assert_eq!(json_lines(&stdout(&output))[0]["verdict"], verdict, "{history}");

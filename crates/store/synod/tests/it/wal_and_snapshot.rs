@@ -59,7 +59,9 @@ fn verify_distinguishes_corruption_from_torn_tail() {
         store.run_ok("put k v");
         store.run_json(&verify)["durable"].as_u64() > Some(5)
     });
-    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &NODES {
+        store.kill(*node).unwrap();
+    }
     let records = json_lines(&store.run_ok(&dump));
     let name = records[1]["file"].as_str().unwrap();
     let last = records.last().unwrap();
@@ -98,7 +100,8 @@ fn verify_fails_if_newest_snapshot_is_corrupt() {
 
 #[test]
 fn verify_finds_corrupt_foreign_and_missing_files() {
-    let (mut store, other) = (TestCluster::kv(), TestCluster::kv());
+    let mut store = TestCluster::kv();
+    let other = TestCluster::kv();
     other.run_ok("put k v");
     let foreign_snapshot = fs::read(take_snapshot(&other, NODES[0])).unwrap();
     let foreign_cluster = fs::read(other.data_dir(NODES[0]).join("cluster")).unwrap();

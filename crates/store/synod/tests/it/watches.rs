@@ -33,7 +33,7 @@ fn check_output(store: &TestCluster) {
         store.run_ok(&format!("watch s/ --position copy --count 6 -o {format}"))
     };
     let changes = json_lines(&replay("json"));
-    let kinds = Vec::from_iter(changes.iter().map(|change| change["change"].as_str().unwrap()));
+    let kinds: Vec<_> = changes.iter().map(|change| change["change"].as_str().unwrap()).collect();
     assert_eq!(kinds, ["put", "append", "expire", "expire", "put", "delete"]);
     let version = first.to_string();
     assert_eq!(
@@ -115,7 +115,7 @@ fn initial_listing_is_not_repeated_by_changes() {
         store.run_ok(line);
     }
     let changes = json_lines(&format!("{{{}", assert_ok(&watch.wait_with_output().unwrap())));
-    let keys = Vec::from_iter(changes.iter().map(|it| json!([it["change"], it["key"]])));
+    let keys: Vec<_> = changes.iter().map(|it| json!([it["change"], it["key"]])).collect();
     assert_eq!(json!(keys), json!([["put", "a"], ["put", "b"], ["delete", "a"]]));
     assert_eq!(changes[1]["value"], "12");
 }
@@ -125,7 +125,9 @@ fn watch_goes_on_after_an_outage() {
     let mut store = TestCluster::store();
     store.run_ok("watch --count 0");
     let mut watch = start_watch(&store, "--timeout 2s");
-    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    for node in &NODES {
+        store.kill(*node).unwrap();
+    }
     watch.wait_for_output("still watching");
     store.start_all().unwrap();
     watch.wait_for_output(&format!("put\tk\tv\t{}", store.run_ok("put k v")));
@@ -133,7 +135,8 @@ fn watch_goes_on_after_an_outage() {
 
 #[test]
 fn foreign_invalid_or_discarded_position_is_refused_and_kept() {
-    let (store, other) = (TestCluster::one_node(), TestCluster::one_node());
+    let store = TestCluster::one_node();
+    let other = TestCluster::one_node();
     let path = store.dir.path().join("saved");
     store.run_ok("watch --position saved --count 0");
     let saved = fs::read(&path).unwrap();

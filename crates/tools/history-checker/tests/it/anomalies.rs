@@ -26,7 +26,8 @@ type Injector = fn(&[Operation], &mut Rng) -> Option<Vec<Operation>>;
 
 /// Asserts that generated histories pass, and are illegal after `inject`.
 fn assert_detected(workload: Workload, inject: Injector) {
-    let (mut injected, mut oversized) = (0, Vec::new());
+    let mut injected = 0;
+    let mut oversized = Vec::new();
     simulator::seeds(SEEDS, |seed| {
         let valid = generate_history(workload, seed);
         let report = check(&valid, CHECK_TIMEOUT);
@@ -136,7 +137,8 @@ fn lost_write_is_detected() {
     });
     assert_detected(Workload::APPENDS, |ops, rng| {
         let (append, get) = *rng.pick(&ordered_pairs(ops, is_append, is_get))?;
-        let (lost, observed) = (value_written(append)?, value_read(get)?);
+        let lost = value_written(append)?;
+        let observed = value_read(get)?;
         let index = observed.windows(lost.len()).position(|part| part == lost)?;
         Some(with_read_result(
             ops,
@@ -210,7 +212,8 @@ fn reordered_appends_are_detected() {
             value_read(get)?.split_inclusive(|byte| *byte == b';').collect();
         let position =
             |op: &Operation| parts.iter().position(|part| value_written(op).unwrap() == part);
-        let (a, b) = (position(a)?, position(b)?);
+        let a = position(a)?;
+        let b = position(b)?;
         parts.swap(a, b);
         Some(with_read_result(ops, get.id, Some(parts.concat())))
     });

@@ -111,7 +111,9 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
     // Abandoned requests that the store has not applied yet.
     let mut delayed: Vec<Invocation> = Vec::new();
     let mut history = Vec::new();
-    let (mut invoked, mut next_client_id, mut clock) = (0usize, workload.clients as u64, 0u64);
+    let mut invoked = 0usize;
+    let mut next_client_id = workload.clients as u64;
+    let mut clock = 0u64;
     let mut client_ids: Vec<u64> = (0..workload.clients as u64).collect();
     while invoked < workload.operations || clients.iter().any(Option::is_some) {
         clock += rng.below(3) as u64;

@@ -25,7 +25,7 @@ fn txn(id: u64, (call_time, return_time): (u64, u64), steps: &[&str]) -> Operati
 fn assert_illegal(history: &[Operation], expected: &str) {
     match check_serializable(history) {
         TxnVerdict::Illegal(message) => {
-            assert!(message.contains(expected), "{expected}: {message}")
+            assert!(message.contains(expected), "{expected}: {message}");
         }
         _ => panic!("anomaly not detected: {expected}"),
     }

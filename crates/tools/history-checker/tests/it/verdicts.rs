@@ -141,7 +141,9 @@ fn hard_history() -> Vec<Operation> {
     let mut ops: Vec<Operation> = (0..60)
         .map(|id| {
             let mut text = || vec![b'a' + rng.below(4) as u8];
-            let (key, expect, value) = (b"k".to_vec(), Some(text()), text());
+            let key = b"k".to_vec();
+            let expect = Some(text());
+            let value = text();
             let action = Invocation::Cas { key, expect, value };
             Operation::invoked(id, id, 1, action)
                 .completed(1_000, ReturnValue::Swapped(id % 2 == 0))

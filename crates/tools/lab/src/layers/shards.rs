@@ -172,8 +172,8 @@ impl Layer for Shards {
             let participants =
                 view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.participant());
             let shards = participants.flat_map(|it| it.group().owned());
-            let mut known =
-                Vec::from_iter(shards.map(|(_, it)| it.shard.attachment.status(*txn, false)));
+            let mut known: Vec<_> =
+                shards.map(|(_, it)| it.shard.attachment.status(*txn, false)).collect();
             known.extend(match cluster.outcome(*id) {
                 Some(Outcome::Committed(_)) => Some(TxnStatus::Committed),
                 Some(Outcome::Aborted(_)) => Some(TxnStatus::Aborted),

@@ -16,7 +16,8 @@ const LONG_STEP: u64 = 100_000;
 
 fn check(name: &str) {
     let path = format!("runs/broken/{name}.txt");
-    let (intact, (_, broken)) = (check_script(&path), course());
+    let intact = check_script(&path);
+    let (_, broken) = course();
     let script = broken.into_iter().find(|script| script.name == name).unwrap();
     let mut worker = Worker::new(simulator::binary_path("lab").into());
     let run = worker.execute(&script.text, None).unwrap();

@@ -83,7 +83,8 @@ fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
         browser.evaluate("$('#speed').value = 30");
         browser.click("#guide .primary");
         browser.wait_for("state.index > 1 && !state.timer");
-        let (before, guided) = (browser.picture(), browser.evaluate("state.lines"));
+        let before = browser.picture();
+        let guided = browser.evaluate("state.lines");
 
         browser.click(".link:last-of-type .target");
         browser.click("#selection button");
@@ -97,7 +98,9 @@ fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
         assert_eq!(browser.picture(), later);
 
         browser.click("#save");
-        layer.chars().for_each(|letter| browser.press(&letter.to_string()));
+        for letter in layer.chars() {
+            browser.press(&letter.to_string());
+        }
         browser.press("Enter");
         browser.wait_for("$('#notice').textContent.startsWith('Saved')");
         let saved = lab.root.path().join(format!("crates/tools/lab/tests/scripts/{layer}.txt"));
@@ -191,7 +194,8 @@ fn indexed_runs_play_from_files_and_fit_a_projector_without_overlaps() {
 #[ignore = "long"]
 fn run_links_to_the_next_run_and_its_chapter_and_hides_a_passed_question() {
     let Some(mut browser) = Browser::start() else { return };
-    let (lab, folder) = (Lab::start(&["pbservice"]), Path::new("../../../docs/lab").canonicalize());
+    let lab = Lab::start(&["pbservice"]);
+    let folder = Path::new("../../../docs/lab").canonicalize();
     let file = |name| format!("file://{}/{name}.html", folder.as_ref().unwrap().display());
     for (url, next_title, chapter) in [
         (lab.url.clone(), "Both servers lose power", "wal"),

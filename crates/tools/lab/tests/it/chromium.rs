@@ -52,7 +52,8 @@ impl Browser {
         let mut command = Command::new("sh");
         command.args(["-c", &script]).arg(profile.path());
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (input, (sender, output)) = (child.stdin.take().unwrap(), mpsc::channel());
+        let input = child.stdin.take().unwrap();
+        let (sender, output) = mpsc::channel();
         let mut messages =
             BufReader::new(child.stdout.take().unwrap()).split(0).map_while(Result::ok);
         thread::spawn(move || {

@@ -11,14 +11,16 @@ fn last_frame(text: &str) -> Frame {
 /// Returns the commands that lead to `frame`.
 fn text_up_to(run: &Run, frame: &Frame) -> String {
     let steps = (frame.steps > 0).then(|| format!("step {}", frame.steps));
-    Vec::from_iter(run.lines()[..frame.lines].iter().cloned().chain(steps)).join("\n")
+    run.lines()[..frame.lines].iter().cloned().chain(steps).collect::<Vec<_>>().join("\n")
 }
 
 /// Draws a command that the page offers at `frame`.
 fn random_command(rng: &mut Rng, frame: &Frame, actions: &[&str]) -> String {
     let mut any = |count: usize| rng.below(count as u64) as usize;
-    let (nodes, pending) = (&frame.observation.nodes, &frame.observation.pending);
-    let (node, peer) = (nodes[any(nodes.len())].id, nodes[any(nodes.len())].id);
+    let nodes = &frame.observation.nodes;
+    let pending = &frame.observation.pending;
+    let node = nodes[any(nodes.len())].id;
+    let peer = nodes[any(nodes.len())].id;
     match any(20) {
         0 => format!("crash {node}"),
         1 | 2 => format!("restart {node}"),
@@ -82,7 +84,7 @@ fn picked_message_overtakes_the_others_and_dropped_one_never_arrives() {
     let sent = "start paxos\nuntil \"sends “Prepare\"";
     let names = |frame: &Frame| {
         let names = frame.observation.pending.iter().map(|event| event.name.clone());
-        Vec::from_iter(names.filter(|name| name.starts_with("Prepare")))
+        names.filter(|name| name.starts_with("Prepare")).collect::<Vec<_>>()
     };
     let before = last_frame(sent);
     let [first, second] = &names(&before)[..] else { panic!("{:?}", names(&before)) };

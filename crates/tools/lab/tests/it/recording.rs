@@ -46,7 +46,7 @@ fn recording_ends_with_the_event_that_fails() {
     assert!(!simulator::run_test(FAILING, "SYNOD_RECORDING", file.path().to_str().unwrap()).0);
     let recording: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     let frames = recording["frames"].as_array().unwrap().iter();
-    let sentences = Vec::from_iter(frames.map(|it| it["event"]["sentence"].as_str().unwrap()));
+    let sentences: Vec<_> = frames.map(|it| it["event"]["sentence"].as_str().unwrap()).collect();
     let restart = sentences.iter().position(|it| *it == "n1 is restarted.").unwrap();
     assert!(sentences[..restart].iter().any(|it| it.contains("“put x 1”")), "{sentences:?}");
     assert!(sentences[sentences.len() - 1].starts_with("n1 finishes a sync"), "{sentences:?}");

@@ -38,7 +38,7 @@ fn saved_runs_match() {
 
 #[test]
 fn guided_runs_match_and_ask_questions() {
-    let scripts = Vec::from_iter(GUIDED.iter().map(|(_, script)| script));
+    let scripts: Vec<_> = GUIDED.iter().map(|(_, script)| script).collect();
     assert!(scripts.iter().all(|script| script.text.contains("\nask ")));
     for (layer, _) in lab::LAYERS {
         assert!(scripts.iter().any(|it| it.text.contains(&format!("\nstart {layer}"))), "{layer}");
@@ -48,7 +48,8 @@ fn guided_runs_match_and_ask_questions() {
 #[test]
 fn neither_position_nor_length_gives_the_right_answer_away() {
     let guides = GUIDED.iter().flat_map(|(frames, _)| frames).filter_map(|it| it.guide.as_ref());
-    let (mut by_position, mut by_length) = ([0; 3], [0; 3]);
+    let mut by_position = [0; 3];
+    let mut by_length = [0; 3];
     for choices in guides.map(|guide| &guide.choices).filter(|choices| !choices.is_empty()) {
         assert_eq!(choices.len(), 3, "{choices:?}");
         let right = choices.iter().position(|choice| choice.reason.is_none()).unwrap();
@@ -81,7 +82,8 @@ fn exported_pages_are_current_and_listed() {
 #[test]
 fn runs_and_index_follow_the_order_of_the_chapters() {
     let read = |path| fs::read_to_string(format!("../../../docs/{path}")).unwrap();
-    let (contents, index) = (read("README.md"), read("lab/index.html"));
+    let contents = read("README.md");
+    let index = read("lab/index.html");
     let link = |run: &Script| format!("layers/{}.md", run.chapter.as_ref().expect(&run.name));
     let row_of = |text: &str, separator, part: String| {
         text.split(separator).skip(1).position(|row| row.contains(&part)).expect(&part)

@@ -176,14 +176,16 @@ impl Parts {
             #[cfg(feature = "pbservice")]
             Service::Views => {
                 let Launch { mut storages, network, me, addrs, .. } = launch;
-                let (addr, storage) = (addrs[&me].clone(), storages.remove(0));
+                let addr = addrs[&me].clone();
+                let storage = storages.remove(0);
                 let options = viewservice::server::NodeOptions { network, me, addr, storage };
                 Ok(erase(viewservice::server::open(options).await?))
             }
             #[cfg(feature = "pbservice")]
             Service::PrimaryBackup => {
                 let Launch { mut storages, network, me, addrs, directory, .. } = launch;
-                let (addr, storage) = (addrs[&me].clone(), storages.remove(0));
+                let addr = addrs[&me].clone();
+                let storage = storages.remove(0);
                 let view_addr = directory[&viewservice::SERVICE_NODE].clone();
                 let options = pbservice::server::NodeOptions { network, addr, view_addr, storage };
                 let checkpoint_bytes = self.snapshot_bytes as usize;

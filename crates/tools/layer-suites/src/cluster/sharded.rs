@@ -80,7 +80,7 @@ impl TestCluster {
 
     /// Restarts the nodes of a group on new addresses.
     pub async fn relocate(&mut self, gid: u32) {
-        let nodes = Vec::from_iter(self.members(gid).into_keys());
+        let nodes: Vec<_> = self.members(gid).into_keys().collect();
         let addrs = free_addrs(&*self.parts.network, &nodes).await;
         for node in nodes {
             self.stop(node).await;

@@ -83,7 +83,8 @@ struct Adversary<E: ConsensusEngine> {
 }
 
 pub(super) fn run<E: ConsensusEngine>(mut subject: Subject<E>, seed: u64) {
-    let (mut rng, nodes) = (Rng::new(seed).fork(0xAD_5E), subject.params.nodes());
+    let mut rng = Rng::new(seed).fork(0xAD_5E);
+    let nodes = subject.params.nodes();
     let mut plan = reliable_plan(seed);
     plan.profile.delay = (Duration::from_micros(200), Duration::from_millis(2));
     plan.profile.sync_latency.1 = Duration::from_millis(1 << rng.below(4));
@@ -99,11 +100,14 @@ pub(super) fn run<E: ConsensusEngine>(mut subject: Subject<E>, seed: u64) {
         release: one_of([0, 100, 500]),
         restart: one_of([0, 150, 400]),
     };
-    let (cluster, statuses) = (subject.start(plan), vec![Status::default(); nodes.len()]);
+    let cluster = subject.start(plan);
+    let statuses = vec![Status::default(); nodes.len()];
     let (connected, requests) = Default::default();
     let mut adversary = Adversary { cluster, rng, rates, nodes, statuses, connected, requests };
     adversary.wait_for_founding();
-    (0..ROUNDS).for_each(|_| adversary.round());
+    for _ in 0..ROUNDS {
+        adversary.round();
+    }
     adversary.pause_all_but(adversary.nodes.clone());
     adversary.cluster.quiesce_and_verify();
 }
@@ -131,10 +135,11 @@ impl<E: ConsensusEngine> Adversary<E> {
             }
             self.maybe_release_to(node, self.rates.release);
         }
-        let (mut duration, mut goals): (_, &[_]) =
-            (ROUND_TIMEOUT, &[Change::Wins, Change::Commits]);
+        let mut duration = ROUND_TIMEOUT;
+        let mut goals: &[_] = &[Change::Wins, Change::Commits];
         if self.rng.chance(self.rates.idle) {
-            (duration, goals) = (self.rng.between(Duration::ZERO, duration), &[]);
+            duration = self.rng.between(Duration::ZERO, duration);
+            goals = &[];
         } else if self.rng.chance(self.rates.commit) {
             goals = &[Change::Commits];
         } else if self.rng.chance(150) {
@@ -142,7 +147,7 @@ impl<E: ConsensusEngine> Adversary<E> {
         }
         match self.run(duration, goals) {
             Some((leader, Change::Wins)) if self.rng.chance(self.rates.minority) => {
-                self.reach_minority(leader)
+                self.reach_minority(leader);
             }
             _ if self.rng.chance(500) => self.run_briefly(),
             _ => {}

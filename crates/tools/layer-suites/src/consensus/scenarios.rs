@@ -35,7 +35,8 @@ pub(super) fn all<E: ConsensusEngine>() -> [(&'static str, u16, Check<E>); 9] {
 fn start<E: ConsensusEngine>(subject: Subject<E>, seed: u64) -> (KvCluster<E>, usize, u16) {
     let mut cluster = subject.start(reliable_plan(seed));
     let members = cluster.members();
-    let (client, leader) = (cluster.add_client(&members), cluster.wait_for_leader(&members));
+    let client = cluster.add_client(&members);
+    let leader = cluster.wait_for_leader(&members);
     (cluster, client, leader)
 }
 
@@ -63,10 +64,12 @@ fn commits_through_every_member<E: ConsensusEngine>(mut subject: Subject<E>, see
     // Without timeouts, no client proposes a command twice.
     subject.params.workload.timeout = Duration::from_secs(60);
     let (mut cluster, ..) = start(subject, seed);
-    let clients = Vec::from_iter(cluster.members().iter().map(|id| cluster.add_client(&[*id])));
+    let clients: Vec<_> = cluster.members().iter().map(|id| cluster.add_client(&[*id])).collect();
     for (round, writer) in clients.iter().cycle().take(10).enumerate() {
         cluster.execute(*writer, append("a", format!("[{round}]")));
-        clients.iter().for_each(|reader| cluster.execute(*reader, get("a")));
+        for reader in &clients {
+            cluster.execute(*reader, get("a"));
+        }
     }
     let mut seen = BTreeSet::new();
     for command in cluster.world.system.group.checker.log.iter().flat_map(|entry| &entry.commands) {
@@ -79,7 +82,9 @@ fn commits_concurrent_commands<E: ConsensusEngine>(subject: Subject<E>, seed: u6
     let (mut cluster, client, _) = start(subject, seed);
     let clients = cluster.add_clients(40, &cluster.members());
     for round in 0..3 {
-        clients.iter().for_each(|id| cluster.submit(*id, append("a", format!("[{id}.{round}]"))));
+        for id in &clients {
+            cluster.submit(*id, append("a", format!("[{id}.{round}]")));
+        }
         cluster.wait_until_idle(&clients, Duration::from_secs(20));
     }
     cluster.execute(client, get("a"));
@@ -149,7 +154,8 @@ fn offers_unreported_snapshot<E: ConsensusEngine>(subject: Subject<E>, seed: u64
     put_many(&mut cluster, client);
     let group = &mut cluster.world.system.group;
     // A further snapshot would hide the bug.
-    (group.snapshots.loses_reports, group.params.snapshot_bytes) = (false, u64::MAX);
+    group.snapshots.loses_reports = false;
+    group.params.snapshot_bytes = u64::MAX;
     cluster.restart_all();
     cluster.quiesce_and_verify();
 }
@@ -157,7 +163,8 @@ fn offers_unreported_snapshot<E: ConsensusEngine>(subject: Subject<E>, seed: u64
 /// A member that has truncated its log and lost its snapshots must either refuse to start, or get
 /// the missing state from its peers.
 fn refuses_or_refetches<E: ConsensusEngine>(subject: Subject<E>, seed: u64) {
-    let (new_engine, nodes) = (subject.new_engine, subject.params.nodes());
+    let new_engine = subject.new_engine;
+    let nodes = subject.params.nodes();
     let (mut cluster, client, leader) = start_compacting(subject, seed);
     put_many(&mut cluster, client);
     cluster.crash(leader);

@@ -174,7 +174,8 @@ impl<M: GroupMachine> Harness<M> {
     #[track_caller]
     pub fn migrate_without(&mut self, dead: &[u32]) {
         for _ in 0..MAX_STEPS {
-            let (before, overview) = (self.clone(), self.overview());
+            let before = self.clone();
+            let overview = self.overview();
             let mut running = overview.draining_groups();
             running.extend(overview.map.groups.keys());
             running.retain(|gid| !dead.contains(&gid.0));

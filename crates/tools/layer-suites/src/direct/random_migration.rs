@@ -23,7 +23,9 @@ pub fn random_migration<M: GroupMachine>(
 ) -> impl PartialEq + std::fmt::Debug {
     simulator::begin_run();
     let mut harness = Harness::new(1, &[1, 2]);
-    (0..40).for_each(|_| write(&mut harness));
+    for _ in 0..40 {
+        write(&mut harness);
+    }
     harness.begin_migration(0);
     event!("both groups adopt configuration 2, which assigns the shard to group 2");
     let mut rng = Rng::new(seed).fork(1);
@@ -73,7 +75,7 @@ pub fn random_migration<M: GroupMachine>(
             "a chunk of a shard that is already served is refused",
         );
     }
-    Vec::from_iter(harness.groups.values().map(SavedState::of))
+    harness.groups.values().map(SavedState::of).collect::<Vec<_>>()
 }
 
 /// Sends group 2 a chunk. One with the wrong cursor must change nothing.

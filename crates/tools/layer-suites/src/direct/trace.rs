@@ -14,7 +14,8 @@ pub fn describe_command(command: &Command) -> String {
         Command::Write(write) => {
             let verb = if let kvpaxos::Command::Delete(_) = write.op { "delete" } else { "write" };
             let key = write.key().cloned().unwrap_or_default();
-            let (client, seq) = (write.id.client.number, write.id.seq.0);
+            let client = write.id.client.number;
+            let seq = write.id.seq.0;
             format!("request {seq} of client {client}, a {verb} of key {}", key.escape_ascii())
         }
         Command::Migrator(MigratorCommand::Reconfigure(map)) => map.num.to_string(),
@@ -38,5 +39,5 @@ pub fn describe_group(machine: &impl GroupMachine) -> String {
     });
     let frozen = group.retired().filter(|(.., copy)| !copy.is_dropped);
     let frozen = frozen.map(|(shard, config, _)| format!(", has frozen {shard} under {config}"));
-    format!("{} is at {}{}", group.gid(), group.map().num, String::from_iter(owned.chain(frozen)))
+    format!("{} is at {}{}", group.gid(), group.map().num, owned.chain(frozen).collect::<String>())
 }

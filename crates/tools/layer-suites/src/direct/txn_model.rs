@@ -417,7 +417,9 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
 
     fn key(&self) -> impl Hash {
         let mut groups = Vec::new();
-        self.groups.iter().for_each(|group| encode(&**group, &mut groups));
+        for group in &self.groups {
+            encode(&**group, &mut groups);
+        }
         let coordinator = self.coordinator.as_ref().map(|active| active.hash);
         let resolver = self.resolver.as_ref().map(|active| active.hash);
         let sent: Vec<_> = self.sent.keys().collect();

@@ -114,7 +114,8 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
     pub fn new(params: &GroupParams, members: Vec<NodeId>, protocol: Box<dyn Protocol<E>>) -> Self {
         let (snapshots, checker) = Default::default();
         let timers = Timers::new(members[0].0.into());
-        let (params, founders) = (params.clone(), members.clone());
+        let params = params.clone();
+        let founders = members.clone();
         Self { params, founders, members, membership: 0, protocol, snapshots, checker, timers }
     }
 
@@ -233,23 +234,23 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
     ) -> CheckResult {
         match action {
             Action::Send { request: Request::Consensus(request), .. } => {
-                self.protocol.check_message(node, Payload::Request(request), durable, probes)?
+                self.protocol.check_message(node, Payload::Request(request), durable, probes)?;
             }
             Action::Reply { reply: Reply::Consensus(reply), .. } => {
-                self.protocol.check_message(node, Payload::Reply(reply), durable, probes)?
+                self.protocol.check_message(node, Payload::Reply(reply), durable, probes)?;
             }
             Action::Send { request: Request::Client(_), .. } => {
-                probes.hit("forwarded to the leader")
+                probes.hit("forwarded to the leader");
             }
             Action::Send { to, request: Request::Chunk(chunk), .. } => {
-                self.checker.on_chunk_request((node, *to), *chunk, probes)
+                self.checker.on_chunk_request((node, *to), *chunk, probes);
             }
             Action::Reply { reply: Reply::Chunk(chunk), .. } => {
-                self.checker.on_chunk_served(node, chunk.total)
+                self.checker.on_chunk_served(node, chunk.total);
             }
             Action::Reply { request_id, .. } if request_id / WRITE_REQUEST_ID_BASE == 1 => {
                 let upto = request_id - WRITE_REQUEST_ID_BASE;
-                self.checker.on_write_ended(node, (upto > 0).then_some(Slot(upto)))
+                self.checker.on_write_ended(node, (upto > 0).then_some(Slot(upto)));
             }
             _ => {}
         }
@@ -265,7 +266,8 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
         probes: &mut CodeProbes,
     ) -> Result<Option<NodeId>, String> {
         let Some(replica) = view.core(node) else { return Ok(None) };
-        let (core, applied) = (replica.consensus(), replica.applied());
+        let core = replica.consensus();
+        let applied = replica.applied();
         if applied < replica.delivered() {
             probes.hit("entry waited for a slow state machine");
         }
@@ -301,7 +303,8 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
             if self.protocol.has_pending_commands(core.consensus()) {
                 return Err(format!("{node} has pending commands"));
             }
-            let (applied, end) = (core.applied().0, self.checker.log.len() as u64);
+            let applied = core.applied().0;
+            let end = self.checker.log.len() as u64;
             if core.consensus().leader() != id || applied != end || core.delivered().0 != end {
                 return Err(format!("{node} has {applied} of {end} entries, or follows no leader"));
             }

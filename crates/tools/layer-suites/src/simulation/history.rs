@@ -77,8 +77,8 @@ impl History {
     /// Keys with even numbers are never overwritten, so their final values contain every append.
     pub fn random_action(&self, client: usize, mix: &OperationMix, rng: &mut Rng) -> Invocation {
         let key_number = rng.below(mix.keys);
-        let (key, mut value) =
-            (OperationMix::key(key_number), format!("[{}]", self.started + 1).into_bytes());
+        let key = OperationMix::key(key_number);
+        let mut value = format!("[{}]", self.started + 1).into_bytes();
         if rng.chance(mix.read_rate) {
             return Invocation::Get { key };
         }
@@ -171,7 +171,7 @@ pub fn assert_linearizable(operations: &[Operation]) {
     let report = history_checker::check(operations, CHECK_TIMEOUT);
     if let Verdict::Illegal(violation) = &report.verdict {
         trace_key(operations, &violation.key, violation.culprit.return_time.unwrap_or(u64::MAX));
-        let lines = Vec::from_iter(violation.counterexample.iter().map(Operation::to_string));
+        let lines: Vec<_> = violation.counterexample.iter().map(Operation::to_string).collect();
         panic!(
             "linearizability: no order of these operations on {} explains the result of #{}:\n{}\n\
              {TRACE_HINT}",
@@ -190,7 +190,7 @@ pub fn assert_linearizable(operations: &[Operation]) {
 /// after the run, so the simulator's latest events have nothing to do with the violation.
 fn trace_key(operations: &[Operation], key: &[u8], end: u64) {
     simulator::begin_run();
-    let mut shown = Vec::from_iter(operations.iter().filter(|it| it.key() == Some(key)));
+    let mut shown: Vec<_> = operations.iter().filter(|it| it.key() == Some(key)).collect();
     shown.sort_by_key(|it| it.call_time);
     for operation in shown.iter().take_while(|it| it.call_time <= end) {
         let time = Time(operation.call_time).to_string();

@@ -96,9 +96,10 @@ pub struct KvStore<E: ConsensusEngine = MultiPaxos> {
 
 impl<E: ConsensusEngine> KvStore<E> {
     pub fn new(params: Params, protocol: Box<dyn Protocol<E>>, plan: &FaultPlan) -> Self {
-        let nodes = Vec::from_iter((1..=params.group.replicas).map(NodeId));
+        let nodes: Vec<_> = (1..=params.group.replicas).map(NodeId).collect();
         let group = ReplicaGroup::new(&params.group, nodes.clone(), protocol);
-        let (clients, hosts) = (Clients::new(params.workload, plan), Hosts::new(plan));
+        let clients = Clients::new(params.workload, plan);
+        let hosts = Hosts::new(plan);
         let mut kv = Self { params, group, probes: CodeProbes::default(), clients, hosts };
         for _ in 0..kv.params.workload.clients {
             let rng = &mut kv.clients.rng;
@@ -114,7 +115,8 @@ impl<E: ConsensusEngine> KvStore<E> {
         let nonce = self.clients.all.len() as u64;
         let clerk = Clerk::new(servers, self.clients.rng.next_u64(), nonce);
         if self.params.has_local_reads && nonce.is_multiple_of(2) {
-            let (replicas, rng) = (self.params.nodes(), Rng::new(self.clients.rng.next_u64()));
+            let replicas = self.params.nodes();
+            let rng = Rng::new(self.clients.rng.next_u64());
             return self.clients.add(Box::new(clients::LocalReader { clerk, replicas, rng }));
         }
         self.clients.add(Box::new(clerk))
@@ -151,7 +153,8 @@ impl<E: ConsensusEngine> SimStore for KvStore<E> {
 
 /// Applies the committed commands to a new machine, and asserts that every snapshot agrees with it.
 pub fn replay<E: ConsensusEngine>(kv: &KvStore<E>) -> (CodeProbes, Sessions<Store>) {
-    let (mut probes, mut machine) = (kv.probes.clone(), kv.params.new_machine());
+    let mut probes = kv.probes.clone();
+    let mut machine = kv.params.new_machine();
     let mut answered = BTreeSet::new();
     let mut snapshots = kv.group.snapshots.all_snapshots().peekable();
     for (end, entry) in (1..).zip(&kv.group.checker.log) {

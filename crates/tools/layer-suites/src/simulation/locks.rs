@@ -61,7 +61,9 @@ impl LockService {
     pub fn add_client(&mut self) -> usize {
         let clerk =
             paxosrsm::clerk::Clerk::new(self.params.nodes(), self.clients.rng.next_u64(), 0);
-        let (owner, seq, lease) = (None, SeqNum(0), self.params.lease);
+        let owner = None;
+        let seq = SeqNum(0);
+        let lease = self.params.lease;
         self.clients.add(Box::new(Session { clerk, owner, seq, lease }))
     }
 }
@@ -162,7 +164,7 @@ impl SystemUnderTest for LockService {
             return Ok(());
         };
         for lock in machine.state().view().locks {
-            let holders = Vec::from_iter(lock.holders.iter().map(|it| (it.owner, it.mode)));
+            let holders: Vec<_> = lock.holders.iter().map(|it| (it.owner, it.mode)).collect();
             if holders.len() > 1 && holders.iter().any(|(_, mode)| *mode == LockMode::X) {
                 return Err(format!("mutual exclusion: {} is held by {holders:?}", lock.name));
             }

@@ -147,9 +147,10 @@ impl SimStore for PbStore {
     }
 
     fn verify(world: &World<Self>) -> CodeProbes {
-        let (store, nodes) = (&world.system, world.view());
-        let (operations, mut probes) =
-            (store.workload().history.operations(), store.probes.clone());
+        let store = &world.system;
+        let nodes = world.view();
+        let operations = store.workload().history.operations();
+        let mut probes = store.probes.clone();
         if store.is_data_lost(&nodes) {
             probes.hit("last copy of the data lost");
         } else {

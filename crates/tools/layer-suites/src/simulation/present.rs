@@ -53,7 +53,7 @@ pub(crate) fn entries<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     pairs: impl Iterator<Item = (K, V)>,
 ) -> Vec<String> {
     let line = |(key, value): (K, V)| format!("{} = {}", text(key.as_ref()), text(value.as_ref()));
-    let mut lines = Vec::from_iter(pairs.map(line));
+    let mut lines: Vec<_> = pairs.map(line).collect();
     lines.sort();
     if lines.len() > MAX_SHOWN_KEYS {
         lines.splice(MAX_SHOWN_KEYS.., ["…".into()]);

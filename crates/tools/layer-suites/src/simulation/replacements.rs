@@ -48,7 +48,7 @@ pub fn run_seeds(count: u64, run: fn(u64) -> CodeProbes, required_probes: &[&str
         return;
     }
     let runs_reaching = |label, min| runs.iter().filter(|run| run.count(label) >= min).count();
-    let served = Vec::from_iter(runs.iter().map(|run| run.count(SERVED_PROBE)));
+    let served: Vec<_> = runs.iter().map(|run| run.count(SERVED_PROBE)).collect();
     println!("{served:?}: {SERVED_PROBE}");
     let enough = if simulator::is_shallow() { 1 } else { runs.len() / 2 + 1 };
     assert!(runs_reaching(SERVED_PROBE, 3) >= enough, "too few replacements");
@@ -66,7 +66,8 @@ pub fn run_kv(seed: u64) -> CodeProbes {
     params.has_local_reads = seed % 3 == 2;
     // A client that knows a single server is lost with it. No session is evicted, so the plan may
     // duplicate messages.
-    (params.pinned_rate, params.max_sessions) = (0, 131_072);
+    params.pinned_rate = 0;
+    params.max_sessions = 131_072;
     (params.group.spares, params.workload) = (SPARES, workload(params.workload));
     params.group.election_timeout = Some(Duration::from_millis(80 << (seed % 3)));
     let plan = FaultPlan::random(seed, &params.nodes(), FAULT_PHASE);
@@ -79,8 +80,10 @@ pub fn run_transactions(seed: u64) -> CodeProbes {
     use crate::simulation::shard;
 
     let mut params = shard::Params { groups: 2, ..shard::Params::with_transactions(seed) };
-    (params.group.replicas, params.group.spares) = (3, SPARES);
-    (params.workload, params.txn_clients) = (workload(params.workload), 2);
+    params.group.replicas = 3;
+    params.group.spares = SPARES;
+    params.workload = workload(params.workload);
+    params.txn_clients = 2;
     params.group.election_timeout = Some(Duration::from_millis(160 << (seed % 2)));
     params.change_interval = Some(Duration::from_millis(400 << (seed % 3)));
     params.limits.shardkv.id_lifetime = shardkv::Limits::DEFAULT.id_lifetime;
@@ -100,13 +103,16 @@ fn run<S: SimStore<Core = Replica<Paxos>>>(
     groups: &[Vec<NodeId>],
     plan: FaultPlan,
 ) -> CodeProbes {
-    let (rng, end) = (Rng::new(plan.seed).fork(0x4E_91_AC), plan.fault_phase_end);
+    let rng = Rng::new(plan.seed).fork(0x4E_91_AC);
+    let end = plan.fault_phase_end;
     let new = |nodes: &Vec<NodeId>| Operator::new(nodes, rng.fork(nodes[0].0.into()), end);
-    let mut operators = Vec::from_iter(groups.iter().map(new));
+    let mut operators: Vec<_> = groups.iter().map(new).collect();
     let mut cluster = SimCluster::start(params, plan);
     let step = |cluster: &mut SimCluster<S>, operators: &mut [Operator]| {
         cluster.run_for(STEP_INTERVAL);
-        operators.iter_mut().for_each(|operator| operator.step(cluster));
+        for operator in operators.iter_mut() {
+            operator.step(cluster);
+        }
     };
     while cluster.world.now() < end {
         step(&mut cluster, &mut operators);

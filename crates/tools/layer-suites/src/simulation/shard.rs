@@ -227,7 +227,8 @@ impl ShardedStore {
     /// Checks the migration invariants at a group's replica, or records a shardmaster's new
     /// configurations.
     fn check_migration(&mut self, node: NodeId, core: &Node) -> CheckResult {
-        let (gid, upto) = (gid_of(node), core.applied());
+        let gid = gid_of(node);
+        let upto = core.applied();
         let Some(machine) = core.machine::<Machine>() else { return Ok(()) };
         if let Some(master) = machine.master() {
             let first_new = self.maps.keys().next_back().map_or(0, |num| num.0 + 1);
@@ -306,7 +307,9 @@ impl SystemUnderTest for ShardedStore {
 
     fn on_output(&mut self, node: NodeId, output: Output, io: &mut Io) {
         if let Output::Notification(notification) = &output {
-            self.extensions().iter().for_each(|it| it.on_notification(self, node, notification));
+            for it in self.extensions() {
+                it.on_notification(self, node, notification);
+            }
             self.run_processes(io);
         }
         if let Output::Membership { membership, addresses } = &output
@@ -327,10 +330,12 @@ impl SystemUnderTest for ShardedStore {
         if token == 0 {
             for stream in self.workload.random_clients.clone() {
                 self.schedule_within(io, Duration::from_millis(50), move |store, io| {
-                    store.begin_operation(io, stream)
+                    store.begin_operation(io, stream);
                 });
             }
-            self.extensions().iter().for_each(|it| it.start(self, io));
+            for it in self.extensions() {
+                it.start(self, io);
+            }
             self.poll(io);
             self.measure_space(io);
             return self.run_processes(io);
@@ -388,7 +393,9 @@ impl SystemUnderTest for ShardedStore {
             if self.migration_checker.is_sending(gid) {
                 self.probes.hit("leader replaced while sending a shard");
             }
-            self.extensions().iter().for_each(|it| it.on_new_leader(self, core));
+            for it in self.extensions() {
+                it.on_new_leader(self, core);
+            }
         }
         self.check_migration(node, core)?;
         self.check_memory(node, core)?;

@@ -227,7 +227,8 @@ impl<S: SimStore> SimCluster<S> {
             );
             self.run_for(Duration::from_millis(20));
         }
-        let (mut probes, stats) = (S::verify(&self.world), self.world.stats);
+        let mut probes = S::verify(&self.world);
+        let stats = self.world.stats;
         probes.add("event", self.world.events);
         probes.add("acknowledged", count_acknowledged(self.history()));
         probes.add("message lost", stats.lost);

@@ -147,7 +147,7 @@ impl<C: Core> SimNode<C> {
         request: C::Request,
     ) -> bool {
         self.step_with_twin(now, request, |durable_core, now, request| {
-            durable_core.on_request(now, request_id, peer, request)
+            durable_core.on_request(now, request_id, peer, request);
         })
     }
 
@@ -159,13 +159,13 @@ impl<C: Core> SimNode<C> {
         reply: C::Reply,
     ) -> bool {
         self.step_with_twin(now, reply, |durable_core, now, reply| {
-            durable_core.on_reply(now, from, call, reply)
+            durable_core.on_reply(now, from, call, reply);
         })
     }
 
     pub(super) fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId) -> bool {
         self.step_with_twin(now, call, |durable_core, now, call| {
-            durable_core.on_call_failed(now, to, call)
+            durable_core.on_call_failed(now, to, call);
         })
     }
 
@@ -224,7 +224,8 @@ fn format_action<C: Core>(action: Option<&Action<C>>) -> String {
 
 /// Checks that a core and its twin produced the same `Debug` output.
 fn check_equal(original: &impl std::fmt::Debug, twin: &impl std::fmt::Debug) -> Result<(), String> {
-    let (original, twin) = (format!("{original:?}"), format!("{twin:?}"));
+    let original = format!("{original:?}");
+    let twin = format!("{twin:?}");
     if original == twin {
         return Ok(());
     }
@@ -318,7 +319,7 @@ impl<S: SystemUnderTest> World<S> {
             }
             Fault::Reconnect(node) => self.cuts.retain(|(from, to)| from != node && to != node),
             Fault::Pause(node, duration) => {
-                self.set_fault_end(*node, *duration, |state, end| state.paused_until = end)
+                self.set_fault_end(*node, *duration, |state, end| state.paused_until = end);
             }
             Fault::Resume(node) => self.resume(*node),
             Fault::SlowDisk(node, duration) => {
@@ -425,7 +426,9 @@ impl<S: SystemUnderTest> World<S> {
             if self.is_tracing {
                 println!("{:>12}  {node} saves {record:?}", self.now.to_string());
             }
-            self.observer.iter_mut().for_each(|observer| observer.note_record(&record));
+            for observer in &mut self.observer {
+                observer.note_record(&record);
+            }
             state.queued_bytes += self.system.size(Payload::Record(&record));
             state.pending.push((state.saved, record));
         }
@@ -434,7 +437,8 @@ impl<S: SystemUnderTest> World<S> {
         }
         state.is_syncing = true;
         state.sync_started_at = self.now;
-        let (count, incarnation) = (state.pending.len(), state.incarnation);
+        let count = state.pending.len();
+        let incarnation = state.incarnation;
         let profile = &self.plan.profile;
         let mut latency = self.rng.between(profile.sync_latency.0, profile.sync_latency.1);
         if self.rng.chance(profile.stalls) {
@@ -601,7 +605,8 @@ impl<S: SystemUnderTest> World<S> {
         self.stats.lost_writes += u64::from(kept == 0 && !state.pending.is_empty());
         state.durable.extend(state.pending.drain(..kept));
         state.pending.clear();
-        (state.syncing_bytes, state.queued_bytes) = (0, 0);
+        state.syncing_bytes = 0;
+        state.queued_bytes = 0;
         self.link_busy_until.retain(|(from, to), _| ![*from, *to].contains(&node));
         state.incarnation += 1;
         state.is_syncing = false;
@@ -632,9 +637,10 @@ impl<S: SystemUnderTest> World<S> {
         }
         let seed = self.rng.next_u64();
         // A log may keep the newest of its truncated records, as `Log::truncate_prefix` allows.
-        let freed = match self.log_rng.chance(EXACT_TRUNCATION_PER_MILLE) {
-            true => state.truncated.len(),
-            false => self.log_rng.below(state.truncated.len() as u64 + 1) as usize,
+        let freed = if self.log_rng.chance(EXACT_TRUNCATION_PER_MILLE) {
+            state.truncated.len()
+        } else {
+            self.log_rng.below(state.truncated.len() as u64 + 1) as usize
         };
         self.stats.inexact_truncations += u64::from(freed < state.truncated.len());
         let records = || [&state.truncated[freed..], &state.durable].concat();

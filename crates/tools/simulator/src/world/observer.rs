@@ -57,7 +57,8 @@ impl<S: SystemUnderTest> World<S> {
     /// longer, so that it can be seen and dropped. With zero, the run is as it would be unobserved.
     pub fn present(&mut self, presenter: Box<dyn Presenter<S>>, client_delay: Duration) {
         let (in_flight, unanswered, before_crash) = Default::default();
-        let (reply, latest) = (None, None);
+        let reply = None;
+        let latest = None;
         let observer = Observer {
             presenter,
             client_delay,
@@ -121,7 +122,7 @@ impl<S: SystemUnderTest> World<S> {
     /// Returns what can happen next, earliest first. Of the workload's timers, lists only the first.
     #[must_use]
     pub fn events(&self) -> Vec<PendingEvent> {
-        let mut entries = Vec::from_iter(self.queue.iter().map(|Reverse(entry)| entry));
+        let mut entries: Vec<_> = self.queue.iter().map(|Reverse(entry)| entry).collect();
         entries.sort();
         let mut has_timer = false;
         entries.retain(|entry| {
@@ -133,9 +134,12 @@ impl<S: SystemUnderTest> World<S> {
     /// Describes an event, unless it would have no effect.
     fn list(&self, entry: &ScheduledEvent<S::Core>) -> Option<PendingEvent> {
         let is_current = |node, run| self.nodes.get(&node).is_some_and(|it| it.incarnation == run);
-        let (id, due) = (entry.seq, entry.at);
+        let id = entry.seq;
+        let due = entry.at;
         if let Some((sent, message)) = self.observer().in_flight.get(&id) {
-            let (label, from, to) = (self.label(message), message.from.clone(), message.to.clone());
+            let label = self.label(message);
+            let from = message.from.clone();
+            let to = message.to.clone();
             let route = if from == to { "within".into() } else { format!("from {from} to") };
             let name = format!("{} {route} {to}", label.text);
             let message = Some(InFlight { from, to, sent: *sent, label });
@@ -254,7 +258,7 @@ impl<S: SystemUnderTest> World<S> {
         let actor = actor.or_else(|| Some(node.as_ref()?.0.to_string()));
         let actor = actor.or_else(|| Some(self.most_notable(&sent)?.from.clone()))?;
         let label = received.map(|message| self.label(message));
-        let own = Vec::from_iter(sent.iter().filter(|it| it.from == actor && it.to != actor));
+        let own: Vec<_> = sent.iter().filter(|it| it.from == actor && it.to != actor).collect();
         let is_own_reply = received.is_some_and(|it| it.from == it.to && it.reply.is_some());
         let is_routine = effects.is_empty()
             && label.as_ref().is_none_or(|label| label.is_routine || is_own_reply)
@@ -262,14 +266,15 @@ impl<S: SystemUnderTest> World<S> {
         let changes = effects.iter().map(|effect| effect.clause.clone()).collect();
         effects.extend(self.describe_sends(&own, is_routine));
         let rule = effects.iter().find_map(|it| it.rule).or(label.as_ref().and_then(|it| it.rule));
-        let mut clauses = Vec::from_iter(effects.into_iter().map(|effect| effect.clause));
+        let mut clauses: Vec<_> = effects.into_iter().map(|effect| effect.clause).collect();
         match (received.zip(label), &cause) {
             // A routine message is not worth a mention beside what it has caused.
             (Some((_, label)), _) if label.is_routine && !is_routine => {}
             (Some((Message { from, to, .. }, Label { text, .. })), _) if from != to => {
-                let clause = match self.is_down(to) {
-                    true => format!("is down, so “{text}” from {from} is lost"),
-                    false => format!("receives “{text}” from {from}"),
+                let clause = if self.is_down(to) {
+                    format!("is down, so “{text}” from {from} is lost")
+                } else {
+                    format!("receives “{text}” from {from}")
                 };
                 clauses.insert(0, clause);
             }
@@ -341,7 +346,9 @@ impl<S: SystemUnderTest> World<S> {
             Event::ClientRequest { node, request_id, request } => {
                 let sender = observer.presenter.sender(&self.system, *request_id, request);
                 let message = new_request(sender.unwrap_or(node.to_string()), *node, request);
-                observer.latest.iter_mut().for_each(|it| it.sent.push(message.clone()));
+                for it in &mut observer.latest {
+                    it.sent.push(message.clone());
+                }
                 message
             }
             Event::Reply { from, to, reply, .. } => Message {
@@ -387,7 +394,8 @@ impl<S: SystemUnderTest> World<S> {
         };
         let node = node.and_then(|node| Some((node, self.show(node)?)));
         if let Some(latest) = self.observer.as_mut().and_then(|it| it.latest.as_mut()) {
-            (latest.cause, latest.node) = (Some(cause), node);
+            latest.cause = Some(cause);
+            latest.node = node;
         }
     }
 
@@ -419,7 +427,9 @@ impl<S: SystemUnderTest> World<S> {
 
 impl<S: SystemUnderTest> Observer<S> {
     pub(super) fn note_record(&mut self, record: &<S::Core as Core>::Record) {
-        self.latest.iter_mut().for_each(|latest| latest.saved.push(record.clone()));
+        for latest in &mut self.latest {
+            latest.saved.push(record.clone());
+        }
     }
 }
 

@@ -48,9 +48,10 @@ impl<S: SystemUnderTest> World<S> {
             self.stats.repeated_requests += 1;
             return Ok(());
         }
-        let effect = match before == after {
-            true => "saved a record".into(),
-            false => format!("changed the state\n{}", crate::text_difference(&after, &before)),
+        let effect = if before == after {
+            "saved a record".into()
+        } else {
+            format!("changed the state\n{}", crate::text_difference(&after, &before))
         };
         let message = format!("idempotence: the repeated request {description} {effect}");
         Err(Violation { at: now, node: to, message })
@@ -67,8 +68,8 @@ impl<S: SystemUnderTest> World<S> {
             return Ok(());
         }
         self.stats.twin_comparisons += 1;
-        let (original, twin_state) =
-            (self.system.full_state(durable_core.core()), self.system.full_state(twin.core()));
+        let original = self.system.full_state(durable_core.core());
+        let twin_state = self.system.full_state(twin.core());
         if original == twin_state {
             return Ok(());
         }

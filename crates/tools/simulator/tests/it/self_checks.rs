@@ -138,8 +138,8 @@ fn world(seed: u64, defect: Defect) -> World<AccumulatorSystem> {
     let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(2));
     // Only a few incarnations get a twin, so restart often.
     for millis in (20..1900).step_by(20) {
-        let (at, node) =
-            (Time::ZERO.plus(Duration::from_millis(millis)), NodeId(1 + (millis / 20 % 3) as u16));
+        let at = Time::ZERO.plus(Duration::from_millis(millis));
+        let node = NodeId(1 + (millis / 20 % 3) as u16);
         plan.faults.push((at, Fault::Crash(node)));
         plan.faults.push((at, Fault::Restart(node)));
     }

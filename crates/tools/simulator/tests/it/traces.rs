@@ -36,7 +36,7 @@ fn failed_search_prints_only_a_shortest_path() {
     for way in ["error", "panic"] {
         let (has_passed, printed) =
             simulator::run_test("traces::search_fails_at_four", "SYNOD_TRACE", way);
-        let events = Vec::from_iter(printed.lines().filter_map(|line| line.strip_prefix("| ")));
+        let events: Vec<_> = printed.lines().filter_map(|line| line.strip_prefix("| ")).collect();
         assert_eq!((has_passed, events), (false, vec!["1", "from 0", "3", "from 1"]), "{way}");
     }
 }

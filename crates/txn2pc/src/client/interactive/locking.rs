@@ -36,7 +36,8 @@ impl Txn {
         shards: &[ShardId],
         keys: &[Bytes],
     ) -> Result<ShardReply, Error> {
-        let (client, inner) = (&self.inner.client, &self.inner);
+        let client = &self.inner.client;
+        let inner = &self.inner;
         let has_id = self.state().id.is_some();
         let opened = if has_id { None } else { Some(UnusedId::open(&client.store).await?) };
         let id = {
@@ -78,25 +79,28 @@ impl Inner {
                 let Some(id) = state.id().filter(|_| has_waited) else { return Ok(false) };
                 (id, Vec::from_iter(state.locked_keys.clone()))
             };
-            let (groups, sent_at) = (self.keys_by_group(&keys).await?, self.client.now());
+            let groups = self.keys_by_group(&keys).await?;
+            let sent_at = self.client.now();
             let relock_in_group = async |(shards, keys): (Vec<ShardId>, Vec<Bytes>)| {
                 let query = Query::ReadForUpdate(id, self.start(), keys.clone());
                 match self.request(ShardRequest::Query(shards, query)).await {
                     Ok(ShardReply::QueryResult(QueryResult::Read(reads))) => {
-                        Vec::from_iter(keys.into_iter().zip(reads))
+                        keys.into_iter().zip(reads).collect::<Vec<_>>()
                     }
                     // The commit validates these keys in any case.
                     _ => Vec::new(),
                 }
             };
             let fresh = join_all(groups.into_iter().map(relock_in_group)).await;
-            let (mut state, mut has_changed) = (lock(&self.state), false);
+            let mut state = lock(&self.state);
+            let mut has_changed = false;
             state.has_waited_with_locks = self.client.now().since(sent_at) > LOCK_WAIT_THRESHOLD;
             for (key, fresh) in fresh.into_iter().flatten() {
                 if let Some(read) =
                     state.read_set.get_mut(&key).filter(|it| !is_unchanged(it, &fresh))
                 {
-                    (*read, has_changed) = (fresh, true);
+                    *read = fresh;
+                    has_changed = true;
                 }
             }
             Ok(has_changed)
@@ -106,7 +110,8 @@ impl Inner {
     /// Spawns a task that releases the locks taken by [`Txn::get_for_update`].
     pub(super) fn release_locks(&self, id: Option<TxnId>, locked_shards: BTreeSet<ShardId>) {
         let Some(id) = id else { return };
-        let (client, start) = (self.client.clone(), self.start());
+        let client = self.client.clone();
+        let start = self.start();
         self.client.environment().spawn(Box::pin(async move {
             // An empty key list releases the locks in the whole group. If that fails, they expire with
             // their lease.

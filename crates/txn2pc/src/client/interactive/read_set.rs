@@ -33,11 +33,14 @@ impl Txn {
     ) -> Result<Vec<ReadResult>, Error> {
         let missing = {
             let state = self.state();
-            let is_missing = |key: &&Bytes| match for_update {
-                true => !state.locked_keys.contains(*key),
-                false => !state.read_set.contains_key(*key),
+            let is_missing = |key: &&Bytes| {
+                if for_update {
+                    !state.locked_keys.contains(*key)
+                } else {
+                    !state.read_set.contains_key(*key)
+                }
             };
-            BTreeSet::from_iter(keys.iter().filter(is_missing).cloned())
+            keys.iter().filter(is_missing).cloned().collect::<BTreeSet<_>>()
         };
         let kind = if for_update { ReadKind::Locking } else { ReadKind::Plain };
         self.fetch(&Vec::from_iter(missing), kind).await?;
@@ -50,7 +53,7 @@ impl Txn {
         is_selected: impl Fn(&ReadResult) -> bool,
     ) -> Result<(), Error> {
         let selected = |(key, read): (&Bytes, &ReadResult)| is_selected(read).then(|| key.clone());
-        let keys = Vec::from_iter(self.state().read_set.iter().filter_map(selected));
+        let keys: Vec<_> = self.state().read_set.iter().filter_map(selected).collect();
         self.fetch(&keys, ReadKind::Repeated).await
     }
 

@@ -60,7 +60,8 @@ struct ProposedWrite {
 impl ProposedWrites {
     /// Notes a write for the locking reads. If there is no room, one of them may read an outdated value.
     pub(crate) fn push(&mut self, now: Time, write: &Pending, id: TxnId, locks: &[LockSpec]) {
-        let (command, lost_at) = (fingerprint(0, &write.bytes), now.plus(PROPOSAL_TIMEOUT));
+        let command = fingerprint(0, &write.bytes);
+        let lost_at = now.plus(PROPOSAL_TIMEOUT);
         let room = MAX_PROPOSED_KEYS - self.writes.len();
         for key in locks.iter().filter(|lock| lock.mode == LockMode::X).map(key_hash).take(room) {
             self.writes.push_back(ProposedWrite { command, key, id, is_awaited: false, lost_at });
@@ -99,7 +100,7 @@ impl TxnScheduler {
         read: Pending,
         locks: &[LockSpec],
     ) {
-        let keys = BTreeSet::from_iter(locks.iter().map(key_hash));
+        let keys: BTreeSet<_> = locks.iter().map(key_hash).collect();
         let last = self.proposed.writes.iter_mut().rfind(|write| keys.contains(&write.key));
         let Some(write) = last else { return cx.out.push(Action::Evaluate(read)) };
         write.is_awaited = true;
@@ -110,7 +111,8 @@ impl TxnScheduler {
     /// Wakes the locking reads that wait for `command`, if it is a write. Commands are applied in the order
     /// of their proposal, so any earlier writes are lost.
     pub(crate) fn wake_locking_reads(&mut self, cx: &mut Context<'_>, command: &Pending) {
-        let (command, writes) = (fingerprint(0, &command.bytes), &self.proposed.writes);
+        let command = fingerprint(0, &command.bytes);
+        let writes = &self.proposed.writes;
         if let Some(lost) = writes.iter().position(|write| write.command == command) {
             let applied = writes.range(lost..).take_while(|write| write.command == command).count();
             self.forget_oldest_writes(cx, lost + applied);
@@ -146,7 +148,8 @@ impl TxnScheduler {
         let intent = cx.participant.group.shard_for_key(key)?.attachment.intents.get(&blocker)?;
         match intent.writes.iter().find(|(written, _)| written == key)? {
             (_, Write::Set(value, deadline)) if value.len() <= MAX_PASSED_VALUE_BYTES => {
-                let (value, deadline) = (Some(value.clone()), *deadline);
+                let value = Some(value.clone());
+                let deadline = *deadline;
                 Some(QueryResult::Read(vec![ReadResult { value, version: Version(0), deadline }]))
             }
             _ => None,

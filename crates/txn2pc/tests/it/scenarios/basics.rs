@@ -64,7 +64,8 @@ fn transaction_across_partition_blocks_until_healing() {
         let [client1, client2] =
             [11, 21].map(|node| cluster.world.system.add_client(Some(NodeId(node))));
         let key_in = |gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid).expect("a key");
-        let (first, second) = (key_in(1), key_in(2));
+        let first = key_in(1);
+        let second = key_in(2);
         cluster.commit(client1, &txn_of(&[(first, put_op("a")), (second, put_op("a"))]));
         cluster.commit(client2, &txn_of(&[(second, put_op("a"))]));
         let nodes = |from: &[u16]| from.iter().map(|node| NodeId(*node)).collect::<Vec<_>>();
@@ -157,8 +158,8 @@ fn retried_transaction_is_applied_once() {
                 .submit_txn(client, txn_of(&[("0", append_op(&tail)), ("1", append_op(&tail))]));
             match round % 4 {
                 1 => {
-                    let (shard, other_group) =
-                        (cluster.map().shard_of(b"0"), 3 - cluster.owner("0"));
+                    let shard = cluster.map().shard_of(b"0");
+                    let other_group = 3 - cluster.owner("0");
                     cluster.move_shard(shard.0, other_group);
                 }
                 2 => {
@@ -171,7 +172,9 @@ fn retried_transaction_is_applied_once() {
             };
             cluster.wait_for_outcomes(&[txn], Duration::from_secs(10));
             if let Some(Outcome::Committed(_)) = cluster.outcome(txn) {
-                expected.iter_mut().for_each(|value| value.push_str(&tail));
+                for value in &mut expected {
+                    value.push_str(&tail);
+                }
             }
         }
         let committed = expected[0].matches('[').count();
@@ -216,12 +219,10 @@ fn transactions_use_minimal_log_entries() {
             }
             min
         };
-        let (one_key, two_keys) = (
-            min_messages(cluster, &txn_of(&[(group1_keys[0], put_op("a"))])),
-            min_messages(
-                cluster,
-                &txn_of(&[(group1_keys[0], put_op("a")), (group1_keys[1], put_op("a"))]),
-            ),
+        let one_key = min_messages(cluster, &txn_of(&[(group1_keys[0], put_op("a"))]));
+        let two_keys = min_messages(
+            cluster,
+            &txn_of(&[(group1_keys[0], put_op("a")), (group1_keys[1], put_op("a"))]),
         );
         assert_choice(two_keys <= one_key, "a second key in the same group costs no message");
         let entries = |cluster: &mut ShardedCluster, txn| -> Vec<u64> {
@@ -260,10 +261,13 @@ struct PendingTxn<'a> {
 /// Runs five clients on random keys, and checks atomicity and latency.
 fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
     let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 3, seed, loss);
-    let (clients, mut rng, all_keys) = (cluster.add_txn_clients(5), Rng::new(seed), keys(100));
+    let clients = cluster.add_txn_clients(5);
+    let mut rng = Rng::new(seed);
+    let all_keys = keys(100);
     let mut pending: Vec<PendingTxn<'_>> = Vec::new();
     let mut max_latency = Duration::ZERO;
-    let (start, mut txns) = (cluster.world.now(), Vec::new());
+    let start = cluster.world.now();
+    let mut txns = Vec::new();
     let mut last_move = start;
     let duration = Duration::from_secs(if simulator::is_shallow() { 10 } else { 50 });
     while cluster.world.now().since(start) < duration {
@@ -328,7 +332,8 @@ fn prepared_transaction_migrates_with_its_shard() {
     let moved = simulator::seeds(10, |seed| {
         let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 3, seed, NO_LOSS);
         let clients = cluster.add_txn_clients(12);
-        let (mut max_latency, mut txns) = (Duration::ZERO, Vec::new());
+        let mut max_latency = Duration::ZERO;
+        let mut txns = Vec::new();
         for round in 0..4 {
             let mut txn_ids = Vec::new();
             for (index, client) in clients.iter().enumerate().skip(round) {
@@ -389,7 +394,8 @@ fn conflicting_prepare_waits_instead_of_aborting() {
 fn put_of_hot_key_ends_under_constant_transactions() {
     scenario_on(2, serving_groups(Layer::Txn2pc, 2, NO_LOSS), |cluster, seed| {
         let (count, min_wait) = [(8, Duration::ZERO), (800, QUEUE_TIMEOUT)][seed as usize % 2];
-        let (clients, writer) = (cluster.add_txn_clients(count), cluster.add_clients(1)[0]);
+        let clients = cluster.add_txn_clients(count);
+        let writer = cluster.add_clients(1)[0];
         let hot_keys = [1, 2]
             .map(|gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid).expect("a key"));
         let txn = txn_of(&hot_keys.map(|key| (key, put_op("txn"))));
@@ -402,9 +408,12 @@ fn put_of_hot_key_ends_under_constant_transactions() {
             }
             cluster.run_for(Duration::from_millis(2));
         };
-        (0..50).for_each(|_| run_transactions(cluster));
+        for _ in 0..50 {
+            run_transactions(cluster);
+        }
         cluster.submit(writer, put(hot_keys[0], "plain"));
-        let (start, mut waited) = (cluster.world.now(), Duration::ZERO);
+        let start = cluster.world.now();
+        let mut waited = Duration::ZERO;
         while cluster.is_busy(writer) {
             run_transactions(cluster);
             waited = cluster.world.now().since(start);

@@ -39,7 +39,8 @@ fn assert_atomic_after_fault(
     inject_fault: impl FnOnce(&mut ShardedCluster, usize),
 ) {
     let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 2, seed, NO_LOSS);
-    let (client, reader) = (cluster.add_txn_clients(1)[0], cluster.add_txn_clients(1)[0]);
+    let client = cluster.add_txn_clients(1)[0];
+    let reader = cluster.add_txn_clients(1)[0];
     cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
     cluster.commit(reader, &txn_of(&[("2", put_op("a"))]));
     let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
@@ -73,9 +74,11 @@ fn commit_is_atomic_when_coordinator_crashes() {
                 // All nodes lose power too, and must recover their votes from disk.
                 cluster.inject(Fault::CrashAll);
                 cluster.run_for(Duration::from_millis(1));
-                (0..=2).for_each(|gid| cluster.start_group(gid));
+                for gid in 0..=2 {
+                    cluster.start_group(gid);
+                }
             }
-        })
+        });
     });
 }
 
@@ -88,7 +91,7 @@ fn commit_is_atomic_when_participant_leader_crashes() {
             cluster.crash(leader);
             cluster.run_for(Duration::from_millis(1 + seed % 5));
             cluster.restart(leader);
-        })
+        });
     });
 }
 
@@ -107,7 +110,8 @@ pub fn poll_until(cluster: &mut ShardedCluster, condition: impl Fn(&ShardedClust
 fn reads_resolve_transaction_of_crashed_coordinator() {
     let aborted = simulator::seeds(10, |seed| {
         let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 2, seed, NO_LOSS);
-        let (client, readers) = (cluster.add_txn_clients(1)[0], cluster.add_clients(2));
+        let client = cluster.add_txn_clients(1)[0];
+        let readers = cluster.add_clients(2);
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
         let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
         let is_decided = seed % 2 == 0;
@@ -151,7 +155,8 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
 #[test]
 fn prepared_transaction_keeps_locks_across_restart() {
     scenario_on(10, serving_groups(Layer::Txn2pc, 2, NO_LOSS), |cluster, _| {
-        let (client, writer) = (cluster.add_txn_clients(1)[0], cluster.add_clients(1)[0]);
+        let client = cluster.add_txn_clients(1)[0];
+        let writer = cluster.add_clients(1)[0];
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
         let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
         cluster
@@ -166,7 +171,9 @@ fn prepared_transaction_keeps_locks_across_restart() {
         let before = prepared(cluster);
         cluster.inject(Fault::CrashAll);
         cluster.run_for(Duration::from_millis(2));
-        (0..=2).for_each(|gid| cluster.start_group(gid));
+        for gid in 0..=2 {
+            cluster.start_group(gid);
+        }
         // This append is sent before a leader is elected, and must not apply to the old value.
         cluster.submit(writer, Invocation::Append { key: b"0".to_vec(), value: b"!".to_vec() });
         cluster.wait_until_idle(&[writer], Duration::from_secs(10));

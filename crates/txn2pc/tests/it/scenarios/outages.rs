@@ -84,13 +84,17 @@ fn commit_is_kept_for_a_silent_group_while_its_client_goes_on_writing() {
     scenario(1, |seed| {
         let (mut cluster, [client, reader]) = start(seed, Limits::DEFAULT);
         commit_without_decision(&mut cluster, client, &["2", "4"]);
-        DOWN.into_iter().for_each(|gid| cluster.stop_group(gid));
+        for gid in DOWN {
+            cluster.stop_group(gid);
+        }
         cluster.run_for(Limits::DEFAULT.finish_timeout + Duration::from_secs(1));
         for _ in 0..shardkv::Limits::DEFAULT.max_records + 10 {
             assert_eq!(write(&mut cluster, client, &["2 later"]), Ok(()));
         }
         cluster.world.system.kill_client(client, |_| true);
-        DOWN.into_iter().for_each(|gid| cluster.start_group(gid));
+        for gid in DOWN {
+            cluster.start_group(gid);
+        }
         assert_eq!(cluster.snapshot_read(reader, &["2", "4"]), expected_values(&["new", "new"]));
     });
 }
@@ -101,7 +105,9 @@ fn client_delivers_a_commit_to_a_group_that_returns_after_the_coordinator_gave_u
     scenario(1, |seed| {
         let (mut cluster, [client, reader]) = start(seed, Limits::DEFAULT);
         commit_without_decision(&mut cluster, client, &["2", "4"]);
-        [0, 1, 3].into_iter().for_each(|gid| cluster.stop_group(gid));
+        for gid in [0, 1, 3] {
+            cluster.stop_group(gid);
+        }
         cluster.run_for(2 * Limits::DEFAULT.finish_timeout);
         cluster.start_group(1);
         assert_eq!(cluster.snapshot_read(reader, &["2"]), expected_values(&["new"]));

@@ -151,7 +151,8 @@ impl ModelState {
         let server = MemberAddr { member, addr: format!("h{node}") };
         let role = process.view.role(member);
         let inherited = if role == ViewRole::Idle { process.inherited } else { Vec::new() };
-        let (view, is_backup_synced) = (process.view.number, process.is_backup_synced);
+        let view = process.view.number;
+        let is_backup_synced = process.is_backup_synced;
         // `is_backup_lost` has the same effect as `is_backup_dead`, which is explored.
         self.sent_pings.insert(Ping {
             server,
@@ -203,7 +204,8 @@ impl ModelState {
             self.violations.insert(VIEWS_DIFFER);
         }
         let (Some(old), Some(new)) = (&before.primary, &after.primary) else { return };
-        let (old, new) = (old.member, new.member);
+        let old = old.member;
+        let new = new.member;
         let inherits = |from: Member| {
             ping.member() == new
                 && new.node == from.node
@@ -296,11 +298,12 @@ impl ModelState {
         match process.role(node) {
             // A new backup discards its state before the transfer.
             Some(ViewRole::Backup) => {
-                (process.last_write, process.incarnations_on_disk) = (0, Vec::new())
+                process.last_write = 0;
+                process.incarnations_on_disk = Vec::new();
             }
             // The first primary starts with the complete, empty state.
             _ if process.incarnations_on_disk.is_empty() => {
-                process.incarnations_on_disk = vec![incarnation]
+                process.incarnations_on_disk = vec![incarnation];
             }
             _ => {}
         }
@@ -328,7 +331,9 @@ impl ModelState {
             Step::DeliverPing { ping, suspicions } => {
                 let before = self.memory.view.clone();
                 self.pending.extend(self.memory.on_ping(&ping, &suspicions));
-                self.pending.iter().for_each(|record| simulator::event!("  it saves {record:?}"));
+                for record in &self.pending {
+                    simulator::event!("  it saves {record:?}");
+                }
                 if self.memory.view != before {
                     self.check_view_change(&before, &ping);
                     self.held.push(HeldReply::View(self.memory.view.clone()));

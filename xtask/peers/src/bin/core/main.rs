@@ -77,8 +77,10 @@ fn run<G: Group>(params: &Params, time: Duration, totals: &mut Totals) {
     let mut group = G::with_leader(params);
     let max_entries = params.max_entries();
     let messages_before = group.messages();
-    let (started, cpu_before) = (Instant::now(), thread_cpu());
-    let (mut proposed, mut next_check) = (0, CLOCK_INTERVAL);
+    let started = Instant::now();
+    let cpu_before = thread_cpu();
+    let mut proposed = 0;
+    let mut next_check = CLOCK_INTERVAL;
     while proposed < max_entries {
         group.propose(params.window);
         group.deliver_all();

@@ -56,7 +56,9 @@ impl Group for Replicas {
             for node in &mut group.nodes {
                 node.tick();
             }
-            (0..group.nodes.len()).for_each(|node| group.run_queue.push(node));
+            for node in 0..group.nodes.len() {
+                group.run_queue.push(node);
+            }
             group.deliver_all();
             if let Some((leader, true)) = group.nodes[0].get_current_leader() {
                 break leader as usize - 1;

@@ -54,7 +54,9 @@ impl Group for Replicas {
     }
 
     fn propose(&mut self, entries: usize) {
-        (0..entries).for_each(|_| self.nodes[self.leader].node.propose(vec![7; self.size], ()));
+        for _ in 0..entries {
+            self.nodes[self.leader].node.propose(vec![7; self.size], ());
+        }
         self.run_queue.push(self.leader);
     }
 
@@ -86,7 +88,9 @@ impl Group for Replicas {
     fn quiesce(&mut self) {
         // Wait longer than the leader's delay before it announces a commit.
         self.now = self.now.plus(Duration::from_millis(10));
-        (0..self.nodes.len()).for_each(|node| self.run_queue.push(node));
+        for node in 0..self.nodes.len() {
+            self.run_queue.push(node);
+        }
         self.deliver_all();
     }
 

@@ -57,7 +57,8 @@ pub(crate) async fn last_writer(group: &Group) -> Option<usize> {
 
 /// Starts one group after the other for `--duration`, and kills the leader of each.
 pub(crate) async fn measure(leader: impl AsyncFn(&Group) -> Option<usize>) -> Result<Value> {
-    let (end, mut pauses) = (Instant::now() + duration("--duration")?, Vec::new());
+    let end = Instant::now() + duration("--duration")?;
+    let mut pauses = Vec::new();
     while Instant::now() < end {
         let mut group = Group::start()?;
         group.wait_for("the first write", last_writer).await?;

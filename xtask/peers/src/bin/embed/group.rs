@@ -24,7 +24,8 @@ impl Group {
         let addrs = free_ports(NODES)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let mut group = Self { servers: Servers::default(), addrs, dir: TempDir::new()? };
         for node in 0..NODES {
-            let (mut command, log) = (Command::new(env::current_exe()?), group.log(node));
+            let mut command = Command::new(env::current_exe()?);
+            let log = group.log(node);
             command.args(env::args().skip(1)).arg("--data").arg(log.with_extension("data"));
             command.args(["--node", &node.to_string(), "--addrs", &group.addrs.join(",")]);
             group.servers.start(&mut command, &log)?;

@@ -33,8 +33,10 @@ pub(crate) async fn measure<C: Client>(
 ) -> Result<Value> {
     let group = Group::start()?;
     let client = connect(&group).await?;
-    let (start, measured) = (Instant::now() + duration("--warmup")?, duration("--duration")?);
-    let (mut clients, mut all) = (JoinSet::new(), History::default());
+    let start = Instant::now() + duration("--warmup")?;
+    let measured = duration("--duration")?;
+    let mut clients = JoinSet::new();
+    let mut all = History::default();
     for number in 0..flag("--clients")? {
         clients.spawn_local(run_client(client.clone(), number, start, start + measured));
     }
@@ -61,7 +63,8 @@ async fn run_client(
     start: Instant,
     end: Instant,
 ) -> Result<History> {
-    let (size, is_read) = (peers::size()?, flag::<String>("--workload")? == "read");
+    let size = peers::size()?;
+    let is_read = flag::<String>("--workload")? == "read";
     let mut history = History::default();
     for request in (0_u64..).take_while(|_| Instant::now() < end) {
         let sent_at = Instant::now();

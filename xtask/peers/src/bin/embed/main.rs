@@ -32,7 +32,7 @@ fn main() -> Result<()> {
 /// Runs one server on tokio's default runtime, which has a thread for each core.
 #[tokio::main]
 async fn serve(side: &str, is_failover: bool, node: usize) -> Result<()> {
-    let addrs = Vec::from_iter(flag::<String>("--addrs")?.split(',').map(String::from));
+    let addrs: Vec<_> = flag::<String>("--addrs")?.split(',').map(String::from).collect();
     let dir: PathBuf = flag("--data")?;
     let serving = async {
         match side {
@@ -53,7 +53,8 @@ async fn serve(side: &str, is_failover: bool, node: usize) -> Result<()> {
 /// Runs a measurement and prints its report. A signal cancels it, which ends its servers.
 #[tokio::main(flavor = "current_thread")]
 async fn run(measuring: impl Future<Output = Result<Value>>) -> Result<()> {
-    let (tasks, mut terminate) = (LocalSet::new(), signal(SignalKind::terminate())?);
+    let tasks = LocalSet::new();
+    let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         report = tasks.run_until(measuring) => println!("{}", report?),
         _ = tokio::signal::ctrl_c() => bail!("interrupted"),

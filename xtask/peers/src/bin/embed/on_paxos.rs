@@ -9,7 +9,8 @@ use crate::failover::run_writer;
 
 /// Runs a node and its writer. It is killed long before it needs a snapshot.
 pub(crate) async fn serve(node: usize, addrs: &[String], dir: &Path) -> Result<()> {
-    let (id, members) = (NodeId(node as u16 + 1), (1..).map(NodeId).zip(addrs));
+    let id = NodeId(node as u16 + 1);
+    let members = (1..).map(NodeId).zip(addrs);
     let config = Config::new(id, members.clone().map(|(id, _)| id)).with_addresses(members);
     let (handle, mut events) = server::start(config, None, FileStorage::open(dir, id)?, 0).await?;
     let write = async || {

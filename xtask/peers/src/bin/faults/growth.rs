@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 use crate::{FILL_BATCH_KEYS, VALUE, rebuild, restart, writers};
 
 pub(crate) async fn run(testbed: &mut Testbed, keys: Vec<Bytes>, dir: &Path) -> Result<Value> {
-    let (mut memory, mut disk) = (0.0_f64, 0.0_f64);
+    let mut memory = 0.0_f64;
+    let mut disk = 0.0_f64;
     for node in testbed.nodes.running() {
         memory = memory.max(resident_mib(testbed.nodes.pid(node).context("a node has ended")?)?);
         disk = disk.max(mib(Command::new("du").arg("-sk").arg(testbed.nodes.data_dir(node)))?);

@@ -51,7 +51,7 @@ fn main() -> Result<()> {
         cluster::start(&mut testbed.nodes, groups, Some(SHARDS)).await?;
         testbed.reconnect();
         let key = |number| Bytes::from(format!("key-{number:012}"));
-        let keys = Vec::from_iter((0..flag::<u64>("--keys")?).map(key));
+        let keys: Vec<_> = (0..flag::<u64>("--keys")?).map(key).collect();
         fill(&testbed, &keys).await?;
         match &event[..] {
             "kill" | "pause" => {
@@ -72,7 +72,7 @@ fn client(testbed: &Testbed, seed: u64) -> Client {
 async fn fill(testbed: &Testbed, keys: &[Bytes]) -> Result<()> {
     let mut fillers = JoinSet::new();
     for (share, seed) in keys.chunks(keys.len() / FILLERS + 1).zip(0..) {
-        let puts = Vec::from_iter(share.iter().map(|key| (key.clone(), VALUE.clone(), None)));
+        let puts: Vec<_> = share.iter().map(|key| (key.clone(), VALUE.clone(), None)).collect();
         let mut client = client(testbed, seed);
         fillers.spawn_local(async move {
             for batch in puts.chunks(FILL_BATCH_KEYS) {
@@ -86,7 +86,8 @@ async fn fill(testbed: &Testbed, keys: &[Bytes]) -> Result<()> {
 
 /// Repeats an event that returns how long a client has waited, and reports the distribution.
 async fn measure_waits(mut event: impl AsyncFnMut() -> Result<Duration>) -> Result<Value> {
-    let (end, mut waits) = (Instant::now() + duration("--duration")?, Vec::new());
+    let end = Instant::now() + duration("--duration")?;
+    let mut waits = Vec::new();
     while waits.is_empty() || Instant::now() < end {
         waits.push(event().await?);
     }
@@ -108,7 +109,8 @@ async fn fail_over(
     }
     let leader = testbed.wait_for_leader(Gid(1), None).await?;
     let pid = testbed.nodes.pid(leader).and_then(|pid| Pid::from_raw(pid as i32));
-    let (pid, failed_at) = (pid.context("the leader has ended")?, Instant::now());
+    let pid = pid.context("the leader has ended")?;
+    let failed_at = Instant::now();
     if is_silent {
         kill_process(pid, Signal::STOP)?
     } else {
@@ -153,7 +155,9 @@ fn writers(
 ) -> Result<Vec<impl AsyncFnMut() -> Result<&'static str, process_cluster::Error> + use<>>> {
     let keys = Rc::new(keys);
     let clients = (1..=flag("--clients")?).map(|seed| {
-        let (mut client, mut rng, keys) = (client(testbed, seed), Rng::new(seed), Rc::clone(&keys));
+        let mut client = client(testbed, seed);
+        let mut rng = Rng::new(seed);
+        let keys = Rc::clone(&keys);
         async move || {
             let key = keys[rng.below(keys.len() as u64) as usize].clone();
             Ok(client.put(key, VALUE.clone()).await.map(|_| "put")?)
@@ -173,7 +177,8 @@ async fn measure_other_clients(
     keys.retain(|key| !is_move || map.shard_of(key) != MOVING_SHARD);
     let times = (duration("--warmup")?, duration("--duration")?);
     let measuring = measure(writers(testbed, keys)?, times, &[]);
-    let (has_events, events) = (flag::<String>("--side")? == "during", Cell::new(0));
+    let has_events = flag::<String>("--side")? == "during";
+    let events = Cell::new(0);
     let repeat = async {
         loop {
             if is_move {

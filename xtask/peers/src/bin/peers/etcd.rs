@@ -25,7 +25,7 @@ pub(crate) async fn measure(dir: &Path) -> Result<Value> {
     let version = servers::version(Command::new("etcd"))
         .context("etcd is not on the PATH: install it (Debian: etcd-server)")?;
     let ports = servers::free_ports(2 * NODES)?;
-    let urls = Vec::from_iter(ports.iter().map(|port| format!("http://127.0.0.1:{port}")));
+    let urls: Vec<_> = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     let (peer, client) = urls.split_at(NODES);
     let _servers = start(dir, peer, client)?;
     let mut candidates = client.iter().cycle();
@@ -55,8 +55,11 @@ fn start(dir: &Path, peer: &[String], client: &[String]) -> Result<Servers> {
 
 /// Sends the requests of `synod bench put` or `synod bench get`, with the same load generator.
 async fn load(leader: &str) -> Result<Value> {
-    let (workload, clients): (String, usize) = (flag("--workload")?, flag("--clients")?);
-    let (size, keys, is_put) = (peers::size()?, flag::<u64>("--keys")?, workload == "put");
+    let workload: String = flag("--workload")?;
+    let clients: usize = flag("--clients")?;
+    let size = peers::size()?;
+    let keys = flag::<u64>("--keys")?;
+    let is_put = workload == "put";
     ensure!(is_put || workload == "get", "the workloads of etcd are put and get");
     let mut connections = Vec::new();
     for _ in 0..clients.div_ceil(CLIENTS_PER_CONNECTION).max(1) {
@@ -66,7 +69,8 @@ async fn load(leader: &str) -> Result<Value> {
     let value = Bytes::from(vec![b'v'; size]);
     let mut fillers = JoinSet::new();
     for filler in (0..FILLERS).filter(|_| !is_put) {
-        let (mut client, value) = (connections[0].clone(), value.clone());
+        let mut client = connections[0].clone();
+        let value = value.clone();
         fillers.spawn_local(async move {
             for number in (filler..keys).step_by(FILLERS as usize) {
                 client.put(key(number), value.clone()).await?;
@@ -77,7 +81,8 @@ async fn load(leader: &str) -> Result<Value> {
     fillers.join_all().await.into_iter().collect::<Result<()>>()?;
     let clients =
         connections.into_iter().cycle().take(clients).zip(0..).map(|(mut client, seed)| {
-            let (mut rng, value) = (Rng::new(seed), value.clone());
+            let mut rng = Rng::new(seed);
+            let value = value.clone();
             async move || {
                 let key = key(rng.below(keys));
                 if is_put {

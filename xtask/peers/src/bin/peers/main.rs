@@ -39,7 +39,8 @@ async fn start_synod(dir: &Path, groups: u16) -> Result<Testbed> {
 
 /// Runs `synod bench` against a cluster of `--groups`.
 async fn measure_synod(dir: &Path) -> Result<Value> {
-    let (workload, groups): (String, u16) = (flag("--workload")?, flag("--groups")?);
+    let workload: String = flag("--workload")?;
+    let groups: u16 = flag("--groups")?;
     let testbed = start_synod(dir, groups).await?;
     let mut bench = Command::new(flag::<String>("--synod")?);
     bench.args(["bench", &workload, "--output", "json", "--addr", &testbed.nodes.client_addr()]);

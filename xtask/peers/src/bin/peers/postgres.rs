@@ -47,7 +47,8 @@ pub(crate) async fn measure(dir: &Path) -> Result<Value> {
     }
     let version = servers::version(program("postgres"))
         .context("PostgreSQL is not on the PATH: install it (Debian: postgresql)")?;
-    let (keys, value) = (flag::<u64>("--keys")?, "v".repeat(peers::size()?));
+    let keys = flag::<u64>("--keys")?;
+    let value = "v".repeat(peers::size()?);
     fs::write(dir.join("script.sql"), script(&flag::<String>("--workload")?, keys, &value)?)?;
     let _servers = postgres.start().await?;
     postgres.sql(&format!(
@@ -139,7 +140,8 @@ impl Postgres {
 
     /// Runs `pgbench` and reports the transactions after the warm-up. Fails if one of them does.
     fn load(&self) -> Result<Value> {
-        let (warmup, time) = (duration("--warmup")?, duration("--duration")?);
+        let warmup = duration("--warmup")?;
+        let time = duration("--duration")?;
         let mut pgbench = self.command("pgbench");
         pgbench.args(["--no-vacuum", "--protocol=prepared", "--file=script.sql", "--log"]);
         pgbench.args(["--log-prefix=times", "--client", &flag::<String>("--clients")?]);

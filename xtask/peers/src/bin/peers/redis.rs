@@ -39,8 +39,10 @@ pub(crate) async fn measure_server(dir: &Path) -> Result<Value> {
 
 fn measure(addrs: &[SocketAddr]) -> Result<Value> {
     let addrs = addrs.get(..flag("--nodes")?).filter(|it| !it.is_empty());
-    let (addrs, pipeline) = (addrs.context("--nodes takes 1 to 3")?, flag("--pipeline")?);
-    let (key, value) = ("key:__rand_int__", "v".repeat(peers::size()?));
+    let addrs = addrs.context("--nodes takes 1 to 3")?;
+    let pipeline = flag("--pipeline")?;
+    let key = "key:__rand_int__";
+    let value = "v".repeat(peers::size()?);
     let put = vec!["set", key, &value];
     let command = match &flag::<String>("--workload")?[..] {
         "put" => put,
@@ -62,7 +64,8 @@ fn measure(addrs: &[SocketAddr]) -> Result<Value> {
 /// Divides the clients and `requests` among `addrs`, and returns the rate until the last reply.
 /// `redis-benchmark` fails at the first error.
 fn run(addrs: &[SocketAddr], command: &[&str], pipeline: usize, requests: f64) -> Result<f64> {
-    let (clients, requests) = (flag::<usize>("--clients")?, requests as usize);
+    let clients = flag::<usize>("--clients")?;
+    let requests = requests as usize;
     ensure!(clients >= addrs.len(), "each node needs a client");
     let numbers = [
         ("-c", clients / addrs.len()),
@@ -79,7 +82,7 @@ fn run(addrs: &[SocketAddr], command: &[&str], pipeline: usize, requests: f64) -
         rate.with_context(|| format!("redis-benchmark has printed no rate: {table}"))
     };
     let slowest = thread::scope(|scope| {
-        let threads = Vec::from_iter(addrs.iter().map(|addr| scope.spawn(|| rate(addr))));
+        let threads: Vec<_> = addrs.iter().map(|addr| scope.spawn(|| rate(addr))).collect();
         let mut rates = threads.into_iter().map(|it| it.join().expect("it does not panic"));
         rates.try_fold(f64::MAX, |min, rate| rate.map(|rate| rate.min(min)))
     })?;

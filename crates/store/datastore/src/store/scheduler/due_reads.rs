@@ -34,7 +34,7 @@ impl DueReads {
     /// Returns the command that deletes the keys for which the oldest reads wait.
     pub(super) fn next_command(&self) -> Option<Command> {
         let keys = self.reads.iter().flat_map(|read| read.keys.iter().rev());
-        let keys = Vec::from_iter(keys.take(MAX_KEYS_PER_TICK).cloned());
+        let keys: Vec<_> = keys.take(MAX_KEYS_PER_TICK).cloned().collect();
         (!keys.is_empty()).then_some(Command::DeleteDue(keys))
     }
 
@@ -100,7 +100,7 @@ pub(super) fn due_keys(
             let list = |limit| {
                 let scan = Scan { limit, projection: Projection::Keys, ..scan.clone() };
                 let page = scan.read(shards.iter().filter_map(|shard| store.table(*shard)));
-                Vec::from_iter(page.entries.into_iter().map(|(key, _)| key))
+                page.entries.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
             };
             // A full page, or a scan with a small limit would take a round for every few due keys.
             if list(scan.limit).iter().any(is_due) { list(usize::MAX) } else { Vec::new() }

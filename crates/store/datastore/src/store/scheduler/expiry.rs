@@ -29,7 +29,8 @@ impl ExpiryTimer {
     pub(super) fn advance(&mut self, now: Now) -> Option<Timestamp> {
         self.now = now;
         self.next_tick().filter(|due| *due <= now.local)?;
-        (self.last_tick, self.is_ticking) = (now.local, true);
+        self.last_tick = now.local;
+        self.is_ticking = true;
         self.time()
     }
 
@@ -47,7 +48,8 @@ impl ExpiryTimer {
     /// Sets the earliest deadline of a key. Call it after each applied entry, and with `None` when
     /// the replica stops leading.
     pub(super) fn set_next_due(&mut self, deadline: Option<Timestamp>) {
-        (self.next_due, self.is_ticking) = (deadline, false);
+        self.next_due = deadline;
+        self.is_ticking = false;
     }
 
     /// Returns when [`advance`](Self::advance) must be called next. It is never in the past.

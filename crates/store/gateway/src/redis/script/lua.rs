@@ -97,7 +97,8 @@ fn stopped(stop: Stop) -> Result<Reply, txn2pc::Error> {
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
-        let (budget, random) = (Rc::new(Budget::new()), library::Random::default());
+        let budget = Rc::new(Budget::new());
+        let random = library::Random::default();
         let host = library::functions(&lua, &budget, &random)?;
         let sandbox =
             lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call((host, Value::NULL))?;
@@ -148,7 +149,8 @@ fn execute(
     if args.is_empty() {
         return Ok(err("Please specify at least one argument for this redis lib call"));
     }
-    let (Call { listing, cursors, .. }, runtime) = (call, Handle::current());
+    let Call { listing, cursors, .. } = call;
+    let runtime = Handle::current();
     let spec = match table::lookup(args, &listing.user) {
         Ok(spec) => spec,
         Err(error) => return Ok(reword(error)),

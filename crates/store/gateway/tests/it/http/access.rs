@@ -102,7 +102,8 @@ async fn gateway_without_a_store_has_no_keys() {
 
 #[tokio::test]
 async fn only_probes_need_no_login_and_wrong_passwords_close_the_connection() {
-    let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
+    let cluster = Cluster::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.toml");
     let login = add_user(&file, "app", Role::Read, &[]);
     let served = cluster.gateway(Users::load(&file).unwrap());
@@ -138,7 +139,8 @@ async fn only_probes_need_no_login_and_wrong_passwords_close_the_connection() {
 
 #[tokio::test]
 async fn role_and_prefixes_hold_on_every_route() {
-    let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
+    let cluster = Cluster::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.toml");
     let reader = add_user(&file, "reader", Role::Read, &[]);
     let app = add_user(&file, "app", Role::Write, &["app/"]);
@@ -158,7 +160,8 @@ async fn role_and_prefixes_hold_on_every_route() {
     ] {
         http.call_with(line, &app, body.to_string()).await.assert_error(403, "under `app/`");
     }
-    let (read, write) = (json!({"then": [{"get": "app/a"}]}), json!({"then": [own]}).to_string());
+    let read = json!({"then": [{"get": "app/a"}]});
+    let write = json!({"then": [own]}).to_string();
     for line in ["PUT /v1/kv/app/a", "DELETE /v1/kv/app/a", "POST /v1/txn", "POST /v1/txn/1.1"] {
         http.call_with(line, &reader, &write).await.assert_error(403, "only read");
     }
@@ -173,13 +176,15 @@ async fn role_and_prefixes_hold_on_every_route() {
 
 #[tokio::test]
 async fn watch_and_unfinished_write_end_when_their_user_is_removed() {
-    let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
+    let cluster = Cluster::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.toml");
     let login = add_user(&file, "app", Role::Write, &[]);
     let served = cluster.gateway(Users::load(&file).unwrap());
     let mut http = Http::connect(served.http).await;
     assert_eq!(http.call_with("GET /v1/watch", &login, "").await.status, 200);
-    let (mut put, expect) = (Http::connect(served.http).await, "Expect: 100-continue");
+    let mut put = Http::connect(served.http).await;
+    let expect = "Expect: 100-continue";
     put.send(format!("PUT /v1/kv/a HTTP/1.1\r\n{login}\r\n{expect}\r\nContent-Length: 1\r\n\r\n"))
         .await;
     assert_eq!(put.reply().await.status, 100);

@@ -47,7 +47,8 @@ impl Http {
 
     /// Sends `line`, as in `GET /`, with one more `header` unless that is empty.
     pub async fn call_with(&mut self, line: &str, header: &str, body: impl AsRef<[u8]>) -> Reply {
-        let (body, end) = (body.as_ref(), if header.is_empty() { "" } else { "\r\n" });
+        let body = body.as_ref();
+        let end = if header.is_empty() { "" } else { "\r\n" };
         let headers = format!("{}{header}{end}Content-Length: {}", self.headers, body.len());
         self.send([format!("{line} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes(), body].concat())
             .await;

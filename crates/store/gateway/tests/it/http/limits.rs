@@ -41,7 +41,7 @@ async fn oversized_requests_get_an_error_although_they_are_still_being_sent() {
 #[tokio::test]
 async fn timing_transaction_takes_ten_thousand_keys() {
     let (_cluster, _served, mut http) = start().await;
-    let steps = Vec::from_iter((0..10_000).map(|n| json!({"add": n.to_string(), "by": n})));
+    let steps: Vec<_> = (0..10_000).map(|n| json!({"add": n.to_string(), "by": n})).collect();
     assert_eq!(http.txn(json!({"then": steps})).await.json(200)["results"][9999]["sum"], "9999");
 }
 
@@ -103,7 +103,8 @@ async fn watches_are_limited_and_a_closed_one_makes_room() {
         return simulator::report_skipped("`ulimit -Hn` is below 2600");
     }
     let (cluster, served, _) = start().await;
-    let (line, mut watches) = ("GET /v1/watch?prefix=%7Ba%7D", Vec::new());
+    let line = "GET /v1/watch?prefix=%7Ba%7D";
+    let mut watches = Vec::new();
     for _ in 0..256 {
         let mut watch = Http::connect(served.http).await;
         let reply = watch.call(line, "").await;

@@ -31,7 +31,7 @@ async fn pipeline_shares_commits_whatever_its_commands() {
     for commands in repeated {
         redis.call("mset n 0 text x").await;
         let before = commits(&cluster).await;
-        redis.pipeline(&Vec::from_iter(commands.split(';')).repeat(200)).await;
+        redis.pipeline(&commands.split(';').collect::<Vec<_>>().repeat(200)).await;
         assert_eq!(redis.call("get n").await, "$200", "{commands}");
         let count = commits(&cluster).await - before;
         assert!(count < 50, "{commands}: {count} commits");
@@ -44,7 +44,8 @@ async fn clients_of_one_key_share_commits_and_each_gets_its_own_reply() {
     let gateways = [first, cluster.gateway(Users::everybody())];
     let line = if cfg!(feature = "scripts") { INCR_SCRIPT } else { "incrbyfloat n 1" };
     let clients = gateways.iter().cycle().take(32).map(async |served| {
-        let (mut redis, mut sums) = (Redis::connect(served.redis).await, Vec::new());
+        let mut redis = Redis::connect(served.redis).await;
+        let mut sums = Vec::new();
         while sums.len() < 20 {
             let reply = redis.call(line).await;
             if !reply.starts_with("-TRYAGAIN") {
@@ -56,7 +57,7 @@ async fn clients_of_one_key_share_commits_and_each_gets_its_own_reply() {
     });
     let mut sums = join_all(clients).await.concat();
     sums.sort_unstable();
-    assert_eq!(sums, Vec::from_iter(1..=640));
+    assert_eq!(sums, (1..=640).collect::<Vec<_>>());
     let count = commits(&cluster).await;
     assert!(count < 320, "{count} commits");
 }
@@ -101,7 +102,7 @@ async fn script_lists_the_keys_that_its_pipeline_has_written() {
 #[tokio::test]
 async fn timing_ten_thousand_keys_fit_into_one_command_or_transaction() {
     let (_cluster, _served, mut redis) = start().await;
-    let keys = Vec::from_iter((0..10_000).map(|n| format!("session:{n:08}")));
+    let keys: Vec<_> = (0..10_000).map(|n| format!("session:{n:08}")).collect();
     let all = keys.join(" ");
     check(&mut redis, &format!("mset {} 0 => +OK", keys.join(" 0 "))).await;
     // The first has a direct form, and the second has none.

@@ -77,10 +77,10 @@ impl Generator {
 
     fn command(&mut self) -> String {
         let forms = if !self.is_in_multi && self.rng.chance(30) { LISTINGS } else { FORMS };
-        let choices =
-            Vec::from_iter(self.pick(forms.lines()).split(' ').map(|it| self.pick(it.split('|'))));
+        let choices: Vec<_> =
+            self.pick(forms.lines()).split(' ').map(|it| self.pick(it.split('|'))).collect();
         let words = choices.into_iter().flat_map(|it| it.split('=')).filter(|it| !it.is_empty());
-        let mut words = Vec::from_iter(words.map(|word| self.fill(word)));
+        let mut words: Vec<_> = words.map(|word| self.fill(word)).collect();
         match words[0].as_str() {
             "multi" => self.is_in_multi = true,
             "exec" | "discard" => self.is_in_multi = false,
@@ -99,8 +99,8 @@ impl Generator {
 
     fn fill(&mut self, word: &str) -> String {
         self.times += 1;
-        let (seconds, date) =
-            (1000 + self.times * 7919 % 100_003 * 1000, 4_000_000_000 + self.rng.below(3));
+        let seconds = 1000 + self.times * 7919 % 100_003 * 1000;
+        let date = 4_000_000_000 + self.rng.below(3);
         match word {
             "KEY" => self.keys[self.rng.below(KEYS as u64 - 2) as usize].clone(),
             "FLOAT" => self.keys[KEYS - 1 - self.rng.below(2) as usize].clone(),
@@ -121,7 +121,7 @@ impl Generator {
 
 /// Returns whether two replies are equal, but for the order of a listing and for `slack` in times.
 fn agree(command: &str, has_times: bool, replies: [&str; 2], slack: Duration) -> bool {
-    let [mut ours, mut theirs] = replies.map(|reply| Vec::from_iter(reply.split(' ')));
+    let [mut ours, mut theirs] = replies.map(|reply| reply.split(' ').collect::<Vec<_>>());
     if command.starts_with("keys") || command.starts_with("scan") {
         ours.sort_unstable();
         theirs.sort_unstable();
@@ -141,15 +141,18 @@ fn agree(command: &str, has_times: bool, replies: [&str; 2], slack: Duration) ->
 
 async fn run_seed(seed: u64, keys: Vec<String>, addrs: [SocketAddr; 2]) {
     let mut generator = Generator { rng: Rng::new(seed), keys, times: 0, is_in_multi: false };
-    let (mut ours, mut theirs) = (Redis::connect(addrs[0]).await, Redis::connect(addrs[1]).await);
+    let mut ours = Redis::connect(addrs[0]).await;
+    let mut theirs = Redis::connect(addrs[1]).await;
     for redis in [&mut ours, &mut theirs] {
         redis.pipeline(&[&format!("hello {}", 2 + seed % 2), "flushall"]).await;
     }
-    let (mut history, mut slowest, mut has_times) = (Vec::new(), Duration::ZERO, false);
+    let mut history = Vec::new();
+    let mut slowest = Duration::ZERO;
+    let mut has_times = false;
     while history.len() < COMMANDS {
         let count = if generator.rng.chance(700) { 1 } else { generator.rng.range(2, 20) };
-        let (commands, sent_at) =
-            (Vec::from_iter((0..count).map(|_| generator.command())), Instant::now());
+        let commands = (0..count).map(|_| generator.command()).collect::<Vec<_>>();
+        let sent_at = Instant::now();
         let replies = tokio::join!(ours.pipeline(&commands), theirs.pipeline(&commands));
         slowest = slowest.max(sent_at.elapsed());
         for (command, (ours, theirs)) in commands.iter().zip(replies.0.iter().zip(&replies.1)) {
@@ -173,8 +176,8 @@ async fn keys_in_own_shards(cluster: &Cluster) -> Vec<String> {
     let map = cluster.client.store().shardkv().latest_map().await.unwrap();
     let shards =
         |key: &str| [&b""[..], b"\xFFd\x01"].map(|db| map.shard_of(&[db, key.as_bytes()].concat()));
-    let mut taken =
-        BTreeSet::from_iter(JUNK.iter().flat_map(|junk| shards(junk.trim_matches('\''))));
+    let mut taken: BTreeSet<_> =
+        JUNK.iter().flat_map(|junk| shards(junk.trim_matches('\''))).collect();
     let keys = (0..).map(|n| format!("k{n}"));
     keys.filter(|key| shards(key).map(|shard| taken.insert(shard)) == [true; 2])
         .take(KEYS)
@@ -214,6 +217,6 @@ fn replies_equal_those_of_redis_server() {
         keys_in_own_shards(&cluster).await
     });
     simulator::seeds(4, |seed| {
-        runtime.block_on(run_seed(seed, keys.clone(), [served.redis, addr]))
+        runtime.block_on(run_seed(seed, keys.clone(), [served.redis, addr]));
     });
 }

@@ -18,7 +18,8 @@ use crate::{
 
 /// Starts a gateway whose links to the nodes have the label `gateway`.
 async fn start() -> (Cluster, Served, FaultInjector, Redis) {
-    let (cluster, faults) = (Cluster::start().await, FaultInjector::new());
+    let cluster = Cluster::start().await;
+    let faults = FaultInjector::new();
     let network = Arc::new(faults.wrap(Arc::new(TcpNetwork), "gateway"));
     let served = cluster.gateway_over(network, Users::everybody(), Limits::default());
     let mut redis = Redis::connect(served.redis).await;
@@ -57,7 +58,7 @@ async fn read_without_an_answer_is_not_unknown() {
 async fn timing_listing_ends_at_the_time_limit_of_its_script() {
     let (cluster, _served, faults, mut redis) = start().await;
     // The 40 pages would take 12 s.
-    let pairs = String::from_iter((0..10_000).map(|key| format!("{key} x ")));
+    let pairs: String = (0..10_000).map(|key| format!("{key} x ")).collect();
     check(&mut redis, &format!("mset {pairs}=> +OK")).await;
     for node in &cluster.nodes {
         faults.delay("gateway", node.addr(), Duration::from_millis(300));

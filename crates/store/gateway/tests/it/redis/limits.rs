@@ -12,7 +12,7 @@ async fn oversized_command_is_refused_and_the_connection_goes_on() {
     let (_cluster, _served, mut redis) = start().await;
     let value = "v".repeat(MAX_VALUE);
     let many = |command: &str, count| {
-        format!("{command}{}", String::from_iter((0..count).map(|n| format!(" {n}"))))
+        format!("{command}{}", (0..count).map(|n| format!(" {n}")).collect::<String>())
     };
     let lines = [
         (format!("set big {value}"), "+OK"),
@@ -86,9 +86,10 @@ fn damaged_requests_never_stop_the_server() {
     let (_cluster, served, mut other) = runtime.block_on(start());
     let commands =
         ["set a 1 px 9", "getrange a -9 9", "bitcount a 3 -3 bit", "keys [^\\a-", "hello 3"];
-    let valid = commands.map(|line| encode(&Vec::from_iter(line.split(' ')))).concat();
+    let valid = commands.map(|line| encode(&line.split(' ').collect::<Vec<_>>())).concat();
     simulator::seeds(200, |seed| {
-        let (mut rng, mut bytes) = (Rng::new(seed), valid.clone());
+        let mut rng = Rng::new(seed);
+        let mut bytes = valid.clone();
         for _ in 0..=rng.below(3) {
             bytes[rng.below(valid.len() as u64) as usize] =
                 b"*$-019\r\n\0\xFF"[rng.below(10) as usize];

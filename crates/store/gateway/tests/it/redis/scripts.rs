@@ -116,7 +116,7 @@ async fn faults_that_redis_patched_in_lua_are_out_of_reach() {
     let (_cluster, _served, mut redis) = start().await;
     // CVE-2025-49844: nothing refers to the name of a chunk while its first byte is read. Only the
     // reader of `load` can collect garbage then. Later collections in the parser keep the name.
-    let names = String::from_iter((0..6000).map(|number| format!("'{number}',")));
+    let names: String = (0..6000).map(|number| format!("'{number}',")).collect();
     let use_after_free = format!(
         "load(function() collectgarbage() end) => nonexistent global variable 'load'
         local t = {{{names}}} error('x') => -ERR user_script:1: x"
@@ -221,7 +221,8 @@ async fn concurrent_scripts_are_atomic() {
                     redis.call('mset', KEYS[1], a - 1, 'b', b + 1); return a + b\" 1 a";
     redis.call("mset a 100 b 0").await;
     let clients = join_all((0..8).map(async |_| {
-        let (mut redis, mut done) = (Redis::connect(served.redis).await, 0);
+        let mut redis = Redis::connect(served.redis).await;
+        let mut done = 0;
         while done < 10 {
             let reply = redis.call(transfer).await;
             assert!(reply == ":100" || reply.starts_with("-TRYAGAIN"), "{reply}");

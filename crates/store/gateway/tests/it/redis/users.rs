@@ -14,8 +14,8 @@ use crate::{
 /// Starts a gateway with one user, `app`, and returns its password.
 async fn start(role: Role, prefixes: &[&str], scripts: bool) -> (Cluster, Served, String) {
     let cluster = Cluster::start().await;
-    let (path, prefixes) =
-        (cluster.dir.path().join("users"), prefixes.iter().map(|it| it.to_string()));
+    let path = cluster.dir.path().join("users");
+    let prefixes = prefixes.iter().map(|it| it.to_string());
     let permissions = Permissions { role, prefixes: prefixes.collect(), scripts };
     let password = save_user(&path, "app", permissions);
     let served = cluster.gateway(Users::load(&path).unwrap());
@@ -59,15 +59,13 @@ async fn client_must_log_in_and_has_five_attempts() {
 #[tokio::test]
 async fn users_file_of_0_1_is_read() {
     let cluster = Cluster::start().await;
-    let (path, text) = (
-        cluster.dir.path().join("users"),
-        r#"
+    let path = cluster.dir.path().join("users");
+    let text = r#"
         [users.app]
         password_sha256 = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
         role = "write"
         prefixes = ["app:"]
-        scripts = true"#,
-    );
+        scripts = true"#;
     fs::write(&path, text).unwrap();
     let served = cluster.gateway(Users::load(&path).unwrap());
     let lines = "auth app test => +OK\n set app:1 1 => +OK\n set b 1 => -NOPERM ...";
@@ -135,7 +133,8 @@ async fn client_that_does_not_log_in_gets_few_replies() {
 #[tokio::test]
 async fn exec_needs_the_permissions_that_the_user_has_then() {
     let (cluster, served, password) = start(Role::Write, &["kept", "lost"], true).await;
-    let (login, mut waiting) = (&*format!("auth app {password}"), Vec::new());
+    let login = &*format!("auth app {password}");
+    let mut waiting = Vec::new();
     for lines in [
         ["multi", "set kept 1"],
         ["multi", "get lost"],

@@ -55,7 +55,8 @@ impl Workload {
             .map(|map| TxnKeys::new(mix, prefix(flags.workload), map).ok_or_else(too_few))
             .transpose()?;
         let value = vec![b'v'; flags.size as usize].into();
-        let (flags, (attempts, commits)) = (flags.clone(), Default::default());
+        let flags = flags.clone();
+        let (attempts, commits) = Default::default();
         Ok(Self { flags, value, map, txn_keys, attempts, commits })
     }
 
@@ -124,7 +125,7 @@ impl Workload {
                 self.attempts.update(|count| count + 1);
                 // Equal values would hide conflicts from a commit that compares values.
                 let attempt = self.attempts.get().to_le_bytes().into_iter().cycle();
-                let value = Bytes::from_iter(attempt.take(self.value.len()));
+                let value: Bytes = attempt.take(self.value.len()).collect();
                 for key in keys {
                     match self.flags.read {
                         Some(ReadMode::Plain) => txn.get(key.clone()).await?,

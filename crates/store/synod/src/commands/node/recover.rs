@@ -59,7 +59,9 @@ pub(super) async fn run(
     let addrs = client.addr.as_ref().map(Endpoints::addrs).unwrap_or_default();
     let recovery =
         node.prepare(&security::network(), &addrs, client.timeout).await.map_err(explain)?;
-    recovery.remarks().iter().for_each(|remark| eprintln!("{remark}"));
+    for remark in recovery.remarks() {
+        eprintln!("{remark}");
+    }
     if !flags.yes {
         let message = "nothing was changed: choose the directory with the most slots and add \
              --yes; what the group acknowledged after those slots is then lost for good";

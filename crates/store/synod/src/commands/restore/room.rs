@@ -30,8 +30,8 @@ const MAX_FILTER_BYTES: u64 = 32 << 20;
 /// Connects to the nodes of a cluster. Returns `None` for `synod serve`, which reports no room.
 pub(super) async fn admin(store: &StoreAddr, timeout: Duration) -> Result<Option<Admin>, CliError> {
     let StoreAddr::Cluster { location } = store else { return Ok(None) };
-    let (addrs, cluster) =
-        (Vec::from_iter(location.first_set().values().cloned()), location.cluster());
+    let addrs = location.first_set().values().cloned().collect::<Vec<_>>();
+    let cluster = location.cluster();
     Ok(Some(Admin::connect_to(&security::network(), &addrs, Some(cluster), timeout).await?))
 }
 
@@ -57,7 +57,9 @@ impl Needs {
         let mut progress = Progress::new("measuring", totals.keys);
         let now = Timestamp::from(SystemTime::now());
         while let Some(put) = reader.next_key()? {
-            needs.replaced.iter_mut().for_each(|filter| filter.insert(&put.0));
+            for filter in &mut needs.replaced {
+                filter.insert(&put.0);
+            }
             if put.2.is_none_or(|deadline| deadline > now) {
                 needs.add(&put);
             }
@@ -93,14 +95,16 @@ impl Needs {
             client.scan(Scan::new(KeyRange::default()), &mut add_kept).await?;
         }
         let view = admin.overview().await;
-        let other_way = match view.spares().count() >= view.registry.replicas {
-            true => "repeat the command once the spares have formed a group",
-            false => "add a group",
+        let other_way = if view.spares().count() >= view.registry.replicas {
+            "repeat the command once the spares have formed a group"
+        } else {
+            "add a group"
         };
         for (gid, needed) in self.groups {
             for node in view.registry.staying(gid) {
                 let Some(shortage) = view.room(node).shortage(needed) else { continue };
-                let (id, remedy) = (node.0, shortage.resource.remedy());
+                let id = node.0;
+                let remedy = shortage.resource.remedy();
                 let message = format!(
                     "not applied: {subject} not fit into {gid}: node {id} {shortage}; restart the nodes \
                      with {remedy}, or {other_way}"

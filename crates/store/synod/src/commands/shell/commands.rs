@@ -121,13 +121,13 @@ impl Commands {
         if let ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingSubcommand =
             error.kind()
         {
-            let names = Vec::from_iter(command.get_subcommands().map(Command::get_name));
+            let names: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
             return format!("`{}` needs one of: {}", command.get_name(), names.join(", "));
         }
         // The first paragraph, without the "error:" prefix.
         let text = error.to_string();
         let first = text.split("\n\n").next().unwrap_or_default();
-        let message = Vec::from_iter(first.split_whitespace().skip(1)).join(" ");
+        let message = first.split_whitespace().skip(1).collect::<Vec<_>>().join(" ");
         let similar = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg];
         match similar.into_iter().find_map(|kind| error.get(kind)) {
             Some(similar) => format!("{message}; similar: {similar}"),

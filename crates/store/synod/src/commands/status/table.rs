@@ -49,16 +49,24 @@ pub(super) fn print(
     output::print_line(colorize(&io::stdout(), color, &first))?;
     lines.try_for_each(|line| output::print_line(wrap("  ", line)))?;
     let mut table = Table::default();
-    report.groups.iter().for_each(|(id, group)| table.add_group(*id, group));
-    report.idle.iter().for_each(|node| table.add_idle_node(node));
-    pair.iter().for_each(|pair| table.add_pair(pair));
+    for (id, group) in &report.groups {
+        table.add_group(*id, group);
+    }
+    for node in &report.idle {
+        table.add_idle_node(node);
+    }
+    for pair in pair {
+        table.add_pair(pair);
+    }
     let Table { columns, mut rows, errors } = table;
     if rows.is_empty() {
         return Ok(());
     }
     let shown = &columns[..=usize::from(is_verbose)];
-    let heading = Vec::from_iter(shown.iter().flat_map(|names| names.split(' ')));
-    rows.iter_mut().for_each(|cells| cells.resize(heading.len(), "-".to_owned()));
+    let heading: Vec<_> = shown.iter().flat_map(|names| names.split(' ')).collect();
+    for cells in &mut rows {
+        cells.resize(heading.len(), "-".to_owned());
+    }
     output::print_table(format, &heading, &rows)?;
     report.memory().into_iter().try_for_each(|it| output::print_line(describe_memory(it)))?;
     errors.iter().try_for_each(|((NodeId(id), addr), error)| {
@@ -106,9 +114,10 @@ impl Table {
             let addr = output::or_dash(group.addrs.get(node));
             self.note_error(*node, &addr, reply.as_ref().err());
             let contact = health.last_contact.map(|time| format!("{:.2}s", time.as_secs_f64()));
-            let (behind, contact) = (output::or_dash(health.behind), output::or_dash(contact));
+            let behind = output::or_dash(health.behind);
+            let contact = output::or_dash(contact);
             let addr = output::escape_cell(addr.as_bytes());
-            let mut cells = Vec::from_iter(id.map(GroupId::label));
+            let mut cells: Vec<_> = id.map(GroupId::label).into_iter().collect();
             cells.extend(row![node.0, role, health.state.name(), behind, contact, addr]);
             cells.extend(reply.iter().flat_map(verbose_cells));
             self.rows.push(cells);
@@ -164,14 +173,15 @@ fn wrap(indent: &str, text: &str) -> String {
     // A command in backticks stays on one line, so that it can be copied.
     let text = output::escape_cell(text.as_bytes());
     let parts = text.split('`').zip([" ", NO_BREAK_SPACE].into_iter().cycle());
-    let text = Vec::from_iter(parts.map(|(part, space)| part.replace(' ', space))).join("`");
+    let text = parts.map(|(part, space)| part.replace(' ', space)).collect::<Vec<_>>().join("`");
     textwrap::fill(&text, options).replace(NO_BREAK_SPACE, " ")
 }
 
 fn verbose_cells(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
     let Status { term, committed, floor, .. } = replica.consensus;
     let log = log.unwrap_or_default();
-    let (committed, applied) = (committed.0, replica.applied.0);
+    let committed = committed.0;
+    let applied = replica.applied.0;
     let batch = format!("{:.1}", replica.commands as f64 / replica.entries.max(1) as f64);
     let lag = committed.saturating_sub(applied);
     let hash = format!("{:016x}", replica.applied_hash);

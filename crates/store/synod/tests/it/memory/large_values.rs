@@ -59,7 +59,8 @@ impl Port {
         match self {
             Self::Own(client) => call_own(client, workload, key.to_owned().into(), value).await,
             Self::Redis(addr) => {
-                let (get, set) = (encode(&["get", key]), || encode(&["set", key, value]));
+                let get = encode(&["get", key]);
+                let set = || encode(&["set", key, value]);
                 let request = match workload {
                     Workload::Read => get,
                     Workload::Write => set(),
@@ -108,7 +109,8 @@ async fn call_own(client: &Client, workload: Workload, key: Bytes, value: &'stat
 
 /// Sends `request` on a new connection, and reads until the node closes it.
 async fn exchange(addr: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
-    let (mut stream, mut reply) = (TcpStream::connect(addr).await?, Vec::new());
+    let mut stream = TcpStream::connect(addr).await?;
+    let mut reply = Vec::new();
     stream.write_all(request).await?;
     stream.read_to_end(&mut reply).await?;
     Ok(reply)
@@ -139,15 +141,18 @@ async fn timing_smallest_nodes_survive_200_clients_on_each_port() {
     }
 
     for workload in [Workload::Read, Workload::Write, Workload::List, Workload::Transact] {
-        let (served, mut clients) = (Arc::<[AtomicUsize; 3]>::default(), JoinSet::new());
+        let served = Arc::<[AtomicUsize; 3]>::default();
+        let mut clients = JoinSet::new();
         for (number, ports) in ports.iter().enumerate() {
             for (index, port) in ports.iter().cloned().enumerate() {
-                let (served, key) = (Arc::clone(&served), format!("k{}", number % KEYS));
+                let served = Arc::clone(&served);
+                let key = format!("k{}", number % KEYS);
                 clients.spawn(async move {
                     loop {
-                        match port.call(workload, &key, value).await {
-                            true => _ = served[index].fetch_add(1, Relaxed),
-                            false => sleep(RETRY_DELAY).await,
+                        if port.call(workload, &key, value).await {
+                            _ = served[index].fetch_add(1, Relaxed);
+                        } else {
+                            sleep(RETRY_DELAY).await;
                         }
                     }
                 });
@@ -160,7 +165,9 @@ async fn timing_smallest_nodes_survive_200_clients_on_each_port() {
         }
         clients.shutdown().await;
         println!("{workload:?}: the ports have served {served:?} in {:?}", start.elapsed());
-        NODES.iter().for_each(|node| store.check_alive(*node).unwrap());
+        for node in &NODES {
+            store.check_alive(*node).unwrap();
+        }
         assert_peaks_below_limit(&store);
     }
     let start = Instant::now();

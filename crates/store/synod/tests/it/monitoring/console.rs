@@ -65,7 +65,9 @@ fn page_shows_the_load_on_other_nodes_and_moved_shards() {
         nodes.run_ok("put key value");
         browser.evaluate("loads.some(it => it.writes > 0 && it.p99 > 0)") == true
     });
-    [5, 6].into_iter().for_each(|machine| nodes.start(machine));
+    for machine in [5, 6] {
+        nodes.start(machine);
+    }
     nodes.wait_for_verdict("in each group 1 more can fail");
     browser.wait_for("$('#legend').textContent.includes('group 2 128 shards')");
     browser.wait_for("$('#events').textContent.includes('moved from group 1 to 2')");

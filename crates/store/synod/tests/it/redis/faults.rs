@@ -46,7 +46,8 @@ struct Run {
 impl Run {
     /// Increments a counter from many clients, and checks that no increment is lost or repeated.
     async fn count(&self, command: &str, key: &str) {
-        let (sums, unknown) = (RefCell::new(BTreeSet::new()), Cell::new(0));
+        let sums = RefCell::new(BTreeSet::new());
+        let unknown = Cell::new(0);
         // Returns whether the connection is still open.
         let increment = async |redis: &mut Redis| {
             let reply = redis.try_call(&format!("{command} {key}")).await;
@@ -72,10 +73,12 @@ impl Run {
             }
         };
         tokio::join!(lasting, killed);
-        let (mut redis, get) = (Redis::connect(self.addrs[0]).await, format!("get {key}"));
+        let mut redis = Redis::connect(self.addrs[0]).await;
+        let get = format!("get {key}");
         let read = async || redis.call(&get).await.strip_prefix('$')?.parse::<usize>().ok();
         let counter = cluster::wait_for("the counter", read).await.unwrap();
-        let (acknowledged, unknown) = (sums.borrow().len(), unknown.get());
+        let acknowledged = sums.borrow().len();
+        let unknown = unknown.get();
         println!("{key} is {counter}: {acknowledged} acknowledged, {unknown} unknown");
         assert!(acknowledged > 0 && unknown > 0);
         assert!((acknowledged..=acknowledged + unknown).contains(&counter));
@@ -83,12 +86,12 @@ impl Run {
 
     /// Runs transactions that read two lists, and append to the first or to both.
     async fn transact(&self, client: u64, seed: u64) {
-        let (mut redis, mut rng) =
-            (Redis::connect(self.addrs[client as usize % 2]).await, Rng::new(seed).fork(client));
+        let mut redis = Redis::connect(self.addrs[client as usize % 2]).await;
+        let mut rng = Rng::new(seed).fork(client);
         let now = || self.started_at.elapsed().as_nanos() as u64;
         for id in (client << 32..).take_while(|_| !self.is_over.get()) {
-            let (first, epoch) =
-                (rng.below(LISTS), self.history.borrow().len() as u64 / TXNS_PER_LIST);
+            let first = rng.below(LISTS);
+            let epoch = self.history.borrow().len() as u64 / TXNS_PER_LIST;
             let keys =
                 [first, (first + rng.range(1, LISTS)) % LISTS].map(|n| format!("{{{n}}}{epoch}"));
             let written = &keys[..rng.range(1, 3) as usize];
@@ -125,13 +128,13 @@ impl Run {
 /// Moves a shard with lists and kills a leader, again and again.
 async fn cause_faults(testbed: &mut Testbed, rounds: u64) {
     let Connections::Shard(store) = testbed.connections.clone() else { panic!("a sharded store") };
-    let (mut master, mut ticks) =
-        (cluster::master_client(store.shardkv()), interval(KILL_INTERVAL));
+    let mut master = cluster::master_client(store.shardkv());
+    let mut ticks = interval(KILL_INTERVAL);
     for round in 0..rounds {
         ticks.tick().await;
         let map = cluster::shard_map(store.shardkv()).await.unwrap();
         let shard = map.shard_of(format!("{{{}}}", round % LISTS).as_bytes());
-        let groups = Vec::from_iter(map.groups.keys().copied());
+        let groups: Vec<_> = map.groups.keys().copied().collect();
         let other = groups.iter().find(|gid| **gid != map.owner(shard)).unwrap();
         let moved = master.move_shard(shard, *other).await;
         let killed = testbed.kill_leader(groups[round as usize % 2]).await.unwrap();

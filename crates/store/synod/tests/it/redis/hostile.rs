@@ -42,7 +42,8 @@ async fn timing_another_user_is_served_within_bounded_memory() {
     let line = "serve gateway --users users --redis 127.0.0.1:0 --http 127.0.0.1:0";
     let mut gateway = BackgroundProcess::start(&mut store.command(line));
     gateway.wait_for_output("is listening on");
-    let (log, status) = (gateway.output(), format!("/proc/{}/status", gateway.child.id()));
+    let log = gateway.output();
+    let status = format!("/proc/{}/status", gateway.child.id());
     let http = log.split_once("http://").unwrap().1.split(['/', '\n', ' ']).next().unwrap();
     let peak_mib = || {
         let text = fs::read_to_string(&status).unwrap();
@@ -57,7 +58,8 @@ async fn timing_another_user_is_served_within_bounded_memory() {
     let slices = ["setrange k 1000000 x", "getrange k 0 0"].repeat(600);
     redis.pipeline(&[&["multi"], &slices[..], &["exec"]].concat()).await;
 
-    let (mut scripts, mut deaf) = (JoinSet::new(), JoinSet::new());
+    let mut scripts = JoinSet::new();
+    let mut deaf = JoinSet::new();
     for _ in 0..16 {
         let flood = |args: &[&str]| flood(announced(&log), hostile.clone(), encode(args));
         scripts.spawn(flood(&["eval", "local s = ('x'):rep(1e6) while true do end", "0"]));

@@ -37,14 +37,16 @@ struct Target {
 
 impl Target {
     async fn new(site: &Site, role: Role) -> Self {
-        let (network, addr) = (site.network(role), Addr::from(site.addr(1)));
+        let network = site.network(role);
+        let addr = Addr::from(site.addr(1));
         let hello = Identity::client().hello(INFO_SERVICE);
         let node = fetch_info(&*network, &addr, &hello, TIMEOUT).await.unwrap().node;
         Self { network, node, addr }
     }
 
     fn config<Q>(&self, service: &str, as_node: Option<NodeId>) -> PeersConfig<Q> {
-        let (identity, service) = (Identity::caller(as_node), service.to_owned());
+        let identity = Identity::caller(as_node);
+        let service = service.to_owned();
         let addrs = BTreeMap::from([(self.node, self.addr.clone())]);
         let limits = ConnectionLimits::CLIENT;
         PeersConfig { identity, service, addrs, limits, call_timeout: |_| TIMEOUT, seed: 0 }
@@ -64,7 +66,8 @@ impl Target {
 
 /// Returns requests with the service that takes them, and the role that they need.
 fn privileged_requests() -> Vec<(&'static str, Request<Never>, Role)> {
-    let (shard, config) = (ShardId(0), ConfigNum(1));
+    let shard = ShardId(0);
+    let config = ConfigNum(1);
     let to_group = |command: Command| Request::command(command.to_bytes());
     let in_session = |command: shardmaster::Command| {
         let (client, seq) = <_>::default();
@@ -146,7 +149,8 @@ async fn node_denies_joining_and_forged_registries() {
             assert!(matches!(result, Err(CallError::Denied(it)) if it.0 == $role), "{result:?}");
         };
     }
-    let (disk, address) = (wal::random_disk_id(), site.addr(4).to_owned());
+    let disk = wal::random_disk_id();
+    let address = site.addr(4).to_owned();
     assert_needs!(Role::Node, NodeRequest::Describe(Some(address.clone())));
     assert_needs!(
         Role::Node,

@@ -183,9 +183,10 @@ impl Protocol<MultiPaxos> for CheckedPaxos {
     }
 
     fn state(&self, paxos: &Paxos, is_full: bool) -> String {
-        match is_full {
-            true => format!("{paxos:?}"),
-            false => format!("{:?} {:?}", paxos.acceptor(), paxos.chosen_log()),
+        if is_full {
+            format!("{paxos:?}")
+        } else {
+            format!("{:?} {:?}", paxos.acceptor(), paxos.chosen_log())
         }
     }
 }

@@ -45,7 +45,8 @@ impl ObservedReplica {
     /// Checks that the log is truncated for the snapshots at the indexes `saved`, newest first.
     fn check_truncated(&self, node: NodeId, saved: &[Slot], params: &GroupParams) -> CheckResult {
         // A group of one keeps its log back to the previous snapshot.
-        let (floor, saved) = (self.floor, saved[usize::from(params.replicas == 1)]);
+        let floor = self.floor;
+        let saved = saved[usize::from(params.replicas == 1)];
         if floor.0 + params.trailing_slots >= saved.0 {
             return Ok(());
         }
@@ -224,7 +225,8 @@ mod tests {
         checker.on_applied(NODE, index, vec![vec![0; ENTRY_BYTES as usize].into()], 0);
         checker.on_write_started(NODE);
         checker.on_write_ended(NODE, Some(index.next()));
-        let (snapshots, mut probes) = (SimSnapshots::default(), CodeProbes::default());
+        let snapshots = SimSnapshots::default();
+        let mut probes = CodeProbes::default();
         checker.check((NODE, index.next(), Slot(0)), &params(), &snapshots, &mut probes)
     }
 

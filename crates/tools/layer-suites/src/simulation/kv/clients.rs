@@ -43,7 +43,7 @@ impl<C: Consensus> Clerk<Node<C>> for paxosrsm::clerk::Clerk {
         match attempt_result {
             AttemptResult::Error(RequestError::Busy) => probes.hit("refused as busy"),
             AttemptResult::Error(RequestError::OutcomeUnknown) => {
-                probes.hit("leader deposed with commands in flight")
+                probes.hit("leader deposed with commands in flight");
             }
             AttemptResult::Members(_) => probes.hit("client learned new members"),
             _ => {}

@@ -123,9 +123,10 @@ impl Service for KvStore {
         }
         // With several slots in one step, a change may come from another.
         let is_alone = step.after.applied == step.before.applied + 1;
-        Some(match step.before.state != step.after.state && is_alone {
-            true => Effect::new("applies it a second time", rules::SESSION),
-            false => Effect::new("skips it as a retry", rules::SESSION),
+        Some(if step.before.state != step.after.state && is_alone {
+            Effect::new("applies it a second time", rules::SESSION)
+        } else {
+            Effect::new("skips it as a retry", rules::SESSION)
         })
     }
 }

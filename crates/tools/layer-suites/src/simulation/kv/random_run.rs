@@ -98,7 +98,8 @@ fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let mut start = Time::ZERO.plus(Duration::from_millis(100));
     while start < plan.fault_phase_end {
         let mut random_node = || nodes[rng.below(nodes.len() as u64) as usize];
-        let (node, peer) = (random_node(), random_node());
+        let node = random_node();
+        let peer = random_node();
         let duration = rng.between(Duration::from_millis(5), interval);
         let repair = match rng.below(kind_count) {
             0 => {

@@ -39,9 +39,12 @@ impl Service for LockService {
     fn view(machine: &LockStateMachine) -> NodeView {
         let mut view = NodeView::default();
         for lock in machine.state().view().locks {
-            let (name, mut holders, mut waiters) = (lock.name.to_string(), Vec::new(), Vec::new());
+            let name = lock.name.to_string();
+            let mut holders = Vec::new();
+            let mut waiters = Vec::new();
             for holder in &lock.holders {
-                let (owner, mode) = (holder.owner, holder.mode);
+                let owner = holder.owner;
+                let mode = holder.mode;
                 let token = holder.token.map_or(0, |token| token.0);
                 view.state.push(format!("session {owner} holds {name} {mode}, token {token}"));
                 holders.push(format!("session {owner} ({mode}, token {token})"));

@@ -45,7 +45,7 @@ impl Clerk<Node> for pbservice::internals::Clerk {
         match attempt_result {
             AttemptResult::Error(RequestError::Interrupted) => probes.hit("client interrupted"),
             AttemptResult::Error(RequestError::NotPrimary(_)) => {
-                probes.hit("refused as not primary")
+                probes.hit("refused as not primary");
             }
             _ => {}
         }

@@ -39,10 +39,10 @@ impl ShadowDisks {
             shadow.upto = *lsn;
             match record {
                 Record::Server(pbservice::internals::Record::Initialized(_)) => {
-                    shadow.state = State::empty()
+                    shadow.state = State::empty();
                 }
                 Record::Server(pbservice::internals::Record::Wiped(_)) => {
-                    shadow.state = State::missing()
+                    shadow.state = State::missing();
                 }
                 Record::Server(pbservice::internals::Record::Items(items)) => {
                     for item in items {

@@ -102,7 +102,8 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
 /// dead and returns with a stale view.
 fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let mut rng = Rng::new(seed).fork(0x0017_7165);
-    let (servers, nodes) = (params.servers(), params.nodes());
+    let servers = params.servers();
+    let nodes = params.nodes();
     // A random bit set of fault kinds, with at least one bit set.
     let enabled_kinds = rng.next_u64() | 1 << rng.below(FAULT_KINDS);
     let duration_range = (Duration::from_millis(20 << rng.below(5)), Duration::from_millis(1200));
@@ -111,7 +112,8 @@ fn add_view_change_faults(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let mut start = Time::ZERO.plus(Duration::from_millis(100 + rng.below(700)));
     while start < plan.fault_phase_end {
         let mut random_server = || servers[rng.below(servers.len() as u64) as usize];
-        let (server, peer) = (random_server(), random_server());
+        let server = random_server();
+        let peer = random_server();
         let kind = rng.below(FAULT_KINDS);
         let duration = rng.between(duration_range.0, duration_range.1);
         let end = start.plus(duration);

@@ -55,7 +55,8 @@ impl Presenter<PbStore> for PrimaryBackup {
         if let Some(durable) = store.disks.state(node) {
             state.extend(entries(durable.iter()).into_iter().map(|line| line + ON_DISK));
         }
-        let mut facts = Vec::from_iter(server.member().map(|member| member.to_string()));
+        let mut facts: Vec<_> =
+            server.member().map(|member| member.to_string()).into_iter().collect();
         facts.push(format!("view {}", server.view().number));
         NodeView { role: role.into(), is_leader, facts, state, ..NodeView::default() }
     }
@@ -80,7 +81,8 @@ impl Presenter<PbStore> for PrimaryBackup {
     }
 
     fn effects(&self, _: &PbStore, step: &Step<'_, Node>) -> Vec<Effect> {
-        let (before, after) = (step.before, step.after);
+        let before = step.before;
+        let after = step.after;
         let mut effects = Vec::new();
         let adopted = after.facts.last().filter(|view| before.facts.last() != Some(view));
         if let (Some(view), Node::Server(_)) = (adopted, step.core)
@@ -141,7 +143,8 @@ fn state_changes(before: &NodeView, after: &NodeView) -> Vec<Effect> {
 fn saved(before: &NodeView, record: &Record) -> Option<Effect> {
     Some(match record {
         Record::Service(viewservice::internals::Record::NewView(view)) => {
-            let (number, primary) = (view.number, primary_text(view));
+            let number = view.number;
+            let primary = primary_text(view);
             let backup = view.backup.as_ref();
             let backup = backup.map_or("no backup".into(), |it| format!("backup {}", it.member));
             let is_takeover = number.0 > 1 && !before.state.contains(&primary);

@@ -21,7 +21,9 @@ impl PbCluster {
     /// Starts all nodes except the servers in `down`.
     pub fn with_servers_down(params: Params, plan: FaultPlan, down: &[u16]) -> Self {
         let mut cluster = Self::new(params, plan);
-        down.iter().for_each(|node| cluster.crash(*node));
+        for node in down {
+            cluster.crash(*node);
+        }
         cluster
     }
 

@@ -100,7 +100,7 @@ impl<S: Service> Presenter<S> for Groups {
         NodeView {
             role: role.into(),
             is_leader: paxos.is_leader(),
-            facts: Vec::from_iter(promised.map(|ballot| format!("promised {ballot}"))),
+            facts: promised.map(|ballot| format!("promised {ballot}")).into_iter().collect(),
             applied: replica.applied().0,
             log: log::<S>(node, replica),
             ..replica.machine().map(S::view).unwrap_or_default()
@@ -133,7 +133,8 @@ impl<S: Service> Presenter<S> for Groups {
     }
 
     fn label(&self, system: &S, message: &Message<Node>) -> Label {
-        let (node, hides_paxos) = (message.server, *self == Self::WithoutPaxos);
+        let node = message.server;
+        let hides_paxos = *self == Self::WithoutPaxos;
         let label = match (&message.request, &message.reply) {
             (_, Some(Reply::Consensus(reply))) => {
                 paxos_reply(system, node, reply).routine_if(hides_paxos)
@@ -205,7 +206,8 @@ fn is_within_group<S: Service>(message: &Message<Node>) -> bool {
 }
 
 fn log<S: Service>(node: NodeId, replica: &Node) -> Vec<Cell> {
-    let (acceptor, chosen_log) = (replica.consensus().acceptor(), replica.consensus().chosen_log());
+    let acceptor = replica.consensus().acceptor();
+    let chosen_log = replica.consensus().chosen_log();
     let votes = acceptor.votes(chosen_log.committed()..Slot::END).map(|vote| vote.slot.0 + 1);
     let end = votes.last().unwrap_or(chosen_log.committed().0);
     let cell = |slot: Slot| {
@@ -407,9 +409,10 @@ fn applied<S: Service>(
     }
     if shows_paxos {
         let text = value_text::<S>(step.node, value);
-        let (clause, rule) = match step.after.is_leader {
-            true => (format!("has a majority for “{text}” in slot {slot}"), rules::CHOOSE),
-            false => (format!("learns that “{text}” is chosen in slot {slot}"), rules::LEARN),
+        let (clause, rule) = if step.after.is_leader {
+            (format!("has a majority for “{text}” in slot {slot}"), rules::CHOOSE)
+        } else {
+            (format!("learns that “{text}” is chosen in slot {slot}"), rules::LEARN)
         };
         let rule = if value.is_membership() { rules::RECONFIGURE } else { rule };
         // The rule of the service is the more specific one.

@@ -37,7 +37,9 @@ impl ShardedStore {
     pub fn poll(&mut self, io: &mut Io) {
         self.run_admins(io);
         self.measure_new_replicas(io);
-        self.extensions().iter().for_each(|it| it.poll(self, io));
+        for it in self.extensions() {
+            it.poll(self, io);
+        }
         // The clock stops after the fault phase, so that the store can reach quiescence.
         if io.now >= self.next_tick && io.now < self.fault_phase_end {
             self.next_tick = io.now.plus(self.params.limits.shardkv.id_lifetime / LIFETIME_TICKS);
@@ -70,7 +72,9 @@ impl ShardedStore {
         let replica = Arc::clone(&state.process);
         let context = ReplicaContext::new(gid_of(node), state.shardkv.clone(), replica);
         state.process.spawn(context.clone().run_migrator());
-        self.extensions().iter().for_each(|it| it.on_replica_start(self, node, &context));
+        for it in self.extensions() {
+            it.on_replica_start(self, node, &context);
+        }
     }
 }
 

@@ -50,7 +50,8 @@ impl ShardedStore {
     }
 
     fn add_client_with(&mut self, node: Option<NodeId>, limits: Limits, epoch: Duration) -> usize {
-        let (index, seed) = (self.clients.len(), self.rng.next_u64());
+        let index = self.clients.len();
+        let seed = self.rng.next_u64();
         let process = self.executor.process(index, node, epoch);
         let shardkv = shardkv::Client::in_environment(process.clone(), limits, seed);
         self.clients.push(Client {
@@ -115,9 +116,10 @@ impl ShardedStore {
         client.timeout = if is_impatient && !should_drop { SHORT_TIMEOUT } else { NO_TIMEOUT };
         let operation = async move {
             let operation = run_plain(&client, action);
-            match should_drop {
-                true => client.environment().timeout(SHORT_TIMEOUT, operation).await,
-                false => Some(operation.await),
+            if should_drop {
+                client.environment().timeout(SHORT_TIMEOUT, operation).await
+            } else {
+                Some(operation.await)
             }
         };
         self.spawn(index, operation, move |store, io, result| {
@@ -126,7 +128,7 @@ impl ShardedStore {
             let result = result.unwrap_or_else(|error| (store.completion_of(&error), None));
             store.workload.history.end(stream, io.now.0, result);
             store.schedule_within(io, store.params.workload.max_think_time, move |store, io| {
-                store.begin_operation(io, stream)
+                store.begin_operation(io, stream);
             });
         });
     }

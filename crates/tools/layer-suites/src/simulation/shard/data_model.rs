@@ -58,9 +58,10 @@ impl Extension for Datastore {
         store.data_model.running = 5;
         store.start_watcher(KeyRange::default());
         store.schedule_within(io, Duration::from_secs(1), |store, _| {
-            store.start_watcher(KeyRange::prefix("l"))
+            store.start_watcher(KeyRange::prefix("l"));
         });
-        let (lister, leaser) = (store.add_client(None), store.add_client(None));
+        let lister = store.add_client(None);
+        let leaser = store.add_client(None);
         store.list_repeatedly(io, lister);
         store.set_deadlines(io, leaser);
         store.back_up_repeatedly(io);
@@ -100,7 +101,7 @@ impl Extension for Datastore {
 impl ShardedStore {
     /// Tells each running replica of a group the time. The third one's clock is an hour ahead.
     fn tell_time(&mut self, io: &mut Io) {
-        for node in Vec::from_iter(self.replicas.keys().copied()) {
+        for node in self.replicas.keys().copied().collect::<Vec<_>>() {
             let error = Duration::from_secs(if node.0 % 10 == 3 { 3600 } else { 0 });
             let reading = self.params.epoch + io.now.since(Time::ZERO) + error;
             self.tell(io, node, message::Request::WallClock(reading));
@@ -115,9 +116,10 @@ impl ShardedStore {
 
     /// Calls `next` after a pause, or ends the client after the fault phase.
     fn repeat(&mut self, io: &mut Io, next: impl FnOnce(&mut Self, &mut Io) + 'static) {
-        match io.now < self.fault_phase_end {
-            true => self.schedule_within(io, MAX_PAUSE, next),
-            false => self.data_model.running -= 1,
+        if io.now < self.fault_phase_end {
+            self.schedule_within(io, MAX_PAUSE, next);
+        } else {
+            self.data_model.running -= 1;
         }
     }
 
@@ -139,7 +141,8 @@ impl ShardedStore {
     }
 
     fn list_repeatedly(&mut self, io: &mut Io, client: usize) {
-        let (began, limit) = (io.now, 1 + io.rng.below(6) as usize);
+        let began = io.now;
+        let limit = 1 + io.rng.below(6) as usize;
         let scan = Scan { limit, ..Scan::new(KeyRange::prefix("list ")) };
         let listing = list(self.datastore_client(client, NO_TIMEOUT), scan);
         self.spawn(client, listing, move |store, io, entries| {

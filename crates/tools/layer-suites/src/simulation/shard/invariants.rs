@@ -251,7 +251,8 @@ pub(super) fn check_quiescent(
 }
 
 fn check_migrations_done(group: &dyn AnyGroup, newest: &ShardMap) -> CheckResult {
-    let (gid, map) = (group.gid(), group.map());
+    let gid = group.gid();
+    let map = group.map();
     // A group that has left needs no further configurations once it has handed over its shards.
     if map.num != newest.num && newest.groups.contains_key(&gid) {
         return Err(format!("{gid} is at {}, the newest is {}", map.num, newest.num));
@@ -263,7 +264,8 @@ fn check_migrations_done(group: &dyn AnyGroup, newest: &ShardMap) -> CheckResult
         return Err(format!("{gid} has not dropped {shard}, which it lost in {config}"));
     }
     // The last map of a group that has left may list shards that skipped it.
-    let (serving, assigned) = (group.owned().count(), newest.shards_of(gid).count());
+    let serving = group.owned().count();
+    let assigned = newest.shards_of(gid).count();
     if serving != assigned {
         return Err(format!("{gid} serves {serving} shards, and the map gives it {assigned}"));
     }
@@ -289,6 +291,8 @@ pub(super) fn verify(world: &World<ShardedStore>) -> CodeProbes {
     for group in world.view().cores().filter_map(|(_, core)| core.machine::<Machine>()?.group()) {
         probes.add("retry answered after a move", group.transfers().retries_after_migration);
     }
-    store.extensions().iter().for_each(|it| it.verify(world, &mut probes));
+    for it in store.extensions() {
+        it.verify(world, &mut probes);
+    }
     probes
 }

@@ -79,7 +79,7 @@ impl ShardedStore {
             Some(Command::Migrator(MigratorCommand::Install { chunk, .. }))
                 if !chunk.is_caught_up && chunk.next != TransferCursor::End =>
             {
-                self.probes.hit("limit of a chunk reached")
+                self.probes.hit("limit of a chunk reached");
             }
             _ => {}
         }

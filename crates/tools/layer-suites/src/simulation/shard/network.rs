@@ -92,7 +92,8 @@ impl ShardedStore {
             self.complete(io, attempt.delay + LATENCY.0, request_id, AttemptResult::NoReply);
         }
         for copy in 0..=u8::from(is_duplicated && !is_broken) {
-            let (delay, attempt) = (attempt.delay + self.random_latency(io), attempt.clone());
+            let delay = attempt.delay + self.random_latency(io);
+            let attempt = attempt.clone();
             self.schedule(io, delay, move |store, io| {
                 if copy > 0 || store.pending.in_transit.remove(&request_id) {
                     store.deliver(io, from, attempt, request_id);
@@ -167,7 +168,7 @@ impl ShardedStore {
         let on_result: Callback<AttemptResult> =
             Box::new(move |store, io, result| match clerk.on_result(result) {
                 NextStep::Retry(next) if io.now < deadline => {
-                    store.retry(io, from, (next, clerk), deadline, callback)
+                    store.retry(io, from, (next, clerk), deadline, callback);
                 }
                 NextStep::Retry(_) => {
                     clerk.abandon();

@@ -102,9 +102,10 @@ impl Params {
     pub fn with_outage(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork(0x0_07A6E);
         let mut params = Self { has_fixed_groups: true, ..Self::with_transactions(seed) };
-        (params.workload.clients, params.txn_clients) = (1, 2);
-        (params.shards, params.streams_per_client) =
-            (3 + rng.below(4) as u16, 2 + rng.below(3) as usize);
+        params.workload.clients = 1;
+        params.txn_clients = 2;
+        params.shards = 3 + rng.below(4) as u16;
+        params.streams_per_client = 2 + rng.below(3) as usize;
         params.workload.max_think_time = Duration::from_millis(30);
         params.limits.shrink(&mut rng, 1000);
         let groups = [&[1][..], &[1], &[0, 1], &[0, 1], &[0], &[1, 2]][rng.below(6) as usize];
@@ -112,9 +113,12 @@ impl Params {
         let start =
             Time::ZERO.plus(rng.between(Duration::from_millis(900), Duration::from_millis(1100)));
         let period = start..start.plus(Duration::from_millis(4500));
-        let (is_silent, is_only_fault) = (rng.chance(300), rng.chance(500));
+        let is_silent = rng.chance(300);
+        let is_only_fault = rng.chance(500);
         if is_only_fault {
-            (params.workload.loss, params.expiring_client_rate, params.full_disks) = (0, 0, None);
+            params.workload.loss = 0;
+            params.expiring_client_rate = 0;
+            params.full_disks = None;
             params.change_interval = Some(Duration::from_secs(1 << 30));
             // Calls that wait for locked keys delay the calls behind them.
             params.limits.shardkv.max_waiting_calls = shardkv::Limits::DEFAULT.max_waiting_calls;
@@ -241,12 +245,13 @@ pub fn random_plan(seed: u64, params: &Params) -> FaultPlan {
 fn outage_plan(seed: u64, params: &Params, outage: &Outage, targets: &[NodeId]) -> FaultPlan {
     let Range { start, end } = outage.period;
     let duration = end.since(Time::ZERO) + Duration::from_millis(500);
-    let mut plan = match outage.is_only_fault {
-        true => FaultPlan::fault_free(seed, duration),
-        false => FaultPlan::random(seed, targets, duration),
+    let mut plan = if outage.is_only_fault {
+        FaultPlan::fault_free(seed, duration)
+    } else {
+        FaultPlan::random(seed, targets, duration)
     };
     // A random restart must not end the outage.
-    let nodes = Vec::from_iter(outage.groups.iter().flat_map(|gid| params.members(*gid)));
+    let nodes: Vec<_> = outage.groups.iter().flat_map(|gid| params.members(*gid)).collect();
     plan.faults.retain(|(at, fault)| {
         !outage.period.contains(at)
             || !matches!(fault, Fault::Restart(node) if nodes.contains(node))

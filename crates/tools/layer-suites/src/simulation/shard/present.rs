@@ -134,7 +134,9 @@ impl Service for ShardedStore {
     }
 
     fn add_waiter(view: &mut NodeView, command: &Bytes) {
-        LAYERS.iter().for_each(|layer| layer.add_waiter(view, command));
+        for layer in LAYERS {
+            layer.add_waiter(view, command);
+        }
     }
 
     fn command(node: NodeId, bytes: &Bytes) -> Option<Label> {
@@ -214,10 +216,13 @@ impl LayerPresenter for Shardkv {
             Command::Migrator(MigratorCommand::Freeze { shard, .. }) if !serves(shard) => {
                 format!("stops serving {shard}")
             }
-            Command::Migrator(MigratorCommand::Install { shard, .. }) => match serves(shard) {
-                true => format!("serves {shard} from now on"),
-                false => format!("stores a chunk of {shard}"),
-            },
+            Command::Migrator(MigratorCommand::Install { shard, .. }) => {
+                if serves(shard) {
+                    format!("serves {shard} from now on")
+                } else {
+                    format!("stores a chunk of {shard}")
+                }
+            }
             Command::Migrator(MigratorCommand::Drop { shard, .. }) => {
                 format!("drops its copy of {shard}")
             }
@@ -233,7 +238,8 @@ impl LayerPresenter for Shardkv {
 
 /// Says whether a write was added to its session, or was found there.
 fn write_effect(step: &Step<'_, Node>, write: &WriteRequest, label: &Label) -> Option<Effect> {
-    let (line, seq) = (session_text(write.id), write.id.seq.0);
+    let line = session_text(write.id);
+    let seq = write.id.seq.0;
     let has_record = |view: &NodeView| view.shards.iter().any(|it| it.sessions.contains(&line));
     let clause = match (has_record(step.before), has_record(step.after)) {
         (false, true) => format!("applies “{}” as request {seq}", label.text),
@@ -271,7 +277,7 @@ fn master_command(bytes: &Bytes) -> Option<Label> {
             Label::new(Tone::Request, format!("Move {shard} to {gid}"))
         }
         (Some(Change::Join(groups)), _) => {
-            let names = Vec::from_iter(groups.into_iter().map(|group| group.0.to_string()));
+            let names: Vec<_> = groups.into_iter().map(|group| group.0.to_string()).collect();
             Label::new(Tone::Request, format!("Join {}", names.join(", ")))
         }
         (Some(change), _) => Label::new(Tone::Request, other(&format!("{change:?}")).text),
@@ -396,7 +402,7 @@ fn is_installed(master: &ShardMaster) -> bool {
 }
 
 fn shards_text(shards: impl Iterator<Item = ShardId>) -> Option<String> {
-    match &Vec::from_iter(shards.map(|shard| shard.0.to_string()))[..] {
+    match &shards.map(|shard| shard.0.to_string()).collect::<Vec<_>>()[..] {
         [] => None,
         [shard] => Some(format!("shard {shard}")),
         shards => Some(format!("shards {}", shards.join(", "))),

@@ -63,7 +63,8 @@ impl Executor {
         node: Option<NodeId>,
         epoch: Duration,
     ) -> Arc<Process> {
-        let (jobs, now) = (self.sender.clone(), Arc::clone(&self.now));
+        let jobs = self.sender.clone();
+        let now = Arc::clone(&self.now);
         let last_nonce = Arc::new(AtomicU64::new((client as u64) << 32));
         Arc::new(Process { client, node, epoch, jobs, now, last_nonce })
     }
@@ -199,7 +200,9 @@ impl Environment for Process {
     ) -> BoxFuture<'a, AttemptResult> {
         let Self { client, node, .. } = *self;
         self.wait_for(move |store, io, done| {
-            store.extensions().iter().for_each(|it| it.on_send(store, client, &request));
+            for it in store.extensions() {
+                it.on_send(store, client, &request);
+            }
             let sent = request.clone();
             let callback: Callback<_> = Box::new(move |store, _, result| {
                 store.probe_full_session(&sent, &result);

@@ -104,7 +104,9 @@ impl ShardedCluster {
     pub fn execute_all(&mut self, actions: Vec<(usize, Invocation)>) -> Vec<Operation> {
         let before = self.history().len();
         let clients: Vec<usize> = actions.iter().map(|(client, _)| *client).collect();
-        actions.iter().for_each(|(client, action)| self.submit(*client, action.clone()));
+        for (client, action) in &actions {
+            self.submit(*client, action.clone());
+        }
         self.wait_until_idle(&clients, WAIT_TIMEOUT);
         let mut completed = self.history()[before..].to_vec();
         let position = |operation: &Operation| {

@@ -84,7 +84,9 @@ impl Benchmark {
         // Clients share clerks, so that a short warm-up suffices to find the leaders of all groups.
         for clerk in cluster.add_txn_clients(self.groups as usize) {
             cluster.world.with_io(|store, io| {
-                (0..self.clients_per_group).for_each(|_| store.begin_measured_txn(io, clerk));
+                for _ in 0..self.clients_per_group {
+                    store.begin_measured_txn(io, clerk);
+                }
             });
         }
         cluster.run_for(self.warmup);
@@ -95,7 +97,8 @@ impl Benchmark {
 
         let Measurement { latencies, attempts, .. } =
             cluster.world.system.measurement.take().expect("it was set above");
-        let (commits, seconds) = (latencies.len() as f64, self.duration.as_secs_f64());
+        let commits = latencies.len() as f64;
+        let seconds = self.duration.as_secs_f64();
         let mut report = Latencies::new(latencies).to_json();
         report["per_second"] = (commits / seconds).into();
         report["per_second_per_group"] = (commits / seconds / f64::from(self.groups)).into();
@@ -103,10 +106,12 @@ impl Benchmark {
         report["hottest_group_percent"] = keys.hottest_group_percent().into();
         // The busiest CPU of the shardmaster and of each group.
         let mut cpus = vec![0.0_f64; 1 + self.groups as usize];
-        let (mut link, mut total_cpu) = (0.0_f64, Duration::ZERO);
+        let mut link = 0.0_f64;
+        let mut total_cpu = Duration::ZERO;
         let percent = |busy: Duration| 100.0 * busy.as_secs_f64() / seconds;
         for (node, after) in after {
-            let (group, cpu) = (gid_of(node).0 as usize, after.cpu - before[&node].cpu);
+            let group = gid_of(node).0 as usize;
+            let cpu = after.cpu - before[&node].cpu;
             cpus[group] = cpus[group].max(percent(cpu));
             link = link.max(percent(after.link - before[&node].link));
             total_cpu += cpu;
@@ -139,7 +144,7 @@ impl Benchmark {
             machine: Some(CPU_COSTS),
         });
         let mut cluster = ShardedCluster::new(params, plan);
-        cluster.join(&Vec::from_iter(1..=self.groups));
+        cluster.join(&(1..=self.groups).collect::<Vec<_>>());
         cluster.wait_until_installed();
         cluster
     }
@@ -152,8 +157,8 @@ impl ShardedStore {
         let put = |key| (key, Op::Put(Bytes::from_static(&[b'v'; VALUE_BYTES])));
         let ops = measurement.keys.draw(&mut io.rng).into_iter().map(put).collect();
         let txn = MiniTransaction { compares: Vec::new(), ops };
-        let (began, caller) =
-            (io.now, self.clients[client].txn2pc.clone().with_timeout(NO_TIMEOUT));
+        let began = io.now;
+        let caller = self.clients[client].txn2pc.clone().with_timeout(NO_TIMEOUT);
         self.spawn(client, async move { caller.txn(txn).await }, move |store, io, result| {
             result.expect("a commit");
             if let Some(measurement) = &mut store.measurement {

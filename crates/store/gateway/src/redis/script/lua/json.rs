@@ -76,15 +76,18 @@ impl Encoder<'_> {
 
     /// Returns the largest key if all are positive integers, and otherwise 0.
     fn array_length(&self, table: &Table) -> Result<i64> {
-        let (mut length, mut count) = (0, 0);
+        let mut length = 0;
+        let mut count = 0;
         for pair in table.pairs::<Value, Value>() {
             self.budget.charge_value(0)?;
             let (Value::Integer(position @ 1..), _) = pair? else { return Ok(0) };
-            (length, count) = (length.max(position), count + 1);
+            length = length.max(position);
+            count = count + 1;
         }
-        match length > MAX_SPARSE_LENGTH.max(2 * count) {
-            true => Err(cannot_encode("table", "excessively sparse array")),
-            false => Ok(length),
+        if length > MAX_SPARSE_LENGTH.max(2 * count) {
+            Err(cannot_encode("table", "excessively sparse array"))
+        } else {
+            Ok(length)
         }
     }
 
@@ -92,7 +95,8 @@ impl Encoder<'_> {
         self.write(b"{")?;
         for (index, pair) in table.pairs::<Value, Value>().enumerate() {
             let (key, value) = pair?;
-            let (kind, name) = (key.type_name(), self.lua.coerce_string(key)?);
+            let kind = key.type_name();
+            let name = self.lua.coerce_string(key)?;
             let name =
                 name.ok_or_else(|| cannot_encode(kind, "table key must be a number or string"))?;
             self.write(if index == 0 { b"" } else { b"," })?;
@@ -172,7 +176,8 @@ impl Decoder<'_> {
         if depth == MAX_DEPTH {
             return Err(Error::runtime("the JSON text is too deep"));
         }
-        let (table, mut count) = (self.lua.create_table()?, 0);
+        let table = self.lua.create_table()?;
+        let mut count = 0;
         while !self.take(end) {
             self.require(if count == 0 { "" } else { "," })?;
             count += 1;

@@ -82,9 +82,10 @@ impl Library<'_> {
                 (Some(high), None) => (1.0, high.trunc()),
                 (Some(low), Some(high)) => (low.trunc(), high.trunc()),
             };
-            match low <= high {
-                true => Ok(low + (fraction * (high - low + 1.0)).floor()),
-                false => Err(Error::runtime("bad argument to 'random' (interval is empty)")),
+            if low <= high {
+                Ok(low + (fraction * (high - low + 1.0)).floor())
+            } else {
+                Err(Error::runtime("bad argument to 'random' (interval is empty)"))
             }
         })
     }
@@ -129,7 +130,8 @@ fn find(
     if !is_plain && until_zero(&pattern.as_bytes()).iter().any(|it| b"^$*+?.([%-".contains(it)) {
         return search(lua, budget, (text, pattern, start));
     }
-    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
+    let text = text.as_bytes();
+    let pattern = pattern.as_bytes();
     let start = offset(start, text.len());
     let found = memmem::find(&text[start..], &pattern);
     budget.charge_value(found.unwrap_or(text.len() - start) + pattern.len())?;
@@ -145,7 +147,8 @@ fn search(
     budget: &Budget,
     (text, pattern, start): (LuaString, LuaString, Option<f64>),
 ) -> Result<MultiValue> {
-    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
+    let text = text.as_bytes();
+    let pattern = pattern.as_bytes();
     let mut matcher = Matcher::new(&text, budget);
     let found = matcher.search(until_zero(&pattern), offset(start, text.len()));
     budget.charge(matcher.uncharged + pattern.len())?;

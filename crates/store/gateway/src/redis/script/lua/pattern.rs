@@ -89,7 +89,8 @@ impl<'a> Matcher<'a> {
                 },
             };
             let Some(length) = length else { return Ok(None) };
-            (pattern, at) = (rest, at + length);
+            pattern = rest;
+            at = at + length;
         }
     }
 
@@ -101,7 +102,8 @@ impl<'a> Matcher<'a> {
         at: usize,
         depth: usize,
     ) -> Result<Option<usize>> {
-        let (is_lazy, mut count) = (kind == b'-', 0);
+        let is_lazy = kind == b'-';
+        let mut count = 0;
         while !is_lazy && (kind != b'?' || count == 0) && self.is_at(class, at + count)? {
             count += 1;
         }

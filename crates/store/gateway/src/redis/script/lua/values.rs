@@ -39,7 +39,8 @@ pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> Result<Value> 
 
 /// Copies the arguments of a command.
 pub(super) fn to_args(budget: &Budget, list: &Table) -> Result<Vec<Bytes>> {
-    let (mut args, mut bytes) = (Vec::new(), 0);
+    let mut args = Vec::new();
+    let mut bytes = 0;
     for arg in list.sequence_values::<LuaString>() {
         let arg = arg?.as_bytes();
         bytes += ITEM_OVERHEAD + arg.len();
@@ -64,9 +65,10 @@ struct Converter<'a> {
 impl Converter<'_> {
     fn count(&mut self, bytes: usize) -> Result<()> {
         self.bytes += ITEM_OVERHEAD + bytes;
-        match self.bytes > MAX_REPLY_BYTES {
-            true => Err(self.budget.stop(Stop::Limit("the size of a reply".into()))),
-            false => self.budget.charge_value(bytes),
+        if self.bytes > MAX_REPLY_BYTES {
+            Err(self.budget.stop(Stop::Limit("the size of a reply".into())))
+        } else {
+            self.budget.charge_value(bytes)
         }
     }
 

@@ -126,7 +126,8 @@ pub(super) fn check_pair_agrees(
     if matches!(primary.role(), ServerRole::Deposed) {
         return Ok(());
     }
-    let ((at_primary, _), (at_backup, _)) = (primary.positions(), backup.positions());
+    let (at_primary, _) = primary.positions();
+    let (at_backup, _) = backup.positions();
     if at_backup > at_primary {
         return Err(format!(
             "stream agreement: in view {} the backup has {at_backup:?}, the primary {at_primary:?}",
@@ -164,6 +165,6 @@ fn check_states_match(primary: &State, backup: &State) -> CheckResult {
         return Ok(());
     }
     let difference =
-        simulator::difference(&Vec::from_iter(backup.iter()), &Vec::from_iter(transferred()));
+        simulator::difference(&backup.iter().collect::<Vec<_>>(), &Vec::from_iter(transferred()));
     Err(format!("the transferred part differs\n{difference}"))
 }

@@ -102,8 +102,8 @@ impl PbChecker {
         let members = |view: &viewservice::View| {
             (view.primary.as_ref().map(member), view.backup.as_ref().map(member))
         };
-        let ((old_primary, old_backup), (new_primary, new_backup)) =
-            (members(&before.view), members(&after.view));
+        let (old_primary, old_backup) = members(&before.view);
+        let (new_primary, new_backup) = members(&after.view);
         if after.view.number != before.view.number.next() {
             return violation("a view number was skipped");
         }

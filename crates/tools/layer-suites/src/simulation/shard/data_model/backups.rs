@@ -21,7 +21,8 @@ pub(super) type Pauses = BTreeMap<(Gid, BackupId), Inventory>;
 impl ShardedStore {
     /// Checks that the paused `state` of `node` has not changed during its pause.
     pub(super) fn check_pause(&mut self, node: NodeId, state: &Store) -> CheckResult {
-        let (group, result) = (state.group(), state.query(Query::Backup(BackupQuery::Inventory)));
+        let group = state.group();
+        let result = state.query(Query::Backup(BackupQuery::Inventory));
         let QueryResult::Backup(BackupReply::Inventory(held)) = result else {
             panic!("an inventory is answered with {result:?}")
         };
@@ -45,11 +46,13 @@ impl ShardedStore {
     /// its requests reach the groups at different times.
     pub(super) fn back_up_repeatedly(&mut self, io: &mut Io) {
         let client = self.add_client(None);
-        let (began, caller) = (io.now, self.datastore_client(client, REQUEST_TIMEOUT));
+        let began = io.now;
+        let caller = self.datastore_client(client, REQUEST_TIMEOUT);
         let is_impatient = io.now < self.fault_phase_end && io.rng.chance(200);
-        let patience = match is_impatient {
-            true => io.rng.between(Duration::ZERO, Duration::from_millis(10)),
-            false => NO_TIMEOUT,
+        let patience = if is_impatient {
+            io.rng.between(Duration::ZERO, Duration::from_millis(10))
+        } else {
+            NO_TIMEOUT
         };
         let backup = async move {
             caller.shardkv().environment().timeout(patience, download(&caller)).await
@@ -75,7 +78,8 @@ impl ShardedStore {
 }
 
 async fn download(client: &Client) -> Result<Entries, BackupError> {
-    let (mut backup, mut entries) = (client.backup().await?, Entries::new());
+    let mut backup = client.backup().await?;
+    let mut entries = Entries::new();
     while let Some(page) = backup.next_page().await? {
         entries.extend(page);
     }

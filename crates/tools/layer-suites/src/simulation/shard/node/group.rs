@@ -115,7 +115,8 @@ impl<M: GroupMachine> Observed<M> {
 
     /// Records a transfer, if the latest command has started or stopped the service of `shard`.
     fn record_transfer(&mut self, shard: ShardId, config: ConfigNum, was_serving: bool) {
-        let (group, transfers) = (self.machine.group(), &mut self.transfers);
+        let group = self.machine.group();
+        let transfers = &mut self.transfers;
         let retired = group.retired().find(|(id, num, _)| (*id, *num) == (shard, config));
         match (was_serving, group.serving(shard), retired) {
             (true, None, Some((.., retired))) => {
@@ -123,7 +124,8 @@ impl<M: GroupMachine> Observed<M> {
             }
             (false, Some(served), _) => {
                 let expired = pending_migrations(&self.machine).expired;
-                let (state, is_compared) = (served.boxed(), Cell::new(false));
+                let state = served.boxed();
+                let is_compared = Cell::new(false);
                 transfers.installed.push(Installed { shard, config, state, expired, is_compared });
                 let clients = served.sessions().iter();
                 transfers.migrated_requests.extend(clients.flat_map(|(client, session)| {
@@ -211,7 +213,8 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
 
     fn owned(&self) -> Box<dyn Iterator<Item = (ShardId, Owned<'_>)> + '_> {
         Box::new(self.machine.group().owned().map(|(id, OwnedShard { phase, shard })| {
-            let (table, attachment) = (shard.table(), &shard.attachment);
+            let table = shard.table();
+            let attachment = &shard.attachment;
             (id, Owned { phase, table, sessions: shard.sessions(), attachment })
         }))
     }
@@ -219,7 +222,8 @@ impl<M: GroupMachine> AnyGroup for Observed<M> {
     fn retired(&self) -> Box<dyn Iterator<Item = (ShardId, ConfigNum, Retired<'_>)> + '_> {
         Box::new(self.machine.group().retired().map(|(id, config, retired)| {
             let RetiredShard { to, is_dropped, ref shard } = *retired;
-            let (table, attachment) = (shard.table(), &shard.attachment);
+            let table = shard.table();
+            let attachment = &shard.attachment;
             (id, config, Retired { to, is_dropped, table, sessions: shard.sessions(), attachment })
         }))
     }

@@ -140,11 +140,10 @@ impl LayerPresenter for Txn2pc {
         };
         let txn = format!("T{id}");
         for lock in view.shards.iter_mut().flat_map(|shard| &mut shard.locks) {
-            let has_conflict = match lock.is_shared {
-                true => {
-                    body.ops.iter().any(|(key, op)| text(key) == lock.name && !op.is_read_only())
-                }
-                false => body.keys().any(|key| text(key) == lock.name),
+            let has_conflict = if lock.is_shared {
+                body.ops.iter().any(|(key, op)| text(key) == lock.name && !op.is_read_only())
+            } else {
+                body.keys().any(|key| text(key) == lock.name)
             };
             if has_conflict && !lock.holders.contains(&txn) && !lock.waiters.contains(&txn) {
                 lock.waiters.push(txn.clone());
@@ -168,14 +167,16 @@ impl LayerPresenter for Txn2pc {
 
 /// Lists the keys that a transaction has locked at a node, if there are any.
 fn locked_keys(view: &NodeView, id: TxnId) -> Option<String> {
-    let (txn, locks) = (format!("T{id}"), view.shards.iter().flat_map(|shard| &shard.locks));
-    let keys = Vec::from_iter(locks.filter(|it| it.holders.contains(&txn)).map(|it| &*it.name));
+    let txn = format!("T{id}");
+    let locks = view.shards.iter().flat_map(|shard| &shard.locks);
+    let keys: Vec<_> = locks.filter(|it| it.holders.contains(&txn)).map(|it| &*it.name).collect();
     (!keys.is_empty()).then(|| keys.join(", "))
 }
 
 /// Returns a clause if the node knew the outcome of a transaction before the event.
 fn already_decided(step: &Step<'_, Node>, id: TxnId) -> Option<String> {
-    let (txn, mut votes) = (format!("T{id}"), step.before.shards.iter().flat_map(|it| &it.votes));
+    let txn = format!("T{id}");
+    let mut votes = step.before.shards.iter().flat_map(|it| &it.votes);
     let vote = votes.find(|vote| vote.txn == txn && vote.state != "yes")?;
     Some(format!("has already {} {txn}", vote.state))
 }

@@ -35,7 +35,7 @@ impl ShardedStore {
         let keys = (0..).map(|number| Bytes::from(format!("fresh {index}.{number}")));
         let keys =
             keys.filter(|key| shards.contains(&self.params.scheme.shard(key, self.params.shards)));
-        let keys = Vec::from_iter(keys.take(1 + rng.below(3) as usize));
+        let keys: Vec<_> = keys.take(1 + rng.below(3) as usize).collect();
         let ops = keys.iter().map(|key| (key.clone(), Op::Append("x".into()))).collect();
         self.txns.fresh_writes.push(FreshWrite { keys, is_committed: None });
         (index, MiniTransaction { compares: Vec::new(), ops })
@@ -57,7 +57,7 @@ impl ShardedStore {
         let spared = map.iter().flat_map(|map| map.shards()).filter(|(shard, it)| {
             !outage.groups.contains(&it.gid) && self.migration_checker.is_serving(it.gid, *shard)
         });
-        let shards = Vec::from_iter(spared.map(|(shard, _)| shard));
+        let shards: Vec<_> = spared.map(|(shard, _)| shard).collect();
         if shards.is_empty() {
             let fetch = async move { caller.shardkv().latest_map().await };
             return self.spawn(client, fetch, move |store, io, _| repeat(store, io, has_id));
@@ -84,7 +84,7 @@ impl ShardedStore {
 
 pub(super) fn verify(world: &World<ShardedStore>) {
     for write in &world.system.txns.fresh_writes {
-        let values = Vec::from_iter(write.keys.iter().map(|key| final_value(world, key)));
+        let values: Vec<_> = write.keys.iter().map(|key| final_value(world, key)).collect();
         let expected = if write.is_committed.unwrap_or(!values[0].is_empty()) { "x" } else { "" };
         assert!(values.iter().all(|it| it == expected), "atomicity: {write:?} has left {values:?}");
     }

@@ -40,9 +40,10 @@ impl ShardedStore {
         let caller = self.clients[client].txn2pc.clone().with_timeout(NO_TIMEOUT);
         let is_update = io.rng.chance(200);
         let operation = async move {
-            match is_update {
-                true => update(&caller, step).await,
-                false => run_plain(caller.shardkv(), action).await.map(|(outcome, _)| outcome),
+            if is_update {
+                update(&caller, step).await
+            } else {
+                run_plain(caller.shardkv(), action).await.map(|(outcome, _)| outcome)
             }
         };
         self.spawn(client, operation, move |store, io, result| {

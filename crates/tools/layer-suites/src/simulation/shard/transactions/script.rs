@@ -259,7 +259,8 @@ impl SimCluster<ShardedStore> {
         }
         let mut committed = 0;
         for txn in txns {
-            let (applied, outcome) = (txn.is_applied(&by_key), self.outcome(txn.id));
+            let applied = txn.is_applied(&by_key);
+            let outcome = self.outcome(txn.id);
             let is_consistent = match &outcome {
                 Some(Outcome::Committed(_)) => applied == Some(true),
                 Some(Outcome::Aborted(_)) => applied == Some(false),

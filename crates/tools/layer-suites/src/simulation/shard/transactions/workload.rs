@@ -84,7 +84,8 @@ impl TxnWorkload {
     /// Checks the counter's final value against the recorded increments.
     pub(crate) fn check_counter(&self, value: &[u8]) -> CheckResult {
         let number: u64 = String::from_utf8_lossy(value).parse().unwrap_or_default();
-        let (committed, unknown) = (self.committed_increments, self.unknown_increments);
+        let committed = self.committed_increments;
+        let unknown = self.unknown_increments;
         // The counter may exceed the committed increments by at most the unknown ones.
         let excess = (number + COUNTER_MODULUS - committed % COUNTER_MODULUS) % COUNTER_MODULUS;
         if excess <= unknown {
@@ -123,7 +124,8 @@ impl ShardedStore {
     }
 
     fn random_txn(&mut self, io: &mut Io) -> (TxnKind, MiniTransaction) {
-        let (rng, lists) = (&mut io.rng, self.list_count());
+        let rng = &mut io.rng;
+        let lists = self.list_count();
         let txn_of = |ops| MiniTransaction { compares: Vec::new(), ops };
         if let Some(memory) = &self.params.memory
             && rng.chance(500)
@@ -156,7 +158,7 @@ impl ShardedStore {
                 self.invoke_lists(steps.collect(), io.now)
             }
             _ => {
-                let shards = Vec::from_iter((0..self.params.shards).map(ShardId));
+                let shards: Vec<_> = (0..self.params.shards).map(ShardId).collect();
                 let (index, txn) = self.fresh_write(rng, &shards);
                 (TxnKind::Fresh(index), txn)
             }
@@ -164,14 +166,16 @@ impl ShardedStore {
     }
 
     fn invoke_lists(&mut self, steps: Vec<TxnStep>, now: Time) -> (TxnKind, MiniTransaction) {
-        let (index, txn) = (self.txns.workload.history.len(), list_txn(&steps));
+        let index = self.txns.workload.history.len();
+        let txn = list_txn(&steps);
         self.txns.workload.invoke(steps, now);
         (TxnKind::Lists(index), txn)
     }
 
     fn begin_random_txn(&mut self, io: &mut Io, stream: Stream) {
         let (kind, mut txn) = self.random_txn(io);
-        let (rng, mut client) = (&mut io.rng, self.clients[stream.0].txn2pc.clone());
+        let rng = &mut io.rng;
+        let mut client = self.clients[stream.0].txn2pc.clone();
         if self.params.outage.is_some() || rng.chance(self.params.workload.abandon_rate) {
             client = client.with_timeout(Duration::from_millis(20 << rng.below(4)));
             client.timeout = Duration::from_millis(5 << rng.below(7));
@@ -200,7 +204,7 @@ impl ShardedStore {
         });
         if io.rng.chance(self.params.txn_crash_rate) {
             self.schedule_within(io, Duration::from_millis(3), move |store, io| {
-                store.crash_txn_client(io, stream)
+                store.crash_txn_client(io, stream);
             });
         }
     }
@@ -251,14 +255,14 @@ impl ShardedStore {
                 return self.txns.workload.in_doubt.push((kind, handle.clone()));
             }
             Err(Error::Contended | Error::Aborted(txn2pc::AbortReason::Conflict(_))) => {
-                self.probes.hit("transactions conflicted")
+                self.probes.hit("transactions conflicted");
             }
             Err(Error::TooLarge) => self.probes.hit("transaction refused for its size"),
             Err(Error::Store(shardkv::Error::NoSpace(_))) => {
-                self.probes.hit("transaction refused for space")
+                self.probes.hit("transaction refused for space");
             }
             Err(Error::Store(shardkv::Error::Unreachable(cause))) if cause.contains("owner of") => {
-                self.probes.hit("transaction aborted without a vote")
+                self.probes.hit("transaction aborted without a vote");
             }
             _ => {}
         }
@@ -267,23 +271,25 @@ impl ShardedStore {
 
     /// Records a commit with its `results`, or else an abort.
     fn record_outcome(&mut self, now: Time, kind: TxnKind, results: Option<Vec<OpResult>>) {
-        let (workload, is_committed) = (&mut self.txns.workload, results.is_some());
+        let workload = &mut self.txns.workload;
+        let is_committed = results.is_some();
         // A resolver does not learn what the reads returned, and a retry may find them discarded.
         let results = results.filter(|it| !it.contains(&OpResult::Discarded)).unwrap_or_default();
         match kind {
             TxnKind::Lists(index) => {
                 let operation = &mut workload.history[index];
                 operation.return_time = Some(now.0);
-                operation.outcome = match is_committed {
-                    true => Completion::Ok(history_checker::ReturnValue::Done),
-                    false => Completion::Fail,
+                operation.outcome = if is_committed {
+                    Completion::Ok(history_checker::ReturnValue::Done)
+                } else {
+                    Completion::Fail
                 };
                 let Invocation::Txn { steps } = &mut operation.action else { unreachable!() };
                 steps.retain(|step| step.kind != StepKind::Read || !results.is_empty());
                 let reads = steps.iter_mut().filter(|step| step.kind == StepKind::Read);
-                reads
-                    .zip(reads_of(results))
-                    .for_each(|(step, read)| step.value = parse_list(read.value.as_ref()));
+                for (step, read) in reads.zip(reads_of(results)) {
+                    step.value = parse_list(read.value.as_ref());
+                }
             }
             TxnKind::Transfer | TxnKind::Audit => {
                 // A transfer has no gets, so its sum is trivially zero.
@@ -296,7 +302,7 @@ impl ShardedStore {
                 workload.committed_increments += u64::from(is_committed);
             }
             TxnKind::Fresh(index) => {
-                self.txns.fresh_writes[index].is_committed = Some(is_committed)
+                self.txns.fresh_writes[index].is_committed = Some(is_committed);
             }
             TxnKind::Large => {}
         }
@@ -311,7 +317,8 @@ fn random_call(
     rng: &mut Rng,
 ) -> BoxFuture<'static, TxnResult> {
     let is_read_only = body.ops.iter().all(|(_, op)| *op == Op::Get);
-    let (choice, rng) = (rng.below(8), Rng::new(rng.next_u64()));
+    let choice = rng.below(8);
+    let rng = Rng::new(rng.next_u64());
     async move {
         match (kind, choice) {
             (TxnKind::Increment, _) => client.run(|txn| increment(txn, choice < 4)).await,
