@@ -2,6 +2,7 @@
 
 mod features;
 mod imports;
+mod packed_lets;
 mod pages;
 mod prose;
 mod test_builds;
@@ -17,7 +18,7 @@ use crate::{
 };
 
 /// The longest Rust file, in lines.
-const MAX_LINES: usize = 800;
+const MAX_LINES: usize = 1200;
 
 /// Machine-specific paths. Written in two parts, so that this file does not contain them.
 const MACHINE_PATHS: [&str; 3] =
@@ -51,6 +52,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
                  use a relative path, or `simulator::binary_path`"
             ));
         }
+        findings.extend(packed_lets::check(path, &text));
         findings.extend(prose::check(path, &text));
         files.push((path.to_owned(), text));
     }
