@@ -44,9 +44,14 @@
 //!
 //! # Where to start reading
 //!
-//! `message.rs` for the protocol, `core/primary.rs` and `core/backup.rs` for the two roles,
-//! `state.rs` for state transfer, `clerk.rs` for the client's retries. `docs/layers/pbservice.md` explains
-//! each rule.
+//! An application needs only [`Client`] and [`server::open`]. The protocol is in types without I/O:
+//!
+//! - [`Request`], [`Reply`] and [`StreamItem`] are its messages (`message.rs`).
+//! - [`Replica`] is a server, with its two roles in `core/primary.rs` and `core/backup.rs`.
+//! - [`State`] holds the keys and the [`SessionTable`], and is transferred in chunks (`state.rs`).
+//! - [`Clerk`] decides on the client's retries (`clerk.rs`).
+//!
+//! `docs/layers/pbservice.md` explains each rule.
 
 mod clerk;
 mod client;
@@ -59,28 +64,27 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+pub use clerk::{Attempt, AttemptResult, Clerk, NextStep, Target};
 pub use client::{Client, Connections, Error};
 pub use config::Config;
-pub use message::{Digest, MAX_KEY, MAX_VALUE, NodeStatus, Position, ServerRole, Status};
+pub use core::Replica;
+pub use message::{
+    ClientReply, Command, Digest, EarlyRejection, ForwardAck, ForwardBatch, ForwardError, Get,
+    Ignored, MAX_KEY, MAX_VALUE, NodeStatus, OpenSession, Output, Position, Record, Reply, Request,
+    RequestError, Response, ServerRole, SessionId, SessionRow, Status, StreamItem, Submit,
+};
+pub use sessions::{RequestStatus, SessionTable};
+pub use state::{ApplyOutcome, State, TransferProgress};
 pub use wal::{NodeStorage, OpenError};
 
-/// What only tests and tools need: the I/O-free cores of the server and the client, with their
-/// messages, state and limits.
+/// What only tests and tools need: the limits and timeouts of replication.
 pub mod internals {
     pub use crate::{
-        clerk::{Attempt, AttemptResult, Clerk, NextStep, Target},
         config::{
             BACKUP_TIMEOUT, CHECKPOINT_BYTES, FORWARD_BACKOFF, MAX_BATCH_BYTES, MAX_BATCH_ITEMS,
             MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS,
             MIN_BANDWIDTH, forward_timeout,
         },
-        core::Replica,
-        message::{
-            ClientReply, Command, EarlyRejection, ForwardAck, ForwardBatch, ForwardError, Get,
-            Ignored, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, OpenSession, Output, PAIR_OVERHEAD, Record,
-            Reply, Request, RequestError, Response, SessionId, SessionRow, StreamItem, Submit,
-        },
-        sessions::{RequestStatus, SessionTable},
-        state::{ApplyOutcome, State, TransferProgress},
+        message::{MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, PAIR_OVERHEAD},
     };
 }

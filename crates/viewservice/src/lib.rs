@@ -52,8 +52,10 @@
 //!
 //! # Where to start reading
 //!
-//! `view.rs` and `message.rs` for the types, `core/succession.rs` for the safety rules, `pinger.rs`
-//! for the code that runs in each server. `docs/layers/viewservice.md` explains each rule.
+//! `view.rs` and `message.rs` have the types. `core/succession.rs` has the safety rules, as methods
+//! of [`ViewState`], and `core.rs` has the [`ViewService`] that applies them to each request.
+//! `pinger.rs` has the [`Pinger`], which runs in each server. `docs/layers/viewservice.md` explains
+//! each rule.
 
 mod client;
 mod core;
@@ -63,7 +65,10 @@ pub mod server;
 mod view;
 
 pub use client::{CALL_TIMEOUT, ViewClient, connect};
-pub use core::ViewService;
+pub use core::{
+    BACKUP_COOLDOWN, CHECKPOINT_INTERVAL, DEAD_PINGS, Record, ReplayError, Suspicions, ViewService,
+    ViewState,
+};
 pub use message::{
     Join, JoinReply, MAX_SERVERS, Outage, Ping, PingReply, Reply, Request, RequestError,
     ServerStatus, Status,
@@ -73,11 +78,3 @@ pub use view::{
     Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, MemberAddr, SERVICE_NODE, View, ViewNum,
     ViewRole,
 };
-
-/// What only tests and tools need: the state, the log records and the timing of a [`ViewService`].
-pub mod internals {
-    pub use crate::core::{
-        BACKUP_COOLDOWN, CHECKPOINT_INTERVAL, DEAD_PINGS, Record, ReplayError, Suspicions,
-        ViewState,
-    };
-}

@@ -104,7 +104,7 @@ fn run<M: StateMachine>(machine: M, parts: &[&[u8]]) {
 
 /// Applies the items that a primary makes of its clients' commands, and transfers the state.
 fn run_pbservice(parts: &[&[u8]]) {
-    use pbservice::internals::{State, StreamItem};
+    use pbservice::{State, StreamItem};
     let mut primary = State::empty();
     let mut backup = State::missing();
     let items = parts.iter().filter_map(|part| round_trip(&Bytes::copy_from_slice(part)));

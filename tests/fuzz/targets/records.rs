@@ -29,7 +29,7 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     replay(&log, |records| paxosrsm::single_node::SingleNode::recover(ME, Slot(0), records));
     replay(&log, viewservice::ViewService::recover);
     let pbservice = pbservice::Config::new(ME, "host:1").durable();
-    replay(&log, |records| pbservice::internals::Replica::recover(pbservice, records));
+    replay(&log, |records| pbservice::Replica::recover(pbservice, records));
 
     let stored = log.into_iter().zip(1..).map(|(data, number)| StoredRecord { number, data });
     _ = RawNode::<()>::open(paxos::Config { seed: Some(0), ..paxos() }, stored.collect(), 0);
@@ -50,10 +50,7 @@ fn init() {
         ["paxos", "paxosrsm", "viewservice", "pbservice"].map(|it| golden(it, "")).concat();
     for item in golden("pbservice", "").iter().filter_map(|it| paxosrsm::state_machine::decode(it))
     {
-        record::encode(
-            &pbservice::internals::Record::Items(vec![item]),
-            lines.push_mut(Vec::new()),
-        );
+        record::encode(&pbservice::Record::Items(vec![item]), lines.push_mut(Vec::new()));
     }
     lines.retain(|line| !matches!(record::decode::<()>(line), Err(RecordError::Version(_))));
     let runs = (1..=MAX_SEED_RECORDS).flat_map(|count| lines.windows(count));

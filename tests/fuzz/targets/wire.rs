@@ -40,8 +40,8 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     message::<message::Reply<paxos::core::Reply>>(input);
     message::<viewservice::Request>(input);
     message::<viewservice::Reply>(input);
-    message::<pbservice::internals::Request>(input);
-    message::<pbservice::internals::Reply>(input);
+    message::<pbservice::Request>(input);
+    message::<pbservice::Reply>(input);
     message::<cluster::message::Request>(input);
     message::<cluster::message::Reply>(input);
     _ = paxos::Value::Data(input.clone()).commands();

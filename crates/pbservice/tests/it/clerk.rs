@@ -6,7 +6,7 @@ use protocol::{NodeId, SeqNum};
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
 use layer_suites::b;
-use pbservice::internals::{
+use pbservice::{
     Attempt, AttemptResult, Clerk, ClientReply, Command, NextStep, Request, RequestError, Response,
     SessionId, Submit, Target,
 };

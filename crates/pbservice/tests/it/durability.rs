@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use layer_suites::{Parts, TestCluster, b};
 use net::TcpNetwork;
-use pbservice::{NodeStorage, ServerRole, internals::Record};
+use pbservice::{NodeStorage, Record, ServerRole};
 use protocol::{NodeId, Rng};
 use tokio::{task::JoinSet, time::Instant};
 use viewservice::{SERVICE_NODE, View};

@@ -2,11 +2,9 @@
 
 use layer_suites::b;
 use pbservice::{
-    Digest, NodeStatus, Position, ServerRole, Status,
-    internals::{
-        ClientReply, Command, ForwardAck, ForwardBatch, ForwardError, Get, OpenSession, Record,
-        Reply, Request, RequestError, Response, SessionId, SessionRow, StreamItem, Submit,
-    },
+    ClientReply, Command, Digest, ForwardAck, ForwardBatch, ForwardError, Get, NodeStatus,
+    OpenSession, Position, Record, Reply, Request, RequestError, Response, ServerRole, SessionId,
+    SessionRow, Status, StreamItem, Submit,
 };
 use protocol::SeqNum;
 use protocol::{NodeId, codec};

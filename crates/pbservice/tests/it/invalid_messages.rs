@@ -11,11 +11,9 @@ use net::{
     limits::{MAX_CLIENT_FRAME, MAX_PEER_FRAME},
 };
 use pbservice::{
-    MAX_KEY, MAX_VALUE, Position, ServerRole,
-    internals::{
-        Command, ForwardAck, ForwardBatch, ForwardError, MAX_BATCH_ITEMS, Reply, Request,
-        RequestError, SessionId, StreamItem, Submit,
-    },
+    Command, ForwardAck, ForwardBatch, ForwardError, MAX_KEY, MAX_VALUE, Position, Reply, Request,
+    RequestError, ServerRole, SessionId, StreamItem, Submit,
+    internals::MAX_BATCH_ITEMS,
     server::{PEER_SERVICE, SERVICE},
 };
 use protocol::NodeId;

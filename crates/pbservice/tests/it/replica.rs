@@ -15,11 +15,9 @@ use viewservice::{
 
 use layer_suites::b;
 use pbservice::{
-    Config, Position,
-    internals::{
-        ClientReply, Command, ForwardAck, ForwardBatch, ForwardError, Get, Ignored, OpenSession,
-        Output, Record, Replica, Reply, Request, RequestError, SessionId, StreamItem, Submit,
-    },
+    ClientReply, Command, Config, ForwardAck, ForwardBatch, ForwardError, Get, Ignored,
+    OpenSession, Output, Position, Record, Replica, Reply, Request, RequestError, SessionId,
+    StreamItem, Submit,
 };
 use protocol::SeqNum;
 

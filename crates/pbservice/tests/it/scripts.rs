@@ -18,10 +18,8 @@ use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use layer_suites::simulation::pb::Node;
 use pbservice::{
-    Config, Position,
-    internals::{
-        ForwardAck, ForwardBatch, ForwardError, Ignored, Reply, Request, SessionId, StreamItem,
-    },
+    Config, ForwardAck, ForwardBatch, ForwardError, Ignored, Position, Reply, Request, SessionId,
+    StreamItem,
 };
 use protocol::SeqNum;
 use protocol::{CallId, NodeId};
@@ -107,23 +105,23 @@ impl PbRunner {
             "open" => None,
             "get" => {
                 let key = bytes()?;
-                self.runner.submit(server, Request::Get(pbservice::internals::Get { key }));
+                self.runner.submit(server, Request::Get(pbservice::Get { key }));
                 args.reject_next()?;
                 self.run_until_idle();
                 return Ok(());
             }
-            "put" => Some(pbservice::internals::Command::Put(bytes()?, bytes()?)),
-            "append" => Some(pbservice::internals::Command::Append(bytes()?, bytes()?)),
-            "delete" => Some(pbservice::internals::Command::Delete(bytes()?)),
+            "put" => Some(pbservice::Command::Put(bytes()?, bytes()?)),
+            "append" => Some(pbservice::Command::Append(bytes()?, bytes()?)),
+            "delete" => Some(pbservice::Command::Delete(bytes()?)),
             other => return Err(format!("unknown operation {other}").into()),
         };
         args.reject_next()?;
         let request = match write {
-            None => Request::OpenSession(pbservice::internals::OpenSession { nonce: 0 }),
+            None => Request::OpenSession(pbservice::OpenSession { nonce: 0 }),
             Some(command) => {
                 let seq = SeqNum(seq.unwrap_or(1));
                 let session = SessionId::lowest(session);
-                Request::Submit(pbservice::internals::Submit { session, seq, command })
+                Request::Submit(pbservice::Submit { session, seq, command })
             }
         };
         self.runner.submit(server, request);
@@ -382,7 +380,7 @@ fn parse_item(name: &str) -> Result<StreamItem, ScriptError> {
         "huge" => StreamItem::Apply {
             session: SessionId::lowest(1),
             seq: SeqNum(9),
-            command: pbservice::internals::Command::Put(
+            command: pbservice::Command::Put(
                 Bytes::from("k".repeat(pbservice::MAX_KEY + 1)),
                 Bytes::new(),
             ),

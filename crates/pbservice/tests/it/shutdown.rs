@@ -5,8 +5,7 @@ use std::{sync::Arc, time::Duration};
 use layer_suites::{Parts, TestCluster, b, wait_until};
 use net::{Addr, Inbox, MemoryNetwork, Network, TcpNetwork};
 use pbservice::{
-    Client, Config, Error, NodeStorage, OpenError,
-    internals::{Reply, Request},
+    Client, Config, Error, NodeStorage, OpenError, Reply, Request,
     server::{NodeOptions, Superseded},
 };
 use protocol::NodeId;

@@ -7,10 +7,7 @@ use std::{
 
 use layer_suites::{TestCluster, VIEW_LABEL, b, wait_until};
 use net::{Addr, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
-use pbservice::{
-    internals::{ClientReply, Get, Reply, Request, RequestError},
-    server::SERVICE,
-};
+use pbservice::{ClientReply, Get, Reply, Request, RequestError, server::SERVICE};
 use protocol::NodeId;
 
 use super::recorder::Recorder;

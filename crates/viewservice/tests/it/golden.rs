@@ -6,9 +6,8 @@ use protocol::record::{decode, encode};
 use protocol::{NodeId, Rng};
 use simulator::Golden;
 use viewservice::{
-    Incarnation, Join, JoinReply, Member, MemberAddr, Outage, Ping, PingReply, Reply, Request,
-    RequestError, ServerStatus, Status, View, ViewNum, ViewRole,
-    internals::{Record, ViewState},
+    Incarnation, Join, JoinReply, Member, MemberAddr, Outage, Ping, PingReply, Record, Reply,
+    Request, RequestError, ServerStatus, Status, View, ViewNum, ViewRole, ViewState,
 };
 
 pub(crate) const REQUEST_ERRORS: [RequestError; 6] = [

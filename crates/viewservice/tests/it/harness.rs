@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use protocol::{DurableCore, Lsn, NodeId, Time};
 use simulator::Driver;
 use viewservice::{
-    Incarnation, Join, JoinReply, Member, MemberAddr, PING_INTERVAL, Ping, Reply, Request,
-    RequestError, SERVICE_NODE, Status, View, ViewNum, ViewService, internals::Record,
+    Incarnation, Join, JoinReply, Member, MemberAddr, PING_INTERVAL, Ping, Record, Reply, Request,
+    RequestError, SERVICE_NODE, Status, View, ViewNum, ViewService,
 };
 
 /// The time after its last ping at which a node id may join again.

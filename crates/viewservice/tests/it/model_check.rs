@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, hash::Hash};
 use protocol::NodeId;
 use simulator::Depth;
 use state::{ModelState, NO_LOST_WRITES, NODES, Options, Step};
-use viewservice::{Member, MemberAddr, ViewNum, internals::Suspicions};
+use viewservice::{Member, MemberAddr, Suspicions, ViewNum};
 
 impl simulator::Model for ModelState {
     type Action = Step;

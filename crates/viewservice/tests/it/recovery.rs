@@ -7,8 +7,7 @@
 
 use protocol::{Lsn, Time};
 use viewservice::{
-    Incarnation, Ping, RequestError, ViewNum, ViewRole, ViewService,
-    internals::{Record, ViewState},
+    Incarnation, Ping, Record, RequestError, ViewNum, ViewRole, ViewService, ViewState,
 };
 
 use crate::harness::Harness;

@@ -8,7 +8,7 @@
 
 use protocol::Time;
 use simulator::assert_choice;
-use viewservice::{Outage, Ping, ViewNum, ViewRole, internals::BACKUP_COOLDOWN};
+use viewservice::{BACKUP_COOLDOWN, Outage, Ping, ViewNum, ViewRole};
 
 use crate::harness::Harness;
 

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use pbservice::{
-    Config,
-    internals::{FORWARD_BACKOFF, Replica, Reply, Request},
-};
+use pbservice::{Config, Replica, Reply, Request, internals::FORWARD_BACKOFF};
 use protocol::{CallId, DurableCore, Lsn, NodeId, Time};
 
 use super::{

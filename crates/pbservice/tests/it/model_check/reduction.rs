@@ -1,9 +1,6 @@
 //! State-space reduction: drops messages that can have no effect and hashes the cluster.
 
-use pbservice::{
-    ServerRole,
-    internals::{ForwardBatch, Reply, Request},
-};
+use pbservice::{ForwardBatch, Reply, Request, ServerRole};
 use protocol::NodeId;
 
 use super::{

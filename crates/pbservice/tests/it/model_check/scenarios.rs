@@ -3,7 +3,7 @@
 //! `ModelCheck::new(cluster, n)` explores up to `n` view changes. A *forward* is a batch of
 //! operations that the primary sends to its backup.
 
-use pbservice::internals::Request;
+use pbservice::Request;
 use protocol::NodeId;
 
 use super::{

@@ -6,9 +6,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pbservice::internals::{
-    BACKUP_TIMEOUT, ClientReply, Command, FORWARD_BACKOFF, Get, OpenSession, Output, Replica,
-    Reply, Request, RequestError, SessionId, Submit,
+use pbservice::{
+    ClientReply, Command, Get, OpenSession, Output, Replica, Reply, Request, RequestError,
+    SessionId, Submit,
+    internals::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
 };
 use protocol::SeqNum;
 use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
@@ -107,7 +108,7 @@ impl ModelState {
 
     /// Restarts the view service from its persistent state.
     pub(crate) fn restart_service(&mut self) {
-        let checkpoint = viewservice::internals::Record::Checkpoint(self.service.state().clone());
+        let checkpoint = viewservice::Record::Checkpoint(self.service.state().clone());
         let service = ViewService::recover([(Lsn(1), checkpoint)]);
         self.service = Arc::new(service.expect("the checkpoint is valid"));
         self.start_service();

@@ -81,7 +81,7 @@ fn forward_for_another_view_is_rejected() {
     // Answer the ping in flight, so that the next one can be sent.
     backup.deliver_view(view(5, &[member(1), member(2)]));
     assert_choice(backup.pings.len() > pings, "a forward of a newer view causes a ping at once");
-    assert_eq!(backup.core().state().progress(), &pbservice::internals::TransferProgress::start());
+    assert_eq!(backup.core().state().progress(), &pbservice::TransferProgress::start());
     assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward(5)), Ok(Position(1)));
 }
 

@@ -7,11 +7,8 @@ use protocol::Rng;
 
 use super::*;
 use pbservice::{
-    MAX_KEY, MAX_VALUE,
-    internals::{
-        MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, PAIR_OVERHEAD, Response,
-        SessionRow, TransferProgress,
-    },
+    MAX_KEY, MAX_VALUE, Response, SessionRow, TransferProgress,
+    internals::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, PAIR_OVERHEAD},
 };
 
 fn bytes_of_len(bytes: usize) -> Bytes {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use protocol::Rng;
 
 use super::*;
-use pbservice::internals::{Response, State};
+use pbservice::{Response, State};
 
 /// Small enough to cause frequent checkpoints.
 const CHECKPOINT_BYTES: usize = 64 << 10;
@@ -156,7 +156,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
             let restarted =
                 Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&harness, up_to));
             let status = restarted.core().state().classify(SessionId::lowest(1), SeqNum(seq));
-            assert!(matches!(status, pbservice::internals::RequestStatus::Duplicate(_)));
+            assert!(matches!(status, pbservice::RequestStatus::Duplicate(_)));
         }
         records += records_in_checkpoints(&harness);
         let chunks = harness.disk.iter().filter(|(_, record)| is_chunk(record)).count();

@@ -5,8 +5,8 @@
 
 use super::*;
 use pbservice::{
-    NodeStatus, ServerRole,
-    internals::{BACKUP_TIMEOUT, FORWARD_BACKOFF, Response, State},
+    NodeStatus, Response, ServerRole, State,
+    internals::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
 };
 
 fn ack(up_to: u64) -> ForwardAck {

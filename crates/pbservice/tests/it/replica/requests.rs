@@ -5,10 +5,8 @@
 
 use super::*;
 use pbservice::{
-    MAX_KEY, MAX_VALUE, ServerRole,
-    internals::{
-        MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS, Response,
-    },
+    MAX_KEY, MAX_VALUE, Response, ServerRole,
+    internals::{MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
 };
 
 fn bytes_of_len(bytes: usize) -> Bytes {

@@ -1,11 +1,8 @@
 //! The replication stream on slow and lossy links.
 
 use pbservice::{
-    ServerRole,
-    internals::{
-        BACKUP_TIMEOUT, FORWARD_BACKOFF, MAX_BATCH_BYTES, MIN_BANDWIDTH, TransferProgress,
-        forward_timeout,
-    },
+    ServerRole, TransferProgress,
+    internals::{BACKUP_TIMEOUT, FORWARD_BACKOFF, MAX_BATCH_BYTES, MIN_BANDWIDTH, forward_timeout},
 };
 
 use super::*;

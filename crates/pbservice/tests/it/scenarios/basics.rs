@@ -14,11 +14,8 @@ use layer_suites::simulation::{
     sim_cluster::{append, get, put, random_action, reliable_plan, scenario},
 };
 use pbservice::{
-    ServerRole,
-    internals::{
-        ClientReply, Command, Get, OpenSession, Reply, Request, RequestError, Response, SessionId,
-        Submit,
-    },
+    ClientReply, Command, Get, OpenSession, Reply, Request, RequestError, Response, ServerRole,
+    SessionId, Submit,
 };
 use protocol::Rng;
 use protocol::SeqNum;

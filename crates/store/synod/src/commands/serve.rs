@@ -14,11 +14,7 @@ use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
 use paxosrsm::{
     Builder, MultiPaxos, Server, consensus::UndecodableCommand, wal::storage::NodeStorage,
 };
-use pbservice::{
-    Connections,
-    internals::{Reply, Request},
-    server::ReplicaHandle,
-};
+use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId};
 use tokio::time::{Instant, sleep};
 use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};

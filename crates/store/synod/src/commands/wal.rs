@@ -154,7 +154,7 @@ fn export(dir: &Path) -> Result<(), CliError> {
     let server = streams.map_err(|error| inspect_error(dir, error))?.pop().and_then(|stream| {
         let config = pbservice::Config::new(protocol::NodeId(1), "").durable();
         let records = (stream.first_lsn, stream.records);
-        replay(records, |records| pbservice::internals::Replica::recover(config, records)).ok()
+        replay(records, |records| pbservice::Replica::recover(config, records)).ok()
     });
     let state = server.as_ref().and_then(|(server, _)| server.last_complete_state());
     let Some(state) = state.filter(|state| !state.is_unused()) else {
@@ -399,12 +399,8 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
 /// Decodes a record of the named service and formats it; `None` if it is not such a record.
 fn format_record(service: Option<Service>, bytes: &[u8]) -> Option<String> {
     match service? {
-        Service::Viewservice => {
-            Some(format!("{:?}", decode::<viewservice::internals::Record>(bytes).ok()?))
-        }
-        Service::Pbservice => {
-            Some(format!("{:?}", decode::<pbservice::internals::Record>(bytes).ok()?))
-        }
+        Service::Viewservice => Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?)),
+        Service::Pbservice => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
         Service::Kvpaxos => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
         Service::Shardmaster => format_paxos_record::<Command<shardmaster::Command>>(bytes),
         Service::Shardkv => format_paxos_record::<shardkv::Command>(bytes),

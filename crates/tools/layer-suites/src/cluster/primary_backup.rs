@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use net::{Addr, Inbox, Network, conformance::free_addrs};
-use pbservice::{
-    Client, Connections, Status,
-    internals::{Reply, Request},
-};
+use pbservice::{Client, Connections, Reply, Request, Status};
 use protocol::NodeId;
 use viewservice::{MemberAddr, SERVICE_NODE, View};
 use wal::NodeStorage;

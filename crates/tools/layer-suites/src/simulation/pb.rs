@@ -11,10 +11,7 @@ pub mod script;
 
 use std::time::Duration;
 
-use pbservice::{
-    ServerRole,
-    internals::{Replica, Reply, Request},
-};
+use pbservice::{Replica, Reply, Request, ServerRole};
 use protocol::{Action, NodeId, Time};
 use simulator::{
     CheckResult, ClusterView, FaultPlan, Io, Record as LogEntry, SystemUnderTest, World,
@@ -55,7 +52,7 @@ pub struct PbStore {
 
 impl PbStore {
     fn add_client(&mut self) -> usize {
-        let clerk = pbservice::internals::Clerk::new(self.clients.rng.next_u64(), 0);
+        let clerk = pbservice::Clerk::new(self.clients.rng.next_u64(), 0);
         self.clients.add(Box::new(clerk))
     }
 
@@ -173,12 +170,8 @@ impl SystemUnderTest for PbStore {
         let was_checkpointing = records
             .iter()
             .rev()
-            .take_while(|(_, it)| {
-                !matches!(it, Record::Server(pbservice::internals::Record::ViewAdopted(_)))
-            })
-            .any(|(_, record)| {
-                matches!(record, Record::Server(pbservice::internals::Record::Checkpoint(_)))
-            });
+            .take_while(|(_, it)| !matches!(it, Record::Server(pbservice::Record::ViewAdopted(_))))
+            .any(|(_, record)| matches!(record, Record::Server(pbservice::Record::Checkpoint(_))));
         let core = self.recover_node(node, records);
         match &core {
             Node::Server(server) => {
@@ -256,7 +249,7 @@ impl SystemUnderTest for PbStore {
     }
 
     fn on_output(&mut self, node: NodeId, output: Output, _: &mut Io<Node>) {
-        use pbservice::internals::Output::{MissingState, Rejected, Superseded};
+        use pbservice::Output::{MissingState, Rejected, Superseded};
         if let Output::Server(
             Superseded(_)
             | MissingState(_)
@@ -322,7 +315,7 @@ impl SystemUnderTest for PbStore {
             }
             Action::TruncateLog(_) => {
                 let is_checkpoint = |(_, record): &LogEntry<Node>| {
-                    matches!(record, Record::Server(pbservice::internals::Record::Checkpoint(_)))
+                    matches!(record, Record::Server(pbservice::Record::Checkpoint(_)))
                 };
                 if durable.iter().any(is_checkpoint) {
                     self.probes.hit("log truncated");

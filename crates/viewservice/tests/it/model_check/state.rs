@@ -7,8 +7,7 @@ use std::{collections::BTreeSet, hash::Hash};
 
 use protocol::NodeId;
 use viewservice::{
-    Incarnation, Member, MemberAddr, Ping, View, ViewRole,
-    internals::{Record, Suspicions, ViewState},
+    Incarnation, Member, MemberAddr, Ping, Record, Suspicions, View, ViewRole, ViewState,
 };
 
 pub const NODES: u16 = 3;

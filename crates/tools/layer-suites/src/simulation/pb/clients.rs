@@ -1,7 +1,7 @@
 //! Connects the clerk of the primary/backup store to the simulated clients.
 
 use history_checker::{Completion, Invocation, ReturnValue};
-use pbservice::internals::{
+use pbservice::{
     Attempt, AttemptResult, Command, NextStep, Reply, Request, RequestError, Response, Target,
 };
 use viewservice::SERVICE_NODE;
@@ -12,7 +12,7 @@ use crate::simulation::{
     code_probes::CodeProbes,
 };
 
-impl Clerk<Node> for pbservice::internals::Clerk {
+impl Clerk<Node> for pbservice::Clerk {
     fn begin(&mut self, action: Invocation) -> Step<Node> {
         send(match action {
             Invocation::Get { key } => self.get(key.into()),

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use pbservice::internals::State;
+use pbservice::State;
 use protocol::{Lsn, NodeId};
 use simulator::Record as LogEntry;
 
@@ -38,21 +38,21 @@ impl ShadowDisks {
         for (lsn, record) in &durable[first_new..] {
             shadow.upto = *lsn;
             match record {
-                Record::Server(pbservice::internals::Record::Initialized(_)) => {
+                Record::Server(pbservice::Record::Initialized(_)) => {
                     shadow.state = State::empty();
                 }
-                Record::Server(pbservice::internals::Record::Wiped(_)) => {
+                Record::Server(pbservice::Record::Wiped(_)) => {
                     shadow.state = State::missing();
                 }
-                Record::Server(pbservice::internals::Record::Items(items)) => {
+                Record::Server(pbservice::Record::Items(items)) => {
                     for item in items {
                         shadow.state.apply(item);
                     }
                 }
                 Record::Server(
-                    pbservice::internals::Record::Checkpoint(_)
-                    | pbservice::internals::Record::Joined(_)
-                    | pbservice::internals::Record::ViewAdopted(_),
+                    pbservice::Record::Checkpoint(_)
+                    | pbservice::Record::Joined(_)
+                    | pbservice::Record::ViewAdopted(_),
                 )
                 | Record::Service(_) => {}
             }

@@ -17,13 +17,13 @@ mod succession;
 use std::collections::BTreeMap;
 
 use pbservice::{
-    Position, ServerRole,
-    internals::{ClientReply, ForwardError, Replica, RequestError, SessionId, State, StreamItem},
+    ClientReply, ForwardError, Position, Replica, RequestError, ServerRole, SessionId, State,
+    StreamItem,
 };
 use protocol::SeqNum;
 use protocol::{NodeId, Time};
 use simulator::{CheckResult, ClusterView};
-use viewservice::{Incarnation, Member, SERVICE_NODE, ViewNum, ViewRole, internals::ViewState};
+use viewservice::{Incarnation, Member, SERVICE_NODE, ViewNum, ViewRole, ViewState};
 
 use super::{disks::ShadowDisks, node::Node};
 use crate::simulation::{clients::PendingRequest, code_probes::CodeProbes};
@@ -119,7 +119,7 @@ impl PbChecker {
             ));
         }
         let request = match (reply, &pending.request) {
-            (ClientReply::Applied(_), pbservice::internals::Request::Submit(submit)) => {
+            (ClientReply::Applied(_), pbservice::Request::Submit(submit)) => {
                 (submit.session, submit.seq)
             }
             (ClientReply::SessionOpened(session), _) => (*session, SeqNum(0)),
@@ -164,7 +164,7 @@ impl PbChecker {
     pub(super) fn check_forward_reply(
         &mut self,
         node: NodeId,
-        reply: &Result<pbservice::internals::ForwardAck, ForwardError>,
+        reply: &Result<pbservice::ForwardAck, ForwardError>,
         disks: &ShadowDisks,
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -191,7 +191,7 @@ impl PbChecker {
 
     pub(super) fn check_forward(
         &mut self,
-        forward: &pbservice::internals::ForwardBatch,
+        forward: &pbservice::ForwardBatch,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         self.streams.check_forward(forward, probes)
@@ -365,7 +365,7 @@ impl PbChecker {
 
 /// Returns whether `state` has no record of applying this request.
 fn lacks_request(state: &State, session: SessionId, seq: SeqNum) -> bool {
-    use pbservice::internals::RequestStatus;
+    use pbservice::RequestStatus;
     match state.classify(session, seq) {
         RequestStatus::New | RequestStatus::SessionExpired => true,
         RequestStatus::Duplicate(_) | RequestStatus::StaleRequest => false,

@@ -1,6 +1,6 @@
 //! Wraps the view service and the servers in one `Core`, because a simulation has one node type.
 
-use pbservice::internals::{Replica, Reply, Request};
+use pbservice::{Replica, Reply, Request};
 use protocol::{Core, Effects, Input, MessageMap, Time};
 use viewservice::{View, ViewService};
 
@@ -12,19 +12,19 @@ pub enum Node {
 
 #[derive(Clone, Debug, serde::Serialize)]
 pub enum Record {
-    Service(viewservice::internals::Record),
-    Server(pbservice::internals::Record),
+    Service(viewservice::Record),
+    Server(pbservice::Record),
 }
 
 #[derive(Debug)]
 pub enum Output {
     /// The view service has installed a new view.
     Service(View),
-    Server(pbservice::internals::Output),
+    Server(pbservice::Output),
 }
 
-impl From<pbservice::internals::Output> for Output {
-    fn from(output: pbservice::internals::Output) -> Self {
+impl From<pbservice::Output> for Output {
+    fn from(output: pbservice::Output) -> Self {
         Self::Server(output)
     }
 }

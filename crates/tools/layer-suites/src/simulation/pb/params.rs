@@ -28,7 +28,7 @@ impl Params {
             servers,
             is_durable: false,
             checkpoint_bytes: pbservice::internals::CHECKPOINT_BYTES,
-            view_checkpoint_interval: viewservice::internals::CHECKPOINT_INTERVAL,
+            view_checkpoint_interval: viewservice::CHECKPOINT_INTERVAL,
             workload: WorkloadParams::SCRIPTED,
         }
     }

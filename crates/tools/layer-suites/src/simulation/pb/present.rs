@@ -1,8 +1,7 @@
 //! Describes the primary/backup store and its view service.
 
 use pbservice::{
-    ServerRole,
-    internals::{ClientReply, Command, ForwardError, Reply, Request, RequestError, StreamItem},
+    ClientReply, Command, ForwardError, Reply, Request, RequestError, ServerRole, StreamItem,
 };
 use protocol::NodeId;
 use simulator::observation::{ClientView, Effect, Label, Message, NodeView, Presenter, Step, Tone};
@@ -142,7 +141,7 @@ fn state_changes(before: &NodeView, after: &NodeView) -> Vec<Effect> {
 
 fn saved(before: &NodeView, record: &Record) -> Option<Effect> {
     Some(match record {
-        Record::Service(viewservice::internals::Record::NewView(view)) => {
+        Record::Service(viewservice::Record::NewView(view)) => {
             let number = view.number;
             let primary = primary_text(view);
             let backup = view.backup.as_ref();
@@ -151,14 +150,13 @@ fn saved(before: &NodeView, record: &Record) -> Option<Effect> {
             let rule = if is_takeover { rules::PROMOTE } else { rules::VIEW };
             Effect::new(format!("starts view {number} with {primary} and {backup}"), rule)
         }
-        Record::Service(viewservice::internals::Record::ViewAdopted {
-            view,
-            is_acknowledged: true,
-        }) => Effect::new(format!("notes that view {view} is acknowledged"), rules::PROMOTE),
-        Record::Service(viewservice::internals::Record::IncarnationIssued(incarnation)) => {
+        Record::Service(viewservice::Record::ViewAdopted { view, is_acknowledged: true }) => {
+            Effect::new(format!("notes that view {view} is acknowledged"), rules::PROMOTE)
+        }
+        Record::Service(viewservice::Record::IncarnationIssued(incarnation)) => {
             Effect::new(format!("issues incarnation {incarnation}"), rules::VIEW)
         }
-        Record::Server(pbservice::internals::Record::Items(items)) => {
+        Record::Server(pbservice::Record::Items(items)) => {
             Effect::new(format!("appends “{}” to its log", commands_text(items)?), rules::SYNC)
         }
         _ => return None,

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use pbservice::{ServerRole, internals::Replica};
+use pbservice::{Replica, ServerRole};
 use protocol::NodeId;
 use simulator::{Fault, FaultPlan};
-use viewservice::{SERVICE_NODE, internals::ViewState};
+use viewservice::{SERVICE_NODE, ViewState};
 
 use super::{Node, Params, PbStore};
 use crate::simulation::{scenarios::Setup, sim_cluster::reliable_plan};

@@ -9,11 +9,8 @@ use std::{
 };
 
 use pbservice::{
-    Position, ServerRole,
-    internals::{
-        ForwardBatch, MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS, Replica, SessionId,
-        State, StreamItem, TransferProgress,
-    },
+    ForwardBatch, Position, Replica, ServerRole, SessionId, State, StreamItem, TransferProgress,
+    internals::{MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
 };
 use protocol::NodeId;
 use protocol::SeqNum;

@@ -4,7 +4,7 @@
 
 use protocol::Lsn;
 use simulator::{CheckResult, ClusterView};
-use viewservice::{Incarnation, MemberAddr, ViewNum, internals::ViewState};
+use viewservice::{Incarnation, MemberAddr, ViewNum, ViewState};
 
 use super::{Node, PbChecker};
 use crate::simulation::{code_probes::CodeProbes, pb::node::Record};
@@ -17,8 +17,8 @@ impl PbChecker {
         durable: &[(Lsn, Record)],
     ) -> CheckResult {
         let on_disk = durable.iter().rev().find_map(|(_, record)| match record {
-            Record::Service(viewservice::internals::Record::NewView(view)) => Some(view.number),
-            Record::Service(viewservice::internals::Record::Checkpoint(checkpoint)) => {
+            Record::Service(viewservice::Record::NewView(view)) => Some(view.number),
+            Record::Service(viewservice::Record::Checkpoint(checkpoint)) => {
                 Some(checkpoint.view.number)
             }
             _ => None,
@@ -40,10 +40,8 @@ impl PbChecker {
         durable: &[(Lsn, Record)],
     ) -> CheckResult {
         let on_disk = durable.iter().rev().find_map(|(_, record)| match record {
-            Record::Service(viewservice::internals::Record::IncarnationIssued(issued)) => {
-                Some(*issued)
-            }
-            Record::Service(viewservice::internals::Record::Checkpoint(checkpoint)) => {
+            Record::Service(viewservice::Record::IncarnationIssued(issued)) => Some(*issued),
+            Record::Service(viewservice::Record::Checkpoint(checkpoint)) => {
                 Some(checkpoint.last_incarnation)
             }
             _ => None,
