@@ -309,6 +309,10 @@
 //! [`agreement`] explains the rules of the protocol and holds their code. The [`core`] decides when
 //! to apply them. Programs need neither. Between the two, read the example `multi_paxos`: a whole
 //! node in about 300 lines.
+//!
+//! The source has three more folders. `production/` has [`founding`], [`replace`] and [`snapshot`],
+//! which `paxosrsm` uses too. `library/` has [`Node`] and the other interfaces of this page, which
+//! the datastore does not use. `testing/` has the simulated group and the suite for storages.
 
 // The text above links to the items of all features.
 #![cfg_attr(
@@ -319,24 +323,11 @@
 pub mod agreement;
 mod config;
 #[cfg(all(feature = "testing", feature = "files"))]
+#[path = "testing/conformance.rs"]
 pub mod conformance;
 pub mod core;
-mod error;
-mod event;
-#[cfg(feature = "files")]
-mod file_storage;
-pub mod founding;
-mod instances;
-mod message;
-mod node;
-pub mod raw_node;
-pub mod replace;
-#[cfg(feature = "net")]
-pub mod server;
-pub mod snapshot;
-#[cfg(feature = "files")]
-mod snapshot_file;
-mod storage;
+mod library;
+mod production;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod value;
@@ -345,17 +336,21 @@ pub use agreement::{ChangeError, Member, Membership, MembershipChange, Slot};
 pub use bytes::Bytes;
 pub use config::{Config, ConfigError, MAX_COMMAND_BYTES, MAX_VALUE, Mode, Tuning};
 pub use core::{Fate, PeerHealth, RequestError, Status};
-pub use error::Error;
-pub use event::{Event, NodeStatus};
+#[cfg(feature = "net")]
+pub use library::server;
+pub use library::{
+    error::Error,
+    event::{Event, NodeStatus},
+    instances::Instances,
+    message::{Message, SnapshotChunk},
+    node::Node,
+    raw_node,
+    storage::{MemoryStorage, Storage, StoredRecord},
+};
 #[cfg(feature = "files")]
-pub use file_storage::FileStorage;
-pub use instances::Instances;
-pub use message::{Message, SnapshotChunk};
-pub use node::Node;
+pub use library::{file_storage::FileStorage, snapshot_file::SnapshotFile};
+pub use production::{founding, replace, snapshot};
 pub use protocol::{DiskId, NodeId, Rng, Time};
-#[cfg(feature = "files")]
-pub use snapshot_file::SnapshotFile;
-pub use storage::{MemoryStorage, Storage, StoredRecord};
 pub use value::Value;
 /// The crate below [`FileStorage`], for its options.
 #[cfg(feature = "files")]

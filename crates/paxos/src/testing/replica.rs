@@ -22,7 +22,7 @@ use crate::{
     Status, Storage, StoredRecord,
     agreement::Ballot,
     core::MAX_CLOCK_DRIFT_PERCENT,
-    message::{Body, Transfer},
+    library::message::{Body, Transfer},
     raw_node::{DiskDone, DiskJob, RawNode, Work, core_record},
 };
 

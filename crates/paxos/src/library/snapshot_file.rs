@@ -12,7 +12,7 @@ use wal::{
     snapshots::{PayloadWriter, SnapshotId, SnapshotStore},
 };
 
-use crate::{SnapshotChunk, error::invalid_data};
+use crate::{SnapshotChunk, library::error::invalid_data};
 
 const STREAM: StreamId = StreamId(0);
 

@@ -15,7 +15,7 @@ pub use wal::{
     conformance::{Directory, Medium},
 };
 
-use crate::{Storage, StoredRecord, error::invalid_data};
+use crate::{Storage, StoredRecord, library::error::invalid_data};
 
 /// Runs the conformance suite on the [`Storage`] that `open` opens or creates on a [`Medium`].
 ///

@@ -8,7 +8,7 @@ use super::{RawNode, slot_of};
 use crate::{
     Event, Mode, Slot, SnapshotChunk,
     core::LocalRequest,
-    message::{Body, Tag, Transfer},
+    library::message::{Body, Tag, Transfer},
     snapshot::{Chunk, Receiver},
 };
 

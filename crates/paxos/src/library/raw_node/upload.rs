@@ -13,7 +13,7 @@ use protocol::{NodeId, Time};
 use super::{RawNode, slot_of};
 use crate::{
     Event, Slot,
-    message::{Body, Tag, Transfer, UniqueId},
+    library::message::{Body, Tag, Transfer, UniqueId},
     snapshot::{Chunk, ChunkRequest, MAX_WINDOW, UNKNOWN_SIZE},
 };
 

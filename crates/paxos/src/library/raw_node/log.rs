@@ -9,7 +9,7 @@ use protocol::{Lsn, record};
 use serde::{Deserialize, Serialize};
 
 use super::RawNode;
-use crate::{Error, Storage, StoredRecord, core, error::invalid_data};
+use crate::{Error, Storage, StoredRecord, core, library::error::invalid_data};
 
 /// The content of a [`StoredRecord`].
 #[derive(Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use super::RawNode;
 use crate::{
     Fate,
     core::{Accept, PeerRequest, Reply, Request, Stamp},
-    message::{Body, UniqueId},
+    library::message::{Body, UniqueId},
 };
 
 /// The maximum number of peers' calls that wait for a reply. The core never answers an invalid

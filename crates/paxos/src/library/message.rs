@@ -10,7 +10,7 @@ use crate::{
     Slot,
     agreement::GroupIdentity,
     core::{PeerRequest, Reply, Request},
-    error::invalid_data,
+    library::error::invalid_data,
     snapshot::{Chunk, ChunkRequest},
 };
 

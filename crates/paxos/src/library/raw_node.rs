@@ -34,7 +34,7 @@ use crate::{
     agreement::{GroupIdentity, MAX_ADDRESS_BYTES},
     core::{LocalRequest, Output, Paxos, PeerRequest, Reply, Request},
     founding::Refusal,
-    message::{Body, UniqueId},
+    library::message::{Body, UniqueId},
 };
 use calls::Calls;
 use delivery::{Delivery, slot_of};
