@@ -51,76 +51,63 @@
 //!
 //! # Where to start reading
 //!
-//! `log.rs` for the API, [`format`](mod@format) for the bytes, `writer.rs` for group commit,
-//! `scan.rs` and `recovery.rs` for restarts.
+//! The files at the top of `src` are the log itself: `log.rs` for the API, [`format`](mod@format)
+//! for the bytes, `writer.rs` for group commit, `scan.rs` and `recovery.rs` for restarts.
+//! `production/` has what a real node needs around the log, such as its identity and its snapshots.
+//! `testing/` has the simulated disk and the conformance suites.
 //!
 //! Servers receive their log through [`NodeStorage`]. To replace the log, implement
 //! [`protocol::Log`], test it with `conformance::check_log`, and pass it to
 //! [`NodeStorage::open_custom`].
 
 mod blocking;
-mod cluster_file;
 mod config;
-#[cfg(feature = "testing")]
-pub mod conformance;
 mod disk;
 mod error;
 pub mod format;
-mod identity;
-mod inspect;
 mod log;
-mod memory_log;
+mod production;
 mod recovery;
 mod scan;
-mod segment_pool;
 mod shared;
-mod startup;
-// `NodeStorage::in_memory` keeps its files on this disk, but uses none of its faults.
-#[cfg_attr(not(feature = "testing"), allow(dead_code, unreachable_pub))]
-mod sim_disk;
-pub mod snapshots;
-pub mod space;
-pub mod storage;
-mod versions;
+mod testing;
 mod writer;
 
 pub use blocking::await_durable;
 pub use config::Config;
-pub use disk::{Disk, DiskFile, DiskUsage, RealDisk};
+pub use disk::{Disk, DiskFile, DiskUsage};
 pub use error::{Corruption, OpenError};
 pub use format::StreamId;
-pub use identity::random_disk_id;
-pub use inspect::{Inspection, Integrity, StreamReport, verify_dir};
 pub use log::{FileLog, Wal};
-pub use memory_log::MemoryLog;
+pub use production::identity::random_disk_id;
+pub use production::inspect::{Inspection, Integrity, StreamReport, verify_dir};
+pub use production::real_disk::RealDisk;
+pub use production::startup::{init, init_dir};
+pub use production::storage::NodeStorage;
+pub use production::{snapshots, space, storage};
 pub use scan::RecoveredStream;
 pub use shared::Stats;
+pub use testing::memory_log::MemoryLog;
 #[cfg(feature = "testing")]
-pub use sim_disk::SimDisk;
-pub use startup::{init, init_dir};
-pub use storage::NodeStorage;
+pub use testing::{conformance, sim_disk::SimDisk};
 
 /// The small files that a data directory has beside its log and its snapshots.
 ///
 /// [`NodeStorage`] creates and checks these files. A server needs this module only to read one of them
 /// itself, or to add a file of its own.
 pub mod directory {
-    pub use crate::{
-        cluster_file::{CLUSTER_FILE, ClusterFile},
-        disk::{read_file, write_atomically},
-        identity::{DiskIdentity, IDENTITY_FILE},
-        versions::check_versions,
-    };
+    pub use crate::disk::{read_file, write_atomically};
+    pub use crate::production::cluster_file::{CLUSTER_FILE, ClusterFile};
+    pub use crate::production::identity::{DiskIdentity, IDENTITY_FILE};
+    pub use crate::production::versions::check_versions;
 }
 
 /// What only tests and tools need: reading the records of a log without opening it, and the faults of
 /// the simulated disk.
 pub mod internals {
+    pub use crate::config::{IDLE_MARK_DELAY_MS, MIN_SEGMENT_BYTES};
+    pub use crate::production::inspect::{inspect, inspect_dir, read_records, verify};
+    pub use crate::scan::{InspectedRecord, RecordBody};
     #[cfg(feature = "testing")]
-    pub use crate::sim_disk::{DiskFault, DiskOp, FaultKind, SECTOR_LEN, Trace};
-    pub use crate::{
-        config::{IDLE_MARK_DELAY_MS, MIN_SEGMENT_BYTES},
-        inspect::{inspect, inspect_dir, read_records, verify},
-        scan::{InspectedRecord, RecordBody},
-    };
+    pub use crate::testing::sim_disk::{DiskFault, DiskOp, FaultKind, SECTOR_LEN, Trace};
 }

@@ -17,11 +17,12 @@ use protocol::{Log, Lsn, NodeId};
 
 use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
 use crate::format::{MAX_RECORD_LEN, MAX_STREAMS, RECORD_HEADER_LEN, padded_len};
+use crate::production::identity::DiskIdentity;
+use crate::production::space::{SPACE_INTERVAL, Space};
 use crate::scan::RecoveredStream;
 use crate::shared::{Shared, Stats, WriterCommand, lock};
-use crate::space::{SPACE_INTERVAL, Space};
 use crate::writer::Writer;
-use crate::{Config, Disk, OpenError, RealDisk, StreamId, identity::DiskIdentity, recovery};
+use crate::{Config, Disk, OpenError, RealDisk, StreamId, recovery};
 
 /// How often a writer without work checks its files and its space.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

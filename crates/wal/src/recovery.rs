@@ -13,11 +13,12 @@ use protocol::Lsn;
 use crate::format::{
     MAX_STREAMS, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds, segment_name,
 };
+use crate::production::identity::DiskIdentity;
+use crate::production::segment_pool::{FreeSegment, LiveSegment, SegmentPool, create_segment};
 use crate::scan::{RecoveredStream, Scan};
-use crate::segment_pool::{FreeSegment, LiveSegment, SegmentPool, create_segment};
 use crate::shared::Shared;
 use crate::writer::{StreamState, Writer};
-use crate::{Config, Disk, OpenError, identity::DiskIdentity};
+use crate::{Config, Disk, OpenError};
 
 /// The free space needed to rewrite the small files of a data directory, such as the identity.
 const SMALL_FILES_BYTES: u64 = 1 << 20;

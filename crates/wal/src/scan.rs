@@ -15,7 +15,8 @@ use crate::format::{
     DecodedHeader, MAX_STREAMS, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN,
     SegmentHeader, VERSION, peek_segment_number, segment_name, segment_number, was_written_for,
 };
-use crate::{Disk, OpenError, StreamId, identity::DiskIdentity};
+use crate::production::identity::DiskIdentity;
+use crate::{Disk, OpenError, StreamId};
 
 /// A segment that is part of the log.
 pub(crate) struct ScannedSegment {

@@ -10,7 +10,7 @@ use protocol::Histogram;
 use serde::{Deserialize, Serialize};
 
 use crate::format::MAX_STREAMS;
-use crate::space::Space;
+use crate::production::space::Space;
 
 /// Maximum capacity, in bytes, of a buffer that is returned to its stream for reuse.
 const MAX_RETAINED_BUFFER: usize = 1 << 20;

@@ -24,10 +24,11 @@ use crate::format::{
     RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds,
     padded_len, segment_name,
 };
-use crate::segment_pool::{FreeSegment, LiveSegment, SegmentPool};
+use crate::production::identity::DiskIdentity;
+use crate::production::segment_pool::{FreeSegment, LiveSegment, SegmentPool};
+use crate::production::space::Space;
 use crate::shared::{Shared, WriterCommand};
-use crate::space::Space;
-use crate::{Config, disk, identity::DiskIdentity};
+use crate::{Config, disk};
 
 /// Maximum capacity, in bytes, that the write buffer keeps between batches.
 const MAX_RETAINED_BUFFER: usize = 4 << 20;

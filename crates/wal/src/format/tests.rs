@@ -8,7 +8,9 @@ use crate::format::{
     DecodedHeader, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
     StreamBounds,
 };
-use crate::{Config, SimDisk, StreamId, identity::DiskIdentity, init, snapshots::SnapshotStore};
+use crate::production::identity::DiskIdentity;
+use crate::production::snapshots::SnapshotStore;
+use crate::{Config, SimDisk, StreamId, init};
 
 fn sample_record_header(kind: RecordKind, stream: u32, lsn: u64, payload: &[u8]) -> RecordHeader {
     RecordHeader {
@@ -64,17 +66,21 @@ fn disk_format_matches_golden_bytes() {
     golden.add("identity, opened", &read_file(&disk, "identity").unwrap());
     golden.section("a snapshot of stream 7 at index 300");
     let snapshots = SnapshotStore::new(std::sync::Arc::new(disk.clone()));
-    let saved = crate::snapshots::SnapshotId { stream: StreamId(7), index: 300 };
+    let saved = crate::production::snapshots::SnapshotId { stream: StreamId(7), index: 300 };
     snapshots.save(&saved, Box::new(|output| output.write_all(b"state"))).unwrap();
     golden.add(&saved.file_name(), &read_file(&disk, &saved.file_name()).unwrap());
     golden.section("the cluster file: checksum, version, owner, cluster, used and removed groups");
-    let cluster =
-        crate::cluster_file::ClusterFile::open(std::sync::Arc::new(disk.clone()), node, id)
-            .unwrap();
+    let cluster = crate::production::cluster_file::ClusterFile::open(
+        std::sync::Arc::new(disk.clone()),
+        node,
+        id,
+    )
+    .unwrap();
     cluster.save_id(protocol::ClusterId(300)).unwrap();
     cluster.note_used(protocol::Gid(7)).unwrap();
     cluster.note_removed(protocol::Gid(8)).unwrap();
-    golden.add("cluster", &read_file(&disk, crate::cluster_file::CLUSTER_FILE).unwrap());
+    golden
+        .add("cluster", &read_file(&disk, crate::production::cluster_file::CLUSTER_FILE).unwrap());
     golden.finish();
 }
 

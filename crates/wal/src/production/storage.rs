@@ -10,14 +10,11 @@ use std::{
 
 use protocol::{DiskId, Gid, Log, Lsn, NodeId};
 
-use crate::{
-    Config, MemoryLog, OpenError, RealDisk, StreamId,
-    cluster_file::{ClusterFile, NewLog},
-    identity::DiskIdentity,
-    random_disk_id,
-    snapshots::SnapshotStore,
-};
-use crate::{Disk, Wal, sim_disk::SimDisk};
+use crate::production::cluster_file::{ClusterFile, NewLog};
+use crate::production::identity::DiskIdentity;
+use crate::production::snapshots::SnapshotStore;
+use crate::testing::sim_disk::SimDisk;
+use crate::{Config, Disk, MemoryLog, OpenError, RealDisk, StreamId, Wal, random_disk_id};
 
 /// The executor for a server's snapshot I/O.
 #[derive(Clone)]
@@ -102,7 +99,7 @@ impl NodeStorage {
         config: Config,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
-        crate::versions::check_versions(&*disk)?;
+        crate::production::versions::check_versions(&*disk)?;
         // Remove unfinished snapshots first, because the log may need their space.
         SnapshotStore::new(Arc::clone(&disk)).discard_unfinished().map_err(OpenError::Snapshots)?;
         let identity = DiskIdentity::open(&*disk, node)?;
@@ -132,7 +129,7 @@ impl NodeStorage {
                 ^ identity.disk.0,
             cluster: Arc::clone(&cluster),
             wal: Some(Arc::clone(&wal)),
-            quota_bytes: crate::space::DEFAULT_QUOTA_BYTES,
+            quota_bytes: crate::production::space::DEFAULT_QUOTA_BYTES,
         };
         let storages = groups.iter().map(storage).collect();
         match by_group.keys().find(|group| !cluster.is_removed(**group)) {
@@ -157,7 +154,7 @@ impl NodeStorage {
         groups: &BTreeSet<Gid>,
         mut open: impl FnMut(Arc<dyn Disk>, Gid) -> io::Result<OpenedLog<L>>,
     ) -> Result<Vec<Self>, OpenError> {
-        crate::versions::check_versions(&*disk)?;
+        crate::production::versions::check_versions(&*disk)?;
         let dir = disk.location();
         let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, DiskId::default())?);
         if let Some(unlisted) = cluster.groups().difference(groups).next() {
@@ -221,7 +218,7 @@ impl NodeStorage {
             seed: seed ^ random_disk_id().0,
             cluster: Arc::new(cluster.expect("an empty disk has no corrupt file")),
             wal: None,
-            quota_bytes: crate::space::DEFAULT_QUOTA_BYTES,
+            quota_bytes: crate::production::space::DEFAULT_QUOTA_BYTES,
         }
     }
 }

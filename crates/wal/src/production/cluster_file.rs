@@ -12,10 +12,8 @@ use std::{
 
 use protocol::{ClusterId, DiskId, Gid, Log, Lsn, NodeId, record};
 
-use crate::{
-    Disk, OpenError,
-    disk::{read_file, write_atomically},
-};
+use crate::disk::{read_file, write_atomically};
+use crate::{Disk, OpenError};
 
 /// Name of the cluster file.
 pub const CLUSTER_FILE: &str = "cluster";

@@ -5,8 +5,8 @@ use std::path::Path;
 use protocol::{DiskId, NodeId};
 
 use crate::disk::write_atomically;
-use crate::identity::IDENTITY_FILE;
-use crate::{Config, Disk, OpenError, RealDisk, identity::DiskIdentity, recovery};
+use crate::production::identity::{DiskIdentity, IDENTITY_FILE};
+use crate::{Config, Disk, OpenError, RealDisk, recovery};
 
 /// Initializes an empty disk for a new node. Take `id` from [`random_disk_id`](crate::random_disk_id).
 ///

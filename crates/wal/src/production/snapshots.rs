@@ -10,10 +10,10 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
-use crate::cluster_file::ClusterFile;
-
 use crate::disk::DiskFile;
+use crate::production::cluster_file::ClusterFile;
 use crate::{Disk, StreamId};
+
 use protocol::ClusterId;
 
 /// The first bytes of every snapshot.

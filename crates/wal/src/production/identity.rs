@@ -7,9 +7,9 @@ use std::hash::{BuildHasher, RandomState};
 
 use protocol::{DiskId, NodeId};
 
-use crate::cluster_file::CLUSTER_FILE;
 use crate::disk::read_file;
 use crate::format::{MAX_COUNTER, segment_number};
+use crate::production::cluster_file::CLUSTER_FILE;
 use crate::{Disk, OpenError};
 
 /// Name of the identity file.
@@ -104,7 +104,7 @@ impl DiskIdentity {
     /// Fails if the directory is not fully initialized, the file is corrupt, or any file has an
     /// unknown version.
     pub fn peek(disk: &dyn Disk) -> Result<Self, OpenError> {
-        crate::versions::check_versions(disk)?;
+        crate::production::versions::check_versions(disk)?;
         let dir = disk.location();
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
         let has_log = names.iter().any(|name| segment_number(name).is_some());

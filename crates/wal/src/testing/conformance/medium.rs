@@ -5,10 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::{
-    Disk, SimDisk,
-    sim_disk::{DiskFault, FaultKind},
-};
+use crate::testing::sim_disk::{DiskFault, FaultKind};
+use crate::{Disk, SimDisk};
 
 /// The time for which the operation that meets a power cut hangs before it fails. If a writer
 /// thread has acknowledged too early, the suite sees that before the error hides it.

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use crate::{disk::DiskUsage, format::segment_number};
+use crate::disk::DiskUsage;
+use crate::format::segment_number;
 
 /// The interval at which the space is measured and a [`WriteBudget`] is refilled.
 pub const SPACE_INTERVAL: Duration = Duration::from_millis(100);

@@ -12,8 +12,9 @@ use std::time::Duration;
 use protocol::Lsn;
 
 use crate::error::Corruption;
+use crate::production::identity::DiskIdentity;
 use crate::scan::{InspectedRecord, Scan};
-use crate::{Disk, OpenError, RealDisk, RecoveredStream, StreamId, identity::DiskIdentity};
+use crate::{Disk, OpenError, RealDisk, RecoveredStream, StreamId};
 
 /// Maximum number of scans of a log that keeps changing.
 const MAX_ATTEMPTS: usize = 20;

@@ -3,11 +3,9 @@
 //! Opening a directory writes to it, and an unreadable snapshot is replaced. Either could destroy what a
 //! later release has written.
 
-use crate::{
-    Disk, OpenError, format,
-    identity::{self, IDENTITY_FILE},
-    snapshots::{self, SnapshotId},
-};
+use crate::production::identity::{self, IDENTITY_FILE};
+use crate::production::snapshots::{self, SnapshotId};
+use crate::{Disk, OpenError, format};
 
 /// Checks the format versions of the identity, the log segments and the snapshots on `disk`. It changes
 /// nothing, and leaves damaged files for recovery to report.

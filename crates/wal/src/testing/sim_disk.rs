@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use protocol::Rng;
 
-use crate::{Disk, DiskFile, disk::DiskUsage};
+use crate::disk::DiskUsage;
+use crate::{Disk, DiskFile};
 
 /// A kind of disk operation that a fault can target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,8 @@ use std::task::{Context, Poll, Waker, ready};
 use protocol::{Gid, Log, Lsn, Rng};
 
 use super::{CUTS, Medium, broken, for_seeds, random_bytes};
-use crate::{Disk, SimDisk, await_durable, storage::OpenedLog};
+use crate::production::storage::OpenedLog;
+use crate::{Disk, SimDisk, await_durable};
 
 /// The most random calls between two restarts.
 const MAX_CALLS: u64 = 40;
