@@ -1,6 +1,5 @@
 //! The connections to a group and the retry loop, below the typed [`Client`](crate::Client).
 
-mod admin;
 mod directory;
 
 use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
@@ -18,7 +17,7 @@ use crate::{
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     consensus::{Level, RequestError, Slot},
     message::{ClientRequest, Never, NodeStatus, Reply, Request},
-    notice::log_notice,
+    production::notice::log_notice,
     snapshot::Digest,
 };
 use directory::Directory;
@@ -149,7 +148,7 @@ fn call(
 ///
 /// `V` is the [`StateMachine`] that names the service.
 pub struct Connections<V> {
-    peers: Peers<ServiceRequest, ServiceReply>,
+    pub(crate) peers: Peers<ServiceRequest, ServiceReply>,
     group: Gid,
     servers: Vec<NodeId>,
     directory: Option<Arc<Directory>>,
@@ -281,7 +280,7 @@ impl<V> Connections<V> {
         self.request(server, Request::Members, extract).await
     }
 
-    async fn request<T>(
+    pub(crate) async fn request<T>(
         &self,
         server: NodeId,
         request: Request<Never>,

@@ -6,20 +6,14 @@
 
 #![deny(clippy::disallowed_methods)]
 
-mod admission;
 pub(crate) mod application;
 mod backlog;
-mod clock;
-mod divergence;
 mod download;
 mod forwarding;
-mod local_reads;
-mod membership;
+mod production;
 mod reads;
 mod scheduling;
 mod snapshots;
-mod space;
-mod status;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -37,16 +31,15 @@ use crate::{
 };
 use application::Decoded;
 use backlog::{Backlog, Entry};
-use divergence::Comparison;
 use download::Downloader;
 use forwarding::Forwarded;
-use local_reads::LocalReads;
+use production::{divergence::Comparison, local_reads::LocalReads, space::SpaceState};
 use reads::ReadQueue;
 use snapshots::SnapshotState;
 
 pub(crate) use application::{Application, TypedApplication, decode};
 pub use backlog::Stopwatch;
-pub use clock::{GroupClock, MAX_CLOCK_OFFSET};
+pub use production::clock::{GroupClock, MAX_CLOCK_OFFSET};
 
 /// The options of a replica.
 #[derive(Clone, Debug)]
@@ -94,7 +87,7 @@ pub struct Replica<C> {
     forwards_due: Option<Time>,
     read_queue: ReadQueue,
     local_reads: LocalReads,
-    space: space::SpaceState,
+    space: SpaceState,
     clock: GroupClock,
     /// The group's Unix time at [`Time::ZERO`], while it has a time.
     group_epoch: Option<Duration>,
@@ -351,7 +344,7 @@ impl<C: Consensus> Replica<C> {
             forwards_due: None,
             read_queue: ReadQueue::default(),
             local_reads: LocalReads::default(),
-            space: space::SpaceState::default(),
+            space: SpaceState::default(),
             clock: GroupClock::default(),
             group_epoch: None,
             is_disk_stalled: false,

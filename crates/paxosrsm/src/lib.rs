@@ -2,51 +2,55 @@
 //!
 //! # Where to start reading
 //!
-//! To use the crate: [`Service`], [`Server`], [`Builder`], [`Client`] and [`Local`]. The modules are the
-//! parts below them. To study it: [`core`] for the replica, [`sessions`] for deduplication, [`clerk`] for
-//! the client's retries, and [`scheduler`] for requests that wait at the leader.
+//! To use the crate: [`Service`], [`Server`], [`Builder`], [`Client`] and [`Local`], which are in
+//! `service/`. The modules are the parts below them.
+//!
+//! To study the crate, read what its chapter teaches:
+//!
+//! 1. [`state_machine`] and [`consensus`] have the two traits that a replica connects.
+//! 2. [`sessions`] detects a retried command, and [`clerk`] decides when a client retries.
+//! 3. [`core`] is the replica, without I/O. Its messages are in [`message`] and [`snapshot`].
+//! 4. [`client`] and [`server`] run the clerk and the replica on a network and a disk.
+//!
+//! `production/` has what only an operator needs: changing the members, recovering a [`survivor`],
+//! handing the leadership over, TLS, and the limits of [`memory`] and disk space. The replica's part
+//! in these tasks is in `core/production/`. `testing/` has what tests and examples need.
 
 pub mod clerk;
 pub mod client;
-#[cfg(feature = "testing")]
-pub mod conformance;
 pub mod consensus;
 pub mod core;
-mod members;
-pub mod memory;
 pub mod message;
 mod multi_paxos;
-mod notice;
+mod production;
 pub mod server;
 mod service;
 pub mod sessions;
-pub mod single_node;
 pub mod snapshot;
-mod snapshot_worker;
-mod space_monitor;
 pub mod state_machine;
-pub mod survivor;
-#[cfg(feature = "tls")]
-mod tls;
+mod testing;
 
 pub use consensus::{RequestError, Slot};
 pub use message::Members;
 pub use multi_paxos::MultiPaxos;
 pub use net::{self, NodeAddrs};
 pub use paxos;
+#[cfg(feature = "tls")]
+pub use production::tls::tls;
+pub use production::{membership::MembershipError, memory, survivor};
 pub use protocol::SeqNum;
 pub use protocol::{ClusterId, NodeId};
 #[doc(inline)]
 pub use server::Builder;
 pub use server::ConsensusEngine;
 pub use service::{
-    Client, Error, Local, MembershipError, ReadError, Server, Service, Subscription,
-    SubscriptionError,
+    Client, Error, Local, ReadError, Server, Service, Subscription, SubscriptionError,
 };
 pub use sessions::ClientId;
 #[doc(inline)]
 pub use state_machine::scheduler;
 pub use state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine};
-#[cfg(feature = "tls")]
-pub use tls::tls;
+#[cfg(feature = "testing")]
+pub use testing::conformance;
+pub use testing::single_node;
 pub use wal;

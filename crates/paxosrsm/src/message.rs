@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{Caller, Denied};
+use paxos::agreement::GroupIdentity;
 use protocol::{Histogram, Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,6 @@ use crate::{
     state_machine::InvalidRequest,
 };
 
-pub use crate::members::Members;
 pub use paxos::snapshot::MAX_CHUNK_BYTES;
 
 /// A request to a replica. `Q` is the request type of its consensus core.
@@ -357,6 +357,37 @@ pub struct NodeStatus {
 }
 impl Immediate for Box<NodeStatus> {
     const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
+}
+
+/// The replicas of a group and their addresses, as one of them knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Members {
+    /// Tells the group from any other, also from one with the same node ids.
+    pub identity: GroupIdentity,
+    /// The number of the membership. The founders have 0, and every change raises it.
+    pub number: u64,
+    /// The voters and learners, with their addresses as `HOST:PORT`.
+    pub addrs: BTreeMap<NodeId, String>,
+}
+impl Immediate for Members {
+    const SAFE_BECAUSE: &'static str = "a replica knows only chosen memberships";
+}
+
+impl Members {
+    /// Lists the members of `membership`. An entry of `addresses` overrides a member's own.
+    #[must_use]
+    pub fn new(membership: &Membership, addresses: &BTreeMap<NodeId, String>) -> Self {
+        let addrs = membership
+            .members()
+            .map(|(node, member)| (node, addresses.get(&node).unwrap_or(&member.address).clone()));
+        Self { identity: membership.group, number: membership.number, addrs: addrs.collect() }
+    }
+
+    /// Returns whether these members replace those of membership `number`.
+    #[must_use]
+    pub fn is_newer_than(&self, number: u64) -> bool {
+        self.number > number && !self.addrs.is_empty()
+    }
 }
 
 /// A job or event that a replica outputs to its own process.

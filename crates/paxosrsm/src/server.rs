@@ -2,14 +2,13 @@
 //!
 //! [`open`] is the call below [`Builder::start`], for a state machine that is no [`Service`](crate::Service).
 
-mod budget;
 mod builder;
 mod clients;
 mod clock;
 mod engine;
-mod handover;
 mod members;
 pub(crate) mod publisher;
+mod snapshot_worker;
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -37,12 +36,10 @@ use crate::{
     consensus::{Consensus, Level, RequestError, Slot, Stop, UndecodableCommand},
     core::{Application, Config, Replica, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
-    notice::log_notice,
+    production::{budget::ClientBudget, handover, notice::log_notice, space_monitor},
     snapshot::Restored,
-    snapshot_worker::SnapshotWorker,
     state_machine::StateMachine,
 };
-use budget::ClientBudget;
 pub use builder::Builder;
 use builder::Options;
 use clients::ClientInterface;
@@ -51,6 +48,7 @@ pub use engine::{ConsensusEngine, RecoveredRecords};
 pub use members::MembershipWatch;
 use members::{AddressBook, StartingReplica, Startup};
 use publisher::{Cause, Publications, Publisher};
+use snapshot_worker::SnapshotWorker;
 
 /// The capacity of a replica's notification channel.
 const MAX_PENDING_NOTIFICATIONS: usize = 256;
@@ -268,7 +266,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     for handle in handles.values() {
         spawn_timers::<E>(&mut node, handle, clock.clone());
     }
-    node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
+    node.tasks.set_handover(|| Box::pin(handover::run(handles.into_values().collect())));
     let Host { network, book, .. } = host;
     let startup = Startup { network, book, file, parent, replicas: starting };
     node.tasks.spawn_fallible(Box::pin(startup.run()));
@@ -279,7 +277,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         node.tasks.spawn_uncancelled(worker);
     }
     if !monitored.is_empty() {
-        let monitor = crate::space_monitor::run(monitored, options.memory, options.may_overfill);
+        let monitor = space_monitor::run(monitored, options.memory, options.may_overfill);
         node.tasks.spawn_fallible(Box::pin(monitor));
     }
     Ok((node, replicas))

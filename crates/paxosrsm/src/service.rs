@@ -2,7 +2,6 @@
 
 mod client;
 mod local;
-mod membership;
 mod server;
 
 use std::{any::type_name, io};
@@ -17,7 +16,6 @@ use crate::{
 };
 pub use client::{Client, Error};
 pub use local::{Local, ReadError, Subscription, SubscriptionError};
-pub use membership::MembershipError;
 pub use server::Server;
 
 /// The maximum number of requests that a client has in flight.

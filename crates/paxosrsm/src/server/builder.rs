@@ -14,8 +14,8 @@ use crate::{
     MultiPaxos, Service,
     core::Config,
     memory::MemoryLimit,
+    production::space_monitor::MayOverfill,
     sessions::Sessions,
-    space_monitor::MayOverfill,
     survivor::{Survivor, SurvivorError, check_others_are_down},
 };
 

@@ -1,7 +1,5 @@
 //! The RPC service for clients, which is the same for every state machine.
 
-mod meter;
-
 use std::{
     collections::BTreeMap,
     sync::{
@@ -17,14 +15,14 @@ use crate::{
     consensus::RequestError,
     core::decode,
     message::{ClientRequest, NodeStatus, ReplicaStatus, Reply, Request},
-    server::{
-        ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles,
+    production::{
         budget::{Admitted, ClientBudget},
+        meter::{self, Meter},
     },
+    server::{ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles},
     state_machine::InvalidRequest,
     wal::Wal,
 };
-use meter::Meter;
 
 /// A larger request is also validated before it enters the replica's inbox. Decoding a million keys takes
 /// long, and a few such requests would keep the replica from sending its heartbeats.

@@ -24,7 +24,7 @@ use crate::{
     client::Connections,
     consensus::{Level, RequestError},
     message::ReplicaStatus,
-    notice::log_notice,
+    production::notice::log_notice,
     sessions::Sessions,
     state_machine::{Codec, CodecError},
 };

@@ -17,7 +17,7 @@ use wal::{
 use crate::{
     consensus::{Level, Slot},
     message::{MAX_CHUNK_BYTES, Request},
-    notice::log_notice,
+    production::notice::log_notice,
     snapshot::{ChunkRequest, Decoder, Digest, Job, JobResult, RestoredState},
 };
 
@@ -27,14 +27,14 @@ const LEARNER_BYTES_PER_SECOND: u32 = 32 << 20;
 
 /// The sending ends of the worker's queues. Once they are dropped, the worker finishes its jobs and
 /// ends. The replica limits the number of jobs.
-pub(crate) struct SnapshotQueue {
+pub(super) struct SnapshotQueue {
     /// Chunk reads have their own queue, so that a peer does not wait while a snapshot is written.
     reads: mpsc::UnboundedSender<Job>,
     others: mpsc::UnboundedSender<Job>,
 }
 
 impl SnapshotQueue {
-    pub(crate) fn submit(&self, job: Job) {
+    pub(super) fn submit(&self, job: Job) {
         let queue = if matches!(job, Job::LoadChunk(..)) { &self.reads } else { &self.others };
         // Fails only if the worker has stopped.
         drop(queue.send(job));
@@ -42,18 +42,18 @@ impl SnapshotQueue {
 }
 
 #[derive(Clone)]
-pub(crate) struct SnapshotWorker {
-    pub(crate) stream: StreamId,
-    pub(crate) snapshots: Arc<SnapshotStore>,
-    pub(crate) executor: SnapshotExecutor,
-    pub(crate) decoder: Decoder,
-    pub(crate) me: NodeId,
-    pub(crate) membership: watch::Receiver<Option<Arc<Membership>>>,
+pub(super) struct SnapshotWorker {
+    pub(super) stream: StreamId,
+    pub(super) snapshots: Arc<SnapshotStore>,
+    pub(super) executor: SnapshotExecutor,
+    pub(super) decoder: Decoder,
+    pub(super) me: NodeId,
+    pub(super) membership: watch::Receiver<Option<Arc<Membership>>>,
 }
 
 impl SnapshotWorker {
     /// Returns the queue and the worker's task, which reports each result to `inbox`.
-    pub(crate) fn start<Q: Send + 'static, R: Send + 'static>(
+    pub(super) fn start<Q: Send + 'static, R: Send + 'static>(
         self,
         inbox: Inbox<Request<Q>, R>,
     ) -> (SnapshotQueue, BoxFuture<'static, io::Result<()>>) {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use net::Inbox;
 
-use super::{ConsensusEngine, ReplicaHandle};
 use crate::{
     consensus::{Role, Status},
     message::{Reply, Request},
@@ -16,12 +16,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_SILENCE: Duration = Duration::from_millis(500);
 
 /// Makes all replicas resign, and returns once none of them is needed as a leader.
-pub(super) async fn run<E: ConsensusEngine>(handles: Vec<ReplicaHandle<E>>) {
-    join_all(handles.iter().map(resign::<E>)).await;
+pub(crate) async fn run<Q, R>(handles: Vec<Inbox<Request<Q>, Reply<R>>>) {
+    join_all(handles.iter().map(resign)).await;
 }
 
 /// Returns `None` if the replica has stopped.
-async fn resign<E: ConsensusEngine>(handle: &ReplicaHandle<E>) -> Option<()> {
+async fn resign<Q, R>(handle: &Inbox<Request<Q>, Reply<R>>) -> Option<()> {
     let status = async || match handle.request(None, Request::Status).await {
         Ok(Reply::Status(status)) => Some(status.replica),
         _ => None,

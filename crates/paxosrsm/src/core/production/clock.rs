@@ -9,9 +9,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use protocol::{Effects, NodeId, Time};
 
-use super::Replica;
 use crate::{
     consensus::{Consensus, Membership},
+    core::Replica,
     message::{ClockStatus, PeerClock},
 };
 
@@ -94,7 +94,7 @@ impl GroupClock {
     }
 
     /// Returns what the replica `me` knows of the clocks, or `None` if it has not read its own.
-    pub(super) fn status(&self, me: NodeId) -> Option<ClockStatus> {
+    pub(in crate::core) fn status(&self, me: NodeId) -> Option<ClockStatus> {
         let (own, _) = self.readings.get(&me)?;
         let base = self.epoch.unwrap_or(*own).as_millis() as i64;
         let offset = |epoch: Duration| (epoch.as_millis() as i64).saturating_sub(base);
@@ -105,7 +105,7 @@ impl GroupClock {
 
 impl<C: Consensus> Replica<C> {
     /// Handles a reading of the clock of `node`. Passes this node's own on to the other members.
-    pub(super) fn on_clock(
+    pub(in crate::core) fn on_clock(
         &mut self,
         now: Time,
         (node, unix): (NodeId, Duration),

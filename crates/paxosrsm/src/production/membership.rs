@@ -11,8 +11,8 @@ use paxos::replace::{self, Replacement, Step};
 use protocol::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::{Client, Service};
 use crate::{
+    Client, Service,
     client::Connections,
     consensus::{
         ChangeError, Member, Membership, MembershipChange, PeerHealth, RequestError, Role, Status,

@@ -40,15 +40,15 @@ const MAX_CANCELLABLE_BYTES: usize = 4 << 10;
 const RETRY_BYTES_PER_SECOND: f64 = (64 << 20) as f64;
 
 /// A budget, and the state machine's rule for its reserve.
-pub(super) struct ClientBudget {
-    pub(super) budget: Budget,
+pub(crate) struct ClientBudget {
+    pub(crate) budget: Budget,
     is_urgent: fn(&ClientRequest) -> bool,
     /// The time at which the latest refusal of a large message is sent.
     last_retry: Mutex<Instant>,
 }
 
 /// A request that fits into the budget.
-pub(super) struct Admitted {
+pub(crate) struct Admitted {
     budget: Arc<ClientBudget>,
     charge: Option<Charge>,
     bytes: usize,
@@ -57,10 +57,10 @@ pub(super) struct Admitted {
 }
 
 /// A request or reply that was dropped, with the time for which its client is to wait.
-pub(super) struct Refused(Duration);
+pub(crate) struct Refused(Duration);
 
 impl ClientBudget {
-    pub(super) fn new<M: StateMachine>(budget: Budget) -> Arc<Self> {
+    pub(crate) fn new<M: StateMachine>(budget: Budget) -> Arc<Self> {
         let is_urgent = |request: &ClientRequest| {
             request.is_command
                 && M::Command::decode(&request.bytes).is_some_and(|it| M::is_urgent(&it))
@@ -70,7 +70,7 @@ impl ClientBudget {
 
     /// Counts `request`. Call this before the handler's first await, so that a refused request is dropped
     /// before the server decodes the next one.
-    pub(super) fn admit<Q>(
+    pub(crate) fn admit<Q>(
         self: &Arc<Self>,
         request: &Request<Q>,
         is_from_node: bool,
@@ -105,7 +105,7 @@ impl ClientBudget {
 
 impl Refused {
     /// Waits, and returns `Busy`.
-    pub(super) async fn reply<R>(self) -> Charged<Reply<R>> {
+    pub(crate) async fn reply<R>(self) -> Charged<Reply<R>> {
         if !self.0.is_zero() {
             // Boxed, so that this rare wait does not enlarge the future of every request.
             Box::pin(sleep(self.0)).await;
@@ -116,7 +116,7 @@ impl Refused {
 
 impl Admitted {
     /// Passes the request to its replica, like [`Inbox::request`].
-    pub(super) async fn send<Q: Send + 'static, R: Send + 'static>(
+    pub(crate) async fn send<Q: Send + 'static, R: Send + 'static>(
         &mut self,
         replica: &Inbox<Q, R>,
         peer: Option<NodeId>,
@@ -138,7 +138,7 @@ impl Admitted {
     }
 
     /// Counts `reply` in place of its request, or replaces it by an error that makes the client retry.
-    pub(super) async fn finish<R>(self, reply: Reply<R>) -> Charged<Reply<R>> {
+    pub(crate) async fn finish<R>(self, reply: Reply<R>) -> Charged<Reply<R>> {
         match self.charge_reply(reply) {
             Ok(charged) => charged,
             Err(refused) => refused.reply().await,

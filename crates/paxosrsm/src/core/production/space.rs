@@ -14,12 +14,10 @@ use std::collections::BTreeMap;
 use protocol::{Effects, NodeId, Responder, Time};
 use wal::space::GRACE_INTERVALS;
 
-use super::{
-    Decoded, Replica,
-    admission::{Admission, Headroom},
-};
+use super::admission::{Admission, Headroom};
 use crate::{
     consensus::{Consensus, RequestError, Slot},
+    core::{Decoded, Replica},
     memory::{MemoryUse, Priority},
     message::PeerHeadroom,
 };
@@ -45,11 +43,11 @@ type Situation = (NodeId, Slot, bool);
 
 /// The space that a replica uses and has left.
 #[derive(Debug, Default)]
-pub(super) struct SpaceState {
+pub(in crate::core) struct SpaceState {
     admission: Admission,
     /// Whether the latest measurement was at the disk reserve or the quota.
-    pub(super) is_disk_full: bool,
-    pub(super) memory: Option<MemoryUse>,
+    pub(in crate::core) is_disk_full: bool,
+    pub(in crate::core) memory: Option<MemoryUse>,
     /// The number of consecutive intervals in which this replica had no headroom.
     full_intervals: u8,
     /// The headroom that each follower has reported, and the intervals until the report expires.
@@ -60,7 +58,7 @@ pub(super) struct SpaceState {
     unreported_intervals: u8,
     /// Bytes of the commands that this leader has proposed, and that are not yet committed. A failed request
     /// does not tell its size, so the count then starts anew. It may thus be too low, but never stays too high.
-    pub(super) proposed_bytes: usize,
+    pub(in crate::core) proposed_bytes: usize,
     /// Bytes of commands since the latest snapshot started.
     applied_bytes: u64,
     /// Bytes that these commands have freed.
@@ -74,7 +72,7 @@ pub(super) struct SpaceState {
 
 impl SpaceState {
     /// Returns whether this replica itself is out of space.
-    pub(super) fn is_full(&self) -> bool {
+    pub(in crate::core) fn is_full(&self) -> bool {
         self.full_intervals >= GRACE_INTERVALS
     }
 
@@ -86,12 +84,12 @@ impl SpaceState {
         intervals == 0
     }
 
-    pub(super) fn on_applied(&mut self, bytes: u64, freed: u64) {
+    pub(in crate::core) fn on_applied(&mut self, bytes: u64, freed: u64) {
         self.applied_bytes += bytes;
         self.freed_bytes += freed;
     }
 
-    pub(super) fn on_snapshot_started(&mut self, upto: Slot, durable: Slot) {
+    pub(in crate::core) fn on_snapshot_started(&mut self, upto: Slot, durable: Slot) {
         self.started = (upto, self.bytes_after(durable));
         self.applied_bytes = 0;
         self.freed_bytes = 0;
@@ -99,7 +97,7 @@ impl SpaceState {
     }
 
     /// Forgets the commands applied so far, because a peer's snapshot includes them.
-    pub(super) fn on_snapshot_installed(&mut self) {
+    pub(in crate::core) fn on_snapshot_installed(&mut self) {
         self.applied_bytes = 0;
         self.freed_bytes = 0;
     }
@@ -113,14 +111,14 @@ impl SpaceState {
 
 impl<C: Consensus> Replica<C> {
     /// Estimates the size of the next snapshot, as if no command had overwritten a value.
-    pub(super) fn state_bytes(&self) -> u64 {
+    pub(in crate::core) fn state_bytes(&self) -> u64 {
         self.snapshots.size
             + self.space.bytes_after(self.snapshots.durable())
             + self.backlog.bytes as u64
     }
 
     /// Charges a command to the leader's budgets, or refuses it.
-    pub(super) fn check_space(
+    pub(in crate::core) fn check_space(
         &mut self,
         size: usize,
         command: &Decoded,
@@ -130,7 +128,7 @@ impl<C: Consensus> Replica<C> {
     }
 
     /// Handles a measurement of this replica's headroom.
-    pub(super) fn on_headroom(
+    pub(in crate::core) fn on_headroom(
         &mut self,
         now: Time,
         disk: u64,
@@ -250,7 +248,7 @@ impl<C: Consensus> Replica<C> {
     }
 
     /// Notes a follower's headroom.
-    pub(super) fn on_peer_headroom(&mut self, peer: NodeId, headroom: PeerHeadroom) {
+    pub(in crate::core) fn on_peer_headroom(&mut self, peer: NodeId, headroom: PeerHeadroom) {
         self.space.peers.insert(peer, (headroom, REPORT_INTERVALS));
     }
 }

@@ -18,19 +18,19 @@ use std::{collections::BTreeSet, mem};
 use bytes::Bytes;
 use protocol::{CallId, Effects, NodeId, Responder, Time};
 
-use super::{
-    Replica,
-    reads::{MAX_QUEUED_READ_BYTES, MAX_QUEUED_READS},
-};
 use crate::{
     consensus::{ChangeError, Consensus, RequestError, Slot},
+    core::{
+        Replica,
+        reads::{MAX_QUEUED_READ_BYTES, MAX_QUEUED_READS},
+    },
     message::{Consistency, GetReadIndex, ReadIndex},
     scheduler::Pending,
 };
 
 /// The linearizable reads that have no read index yet.
 #[derive(Debug, Default)]
-pub(super) struct LocalReads {
+pub(in crate::core) struct LocalReads {
     /// The reads that wait for the next request, and the size of their queries.
     arrived: Vec<Pending>,
     arrived_bytes: usize,
@@ -41,18 +41,18 @@ pub(super) struct LocalReads {
 }
 
 impl LocalReads {
-    pub(super) fn is_asking(&self, call: CallId) -> bool {
+    pub(in crate::core) fn is_asking(&self, call: CallId) -> bool {
         self.asking.as_ref().is_some_and(|(_, asked, _)| *asked == call)
     }
 
     /// Notes that the consensus core has returned `responder`. Returns whether it asked for an index.
-    pub(super) fn end_confirmation(&mut self, responder: &Responder) -> bool {
+    pub(in crate::core) fn end_confirmation(&mut self, responder: &Responder) -> bool {
         self.confirming.remove(&(responder.peer(), responder.request_id()))
     }
 }
 
 impl<C: Consensus> Replica<C> {
-    pub(super) fn on_local_read(
+    pub(in crate::core) fn on_local_read(
         &mut self,
         now: Time,
         responder: Responder,
@@ -81,7 +81,7 @@ impl<C: Consensus> Replica<C> {
     }
 
     /// Step 1, after each input: asks for the index of the reads that have arrived. A leader asks itself.
-    pub(super) fn ask_for_read_index(&mut self, fx: &mut Effects<Self>) {
+    pub(in crate::core) fn ask_for_read_index(&mut self, fx: &mut Effects<Self>) {
         let reads = &mut self.local_reads;
         let leader = self.consensus.leader();
         // A former leader may never reply.
@@ -100,7 +100,7 @@ impl<C: Consensus> Replica<C> {
     }
 
     /// Step 2: starts a read without a query. `on_output` replies once that read is ready.
-    pub(super) fn on_get_read_index(
+    pub(in crate::core) fn on_get_read_index(
         &mut self,
         now: Time,
         responder: Responder,
@@ -115,7 +115,7 @@ impl<C: Consensus> Replica<C> {
     }
 
     /// Step 3: lets the reads of the request in flight wait for their index.
-    pub(super) fn on_read_index(
+    pub(in crate::core) fn on_read_index(
         &mut self,
         now: Time,
         reply: Option<ReadIndex>,

@@ -6,8 +6,8 @@ use net::{Addr, CallError};
 use paxos::{Membership, MembershipChange};
 use protocol::NodeId;
 
-use super::Connections;
 use crate::{
+    client::Connections,
     consensus::RequestError,
     message::{Reply, Request},
 };

@@ -6,25 +6,25 @@ use tokio::time::Instant;
 
 use crate::message::RequestStats;
 
-pub(super) struct Meter {
+pub(crate) struct Meter {
     created_at: Instant,
     stats: Mutex<RequestStats>,
 }
 
 /// A request that waits for its reply. A command counts as failed if this is dropped, which also
 /// happens when its client disconnects.
-pub(super) struct Measurement<'a> {
+pub(crate) struct Measurement<'a> {
     meter: &'a Meter,
     /// `None` unless the request is a command.
     arrived_at: Option<Instant>,
 }
 
 impl Meter {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { created_at: Instant::now(), stats: Mutex::default() }
     }
 
-    pub(super) fn read(&self) -> RequestStats {
+    pub(crate) fn read(&self) -> RequestStats {
         RequestStats { period: self.created_at.elapsed(), ..*self.stats() }
     }
 
@@ -32,7 +32,7 @@ impl Meter {
         self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn begin(&self, is_command: bool) -> Measurement<'_> {
+    pub(crate) fn begin(&self, is_command: bool) -> Measurement<'_> {
         if is_command {
             self.stats().pending_commands += 1;
         }
@@ -41,7 +41,7 @@ impl Meter {
 }
 
 impl Measurement<'_> {
-    pub(super) fn succeed(mut self) {
+    pub(crate) fn succeed(mut self) {
         let mut stats = self.meter.stats();
         match self.arrived_at.take() {
             Some(arrived_at) => {

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use protocol::{Effects, NodeId};
 
-use super::Replica;
 use crate::{
     consensus::{Consensus, Level, Slot},
+    core::Replica,
     message::{EntryHashes, Output, PeerHashes},
 };
 
@@ -37,7 +37,7 @@ impl Subject {
 
 /// The hashes of a replica's latest entries, and the differences that it has found.
 #[derive(Debug, Default)]
-pub(super) struct Comparison {
+pub(in crate::core) struct Comparison {
     /// One element for each index, the latest first.
     recent: VecDeque<EntryHashes>,
     /// The value of `applied` at the last two reports, the older first.
@@ -47,13 +47,13 @@ pub(super) struct Comparison {
 
 impl Comparison {
     /// Starts over at a snapshot with this hash chain.
-    pub(super) fn new(applied_hash: u64) -> Self {
+    pub(in crate::core) fn new(applied_hash: u64) -> Self {
         let recent = [EntryHashes { responses: applied_hash, state: None }].into();
         Self { recent, ..Self::default() }
     }
 
     /// Returns the lowest index at which each peer is known to differ.
-    pub(super) fn differences(&self) -> BTreeMap<NodeId, Slot> {
+    pub(in crate::core) fn differences(&self) -> BTreeMap<NodeId, Slot> {
         let mut lowest = BTreeMap::new();
         for (&(peer, _), &index) in &self.differences {
             lowest.entry(peer).and_modify(|known| *known = index.min(*known)).or_insert(index);
@@ -64,7 +64,7 @@ impl Comparison {
 
 impl<C: Consensus> Replica<C> {
     /// Compares a member's hashes with this replica's, and reports a new difference.
-    pub(super) fn on_peer_hashes(
+    pub(in crate::core) fn on_peer_hashes(
         &mut self,
         peer: NodeId,
         hashes: &PeerHashes,
@@ -97,7 +97,7 @@ impl<C: Consensus> Replica<C> {
     }
 
     /// Notes the hashes of the entry that was just applied.
-    pub(super) fn record_hashes(&mut self) {
+    pub(in crate::core) fn record_hashes(&mut self) {
         let is_due = self.applied.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS);
         let state = is_due.then(|| self.application.checksum()).flatten();
         self.comparison.recent.truncate(MAX_ENTRIES - 1);
@@ -106,7 +106,7 @@ impl<C: Consensus> Replica<C> {
 
     /// Sends the recent hashes to the other members. Each hash is sent twice, because a peer may not
     /// have applied its entry the first time.
-    pub(super) fn send_hashes(&mut self, fx: &mut Effects<Self>) {
+    pub(in crate::core) fn send_hashes(&mut self, fx: &mut Effects<Self>) {
         let Some(membership) = self.consensus.membership() else { return };
         let Comparison { recent, reported, differences } = &mut self.comparison;
         differences.retain(|(peer, _), _| membership.member(*peer).is_some());

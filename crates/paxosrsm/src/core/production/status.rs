@@ -1,10 +1,9 @@
 //! The status that a replica reports about itself.
 
-use super::Replica;
-use crate::{consensus::Consensus, message::ReplicaStatus};
+use crate::{consensus::Consensus, core::Replica, message::ReplicaStatus};
 
 impl<C: Consensus> Replica<C> {
-    pub(super) fn status(&self) -> ReplicaStatus {
+    pub(in crate::core) fn status(&self) -> ReplicaStatus {
         ReplicaStatus {
             me: self.config.me,
             consensus: self.consensus.status(),

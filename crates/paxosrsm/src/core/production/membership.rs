@@ -2,18 +2,18 @@
 
 use protocol::{Effects, Responder, Time};
 
-use super::{
-    Replica,
-    forwarding::{Forwarded, MAX_FORWARDED},
-};
 use crate::{
     consensus::{ChangeError, Consensus, MembershipChange, RequestError},
+    core::{
+        Replica,
+        forwarding::{Forwarded, MAX_FORWARDED},
+    },
     message::Request,
 };
 
 impl<C: Consensus> Replica<C> {
     /// Passes a change of the membership to the consensus core or, like a command, to the leader.
-    pub(super) fn change_membership(
+    pub(in crate::core) fn change_membership(
         &mut self,
         now: Time,
         responder: Responder,
@@ -43,7 +43,7 @@ impl<C: Consensus> Replica<C> {
     }
 
     /// Returns whether the group has other voters, from which this one could get a snapshot.
-    pub(super) fn has_peers(&self) -> bool {
+    pub(in crate::core) fn has_peers(&self) -> bool {
         self.consensus.membership().is_some_and(|membership| membership.voters.len() > 1)
     }
 }
