@@ -25,11 +25,22 @@ use protocol::{NodeId, Rng, Time};
 use shardkv::{ShardId, ShardMap, layer::Environment};
 
 use crate::{
-    AbortReason, AckAt, ClientExpired, Compare, Coordinator, GlobalTxnStatus, Limits,
-    MAX_BYTES_PER_GROUP, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, Outcome,
-    Query, QueryResult, ReadResult, Resolver, ShardReply, ShardRequest, SnapshotRead,
-    SnapshotReadResult, StartTimestamp, TxnHandle, TxnId, TxnStart,
+    StartTimestamp,
+    command::{Query, QueryResult, TxnStart},
+    commit::{
+        coordinator::Coordinator,
+        driver::{AckAt, ClientExpired, GlobalTxnStatus, TxnHandle},
+        records::Outcome,
+        recovery::Resolver,
+    },
+    limits::Limits,
+    request::{ShardReply, ShardRequest},
+    txn::{
+        AbortReason, Compare, MAX_BYTES_PER_GROUP, MAX_OPERATIONS, MAX_PARTICIPANTS,
+        MiniTransaction, Op, OpResult, ReadResult, TxnId,
+    },
 };
+use snapshot_read::{SnapshotRead, SnapshotReadResult};
 use unfinished::{Unfinished, UnusedId};
 
 /// The maximum size of a transaction's keys and values over all groups.

@@ -11,7 +11,13 @@ use serde::{Deserialize, Serialize};
 use shardkv::{MigratorCommand, ShardId, WrongGroup, impl_layer_codec};
 use table::{Timestamp, Version};
 
-use crate::{MAX_PARTICIPANTS, MiniTransaction, Outcome, ReadResult, TxnId, TxnStatus, Vote};
+use crate::{
+    commit::{
+        records::Outcome,
+        votes::{TxnStatus, Vote},
+    },
+    txn::{MAX_PARTICIPANTS, MiniTransaction, ReadResult, TxnId},
+};
 
 /// The number of this [layer](shardkv::layer).
 pub const LAYER: u8 = shardkv::layer::LAYER + 1;

@@ -1,6 +1,11 @@
 //! Two-phase commit: a transaction is committed exactly when all its shards have logged a yes vote.
 //!
-//! In the order in which to read them:
+//! The three roles are the [`Coordinator`], the [`Participant`](crate::Participant), whose shards
+//! each cast a [`Vote`], and the [`Resolver`], which stands in for a failed coordinator. An
+//! application needs none of them, because [`Client`](crate::Client) and [`server`](crate::server)
+//! run them. They are public so that you can drive the protocol one message at a time.
+//!
+//! The files, in the order in which to read them:
 //!
 //! - `coordinator.rs`: the client asks for the votes, and sends the decision.
 //! - `votes.rs`: a shard votes once and never changes its vote.
@@ -37,3 +42,9 @@ pub(crate) mod records;
 pub(crate) mod recovery;
 mod space;
 pub(crate) mod votes;
+
+pub use coordinator::Coordinator;
+pub use driver::{Call, ClientExpired, RequestResult};
+pub use records::{TxnRecord, TxnRecords};
+pub use recovery::{RecoveryManager, Resolver};
+pub use votes::Vote;

@@ -30,7 +30,8 @@
 //!
 //! # Assumptions
 //!
-//! - One group at a time serves a shard, and its [`ShardTxns`] migrate with it (`shardkv`).
+//! - One group at a time serves a shard, and its [`ShardTxns`](layer::ShardTxns) migrate with it
+//!   (`shardkv`).
 //! - Every group is started by [`server::open`], or by a layer above it.
 //! - Clocks only set priorities in conflicts. A wrong clock affects waiting times, not safety.
 //!
@@ -42,7 +43,7 @@
 //!
 //! # Where to start reading
 //!
-//! 1. `commit/` is two-phase commit: coordinator, votes, locks and recovery. Safety rests on it.
+//! 1. [`commit`] is two-phase commit: coordinator, votes, locks and recovery. Safety rests on it.
 //!    `state_machine.rs` wraps it around a group of `shardkv`.
 //! 2. `waiting/` decides at the leader who waits for whom, and notices deadlocks and failed coordinators.
 //! 3. `client/` builds consistent reads and interactive transactions on it.
@@ -52,7 +53,7 @@
 
 mod client;
 mod command;
-mod commit;
+pub mod commit;
 mod limits;
 mod request;
 pub mod server;
@@ -64,7 +65,7 @@ pub use client::{
     Client, Connections, Error, MAX_BYTES,
     interactive::{OpenTxn, Txn},
 };
-pub use command::{Command, Query, QueryResult, Response};
+pub use command::{Command, Decision, PreparedTxn, Query, QueryResult, Response, StuckTxn};
 pub use commit::{
     driver::{AckAt, GlobalTxnStatus, TxnHandle},
     participant::Participant,
@@ -88,20 +89,12 @@ pub mod layer {
     pub use crate::waiting::TxnScheduler;
 }
 
-/// What only tests and tools need: the parts of two-phase commit without their I/O, and their messages.
+/// What only tests and tools need.
 pub mod internals {
     pub use crate::client::clock::wall_clock;
     pub use crate::client::snapshot_read::{SnapshotRead, SnapshotReadResult};
-    pub use crate::command::{Decision, MAX_DECISIONS, PreparedTxn, StuckTxn};
-    pub use crate::commit::coordinator::Coordinator;
-    pub use crate::commit::driver::{Call, ClientExpired, RequestResult};
+    pub use crate::command::MAX_DECISIONS;
     pub use crate::commit::migration::ShardTxnsItem;
-    pub use crate::commit::records::{TxnRecord, TxnRecords};
-    pub use crate::commit::recovery::{RecoveryManager, Resolver};
-    pub use crate::commit::votes::Vote;
     pub use crate::txn::{Plan, plan};
     pub use crate::waiting::QUEUE_TIMEOUT;
 }
-
-// Within this crate, these names have short paths too.
-use {internals::*, layer::*};

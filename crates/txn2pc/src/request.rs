@@ -7,7 +7,10 @@ use shardkv::{
     layer::{OpenRequests, Request, Route, Verdict},
 };
 
-use crate::{Command, MiniTransaction, Query, QueryResult, Response, TxnId, TxnStart};
+use crate::{
+    command::{Command, Query, QueryResult, Response, TxnStart},
+    txn::{MiniTransaction, TxnId},
+};
 
 /// A request for the group that serves all its shards. It may be delivered more than once.
 #[derive(Clone, Debug, PartialEq)]

@@ -11,7 +11,12 @@ use shardkv::{
     server::{Node, Notifications, ReplicaContext},
 };
 
-use crate::{Client, Limits, Participant, RecoveryManager, StuckTxn};
+use crate::{
+    client::Client,
+    command::StuckTxn,
+    commit::{participant::Participant, recovery::RecoveryManager},
+    limits::Limits,
+};
 
 /// Starts this node's replica of each group.
 ///

@@ -22,8 +22,11 @@ use shardkv::{
 use table::Write;
 
 use crate::{
-    Command, LAYER, Limits, MAX_OPERATIONS, Participant, Query, QueryResult, Response, ShardTxns,
-    TxnId, TxnScheduler,
+    command::{Command, LAYER, Query, QueryResult, Response},
+    commit::{participant::Participant, votes::ShardTxns},
+    limits::Limits,
+    txn::{MAX_OPERATIONS, TxnId},
+    waiting::TxnScheduler,
 };
 
 /// The format version, stored in the first byte of a snapshot. No lower layer has the same.

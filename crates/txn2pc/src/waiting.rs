@@ -49,8 +49,12 @@ use protocol::Time;
 use shardkv::{Group, ShardId};
 
 use crate::{
-    AbortReason, Command, Decision, Participant, Query, QueryResult, Response, ShardTxns, TxnId,
-    Vote,
+    command::{Command, Decision, Query, QueryResult, Response},
+    commit::{
+        participant::Participant,
+        votes::{ShardTxns, Vote},
+    },
+    txn::{AbortReason, TxnId},
 };
 use blocked_reads::BlockedReads;
 use hot_keys::{Decisions, ProposedWrites};

@@ -10,9 +10,12 @@ use shardkv::{
 };
 use table::Timestamp;
 
+use super::Client;
 use crate::{
-    AbortReason, Client, Command, Compare, MiniTransaction, Op, OpResult, Outcome, Query,
-    QueryResult, RequestResult, Response, ShardReply, ShardRequest, TxnId,
+    command::{Command, Query, QueryResult, Response},
+    commit::{driver::RequestResult, records::Outcome},
+    request::{ShardReply, ShardRequest},
+    txn::{AbortReason, Compare, MiniTransaction, Op, OpResult, TxnId},
 };
 
 impl Client {

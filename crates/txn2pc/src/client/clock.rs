@@ -11,7 +11,7 @@ use lockmgr::StartTimestamp;
 use protocol::Time;
 
 use super::{Client, lock};
-use crate::TxnStart;
+use crate::command::TxnStart;
 
 /// How long a client uses a correction. The time is limited because the client's or the leader's
 /// clock may be adjusted.

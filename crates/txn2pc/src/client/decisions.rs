@@ -9,7 +9,11 @@ use shardkv::{Error, Gid, layer::Map};
 use tokio::sync::oneshot;
 
 use super::{Client, lock};
-use crate::{Command, Decision, MAX_DECISIONS, Response, ShardReply, ShardRequest, TxnStatus};
+use crate::{
+    command::{Command, Decision, MAX_DECISIONS, Response},
+    commit::votes::TxnStatus,
+    request::{ShardReply, ShardRequest},
+};
 
 /// The statuses of one caller's decisions, in order, or `None` if it must send them itself.
 type Statuses = Result<Option<Vec<TxnStatus>>, Error>;

@@ -19,10 +19,18 @@ use protocol::Time;
 use shardkv::{Gid, ShardId};
 use table::Timestamp;
 
-use super::{Client, Error, MIN_BACKOFF, UnusedId, check_read_size, lock};
+use super::{
+    Client, Error, MIN_BACKOFF, UnusedId, check_read_size, lock,
+    snapshot_read::{SnapshotRead, SnapshotReadResult},
+};
 use crate::{
-    AbortReason, Compare, Expiry, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, ReadResult,
-    ShardReply, ShardRequest, SnapshotRead, SnapshotReadResult, Token, TxnId, TxnStart, plan,
+    Expiry, Token,
+    command::TxnStart,
+    request::{ShardReply, ShardRequest},
+    txn::{
+        AbortReason, Compare, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, ReadResult,
+        TxnId, plan,
+    },
 };
 use read_set::ReadKind;
 

@@ -22,7 +22,12 @@ use shardkv::{
     task::{CallId, GroupByOwner, Input, PendingCalls, Task},
 };
 
-use crate::{Call, Query, QueryResult, ReadResult, RequestResult, ShardReply, ShardRequest};
+use crate::{
+    command::{Query, QueryResult},
+    commit::driver::{Call, RequestResult},
+    request::{ShardReply, ShardRequest},
+    txn::ReadResult,
+};
 
 /// The number of failed validations after which the read gives up.
 const MAX_ROUNDS: u32 = 2;

@@ -22,8 +22,13 @@ use tokio::sync::{oneshot, watch};
 
 use super::{Client, Error, lock};
 use crate::{
-    ClientExpired, Coordinator, Outcome, Query, ShardRequest, TxnId,
-    commit::{attempt::Attempt, recovery::RETRY_DELAY},
+    command::Query,
+    commit::{
+        attempt::Attempt, coordinator::Coordinator, driver::ClientExpired, records::Outcome,
+        recovery::RETRY_DELAY,
+    },
+    request::ShardRequest,
+    txn::TxnId,
 };
 
 /// The longest time that [`Client::drain`] waits.

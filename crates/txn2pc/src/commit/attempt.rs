@@ -19,11 +19,13 @@ use shardkv::{
     task::{CallId, GroupByOwner, Input, Task},
 };
 
-use super::recovery::RETRY_DELAY;
-use crate::{
-    Call, ClientExpired, Coordinator, GlobalTxnStatus, Limits, Outcome, RequestResult, Resolver,
-    ShardRequest,
+use super::{
+    coordinator::Coordinator,
+    driver::{Call, ClientExpired, GlobalTxnStatus, RequestResult},
+    records::Outcome,
+    recovery::{RETRY_DELAY, Resolver},
 };
+use crate::{limits::Limits, request::ShardRequest};
 
 /// One attempt at a transaction, from its first request until its id may be closed.
 pub(crate) struct Attempt {

@@ -27,12 +27,16 @@ use shardkv::{
 };
 
 use super::{
-    driver::{Call, RequestResult},
+    driver::{AckAt, Call, ClientExpired, GlobalTxnStatus, RequestResult},
     reach::Reach,
+    records::Outcome,
+    recovery::Resolver,
+    votes::Vote,
 };
 use crate::{
-    AbortReason, AckAt, ClientExpired, Command, GlobalTxnStatus, MiniTransaction, OpResult,
-    Outcome, Resolver, Response, ShardReply, ShardRequest, TxnId, TxnStart, Vote,
+    command::{Command, Response, TxnStart},
+    request::{ShardReply, ShardRequest},
+    txn::{AbortReason, MiniTransaction, OpResult, TxnId},
 };
 
 /// The context needed to handle the result of a pending request.

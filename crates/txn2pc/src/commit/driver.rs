@@ -4,7 +4,10 @@ use std::{fmt, str::FromStr};
 
 use shardkv::{ClientId, SeqNum, ShardId};
 
-use crate::{ShardReply, ShardRequest, TxnId};
+use crate::{
+    request::{ShardReply, ShardRequest},
+    txn::TxnId,
+};
 
 /// The end of an attempt whose client id has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

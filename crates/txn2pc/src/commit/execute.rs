@@ -4,9 +4,13 @@ use bytes::Bytes;
 use shardkv::{SeqNum, ShardId, layer::Map};
 use table::Timestamp;
 
+use super::{
+    participant::Participant,
+    records::{Outcome, TxnRecord},
+};
 use crate::{
-    MAX_PARTICIPANTS, MiniTransaction, OpResult, Outcome, Participant, Plan, Response, TxnId,
-    TxnRecord, plan,
+    command::Response,
+    txn::{MAX_PARTICIPANTS, MiniTransaction, OpResult, Plan, TxnId, plan},
 };
 
 impl Participant {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 use table::{KeyRange, Write};
 
-use crate::{OpResult, TxnId};
+use crate::txn::{OpResult, TxnId};
 
 /// The memory of an [`Intent`] in bytes, without its lists.
 const INTENT_BYTES: usize = 256;

@@ -8,7 +8,8 @@ use shardkv::{
 };
 use shardmaster::ExpiredClients;
 
-use crate::{Intent, ShardTxns, TxnId, TxnRecord};
+use super::{locks::Intent, records::TxnRecord, votes::ShardTxns};
+use crate::txn::TxnId;
 
 /// A part of the [`ShardTxns`] of a migrating shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

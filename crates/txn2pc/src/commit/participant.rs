@@ -12,9 +12,13 @@ use serde::{Deserialize, Serialize};
 use shardkv::{Group, SeqNum, ShardId, layer::Shard};
 use table::Timestamp;
 
+use super::{
+    locks::Intent,
+    votes::{ShardTxns, TxnStatus, Vote},
+};
 use crate::{
-    AbortReason, Decision, Intent, MAX_BYTES_PER_GROUP, MiniTransaction, Plan, ReadResult,
-    Response, ShardTxns, TxnId, TxnStatus, Vote, plan,
+    command::{Decision, Response},
+    txn::{AbortReason, MAX_BYTES_PER_GROUP, MiniTransaction, Plan, ReadResult, TxnId, plan},
 };
 
 /// The maximum encoded size of an [`Intent`], one shard's part of a prepared transaction. It must

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use shardkv::{ClientId, ShardId};
 use table::Version;
 
+use super::{locks::Intent, participant::Participant, records::TxnRecord};
 use crate::{
-    Decision, Intent, MAX_OPERATIONS, Participant, PreparedTxn, QueryResult, ReadResult, TxnId,
-    TxnRecord,
+    command::{Decision, PreparedTxn, QueryResult},
+    txn::{MAX_OPERATIONS, ReadResult, TxnId},
 };
 
 /// The maximum total size of the values in one read result. A single value always fits.

@@ -20,7 +20,7 @@ use shardkv::{
 };
 use shardmaster::ExpiredClients;
 
-use crate::{AbortReason, OpResult, ReadResult, TxnId};
+use crate::txn::{AbortReason, OpResult, ReadResult, TxnId};
 
 /// The number of a record's first results that are not bulky, unless they are values.
 const MAX_SMALL_RESULTS: usize = 4;

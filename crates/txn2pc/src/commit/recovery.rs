@@ -29,10 +29,15 @@ use shardkv::{
     task::{CallId, GroupByOwner, Input, PendingCalls, Task},
 };
 
-use super::driver::{Call, RequestResult};
+use super::{
+    driver::{Call, GlobalTxnStatus, RequestResult},
+    votes::TxnStatus,
+};
 use crate::{
-    Command, Decision, GlobalTxnStatus, Limits, Query, QueryResult, Response, ShardReply,
-    ShardRequest, StuckTxn, TxnId, TxnStatus,
+    command::{Command, Decision, Query, QueryResult, Response, StuckTxn},
+    limits::Limits,
+    request::{ShardReply, ShardRequest},
+    txn::TxnId,
 };
 
 /// The delay before a request that had no effect is sent again.

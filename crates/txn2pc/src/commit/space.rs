@@ -12,10 +12,14 @@ use paxosrsm::{
 use shardkv::{ShardId, layer::Shard};
 use table::MAX_VALUE;
 
-use super::locks::LOCKED_KEY_BYTES;
+use super::{
+    locks::LOCKED_KEY_BYTES,
+    participant::Participant,
+    votes::{ShardTxns, TxnStatus},
+};
 use crate::{
-    Command, Decision, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, Participant, ShardTxns,
-    TxnId, TxnStatus,
+    command::{Command, Decision},
+    txn::{MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, TxnId},
 };
 
 /// The memory of a record in a new session in bytes, without its results and participants.

@@ -23,7 +23,11 @@ use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 use table::Write;
 
-use crate::{AbortReason, Intent, KeyLocks, OpResult, Outcome, TxnId, TxnRecord, TxnRecords};
+use super::{
+    locks::{Intent, KeyLocks},
+    records::{Outcome, TxnRecord, TxnRecords},
+};
+use crate::txn::{AbortReason, OpResult, TxnId};
 
 /// A shard's reply to a prepare.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -24,7 +24,10 @@ use paxosrsm::{
 use protocol::Time;
 
 use super::{Context, QUEUE_TIMEOUT};
-use crate::{Query, QueryResult, TxnId};
+use crate::{
+    command::{Query, QueryResult},
+    txn::TxnId,
+};
 
 /// The maximum number of blocked reads. A further one gets `Busy`.
 const MAX_READS: usize = 16_384;

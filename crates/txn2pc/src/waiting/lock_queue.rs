@@ -30,7 +30,7 @@ use protocol::Time;
 use shardkv::{SeqNum, ShardId, WriteRequest, layer::Map};
 
 use super::{Context, QUEUE_TIMEOUT};
-use crate::{TxnId, TxnStart};
+use crate::{command::TxnStart, txn::TxnId};
 
 /// How long an idle client keeps the locks of its locking reads.
 const LOCK_LEASE: Duration = Duration::from_secs(3);

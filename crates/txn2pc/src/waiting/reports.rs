@@ -3,7 +3,7 @@
 //! For example, the state machine lists T1 as prepared. The leader adds that T2 and a read wait for it.
 
 use super::{Context, TxnScheduler, lock_queue::lock_owner};
-use crate::{QueryResult, TxnId};
+use crate::{command::QueryResult, txn::TxnId};
 
 /// The maximum number of queued requests in a report. The same limit applies to blocked reads.
 const MAX_LISTED_WAITERS: usize = 64;

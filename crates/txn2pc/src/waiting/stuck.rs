@@ -35,7 +35,7 @@ use protocol::{Rng, Time};
 use shardkv::{ShardId, layer::Map};
 
 use super::{Context, lock_queue::lock_owner, timestamps};
-use crate::{StuckTxn, TxnId};
+use crate::{command::StuckTxn, txn::TxnId};
 
 /// The time from a prepare to its first check. Most transactions are decided before that.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::{Context, TxnScheduler, lock_queue::lock};
-use crate::TxnId;
+use crate::txn::TxnId;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 

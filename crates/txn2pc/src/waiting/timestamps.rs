@@ -18,7 +18,10 @@ use shardkv::layer::Map;
 use table::Timestamp;
 
 use super::{Context, Kind, QUEUE_TIMEOUT, Waiter};
-use crate::{LAYER, QueryResult, Response, TxnId, TxnStart};
+use crate::{
+    command::{LAYER, QueryResult, Response, TxnStart},
+    txn::TxnId,
+};
 
 /// How long after one attempt of a plain write the next one still gets the same start.
 const START_LIFETIME: Duration = QUEUE_TIMEOUT.saturating_mul(4);

@@ -4,8 +4,8 @@
 use layer_suites::b;
 use shardkv::task::Task;
 use txn2pc::{
-    AckAt, Command, Compare, MiniTransaction, Op, ShardId, StartTimestamp,
-    internals::{Call, Coordinator, Decision},
+    AckAt, Command, Compare, Decision, MiniTransaction, Op, ShardId, StartTimestamp,
+    commit::{Call, Coordinator},
     layer::{Outcome, ShardRequest},
 };
 
@@ -146,8 +146,7 @@ fn commit_is_finished_although_a_participant_has_lost_its_vote() {
     let old_copy = harness.group(2).clone();
     attempt(&mut harness, 1, append("x"), &[]);
     *harness.group(2) = old_copy;
-    let mut resolver =
-        txn2pc::internals::Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], true);
+    let mut resolver = txn2pc::commit::Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], true);
     let mut requests = resolver.start(&|shards| harness.group_by_owner(shards));
     for _ in 0..10 {
         let Some(Call { id: request_id, request, .. }) = requests.pop() else { break };

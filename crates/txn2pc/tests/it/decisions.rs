@@ -6,7 +6,7 @@ use shardkv::task::{Input, Task};
 use txn2pc::{
     AbortReason, AckAt, GlobalTxnStatus, Op, OpResult, QueryResult, Response, ShardId,
     StartTimestamp,
-    internals::{Call, Coordinator, RequestResult, Resolver, Vote},
+    commit::{Call, Coordinator, RequestResult, Resolver, Vote},
     layer::{
         Outcome, ShardReply,
         TxnStatus::{self, Aborted, Absent, ClientExpired, Closed, Committed, Prepared},

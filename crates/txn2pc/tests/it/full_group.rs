@@ -12,7 +12,7 @@ use paxosrsm::{
 use protocol::{DurableCore, Lsn, NodeId};
 use shardkv::{SeqNum, WriteRequest, internals::CloseRequest, layer::ClosedRequests};
 use simulator::Driver;
-use txn2pc::{Command, Expiry, Op, Participant, ShardId, internals::Decision};
+use txn2pc::{Command, Decision, Expiry, Op, Participant, ShardId};
 
 use crate::fixture::{Harness, body, exec_command, expire_below, id, prepare_command};
 

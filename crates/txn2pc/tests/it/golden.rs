@@ -14,9 +14,10 @@ use shardkv::{
 use simulator::Golden;
 use table::{Timestamp, Write};
 use txn2pc::{
-    AbortReason, Command, Compare, Expiry, MiniTransaction, Op, OpResult, Participant, Query,
-    QueryResult, ReadResult, Response, ShardId, StartTimestamp, Token, Version,
-    internals::{Decision, PreparedTxn, ShardTxnsItem, TxnRecord, Vote},
+    AbortReason, Command, Compare, Decision, Expiry, MiniTransaction, Op, OpResult, Participant,
+    PreparedTxn, Query, QueryResult, ReadResult, Response, ShardId, StartTimestamp, Token, Version,
+    commit::{TxnRecord, Vote},
+    internals::ShardTxnsItem,
     layer::{Intent, Outcome, TxnStatus},
 };
 

@@ -19,7 +19,7 @@ use shardkv::{
 use table::{MAX_VALUE, Timestamp};
 use txn2pc::{
     AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, Response, ShardId,
-    StartTimestamp, internals::Vote, layer::Outcome,
+    StartTimestamp, commit::Vote, layer::Outcome,
 };
 
 use crate::fixture::{Harness, exec, id, prepare_command};

@@ -14,9 +14,9 @@ use shardkv::{
 use shardmaster::{Change, Scheme};
 use tokio::time::Instant;
 use txn2pc::{
-    AckAt, Error, GlobalTxnStatus, Op, Query, QueryResult, ShardId, StartTimestamp, TxnHandle,
-    TxnId,
-    internals::{Call, Coordinator, RecoveryManager, RequestResult, StuckTxn},
+    AckAt, Error, GlobalTxnStatus, Op, Query, QueryResult, ShardId, StartTimestamp, StuckTxn,
+    TxnHandle, TxnId,
+    commit::{Call, Coordinator, RecoveryManager, RequestResult},
     layer::{ShardRequest, TxnStatus},
 };
 

@@ -8,9 +8,9 @@ use shardkv::{Gid, SeqNum};
 use shardmaster::{Change, Scheme, limits::MAX_SHARDS};
 use table::MAX_VALUE;
 use txn2pc::{
-    AbortReason, Client, Command, Compare, Error, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
-    Query, QueryResult, Response, ShardId, TxnId, Version,
-    internals::{Decision, QUEUE_TIMEOUT},
+    AbortReason, Client, Command, Compare, Decision, Error, MAX_PARTICIPANTS, MiniTransaction, Op,
+    OpResult, Query, QueryResult, Response, ShardId, TxnId, Version,
+    internals::QUEUE_TIMEOUT,
     layer::{ShardReply, ShardRequest, TxnStatus},
 };
 

@@ -14,7 +14,7 @@ use shardkv::Gid;
 use shardmaster::Change;
 use txn2pc::{
     AckAt, Command, MiniTransaction, Op, ShardId, StartTimestamp, TxnId,
-    internals::{Call, Coordinator, Resolver},
+    commit::{Call, Coordinator, Resolver},
     layer::{Outcome, ShardRequest},
 };
 

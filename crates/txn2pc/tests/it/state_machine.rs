@@ -14,9 +14,9 @@ use shardkv::{ConfigNum, Gid, WrongGroup};
 use shardmaster::Scheme;
 use table::{MAX_KEY, MAX_VALUE};
 use txn2pc::{
-    AbortReason, Command, Compare, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
-    Participant, Query, QueryResult, ReadResult, Response, ShardId, TxnId, Version,
-    internals::{Decision, Vote},
+    AbortReason, Command, Compare, Decision, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op,
+    OpResult, Participant, Query, QueryResult, ReadResult, Response, ShardId, TxnId, Version,
+    commit::Vote,
     layer::{Outcome, TxnStatus},
 };
 

@@ -12,9 +12,8 @@ use shardkv::{
 };
 use table::Write;
 use txn2pc::{
-    Command, MiniTransaction, Op, Query, QueryResult, Response, ShardId, StartTimestamp, TxnId,
-    internals::{Decision, ShardTxnsItem},
-    layer::Intent,
+    Command, Decision, MiniTransaction, Op, Query, QueryResult, Response, ShardId, StartTimestamp,
+    TxnId, internals::ShardTxnsItem, layer::Intent,
 };
 
 use crate::fixture::{

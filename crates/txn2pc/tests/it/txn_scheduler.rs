@@ -15,9 +15,8 @@ use protocol::{DurableCore, Lsn, NodeId};
 use simulator::Driver;
 use table::MAX_VALUE;
 use txn2pc::{
-    Command, Op, Participant, Query, QueryResult, ReadResult, Response, ShardId, StartTimestamp,
-    Version,
-    internals::{Decision, QUEUE_TIMEOUT, StuckTxn},
+    Command, Decision, Op, Participant, Query, QueryResult, ReadResult, Response, ShardId,
+    StartTimestamp, StuckTxn, Version, internals::QUEUE_TIMEOUT,
 };
 
 use crate::fixture::{

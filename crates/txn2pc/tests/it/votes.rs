@@ -5,7 +5,7 @@ use shardkv::SeqNum;
 use table::Write;
 use txn2pc::{
     AbortReason, OpResult, ShardId, StartTimestamp, TxnId,
-    internals::Vote,
+    commit::Vote,
     layer::{Intent, ShardTxns, TxnStatus},
 };
 

@@ -16,7 +16,7 @@ use paxosrsm::{
 use protocol::{DurableCore, Lsn, NodeId, Time};
 use shardkv::{ConfigNum, MigratorCommand, ShardId, WriteRequest};
 use simulator::Driver;
-use txn2pc::{MiniTransaction, Op, StartTimestamp, TxnId, internals::Decision, layer::Outcome};
+use txn2pc::{Decision, MiniTransaction, Op, StartTimestamp, TxnId, layer::Outcome};
 
 pub type Harness = layer_suites::direct::Harness<Store>;
 

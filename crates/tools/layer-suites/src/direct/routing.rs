@@ -3,7 +3,7 @@
 use shardkv::ShardId;
 use txn2pc::{
     Command, QueryResult, Response,
-    internals::{RequestResult, Vote},
+    commit::{RequestResult, Vote},
     layer::{ShardReply, ShardRequest},
 };
 

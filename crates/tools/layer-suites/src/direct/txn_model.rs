@@ -17,7 +17,7 @@ use simulator::{Model, event};
 use txn2pc::{
     AckAt, Command, Compare, GlobalTxnStatus, MiniTransaction, Op, Query, QueryResult, Response,
     ShardId, StartTimestamp, TxnId,
-    internals::{Call, ClientExpired, Coordinator, RequestResult, Resolver},
+    commit::{Call, ClientExpired, Coordinator, RequestResult, Resolver},
     layer::{Outcome, ShardReply, ShardRequest, TxnStatus},
 };
 

@@ -9,8 +9,11 @@ use futures_util::future::{BoxFuture, join_all};
 
 use super::{Inner, PREEMPTED, Txn, TxnState, is_unchanged, read_set::read_size};
 use crate::{
-    Error, Query, QueryResult, ShardId, ShardReply, ShardRequest, TxnId,
-    client::{UnusedId, lock},
+    ShardId,
+    client::{Error, UnusedId, lock},
+    command::{Query, QueryResult},
+    request::{ShardReply, ShardRequest},
+    txn::TxnId,
 };
 
 /// A locking read that takes longer than this has probably waited for its lock. On a network with

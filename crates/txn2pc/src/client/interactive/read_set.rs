@@ -7,7 +7,11 @@ use futures_util::future::{BoxFuture, try_join_all};
 
 use super::{PREEMPTED, Txn, TxnState, check_read_size, is_unchanged};
 use crate::{
-    Error, MAX_OPERATIONS, Query, QueryResult, ReadResult, ShardId, ShardReply, ShardRequest,
+    ShardId,
+    client::Error,
+    command::{Query, QueryResult},
+    request::{ShardReply, ShardRequest},
+    txn::{MAX_OPERATIONS, ReadResult},
 };
 
 /// The maximum size of the keys and values that one transaction reads.

@@ -14,7 +14,7 @@ use protocol::Time;
 use shardkv::layer::Map;
 
 use crate::{
-    TxnId,
+    txn::TxnId,
     waiting::{Context, PROPOSAL_TIMEOUT},
 };
 

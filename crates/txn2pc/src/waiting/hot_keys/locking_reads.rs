@@ -29,7 +29,8 @@ use protocol::Time;
 use table::{Version, Write};
 
 use crate::{
-    Query, QueryResult, ReadResult, TxnId, TxnStart,
+    command::{Query, QueryResult, TxnStart},
+    txn::{ReadResult, TxnId},
     waiting::{Context, Kind, PROPOSAL_TIMEOUT, TxnScheduler, Waiter},
 };
 

@@ -23,8 +23,7 @@ use simulator::{CheckResult, ClusterView, World};
 use table::Version;
 use tokio::sync::mpsc;
 use txn2pc::{
-    Command, OpResult, Participant, TxnId, internals::TxnRecord, layer::Outcome,
-    server::run_recovery,
+    Command, OpResult, Participant, TxnId, commit::TxnRecord, layer::Outcome, server::run_recovery,
 };
 
 use super::{

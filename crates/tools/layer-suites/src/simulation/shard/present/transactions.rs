@@ -7,7 +7,7 @@ use paxosrsm::Codec;
 use simulator::observation::{Effect, Label, LockView, NodeView, Step, Tone, VoteView};
 use txn2pc::{
     Command, MiniTransaction, Op, OpResult, Query, QueryResult, Response, TxnId,
-    internals::{TxnRecord, Vote},
+    commit::{TxnRecord, Vote},
     layer::{Outcome, ShardTxns, TxnStatus},
 };
 
