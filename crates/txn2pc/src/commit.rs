@@ -40,7 +40,6 @@ mod queries;
 mod reach;
 pub(crate) mod records;
 pub(crate) mod recovery;
-mod space;
 pub(crate) mod votes;
 
 pub use coordinator::Coordinator;

@@ -48,7 +48,8 @@
 //! 2. `waiting/` decides at the leader who waits for whom, and notices deadlocks and failed coordinators.
 //! 3. `client/` builds consistent reads and interactive transactions on it.
 //!
-//! `txn.rs` says what a transaction is, and `command.rs` lists the messages.
+//! `txn.rs` says what a transaction is, and `command.rs` lists the messages. A first reading can
+//! skip `waiting/production/`, `space.rs` and `limits.rs`, which only a real store needs.
 //! The chapter *txn2pc* of Synod's book explains the design.
 
 mod client;
@@ -57,6 +58,7 @@ pub mod commit;
 mod limits;
 mod request;
 pub mod server;
+mod space;
 mod state_machine;
 mod txn;
 mod waiting;

@@ -27,17 +27,14 @@
 //! 3. `stuck.rs`: a prepared transaction that blocks an older request is aborted, unless all its shards
 //!    have voted yes. This breaks **deadlocks**.
 //!
-//! A first reading can skip the rest. `sweep.rs` repairs the copy of the locks, for example at a new
-//! leader. `timestamps.rs` has all uses of the group's time, `reports.rs` answers operators, and
-//! `hot_keys/` makes contended keys faster. Decisions pass through it, but keep their place in the log.
+//! A first reading can skip `production/`, which repairs the copy of the locks, checks clocks, answers
+//! operators, and makes contended keys faster. Decisions pass through that folder, but keep their
+//! place in the log.
 
 mod blocked_reads;
-mod hot_keys;
 mod lock_queue;
-mod reports;
+mod production;
 mod stuck;
-mod sweep;
-mod timestamps;
 
 use std::{mem, time::Duration};
 
@@ -57,10 +54,13 @@ use crate::{
     txn::{AbortReason, TxnId},
 };
 use blocked_reads::BlockedReads;
-use hot_keys::{Decisions, ProposedWrites};
 use lock_queue::{Kind, LockQueue, Waiter};
+use production::{
+    decisions::Decisions,
+    locking_reads::ProposedWrites,
+    timestamps::{self, Timestamps},
+};
 use stuck::StuckDetector;
-use timestamps::Timestamps;
 
 /// How long the leader holds a request before the client is told to retry. Shorter than the client's
 /// timeout for one attempt.
@@ -75,10 +75,10 @@ pub struct TxnScheduler {
     queue: LockQueue,
     reads: BlockedReads,
     stuck: StuckDetector,
+    // The next four fields belong to `production/`.
     /// `None` unless this replica is the leader.
     next_sweep: Option<Time>,
     timestamps: Timestamps,
-    // These two belong to `hot_keys/`.
     decisions: Decisions,
     proposed: ProposedWrites,
     /// The scheduler of the layer below.

@@ -17,7 +17,7 @@ use crate::txn::{OpResult, TxnId};
 /// The memory of an [`Intent`] in bytes, without its lists.
 const INTENT_BYTES: usize = 256;
 /// The memory of each key of an intent with its lock, in bytes and without the key's contents.
-pub(super) const LOCKED_KEY_BYTES: usize = 320;
+pub(crate) const LOCKED_KEY_BYTES: usize = 320;
 
 /// One shard's part of a prepared transaction. Its keys stay locked until the decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -259,7 +259,7 @@ impl Participant {
         })
     }
 
-    pub(super) fn stored(&self, key: &Bytes) -> ReadResult {
+    pub(crate) fn stored(&self, key: &Bytes) -> ReadResult {
         self.group
             .shard_for_key(key)
             .map(|shard| ReadResult::of(shard.table(), key))

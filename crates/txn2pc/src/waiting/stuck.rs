@@ -34,7 +34,7 @@ use paxosrsm::{
 use protocol::{Rng, Time};
 use shardkv::{ShardId, layer::Map};
 
-use super::{Context, lock_queue::lock_owner, timestamps};
+use super::{Context, lock_queue::lock_owner, production::timestamps};
 use crate::{command::StuckTxn, txn::TxnId};
 
 /// The time from a prepare to its first check. Most transactions are decided before that.

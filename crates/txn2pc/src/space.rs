@@ -4,6 +4,8 @@
 //! logged, unless the group has the [space](Space) for it. Its bulky results need none: they have a limit
 //! of their own, which is equal in the whole store, and they are the first to go when space runs short.
 
+#![deny(clippy::disallowed_methods)]
+
 use bytes::Bytes;
 use paxosrsm::{
     StateMachine,
@@ -12,13 +14,13 @@ use paxosrsm::{
 use shardkv::{ShardId, layer::Shard};
 use table::MAX_VALUE;
 
-use super::{
-    locks::LOCKED_KEY_BYTES,
-    participant::Participant,
-    votes::{ShardTxns, TxnStatus},
-};
 use crate::{
     command::{Command, Decision},
+    commit::{
+        locks::LOCKED_KEY_BYTES,
+        participant::Participant,
+        votes::{ShardTxns, TxnStatus},
+    },
     txn::{MAX_PARTICIPANTS, MiniTransaction, Op, OpResult, TxnId},
 };
 

@@ -2,14 +2,17 @@
 //!
 //! For example, the state machine lists T1 as prepared. The leader adds that T2 and a read wait for it.
 
-use super::{Context, TxnScheduler, lock_queue::lock_owner};
-use crate::{command::QueryResult, txn::TxnId};
+use crate::{
+    command::QueryResult,
+    txn::TxnId,
+    waiting::{Context, TxnScheduler, lock_queue::lock_owner},
+};
 
 /// The maximum number of queued requests in a report. The same limit applies to blocked reads.
 const MAX_LISTED_WAITERS: usize = 64;
 
 impl TxnScheduler {
-    pub(super) fn complete_report(&self, cx: &Context<'_>, result: &mut QueryResult) {
+    pub(crate) fn complete_report(&self, cx: &Context<'_>, result: &mut QueryResult) {
         match result {
             QueryResult::PreparedTxns(txns) => {
                 let mut waiters: Vec<_> = self.queue.waiters().take(MAX_LISTED_WAITERS).collect();

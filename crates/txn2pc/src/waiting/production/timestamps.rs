@@ -17,10 +17,13 @@ use protocol::Time;
 use shardkv::layer::Map;
 use table::Timestamp;
 
-use super::{Context, Kind, QUEUE_TIMEOUT, Waiter};
 use crate::{
     command::{LAYER, QueryResult, Response, TxnStart},
     txn::TxnId,
+    waiting::{
+        Context, QUEUE_TIMEOUT,
+        lock_queue::{Kind, Waiter},
+    },
 };
 
 /// How long after one attempt of a plain write the next one still gets the same start.
@@ -34,7 +37,7 @@ const MAX_CLOCK_LAG: Duration = Duration::from_millis(250);
 const MAX_TIME_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-pub(super) struct Timestamps {
+pub(crate) struct Timestamps {
     /// The start of each plain write that has to wait, and the time until which a retry keeps it.
     starts: Map<TxnId, (StartTimestamp, Time)>,
     /// The end of [`MAX_TIME_WAIT`].
@@ -43,7 +46,7 @@ pub(super) struct Timestamps {
 
 impl Timestamps {
     /// Use 1. Without a group's time, the write goes just behind `latest`, the start of the latest request.
-    pub(super) fn start_of_plain_write(
+    pub(crate) fn start_of_plain_write(
         &mut self,
         now: Now,
         id: TxnId,
@@ -62,27 +65,27 @@ impl Timestamps {
     }
 
     /// Forgets the start of a plain write that no longer waits.
-    pub(super) fn forget(&mut self, id: TxnId) {
+    pub(crate) fn forget(&mut self, id: TxnId) {
         self.starts.swap_remove(&id);
     }
 
-    pub(super) fn forget_old(&mut self, now: Now) {
+    pub(crate) fn forget_old(&mut self, now: Now) {
         self.starts.retain(|_, (_, until)| *until > now.local);
     }
 
     /// Starts [`MAX_TIME_WAIT`] anew, because the leader is new or the group still has a time.
-    pub(super) fn expect_time(&mut self, now: Now) {
+    pub(crate) fn expect_time(&mut self, now: Now) {
         self.time_wait_end = now.local.plus(MAX_TIME_WAIT);
     }
 
     /// Returns whether the group has no time, but will probably have one when the client tries again.
-    pub(super) fn is_expecting_time(&self, now: Now) -> bool {
+    pub(crate) fn is_expecting_time(&self, now: Now) -> bool {
         now.group.is_none() && now.local < self.time_wait_end
     }
 }
 
 /// Use 2. Returns the encoded refusal of a new transaction whose timestamp is too old.
-pub(super) fn check_start(now: Now, Waiter { start, kind, .. }: &Waiter) -> Option<Bytes> {
+pub(crate) fn check_start(now: Now, Waiter { start, kind, .. }: &Waiter) -> Option<Bytes> {
     let is_behind = start.should_check && age(now, start.timestamp) > MAX_CLOCK_LAG;
     is_behind.then(|| match kind {
         Kind::LockingRead => QueryResult::ClockBehind(timestamp(now)).to_bytes(),
@@ -92,18 +95,18 @@ pub(super) fn check_start(now: Now, Waiter { start, kind, .. }: &Waiter) -> Opti
 
 /// Use 3. Returns the time for a command that sets a deadline. With the time 0, the command is logged and
 /// aborts, unless an earlier attempt was applied.
-pub(super) fn leader_time(cx: &Context<'_>) -> Timestamp {
+pub(crate) fn leader_time(cx: &Context<'_>) -> Timestamp {
     // This layer only stores deadlines. With no layer above it, the key would never expire.
     let can_expire = cx.participant.group.top_layer() > LAYER;
     group_time(cx.now).filter(|_| can_expire).unwrap_or_default()
 }
 
-pub(super) fn group_time(now: Now) -> Option<Timestamp> {
+pub(crate) fn group_time(now: Now) -> Option<Timestamp> {
     now.group.map(|since_1970| Timestamp(0).plus(since_1970))
 }
 
 /// Returns the time since a transaction's first attempt.
-pub(super) fn age(now: Now, start: StartTimestamp) -> Duration {
+pub(crate) fn age(now: Now, start: StartTimestamp) -> Duration {
     Duration::from_micros(timestamp(now).0.saturating_sub(start.0))
 }
 

@@ -8,14 +8,16 @@
 
 use std::time::Duration;
 
-use super::{Context, TxnScheduler, lock_queue::lock};
-use crate::txn::TxnId;
+use crate::{
+    txn::TxnId,
+    waiting::{Context, TxnScheduler, lock_queue::lock},
+};
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
 impl TxnScheduler {
     /// Adopts all prepared transactions, and lets each part discard its outdated notes.
-    pub(super) fn sweep(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn sweep(&mut self, cx: &mut Context<'_>) {
         self.next_sweep = Some(cx.now.local.plus(SWEEP_INTERVAL));
         self.timestamps.forget_old(cx.now);
         self.decisions.forget_lost(cx.now);
@@ -33,7 +35,7 @@ impl TxnScheduler {
     }
 
     /// Called when the state machine has refused a request because of the locks of `blocker`.
-    pub(super) fn on_blocked_by(&mut self, cx: &Context<'_>, blocker: TxnId) {
+    pub(crate) fn on_blocked_by(&mut self, cx: &Context<'_>, blocker: TxnId) {
         self.adopt(cx, blocker);
         self.stuck.check_soon(cx.now, blocker);
     }

@@ -31,7 +31,10 @@ use table::{Version, Write};
 use crate::{
     command::{Query, QueryResult, TxnStart},
     txn::{ReadResult, TxnId},
-    waiting::{Context, Kind, PROPOSAL_TIMEOUT, TxnScheduler, Waiter},
+    waiting::{
+        Context, PROPOSAL_TIMEOUT, TxnScheduler,
+        lock_queue::{Kind, Waiter},
+    },
 };
 
 /// The largest value that is passed on with its lock. The commit sends it back as a compare.
