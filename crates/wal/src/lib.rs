@@ -7,7 +7,9 @@
 //! use protocol::{Log, Lsn, NodeId};
 //! use wal::{Config, StreamId, Wal, await_durable};
 //!
-//! let (dir, node) = (tempfile::tempdir()?, NodeId(1));
+//! // A new node initializes its directory once.
+//! let dir = tempfile::tempdir()?;
+//! let node = NodeId(1);
 //! wal::init_dir(dir.path(), wal::random_disk_id(), node, &Config::small())?;
 //!
 //! let (wal, _) = Wal::open_dir(dir.path(), node, Config::small())?;
@@ -15,8 +17,10 @@
 //! log.append(b"vote");
 //! log.submit();
 //! await_durable(&mut log, Lsn(1))?; // Blocks. Async code calls `poll_durable`.
-//! drop((log, wal));
 //!
+//! // After a restart, the log returns the record.
+//! drop(log);
+//! drop(wal);
 //! let (_wal, recovered) = Wal::open_dir(dir.path(), node, Config::small())?;
 //! assert_eq!(recovered[0].records, [b"vote"]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
