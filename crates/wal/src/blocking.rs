@@ -34,6 +34,7 @@ pub fn await_durable(log: &mut impl Log, lsn: Lsn) -> io::Result<Lsn> {
     let counter = Arc::new(CountingWaker { thread: thread::current(), wakeups: AtomicU64::new(0) });
     let waker = Waker::from(counter.clone());
     let deadline = Instant::now() + DURABLE_TIMEOUT;
+
     loop {
         let wakeups = counter.wakeups.load(Ordering::Acquire);
         match log.poll_durable(&mut Context::from_waker(&waker)) {

@@ -76,6 +76,7 @@ impl Config {
                 )));
             }
         }
+
         if self.max_segments < 2 {
             return Err(OpenError::Config("max_segments must be at least 2".to_owned()));
         }

@@ -12,12 +12,19 @@ pub trait Disk: Send + Sync {
     /// Returns the names of all files, sorted.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Opens an existing file for reading and writing, or with `create`, a new one.
+    /// Opens an existing file for reading and writing.
     ///
     /// # Errors
     ///
-    /// `NotFound` if the file to open is missing, or `AlreadyExists` if the file to create exists.
-    fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>>;
+    /// `NotFound` if the file is missing.
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
+
+    /// Creates an empty file, and opens it for reading and writing.
+    ///
+    /// # Errors
+    ///
+    /// `AlreadyExists` if the file exists.
+    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Atomically renames `from` to `to`, replacing any existing file.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
@@ -104,7 +111,7 @@ pub trait DiskFile: Send + Sync {
 
 /// Reads the entire file `name`.
 pub fn read_file(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
-    let file = disk.open(name, false)?;
+    let file = disk.open(name)?;
     let size = usize::try_from(file.size()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; size];
     file.read_at(0, &mut bytes)?;
@@ -120,17 +127,21 @@ pub fn read_file(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
 /// After an error, the file has either its old or its new contents.
 pub fn write_atomically(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = format!("{name}.tmp");
-    match disk.remove(&temporary) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
+    // An earlier attempt may have left its temporary file.
+    if let Err(error) = disk.remove(&temporary)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
     }
-    let file = disk.open(&temporary, true)?;
+
+    let file = disk.create(&temporary)?;
     file.write_at(0, bytes)?;
     file.sync()?;
     // Detect a lost write now, while the data that this file replaces still exists.
     if read_file(disk, &temporary)? != bytes {
         return Err(io::Error::other("the file differs from what was written to it"));
     }
+
     disk.rename(&temporary, name)?;
     disk.sync_dir()
 }

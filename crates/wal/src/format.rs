@@ -108,6 +108,7 @@ impl RecordHeader {
         write_field(buffer, 32, &self.position.to_le_bytes());
         write_field(buffer, 40, &self.segment.to_le_bytes());
         write_field(buffer, 48, &self.durable_mark.to_le_bytes());
+
         let crc = crc32c::crc32c(&buffer[4..]);
         write_field(buffer, 0, &crc.to_le_bytes());
         crc
@@ -127,6 +128,7 @@ impl RecordHeader {
         if crc != crc32c::crc32c(&bytes[4..]) {
             return None;
         }
+
         let header = Self {
             payload_crc: u32_at(bytes, 4),
             len: u32_at(bytes, 8),
@@ -138,6 +140,7 @@ impl RecordHeader {
             segment: u64_at(bytes, 40),
             durable_mark: u64_at(bytes, 48),
         };
+
         let is_in_range =
             header.len as usize <= MAX_RECORD_LEN && (header.stream as usize) < MAX_STREAMS;
         is_in_range.then_some((header, crc))
@@ -154,11 +157,32 @@ pub(crate) fn peek_segment_number(bytes: &[u8]) -> u64 {
     u64_at(bytes, 40)
 }
 
+/// Reads a record header's payload length without validation.
+pub(crate) fn peek_payload_len(bytes: &[u8]) -> u32 {
+    u32_at(bytes, 8)
+}
+
+/// Sets the payload length of a record header that the writer has yet to complete.
+pub(crate) fn set_payload_len(bytes: &mut [u8], len: u32) {
+    write_field(bytes, 8, &len.to_le_bytes());
+}
+
 /// A stream's range of retained LSNs. Both fields are zero if the stream was never used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamBounds {
     pub(crate) first_needed: u64,
     pub(crate) next_lsn: u64,
+}
+
+impl StreamBounds {
+    /// Returns whether a writer can have produced these bounds.
+    fn is_consistent(&self) -> bool {
+        if self.next_lsn == 0 {
+            // A crash may have lost the stream's first record, but not the header before it.
+            return self.first_needed <= 1;
+        }
+        self.next_lsn <= MAX_COUNTER && (1..=self.next_lsn).contains(&self.first_needed)
+    }
 }
 
 /// The header of a segment, with these byte offsets. Unused bytes are zero.
@@ -204,14 +228,9 @@ pub(crate) enum DecodedHeader {
 impl SegmentHeader {
     /// Returns whether a writer can have produced these numbers, which a checksum does not prove.
     pub(crate) fn is_consistent(&self) -> bool {
-        let is_range = |it: &StreamBounds| match it.next_lsn {
-            // A crash may have lost the stream's first record, but not the header before it.
-            0 => it.first_needed <= 1,
-            next => next <= MAX_COUNTER && (1..=next).contains(&it.first_needed),
-        };
         self.previous_segment < self.segment
             && (1..=MAX_COUNTER).contains(&self.first_position)
-            && self.streams.iter().all(is_range)
+            && self.streams.iter().all(StreamBounds::is_consistent)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -231,6 +250,7 @@ impl SegmentHeader {
             write_field(&mut bytes, offset, &bounds.first_needed.to_le_bytes());
             write_field(&mut bytes, offset + 8, &bounds.next_lsn.to_le_bytes());
         }
+
         let crc = header_crc(&bytes);
         write_field(&mut bytes, 12, &crc.to_le_bytes());
         bytes
@@ -249,12 +269,13 @@ impl SegmentHeader {
         if u32_at(bytes, 12) != header_crc(bytes) {
             return DecodedHeader::Invalid;
         }
+
         let bounds = |offset| StreamBounds {
             first_needed: u64_at(bytes, offset),
             next_lsn: u64_at(bytes, offset + 8),
         };
         DecodedHeader::Valid(Box::new(Self {
-            disk: DiskId(u64::from_le_bytes(bytes[16..24].try_into().expect("8 bytes"))),
+            disk: DiskId(u64_at(bytes, 16)),
             node: NodeId(u16::from_le_bytes([bytes[32], bytes[33]])),
             segment: u64_at(bytes, 40),
             previous_segment: u64_at(bytes, 48),
@@ -270,6 +291,7 @@ impl SegmentHeader {
     }
 }
 
+/// Returns the checksum of a segment header, which covers all bytes but those of the checksum.
 fn header_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
 }
@@ -297,12 +319,13 @@ pub(crate) fn was_written_for(
     position: u64,
     segment: u64,
 ) -> bool {
-    let field_matches =
-        |offset, field: &[u8]| u8::from(bytes.get(offset..offset + field.len()) == Some(field));
-    field_matches(20, &prev_checksum.to_le_bytes())
-        + field_matches(32, &position.to_le_bytes())
-        + field_matches(40, &segment.to_le_bytes())
-        >= 2
+    let holds = |offset, field: &[u8]| bytes.get(offset..offset + field.len()) == Some(field);
+    let matches = [
+        holds(20, &prev_checksum.to_le_bytes()),
+        holds(32, &position.to_le_bytes()),
+        holds(40, &segment.to_le_bytes()),
+    ];
+    matches.into_iter().filter(|is_match| *is_match).count() >= 2
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounde
 use protocol::{Log, Lsn, NodeId};
 
 use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
-use crate::format::{MAX_RECORD_LEN, MAX_STREAMS, RECORD_HEADER_LEN, padded_len};
+use crate::format::{MAX_RECORD_LEN, MAX_STREAMS, RECORD_HEADER_LEN, padded_len, set_payload_len};
 use crate::production::identity::DiskIdentity;
 use crate::production::space::{SPACE_INTERVAL, Space};
 use crate::scan::RecoveredStream;
@@ -49,6 +49,7 @@ impl Wal {
     ) -> Result<(Self, Vec<RecoveredStream>), OpenError> {
         let (writer, recovered) = recovery::recover(&disk, identity, &config)?;
         let shared = writer.shared.clone();
+
         let handle = if config.inline {
             WriterHandle::Inline(Box::new(Mutex::new(writer)))
         } else {
@@ -57,7 +58,7 @@ impl Wal {
                 .name("wal-writer".to_owned())
                 .spawn(move || run_writer(writer, &queue))
                 .map_err(OpenError::io(&disk.location(), "start the writer's thread"))?;
-            WriterHandle::Thread(Some((sender, thread)))
+            WriterHandle::Thread(Some(WriterThread { sender, thread }))
         };
         Ok((Self { inner: Arc::new(Inner { shared, handle }) }, recovered))
     }
@@ -91,6 +92,7 @@ impl Wal {
             !shared_stream.has_handle.swap(true, Ordering::AcqRel),
             "{id} already has a handle"
         );
+
         FileLog {
             reported_lsn: shared_stream.durable_lsn.load(Ordering::Acquire),
             inner: self.inner.clone(),
@@ -109,8 +111,9 @@ impl Wal {
         let live_bytes = shared
             .streams
             .iter()
-            .map(|shared_stream| shared_stream.live_bytes.load(Ordering::Relaxed));
-        shared.counters.read(live_bytes.sum(), lock(&shared.space).available_bytes)
+            .map(|shared_stream| shared_stream.live_bytes.load(Ordering::Relaxed))
+            .sum();
+        shared.counters.read(live_bytes, lock(&shared.space).available_bytes)
     }
 
     /// Returns the latest measurement of the disk, without waiting for the writer thread.
@@ -148,6 +151,7 @@ pub struct FileLog {
     submitted_len: usize,
     /// First needed LSN of a truncation not yet sent to the writer, or zero.
     pending_truncation: u64,
+    /// The durable LSN that `poll_durable` returned last.
     reported_lsn: u64,
     /// Set when an oversized record is appended. The stream then fails permanently.
     append_error: Option<String>,
@@ -159,6 +163,7 @@ impl FileLog {
         if self.try_send_pending() {
             return;
         }
+
         // Request a wakeup, then retry: the writer may have drained the queue before the flag was
         // set.
         self.inner.shared.streams[self.stream as usize].is_blocked.store(true, Ordering::Release);
@@ -167,32 +172,60 @@ impl FileLog {
 
     /// Returns `false` if the queue was full and something remains to be sent.
     fn try_send_pending(&mut self) -> bool {
-        if self.submitted_len > 0 {
-            let shared_stream = &self.inner.shared.streams[self.stream as usize];
-            let unsubmitted = self.frames.split_off(self.submitted_len);
-            let spare = std::mem::take(&mut *lock(&shared_stream.spare_buffer));
-            let frames = std::mem::replace(&mut self.frames, spare);
-            self.frames.extend_from_slice(&unsubmitted);
-            match self.inner.try_send(WriterCommand::Append { stream: self.stream, frames }) {
-                Ok(()) => self.submitted_len = 0,
-                Err(WriterCommand::Append { mut frames, .. }) => {
-                    frames.extend_from_slice(&unsubmitted);
-                    self.frames = frames;
-                    return false;
-                }
-                Err(_) => unreachable!("`try_send` returns the command it was given"),
-            }
+        self.try_send_submitted() && self.try_send_truncation()
+    }
+
+    /// Sends the submitted frames, if there are any. Returns `false` if the queue was full.
+    fn try_send_submitted(&mut self) -> bool {
+        if self.submitted_len == 0 {
+            return true;
         }
-        if self.pending_truncation > 0 {
-            match self.inner.try_send(WriterCommand::Truncate {
-                stream: self.stream,
-                first_needed: self.pending_truncation,
-            }) {
-                Ok(()) => self.pending_truncation = 0,
-                Err(_) => return false,
+
+        // The writer gets the whole buffer, so that the submitted frames are not copied. The stream
+        // continues in the spare buffer, with the frames that it has not submitted.
+        let shared_stream = &self.inner.shared.streams[self.stream as usize];
+        let unsubmitted = self.frames.split_off(self.submitted_len);
+        let spare = std::mem::take(&mut *lock(&shared_stream.spare_buffer));
+        let frames = std::mem::replace(&mut self.frames, spare);
+        self.frames.extend_from_slice(&unsubmitted);
+
+        match self.inner.try_send(WriterCommand::Append { stream: self.stream, frames }) {
+            Ok(()) => {
+                self.submitted_len = 0;
+                true
             }
+            // The queue is full, so the stream takes its buffer back.
+            Err(WriterCommand::Append { mut frames, .. }) => {
+                frames.extend_from_slice(&unsubmitted);
+                self.frames = frames;
+                false
+            }
+            Err(_) => unreachable!("`try_send` returns the command it was given"),
         }
+    }
+
+    /// Sends the pending truncation, if there is one. Returns `false` if the queue was full.
+    fn try_send_truncation(&mut self) -> bool {
+        if self.pending_truncation == 0 {
+            return true;
+        }
+
+        let command =
+            WriterCommand::Truncate { stream: self.stream, first_needed: self.pending_truncation };
+        if self.inner.try_send(command).is_err() {
+            return false;
+        }
+        self.pending_truncation = 0;
         true
+    }
+
+    /// Stores the waker that the writer wakes when this stream can make progress.
+    fn register_waker(&self, waker: &Waker) {
+        let mut registered = lock(&self.inner.shared.streams[self.stream as usize].waker);
+        match &mut *registered {
+            Some(old) => old.clone_from(waker),
+            None => *registered = Some(waker.clone()),
+        }
     }
 
     /// Returns the stream's error, or its durable LSN if that advanced since the last report.
@@ -203,28 +236,34 @@ impl FileLog {
         if let Some(reason) = &self.append_error {
             return Some(Err(io::Error::new(io::ErrorKind::InvalidInput, reason.clone())));
         }
+
         let shared_stream = &self.inner.shared.streams[self.stream as usize];
         let durable = shared_stream.durable_lsn.load(Ordering::Acquire);
-        (durable > self.reported_lsn).then(|| {
-            self.reported_lsn = durable;
-            Ok(Lsn(durable))
-        })
+        if durable <= self.reported_lsn {
+            return None;
+        }
+        self.reported_lsn = durable;
+        Some(Ok(Lsn(durable)))
     }
 }
 
 impl Log for FileLog {
     fn append(&mut self, record: &[u8]) {
-        if record.len() > MAX_RECORD_LEN || self.append_error.is_some() {
-            let len = record.len();
-            self.append_error.get_or_insert_with(|| {
-                format!("a record of {len} bytes exceeds the limit of {MAX_RECORD_LEN} bytes")
-            });
+        if self.append_error.is_some() {
             return;
         }
+        if record.len() > MAX_RECORD_LEN {
+            let len = record.len();
+            self.append_error = Some(format!(
+                "a record of {len} bytes exceeds the limit of {MAX_RECORD_LEN} bytes"
+            ));
+            return;
+        }
+
+        // Set only the header's length field. The writer fills in the rest.
         let start = self.frames.len();
-        // Set only the header's length field, at bytes 8..12. The writer fills in the rest.
         self.frames.extend_from_slice(&[0; RECORD_HEADER_LEN]);
-        self.frames[start + 8..start + 12].copy_from_slice(&(record.len() as u32).to_le_bytes());
+        set_payload_len(&mut self.frames[start..], record.len() as u32);
         self.frames.extend_from_slice(record);
         self.frames.resize(start + RECORD_HEADER_LEN + padded_len(record.len()), 0);
     }
@@ -238,17 +277,17 @@ impl Log for FileLog {
         if let Some(update) = self.take_update() {
             return Poll::Ready(update);
         }
-        {
-            let mut waker = lock(&self.inner.shared.streams[self.stream as usize].waker);
-            match &mut *waker {
-                Some(old) => old.clone_from(cx.waker()),
-                none => *none = Some(cx.waker().clone()),
-            }
-        }
-        // If the queue is still full, this requests a wakeup, so the waker must be registered first.
+
+        // If the queue is still full, `send_pending` requests a wakeup, so the waker must be
+        // registered first.
+        self.register_waker(cx.waker());
         self.send_pending();
+
         // Check again: the writer may have made progress before the waker was registered.
-        self.take_update().map_or(Poll::Pending, Poll::Ready)
+        match self.take_update() {
+            Some(update) => Poll::Ready(update),
+            None => Poll::Pending,
+        }
     }
 
     fn truncate_prefix(&mut self, first_needed: Lsn) {
@@ -259,6 +298,7 @@ impl Log for FileLog {
 
 impl Drop for FileLog {
     fn drop(&mut self) {
+        // No later call can retry what the full queue has refused, so these sends block.
         if self.submitted_len > 0 {
             self.frames.truncate(self.submitted_len);
             let frames = std::mem::take(&mut self.frames);
@@ -270,61 +310,76 @@ impl Drop for FileLog {
                 first_needed: self.pending_truncation,
             });
         }
+
         self.inner.shared.streams[self.stream as usize].has_handle.store(false, Ordering::Release);
     }
 }
 
+/// What a [`Wal`] shares with its [`FileLog`]s. Dropping this value stops the writer.
 struct Inner {
     shared: Arc<Shared>,
     handle: WriterHandle,
 }
 
+/// The way in which commands reach the writer.
 enum WriterHandle {
     /// `None` only while the log is being dropped.
-    Thread(Option<(Sender<WriterCommand>, JoinHandle<()>)>),
+    Thread(Option<WriterThread>),
+    /// The caller runs the writer itself. See [`Config::inline`].
     Inline(Box<Mutex<Writer>>),
+}
+
+/// The writer's thread, and the sending end of its queue.
+struct WriterThread {
+    sender: Sender<WriterCommand>,
+    thread: JoinHandle<()>,
 }
 
 impl Inner {
     /// Sends a command, blocking while the queue is full.
     fn send(&self, command: WriterCommand) {
         match &self.handle {
-            // Sending fails only if the writer has stopped, and then the log is already poisoned.
-            WriterHandle::Thread(Some((sender, _))) => drop(sender.send(command)),
+            WriterHandle::Thread(Some(WriterThread { sender, .. })) => {
+                // Sending fails only if the writer has stopped, and then the log is already
+                // poisoned.
+                let _ = sender.send(command);
+            }
             WriterHandle::Thread(None) => {}
-            WriterHandle::Inline(_) => drop(self.try_send(command)),
+            WriterHandle::Inline(writer) => self.run_inline(writer, command),
         }
     }
 
     /// Sends a command, or returns it if the queue is full.
     fn try_send(&self, command: WriterCommand) -> Result<(), WriterCommand> {
         match &self.handle {
-            WriterHandle::Thread(Some((sender, _))) => match sender.try_send(command) {
-                Err(TrySendError::Full(command)) => Err(command),
-                _ => Ok(()),
-            },
-            WriterHandle::Thread(None) => Ok(()),
-            WriterHandle::Inline(writer) => {
-                if self.shared.failure.get().is_none() {
-                    lock(writer).write_batch(&mut vec![command]);
+            WriterHandle::Thread(Some(WriterThread { sender, .. })) => {
+                if let Err(TrySendError::Full(command)) = sender.try_send(command) {
+                    return Err(command);
                 }
-                Ok(())
             }
+            WriterHandle::Thread(None) => {}
+            WriterHandle::Inline(writer) => self.run_inline(writer, command),
+        }
+        Ok(())
+    }
+
+    /// Executes a command as a batch of its own, unless the log has failed.
+    fn run_inline(&self, writer: &Mutex<Writer>, command: WriterCommand) {
+        if self.shared.failure.get().is_none() {
+            lock(writer).write_batch(&mut vec![command]);
         }
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        match &mut self.handle {
-            WriterHandle::Thread(thread) => {
-                if let Some((sender, thread)) = thread.take() {
-                    drop(sender);
-                    // A panic in the writer was already printed and has poisoned the log.
-                    let _ = thread.join();
-                }
-            }
-            WriterHandle::Inline(_) => {}
+        if let WriterHandle::Thread(running) = &mut self.handle
+            && let Some(WriterThread { sender, thread }) = running.take()
+        {
+            // The writer stops when its queue is closed and empty.
+            drop(sender);
+            // A panic in the writer was already printed and has poisoned the log.
+            let _ = thread.join();
         }
     }
 }
@@ -346,6 +401,7 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
     let _guard = PoisonOnPanic(writer.shared.clone());
     let mut batch = Vec::new();
     let mut measured_at = Instant::now();
+
     loop {
         let mark_delay = Duration::from_millis(IDLE_MARK_DELAY_MS);
         let timeout = if writer.needs_mark() { mark_delay } else { IDLE_CHECK_INTERVAL };
@@ -354,6 +410,7 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
             Err(RecvTimeoutError::Timeout) => WriterCommand::FlushMark,
             Err(RecvTimeoutError::Disconnected) => break,
         };
+
         if measured_at.elapsed() >= SPACE_INTERVAL {
             if !writer.check_files() {
                 return;
@@ -361,6 +418,8 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
             writer.measure_space();
             measured_at = Instant::now();
         }
+
+        // The commands that have arrived during the last sync all share the next sync.
         let mut bytes = first.byte_len();
         batch.push(first);
         while bytes < MAX_BATCH_BYTES
@@ -373,6 +432,7 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
             return;
         }
     }
+
     // A final durable mark proves to recovery that the last batch was synced.
     writer.flush_mark();
 }

@@ -6,16 +6,16 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem;
 use std::sync::Arc;
-
-use protocol::Lsn;
+use std::sync::atomic::Ordering;
 
 use crate::format::{
     MAX_STREAMS, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds, segment_name,
 };
 use crate::production::identity::DiskIdentity;
 use crate::production::segment_pool::{FreeSegment, LiveSegment, SegmentPool, create_segment};
-use crate::scan::{RecoveredStream, Scan};
+use crate::scan::{RecoveredStream, Scan, ScannedSegment, ScannedStream};
 use crate::shared::Shared;
 use crate::writer::{StreamState, Writer};
 use crate::{Config, Disk, OpenError};
@@ -39,18 +39,21 @@ fn remove_unused_files(disk: &dyn Disk, scan: &Scan) -> io::Result<()> {
     let header = &scan.segments.last().expect("a log has a segment").header;
     let last = segment_name(header.segment);
     let (older, newer): (Vec<_>, Vec<_>) = scan.unused_files.iter().partition(|name| **name < last);
+
     for name in &newer {
         let _ = disk.remove(name);
     }
-    if !older.is_empty() {
-        // The last header supersedes the older files. After an interrupted recovery it may exist
-        // only in the page cache, so write it again before removing them.
-        let file = disk.open(&last, false)?;
-        file.write_at(0, &header.encode())?;
-        file.sync()?;
-        for name in &older {
-            let _ = disk.remove(name);
-        }
+    if older.is_empty() {
+        return Ok(());
+    }
+
+    // The last header supersedes the older files. After an interrupted recovery it may exist only
+    // in the page cache, so write it again before removing them.
+    let file = disk.open(&last)?;
+    file.write_at(0, &header.encode())?;
+    file.sync()?;
+    for name in &older {
+        let _ = disk.remove(name);
     }
     Ok(())
 }
@@ -86,26 +89,19 @@ pub(crate) fn recover(
     config: &Config,
 ) -> Result<(Writer, Vec<RecoveredStream>), OpenError> {
     config.validate()?;
+
     let dir = disk.location();
     let mut scan = Scan::read(&**disk, identity)?;
     let writer = resume_in_new_segment(disk, identity, config, &mut scan)
         .map_err(OpenError::io(&dir, "start a new log segment"))?;
-    let mut recovered = Vec::new();
+
+    // Every recovered record is durable now, so each stream's handle starts after its last record.
     for (stream, state) in scan.used_streams() {
         let shared_stream = &writer.shared.streams[stream.0 as usize];
-        shared_stream.durable_lsn.store(state.next_lsn - 1, std::sync::atomic::Ordering::Release);
+        shared_stream.durable_lsn.store(state.next_lsn - 1, Ordering::Release);
         writer.shared.set_live_bytes(stream.0, writer.streams[stream.0 as usize].live_bytes);
-        recovered.push(RecoveredStream {
-            stream,
-            first_lsn: Lsn(state.first_needed),
-            records: Vec::new(),
-        });
     }
-    for recovered_stream in &mut recovered {
-        let records = &mut scan.streams[recovered_stream.stream.0 as usize].records;
-        recovered_stream.records = std::mem::take(records).into_values().collect();
-    }
-    Ok((writer, recovered))
+    Ok((writer, scan.into_recovered_streams()))
 }
 
 /// Copies the last segment into a new one and returns a writer that continues there.
@@ -116,21 +112,13 @@ fn resume_in_new_segment(
     scan: &mut Scan,
 ) -> io::Result<Writer> {
     remove_unused_files(&**disk, scan)?;
+
+    // The writer starts as if the last segment had never been written.
     let SegmentHeader { first_position, prev_checksum, .. } =
         scan.segments.last().expect("a log has a segment").header;
-    let number = scan.highest_segment + 1;
-    let mut segments = VecDeque::new();
-    for segment in scan.segments.drain(..) {
-        let number = segment.header.segment;
-        segments.push_back(LiveSegment {
-            number,
-            len: segment.len,
-            file: disk.open(&segment_name(number), false)?,
-            first_position: segment.header.first_position,
-            highest_lsns: segment.highest_lsns,
-        });
-    }
+    let mut segments = open_segments(&**disk, mem::take(&mut scan.segments))?;
     let mut replaced = segments.pop_back().expect("a log has a segment");
+    let number = scan.highest_segment + 1;
     // The copy is no larger than the original, so that restarts do not make a small log grow.
     let copied_len = (SEGMENT_HEADER_LEN + scan.last_frames.len()) as u64;
     let segment_len = config.segment_len(replaced.len).max(copied_len);
@@ -151,24 +139,16 @@ fn resume_in_new_segment(
         is_space_low: false,
         recent_batches: Vec::new(),
     };
+
+    // The copy takes the place of the last segment.
     let FreeSegment { len, file, .. } = create_segment(&**disk, number, segment_len)?;
-    // The new header supersedes the old segment, so the copy must be synced before the header is
-    // written.
-    let header = writer.segment_header(number, len, first_position, prev_checksum);
-    let highest_lsns = std::mem::take(&mut replaced.highest_lsns);
-    writer.rewrite_headers(number, &mut scan.last_frames);
-    if !scan.last_frames.is_empty() {
-        file.write_at(SEGMENT_HEADER_LEN as u64, &scan.last_frames)?;
-        file.sync()?;
-    }
-    file.write_at(0, &header.encode())?;
-    file.sync()?;
-    writer.durable_mark = writer.position;
-    writer.offset += scan.last_frames.len();
-    writer.segments.push_back(LiveSegment { number, len, file, first_position, highest_lsns });
+    let highest_lsns = mem::take(&mut replaced.highest_lsns);
+    let copy = LiveSegment { number, len, file, first_position, highest_lsns };
+    writer.write_copy(copy, &mut scan.last_frames)?;
     writer.pool.release(replaced, writer.is_space_low);
-    writer.measure_space();
+
     // An empty batch reclaims the segments that are no longer needed.
+    writer.measure_space();
     if !writer.write_batch(&mut Vec::new()) {
         return Err(writer.shared.failure().unwrap_or_else(|| io::Error::other("unknown error")));
     }
@@ -176,7 +156,26 @@ fn resume_in_new_segment(
     Ok(writer)
 }
 
-fn stream_state(stream: &crate::scan::ScannedStream) -> StreamState {
+/// Opens the file of each scanned segment.
+fn open_segments(
+    disk: &dyn Disk,
+    scanned: Vec<ScannedSegment>,
+) -> io::Result<VecDeque<LiveSegment>> {
+    let mut segments = VecDeque::new();
+    for ScannedSegment { header, len, highest_lsns } in scanned {
+        segments.push_back(LiveSegment {
+            number: header.segment,
+            len,
+            file: disk.open(&segment_name(header.segment))?,
+            first_position: header.first_position,
+            highest_lsns,
+        });
+    }
+    Ok(segments)
+}
+
+/// Returns the writer's state for a stream that was just recovered.
+fn stream_state(stream: &ScannedStream) -> StreamState {
     let lengths: VecDeque<u32> =
         stream.records.values().map(|record| record.len() as u32).collect();
     StreamState {
@@ -190,6 +189,28 @@ fn stream_state(stream: &crate::scan::ScannedStream) -> StreamState {
 }
 
 impl Writer {
+    /// Writes `frames`, the records of the old last segment, into the empty segment `copy`, and
+    /// makes `copy` the current segment.
+    fn write_copy(&mut self, copy: LiveSegment, frames: &mut [u8]) -> io::Result<()> {
+        let header =
+            self.segment_header(copy.number, copy.len, copy.first_position, self.prev_checksum);
+        self.rewrite_headers(copy.number, frames);
+
+        // The new header supersedes the old segment, so the copy must be synced before the header is
+        // written.
+        if !frames.is_empty() {
+            copy.file.write_at(SEGMENT_HEADER_LEN as u64, frames)?;
+            copy.file.sync()?;
+        }
+        copy.file.write_at(0, &header.encode())?;
+        copy.file.sync()?;
+
+        self.durable_mark = self.position;
+        self.offset += frames.len();
+        self.segments.push_back(copy);
+        Ok(())
+    }
+
     /// Re-encodes the record headers for segment `number`. Positions, durable marks and payloads stay
     /// the same.
     fn rewrite_headers(&mut self, number: u64, frames: &mut [u8]) {

@@ -46,12 +46,18 @@ pub(crate) struct Scan {
     /// Segment files that are preallocated or no longer needed.
     pub(crate) unused_files: Vec<String>,
     pub(crate) highest_segment: u64,
-    /// File name and offset of a partially written record at the end of the log.
-    pub(crate) torn_tail: Option<(String, usize)>,
+    /// The place of a partially written record at the end of the log.
+    pub(crate) torn_tail: Option<TornTail>,
     /// Position of the last valid record.
     pub(crate) position: u64,
     /// Highest position that is proven durable.
     pub(crate) durable_mark: u64,
+}
+
+/// The place at which a torn tail begins.
+pub(crate) struct TornTail {
+    pub(crate) file: String,
+    pub(crate) offset: usize,
 }
 
 /// A callback for each valid record, in log order.
@@ -78,33 +84,33 @@ impl Scan {
         visit: Visitor<'_>,
     ) -> Result<Self, OpenError> {
         let dir = disk.location();
-        let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
-        let mut headers = BTreeMap::new();
-        for number in names.iter().filter_map(|name| segment_number(name)) {
-            headers.insert(number, read_segment_header(disk, number, identity)?);
-        }
-        let SegmentChain { live, proven_position, proven_by } = link_segments(disk, &headers)?;
+        let headers = read_segment_headers(disk, identity)?;
+        let SegmentChain { live, proven } = link_segments(disk, &headers)?;
+
+        let is_live = |number: u64| live.iter().any(|header| header.segment == number);
+        let unused = headers.keys().copied().filter(|number| !is_live(*number));
         let mut scan = Self {
             segments: Vec::new(),
             streams: (0..MAX_STREAMS).map(|_| ScannedStream::default()).collect(),
             last_frames: Vec::new(),
-            unused_files: Vec::new(),
+            unused_files: unused.map(segment_name).collect(),
             highest_segment: headers.keys().next_back().copied().unwrap_or(0),
             torn_tail: None,
             position: 0,
             durable_mark: 0,
         };
-        scan.unused_files
-            .extend(headers.keys().filter(|n| !live.contains(n)).map(|n| segment_name(*n)));
-        for (index, number) in live.iter().enumerate() {
-            let header = headers[number].clone().expect("linked segments have headers");
-            let successor = live
-                .get(index + 1)
-                .map(|next| headers[next].as_ref().expect("linked segments have headers"));
-            scan.scan_segment(disk, header, successor, visit)?;
+
+        for (index, header) in live.iter().enumerate() {
+            let name = segment_name(header.segment);
+            let bytes =
+                read_file(disk, &name).map_err(OpenError::io(&dir, format!("read {name}")))?;
+            scan.scan_segment(&bytes, &name, header, live.get(index + 1), visit)
+                .map_err(|corruption| OpenError::Corrupt { dir: dir.clone(), corruption })?;
         }
-        if scan.position < proven_position {
-            return Err(corrupt_header(dir, segment_name(proven_by), scan.position + 1));
+
+        // The segments that were read are intact, but a newer or an older segment may be lost.
+        if scan.position < proven.position {
+            return Err(corrupt_header(dir, segment_name(proven.segment), scan.position + 1));
         }
         scan.check_no_gaps(&dir)?;
         Ok(scan)
@@ -115,40 +121,58 @@ impl Scan {
         (0u32..).map(StreamId).zip(&self.streams).filter(|(_, stream)| stream.next_lsn > 0)
     }
 
-    /// Returns a copy of every stream's retained records.
-    pub(crate) fn recovered_streams(&self) -> Vec<RecoveredStream> {
-        self.used_streams()
-            .map(|(stream, state)| RecoveredStream {
-                stream,
-                first_lsn: Lsn(state.first_needed),
-                records: state.records.values().cloned().collect(),
+    /// Returns the retained records of each stream that ever held a record.
+    pub(crate) fn into_recovered_streams(self) -> Vec<RecoveredStream> {
+        (0u32..)
+            .zip(self.streams)
+            .filter(|(_, stream)| stream.next_lsn > 0)
+            .map(|(id, stream)| RecoveredStream {
+                stream: StreamId(id),
+                first_lsn: Lsn(stream.first_needed),
+                records: stream.records.into_values().collect(),
             })
             .collect()
     }
 
+    /// Reads the records of one segment, and checks that they end where they should.
+    ///
+    /// `bytes` is the whole file `name`. `next` is the header of the following segment, or `None`
+    /// if this segment is the last.
     fn scan_segment(
         &mut self,
-        disk: &dyn Disk,
-        header: SegmentHeader,
+        bytes: &[u8],
+        name: &str,
+        header: &SegmentHeader,
         next: Option<&SegmentHeader>,
         visit: Visitor<'_>,
-    ) -> Result<(), OpenError> {
-        let dir = disk.location();
-        let name = segment_name(header.segment);
-        let bytes = read_file(disk, &name).map_err(OpenError::io(&dir, format!("read {name}")))?;
-        if (bytes.len() as u64) < header.len {
-            // The file's length was synced before its header, so a crash cannot have shortened it.
-            let cursor = Cursor {
-                offset: bytes.len(),
-                position: header.first_position,
-                prev_checksum: header.prev_checksum,
-            };
-            let reason = format!("the file is shorter than its original {} bytes", header.len);
-            return Err(OpenError::Corrupt {
-                dir,
-                corruption: corruption_at(&name, &bytes, &cursor, &reason),
-            });
+    ) -> Result<(), Corruption> {
+        check_file_len(bytes, name, header)?;
+
+        self.apply_stream_bounds(header);
+        // The writer begins a segment only after it has synced all earlier records.
+        self.durable_mark = header.first_position - 1;
+
+        let mut scanned = ScannedSegment {
+            header: header.clone(),
+            len: bytes.len() as u64,
+            highest_lsns: BTreeMap::new(),
+        };
+        let end_position = next.map(|next| next.first_position);
+        let cursor = self.scan_records(bytes, name, &mut scanned, end_position, visit)?;
+        self.position = cursor.position - 1;
+
+        // For the same reason, only the last segment can have a torn tail.
+        match next {
+            Some(next) => check_finished_segment(bytes, name, &cursor, next)?,
+            None => self.classify_tail(bytes, name, &scanned, &cursor)?,
         }
+        self.segments.push(scanned);
+        Ok(())
+    }
+
+    /// Applies the truncations that a segment's header notes. The oldest header also says at which
+    /// LSN each stream continues, because the earlier records are gone.
+    fn apply_stream_bounds(&mut self, header: &SegmentHeader) {
         let is_oldest = self.segments.is_empty();
         for (stream, bounds) in self.streams.iter_mut().zip(&header.streams) {
             // Take `next_lsn` only from the oldest header. A header written by recovery already
@@ -159,99 +183,81 @@ impl Scan {
             }
             stream.truncate_prefix(bounds.first_needed);
         }
-        let mut scanned =
-            ScannedSegment { header, len: bytes.len() as u64, highest_lsns: BTreeMap::new() };
-        let boundary = next.map(|next| (next.first_position, next.prev_checksum));
-        self.durable_mark = scanned.header.first_position - 1;
-        let corrupt = |corruption| OpenError::Corrupt { dir: dir.clone(), corruption };
-        let cursor =
-            self.scan_records(&bytes, &name, &mut scanned, boundary, visit).map_err(corrupt)?;
-        self.position = cursor.position - 1;
-        if let Some((first_position, _)) = boundary {
-            if cursor.position != first_position {
-                let reason = "invalid record in a finished segment";
-                return Err(corrupt(corruption_at(&name, &bytes, &cursor, reason)));
-            }
-        } else {
-            self.classify_tail(&bytes, &name, &scanned, &cursor).map_err(corrupt)?;
-        }
-        self.segments.push(scanned);
-        Ok(())
     }
 
-    /// Reads records up to the first invalid one, or up to `boundary`: the next segment's
-    /// `first_position` and `prev_checksum`.
+    /// Reads a segment's records, and returns the place after the last of them. Stops at the first
+    /// invalid record, or at `end_position`, where the next segment takes over.
     fn scan_records(
         &mut self,
         bytes: &[u8],
         name: &str,
         scanned: &mut ScannedSegment,
-        boundary: Option<(u64, u32)>,
+        end_position: Option<u64>,
         visit: Visitor<'_>,
     ) -> Result<Cursor, Corruption> {
-        let prev_checksum = scanned.header.prev_checksum;
         let mut cursor = Cursor {
             offset: SEGMENT_HEADER_LEN,
             position: scanned.header.first_position,
-            prev_checksum,
+            prev_checksum: scanned.header.prev_checksum,
         };
-        loop {
-            if let Some((first_position, boundary_checksum)) = boundary
-                && cursor.position == first_position
-            {
-                if cursor.prev_checksum == boundary_checksum {
-                    return Ok(cursor);
-                }
-                let reason = "the checksum chain does not continue in the next segment";
-                return Err(corruption_at(name, bytes, &cursor, reason));
-            }
+
+        while Some(cursor.position) != end_position {
             let expected = ExpectedRecord {
                 segment: scanned.header.segment,
                 position: cursor.position,
                 prev_checksum: cursor.prev_checksum,
             };
-            let Some((header, crc)) = verify_record(&bytes[cursor.offset..], &expected) else {
-                return Ok(cursor);
+            let Some((header, checksum)) = verify_record(&bytes[cursor.offset..], &expected) else {
+                break;
             };
+
             let payload = &bytes[cursor.offset + RECORD_HEADER_LEN..][..header.len as usize];
-            let id = StreamId(header.stream);
-            let stream = &mut self.streams[header.stream as usize];
-            let body = match header.kind {
-                RecordKind::Mark => RecordBody::Mark,
-                RecordKind::Truncate => {
-                    stream.truncate_prefix(header.lsn);
-                    RecordBody::Truncate { stream: id, first_needed: Lsn(header.lsn) }
-                }
-                RecordKind::Data => {
-                    let lsn = header.lsn;
-                    if !stream.insert(lsn, payload) {
-                        return Err(corruption_at(
-                            name,
-                            bytes,
-                            &cursor,
-                            "records before it are missing",
-                        ));
-                    }
-                    let highest = scanned.highest_lsns.entry(header.stream).or_default();
-                    *highest = (*highest).max(lsn);
-                    RecordBody::Data { stream: id, lsn: Lsn(lsn), payload }
-                }
+            let Some(body) = self.apply_record(&header, payload, scanned) else {
+                return Err(corruption_at(name, bytes, &cursor, "records before it are missing"));
             };
-            let position = header.position;
-            let durable_mark = header.durable_mark;
             visit(&InspectedRecord {
                 file: name,
                 offset: cursor.offset as u64,
-                position,
-                durable_mark,
+                position: header.position,
+                durable_mark: header.durable_mark,
                 body,
             });
-            self.durable_mark = self.durable_mark.max(durable_mark);
+            self.durable_mark = self.durable_mark.max(header.durable_mark);
+
             cursor = Cursor {
                 offset: cursor.offset + header.frame_len(),
                 position: cursor.position + 1,
-                prev_checksum: crc,
+                prev_checksum: checksum,
             };
+        }
+        Ok(cursor)
+    }
+
+    /// Applies a valid record of the segment `scanned` to its stream, and returns the record's
+    /// contents. Returns `None` if the record would leave a gap in its stream.
+    fn apply_record<'a>(
+        &mut self,
+        header: &RecordHeader,
+        payload: &'a [u8],
+        scanned: &mut ScannedSegment,
+    ) -> Option<RecordBody<'a>> {
+        let id = StreamId(header.stream);
+        let stream = &mut self.streams[header.stream as usize];
+        match header.kind {
+            RecordKind::Mark => Some(RecordBody::Mark),
+            RecordKind::Truncate => {
+                stream.truncate_prefix(header.lsn);
+                Some(RecordBody::Truncate { stream: id, first_needed: Lsn(header.lsn) })
+            }
+            RecordKind::Data => {
+                let lsn = header.lsn;
+                if !stream.insert(lsn, payload) {
+                    return None;
+                }
+                let highest = scanned.highest_lsns.entry(header.stream).or_default();
+                *highest = (*highest).max(lsn);
+                Some(RecordBody::Data { stream: id, lsn: Lsn(lsn), payload })
+            }
         }
     }
 
@@ -277,9 +283,11 @@ impl Scan {
             let reason = format!("the record at byte {proof_offset} proves that it was durable");
             return Err(corruption_at(name, bytes, cursor, &reason));
         }
-        if was_written_for(&bytes[cursor.offset..], cursor.prev_checksum, cursor.position, segment)
-        {
-            self.torn_tail = Some((name.to_owned(), cursor.offset));
+
+        // Nothing proves that the cursor's position was durable, so the log ends here.
+        let tail = &bytes[cursor.offset..];
+        if was_written_for(tail, cursor.prev_checksum, cursor.position, segment) {
+            self.torn_tail = Some(TornTail { file: name.to_owned(), offset: cursor.offset });
         }
         self.last_frames = bytes[SEGMENT_HEADER_LEN..cursor.offset].to_vec();
         Ok(())
@@ -316,6 +324,7 @@ impl ScannedStream {
         if lsn > self.next_lsn {
             return false;
         }
+
         self.next_lsn = self.next_lsn.max(lsn + 1);
         if lsn >= self.first_needed {
             self.records.insert(lsn, payload.to_vec());
@@ -334,6 +343,8 @@ impl ScannedStream {
         if self.first_needed > self.next_lsn.max(1) {
             return Some(self.next_lsn);
         }
+
+        // The keys are sorted, so they match the expected LSNs one by one up to the first gap.
         let mut found = self.records.keys();
         (self.first_needed..self.next_lsn).find(|lsn| found.next() != Some(lsn))
     }
@@ -351,14 +362,19 @@ struct ExpectedRecord {
 /// Returns `None` unless the header is intact and matches `expected`, and `payload_crc` is the
 /// [`crc32c::crc32c`] of the padded payload. `bytes` may end anywhere.
 fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeader, u32)> {
-    let (header, crc) = RecordHeader::decode(bytes)?;
-    let is_expected = (header.segment, header.position, header.prev_checksum)
-        == (expected.segment, expected.position, expected.prev_checksum);
+    let (header, checksum) = RecordHeader::decode(bytes)?;
+    let is_expected = header.segment == expected.segment
+        && header.position == expected.position
+        && header.prev_checksum == expected.prev_checksum;
     if !is_expected {
         return None;
     }
+
     let payload = bytes.get(RECORD_HEADER_LEN..header.frame_len())?;
-    (crc32c::crc32c(payload) == header.payload_crc).then_some((header, crc))
+    if crc32c::crc32c(payload) != header.payload_crc {
+        return None;
+    }
+    Some((header, checksum))
 }
 
 /// Returns the offset of an intact record header of `segment`, at or after `from`, whose durable
@@ -367,26 +383,80 @@ fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeade
 /// Tries every 8-byte boundary, because an invalid record's length cannot be trusted.
 fn find_durability_proof(bytes: &[u8], from: usize, segment: u64, position: u64) -> Option<usize> {
     let last = bytes.len().checked_sub(RECORD_HEADER_LEN)?;
-    (from..=last).step_by(8).find(|offset| {
-        let candidate = &bytes[*offset..];
-        peek_segment_number(candidate) == segment
-            && RecordHeader::decode(candidate).is_some_and(|(header, _)| {
-                header.position > position && header.durable_mark >= position
-            })
-    })
+    for offset in (from..=last).step_by(8) {
+        let candidate = &bytes[offset..];
+        if peek_segment_number(candidate) == segment
+            && let Some((header, _)) = RecordHeader::decode(candidate)
+            && header.position > position
+            && header.durable_mark >= position
+        {
+            return Some(offset);
+        }
+    }
+    None
 }
 
+/// Checks that a segment's file still has the length that its header notes. That length was synced
+/// before the header, so a crash cannot have shortened the file.
+fn check_file_len(bytes: &[u8], name: &str, header: &SegmentHeader) -> Result<(), Corruption> {
+    if (bytes.len() as u64) < header.len {
+        let cursor = Cursor {
+            offset: bytes.len(),
+            position: header.first_position,
+            prev_checksum: header.prev_checksum,
+        };
+        let reason = format!("the file is shorter than its original {} bytes", header.len);
+        return Err(corruption_at(name, bytes, &cursor, &reason));
+    }
+    Ok(())
+}
+
+/// Checks that the valid records of a segment, which end at `cursor`, are exactly the records that
+/// the header of the `next` segment continues.
+fn check_finished_segment(
+    bytes: &[u8],
+    name: &str,
+    cursor: &Cursor,
+    next: &SegmentHeader,
+) -> Result<(), Corruption> {
+    if cursor.position != next.first_position {
+        return Err(corruption_at(name, bytes, cursor, "invalid record in a finished segment"));
+    }
+    if cursor.prev_checksum != next.prev_checksum {
+        let reason = "the checksum chain does not continue in the next segment";
+        return Err(corruption_at(name, bytes, cursor, reason));
+    }
+    Ok(())
+}
+
+/// Describes corruption at `cursor` in the file `name`. Names the record if its header is intact.
 fn corruption_at(name: &str, bytes: &[u8], cursor: &Cursor, reason: &str) -> Corruption {
-    let header = RecordHeader::decode(&bytes[cursor.offset..]).map(|(header, _)| header);
+    let record = match RecordHeader::decode(&bytes[cursor.offset..]) {
+        Some((header, _)) if header.kind == RecordKind::Data => Some((header.stream, header.lsn)),
+        _ => None,
+    };
     Corruption {
         file: name.to_owned(),
         offset: cursor.offset as u64,
         position: cursor.position,
-        record: header
-            .filter(|header| header.kind == RecordKind::Data)
-            .map(|header| (header.stream, header.lsn)),
+        record,
         reason: reason.to_owned(),
     }
+}
+
+/// The header of each segment file by its number, or `None` for a file without a valid header.
+type SegmentHeaders = BTreeMap<u64, Option<SegmentHeader>>;
+
+fn read_segment_headers(
+    disk: &dyn Disk,
+    identity: &DiskIdentity,
+) -> Result<SegmentHeaders, OpenError> {
+    let names = disk.list().map_err(OpenError::io(&disk.location(), "list the files"))?;
+    let mut headers = BTreeMap::new();
+    for number in names.iter().filter_map(|name| segment_number(name)) {
+        headers.insert(number, read_segment_header(disk, number, identity)?);
+    }
+    Ok(headers)
 }
 
 /// Returns the header of segment `number`, or `None` if it has no valid header.
@@ -397,11 +467,12 @@ fn read_segment_header(
 ) -> Result<Option<SegmentHeader>, OpenError> {
     let dir = disk.location();
     let file = segment_name(number);
-    let handle = disk.open(&file, false).map_err(OpenError::io(&dir, format!("open {file}")))?;
+    let handle = disk.open(&file).map_err(OpenError::io(&dir, format!("open {file}")))?;
     let size = handle.size().map_err(OpenError::io(&dir, format!("get the size of {file}")))?;
     if size < SEGMENT_HEADER_LEN as u64 {
         return Ok(None);
     }
+
     let mut bytes = vec![0; SEGMENT_HEADER_LEN];
     handle.read_at(0, &mut bytes).map_err(OpenError::io(&dir, format!("read {file}")))?;
     let header = match SegmentHeader::decode(&bytes) {
@@ -411,7 +482,8 @@ fn read_segment_header(
         }
         DecodedHeader::Valid(header) => header,
     };
-    if (header.disk, header.node) != (identity.disk, identity.node) {
+
+    if header.disk != identity.disk || header.node != identity.node {
         let foreign = DiskIdentity { disk: header.disk, node: header.node, incarnation: 0 };
         let found = foreign.describe_owner();
         let expected = identity.describe_owner();
@@ -421,66 +493,81 @@ fn read_segment_header(
         return Err(corrupt_header(dir, file, header.first_position));
     }
     // A recycled file keeps its old header until the writer starts using it.
-    Ok(Some(*header).filter(|header| header.segment == number))
+    if header.segment != number {
+        return Ok(None);
+    }
+    Ok(Some(*header))
 }
 
 /// The segment files that form the log.
 struct SegmentChain {
-    /// Segment numbers, oldest first.
-    live: Vec<u64>,
+    /// The headers of the segments, oldest first.
+    live: Vec<SegmentHeader>,
     /// Highest durable mark found in newer files that lack a valid header. If the live segments end
     /// before this position, durable records were lost.
-    proven_position: u64,
-    /// Number of the file with that mark.
-    proven_by: u64,
+    proven: ProvenPosition,
+}
+
+/// A durable mark, and the file in which it was found. Position 0 proves nothing.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct ProvenPosition {
+    position: u64,
+    segment: u64,
 }
 
 /// Finds the log's segments by following `previous_segment` from the newest valid header.
-fn link_segments(
-    disk: &dyn Disk,
-    headers: &BTreeMap<u64, Option<SegmentHeader>>,
-) -> Result<SegmentChain, OpenError> {
+fn link_segments(disk: &dyn Disk, headers: &SegmentHeaders) -> Result<SegmentChain, OpenError> {
     let dir = disk.location();
-    let newest =
-        headers.iter().rev().find_map(|(number, header)| Some((*number, header.as_ref()?)));
-    let mut proven = (0, 0);
+    let newest = headers.values().flatten().next_back();
+
     // A later file without a valid header is a free segment, an interrupted copy of the last
     // segment, or corrupt. Only a corrupt one has a durable mark beyond the end of the log.
-    for number in headers.range(newest.map_or(0, |(number, _)| number + 1)..).map(|(n, _)| *n) {
-        let file = segment_name(number);
-        let bytes = read_file(disk, &file).map_err(OpenError::io(&dir, format!("read {file}")))?;
-        for header in record_headers(&bytes, number) {
-            proven = proven.max((header.durable_mark, number));
-        }
-    }
-    let Some((newest, header)) = newest else {
-        if let (position @ 1.., number) = proven {
-            return Err(corrupt_header(dir, segment_name(number), position));
+    let first_later = newest.map_or(0, |header| header.segment + 1);
+    let later_files = headers.range(first_later..).map(|(number, _)| *number);
+    let proven = highest_durable_mark(disk, later_files)?;
+
+    let Some(newest) = newest else {
+        if proven.position > 0 {
+            return Err(corrupt_header(dir, segment_name(proven.segment), proven.position));
         }
         let reason = "no log segment has a valid header".to_owned();
         return Err(OpenError::PartiallyInitialized { dir, reason });
     };
-    let mut live = vec![newest];
-    let mut current = header;
-    while current.previous_segment >= header.oldest_segment && current.previous_segment > 0 {
-        match headers.get(&current.previous_segment) {
-            None => break,
-            Some(None) => {
-                return Err(corrupt_header(
-                    dir,
-                    segment_name(current.previous_segment),
-                    current.first_position,
-                ));
-            }
-            Some(Some(previous)) => {
-                live.push(current.previous_segment);
-                current = previous;
-            }
-        }
+
+    let mut live = vec![newest.clone()];
+    let mut current = newest;
+    while current.previous_segment >= newest.oldest_segment && current.previous_segment > 0 {
+        // The file may have been released since the newest header was written. If a needed record
+        // is gone with the file, `check_no_gaps` reports that.
+        let Some(file_header) = headers.get(&current.previous_segment) else {
+            break;
+        };
+        let Some(previous) = file_header else {
+            let file = segment_name(current.previous_segment);
+            return Err(corrupt_header(dir, file, current.first_position));
+        };
+        live.push(previous.clone());
+        current = previous;
     }
     live.reverse();
-    let (proven_position, proven_by) = proven;
-    Ok(SegmentChain { live, proven_position, proven_by })
+    Ok(SegmentChain { live, proven })
+}
+
+/// Returns the highest durable mark of all intact record headers in the files of `segments`.
+fn highest_durable_mark(
+    disk: &dyn Disk,
+    segments: impl Iterator<Item = u64>,
+) -> Result<ProvenPosition, OpenError> {
+    let dir = disk.location();
+    let mut highest = ProvenPosition::default();
+    for segment in segments {
+        let file = segment_name(segment);
+        let bytes = read_file(disk, &file).map_err(OpenError::io(&dir, format!("read {file}")))?;
+        for header in record_headers(&bytes, segment) {
+            highest = highest.max(ProvenPosition { position: header.durable_mark, segment });
+        }
+    }
+    Ok(highest)
 }
 
 /// Returns every intact record header in `bytes` that was written for `segment`.
@@ -488,7 +575,8 @@ fn record_headers(bytes: &[u8], segment: u64) -> impl Iterator<Item = RecordHead
     let candidates = bytes.windows(RECORD_HEADER_LEN).skip(SEGMENT_HEADER_LEN).step_by(8);
     candidates
         .filter(move |candidate| peek_segment_number(candidate) == segment)
-        .filter_map(|candidate| Some(RecordHeader::decode(candidate)?.0))
+        .filter_map(RecordHeader::decode)
+        .map(|(header, _)| header)
 }
 
 fn corrupt_header(dir: String, file: String, position: u64) -> OpenError {

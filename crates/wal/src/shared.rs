@@ -18,15 +18,12 @@ const MAX_RETAINED_BUFFER: usize = 1 << 20;
 /// A request to the writer.
 pub(crate) enum WriterCommand {
     /// Appends record frames whose headers are zero except for the payload length.
-    Append {
-        stream: u32,
-        frames: Vec<u8>,
-    },
-    Truncate {
-        stream: u32,
-        first_needed: u64,
-    },
+    Append { stream: u32, frames: Vec<u8> },
+    /// Discards the stream's records below `first_needed`.
+    Truncate { stream: u32, first_needed: u64 },
+    /// Starts a new segment.
     Rotate,
+    /// Logs the durable mark and the pending truncations, if there is anything new to log.
     FlushMark,
 }
 
@@ -44,7 +41,13 @@ pub(crate) struct Shared {
     pub(crate) streams: Vec<SharedStream>,
     pub(crate) counters: Counters,
     pub(crate) space: Mutex<Space>,
-    pub(crate) failure: OnceLock<(io::ErrorKind, String)>,
+    pub(crate) failure: OnceLock<Failure>,
+}
+
+/// The error that has failed the log. An [`io::Error`] cannot be cloned for each stream.
+pub(crate) struct Failure {
+    kind: io::ErrorKind,
+    message: String,
 }
 
 /// The part of [`Shared`] for one stream.
@@ -62,9 +65,12 @@ pub(crate) struct SharedStream {
 
 impl Default for Shared {
     fn default() -> Self {
-        let streams = (0..MAX_STREAMS).map(|_| SharedStream::default()).collect();
-        let space = Mutex::new(Space::UNLIMITED);
-        Self { streams, counters: Counters::default(), space, failure: OnceLock::new() }
+        Self {
+            streams: (0..MAX_STREAMS).map(|_| SharedStream::default()).collect(),
+            counters: Counters::default(),
+            space: Mutex::new(Space::UNLIMITED),
+            failure: OnceLock::new(),
+        }
     }
 }
 
@@ -80,12 +86,17 @@ impl Shared {
     /// Fails the log permanently and wakes all streams.
     pub(crate) fn poison(&self, error: &io::Error) {
         // Keep the first error: it is the root cause.
-        let _ = self.failure.set((error.kind(), format!("the log has failed: {error}")));
-        self.streams.iter().for_each(SharedStream::wake);
+        let message = format!("the log has failed: {error}");
+        let _ = self.failure.set(Failure { kind: error.kind(), message });
+
+        for shared_stream in &self.streams {
+            shared_stream.wake();
+        }
     }
 
+    /// Returns the error that has failed the log, if any.
     pub(crate) fn failure(&self) -> Option<io::Error> {
-        self.failure.get().map(|(kind, text)| io::Error::new(*kind, text.clone()))
+        self.failure.get().map(|failure| io::Error::new(failure.kind, failure.message.clone()))
     }
 
     pub(crate) fn set_space(&self, space: Space) {
@@ -96,6 +107,7 @@ impl Shared {
         self.streams[stream as usize].live_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Gives a buffer whose frames the writer has copied back to its stream.
     pub(crate) fn recycle_buffer(&self, stream: u32, mut frames: Vec<u8>) {
         if frames.capacity() <= MAX_RETAINED_BUFFER {
             frames.clear();
@@ -103,6 +115,7 @@ impl Shared {
         }
     }
 
+    /// Wakes the streams that wait for space in the writer's queue.
     pub(crate) fn wake_blocked_streams(&self) {
         for shared_stream in &self.streams {
             if shared_stream.is_blocked.load(Ordering::Relaxed)

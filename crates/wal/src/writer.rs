@@ -15,14 +15,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use crate::format::{
     RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds,
-    padded_len, segment_name,
+    padded_len, peek_payload_len, segment_name,
 };
 use crate::production::identity::DiskIdentity;
 use crate::production::segment_pool::{FreeSegment, LiveSegment, SegmentPool};
@@ -53,6 +52,13 @@ pub(crate) struct StreamState {
     pub(crate) live_bytes: u64,
 }
 
+/// The place and the first record header of a batch that was written.
+pub(crate) struct WrittenBatch {
+    segment: u64,
+    offset: u64,
+    first_header: [u8; RECORD_HEADER_LEN],
+}
+
 /// The writer of one log.
 pub(crate) struct Writer {
     pub(crate) shared: Arc<Shared>,
@@ -80,9 +86,9 @@ pub(crate) struct Writer {
     /// Whether the disk has no space for [`Config::max_segments`] further segments. The log then
     /// keeps as few as it can.
     pub(crate) is_space_low: bool,
-    /// The segment number, offset and first header of up to three batches. They are the last before
-    /// the previous [`check_files`](Self::check_files), the one after it, and the latest.
-    pub(crate) recent_batches: Vec<(u64, u64, [u8; RECORD_HEADER_LEN])>,
+    /// Up to three batches that [`check_files`](Self::check_files) reads back: the last batch before
+    /// the previous check, the first batch after that check, and the latest batch.
+    pub(crate) recent_batches: Vec<WrittenBatch>,
 }
 
 impl Writer {
@@ -110,6 +116,8 @@ impl Writer {
                 WriterCommand::FlushMark => self.try_flush_mark()?,
             }
         }
+
+        // A truncation is not worth a sync of its own. It waits for records, or for the idle mark.
         if !self.buffer.is_empty() {
             self.buffer_truncations()?;
             self.flush()?;
@@ -126,11 +134,13 @@ impl Writer {
         if self.buffer.is_empty() {
             return Ok(());
         }
+
         let started = Instant::now();
         let file = self.current().file.clone();
         file.write_at(self.offset as u64, &self.buffer)?;
         file.sync()?;
         self.consume_buffer(started.elapsed());
+
         self.durable_mark = self.position;
         for state in &mut self.streams {
             state.durable_first_needed = state.logged_first_needed;
@@ -142,9 +152,15 @@ impl Writer {
     /// Moves `offset` past the buffer and empties it. Writing and syncing it took `elapsed`.
     fn consume_buffer(&mut self, elapsed: Duration) {
         self.shared.counters.record_sync(elapsed);
-        let header = *self.buffer.first_chunk().expect("a record begins with its header");
+
+        // This batch replaces the third entry, so that the third entry is always the latest batch.
         self.recent_batches.truncate(2);
-        self.recent_batches.push((self.current().number, self.offset as u64, header));
+        self.recent_batches.push(WrittenBatch {
+            segment: self.current().number,
+            offset: self.offset as u64,
+            first_header: *self.buffer.first_chunk().expect("a record begins with its header"),
+        });
+
         self.offset += self.buffer.len();
         self.buffer.clear();
         if self.buffer.capacity() > MAX_RETAINED_BUFFER {
@@ -173,46 +189,41 @@ impl Writer {
         result.is_ok()
     }
 
-    /// If `needs_mark` is set, syncs the pending truncations and a [`RecordKind::Mark`], clears the
-    /// flag and [reclaims](Self::reclaim) space.
+    /// If `needs_mark` is set, syncs the pending truncations and a [mark](Self::buffer_mark), clears
+    /// the flag and [reclaims](Self::reclaim) space.
     ///
-    /// The mark covers all appended records, including those that are still in the buffer. It is an
-    /// [`EMPTY_FRAME`] and belongs to no stream, so its stream id and LSN are zero.
+    /// The mark covers all appended records, including those that are still in the buffer.
     fn try_flush_mark(&mut self) -> io::Result<()> {
         if !self.needs_mark {
             return Ok(());
         }
+
+        // A mark covers only synced records, so the buffered records are synced first.
         self.flush()?;
         self.buffer_truncations()?;
-        self.buffer_record(RecordKind::Mark, 0, 0, &EMPTY_FRAME, 0)?;
+        self.buffer_mark()?;
         self.flush()?;
+
         self.needs_mark = false;
         self.reclaim()
+    }
+
+    /// Buffers a record that carries only the durable mark. The record belongs to no stream, so its
+    /// stream id and its LSN are zero.
+    fn buffer_mark(&mut self) -> io::Result<()> {
+        self.buffer_record(RecordKind::Mark, 0, 0, &EMPTY_FRAME)
     }
 
     /// Assigns LSNs to a stream's submitted frames and buffers them.
     fn append(&mut self, stream: u32, frames: &[u8]) -> io::Result<()> {
         let mut remaining = frames;
         while !remaining.is_empty() {
-            // `FileLog::append` has set only the header's length field.
-            let len = u32::from_le_bytes(remaining[8..12].try_into().expect("four bytes"));
-            let (frame, following) =
-                remaining.split_at(RECORD_HEADER_LEN + padded_len(len as usize));
-            let state = &mut self.streams[stream as usize];
-            if state.next_lsn == 0 {
-                state.first_needed = 1;
-                state.next_lsn = 1;
-                state.logged_first_needed = 1;
-            }
-            let lsn = state.next_lsn;
-            self.buffer_record(RecordKind::Data, stream, lsn, frame, len)?;
-            let state = &mut self.streams[stream as usize];
-            state.next_lsn += 1;
-            state.lengths.push_back(len);
-            state.live_bytes += u64::from(len);
-            self.shared.counters.records.fetch_add(1, Relaxed);
+            let frame_len = RECORD_HEADER_LEN + padded_len(peek_payload_len(remaining) as usize);
+            let (frame, following) = remaining.split_at(frame_len);
+            self.append_frame(stream, frame)?;
             remaining = following;
         }
+
         self.shared.set_live_bytes(stream, self.streams[stream as usize].live_bytes);
         if !self.streams_to_notify.contains(&stream) {
             self.streams_to_notify.push(stream);
@@ -220,22 +231,45 @@ impl Writer {
         Ok(())
     }
 
-    /// Completes a frame's header and buffers it, rotating first if the segment is full.
+    /// Buffers one submitted frame as the stream's next record.
+    fn append_frame(&mut self, stream: u32, frame: &[u8]) -> io::Result<()> {
+        let state = &mut self.streams[stream as usize];
+        if state.next_lsn == 0 {
+            state.first_needed = 1;
+            state.next_lsn = 1;
+            state.logged_first_needed = 1;
+        }
+        let lsn = state.next_lsn;
+        self.buffer_record(RecordKind::Data, stream, lsn, frame)?;
+
+        // The record counts only now. If `buffer_record` has begun a new segment, the header of
+        // that segment must not include the record.
+        let len = peek_payload_len(frame);
+        let state = &mut self.streams[stream as usize];
+        state.next_lsn += 1;
+        state.lengths.push_back(len);
+        state.live_bytes += u64::from(len);
+        self.shared.counters.records.fetch_add(1, Relaxed);
+        Ok(())
+    }
+
+    /// Completes a frame's header and buffers it, rotating first if the segment is full. The header
+    /// must already hold the payload length.
     fn buffer_record(
         &mut self,
         kind: RecordKind,
         stream: u32,
         lsn: u64,
         frame: &[u8],
-        len: u32,
     ) -> io::Result<()> {
         if self.offset + self.buffer.len() + frame.len() > self.current().len as usize {
             self.flush()?;
             self.rotate(frame.len())?;
         }
+
         let header = RecordHeader {
             payload_crc: crc32c::crc32c(&frame[RECORD_HEADER_LEN..]),
-            len,
+            len: peek_payload_len(frame),
             kind,
             stream,
             prev_checksum: self.prev_checksum,
@@ -248,7 +282,10 @@ impl Writer {
         self.buffer.extend_from_slice(frame);
         self.prev_checksum = header.encode(&mut self.buffer[start..]);
         self.position += 1;
-        self.needs_mark |= kind != RecordKind::Mark;
+
+        if kind != RecordKind::Mark {
+            self.needs_mark = true;
+        }
         if kind == RecordKind::Data {
             let highest = self.current_mut().highest_lsns.entry(stream).or_default();
             *highest = (*highest).max(lsn);
@@ -256,6 +293,8 @@ impl Writer {
         Ok(())
     }
 
+    /// Forgets a stream's records below `first_needed`. The truncation is logged later, by
+    /// [`buffer_truncations`](Self::buffer_truncations) or in the header of the next segment.
     fn truncate_prefix(&mut self, stream: u32, first_needed: u64) {
         let state = &mut self.streams[stream as usize];
         // Records that were not yet appended cannot be truncated.
@@ -281,7 +320,6 @@ impl Writer {
                     stream as u32,
                     first_needed,
                     &EMPTY_FRAME,
-                    0,
                 )?;
             }
         }
@@ -290,35 +328,33 @@ impl Writer {
 
     /// Publishes the durable LSN of each stream in the batch.
     fn notify_streams(&mut self) {
-        let mut streams_to_notify = mem::take(&mut self.streams_to_notify);
-        for stream in streams_to_notify.drain(..) {
-            self.notify_stream(stream);
+        for stream in self.streams_to_notify.drain(..) {
+            let durable_lsn = self.streams[stream as usize].next_lsn - 1;
+            let shared_stream = &self.shared.streams[stream as usize];
+            shared_stream.durable_lsn.store(durable_lsn, Release);
+            shared_stream.wake();
         }
-        self.streams_to_notify = streams_to_notify;
-    }
-
-    fn notify_stream(&self, stream: u32) {
-        let shared_stream = &self.shared.streams[stream as usize];
-        shared_stream.durable_lsn.store(self.streams[stream as usize].next_lsn - 1, Release);
-        shared_stream.wake();
     }
 
     /// Starts a new segment with space for at least `frame_len` bytes. Its header is synced after
     /// all earlier records and before any later one.
     fn rotate(&mut self, frame_len: usize) -> io::Result<()> {
         assert!(self.buffer.is_empty(), "flush before rotating");
+
         let FreeSegment { number, len, file } =
             self.pool.take((SEGMENT_HEADER_LEN + frame_len) as u64)?;
-        let header = self.segment_header(number, len, self.position + 1, self.prev_checksum);
+        let first_position = self.position + 1;
+        let header = self.segment_header(number, len, first_position, self.prev_checksum);
         file.write_at(0, &header.encode())?;
         file.sync()?;
+
         // The synced header includes every stream's truncation.
         for state in &mut self.streams {
             state.logged_first_needed = state.first_needed;
             state.durable_first_needed = state.first_needed;
         }
+
         self.offset = SEGMENT_HEADER_LEN;
-        let first_position = self.position + 1;
         self.segments.push_back(LiveSegment {
             number,
             len,
@@ -369,18 +405,23 @@ impl Writer {
     /// Detects a segment that was overwritten in place, as `cp` does. Reading back the latest batch
     /// is not enough, because it may have been written into the copy.
     fn check_contents(&mut self) -> io::Result<()> {
-        for (number, offset, written) in &self.recent_batches {
-            let Some(segment) = self.segments.iter().find(|live| live.number == *number) else {
+        for batch in &self.recent_batches {
+            let Some(segment) = self.segments.iter().find(|live| live.number == batch.segment)
+            else {
                 continue;
             };
-            let mut found = EMPTY_FRAME;
-            match segment.file.read_at(*offset, &mut found) {
-                Ok(()) if found == *written => {}
+            let mut found = [0; RECORD_HEADER_LEN];
+            match segment.file.read_at(batch.offset, &mut found) {
+                Ok(()) if found == batch.first_header => {}
                 Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
-                _ => return Err(disk::replaced(&segment_name(*number))),
+                // The file holds other bytes, or has become shorter.
+                _ => return Err(disk::replaced(&segment_name(batch.segment))),
             }
         }
-        self.recent_batches.drain(..self.recent_batches.len().saturating_sub(1));
+
+        // Keep only the latest batch, which the next check reads again.
+        let older_count = self.recent_batches.len().saturating_sub(1);
+        self.recent_batches.drain(..older_count);
         Ok(())
     }
 
@@ -407,9 +448,11 @@ impl Writer {
         let Some(usage) = self.pool.disk.usage() else { return };
         let Config { segment_bytes, max_segments, .. } = self.config;
         self.is_space_low = usage.free_bytes / segment_bytes < max_segments as u64;
+
         let live_bytes = self.segments.iter().map(|live| live.len).sum();
         let unwritten_bytes = self.current().len - self.offset as u64;
         self.shared.set_space(Space::new(&usage, segment_bytes, live_bytes, unwritten_bytes));
+
         if usage.free_bytes >= self.pool.next_len() {
             self.pool.replenish();
         }
@@ -418,6 +461,7 @@ impl Writer {
     /// Releases unneeded segments, and compacts while too many remain and compaction saves space.
     fn reclaim(&mut self) -> io::Result<()> {
         self.release_unneeded_segments();
+
         let max_segments = if self.is_space_low { 2 } else { self.config.max_segments };
         // Compact each segment at most once. Further rounds would only copy the copies.
         for _ in 0..self.segments.len() {
@@ -437,17 +481,16 @@ impl Writer {
     /// already recycled.
     fn release_unneeded_segments(&mut self) {
         while self.segments.len() > 1 {
-            let streams = &self.streams;
             let oldest = &self.segments[0];
-            let is_needed = |(stream, highest): (&u32, &u64)| {
-                streams[*stream as usize].durable_first_needed <= *highest
-            };
-            if oldest.highest_lsns.iter().any(is_needed) {
+            let is_needed = oldest.highest_lsns.iter().any(|(stream, highest)| {
+                self.streams[*stream as usize].durable_first_needed <= *highest
+            });
+            if is_needed {
                 break;
             }
-            if let Some(old) = self.segments.pop_front() {
-                self.pool.release(old, self.is_space_low);
-            }
+
+            let released = self.segments.pop_front().expect("there are at least two segments");
+            self.pool.release(released, self.is_space_low);
         }
     }
 
@@ -469,34 +512,40 @@ impl Writer {
     fn compact_oldest_segment(&mut self) -> io::Result<()> {
         let oldest = &self.segments[0];
         let number = oldest.number;
-        let file = oldest.file.clone();
-        let end = self.segments[1].first_position;
-        let mut position = oldest.first_position;
+        let positions = oldest.first_position..self.segments[1].first_position;
         let highest_lsns = oldest.highest_lsns.clone();
         let mut bytes = vec![0; oldest.len as usize];
-        file.read_at(0, &mut bytes)?;
+        oldest.file.read_at(0, &mut bytes)?;
+
         let mut offset = SEGMENT_HEADER_LEN;
-        while position < end {
+        for position in positions {
             let remaining = &bytes[offset..];
-            let Some((header, _)) = RecordHeader::decode(remaining)
-                .filter(|(header, _)| (header.segment, header.position) == (number, position))
-            else {
+            let header = match RecordHeader::decode(remaining) {
+                Some((header, _)) if header.segment == number && header.position == position => {
+                    header
+                }
+                _ => return Err(Self::corrupt_segment(number)),
+            };
+            let Some(frame) = remaining.get(..header.frame_len()) else {
                 return Err(Self::corrupt_segment(number));
             };
-            let frame =
-                remaining.get(..header.frame_len()).ok_or_else(|| Self::corrupt_segment(number))?;
+            offset += frame.len();
+
             let is_live = header.kind == RecordKind::Data
                 && highest_lsns.contains_key(&header.stream)
                 && self.streams[header.stream as usize].first_needed <= header.lsn;
-            if is_live {
-                if crc32c::crc32c(&frame[RECORD_HEADER_LEN..]) != header.payload_crc {
-                    return Err(Self::corrupt_segment(number));
-                }
-                self.buffer_record(RecordKind::Data, header.stream, header.lsn, frame, header.len)?;
+            if !is_live {
+                continue;
             }
-            offset += frame.len();
-            position += 1;
+            // The copy gets a new checksum, which would hide damage to the payload.
+            if crc32c::crc32c(&frame[RECORD_HEADER_LEN..]) != header.payload_crc {
+                return Err(Self::corrupt_segment(number));
+            }
+            self.buffer_record(RecordKind::Data, header.stream, header.lsn, frame)?;
         }
+
+        // The segment may be released only when the copies are durable, and so are the truncations
+        // of the records that were not copied.
         self.buffer_truncations()?;
         self.flush()?;
         self.segments[0].highest_lsns.clear();

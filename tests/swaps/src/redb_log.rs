@@ -75,7 +75,8 @@ impl RedbLog {
         let thread =
             thread::Builder::new().name(name).spawn(move || writer.run(&queue, &shared))?;
         let _writer = JoinOnDrop(Some(thread));
-        Ok((Self { unsubmitted: Vec::new(), commands, progress, _writer }, Lsn(first), records))
+        let log = Self { unsubmitted: Vec::new(), commands, progress, _writer };
+        Ok(OpenedLog { log, first_lsn: Lsn(first), records })
     }
 
     fn send(&self, command: Command) {
@@ -190,12 +191,12 @@ fn open_database(disk: &dyn Disk, name: &str) -> Result<Database> {
         builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
         Ok(builder.create_with_backend(backend)?)
     };
-    let database = match disk.open(name, false) {
+    let database = match disk.open(name) {
         // redb refuses a file whose creation was interrupted, so the file gets its name afterwards.
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let temporary = format!("{name}.tmp");
             let _ = disk.remove(&temporary);
-            let database = open(disk.open(&temporary, true)?)?;
+            let database = open(disk.create(&temporary)?)?;
             disk.rename(&temporary, name)?;
             database
         }

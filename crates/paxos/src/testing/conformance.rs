@@ -55,7 +55,8 @@ impl<S: Storage> StorageLog<S> {
         let next = first + kept.len() as u64;
         let unwritten = Vec::new();
         let log = Self { storage, unwritten, next, first_needed: first, unreported: Ok(None) };
-        Ok((log, Lsn(first), kept.iter().map(|record| record.data.clone()).collect()))
+        let records = kept.iter().map(|record| record.data.clone()).collect();
+        Ok(OpenedLog { log, first_lsn: Lsn(first), records })
     }
 }
 

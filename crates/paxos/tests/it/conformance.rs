@@ -51,7 +51,7 @@ impl SavedStorage {
         record::encode(&records.map(|r| (r.number, r.data)).collect::<Vec<_>>(), &mut bytes);
         if self.bug == Bug::NeverSyncs {
             let _ = self.disk.remove(name);
-            return self.disk.open(name, true)?.write_at(0, &bytes);
+            return self.disk.create(name)?.write_at(0, &bytes);
         }
         write_atomically(&self.disk, name, &bytes)
     }

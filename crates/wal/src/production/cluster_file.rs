@@ -11,6 +11,7 @@ use std::{
 };
 
 use protocol::{ClusterId, DiskId, Gid, Log, Lsn, NodeId, record};
+use serde::{Deserialize, Serialize};
 
 use crate::disk::{read_file, write_atomically};
 use crate::{Disk, OpenError};
@@ -21,13 +22,26 @@ pub const CLUSTER_FILE: &str = "cluster";
 /// A node's cluster file. Each change blocks until it is durable, and happens once per node or group.
 pub struct ClusterFile {
     disk: Arc<dyn Disk>,
-    owner: (NodeId, DiskId),
+    owner: Owner,
     /// `None` while there is no file.
     contents: Mutex<Option<Contents>>,
 }
 
+/// The node and the disk that a cluster file belongs to.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+struct Owner {
+    node: NodeId,
+    disk: DiskId,
+}
+
+impl Owner {
+    fn describe(self) -> String {
+        format!("node {} on disk {}", self.node, self.disk)
+    }
+}
+
 /// What the file holds after a CRC32C and its owner.
-#[derive(Clone, Default, PartialEq)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Contents {
     cluster: Option<ClusterId>,
     /// The groups whose logs have had a record.
@@ -44,27 +58,32 @@ impl ClusterFile {
     /// If the file is corrupt, has another owner, or cannot be read.
     pub fn open(disk: Arc<dyn Disk>, node: NodeId, id: DiskId) -> Result<Self, OpenError> {
         let dir = disk.location();
-        let owner = (node, id);
+        let owner = Owner { node, disk: id };
         let bytes = match read_file(&*disk, CLUSTER_FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(Self { disk, owner, contents: Mutex::new(None) });
             }
             result => result.map_err(OpenError::io(&dir, "read the cluster file"))?,
         };
-        let checked = bytes.split_first_chunk();
-        let Some((_, body)) =
-            checked.filter(|(crc, body)| **crc == crc32c::crc32c(body).to_le_bytes())
-        else {
-            let reason = format!("checksum mismatch in the file {CLUSTER_FILE}");
-            return Err(OpenError::CorruptIdentity { dir, reason });
+
+        let body = match bytes.split_first_chunk() {
+            Some((crc, body)) if *crc == crc32c::crc32c(body).to_le_bytes() => body,
+            _ => {
+                let reason = format!("checksum mismatch in the file {CLUSTER_FILE}");
+                return Err(OpenError::CorruptIdentity { dir, reason });
+            }
         };
-        let (found, cluster, used, removed) = record::decode(body)?;
-        if owner != found {
-            let [found, expected] =
-                [found, owner].map(|(node, disk)| format!("node {node} on disk {disk}"));
-            return Err(OpenError::WrongOwner { dir, file: CLUSTER_FILE.into(), found, expected });
+
+        let (found, contents): (Owner, Contents) = record::decode(body)?;
+        if found != owner {
+            return Err(OpenError::WrongOwner {
+                dir,
+                file: CLUSTER_FILE.to_owned(),
+                found: found.describe(),
+                expected: owner.describe(),
+            });
         }
-        Ok(Self { disk, owner, contents: Mutex::new(Some(Contents { cluster, used, removed })) })
+        Ok(Self { disk, owner, contents: Mutex::new(Some(contents)) })
     }
 
     /// Returns the cluster id, once it is saved.
@@ -75,7 +94,9 @@ impl ClusterFile {
 
     /// Saves the cluster id. The first one stays.
     pub fn save_id(&self, id: ClusterId) -> io::Result<()> {
-        self.update(|contents| _ = contents.cluster.get_or_insert(id))
+        self.update(|contents| {
+            contents.cluster.get_or_insert(id);
+        })
     }
 
     /// Returns whether `group` has removed this node.
@@ -86,7 +107,9 @@ impl ClusterFile {
 
     /// Saves that `group` has removed this node, which never hosts that group again.
     pub fn note_removed(&self, group: Gid) -> io::Result<()> {
-        self.update(|contents| _ = contents.removed.insert(group))
+        self.update(|contents| {
+            contents.removed.insert(group);
+        })
     }
 
     /// Returns the groups whose logs have had a record, except those that have removed this node.
@@ -115,8 +138,11 @@ impl ClusterFile {
         self.lock().is_some()
     }
 
+    /// Saves that the log of `group` has had a record.
     pub(crate) fn note_used(&self, group: Gid) -> io::Result<()> {
-        self.update(|contents| _ = contents.used.insert(group))
+        self.update(|contents| {
+            contents.used.insert(group);
+        })
     }
 
     fn read(&self) -> Contents {
@@ -130,22 +156,35 @@ impl ClusterFile {
     /// Applies `change` durably. Holds the lock meanwhile, because the node's groups share the file.
     fn update(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
         let mut contents = self.lock();
-        let (mut new, mut body) = (contents.clone().unwrap_or_default(), Vec::new());
-        change(&mut new);
-        if contents.as_ref() != Some(&new) {
-            record::encode(&(self.owner, new.cluster, &new.used, &new.removed), &mut body);
-            let bytes = [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat();
-            write_atomically(&*self.disk, CLUSTER_FILE, &bytes)?;
-            *contents = Some(new);
+        let mut changed = contents.clone().unwrap_or_default();
+        change(&mut changed);
+        if contents.as_ref() == Some(&changed) {
+            return Ok(());
         }
+
+        let mut body = Vec::new();
+        record::encode(&(self.owner, &changed), &mut body);
+        let mut bytes = crc32c::crc32c(&body).to_le_bytes().to_vec();
+        bytes.extend_from_slice(&body);
+        write_atomically(&*self.disk, CLUSTER_FILE, &bytes)?;
+
+        *contents = Some(changed);
         Ok(())
     }
 }
 
 /// An empty log, which notes its group in the cluster file before it reports its first record.
 pub(crate) struct NewLog {
-    pub(crate) log: Box<dyn Log + Send>,
-    pub(crate) unnoted: Option<(Arc<ClusterFile>, Gid)>,
+    log: Box<dyn Log + Send>,
+    group: Gid,
+    /// The cluster file, until the group is noted in it.
+    unnoted_in: Option<Arc<ClusterFile>>,
+}
+
+impl NewLog {
+    pub(crate) fn new(log: Box<dyn Log + Send>, file: Arc<ClusterFile>, group: Gid) -> Self {
+        Self { log, group, unnoted_in: Some(file) }
+    }
 }
 
 impl Log for NewLog {
@@ -159,9 +198,9 @@ impl Log for NewLog {
 
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         let durable = ready!(self.log.poll_durable(cx))?;
-        if let Some((file, group)) = &self.unnoted {
-            file.note_used(*group)?;
-            self.unnoted = None;
+        if let Some(file) = &self.unnoted_in {
+            file.note_used(self.group)?;
+            self.unnoted_in = None;
         }
         Poll::Ready(Ok(durable))
     }

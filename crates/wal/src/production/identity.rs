@@ -55,6 +55,8 @@ impl DiskIdentity {
         bytes.extend_from_slice(&self.disk.0.to_le_bytes());
         bytes.extend_from_slice(&u64::from(self.node.0).to_le_bytes());
         bytes.extend_from_slice(&self.incarnation.to_le_bytes());
+
+        // The checksum covers the whole file, with zeros in its own place.
         let crc = crc32c::crc32c(&bytes);
         bytes[12..16].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -68,19 +70,16 @@ impl DiskIdentity {
         if bytes.len() < 16 || bytes[..8] != MAGIC {
             return Err(corrupt("wrong magic bytes"));
         }
-        let u64_at = |offset: usize| {
-            u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"))
-        };
         let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
         if version != VERSION {
-            let file = IDENTITY_FILE.to_owned();
             return Err(OpenError::UnknownVersion {
                 dir,
-                file,
+                file: IDENTITY_FILE.to_owned(),
                 found: version,
                 supported: VERSION,
             });
         }
+
         if bytes.len() != ENCODED_LEN {
             return Err(corrupt("wrong length"));
         }
@@ -89,6 +88,10 @@ impl DiskIdentity {
         if crc32c::crc32c(&without_checksum).to_le_bytes() != bytes[12..16] {
             return Err(corrupt("checksum mismatch"));
         }
+
+        let u64_at = |offset: usize| {
+            u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("8 bytes"))
+        };
         let node = u16::try_from(u64_at(24)).map_err(|_| corrupt("node id out of range"))?;
         let incarnation = u64_at(32);
         if incarnation > MAX_COUNTER {
@@ -105,9 +108,9 @@ impl DiskIdentity {
     /// unknown version.
     pub fn peek(disk: &dyn Disk) -> Result<Self, OpenError> {
         crate::production::versions::check_versions(disk)?;
+
         let dir = disk.location();
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
-        let has_log = names.iter().any(|name| segment_number(name).is_some());
         if !names.iter().any(|name| name == IDENTITY_FILE) {
             // A new node must not adopt files that an earlier node has left.
             let is_node_file = |name: &&String| {
@@ -119,10 +122,12 @@ impl DiskIdentity {
             }
             return Err(OpenError::Empty { dir });
         }
+        let has_log = names.iter().any(|name| segment_number(name).is_some());
         if !has_log {
             let reason = "it has an identity but no log".to_owned();
             return Err(OpenError::PartiallyInitialized { dir, reason });
         }
+
         let bytes =
             read_file(disk, IDENTITY_FILE).map_err(OpenError::io(&dir, "read the identity"))?;
         Self::decode(&bytes, dir)

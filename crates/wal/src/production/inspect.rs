@@ -106,9 +106,11 @@ pub fn inspect(
         }
         Err(error) => return Err(error),
     };
-    let verdict = scan.torn_tail.clone().map_or(Integrity::Clean, |(file, offset)| {
-        Integrity::TornTail { file, offset: offset as u64 }
-    });
+
+    let verdict = match &scan.torn_tail {
+        Some(tail) => Integrity::TornTail { file: tail.file.clone(), offset: tail.offset as u64 },
+        None => Integrity::Clean,
+    };
     let streams = scan.used_streams().map(|(stream, state)| StreamReport {
         stream,
         first_lsn: Lsn(state.first_needed),
@@ -141,15 +143,19 @@ pub fn inspect_dir(
     if !dir.is_dir() {
         return Err(OpenError::Empty { dir: disk.location() });
     }
+
     let mut last_visited = 0;
     let mut previous_failure = None;
     for _ in 0..MAX_ATTEMPTS {
+        // A repeated scan begins with records that `visit` has already seen.
         let result = inspect(&disk, &mut |entry| {
             if entry.position > last_visited {
                 last_visited = entry.position;
                 visit(entry);
             }
         });
+
+        // A failure counts only if the next scan finds the same failure.
         let failure = match &result {
             Ok(Inspection { verdict: Integrity::Corrupt(corruption), .. }) => {
                 corruption.to_string()
@@ -163,6 +169,7 @@ pub fn inspect_dir(
         previous_failure = Some(failure);
         thread::sleep(RETRY_INTERVAL);
     }
+
     let source = std::io::Error::other("it changes faster than it can be read; try again");
     Err(OpenError::io(&disk.location(), "read the log")(source))
 }
@@ -184,5 +191,6 @@ pub fn verify_dir(dir: &Path) -> Result<Inspection, OpenError> {
 /// Fails like [`Wal::open`](crate::Wal::open). Errors may be transient while the log is being
 /// written.
 pub fn read_records(disk: &dyn Disk) -> Result<Vec<RecoveredStream>, OpenError> {
-    Ok(Scan::read(disk, &DiskIdentity::peek(disk)?)?.recovered_streams())
+    let identity = DiskIdentity::peek(disk)?;
+    Ok(Scan::read(disk, &identity)?.into_recovered_streams())
 }

@@ -23,18 +23,29 @@ pub struct RealDisk {
     dir: PathBuf,
     /// The path as the caller gave it, for messages.
     location: String,
-    /// The locked directory itself, because a lock file could be removed. `None` if read-only. The
-    /// operating system releases the lock if the process dies.
-    lock: Option<(File, Inode)>,
+    /// `None` if read-only.
+    lock: Option<DirectoryLock>,
     /// The files that were opened, by name. Locked during each change of the directory.
     opened: Mutex<BTreeMap<String, Inode>>,
 }
 
+/// The lock of a directory. The operating system releases the lock if the process dies.
+#[derive(Debug)]
+struct DirectoryLock {
+    /// The locked directory itself, because a lock file could be removed.
+    directory: File,
+    inode: Inode,
+}
+
 /// The device and the inode number, which tell a file from its copy.
-type Inode = (u64, u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Inode {
+    device: u64,
+    number: u64,
+}
 
 fn inode(metadata: &Metadata) -> Inode {
-    (metadata.dev(), metadata.ino())
+    Inode { device: metadata.dev(), number: metadata.ino() }
 }
 
 /// Fails unless `path`, which the error calls `name`, still leads to `expected`.
@@ -58,16 +69,21 @@ impl RealDisk {
             return Err(OpenError::Empty { dir: format!("directory {location}") });
         }
         let dir = std::path::absolute(dir).map_err(OpenError::io(&location, "resolve the path"))?;
-        let lock = File::open(&dir).and_then(|file| Ok((inode(&file.metadata()?), file)));
-        let (inode, lock) = lock.map_err(OpenError::io(&location, "open the directory"))?;
-        match lock.try_lock() {
+
+        let directory = File::open(&dir).map_err(OpenError::io(&location, "open the directory"))?;
+        let metadata =
+            directory.metadata().map_err(OpenError::io(&location, "open the directory"))?;
+        match directory.try_lock() {
             Ok(()) => {
-                Ok(Self { dir, location, lock: Some((lock, inode)), opened: Mutex::default() })
+                let lock = DirectoryLock { directory, inode: inode(&metadata) };
+                Ok(Self { dir, location, lock: Some(lock), opened: Mutex::default() })
             }
             Err(TryLockError::WouldBlock) => {
                 Err(OpenError::Locked { dir: format!("directory {location}") })
             }
-            Err(TryLockError::Error(e)) => Err(OpenError::io(&location, "lock the directory")(e)),
+            Err(TryLockError::Error(error)) => {
+                Err(OpenError::io(&location, "lock the directory")(error))
+            }
         }
     }
 
@@ -77,9 +93,10 @@ impl RealDisk {
         let parents = parents_to_sync(dir);
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         created.map_err(OpenError::io(&location, "create the directory"))?;
+
         for parent in parents {
             File::open(parent)
-                .and_then(|p| p.sync_all())
+                .and_then(|directory| directory.sync_all())
                 .map_err(OpenError::io(&location, "sync the parent directory"))?;
         }
         Self::open(dir)
@@ -97,11 +114,11 @@ impl RealDisk {
     /// Fails unless the path still leads to the locked directory. Another process may have locked
     /// a directory that has replaced it.
     fn check_writable(&self) -> io::Result<()> {
-        let Some((_, inode)) = self.lock else {
+        let Some(lock) = &self.lock else {
             let reason = "the directory was opened read-only";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         };
-        check_inode(&self.dir, "the directory", inode)
+        check_inode(&self.dir, "the directory", lock.inode)
     }
 
     fn opened(&self) -> MutexGuard<'_, BTreeMap<String, Inode>> {
@@ -145,8 +162,8 @@ impl Drop for RealDisk {
     fn drop(&mut self) {
         // Closing the file is not enough. A child process that another thread is starting shares
         // the descriptor until its `exec`, and would keep the directory locked until then.
-        if let Some((lock, _)) = &self.lock {
-            let _ = lock.unlock();
+        if let Some(lock) = &self.lock {
+            let _ = lock.directory.unlock();
         }
     }
 }
@@ -165,24 +182,37 @@ impl Disk for RealDisk {
                 continue;
             }
             // This crate creates only UTF-8 names, so other files are ignored.
-            names.extend(entry.file_name().into_string());
+            if let Ok(name) = entry.file_name().into_string() {
+                names.push(name);
+            }
         }
         names.sort();
         Ok(names)
     }
 
-    fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.dir.join(name);
-        if self.lock.is_none() && !create {
+        if self.lock.is_none() {
             return Ok(Arc::new(File::open(path)?));
         }
+
+        self.check_writable()?;
+        let mut opened = self.opened();
+        let file = File::options().read(true).write(true).open(path)?;
+        // A known file keeps its first inode, so that `check_files` notices a replacement.
+        if !opened.contains_key(name) {
+            opened.insert(name.to_owned(), inode(&file.metadata()?));
+        }
+        Ok(Arc::new(file))
+    }
+
+    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        let path = self.dir.join(name);
         self.check_writable()?;
         let mut opened = self.opened();
         let file =
-            File::options().read(true).write(true).create_new(create).mode(0o600).open(path)?;
-        if create || !opened.contains_key(name) {
-            opened.insert(name.to_owned(), inode(&file.metadata()?));
-        }
+            File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+        opened.insert(name.to_owned(), inode(&file.metadata()?));
         Ok(Arc::new(file))
     }
 
@@ -217,23 +247,33 @@ impl Disk for RealDisk {
 
     fn usage(&self) -> Option<DiskUsage> {
         // Some file systems report no size at all.
-        let stats = rustix::fs::statvfs(&self.dir).ok().filter(|stats| stats.f_blocks > 0)?;
-        let files = self.list().ok()?.into_iter().filter_map(|name| {
-            let len = fs::metadata(self.dir.join(&name)).ok()?.len();
-            Some((name, len))
-        });
-        let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
-        Some(DiskUsage { free_bytes, files: files.collect() })
+        let stats = rustix::fs::statvfs(&self.dir).ok()?;
+        if stats.f_blocks == 0 {
+            return None;
+        }
+
+        let mut files = Vec::new();
+        for name in self.list().ok()? {
+            if let Ok(metadata) = fs::metadata(self.dir.join(&name)) {
+                files.push((name, metadata.len()));
+            }
+        }
+        Some(DiskUsage { free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize), files })
     }
 
     fn check_files(&self) -> io::Result<()> {
-        let Some((_, inode)) = self.lock else { return Ok(()) };
-        check_inode(&self.dir, "the directory", inode)?;
+        let Some(lock) = &self.lock else { return Ok(()) };
+        check_inode(&self.dir, "the directory", lock.inode)?;
+
         // The log must not wait while another thread removes a large file. It checks again soon.
         let Ok(opened) = self.opened.try_lock() else { return Ok(()) };
-        // Nothing relies on an unfinished file.
-        let mut finished = opened.iter().filter(|(name, _)| !name.ends_with(".tmp"));
-        finished.try_for_each(|(name, inode)| check_inode(&self.dir.join(name), name, *inode))
+        for (name, inode) in opened.iter() {
+            // Nothing relies on an unfinished file.
+            if !name.ends_with(".tmp") {
+                check_inode(&self.dir.join(name), name, *inode)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -270,7 +310,7 @@ mod tests {
     fn drop_unlocks_despite_inherited_descriptor() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(dir.path()).unwrap();
-        let _inherited = disk.lock.as_ref().unwrap().0.try_clone().unwrap();
+        let _inherited = disk.lock.as_ref().unwrap().directory.try_clone().unwrap();
         drop(disk);
         RealDisk::open(dir.path()).unwrap();
     }

@@ -120,18 +120,7 @@ impl SegmentPool {
 
     /// Returns the next free segment, extended to at least `len` bytes. Blocks until one is ready.
     pub(crate) fn take(&mut self, len: u64) -> io::Result<FreeSegment> {
-        // An earlier job may have failed for a reason that has passed, such as a full disk. Only the
-        // failure of a job that starts now is reported.
-        let mut segment = loop {
-            let is_new_job = self.len() == 0;
-            if is_new_job {
-                self.replenish();
-            }
-            match self.next_result() {
-                Err(_) if !is_new_job => {}
-                result => break result?,
-            }
-        };
+        let mut segment = self.next_segment()?;
         if segment.len < len {
             fill_with_zeros(&*segment.file, segment.len, len, None)?;
             segment.file.sync()?;
@@ -141,11 +130,25 @@ impl SegmentPool {
         Ok(segment)
     }
 
+    /// Waits for a free segment, and requests one if none is on its way.
+    fn next_segment(&mut self) -> io::Result<FreeSegment> {
+        // An earlier job may have failed for a reason that has passed, such as a full disk. Only the
+        // failure of a job that starts now is reported.
+        while self.len() > 0 {
+            if let Ok(segment) = self.next_result() {
+                return Ok(segment);
+            }
+        }
+        self.replenish();
+        self.next_result()
+    }
+
     /// Waits for the result of the oldest job.
     fn next_result(&mut self) -> io::Result<FreeSegment> {
         if let Some(result) = self.ready.pop_front() {
             return result;
         }
+
         let preallocator = self.preallocator.as_ref().expect("an inline job has finished");
         self.in_progress -= 1;
         preallocator.is_urgent.store(true, Ordering::Relaxed);
@@ -156,9 +159,11 @@ impl SegmentPool {
 
     /// Receives the finished segments, and forgets the failed jobs.
     fn collect_results(&mut self) {
-        for result in self.preallocator.iter().flat_map(|thread| thread.results.try_iter()) {
-            self.in_progress -= 1;
-            self.ready.push_back(result);
+        if let Some(preallocator) = &self.preallocator {
+            for result in preallocator.results.try_iter() {
+                self.in_progress -= 1;
+                self.ready.push_back(result);
+            }
         }
         self.ready.retain(Result::is_ok);
     }
@@ -171,6 +176,7 @@ impl SegmentPool {
         let LiveSegment { number: old_number, len, file, .. } = old;
         let is_growing = len < self.config.segment_bytes;
         let capacity = if is_space_low || is_growing { 1 } else { self.config.pool_segments };
+
         self.collect_results();
         if self.len() < capacity && len == self.config.segment_len(self.current_len) {
             let segment = FreeSegment { number: self.allocate_number(), len, file };
@@ -188,15 +194,24 @@ impl SegmentPool {
     }
 
     fn allocate_number(&mut self) -> u64 {
+        let number = self.next_number;
         self.next_number += 1;
-        self.next_number - 1
+        number
     }
 
+    /// Hands a job to the background thread, or runs the job at once if there is no thread.
     fn submit(&mut self, job: Job) {
         match &self.preallocator {
-            None => self.ready.extend(run_job(&*self.disk, job, None)),
+            None => {
+                if let Some(result) = run_job(&*self.disk, job, None) {
+                    self.ready.push_back(result);
+                }
+            }
             Some(preallocator) => {
-                self.in_progress += usize::from(!matches!(job, Job::Remove { .. }));
+                let has_result = !matches!(job, Job::Remove { .. });
+                if has_result {
+                    self.in_progress += 1;
+                }
                 // Sending fails only if the thread panicked, which `take` reports.
                 let _ = preallocator.jobs.send(job);
             }
@@ -208,7 +223,9 @@ impl Drop for SegmentPool {
     fn drop(&mut self) {
         if let Some(Preallocator { jobs, results, thread, is_urgent }) = self.preallocator.take() {
             is_urgent.store(true, Ordering::Relaxed);
-            drop((jobs, results));
+            // The thread stops when it finds either channel closed.
+            drop(jobs);
+            drop(results);
             // A panic in the thread was already printed.
             let _ = thread.join();
         }
@@ -221,6 +238,7 @@ impl Preallocator {
         let (result_sender, results) = bounded(MAX_JOBS);
         let is_urgent = Arc::new(AtomicBool::new(false));
         let thread_is_urgent = Arc::clone(&is_urgent);
+
         let thread =
             thread::Builder::new().name("wal-preallocate".to_owned()).spawn(move || {
                 for job in job_receiver {
@@ -235,6 +253,7 @@ impl Preallocator {
     }
 }
 
+/// Runs a job. Returns its free segment or its error, or `None` for a removal.
 fn run_job(
     disk: &dyn Disk,
     job: Job,
@@ -260,6 +279,7 @@ pub(crate) fn create_segment(disk: &dyn Disk, number: u64, len: u64) -> io::Resu
     preallocate(disk, number, len, None)
 }
 
+/// Durably creates the zero-filled segment `number`. See [`fill_with_zeros`] for `is_urgent`.
 fn preallocate(
     disk: &dyn Disk,
     number: u64,
@@ -267,7 +287,7 @@ fn preallocate(
     is_urgent: Option<&AtomicBool>,
 ) -> io::Result<FreeSegment> {
     let name = segment_name(number);
-    let file = disk.open(&name, true)?;
+    let file = disk.create(&name)?;
     let filled = fill_with_zeros(&*file, 0, len, is_urgent).and_then(|()| file.sync());
     if let Err(error) = filled.and_then(|()| disk.sync_dir()) {
         // Do not leave a partial file on a disk that may be full.
@@ -290,6 +310,7 @@ fn fill_with_zeros(
     while offset < to {
         let chunk_len = zeros.len().min((to - offset) as usize);
         file.write_at(offset, &zeros[..chunk_len])?;
+
         let is_throttled = is_urgent.is_some_and(|is_urgent| !is_urgent.load(Ordering::Relaxed));
         if is_throttled && offset + (chunk_len as u64) < to {
             // Sync each chunk: flushing a whole segment at once would delay the log's own syncs.

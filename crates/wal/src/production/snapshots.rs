@@ -10,11 +10,11 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
+use protocol::ClusterId;
+
 use crate::disk::DiskFile;
 use crate::production::cluster_file::ClusterFile;
 use crate::{Disk, StreamId};
-
-use protocol::ClusterId;
 
 /// The first bytes of every snapshot.
 pub const MAGIC: [u8; 8] = *b"SYNODSNP";
@@ -53,14 +53,33 @@ impl SnapshotHeader {
         writer.end()
     }
 
+    /// Writes this header, and returns a writer for the payload.
     fn start<W: Write>(self, output: W) -> io::Result<PayloadWriter<W>> {
         let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, Checksummed::new(output));
-        let cluster = self.cluster.map_or(0, |id| id.0).to_le_bytes();
-        let version = VERSION.to_le_bytes();
-        let index = self.index.to_le_bytes();
-        let fields = [&MAGIC[..], &version, &index, &self.stream.0.to_le_bytes(), &cluster];
-        buffered.write_all(&fields.concat())?;
+        buffered.write_all(&self.encode())?;
         Ok(PayloadWriter(buffered))
+    }
+
+    fn encode(self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(HEADER_LEN);
+        bytes.extend_from_slice(&MAGIC);
+        bytes.extend_from_slice(&VERSION.to_le_bytes());
+        bytes.extend_from_slice(&self.index.to_le_bytes());
+        bytes.extend_from_slice(&self.stream.0.to_le_bytes());
+        bytes.extend_from_slice(&self.cluster.map_or(0, |id| id.0).to_le_bytes());
+        bytes
+    }
+
+    fn decode(bytes: &[u8; HEADER_LEN]) -> io::Result<Self> {
+        if bytes[..8] != MAGIC || bytes[8..12] != VERSION.to_le_bytes() {
+            return Err(corrupt("its format version is unknown"));
+        }
+        let cluster = u64::from_le_bytes(bytes[24..].try_into().expect("8 bytes"));
+        Ok(Self {
+            index: u64::from_le_bytes(bytes[12..20].try_into().expect("8 bytes")),
+            stream: StreamId(u32::from_le_bytes(bytes[20..24].try_into().expect("4 bytes"))),
+            cluster: (cluster != 0).then_some(ClusterId(cluster)),
+        })
     }
 
     /// Reads a snapshot of `len` bytes, and returns the result of `decode` if it is intact.
@@ -80,35 +99,35 @@ impl SnapshotHeader {
         Ok((header, decoded.expect("an intact snapshot has a payload")))
     }
 
+    /// Reads a snapshot of `len` bytes, passes its payload to `on_payload`, and then verifies it.
     fn visit(
         input: &mut dyn Read,
         len: u64,
         on_payload: &mut dyn FnMut(Self, &mut SnapshotReader<'_>),
     ) -> io::Result<Self> {
         let payload_len = payload_len(len)?;
-        let body = Checksummed::new(Read::take(&mut *input, len - TRAILER_LEN as u64));
-        let mut body = BufReader::with_capacity(len.min(BUFFER_BYTES as u64) as usize, body);
+        let checksummed = Checksummed::new(Read::take(&mut *input, len - TRAILER_LEN as u64));
+        let mut body = BufReader::with_capacity(len.min(BUFFER_BYTES as u64) as usize, checksummed);
+
         let mut bytes = [0; HEADER_LEN];
         body.read_exact(&mut bytes)?;
-        if bytes[..8] != MAGIC || bytes[8..12] != VERSION.to_le_bytes() {
-            return Err(corrupt("its format version is unknown"));
-        }
-        let index = u64::from_le_bytes(bytes[12..20].try_into().expect("8 bytes"));
-        let stream = StreamId(u32::from_le_bytes(bytes[20..24].try_into().expect("4 bytes")));
-        let cluster = u64::from_le_bytes(bytes[24..].try_into().expect("8 bytes"));
-        let header = Self { index, stream, cluster: (cluster != 0).then_some(ClusterId(cluster)) };
+        let header = Self::decode(&bytes)?;
         on_payload(header, &mut Read::take(&mut body as &mut dyn Read, payload_len));
+
+        // The checksum also covers the part of the payload that `on_payload` has left unread.
         io::copy(&mut body, &mut io::sink())?;
-        verify_trailer(body.get_ref().trailer(), input).map(|()| header)
+        verify_trailer(body.get_ref().trailer(), input)?;
+        Ok(header)
     }
 }
 
 /// Verifies a snapshot of any format version. All versions end with the same trailer.
 pub(crate) fn verify_checksum(disk: &dyn Disk, name: &str) -> io::Result<()> {
-    let file = disk.open(name, false)?;
+    let file = disk.open(name)?;
     let len = file.size()?.saturating_sub(TRAILER_LEN as u64);
     let body = Checksummed::new(FileCursor { file, offset: 0 }).take(len);
-    io::copy(&mut PayloadReader(body), &mut io::sink()).map(drop)
+    io::copy(&mut PayloadReader(body), &mut io::sink())?;
+    Ok(())
 }
 
 fn payload_len(file_len: u64) -> io::Result<u64> {
@@ -116,14 +135,17 @@ fn payload_len(file_len: u64) -> io::Result<u64> {
     len.ok_or_else(|| corrupt("its end is missing"))
 }
 
+/// Reads a trailer from `input`, and compares its length and its checksum with `expected`.
 fn verify_trailer(expected: [u8; TRAILER_LEN], input: &mut dyn Read) -> io::Result<()> {
     let mut trailer = [0; TRAILER_LEN];
     input.read_exact(&mut trailer)?;
-    match trailer[..8] == expected[..8] {
-        false => Err(corrupt("its end is missing")),
-        true if trailer != expected => Err(corrupt("its checksums do not match")),
-        true => Ok(()),
+    if trailer[..8] != expected[..8] {
+        return Err(corrupt("its end is missing"));
     }
+    if trailer[8..] != expected[8..] {
+        return Err(corrupt("its checksums do not match"));
+    }
+    Ok(())
 }
 
 /// Takes the payload of a snapshot whose header is written.
@@ -194,13 +216,17 @@ impl<S> Checksummed<S> {
 
 impl<S: Read> Read for Checksummed<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.stream.read(buffer).inspect(|len| self.add(&buffer[..*len]))
+        let len = self.stream.read(buffer)?;
+        self.add(&buffer[..len]);
+        Ok(len)
     }
 }
 
 impl<S: Write> Write for Checksummed<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.stream.write(bytes).inspect(|len| self.add(&bytes[..*len]))
+        let len = self.stream.write(bytes)?;
+        self.add(&bytes[..len]);
+        Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -305,17 +331,23 @@ impl SnapshotStore {
     /// Atomically saves a snapshot and returns its size in bytes. After an error, no unfinished
     /// file remains.
     pub fn save(&self, snapshot: &SnapshotId, payload: WritePayload<'_>) -> io::Result<u64> {
-        let written = self.create(snapshot).and_then(|mut writer| {
-            payload(&mut writer)?;
-            writer.end()
-        });
-        written.inspect_err(|_| drop(self.discard(snapshot))).and_then(|()| self.finish(snapshot))
+        if let Err(error) = self.write_unfinished(snapshot, payload) {
+            let _ = self.discard(snapshot);
+            return Err(error);
+        }
+        self.finish(snapshot)
+    }
+
+    fn write_unfinished(&self, snapshot: &SnapshotId, payload: WritePayload<'_>) -> io::Result<()> {
+        let mut writer = self.create(snapshot)?;
+        payload(&mut writer)?;
+        writer.end()
     }
 
     /// Starts an unfinished file. After [`PayloadWriter::end`], call [`finish`](Self::finish).
     pub fn create(&self, snapshot: &SnapshotId) -> io::Result<PayloadWriter> {
         self.discard(snapshot)?;
-        let file = self.disk.open(&snapshot.unfinished_name(), true)?;
+        let file = self.disk.create(&snapshot.unfinished_name())?;
         let header = SnapshotHeader { cluster: self.cluster(), ..snapshot.header() };
         header.start(Box::new(FileCursor { file, offset: 0 }))
     }
@@ -323,7 +355,7 @@ impl SnapshotStore {
     /// Writes a downloaded chunk to an unfinished file. Chunks may arrive in any order.
     pub fn write_chunk(&self, snapshot: &SnapshotId, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let name = snapshot.unfinished_name();
-        let file = self.disk.open(&name, false).or_else(|_| self.disk.open(&name, true))?;
+        let file = self.disk.open(&name).or_else(|_| self.disk.create(&name))?;
         FileCursor { file, offset }.write_all(bytes)
     }
 
@@ -333,17 +365,24 @@ impl SnapshotStore {
     ///
     /// `InvalidData` if it is corrupt, or a disk error. The unfinished file is then removed.
     pub fn finish(&self, snapshot: &SnapshotId) -> io::Result<u64> {
-        let finish = || {
-            let name = snapshot.unfinished_name();
-            let file = self.disk.open(&name, false)?;
-            file.sync()?;
-            // Detect a lost write now, while the log that this file replaces still exists.
-            self.read_file(&name, snapshot, |_, _| ())?;
-            self.disk.rename(&name, &snapshot.file_name())?;
-            self.disk.sync_dir()?;
-            file.size()
-        };
-        finish().inspect_err(|_| drop(self.discard(snapshot)))
+        let result = self.try_finish(snapshot);
+        if result.is_err() {
+            let _ = self.discard(snapshot);
+        }
+        result
+    }
+
+    fn try_finish(&self, snapshot: &SnapshotId) -> io::Result<u64> {
+        let name = snapshot.unfinished_name();
+        let file = self.disk.open(&name)?;
+        file.sync()?;
+
+        // Detect a lost write now, while the log that this file replaces still exists.
+        self.read_file(&name, snapshot, |_, _| ())?;
+
+        self.disk.rename(&name, &snapshot.file_name())?;
+        self.disk.sync_dir()?;
+        file.size()
     }
 
     /// Removes the unfinished file of `snapshot`, if there is one.
@@ -356,19 +395,21 @@ impl SnapshotStore {
 
     /// Removes the unfinished files that a crash has left.
     pub fn discard_unfinished(&self) -> io::Result<()> {
-        let parse = |name: &String| SnapshotId::from_file_name(name.strip_suffix(".tmp")?);
-        self.disk.list()?.iter().filter_map(parse).try_for_each(|snapshot| self.discard(&snapshot))
+        for name in self.disk.list()? {
+            if let Some(finished_name) = name.strip_suffix(".tmp")
+                && let Some(snapshot) = SnapshotId::from_file_name(finished_name)
+            {
+                self.discard(&snapshot)?;
+            }
+        }
+        Ok(())
     }
 
     /// Lists a stream's snapshots, newest first, without verifying them.
     pub fn list(&self, stream: StreamId) -> io::Result<Vec<SnapshotId>> {
-        let all = self
-            .disk
-            .list()?
-            .into_iter()
-            .rev()
-            .filter_map(|name| SnapshotId::from_file_name(&name));
-        Ok(all.filter(|snapshot| snapshot.stream == stream).collect())
+        let names = self.disk.list()?;
+        let snapshots = names.iter().rev().filter_map(|name| SnapshotId::from_file_name(name));
+        Ok(snapshots.filter(|snapshot| snapshot.stream == stream).collect())
     }
 
     /// Returns the newest valid snapshot, skipping and reporting unreadable ones.
@@ -403,23 +444,32 @@ impl SnapshotStore {
     /// or a disk error.
     pub fn read<T>(&self, snapshot: &SnapshotId, decode: ReadPayload<T>) -> io::Result<T> {
         let name = snapshot.file_name();
-        // `retain` renames a file and then shrinks it, which looks like corruption to a reader.
-        self.read_file(&name, snapshot, decode)
-            .map_err(|error| self.disk.open(&name, false).err().unwrap_or(error))
+        let result = self.read_file(&name, snapshot, decode);
+        if result.is_err() {
+            // `retain` renames a file and then shrinks it, which looks like corruption to a reader.
+            // If the file is gone, report that instead.
+            self.disk.open(&name)?;
+        }
+        result
     }
 
+    /// Reads the file `name`, and checks that it is the snapshot `id` of this cluster.
     fn read_file<T>(&self, name: &str, id: &SnapshotId, decode: ReadPayload<T>) -> io::Result<T> {
-        let file = self.disk.open(name, false)?;
+        let file = self.disk.open(name)?;
         let len = file.size()?;
         let (header, decoded) =
             SnapshotHeader::read(&mut FileCursor { file, offset: 0 }, len, decode)?;
-        match header.cluster {
-            Some(other) if self.owner.is_some() && self.cluster() != Some(other) => {
-                Err(corrupt(&format!("it belongs to another cluster ({other})")))
-            }
-            _ if (header.stream, header.index) == (id.stream, id.index) => Ok(decoded),
-            _ => Err(corrupt("its stream or index differs from the one in its name")),
+
+        if let Some(other) = header.cluster
+            && self.owner.is_some()
+            && self.cluster() != Some(other)
+        {
+            return Err(corrupt(&format!("it belongs to another cluster ({other})")));
         }
+        if header.stream != id.stream || header.index != id.index {
+            return Err(corrupt("its stream or index differs from the one in its name"));
+        }
+        Ok(decoded)
     }
 
     /// Opens the payload of a snapshot as a stream. It does not check the header.
@@ -428,7 +478,7 @@ impl SnapshotStore {
     ///
     /// If the file is corrupt, the stream fails with `InvalidData` before it returns the last byte.
     pub fn open(&self, snapshot: &SnapshotId) -> io::Result<impl Read + Send + use<>> {
-        let file = self.disk.open(&snapshot.file_name(), false)?;
+        let file = self.disk.open(&snapshot.file_name())?;
         let len = payload_len(file.size()?)?;
         let mut body = Checksummed::new(FileCursor { file, offset: 0 });
         body.read_exact(&mut [0; HEADER_LEN])?;
@@ -444,7 +494,7 @@ impl SnapshotStore {
         offset: u64,
         len: usize,
     ) -> io::Result<(u64, Vec<u8>)> {
-        let file = self.disk.open(&snapshot.file_name(), false)?;
+        let file = self.disk.open(&snapshot.file_name())?;
         let total = file.size()?;
         let offset = offset.min(total);
         let mut bytes = vec![0; (total - offset).min(len as u64) as usize];
@@ -458,7 +508,10 @@ impl SnapshotStore {
     ///
     /// After an error, only some of them may have been removed.
     pub fn retain(&self, stream: StreamId, keep: &dyn Fn(u64) -> bool) -> io::Result<()> {
-        for snapshot in self.list(stream)?.iter().filter(|snapshot| !keep(snapshot.index)) {
+        for snapshot in &self.list(stream)? {
+            if keep(snapshot.index) {
+                continue;
+            }
             // A file that is partly removed must not look like a corrupt snapshot.
             self.disk.rename(&snapshot.file_name(), &snapshot.unfinished_name())?;
             self.disk.sync_dir()?;

@@ -57,10 +57,12 @@ impl Space {
                 snapshot_bytes += len;
             }
         }
+
         // Counting preallocated bytes as unused keeps the result steady when a segment begins.
         let spare_bytes = u64::saturating_sub(log_bytes, live_bytes).min(segment_bytes);
         let unused_bytes =
             usage.free_bytes.saturating_add(unfinished_bytes + spare_bytes + unwritten_bytes);
+
         // The reserve holds the next segment, the copy of the last segment that a restart makes,
         // and a quarter of a segment for logging deletes.
         let reserve = 2 * segment_bytes + segment_bytes / 4;

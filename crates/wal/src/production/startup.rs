@@ -23,6 +23,7 @@ pub fn init(
     config: &Config,
 ) -> Result<DiskIdentity, OpenError> {
     config.validate()?;
+
     let dir = disk.location();
     match DiskIdentity::peek(disk) {
         Err(OpenError::Empty { .. }) => {}
@@ -33,6 +34,7 @@ pub fn init(
             return Err(OpenError::AlreadyInitialized { dir, file: IDENTITY_FILE.to_owned() });
         }
     }
+
     let identity = DiskIdentity { disk: id, node, incarnation: 0 };
     recovery::create_first_segment(disk, &identity, config)
         .and_then(|()| write_atomically(disk, IDENTITY_FILE, &identity.encode()))
@@ -60,15 +62,14 @@ impl DiskIdentity {
         let dir = disk.location();
         let found = Self::peek(disk)?;
         if found.node != node {
-            let expected = format!("node {node}");
-            let file = IDENTITY_FILE.to_owned();
             return Err(OpenError::WrongOwner {
                 dir,
-                file,
+                file: IDENTITY_FILE.to_owned(),
                 found: found.describe_owner(),
-                expected,
+                expected: format!("node {node}"),
             });
         }
+
         recovery::free_space_to_start(disk);
         let next = Self { incarnation: found.incarnation + 1, ..found };
         write_atomically(disk, IDENTITY_FILE, &next.encode())

@@ -13,6 +13,8 @@ use protocol::{DiskId, Gid, Log, Lsn, NodeId};
 use crate::production::cluster_file::{ClusterFile, NewLog};
 use crate::production::identity::DiskIdentity;
 use crate::production::snapshots::SnapshotStore;
+use crate::production::space::DEFAULT_QUOTA_BYTES;
+use crate::production::versions::check_versions;
 use crate::testing::sim_disk::SimDisk;
 use crate::{Config, Disk, MemoryLog, OpenError, RealDisk, StreamId, Wal, random_disk_id};
 
@@ -29,9 +31,16 @@ pub enum SnapshotExecutor {
 /// The highest group id that a log can store. A group's id is its stream id.
 pub const MAX_GROUP: Gid = Gid(crate::format::MAX_STREAMS as u32 - 1);
 
-/// A log that was just opened, the LSN of its first retained record, and its records from there on.
-/// If it retains none, the LSN is that of its next record, which is 1 for a new log.
-pub type OpenedLog<L> = (L, Lsn, Vec<Vec<u8>>);
+/// A log that was just opened, and the records that it has recovered.
+pub struct OpenedLog<L> {
+    /// The log, ready for new records.
+    pub log: L,
+    /// The LSN of the first retained record. If the log retains none, this is the LSN of its next
+    /// record, which is 1 for a new log.
+    pub first_lsn: Lsn,
+    /// Consecutive records, starting at `first_lsn`.
+    pub records: Vec<Vec<u8>>,
+}
 
 /// The storage of one replica, and the records recovered from its previous incarnations.
 pub struct NodeStorage {
@@ -63,7 +72,8 @@ impl NodeStorage {
     ///
     /// Fails if the directory already holds a node or cannot be created.
     pub fn init(path: &Path, node: NodeId, config: &Config) -> Result<(), OpenError> {
-        crate::init_dir(path, random_disk_id(), node, config).map(|_| ())
+        crate::init_dir(path, random_disk_id(), node, config)?;
+        Ok(())
     }
 
     /// Opens the data directory of a node that hosts a single group.
@@ -99,13 +109,15 @@ impl NodeStorage {
         config: Config,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
-        crate::production::versions::check_versions(&*disk)?;
+        check_versions(&*disk)?;
         // Remove unfinished snapshots first, because the log may need their space.
         SnapshotStore::new(Arc::clone(&disk)).discard_unfinished().map_err(OpenError::Snapshots)?;
+
         let identity = DiskIdentity::open(&*disk, node)?;
         let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, identity.disk)?);
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, config)?;
         cluster.create(!recovered.is_empty())?;
+
         let wal = Arc::new(wal);
         let snapshots = Arc::new(SnapshotStore::new(disk).owned_by(Arc::clone(&cluster)));
         for stream in &recovered {
@@ -113,29 +125,34 @@ impl NodeStorage {
             discard_if_removed(Gid(stream.stream.0), &cluster, &wal, &snapshots)
                 .map_err(OpenError::Snapshots)?;
         }
+
         let mut by_group: BTreeMap<Gid, (Lsn, Vec<Vec<u8>>)> = recovered
             .into_iter()
             .map(|stream| (Gid(stream.stream.0), (stream.first_lsn, stream.records)))
             .collect();
-        let storage = |group: &Gid| Self {
-            group: *group,
-            log: Box::new(wal.stream(StreamId(group.0))),
-            recovered: by_group.remove(group).unwrap_or((Lsn(1), Vec::new())),
-            snapshots: Arc::clone(&snapshots),
-            snapshot_executor: SnapshotExecutor::Thread,
-            seed: identity.incarnation
-                ^ (u64::from(node.0) << 48)
-                ^ (u64::from(group.0) << 24)
-                ^ identity.disk.0,
-            cluster: Arc::clone(&cluster),
-            wal: Some(Arc::clone(&wal)),
-            quota_bytes: crate::production::space::DEFAULT_QUOTA_BYTES,
-        };
-        let storages = groups.iter().map(storage).collect();
-        match by_group.keys().find(|group| !cluster.is_removed(**group)) {
-            Some(unlisted) => Err(OpenError::UnlistedGroup(*unlisted)),
-            None => Ok(storages),
+        let mut storages = Vec::new();
+        for &group in groups {
+            storages.push(Self {
+                group,
+                log: Box::new(wal.stream(StreamId(group.0))),
+                recovered: by_group.remove(&group).unwrap_or((Lsn(1), Vec::new())),
+                snapshots: Arc::clone(&snapshots),
+                snapshot_executor: SnapshotExecutor::Thread,
+                seed: identity.incarnation
+                    ^ (u64::from(node.0) << 48)
+                    ^ (u64::from(group.0) << 24)
+                    ^ identity.disk.0,
+                cluster: Arc::clone(&cluster),
+                wal: Some(Arc::clone(&wal)),
+                quota_bytes: DEFAULT_QUOTA_BYTES,
+            });
         }
+
+        // The remaining records belong to groups that are not in `groups`.
+        if let Some(unlisted) = by_group.keys().find(|group| !cluster.is_removed(**group)) {
+            return Err(OpenError::UnlistedGroup(*unlisted));
+        }
+        Ok(storages)
     }
 
     /// Opens one storage for each group, in order, with logs of your own. `open` opens or creates
@@ -154,34 +171,39 @@ impl NodeStorage {
         groups: &BTreeSet<Gid>,
         mut open: impl FnMut(Arc<dyn Disk>, Gid) -> io::Result<OpenedLog<L>>,
     ) -> Result<Vec<Self>, OpenError> {
-        crate::production::versions::check_versions(&*disk)?;
+        check_versions(&*disk)?;
         let dir = disk.location();
         let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, DiskId::default())?);
         if let Some(unlisted) = cluster.groups().difference(groups).next() {
             return Err(OpenError::UnlistedGroup(*unlisted));
         }
+
         let snapshots = SnapshotStore::new(Arc::clone(&disk)).owned_by(Arc::clone(&cluster));
         let snapshots = Arc::new(snapshots);
         snapshots.discard_unfinished().map_err(OpenError::Snapshots)?;
+
         let mut storages = Vec::new();
         for &group in groups {
-            let (log, first, records) = open(Arc::clone(&disk), group)
+            let OpenedLog { log, first_lsn, records } = open(Arc::clone(&disk), group)
                 .map_err(OpenError::io(&dir, format!("open the log of {group}")))?;
             storages.push(Self {
                 group,
                 log: Box::new(log),
-                recovered: (first, records),
+                recovered: (first_lsn, records),
                 snapshots: Arc::clone(&snapshots),
                 cluster: Arc::clone(&cluster),
                 ..Self::in_memory(random_disk_id().0)
             });
         }
+
         cluster.create(storages.iter().any(Self::has_records))?;
         Ok(storages)
     }
 
+    /// Returns whether the log has ever had a record, even if all its records are truncated.
     fn has_records(&self) -> bool {
-        self.recovered.0 > Lsn(1) || !self.recovered.1.is_empty()
+        let (first_lsn, records) = &self.recovered;
+        *first_lsn > Lsn(1) || !records.is_empty()
     }
 
     /// Checks that the log is not lost, and lets later starts check that too. A server calls this
@@ -199,8 +221,9 @@ impl NodeStorage {
         if self.cluster.groups().contains(&self.group) {
             return Err(OpenError::LogLost(self.group));
         }
-        let unnoted = Some((Arc::clone(&self.cluster), self.group));
-        Ok(Self { log: Box::new(NewLog { log: self.log, unnoted }), ..self })
+
+        let log = NewLog::new(self.log, Arc::clone(&self.cluster), self.group);
+        Ok(Self { log: Box::new(log), ..self })
     }
 
     /// Creates storage that is lost when the process exits, for tests and demos. It counts as a
@@ -218,7 +241,7 @@ impl NodeStorage {
             seed: seed ^ random_disk_id().0,
             cluster: Arc::new(cluster.expect("an empty disk has no corrupt file")),
             wal: None,
-            quota_bytes: crate::production::space::DEFAULT_QUOTA_BYTES,
+            quota_bytes: DEFAULT_QUOTA_BYTES,
         }
     }
 }

@@ -17,18 +17,25 @@ pub fn check_versions(disk: &dyn Disk) -> Result<(), OpenError> {
     let dir = disk.location();
     for file in disk.list().map_err(OpenError::io(&dir, "list the files"))? {
         let is_snapshot = SnapshotId::from_file_name(&file).is_some();
-        let (magic, supported) = match file.as_str() {
-            IDENTITY_FILE => (identity::MAGIC, identity::VERSION),
-            _ if format::segment_number(&file).is_some() => (format::MAGIC, format::VERSION),
-            _ if is_snapshot => (snapshots::MAGIC, snapshots::VERSION),
-            _ => continue,
+        let (magic, supported) = if file == IDENTITY_FILE {
+            (identity::MAGIC, identity::VERSION)
+        } else if format::segment_number(&file).is_some() {
+            (format::MAGIC, format::VERSION)
+        } else if is_snapshot {
+            (snapshots::MAGIC, snapshots::VERSION)
+        } else {
+            continue;
         };
-        // A replica can replace a damaged snapshot, so a flipped bit there must not stop it.
-        if let Some(found) = version_of(disk, &file, magic).filter(|found| *found != supported)
-            && (!is_snapshot || snapshots::verify_checksum(disk, &file).is_ok())
-        {
-            return Err(OpenError::UnknownVersion { dir, file, found, supported });
+
+        let Some(found) = version_of(disk, &file, magic) else { continue };
+        if found == supported {
+            continue;
         }
+        // A replica can replace a damaged snapshot, so a flipped bit there must not stop it.
+        if is_snapshot && snapshots::verify_checksum(disk, &file).is_err() {
+            continue;
+        }
+        return Err(OpenError::UnknownVersion { dir, file, found, supported });
     }
     Ok(())
 }
@@ -36,6 +43,8 @@ pub fn check_versions(disk: &dyn Disk) -> Result<(), OpenError> {
 /// Returns the version that follows `magic` at the start of a file.
 fn version_of(disk: &dyn Disk, name: &str, magic: [u8; 8]) -> Option<u32> {
     let mut start = [0; 12];
-    disk.open(name, false).ok()?.read_at(0, &mut start).ok()?;
-    Some(u32::from_le_bytes(*start.strip_prefix(&magic)?.first_chunk()?))
+    let file = disk.open(name).ok()?;
+    file.read_at(0, &mut start).ok()?;
+    let version = start.strip_prefix(&magic)?.first_chunk()?;
+    Some(u32::from_le_bytes(*version))
 }

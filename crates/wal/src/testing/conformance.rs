@@ -42,21 +42,32 @@ fn broken(guarantee: &str, detail: impl Display) -> ! {
 
 /// Runs `check`, and returns its failure. A panic that names no guarantee breaks `guarantee`.
 fn failure_of(guarantee: &str, check: impl FnOnce()) -> Option<String> {
-    Some(match panic::catch_unwind(AssertUnwindSafe(check)).err()?.downcast::<Violation>() {
-        Ok(violation) => violation.0,
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
-            format!("{guarantee}: {text}")
-        }
-    })
+    let payload = panic::catch_unwind(AssertUnwindSafe(check)).err()?;
+    if let Some(Violation(message)) = payload.downcast_ref::<Violation>() {
+        return Some(message.clone());
+    }
+
+    let text = if let Some(text) = payload.downcast_ref::<String>() {
+        text.as_str()
+    } else if let Some(text) = payload.downcast_ref::<&str>() {
+        text
+    } else {
+        "a panic"
+    };
+    Some(format!("{guarantee}: {text}"))
 }
 
 /// Runs `check` with `count` seeds, and panics at the first failure.
 fn for_seeds(count: u64, guarantee: &str, check: impl Fn(Rng)) {
-    let only = std::env::var(SEED).ok();
-    let only = only.map(|text| text.parse::<u64>().expect("SYNOD_SEED must be a number"));
-    for seed in only.map_or(0..=count - 1, |seed| seed..=seed) {
+    let seeds = match std::env::var(SEED) {
+        Ok(text) => {
+            let seed = text.parse::<u64>().expect("SYNOD_SEED must be a number");
+            seed..=seed
+        }
+        Err(_) => 0..=count - 1,
+    };
+
+    for seed in seeds {
         if let Some(failure) = failure_of(guarantee, || check(Rng::new(seed))) {
             // The test harness names each thread after its test.
             let thread = std::thread::current();

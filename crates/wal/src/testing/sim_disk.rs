@@ -124,11 +124,16 @@ impl SimDisk {
         let mut rng = Rng::new(seed);
         let is_all_or_nothing = rng.chance(300);
         let loses_all = rng.below(2) == 0;
-        let image = self.inner().state.crash_image(&mut |n| match is_all_or_nothing {
+
+        let image = self.inner().state.crash_image(&mut |outcomes| {
             // Independent choices would rarely lose everything or keep everything.
-            true if loses_all => 0,
-            true => newest_outcome(n),
-            false => rng.below(n as u64) as usize,
+            if !is_all_or_nothing {
+                rng.below(outcomes as u64) as usize
+            } else if loses_all {
+                0
+            } else {
+                newest_outcome(outcomes)
+            }
         });
         Self::from_state(image)
     }
@@ -143,7 +148,8 @@ impl SimDisk {
             for (sector, pending) in pending {
                 let newest = pending.versions.last_mut().expect("a pending sector has a version");
                 for (offset, byte) in (sector * SECTOR_LEN..).zip(newest) {
-                    if durable.get(offset).unwrap_or(&0) != byte && rng.chance(per_mille) {
+                    let is_changed = durable.get(offset).unwrap_or(&0) != byte;
+                    if is_changed && rng.chance(per_mille) {
                         *byte = rng.next_u64() as u8;
                     }
                 }
@@ -265,9 +271,12 @@ impl Inner {
             fired = Some(fault.kind);
             fault.is_permanent
         });
-        self.has_fault_fired |= fired.is_some();
-        if let Some(delay) = self.fault_delay.take_if(|_| fired.is_some()) {
-            std::thread::sleep(delay);
+
+        if fired.is_some() {
+            self.has_fault_fired = true;
+            if let Some(delay) = self.fault_delay.take() {
+                std::thread::sleep(delay);
+            }
         }
         fired
     }
@@ -303,18 +312,23 @@ impl Disk for SimDisk {
         Ok(inner.state.names.keys().cloned().collect())
     }
 
-    fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut inner = self.inner();
-        inner.check_fault(if create { DiskOp::Create } else { DiskOp::Open })?;
-        if create {
-            if inner.state.names.contains_key(name) {
-                return Err(io::ErrorKind::AlreadyExists.into());
-            }
-            inner.apply(Change::Create { name: name.to_owned() });
-        }
+        inner.check_fault(DiskOp::Open)?;
         let inode = inner.lookup(name)?;
-        let generation = inner.generation;
-        Ok(Arc::new(SimFile { disk: self.clone(), inode, generation }))
+        Ok(Arc::new(SimFile { disk: self.clone(), inode, generation: inner.generation }))
+    }
+
+    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        let mut inner = self.inner();
+        inner.check_fault(DiskOp::Create)?;
+        if inner.state.names.contains_key(name) {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+
+        inner.apply(Change::Create { name: name.to_owned() });
+        let inode = inner.lookup(name)?;
+        Ok(Arc::new(SimFile { disk: self.clone(), inode, generation: inner.generation }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -359,12 +373,25 @@ impl Disk for SimDisk {
 }
 
 impl SimFile {
+    /// Locks the disk. Fails if the disk has crashed since this file was opened.
     fn inner(&self) -> io::Result<MutexGuard<'_, Inner>> {
         let inner = self.disk.inner();
-        if inner.generation == self.generation {
-            return Ok(inner);
+        if inner.generation != self.generation {
+            return Err(io::Error::other("the file was opened before the simulated crash"));
         }
-        Err(io::Error::other("the file was opened before the simulated crash"))
+        Ok(inner)
+    }
+
+    /// Cuts `data` into parts of a random length, and writes each part with a chance of one half.
+    fn write_scattered(&self, inner: &mut Inner, offset: usize, data: &[u8]) {
+        let mut rng = Rng::new(crc32c::crc32c(data).into());
+        let part_len = 1 + rng.below(data.len() as u64 + 1) as usize;
+        for (index, part) in data.chunks(part_len).enumerate() {
+            if rng.chance(500) {
+                let offset = offset + index * part_len;
+                inner.apply(Change::Write { inode: self.inode, offset, data: part.into() });
+            }
+        }
     }
 }
 
@@ -389,40 +416,40 @@ impl DiskFile for SimFile {
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut inner = self.inner()?;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        let (written_len, error) = match inner.next_fault(DiskOp::Write) {
-            Some(FaultKind::ScatteredWrite) => {
-                let mut rng = Rng::new(crc32c::crc32c(data).into());
-                let part_len = 1 + rng.below(data.len() as u64 + 1) as usize;
-                let parts = (offset..).step_by(part_len).zip(data.chunks(part_len));
-                for (offset, part) in parts.filter(|_| rng.chance(500)) {
-                    inner.apply(Change::Write { inode: self.inode, offset, data: part.into() });
-                }
-                return Err(eio());
-            }
-            None => (data.len(), None),
+
+        let is_short = match inner.next_fault(DiskOp::Write) {
+            None => false,
+            Some(FaultKind::ShortWrite) => true,
             Some(FaultKind::Eio) => return Err(eio()),
             Some(FaultKind::Enospc) => return Err(enospc()),
-            Some(FaultKind::ShortWrite) => (data.len() / 2, Some(io::ErrorKind::WriteZero.into())),
+            Some(FaultKind::ScatteredWrite) => {
+                self.write_scattered(&mut inner, offset, data);
+                return Err(eio());
+            }
         };
+
         let size = inner.state.inode(self.inode).cached.len();
         let growth = (offset + data.len()).saturating_sub(size) as u64;
         if growth > 0 && inner.quota.is_some_and(|quota| inner.state.used_bytes() + growth > quota)
         {
             return Err(enospc());
         }
-        inner.apply(Change::Write { inode: self.inode, offset, data: data[..written_len].into() });
-        error.map_or(Ok(()), Err)
+
+        let written = if is_short { &data[..data.len() / 2] } else { data };
+        inner.apply(Change::Write { inode: self.inode, offset, data: written.into() });
+        if is_short {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut inner = self.inner()?;
         let result = inner.check_fault(DiskOp::Sync);
-        let inode = self.inode;
-        inner.apply(if result.is_ok() {
-            Change::Sync { inode }
-        } else {
-            Change::FailedSync { inode }
-        });
+        match result {
+            Ok(()) => inner.apply(Change::Sync { inode: self.inode }),
+            Err(_) => inner.apply(Change::FailedSync { inode: self.inode }),
+        }
         result
     }
 }
@@ -454,6 +481,7 @@ struct PendingSector {
     is_dirty: bool,
 }
 
+/// The contents of a file, both as a reader sees them and as they survive a crash.
 #[derive(Clone, Debug, Default)]
 struct Inode {
     /// Contents as returned by reads.
@@ -464,6 +492,7 @@ struct Inode {
     pending: BTreeMap<usize, PendingSector>,
 }
 
+/// A change of the directory that is not yet synced.
 #[derive(Clone, Debug)]
 enum DirChange {
     Create { name: String, inode: u64 },
@@ -471,6 +500,7 @@ enum DirChange {
     Remove { name: String },
 }
 
+/// The files and the directory, with their synced and their unsynced changes.
 #[derive(Clone, Debug, Default)]
 struct DiskState {
     inodes: BTreeMap<u64, Inode>,
@@ -487,11 +517,14 @@ impl Inode {
             self.cached.resize(end, 0);
         }
         self.cached[offset..end].copy_from_slice(data);
+
+        // Each sector that the write touches gets a new version, which a crash may keep.
         for sector in offset / SECTOR_LEN..end.div_ceil(SECTOR_LEN) {
             let start = sector * SECTOR_LEN;
             let stop = (start + SECTOR_LEN).min(self.cached.len());
             let mut bytes = self.cached[start..stop].to_vec();
             bytes.resize(SECTOR_LEN, 0);
+
             let pending = self.pending.entry(sector).or_default();
             if pending.versions.len() == MAX_VERSIONS {
                 pending.versions.remove(0);
@@ -504,6 +537,8 @@ impl Inode {
     fn sync(&mut self) {
         self.durable_len = self.cached.len();
         self.durable.resize(self.durable_len.div_ceil(SECTOR_LEN) * SECTOR_LEN, 0);
+
+        // A sector that a failed sync has marked clean is not written, and stays pending.
         let durable = &mut self.durable;
         self.pending.retain(|sector, pending| {
             if pending.is_dirty {
@@ -523,6 +558,7 @@ impl Inode {
         let len = if has_grown && choose(2) == 1 { self.cached.len() } else { self.durable_len };
         let mut bytes = self.durable.clone();
         bytes.resize(len.div_ceil(SECTOR_LEN) * SECTOR_LEN, 0);
+
         for (sector, pending) in &self.pending {
             let start = sector * SECTOR_LEN;
             if start >= len {
@@ -540,6 +576,7 @@ impl Inode {
                 _ => old[SECTOR_LEN / 2..].copy_from_slice(&last[SECTOR_LEN / 2..]),
             }
         }
+
         Self {
             cached: bytes[..len].to_vec(),
             durable: bytes,
@@ -577,9 +614,11 @@ impl DiskState {
             Change::Rename { from, to } => {
                 let inode = self.names.remove(from).expect("the file exists");
                 self.names.insert(to.clone(), inode);
-                let from = from.clone();
-                let to = to.clone();
-                self.pending_dir_changes.push(DirChange::Rename { from, to, inode });
+                self.pending_dir_changes.push(DirChange::Rename {
+                    from: from.clone(),
+                    to: to.clone(),
+                    inode,
+                });
             }
             Change::Remove { name } => {
                 self.names.remove(name);
@@ -620,6 +659,8 @@ impl DiskState {
                 }
             }
         }
+
+        // Only a file that still has a name survives.
         let mut inodes = BTreeMap::new();
         for inode in names.values() {
             if !inodes.contains_key(inode)
@@ -628,6 +669,7 @@ impl DiskState {
                 inodes.insert(*inode, old.crash_image(choose));
             }
         }
+
         Self {
             inodes,
             durable_names: names.clone(),
@@ -638,7 +680,8 @@ impl DiskState {
     }
 
     fn used_bytes(&self) -> u64 {
-        self.names.values().filter_map(|i| self.inodes.get(i)).map(|i| i.cached.len() as u64).sum()
+        let files = self.names.values().filter_map(|inode| self.inodes.get(inode));
+        files.map(|file| file.cached.len() as u64).sum()
     }
 }
 
@@ -659,13 +702,14 @@ impl Trace {
     #[must_use]
     pub fn describe(&self) -> Vec<String> {
         let mut state = self.base.clone();
-        let describe = |change| {
+        let mut descriptions = Vec::new();
+        for change in &self.changes {
             state.apply(change);
             let name = |inode| {
                 let entry = state.names.iter().find(|(_, named)| *named == inode);
                 entry.map_or("a removed file", |(name, _)| name)
             };
-            match change {
+            descriptions.push(match change {
                 Change::Create { name } => format!("create {name}"),
                 Change::Write { inode, offset, data } => {
                     format!("write bytes {offset}..{} of {}", offset + data.len(), name(inode))
@@ -676,9 +720,9 @@ impl Trace {
                 Change::Rename { from, to } => format!("rename {from} to {to}"),
                 Change::Remove { name } => format!("remove {name}"),
                 Change::SyncDir => "sync the directory".to_owned(),
-            }
-        };
-        self.changes.iter().map(describe).collect()
+            });
+        }
+        descriptions
     }
 
     /// For each `n >= from`, simulates a crash after the first `n` changes. Calls `visit(n, image)`
@@ -718,13 +762,16 @@ fn sample_images(
         choice_counts.push(n);
         n.min(2) - 1
     });
+
     let total = choice_counts.iter().try_fold(1usize, |product, n| product.checked_mul(*n));
     if total.is_some_and(|total| total <= max_images) {
         enumerate_images(state, visit);
         return;
     }
+
     visit(all_survive);
     visit(state.crash_image(&mut |_| 0));
+
     // Corner cases come first: only one change, the outlier, is lost or survives. The remaining
     // samples are random.
     let start = rng.below(choice_counts.len() as u64) as usize;
@@ -733,15 +780,18 @@ fn sample_images(
         let outlier = (start + step / 2) % choice_counts.len();
         let is_corner_case = step < choice_counts.len().min(max_images / 4) * 2;
         let survivors_per_mille = 100 + 100 * rng.below(9);
-        let image = state.crash_image(&mut |n| {
-            let newest = newest_outcome(n);
-            let choice = match (is_corner_case, index == outlier) {
+        let image = state.crash_image(&mut |outcomes| {
+            let newest = newest_outcome(outcomes);
+            let choice = if is_corner_case {
                 // Even steps keep only the outlier, and odd steps lose only the outlier.
-                (true, is_outlier) if is_outlier == (step % 2 == 0) => newest,
-                (true, _) => 0,
-                (false, _) if !rng.chance(survivors_per_mille) => 0,
-                (false, _) if rng.chance(800) => newest,
-                (false, _) => rng.below(n as u64) as usize,
+                let survives = if step % 2 == 0 { index == outlier } else { index != outlier };
+                if survives { newest } else { 0 }
+            } else if !rng.chance(survivors_per_mille) {
+                0
+            } else if rng.chance(800) {
+                newest
+            } else {
+                rng.below(outcomes as u64) as usize
             };
             index += 1;
             choice
@@ -750,25 +800,34 @@ fn sample_images(
     }
 }
 
+/// One choice on the way to a crash image.
+struct Choice {
+    selected: usize,
+    outcomes: usize,
+}
+
 /// Visits all crash images by depth-first search over the choices.
 fn enumerate_images(state: &DiskState, visit: &mut dyn FnMut(DiskState)) {
-    // For each choice on the current path: the selected alternative, and how many there are.
-    let mut path: Vec<(usize, usize)> = Vec::new();
+    let mut path: Vec<Choice> = Vec::new();
     loop {
+        // Follow the path, and select the first outcome of each choice beyond its end.
         let mut depth = 0;
-        let image = state.crash_image(&mut |n| {
+        let image = state.crash_image(&mut |outcomes| {
             if depth == path.len() {
-                path.push((0, n));
+                path.push(Choice { selected: 0, outcomes });
             }
+            let selected = path[depth].selected;
             depth += 1;
-            path[depth - 1].0
+            selected
         });
         visit(image);
-        while path.last().is_some_and(|(choice, n)| choice + 1 == *n) {
+
+        // Go back to the last choice that has an outcome left, and select that outcome.
+        while path.last().is_some_and(|choice| choice.selected + 1 == choice.outcomes) {
             path.pop();
         }
         match path.last_mut() {
-            Some((choice, _)) => *choice += 1,
+            Some(choice) => choice.selected += 1,
             None => return,
         }
     }

@@ -64,7 +64,7 @@ fn disk_leaves_a_directory_alone_that_has_replaced_its_own() {
     let disk = RealDisk::create(&dir).unwrap();
     fs::rename(&dir, dir.with_extension("old")).unwrap();
     fs::create_dir(&dir).and_then(|()| fs::write(dir.join("a"), "other")).unwrap();
-    assert!(disk.open("a", false).is_err() && disk.open("b", true).is_err());
+    assert!(disk.open("a").is_err() && disk.create("b").is_err());
     assert!(disk.rename("a", "b").is_err() && disk.remove_gradually("a").is_err());
     assert_eq!(RealDisk::read_only(&dir).list().unwrap(), ["a"]);
 }

@@ -32,7 +32,8 @@ fn open_file_log(
     }
     let storages = NodeStorage::open_shared_on(disk, NODE, config, &[Gid(0), Gid(1)].into());
     let storage = storages.map_err(io::Error::other)?.remove(group.0 as usize);
-    Ok((storage.log, storage.recovered.0, storage.recovered.1))
+    let (first_lsn, records) = storage.recovered;
+    Ok(OpenedLog { log: storage.log, first_lsn, records })
 }
 
 #[test]
@@ -104,19 +105,31 @@ impl Disk for BuggyDisk {
         Ok(names)
     }
 
-    fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
-        if create && self.bug == DiskBug::CreateOverwrites {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        if name == "vote" && self.bug == DiskBug::RecreatesLostFile {
+            let _ = self.disk.create(name);
+        }
+        let file = self.disk.open(name)?;
+        Ok(Arc::new(BuggyFile {
+            disk: self.disk.clone(),
+            name: name.to_owned(),
+            file,
+            bug: self.bug,
+        }))
+    }
+
+    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        if self.bug == DiskBug::CreateOverwrites {
             // A correct disk would fail with `AlreadyExists` instead.
             let _ = self.disk.remove(name);
         }
-        if !create && name == "vote" && self.bug == DiskBug::RecreatesLostFile {
-            let _ = self.disk.open(name, true);
-        }
-        let disk = self.disk.clone();
-        let name = name.to_owned();
-        let bug = self.bug;
-        let file = disk.open(&name, create)?;
-        Ok(Arc::new(BuggyFile { disk, name, file, bug }))
+        let file = self.disk.create(name)?;
+        Ok(Arc::new(BuggyFile {
+            disk: self.disk.clone(),
+            name: name.to_owned(),
+            file,
+            bug: self.bug,
+        }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -161,7 +174,7 @@ impl DiskFile for BuggyFile {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         match self.bug {
-            DiskBug::HandleFollowsName => self.disk.open(&self.name, false)?.write_at(offset, data),
+            DiskBug::HandleFollowsName => self.disk.open(&self.name)?.write_at(offset, data),
             DiskBug::SyncsBeforeNextWrite => {
                 self.file.sync().and_then(|()| self.file.write_at(offset, data))
             }
@@ -257,13 +270,17 @@ impl BuggyLog {
         if bug != LogBug::TrustsUnsyncedRecovery {
             disk.sync_dir()?;
         }
+
         match bug {
-            LogBug::LosesLastRecord => drop(records.pop()),
+            LogBug::LosesLastRecord => {
+                records.pop();
+            }
             LogBug::RecoversPadding if !records.is_empty() => records.push(Vec::new()),
             LogBug::DropsEmptyRecords => records.retain(|record| !record.is_empty()),
             LogBug::RestartsLsnsWhenEmpty if records.is_empty() => first = 1,
             _ => {}
         }
+
         let submitted = first + records.len() as u64 - 1;
         let progress = Arc::default();
         let mut kept = records.clone();
@@ -271,7 +288,7 @@ impl BuggyLog {
             kept.fill(Vec::new());
         }
         let log = Self { disk, name, first, records: kept, submitted, progress, thread: None, bug };
-        Ok((log, Lsn(first), records))
+        Ok(OpenedLog { log, first_lsn: Lsn(first), records })
     }
 
     /// Returns a function that saves the present records.
@@ -287,7 +304,7 @@ impl BuggyLog {
             }
             if bug == LogBug::NeverSyncs {
                 let _ = disk.remove(&name);
-                return disk.open(&name, true)?.write_at(0, &bytes);
+                return disk.create(&name)?.write_at(0, &bytes);
             }
             write_atomically(&*disk, &name, &bytes)
         }
@@ -311,6 +328,7 @@ impl Log for BuggyLog {
             _ => last,
         };
         let report = (is_new || self.bug == LogBug::ReportsEmptySubmit).then_some(lsn);
+
         let save = self.saver();
         let progress = self.progress.clone();
         let bug = self.bug;
@@ -318,13 +336,16 @@ impl Log for BuggyLog {
         let job = move || {
             let mut state = progress.lock().unwrap();
             state.unreported = report.or(state.unreported);
-            state.waker.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = state.waker.take() {
+                waker.wake();
+            }
             drop(state);
             if bug != LogBug::SyncsOnlyWhenDropped && save().is_err() {
                 progress.lock().unwrap().has_failed = true;
             }
         };
-        for thread in self.thread.take() {
+
+        if let Some(thread) = self.thread.take() {
             thread.join().unwrap();
         }
         match bug {

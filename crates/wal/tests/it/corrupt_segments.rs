@@ -72,7 +72,7 @@ fn newest_segment_zeroed_except_last_record_is_corruption() {
     wal::internals::inspect(&disk, &mut |entry| last = Some((entry.file.to_owned(), entry.offset)))
         .unwrap();
     let (name, offset) = last.unwrap();
-    let file = wal::Disk::open(&disk, &name, false).unwrap();
+    let file = wal::Disk::open(&disk, &name).unwrap();
     file.write_at(0, &vec![0; offset as usize]).unwrap();
     assert!(matches!(try_open_sim(&disk, inline_config()), Err(OpenError::Corrupt { .. })));
 }

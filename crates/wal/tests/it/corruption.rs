@@ -116,7 +116,7 @@ fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     for (name, bytes) in corrupted {
         simulator::event!("{name} {}", describe_damage(&sample.files[name], bytes));
         disk.remove(name).unwrap();
-        disk.open(name, true).and_then(|file| file.write_at(0, bytes)).unwrap();
+        disk.create(name).and_then(|file| file.write_at(0, bytes)).unwrap();
     }
     let Ok(recovered) = read_records(&disk) else {
         assert!(!reopen || try_open_sim(&disk, tiny_config()).is_err());
@@ -125,7 +125,8 @@ fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
     assert_eq!(DiskIdentity::peek(&disk).ok(), DiskIdentity::peek(&sample.disk).ok());
     let opens = if reopen { 2 } else { 0 };
     for _ in 0..opens {
-        simulator::assert_same!(try_open_sim(&disk, tiny_config()).expect("open log").1, recovered);
+        let (_, reopened) = try_open_sim(&disk, tiny_config()).expect("open log");
+        simulator::assert_same!(reopened, recovered);
         assert_eq!(verify(&disk).unwrap().verdict, Integrity::Clean);
     }
     if recovered == sample.expected {

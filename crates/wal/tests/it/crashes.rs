@@ -137,7 +137,10 @@ impl Workload {
 
     fn reopen(&mut self) {
         event!("the process starts, and opens the log");
-        (self.wal, self.logs, self.queued) = Default::default();
+        self.wal = None;
+        self.logs.clear();
+        self.queued = Default::default();
+
         let (wal, recovered) = opened(try_open_sim(&self.disk, self.config));
         assert_matches_models(&recovered, &self.models);
         for (id, model) in (0..).map(StreamId).zip(&mut self.models) {
@@ -185,12 +188,16 @@ impl Workload {
             }
             Rotate => {
                 event!("the log starts a new segment");
-                self.wal.iter().for_each(Wal::rotate);
+                if let Some(wal) = &self.wal {
+                    wal.rotate();
+                }
             }
             Truncate(id) => {
                 self.truncate(id, self.models[id].durable.max(1));
                 event!("the idle log is asked for a mark");
-                self.wal.iter().for_each(Wal::flush_mark);
+                if let Some(wal) = &self.wal {
+                    wal.flush_mark();
+                }
             }
             Reopen => self.reopen(),
         }

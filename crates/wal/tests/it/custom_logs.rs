@@ -43,8 +43,9 @@ fn first_cluster_id_survives_a_restart_and_seeds_differ() {
 #[test]
 fn each_group_recovers_its_own_records() {
     let storages = start(&used_disk(), NODE, &[1, 2]).unwrap();
-    let found: Vec<_> = storages.into_iter().map(|s| (s.group, s.recovered.1)).collect();
-    assert_eq!(found, [(Gid(1), vec![]), (Gid(2), vec![b"vote".to_vec()])]);
+    let found: Vec<_> =
+        storages.into_iter().map(|storage| (storage.group, storage.recovered)).collect();
+    assert_eq!(found, [(Gid(1), (Lsn(1), vec![])), (Gid(2), (Lsn(1), vec![b"vote".to_vec()]))]);
 }
 
 #[test]

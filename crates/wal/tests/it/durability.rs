@@ -32,8 +32,11 @@ impl Disk for GatedDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         self.disk.list()
     }
-    fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(GatedFile { file: self.disk.open(name, create)?, gate: self.gate.clone() }))
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(GatedFile { file: self.disk.open(name)?, gate: self.gate.clone() }))
+    }
+    fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(GatedFile { file: self.disk.create(name)?, gate: self.gate.clone() }))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.disk.rename(from, to)
@@ -70,11 +73,14 @@ fn open_gated(disk: SimDisk) -> (Wal, impl Fn(bool)) {
     drop(open_sim(&disk, Config::small()));
     let shared: Arc<dyn Disk> = Arc::new(GatedDisk { disk, gate: gate.clone() });
     let identity = DiskIdentity::open(&*shared, NODE).unwrap();
+    let (wal, _) = Wal::open(shared, &identity, Config::small()).unwrap();
+
     let set_gate_open = move |open| {
-        *gate.0.lock().unwrap() = open;
-        gate.1.notify_all();
+        let (is_open, changed) = &*gate;
+        *is_open.lock().unwrap() = open;
+        changed.notify_all();
     };
-    (Wal::open(shared, &identity, Config::small()).unwrap().0, set_gate_open)
+    (wal, set_gate_open)
 }
 
 #[test]

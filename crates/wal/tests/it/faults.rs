@@ -1,6 +1,7 @@
 //! Torn writes, bit flips and a full disk in the newest segment.
 
 use std::io;
+use std::ops::Range;
 
 use protocol::{Log, Lsn};
 use wal::await_durable;
@@ -31,8 +32,8 @@ fn log_with_five_batches() -> (SimDisk, Vec<Vec<u8>>) {
     (disk, records)
 }
 
-/// Returns the newest segment's name, and the start and end offsets of its last record.
-fn locate_last_record(disk: &SimDisk) -> (String, u64, u64) {
+/// Returns the newest segment's name, and the byte range of its last record.
+fn locate_last_record(disk: &SimDisk) -> (String, Range<u64>) {
     let name = disk.list().unwrap().into_iter().rfind(|name| {
         let Some(number) = name.strip_prefix("wal-") else { return false };
         let bytes = wal::directory::read_file(disk, name).unwrap();
@@ -42,17 +43,17 @@ fn locate_last_record(disk: &SimDisk) -> (String, u64, u64) {
     let frames: Vec<u64> = (1..=5u64).map(|n| frame_len(30 * n)).collect();
     // The records follow the segment header directly.
     let start = SEGMENT_HEADER_LEN as u64 + frames[..4].iter().sum::<u64>();
-    (name.unwrap(), start, start + frames[4])
+    (name.unwrap(), start..start + frames[4])
 }
 
 #[test]
 fn partial_last_write_is_torn_tail() {
     let (intact, records) = log_with_five_batches();
-    let (name, start, end) = locate_last_record(&intact);
+    let (name, Range { start, end }) = locate_last_record(&intact);
     for cut in start..end {
         let disk = intact.synced_copy();
         let tail = vec![0; (end - cut) as usize];
-        disk.open(&name, false).and_then(|f| f.write_at(cut, &tail)).unwrap();
+        disk.open(&name).and_then(|f| f.write_at(cut, &tail)).unwrap();
         let (_, recovered) =
             try_open_sim(&disk, inline_config()).unwrap_or_else(|e| panic!("{cut}: {e}"));
         let found = &recovered[0].records;
@@ -66,7 +67,7 @@ fn partial_last_write_is_torn_tail() {
 #[test]
 fn bit_flip_in_last_batch_is_torn_tail() {
     let (intact, records) = log_with_five_batches();
-    let (name, start, end) = locate_last_record(&intact);
+    let (name, Range { start, end }) = locate_last_record(&intact);
     for offset in start..end {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 1 << (offset % 8));
@@ -82,7 +83,7 @@ fn bit_flip_in_last_batch_is_torn_tail() {
 #[test]
 fn bit_flip_before_last_batch_is_corruption() {
     let (intact, _) = log_with_five_batches();
-    let (name, last, _) = locate_last_record(&intact);
+    let (name, Range { start: last, .. }) = locate_last_record(&intact);
     for offset in SEGMENT_HEADER_LEN as u64..last {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 0x20);

@@ -129,7 +129,7 @@ fn interrupted_init_is_complete_or_detected() {
 fn read_only_disk_rejects_writes() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::read_only(dir.path());
-    assert!(disk.open("a", true).is_err());
+    assert!(disk.create("a").is_err());
     assert!(disk.remove("a").is_err());
 }
 
@@ -192,8 +192,12 @@ fn removed_group_may_be_unlisted_and_is_discarded_if_another_remains() {
             cluster.note_removed(Gid(*group)).unwrap();
         }
         open(&[1]).unwrap()[0].wal.as_ref().unwrap().flush_mark();
-        let found = open(&[1, 2]).unwrap().into_iter().map(|storage| storage.recovered.1.len());
-        assert_eq!(Vec::from_iter(found), records_left);
+        let mut found = Vec::new();
+        for storage in open(&[1, 2]).unwrap() {
+            let (_, records) = storage.recovered;
+            found.push(records.len());
+        }
+        assert_eq!(found, records_left);
     }
 }
 
@@ -232,5 +236,6 @@ fn segment_behind_a_symbolic_link_is_not_ignored() {
     let target = other.path().join(&newest);
     fs::rename(&link, &target).unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();
-    assert_eq!(open_dir(dir.path(), Config::small()).1[0].records, [b"old", b"new"]);
+    let (_wal, recovered) = open_dir(dir.path(), Config::small());
+    assert_eq!(recovered[0].records, [b"old", b"new"]);
 }

@@ -67,7 +67,7 @@ fn rewrite(disk: &SimDisk, position: usize, field: usize) {
     let bytes = wal::directory::read_file(disk, FILE).unwrap();
     let offset = offset_of(position);
     let checksum = crc32c::crc32c(&bytes[offset + 4..offset + RECORD_HEADER_LEN]);
-    disk.open(FILE, false).unwrap().write_at(offset as u64, &checksum.to_le_bytes()).unwrap();
+    disk.open(FILE).unwrap().write_at(offset as u64, &checksum.to_le_bytes()).unwrap();
 }
 
 /// Ends the disk's trace, and returns the kind of each operation.
@@ -77,22 +77,26 @@ fn operations(disk: &SimDisk) -> String {
 }
 
 /// A waker that notes what the disk has done until the wakeup.
-struct Observer(SimDisk, OnceLock<String>);
+struct Observer {
+    disk: SimDisk,
+    operations: OnceLock<String>,
+}
 
 impl Wake for Observer {
     fn wake(self: Arc<Self>) {
-        self.1.get_or_init(|| operations(&self.0));
+        self.operations.get_or_init(|| operations(&self.disk));
     }
 }
 
 #[test]
 fn batch_is_reported_after_one_write_and_one_sync() {
     let (disk, _, mut log) = log_with_batches(&[]);
-    let observer = Arc::new(Observer(disk.clone(), OnceLock::new()));
+    let observer = Arc::new(Observer { disk: disk.clone(), operations: OnceLock::new() });
     assert!(log.poll_durable(&mut Context::from_waker(&observer.clone().into())).is_pending());
+
     disk.start_trace();
     write(&mut log, "a b");
-    let before_report = observer.1.get().expect("the stream was never notified");
+    let before_report = observer.operations.get().expect("the stream was never notified");
     assert_eq!(before_report, "write, sync", "the disk operations before the report");
 }
 

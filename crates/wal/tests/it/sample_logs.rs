@@ -47,8 +47,14 @@ pub(super) struct SampleLog {
     pub(super) expected: Vec<RecoveredStream>,
     /// For each stream, the position at which each record was written first.
     positions: Vec<BTreeMap<u64, u64>>,
-    /// The file and byte range of each header, and the position that it proves durable.
-    proofs: Vec<(String, Range<usize>, u64)>,
+    proofs: Vec<Proof>,
+}
+
+/// The file and byte range of a header, and the position that the header proves durable.
+struct Proof {
+    file: String,
+    bytes: Range<usize>,
+    position: u64,
 }
 
 impl SampleLog {
@@ -65,30 +71,37 @@ impl SampleLog {
                 wal.flush_mark();
             }
         }
+
         let read = |name: String| (name.clone(), read_file(&disk, &name).unwrap());
         let files: Files = disk.list().unwrap().into_iter().map(read).collect();
         let mut positions = vec![BTreeMap::new(); STREAMS];
         let mut proofs = Vec::new();
         inspect(&disk, &mut |entry| {
             let offset = entry.offset as usize;
-            proofs.push((
-                entry.file.to_owned(),
-                offset..offset + RECORD_HEADER_LEN,
-                entry.durable_mark,
-            ));
+            proofs.push(Proof {
+                file: entry.file.to_owned(),
+                bytes: offset..offset + RECORD_HEADER_LEN,
+                position: entry.durable_mark,
+            });
             if let RecordBody::Data { stream, lsn, .. } = entry.body {
                 positions[stream.0 as usize].entry(lsn.0).or_insert(entry.position);
             }
         })
         .unwrap();
+
         for (name, bytes) in &files {
             // The segment number at byte 40 is stale or zero in a free segment. The position of
             // the first record is at byte 64.
             let u64_at = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().unwrap());
             if name.strip_prefix("wal-").is_some_and(|number| number.parse() == Ok(u64_at(40))) {
-                proofs.push((name.clone(), 0..SEGMENT_HEADER_LEN, u64_at(64) - 1));
+                proofs.push(Proof {
+                    file: name.clone(),
+                    bytes: 0..SEGMENT_HEADER_LEN,
+                    position: u64_at(64) - 1,
+                });
             }
         }
+
         let expected = read_records(&disk).expect("the undamaged log opens");
         Self { disk, files, submitted, expected, positions, proofs }
     }
@@ -96,11 +109,12 @@ impl SampleLog {
     /// Asserts that `recovered` has every record that an intact header proves durable, and none
     /// that was never written. `corrupted` holds the modified files.
     pub(super) fn assert_valid_recovery(&self, corrupted: &Files, recovered: &[RecoveredStream]) {
-        let intact = self.proofs.iter().filter(|(name, bytes, _)| {
-            let original = self.files[name].get(bytes.clone());
-            corrupted.get(name).is_none_or(|file| file.get(bytes.clone()) == original)
+        let intact = self.proofs.iter().filter(|proof| {
+            let original = self.files[&proof.file].get(proof.bytes.clone());
+            corrupted.get(&proof.file).is_none_or(|file| file.get(proof.bytes.clone()) == original)
         });
-        let proven = intact.map(|(.., position)| *position).max().unwrap_or(0);
+        let proven = intact.map(|proof| proof.position).max().unwrap_or(0);
+
         let mut models = vec![Model::default(); STREAMS];
         for expected in &self.expected {
             let id = expected.stream.0 as usize;

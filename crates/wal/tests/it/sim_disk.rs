@@ -9,7 +9,7 @@ use wal::{Disk, DiskFile, SimDisk};
 /// Returns a disk with the file `a`, whose contents are synced but whose directory entry is not.
 fn synced_file(content: &[u8]) -> (SimDisk, Arc<dyn DiskFile>) {
     let disk = SimDisk::new();
-    let file = disk.open("a", true).unwrap();
+    let file = disk.create("a").unwrap();
     file.write_at(0, content).unwrap();
     file.sync().unwrap();
     (disk, file)
@@ -25,7 +25,7 @@ fn for_each_crash_image(disk: &SimDisk, mut visit: impl FnMut(&SimDisk)) {
 #[test]
 fn failed_sync_leaves_pages_readable_but_not_durable() {
     let disk = SimDisk::new();
-    let file = disk.open("a", true).unwrap();
+    let file = disk.create("a").unwrap();
     disk.sync_dir().unwrap();
     file.write_at(0, b"old").unwrap();
     file.sync().unwrap();
@@ -79,7 +79,7 @@ fn few_crash_images_are_enumerated_exhaustively() {
 #[test]
 fn quota_limits_growth_and_crash_invalidates_handles() {
     let disk = SimDisk::new();
-    let file = disk.open("a", true).unwrap();
+    let file = disk.create("a").unwrap();
     disk.set_quota(Some(600));
     file.write_at(0, &[0; 600]).expect("within the quota");
     let error = file.write_at(600, &[0; 1]).expect_err("beyond the quota");

@@ -168,8 +168,10 @@ fn snapshot_of_any_size_passes_through_a_pipe() {
 fn snapshot_reaches_the_disk_while_it_is_serialized() {
     let disk = SimDisk::new();
     let payload = Box::new(|output: &mut dyn io::Write| {
-        (0..256).try_for_each(|_| output.write_all(&[7; 1024]))?;
-        let written = disk.open(&disk.list()?[0], false)?.size()?;
+        for _ in 0..256 {
+            output.write_all(&[7; 1024])?;
+        }
+        let written = disk.open(&disk.list()?[0])?.size()?;
         assert!(written >= 128 << 10, "only {written} bytes have left memory");
         Ok(())
     });

@@ -6,6 +6,7 @@ use layer_suites::Parts;
 use protocol::{Gid, Log, Lsn, NodeId, Rng};
 use swaps::redb_log::RedbLog;
 use wal::conformance::{Directory, check_log, check_log_on};
+use wal::storage::OpenedLog;
 use wal::{Disk, NodeStorage, OpenError, RealDisk, SimDisk, await_durable};
 
 #[test]
@@ -51,7 +52,7 @@ fn node_starts_after_a_power_cut_at_any_point_of_its_first_start() {
 fn space_of_truncated_records_is_reused() {
     let disk = SimDisk::new();
     let open = |disk: SimDisk| RedbLog::open(Arc::new(disk), Gid(1)).unwrap();
-    let (mut log, ..) = open(disk.clone());
+    let mut log = open(disk.clone()).log;
     let mut last = 0;
     for round in 0..10 {
         // Small commits follow the truncation, because redb frees pages only in later ones.
@@ -63,12 +64,12 @@ fn space_of_truncated_records_is_reused() {
                 log.truncate_prefix(Lsn(last));
             }
         }
-        let (_, first, records) = open(disk.crash_image(round.into()));
+        let OpenedLog { first_lsn, records, .. } = open(disk.crash_image(round.into()));
         assert_eq!(
-            (first.0 + records.len() as u64 - 1, records.last()),
+            (first_lsn.0 + records.len() as u64 - 1, records.last()),
             (last, Some(&vec![round]))
         );
     }
-    let size = disk.open("log-1.redb", false).unwrap().size().unwrap();
+    let size = disk.open("log-1.redb").unwrap().size().unwrap();
     assert!(size < 10_000_000, "{size} bytes after 20 MB of records");
 }

@@ -25,6 +25,13 @@ const LARGE_SIZE: usize = 70_000;
 /// The guarantee that a panic of the log breaks.
 const FAIL_STOP: &str = "Fail-stop";
 
+/// Whether a random run truncates the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Truncations {
+    Never,
+    AtRandom,
+}
+
 /// Runs the conformance suite on a [`Log`] that keeps its files on a [`Disk`].
 ///
 /// `open` opens the log of a group, and creates it if the disk has none.
@@ -50,12 +57,15 @@ const FAIL_STOP: &str = "Fail-stop";
 pub fn check_log<L: Log>(open: impl Fn(Arc<dyn Disk>, Gid) -> io::Result<OpenedLog<L>>) {
     let open_group = |disk: &SimDisk, group| open(Arc::new(disk.clone()), Gid(group));
     check_log_on(|disk: &SimDisk| open_group(disk, 1));
+
+    // Two groups take turns on one disk, and each must find its own records again.
     for_seeds(1, FAIL_STOP, |mut rng| {
         let disk = SimDisk::new();
         let mut models = [Model::default(), Model::default()];
         for group in [0, 1, 0, 1] {
             let opened = healthy(open_group(&disk, group as u32));
-            healthy(models[group].recover(opened, Some("Identity")).write(3, &mut rng));
+            let mut log = models[group].recover(opened, Some("Identity"));
+            healthy(log.write(3, &mut rng));
         }
     });
 }
@@ -67,9 +77,11 @@ pub fn check_log<L: Log>(open: impl Fn(Arc<dyn Disk>, Gid) -> io::Result<OpenedL
 /// If the log breaks a guarantee.
 pub fn check_log_on<M: Medium, L: Log>(open: impl Fn(&M) -> io::Result<OpenedLog<L>>) {
     // The simplest runs come first, so that the first failure is the easiest to understand.
-    for_seeds(M::SEEDS, FAIL_STOP, |mut rng| check_crashes(&open, false, &mut rng));
+    for_seeds(M::SEEDS, FAIL_STOP, |mut rng| check_crashes(&open, Truncations::Never, &mut rng));
     for_seeds(1, FAIL_STOP, |mut rng| check_empty_log_continues(&open, &mut rng));
-    for_seeds(M::SEEDS, FAIL_STOP, |rng| check_crashes(&open, true, &mut rng.fork(1)));
+    for_seeds(M::SEEDS, FAIL_STOP, |rng| {
+        check_crashes(&open, Truncations::AtRandom, &mut rng.fork(1));
+    });
     for_seeds(1, FAIL_STOP, |mut rng| check_lost_files(&open, &mut rng));
 }
 
@@ -80,13 +92,17 @@ pub fn check_log_on<M: Medium, L: Log>(open: impl Fn(&M) -> io::Result<OpenedLog
 /// If the log breaks a guarantee.
 pub fn check_volatile_log<L: Log>(new: impl Fn() -> L) {
     for_seeds(SimDisk::SEEDS, FAIL_STOP, |mut rng| {
-        healthy(Checked { log: new(), model: &mut Model::default() }.run(true, &mut rng));
+        let mut model = Model::default();
+        let mut log = Checked { log: new(), model: &mut model };
+        healthy(log.run(Truncations::AtRandom, &mut rng));
     });
 }
 
+/// Repeatedly opens the log, makes random calls and cuts the power. Each recovery must match the
+/// model.
 fn check_crashes<M: Medium, L: Log>(
     open: &impl Fn(&M) -> io::Result<OpenedLog<L>>,
-    can_truncate: bool,
+    truncations: Truncations,
     rng: &mut Rng,
 ) {
     let mut medium = M::default();
@@ -101,17 +117,23 @@ fn check_crashes<M: Medium, L: Log>(
         if !is_cut_early {
             medium.cut_after(rng.below(MAX_OPERATIONS));
         }
+
         let result = match &mut log {
-            Ok(log) => log.run(can_truncate, rng),
+            Ok(log) => log.run(truncations, rng),
             Err(error) => Err(io::Error::other(format!("it does not open: {error}"))),
         };
         if !medium.is_cut() {
             healthy(result);
         }
-        let next = medium.restart(rng.chance(750).then(|| rng.next_u64()));
+
+        // Three of four restarts lose power. The old log is dropped only after the medium is copied,
+        // so that the log cannot clean up.
+        let power_loss = if rng.chance(750) { Some(rng.next_u64()) } else { None };
+        let next = medium.restart(power_loss);
         drop(log);
         medium = next;
     }
+
     model.recover(healthy(open(&medium)), None);
 }
 
@@ -130,6 +152,7 @@ fn check_empty_log_continues<M: Medium, L: Log>(
     }
 }
 
+/// Checks that a log without one of its files is complete, fails to open, or is new.
 fn check_lost_files<M: Medium, L: Log>(
     open: &impl Fn(&M) -> io::Result<OpenedLog<L>>,
     rng: &mut Rng,
@@ -140,15 +163,17 @@ fn check_lost_files<M: Medium, L: Log>(
     healthy(log.write(3, rng));
     log.truncate_prefix(Lsn(3));
     healthy(log.write(2, rng));
+
     for (name, damaged) in medium.without_each_file() {
-        if let Ok(opened) = open(&damaged)
-            && (opened.1, opened.2.len()) != (Lsn(1), 0)
-        {
+        let Ok(opened) = open(&damaged) else { continue };
+        let is_new = opened.first_lsn == Lsn(1) && opened.records.is_empty();
+        if !is_new {
             log.model.clone().recover(opened, Some(&format!("Lost log: without {name}")));
         }
     }
 }
 
+/// Unwraps the result of a call that has met no fault, and so must have succeeded.
 fn healthy<T>(result: io::Result<T>) -> T {
     result.unwrap_or_else(|error| {
         broken("Progress", format!("the log fails on a healthy disk: {error}"))
@@ -170,24 +195,30 @@ impl Model {
     /// Checks what a log has recovered, and continues from there. If the records are wrong in a run
     /// that tests a single `guarantee`, the failure names that one.
     fn recover<L>(&mut self, opened: OpenedLog<L>, guarantee: Option<&str>) -> Checked<'_, L> {
-        let (log, Lsn(first), records) = opened;
+        let OpenedLog { log, first_lsn: Lsn(first), records } = opened;
         let needed = self.truncated + 1;
         let durable = self.durable;
         if !(1..=needed).contains(&first) {
             let detail = format!("record {needed} is needed, but the log starts at {first}");
             broken("Truncation", detail);
         }
+
         let last = first - 1 + records.len() as u64;
         if last < durable {
             let detail =
                 format!("record {durable} was durable, but the recovered log ends at {last}");
             broken(guarantee.unwrap_or("Durable"), detail);
         }
-        let appended = |lsn: u64| self.records.get(lsn as usize - 1);
-        if let Some((lsn, _)) = (first..).zip(&records).find(|(n, r)| appended(*n) != Some(r)) {
-            let detail = format!("the recovered record {lsn} was not appended with this LSN");
-            broken(guarantee.unwrap_or(if lsn <= durable { "Durable" } else { "Intact" }), detail);
+
+        for (lsn, record) in (first..).zip(&records) {
+            if self.records.get(lsn as usize - 1) != Some(record) {
+                let detail = format!("the recovered record {lsn} was not appended with this LSN");
+                let general = if lsn <= durable { "Durable" } else { "Intact" };
+                broken(guarantee.unwrap_or(general), detail);
+            }
         }
+
+        // What the log has recovered must survive from now on, and what it has lost must stay lost.
         self.records.truncate(last as usize);
         self.submitted = last;
         self.durable = last;
@@ -203,19 +234,20 @@ struct Checked<'a, L> {
 
 impl<L: Log> Checked<'_, L> {
     /// Makes random calls until the log fails. The last records may still be on their way.
-    fn run(&mut self, can_truncate: bool, rng: &mut Rng) -> io::Result<()> {
+    fn run(&mut self, truncations: Truncations, rng: &mut Rng) -> io::Result<()> {
         for _ in 0..rng.below(MAX_CALLS) {
             match rng.below(10) {
                 0..5 if rng.chance(30) => self.append(&random_bytes(rng, LARGE_SIZE)),
                 0..5 => self.append_small(rng),
                 5..7 => self.submit(),
-                7 if can_truncate => {
+                7 if truncations == Truncations::AtRandom => {
                     let last = rng.range(self.model.truncated, self.model.durable + 2);
                     self.truncate_prefix(Lsn(last.min(self.model.durable) + 1));
                 }
                 _ => self.write(0, rng)?,
             }
-            _ = self.poll_durable(&mut Context::from_waker(Waker::noop()))?;
+            // `poll_durable` checks a report against the model, so only an error matters here.
+            let _ = self.poll_durable(&mut Context::from_waker(Waker::noop()))?;
         }
         Ok(())
     }
@@ -231,6 +263,7 @@ impl<L: Log> Checked<'_, L> {
             self.append_small(rng);
         }
         self.submit();
+
         let last = self.model.submitted;
         if self.model.durable == last {
             return Ok(());
@@ -239,7 +272,8 @@ impl<L: Log> Checked<'_, L> {
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 broken("Progress", format!("neither record {last} nor an error was reported"))
             }
-            result => result.map(drop),
+            Err(error) => Err(error),
+            Ok(_) => Ok(()),
         }
     }
 }
@@ -267,8 +301,12 @@ impl<L: Log> Log for Checked<'_, L> {
                 broken("Reports", format!("LSN {lsn} is reported, but only {submitted} submitted"))
             }
             Ok(Lsn(lsn)) => self.model.durable = lsn,
-            Err(_) if matches!(self.log.poll_durable(cx), Poll::Ready(Err(_))) => {}
-            Err(error) => broken(FAIL_STOP, format!("this error is reported only once: {error}")),
+            Err(ref error) => {
+                let is_repeated = matches!(self.log.poll_durable(cx), Poll::Ready(Err(_)));
+                if !is_repeated {
+                    broken(FAIL_STOP, format!("this error is reported only once: {error}"));
+                }
+            }
         }
         Poll::Ready(result)
     }

@@ -49,17 +49,21 @@ impl Medium for SimDisk {
     }
 
     fn restart(&self, power_loss: Option<u64>) -> Self {
-        power_loss.map_or_else(|| self.unsynced_copy(), |seed| self.crash_image(seed))
+        match power_loss {
+            Some(seed) => self.crash_image(seed),
+            None => self.unsynced_copy(),
+        }
     }
 
     fn without_each_file(&self) -> Vec<(String, Self)> {
         let whole = self.synced_copy();
-        let without = |name: String| {
+        let mut copies = Vec::new();
+        for name in whole.list().expect("a copy has no faults") {
             let copy = whole.synced_copy();
             copy.remove(&name).expect("the file is listed");
-            (name, copy)
-        };
-        whole.list().expect("a copy has no faults").into_iter().map(without).collect()
+            copies.push((name, copy));
+        }
+        copies
     }
 }
 
@@ -86,9 +90,11 @@ impl Directory {
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(self.path().join(&folder))? {
                 let name = folder.join(entry?.file_name());
-                match self.path().join(&name) {
-                    path if path.is_dir() => folders.push(name),
-                    path => drop(files.insert(name, fs::read(path)?)),
+                let path = self.path().join(&name);
+                if path.is_dir() {
+                    folders.push(name);
+                } else {
+                    files.insert(name, fs::read(path)?);
                 }
             }
         }
@@ -97,16 +103,26 @@ impl Directory {
 
     /// Reads until two passes agree, so that the result is the state of one moment.
     fn files(&self) -> Files {
-        let attempt = |_| self.read().ok().filter(|files| self.read().is_ok_and(|f| f == *files));
-        (0..MAX_COPY_ATTEMPTS).find_map(attempt).expect("the files never stop changing")
+        for _ in 0..MAX_COPY_ATTEMPTS {
+            if let Ok(first) = self.read()
+                && let Ok(second) = self.read()
+                && first == second
+            {
+                return first;
+            }
+        }
+        panic!("the files never stop changing");
     }
 
+    /// Creates a new directory that holds `files`.
     fn with<'a>(files: impl Iterator<Item = (&'a PathBuf, &'a Vec<u8>)>) -> Self {
         let copy = Self::default();
         for (name, bytes) in files {
             let path = copy.path().join(name);
-            let folder = path.parent().map_or(Ok(()), fs::create_dir_all);
-            folder.and_then(|()| fs::write(path, bytes)).expect("a temporary file");
+            if let Some(folder) = path.parent() {
+                fs::create_dir_all(folder).expect("a temporary file");
+            }
+            fs::write(path, bytes).expect("a temporary file");
         }
         copy
     }
