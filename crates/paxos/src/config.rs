@@ -137,7 +137,8 @@ impl Config {
         self,
         addresses: impl IntoIterator<Item = (NodeId, impl ToString)>,
     ) -> Self {
-        let addresses = addresses.into_iter().map(|(node, it)| (node, it.to_string())).collect();
+        let addresses =
+            addresses.into_iter().map(|(node, address)| (node, address.to_string())).collect();
         Self { addresses, ..self }
     }
 
@@ -166,6 +167,7 @@ impl Config {
         if sorted.len() > MAX_VOTERS {
             return Err(ConfigError::TooManyMembers(sorted.len()));
         }
+
         if self.addresses.values().any(|address| address.len() > MAX_ADDRESS_BYTES) {
             return Err(ConfigError::AddressTooLong);
         }
@@ -282,11 +284,13 @@ impl Tuning {
         {
             return Err(ConfigError::ZeroValue);
         }
+
         if self.max_batch_commands > MAX_BATCH_COMMANDS
             || self.max_batch_bytes.max(self.max_page_bytes) > MAX_COMMAND_BYTES
         {
             return Err(ConfigError::BatchTooLarge);
         }
+
         if self.heartbeat_interval * 4 > self.election_timeout {
             return Err(ConfigError::ElectionTimeoutTooShort);
         }

@@ -102,12 +102,14 @@ impl Role {
 #[derive(Debug)]
 pub struct Paxos {
     pub(crate) config: Config,
+
     // The state on which agreement depends.
     /// The newest membership that is known to be chosen. It has no voters before the first.
     membership: Arc<Membership>,
     acceptor: Acceptor,
     chosen_log: ChosenLog,
     role: Role,
+
     // The state of the other files.
     addresses: Addresses,
     backlog: Backlog,
@@ -124,6 +126,7 @@ pub struct Paxos {
     prepares: Prepares,
     reads: Reads,
     replication: Replication,
+
     /// Whether the node has begun to work with its membership.
     is_started: bool,
     /// The time of the latest step.
@@ -141,9 +144,16 @@ impl Core for Paxos {
 
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Fx) {
         self.now = now;
+        if self.known_votes.is_stopped {
+            self.step_while_stopped(input, fx);
+            return;
+        }
+        if !self.has_membership() {
+            self.step_without_membership(now, input, fx);
+            return;
+        }
+
         match input {
-            input if self.known_votes.is_stopped => self.step_while_stopped(input, fx),
-            input if !self.has_membership() => self.step_without_membership(now, input, fx),
             Input::Request { responder, request: Request::Peer(stamp, request) } => {
                 self.on_peer_request(now, responder, stamp, request, fx);
             }
@@ -163,29 +173,35 @@ impl Core for Paxos {
     fn deadline(&self) -> Option<Time> {
         if !self.has_membership() {
             return self.founding.deadline();
-        } else if !self.is_started {
+        }
+        if !self.is_started {
+            // The first wake-up finishes the recovery.
             return Some(Time::ZERO);
-        } else if self.known_votes.is_stopped {
+        }
+        if self.known_votes.is_stopped {
             return None;
-        } else if !self.is_member() {
+        }
+        if !self.is_member() {
+            // A removed node uses this timer to repeat its probes; see `tick_removed`.
             return Some(self.election.timeout_at);
         }
-        let of_role = match self.role {
+
+        let role_deadline = match self.role {
             Role::Follower => self.election.deadline(),
             Role::Candidate(_) => self.election.timeout_at.min(self.prepares.retry_at),
+            // A deadline in the past wakes the leader at once.
             Role::Leader(_) if self.has_ready_proposal() || self.reads.can_start_round() => {
                 Time::ZERO
             }
             Role::Leader(_) => self.replication.heartbeat_deadline(),
         };
-        [Some(of_role), self.instances.deadline(), self.fetch_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        let deadlines = [Some(role_deadline), self.instances.deadline(), self.fetch_deadline()];
+        deadlines.into_iter().flatten().min()
     }
 }
 
 impl Paxos {
+    /// Checks a peer's request and its sender, and passes the request to its handler.
     fn on_peer_request(
         &mut self,
         now: Time,
@@ -194,22 +210,35 @@ impl Paxos {
         request: PeerRequest,
         fx: &mut Fx,
     ) {
-        let Some(peer) = responder.peer() else { return ignore(Ignored::NotAMember, fx) };
+        let Some(peer) = responder.peer() else {
+            ignore(Ignored::NotAMember, fx);
+            return;
+        };
         if !validation::is_valid_request(peer, &stamp, &request) {
-            return ignore(Ignored::Invalid, fx);
+            ignore(Ignored::Invalid, fx);
+            return;
         }
+
+        // Only nodes with the same membership serve each other; see `membership`.
         if !self.check_stamp(now, stamp, fx) {
             let own = OtherMembership(Some(Arc::clone(&self.membership)));
-            return fx.reply_immediately(responder, own);
+            fx.reply_immediately(responder, own);
+            return;
         }
+
         // A removed node probes the voters to find out when it may stop.
         let is_admitted =
             self.membership.member(peer).is_some() || matches!(request, PeerRequest::Probe(_));
         if !is_admitted || !self.is_member() {
-            return ignore(Ignored::NotAMember, fx);
+            ignore(Ignored::NotAMember, fx);
+            return;
         }
+
+        // After its start, a node votes only once it has asked its peers whether it has lost
+        // earlier votes; see `lost_votes`.
         self.probe_unanswered(now, peer, fx);
         let can_vote = self.known_votes.can_vote_for(now, peer);
+
         match request {
             PeerRequest::Prepare(..) | PeerRequest::Accept(_) if !can_vote => {
                 fx.reply(responder, self.acceptor.nack().into());
@@ -229,6 +258,7 @@ impl Paxos {
         }
     }
 
+    /// Passes a request of the application to its handler.
     fn on_local_request(
         &mut self,
         now: Time,
@@ -236,39 +266,68 @@ impl Paxos {
         request: LocalRequest,
         fx: &mut Fx,
     ) {
-        let mut result = Ok(());
-        match request {
-            LocalRequest::Propose(command) => return self.on_command(responder, command, fx),
-            LocalRequest::ReadIndex(query) => return self.on_read(responder, query, fx),
-            LocalRequest::ChangeMembership { expected, change } => {
-                return self.on_change(now, responder, expected, &change, fx);
+        let result = match request {
+            // These three requests wait for other nodes, so their handlers keep the responder.
+            LocalRequest::Propose(command) => {
+                self.on_command(responder, command, fx);
+                return;
             }
-            LocalRequest::ForceMembership => result = self.on_force(now, fx),
-            LocalRequest::Resign => self.on_resign(now),
-            LocalRequest::Compact(upto) => self.on_compact(upto, fx),
-            LocalRequest::PauseDelivery => self.on_pause_delivery(),
-            LocalRequest::Install(upto) => self.on_install(upto, fx),
-            LocalRequest::Transfer(to) => result = self.on_transfer(now, to),
-            LocalRequest::Start(slot, value) => result = self.on_start(now, slot, value),
-            LocalRequest::Done(slot) => result = self.on_done(slot, fx),
-        }
+            LocalRequest::ReadIndex(query) => {
+                self.on_read(responder, query, fx);
+                return;
+            }
+            LocalRequest::ChangeMembership { expected, change } => {
+                self.on_change(now, responder, expected, &change, fx);
+                return;
+            }
+
+            // All other requests are answered in this step.
+            LocalRequest::ForceMembership => self.on_force(now, fx),
+            LocalRequest::Transfer(to) => self.on_transfer(now, to),
+            LocalRequest::Start(slot, value) => self.on_start(now, slot, value),
+            LocalRequest::Done(slot) => self.on_done(slot, fx),
+            LocalRequest::Resign => {
+                self.on_resign(now);
+                Ok(())
+            }
+            LocalRequest::Compact(upto) => {
+                self.on_compact(upto, fx);
+                Ok(())
+            }
+            LocalRequest::PauseDelivery => {
+                self.on_pause_delivery();
+                Ok(())
+            }
+            LocalRequest::Install(upto) => {
+                self.on_install(upto, fx);
+                Ok(())
+            }
+        };
+
         match result {
             Ok(()) => fx.reply_immediately(responder, Ack),
             Err(error) => refuse(responder, error, fx),
         }
     }
 
+    /// Checks a reply and its sender, and passes the reply to its handler.
     fn on_reply(&mut self, now: Time, reply: PeerReply<Reply>, fx: &mut Fx) {
         let (origin, reply) = reply.split();
         if !validation::is_valid_reply(&reply) {
-            return ignore(Ignored::Invalid, fx);
+            ignore(Ignored::Invalid, fx);
+            return;
         }
         if self.membership.member(origin.from()).is_none() {
-            return self.on_call_failed(now, origin.from(), origin.call(), fx);
+            // The sender was removed while the call was in flight, so its reply does not count.
+            self.on_call_failed(now, origin.from(), origin.call(), fx);
+            return;
         }
+
+        // Only the reply to a request that the peer has served as a member counts as contact.
         if !matches!(reply, Reply::Membership(_) | Reply::Founding(_)) {
             self.contacts.on_reply(now, origin.from(), &reply);
         }
+
         match reply {
             Reply::Membership(theirs) => self.on_other_membership(now, &origin, theirs, fx),
             _ if !self.is_member() => {}
@@ -294,6 +353,7 @@ impl Paxos {
         }
     }
 
+    /// Reports a failed call to every part that makes calls. Each part looks for its own call.
     fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId, fx: &mut Fx) {
         self.on_probe_failed(now, call, fx);
         self.prepares.on_failed(call);
@@ -302,18 +362,22 @@ impl Paxos {
         self.retry_forward(now, call);
     }
 
+    /// Runs the timers of all parts, and a leader's pending work.
     fn on_wake(&mut self, now: Time, fx: &mut Fx) {
         if !self.is_started {
             self.announce_membership(fx);
             self.start(now, fx);
         }
         if !self.is_member() {
-            return self.tick_removed(now, fx);
+            self.tick_removed(now, fx);
+            return;
         }
+
         self.tick_leases(now, fx);
         self.known_votes.tick(now, fx);
         self.tick_election(now, fx);
         self.tick_instances(now, fx);
+
         if self.is_leader() {
             self.tick_transfer(now);
             self.tick_change(fx);
@@ -323,6 +387,7 @@ impl Paxos {
                 self.broadcast_heartbeat(now, fx);
             }
         }
+
         self.tick_catch_up(now, fx);
     }
 
@@ -354,17 +419,23 @@ impl Paxos {
         records: impl IntoIterator<Item = (Lsn, NodeRecord)>,
     ) -> Result<Self, ConfigError> {
         config.validate()?;
+
+        // A node saves its roster before anything else. So if the application has a snapshot and
+        // the log is empty, the log is lost, and the node's votes with it.
         let mut records = records.into_iter().peekable();
         if applied > Slot(0) && records.peek().is_none() {
             return Err(ConfigError::LogLost);
         }
+
+        // Replay the log in one pass. The records of agreement go on to `agreement::recover`, and
+        // the others update these variables on the way.
         let mut roster = None;
         let mut membership = Arc::<Membership>::default();
         let mut addresses = Addresses::default();
         let mut known_votes = KnownVotes::new();
         let mut compaction = Compaction::new(applied);
         let mut leases = Leases::default();
-        let (acceptor, chosen_log) = agreement::recover(records.filter_map(|(lsn, record)| {
+        let agreement_records = records.filter_map(|(lsn, record)| {
             known_votes.replay(&record);
             leases.replay(&record);
             match record {
@@ -374,22 +445,32 @@ impl Paxos {
                 }
                 NodeRecord::Roster(saved) => roster = Some(*saved),
                 NodeRecord::Membership(saved) => membership = saved,
-                NodeRecord::Addresses(saved) => addresses = Addresses(saved),
-                _ => {}
+                NodeRecord::Addresses(noted) => addresses = Addresses { noted },
+                NodeRecord::Lease(_) | NodeRecord::KnownVotes(_) | NodeRecord::VotesLost => {}
             }
             None
-        }));
+        });
+        let (acceptor, chosen_log) = agreement::recover(agreement_records);
+
+        // Set up what depends on the last membership in the log. That membership is durable,
+        // because it was read from the disk.
         if config.are_addresses_current {
             addresses.note_again(&config, &membership);
         }
         known_votes.ask_voters(&membership, config.me);
         let mut contacts = Contacts::default();
         contacts.get_mut(config.me).membership = Some(membership.number);
+
+        // If the log starts after the application's state, only a peer can supply the slots in
+        // between.
         let floor = chosen_log.floor();
         let delivered = if config.mode == Mode::Explicit { applied.max(floor) } else { applied };
         if delivered < floor && membership.members().count() == 1 {
             return Err(ConfigError::LogTruncated { floor, applied });
         }
+
+        // A group whose only voter cannot lead would never have a leader. Before the group is
+        // founded, its voters are the founders.
         let founding = joining::recover_founding(&config, seed, roster)?;
         let is_only_voter = if membership.voters.is_empty() {
             founding.roster().founders.len() == 1
@@ -399,6 +480,7 @@ impl Paxos {
         if is_only_voter && !config.can_lead {
             return Err(ConfigError::OnlyVoterCannotLead);
         }
+
         Ok(Self {
             backlog: Backlog::recover(&acceptor, &chosen_log, delivered),
             addresses,

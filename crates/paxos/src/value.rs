@@ -28,6 +28,7 @@ impl Value {
     pub fn batch(commands: &[Bytes]) -> Self {
         let size: usize = commands.iter().map(|command| 4 + command.len()).sum();
         let mut batch = BytesMut::with_capacity(4 + size);
+
         batch.put_u32_le(commands.len() as u32);
         for command in commands {
             batch.put_u32_le(command.len() as u32);
@@ -77,14 +78,20 @@ impl fmt::Debug for Value {
             Self::Data(bytes) if bytes.len() <= 24 && bytes.iter().all(u8::is_ascii_graphic) => {
                 write!(f, "{:?}", String::from_utf8_lossy(bytes))
             }
-            Self::Data(bytes) => match (bytes.len() <= 72).then(|| unpack(bytes)).flatten() {
-                Some(commands) => f.debug_list().entries(commands).finish(),
-                None => write!(f, "<{} bytes>", bytes.len()),
-            },
+            Self::Data(bytes) => {
+                if bytes.len() <= 72
+                    && let Some(commands) = unpack(bytes)
+                {
+                    f.debug_list().entries(commands).finish()
+                } else {
+                    write!(f, "<{} bytes>", bytes.len())
+                }
+            }
         }
     }
 }
 
+/// Splits a [batch](Value::batch) into its commands, or returns `None` if it is malformed.
 fn unpack(batch: &Bytes) -> Option<Vec<Bytes>> {
     let mut offset = 0;
     let count = read_u32(batch, &mut offset)?;
@@ -92,16 +99,23 @@ fn unpack(batch: &Bytes) -> Option<Vec<Bytes>> {
     if count > MAX_COMMANDS || count as usize > batch.len() / 4 {
         return None;
     }
+
     let mut commands = Vec::with_capacity(count as usize);
     for _ in 0..count {
         let length = read_u32(batch, &mut offset)? as usize;
-        let end = offset.checked_add(length).filter(|end| *end <= batch.len())?;
+        let end = offset.checked_add(length)?;
+        if end > batch.len() {
+            return None;
+        }
         commands.push(batch.slice(offset..end));
         offset = end;
     }
+
+    // A batch ends with its last command.
     (offset == batch.len()).then_some(commands)
 }
 
+/// Reads the number at `offset`, and moves `offset` past it.
 fn read_u32(bytes: &[u8], offset: &mut usize) -> Option<u32> {
     let field = bytes.get(*offset..*offset + 4)?;
     *offset += 4;

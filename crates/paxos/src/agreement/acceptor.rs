@@ -33,8 +33,10 @@ impl Acceptor {
         if ballot < self.promised {
             return Err(self.nack());
         }
+
         let record = (ballot > self.promised).then_some(Record::Promised { ballot });
         self.promised = ballot;
+
         let votes = self.votes(slots.clone()).cloned().collect();
         Ok(AfterSave::new(record, Promise { ballot, slots, votes, committed: self.committed }))
     }
@@ -60,6 +62,7 @@ impl Acceptor {
         if proposal.ballot < self.promised {
             return Err(self.nack());
         }
+
         let ballot = proposal.ballot;
         let slot = proposal.slot;
         let committed = self.committed;
@@ -70,6 +73,7 @@ impl Acceptor {
             return Err(self.nack());
         }
         assert!(!self.is_contradicted_by(&proposal), "{ballot} proposed two values in slot {slot}");
+
         self.promised = ballot;
         let value = proposal.value.clone();
         let is_new = self.votes.insert(slot, proposal).is_none_or(|old| old.ballot != ballot);
@@ -122,6 +126,6 @@ impl Acceptor {
         self.votes
             .range(slots.start..)
             .map(|(_, vote)| vote)
-            .take_while(move |v| v.slot < slots.end)
+            .take_while(move |vote| vote.slot < slots.end)
     }
 }

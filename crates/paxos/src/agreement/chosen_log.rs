@@ -62,11 +62,14 @@ impl ChosenLog {
 
     /// Notes a chosen value, unless its slot is truncated. Returns whether it is news.
     fn insert(&mut self, slot: Slot, value: &Value) -> Result<bool, Contradiction> {
-        match self.values.get(&slot) {
-            Some(known) if known != value => return Err(Contradiction),
-            None if slot >= self.floor => self.values.insert(slot, value.clone()),
-            _ => return Ok(false),
-        };
+        if let Some(known) = self.values.get(&slot) {
+            return if known == value { Ok(false) } else { Err(Contradiction) };
+        }
+        if slot < self.floor {
+            return Ok(false);
+        }
+
+        self.values.insert(slot, value.clone());
         self.advance_committed();
         Ok(true)
     }

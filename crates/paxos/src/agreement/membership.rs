@@ -90,25 +90,36 @@ impl Membership {
                 next.set_address(node, address)?;
             }
             MembershipChange::Promote(node) => {
-                self.member(node).ok_or(ChangeError::NoSuchMember(node))?;
+                if self.member(node).is_none() {
+                    return Err(ChangeError::NoSuchMember(node));
+                }
                 let member = next.learners.remove(&node).ok_or(ChangeError::NotALearner(node))?;
                 next.voters.insert(node, member);
             }
             MembershipChange::Remove(node) => {
-                let member = next.voters.remove(&node).or(next.learners.remove(&node));
-                member.ok_or(ChangeError::NoSuchMember(node))?;
+                if self.member(node).is_none() {
+                    return Err(ChangeError::NoSuchMember(node));
+                }
+                next.voters.remove(&node);
+                next.learners.remove(&node);
                 next.retired.insert(node);
             }
             MembershipChange::Move(node, ref address) => next.set_address(node, address)?,
         }
-        next.check_limits().map(|()| next)
+
+        next.check_limits()?;
+        Ok(next)
     }
 
     fn set_address(&mut self, node: NodeId, address: &str) -> Result<(), ChangeError> {
-        let user = self.members().find(|(id, member)| *id != node && member.address == address);
-        if let Some((user, _)) = user.filter(|_| !address.is_empty()) {
+        // Any number of members may have no address.
+        if !address.is_empty()
+            && let Some((user, _)) =
+                self.members().find(|(id, member)| *id != node && member.address == address)
+        {
             return Err(ChangeError::AddressInUse(user));
         }
+
         let member = self.voters.get_mut(&node).or(self.learners.get_mut(&node));
         let member = member.ok_or(ChangeError::NoSuchMember(node))?;
         member.address = address.to_owned();
@@ -143,9 +154,16 @@ impl Membership {
     /// that they can reach, so each of them that hears of it finds itself removed.
     #[must_use]
     pub fn forced(&self, survivor: NodeId) -> Self {
-        let (voters, others): (BTreeMap<_, _>, _) =
-            self.members().map(|(id, it)| (id, it.clone())).partition(|(id, _)| *id == survivor);
-        let retired = self.retired.iter().copied().chain(others.into_keys()).collect();
+        let mut voters = BTreeMap::new();
+        let mut retired = self.retired.clone();
+        for (node, member) in self.members() {
+            if node == survivor {
+                voters.insert(node, member.clone());
+            } else {
+                retired.insert(node);
+            }
+        }
+
         let number = self.number + FORCED_DISTANCE * (u64::from(survivor.0) + 1);
         Self { group: self.group, number, voters, learners: BTreeMap::new(), retired }
     }
@@ -185,11 +203,15 @@ impl Member {
 impl fmt::Display for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "membership {} (voters", self.number)?;
-        self.voters.keys().try_for_each(|node| write!(f, " {node}"))?;
+        for node in self.voters.keys() {
+            write!(f, " {node}")?;
+        }
         if !self.learners.is_empty() {
             write!(f, ", learners")?;
         }
-        self.learners.keys().try_for_each(|node| write!(f, " {node}"))?;
+        for node in self.learners.keys() {
+            write!(f, " {node}")?;
+        }
         write!(f, ")")
     }
 }

@@ -101,31 +101,42 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use paxos::{NodeId, Slot, Value, agreement::*};
+//! use paxos::{
+//!     NodeId, Slot, Value,
+//!     agreement::{Acceptor, Candidate, Member, Membership, Record},
+//! };
 //! use protocol::PeerReply;
 //!
-//! let mut acceptors = [(); 3].map(|()| Acceptor::default());
-//! let mut logs = [(); 3].map(|()| Vec::new());
 //! let id = |index: usize| NodeId(index as u16 + 1);
-//! let group = Arc::new(Membership::founded((0..3).map(|i| (id(i), Member::default())).collect()));
+//! let voters = (0..3).map(|index| (id(index), Member::default())).collect();
+//! let group = Arc::new(Membership::founded(voters));
+//! let mut acceptors = vec![Acceptor::default(); 3];
+//! let mut logs: Vec<Vec<Record>> = vec![Vec::new(); 3];
+//!
+//! // Lets node `me` run both phases with the nodes of `quorum`, and returns the chosen value.
 //! let mut lead = |me: usize, quorum: [usize; 2], value: &'static str| {
-//!     let candidate = Candidate::new(group.clone(), id(me), &mut acceptors[me], 0);
-//!     let mut candidate = candidate.save(|record| logs[me].push(record));
-//!     for i in quorum {
-//!         let promise = acceptors[i].on_prepare(candidate.prepare(id(i))).unwrap();
-//!         let promise = promise.save(|record| logs[i].push(record));
-//!         candidate.on_promise(PeerReply::new(id(i), promise)).unwrap();
+//!     // Phase 1: collect the promises.
+//!     let mut candidate = Candidate::new(group.clone(), id(me), &mut acceptors[me], 0)
+//!         .save(|record| logs[me].push(record));
+//!     for node in quorum {
+//!         let unsaved = acceptors[node].on_prepare(candidate.prepare(id(node))).unwrap();
+//!         let promise = unsaved.save(|record| logs[node].push(record));
+//!         candidate.on_promise(PeerReply::new(id(node), promise)).unwrap();
 //!     }
+//!
+//!     // Phase 2: propose in slot 0, and collect the votes.
 //!     let mut leader = candidate.into_leader();
 //!     let proposal = leader.propose(Slot(0), Value::Data(value.into()));
-//!     for i in quorum {
-//!         let vote = acceptors[i].on_proposal(proposal.clone()).unwrap();
-//!         let vote = vote.save(|record| logs[i].push(record));
-//!         leader.on_accepted(&PeerReply::new(id(i), vote)).unwrap();
+//!     for node in quorum {
+//!         let unsaved = acceptors[node].on_proposal(proposal.clone()).unwrap();
+//!         let vote = unsaved.save(|record| logs[node].push(record));
+//!         leader.on_accepted(&PeerReply::new(id(node), vote)).unwrap();
 //!     }
+//!
 //!     assert!(leader.has_chosen(Slot(0)));
 //!     proposal.value
 //! };
+//!
 //! assert_eq!(lead(0, [0, 1], "red"), Value::Data("red".into()));
 //! assert_eq!(lead(2, [1, 2], "blue"), Value::Data("red".into()));
 //! ```

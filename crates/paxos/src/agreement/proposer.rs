@@ -82,11 +82,14 @@ impl Candidate {
         if ballot != self.ballot {
             return Err(StaleBallot);
         }
+
         for vote in votes {
             if self.highest.get(&vote.slot).is_none_or(|highest| vote.ballot > highest.ballot) {
                 self.highest.insert(vote.slot, vote);
             }
         }
+
+        // A part that begins above `unreported` follows a missing part, and so does not count.
         self.start = self.start.max(committed);
         let unreported = self.first_unreported(origin.from());
         if slots.start <= unreported {
@@ -150,9 +153,17 @@ pub struct Leader {
     adopted_end: Slot,
     /// The highest votes of phase 1, in the slots that have no proposal yet.
     adopted: BTreeMap<Slot, Proposal>,
-    /// The proposals that are not chosen yet, each with the acceptors that have voted for it.
-    open: BTreeMap<Slot, (Proposal, BTreeSet<NodeId>)>,
+    /// The proposals that are not chosen yet.
+    open: BTreeMap<Slot, OpenProposal>,
     chosen: RangeSet<Slot>,
+}
+
+/// A proposal that waits for the votes of a quorum.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct OpenProposal {
+    proposal: Proposal,
+    /// The acceptors that have voted for the proposal.
+    voters: BTreeSet<NodeId>,
 }
 
 impl Leader {
@@ -168,7 +179,8 @@ impl Leader {
         self.assert_can_propose(slot, &value);
         let value = self.adopted.remove(&slot).map_or(value, |vote| vote.value);
         let proposal = Proposal { ballot: self.ballot, slot, value };
-        self.open.insert(slot, (proposal.clone(), BTreeSet::new()));
+        let open = OpenProposal { proposal: proposal.clone(), voters: BTreeSet::new() };
+        self.open.insert(slot, open);
         proposal
     }
 
@@ -214,19 +226,21 @@ impl Leader {
         if ballot != self.ballot {
             return Err(StaleBallot);
         }
-        let Some((_, voters)) = self.open.get_mut(&slot) else { return Ok(None) };
+
+        let Some(OpenProposal { voters, .. }) = self.open.get_mut(&slot) else { return Ok(None) };
         voters.insert(reply.from());
         if !self.membership.is_quorum(|acceptor| voters.contains(&acceptor)) {
             return Ok(None);
         }
+
         self.mark_chosen(slot);
         Ok(Some(Chosen { ballot: self.ballot, slots: slot..slot.next() }))
     }
 
     /// Moves `slot` from `open` to `chosen`, and continues with its value if that is a newer membership.
     fn mark_chosen(&mut self, slot: Slot) {
-        if let Some((Proposal { value: Value::Membership(chosen), .. }, _)) =
-            self.open.remove(&slot)
+        if let Some(open) = self.open.remove(&slot)
+            && let Value::Membership(chosen) = open.proposal.value
             && chosen.number > self.membership.number
         {
             self.membership = chosen;
@@ -269,14 +283,15 @@ impl Leader {
     /// Returns the open proposal in `slot`, unless `acceptor` has voted for it.
     #[must_use]
     pub fn awaited_vote(&self, slot: Slot, acceptor: NodeId) -> Option<&Proposal> {
-        let (proposal, voters) = self.open.get(&slot)?;
+        let OpenProposal { proposal, voters } = self.open.get(&slot)?;
         (!voters.contains(&acceptor)).then_some(proposal)
     }
 
     /// Returns whether a membership is proposed and not chosen yet.
     #[must_use]
     pub fn is_changing(&self) -> bool {
-        self.open.values().next().is_some_and(|(proposal, _)| proposal.value.is_membership())
+        // A membership is never open beside another value, so only the first can be one.
+        self.open.values().next().is_some_and(|open| open.proposal.value.is_membership())
     }
 
     /// Returns whether phase 1 has found a membership in `slot` that is not proposed yet.

@@ -16,6 +16,7 @@ pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, ChosenLo
     let mut votes = BTreeMap::new();
     let mut chosen_log = ChosenLog::default();
     let mut learned_below = Slot(0);
+
     // Ballots and `committed` never decrease along the log, so the last record of each kind wins.
     for record in records {
         match record {
@@ -26,7 +27,9 @@ pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, ChosenLo
                 votes.insert(slot, Proposal { ballot, slot, value });
             }
             // `on_value` returns this same record, which is already saved.
-            Record::Learned { slot, value } => _ = chosen_log.on_value(slot, value),
+            Record::Learned { slot, value } => {
+                let _ = chosen_log.on_value(slot, value);
+            }
             Record::Checkpoint { promised: ballot, floor, committed } => {
                 promised = ballot;
                 learned_below = committed;
@@ -34,10 +37,12 @@ pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, ChosenLo
             }
         }
     }
+
     // A vote in a `Learned` slot may be for a proposal that failed, so a contradiction is expected.
     for (slot, vote) in votes.range(..learned_below) {
-        _ = chosen_log.on_value(*slot, vote.value.clone());
+        let _ = chosen_log.on_value(*slot, vote.value.clone());
     }
+
     let mut acceptor = Acceptor::restore(promised, votes);
     acceptor.forget_committed(&chosen_log);
     (acceptor, chosen_log)
@@ -47,7 +52,9 @@ pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, ChosenLo
 /// them may be the only trace of the promise.
 #[must_use]
 pub fn checkpoint(acceptor: &Acceptor, chosen_log: &ChosenLog) -> Record {
-    let floor = chosen_log.floor();
-    let committed = chosen_log.committed();
-    Record::Checkpoint { promised: acceptor.promised(), floor, committed }
+    Record::Checkpoint {
+        promised: acceptor.promised(),
+        floor: chosen_log.floor(),
+        committed: chosen_log.committed(),
+    }
 }

@@ -11,9 +11,12 @@ use protocol::NodeId;
 use super::{Fx, NodeRecord};
 use crate::{Config, Membership};
 
-/// The configured address of each member, with the number of the membership in which it was noted.
+/// The addresses that a node has taken from its configuration.
 #[derive(Debug, Default)]
-pub(super) struct Addresses(pub(super) BTreeMap<NodeId, (String, u64)>);
+pub(super) struct Addresses {
+    /// The address of each member, with the number of the membership in which it was noted.
+    pub(super) noted: BTreeMap<NodeId, (String, u64)>,
+}
 
 impl Addresses {
     /// Notes the new addresses of `config`, and returns the one that counts for each member.
@@ -24,17 +27,18 @@ impl Addresses {
         fx: &mut Fx,
     ) -> BTreeMap<NodeId, String> {
         // A new node's configuration may be older than any `Move`.
-        let number = if self.0.is_empty() { 0 } else { membership.number };
+        let number = if self.noted.is_empty() { 0 } else { membership.number };
         let mut has_changed = false;
         for (node, address) in &config.addresses {
-            if self.0.get(node).is_none_or(|(noted, _)| noted != address) {
-                self.0.insert(*node, (address.clone(), number));
+            if self.noted.get(node).is_none_or(|(noted, _)| noted != address) {
+                self.noted.insert(*node, (address.clone(), number));
                 has_changed = true;
             }
         }
         if has_changed {
             self.save(fx);
         }
+
         membership
             .members()
             .map(|(node, _)| (node, self.get(node, membership).to_owned()))
@@ -43,7 +47,7 @@ impl Addresses {
 
     /// Makes the addresses of `config` newer than every `Move` up to `membership`.
     pub(super) fn note_again(&mut self, config: &Config, membership: &Membership) {
-        for (node, (_, number)) in &mut self.0 {
+        for (node, (_, number)) in &mut self.noted {
             if config.addresses.contains_key(node) {
                 *number = membership.number;
             }
@@ -53,15 +57,19 @@ impl Addresses {
     /// Returns the address that counts for `node`, which must be a member.
     pub(super) fn get<'a>(&'a self, node: NodeId, membership: &'a Membership) -> &'a str {
         let member = membership.member(node).expect("the node is a member");
+        let Some((configured, noted_in)) = self.noted.get(&node) else { return &member.address };
+
         // A member gives its address up while it swaps with another, and must stay reachable.
-        let counts = |number| number >= member.moved_in || member.address.is_empty();
-        let noted = self.0.get(&node).filter(|(_, number)| counts(*number));
-        noted.map_or(&member.address, |(address, _)| address)
+        if *noted_in >= member.moved_in || member.address.is_empty() {
+            configured
+        } else {
+            &member.address
+        }
     }
 
     pub(super) fn save(&self, fx: &mut Fx) {
-        if !self.0.is_empty() {
-            fx.save(NodeRecord::Addresses(self.0.clone()));
+        if !self.noted.is_empty() {
+            fx.save(NodeRecord::Addresses(self.noted.clone()));
         }
     }
 }

@@ -21,25 +21,36 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
+    /// Counts the values that a restarted node holds but cannot deliver.
     pub(super) fn recover(acceptor: &Acceptor, chosen_log: &ChosenLog, delivered: Slot) -> Self {
+        // A node whose log starts after `delivered` can deliver nothing. Any other node is about
+        // to deliver its committed slots.
         let awaited = if delivered < chosen_log.floor() {
             delivered
         } else {
             delivered.max(chosen_log.committed())
         };
-        let committed =
-            chosen_log.values_from(awaited).take_while(|(slot, _)| *slot < chosen_log.committed());
-        let votes = acceptor.votes(awaited..Slot::END).map(|vote| &vote.value);
+
         let mut backlog = Self { awaited, bytes: 0 };
-        for v in committed.map(|(_, value)| value).chain(votes) {
-            backlog.add(awaited, v.size());
+        for (slot, value) in chosen_log.values_from(awaited) {
+            if slot >= chosen_log.committed() {
+                break;
+            }
+            backlog.add(awaited, value.size());
+        }
+        for vote in acceptor.votes(awaited..Slot::END) {
+            backlog.add(awaited, vote.value.size());
         }
         backlog
     }
 
+    /// Counts a vote for a value of `bytes`. The count starts over if `awaited` has changed.
     pub(super) fn add(&mut self, awaited: Slot, bytes: usize) {
-        let earlier_bytes = if awaited == self.awaited { self.bytes } else { 0 };
-        *self = Self { awaited, bytes: earlier_bytes.saturating_add(bytes + VOTE_OVERHEAD) };
+        if awaited != self.awaited {
+            self.awaited = awaited;
+            self.bytes = 0;
+        }
+        self.bytes = self.bytes.saturating_add(bytes + VOTE_OVERHEAD);
     }
 }
 

@@ -15,8 +15,8 @@ pub(super) struct CatchUp {
     target: Slot,
     /// The highest `committed` of a fetch reply. This node has the memberships of all lower slots.
     pub(super) skippable: Slot,
-    /// The unanswered fetch and its recipient.
-    in_flight: Option<(CallId, NodeId)>,
+    /// The unanswered fetch.
+    in_flight: Option<PendingFetch>,
     /// See [`Fetch::failures`].
     failures: u32,
     /// Whether a value was already missing at the previous tick.
@@ -25,18 +25,35 @@ pub(super) struct CatchUp {
     not_before: Time,
     /// The number of unsuccessful fetches. It selects the peer to try next.
     rotations: usize,
-    /// The longest committed prefix that a peer has reported since the last campaign, and that peer.
-    pub(super) most_advanced: Option<(Slot, NodeId)>,
+    /// The longest committed prefix that a peer has reported since the last campaign.
+    pub(super) most_advanced: Option<PeerPrefix>,
+}
+
+/// A fetch that has no reply yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingFetch {
+    call: CallId,
+    to: NodeId,
+}
+
+/// The end of a peer's committed prefix. Prefixes are ordered by their ends, and then by peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PeerPrefix {
+    committed: Slot,
+    peer: NodeId,
 }
 
 impl CatchUp {
+    /// Makes this node fetch the values that it lacks below `committed`.
     pub(super) fn raise_target(&mut self, committed: Slot) {
         self.target = self.target.max(committed);
     }
 
+    /// Notes how far `node` has committed, in order to fetch from the most advanced peer.
     pub(super) fn note_committed(&mut self, node: NodeId, committed: Slot, config: &Config) {
-        if node != config.me {
-            self.most_advanced = self.most_advanced.max(Some((committed, node)));
+        let prefix = PeerPrefix { committed, peer: node };
+        if node != config.me && self.most_advanced.is_none_or(|longest| prefix > longest) {
+            self.most_advanced = Some(prefix);
         }
     }
 
@@ -55,7 +72,7 @@ impl CatchUp {
 
     /// Clears the fetch in flight if it is `call`, and returns whether it was.
     fn finish(&mut self, call: CallId) -> bool {
-        self.in_flight.take_if(|(pending, _)| *pending == call).is_some()
+        self.in_flight.take_if(|fetch| fetch.call == call).is_some()
     }
 }
 
@@ -80,14 +97,16 @@ impl Paxos {
         if self.fetch_deadline().is_none_or(|deadline| now < deadline) {
             return;
         }
-        let peers: Vec<_> = self.peers().collect();
+
         let Some(from) = self.first_missing() else {
+            // The node has caught up, so the next gap starts afresh.
             self.catch_up.is_gap_noticed = false;
             self.catch_up.rotations = 0;
             self.catch_up.failures = 0;
             self.catch_up.target = self.catch_up.target.min(self.chosen_log.committed());
             return;
         };
+
         if !self.catch_up.is_gap_noticed {
             // Messages can be reordered, so the missing `Accept` may still arrive.
             self.catch_up.is_gap_noticed = true;
@@ -96,16 +115,25 @@ impl Paxos {
                 return;
             }
         }
+
+        self.send_fetch(now, from, fx);
+    }
+
+    /// Asks the peer whose turn it is for the values from the slot `from` on.
+    fn send_fetch(&mut self, now: Time, from: Slot, fx: &mut Fx) {
+        let peers: Vec<_> = self.peers().collect();
         let preferred = self
             .preferred_source()
             .and_then(|node| peers.iter().position(|peer| *peer == node))
             .unwrap_or(0);
         let to = peers[(preferred + self.catch_up.rotations) % peers.len()];
+
         // Wait until the previous page is durable, or pages would pile up in memory.
         let fetch = Fetch { from, failures: self.catch_up.failures };
         let call = fx.send(to, self.contacts.stamp(&self.membership, to, fetch).into());
-        self.catch_up.in_flight = Some((call, to));
+        self.catch_up.in_flight = Some(PendingFetch { call, to });
         self.catch_up.not_before = now.plus(self.config.tuning.heartbeat_interval);
+
         // Every peer was tried twice: start over with the preferred one.
         if self.catch_up.rotations > 2 * peers.len() {
             self.catch_up.rotations = 0;
@@ -116,11 +144,16 @@ impl Paxos {
     pub(super) fn on_fetch(&mut self, responder: Responder, fetch: &Fetch, fx: &mut Fx) {
         let committed = self.chosen_log.committed();
         let floor = self.chosen_log.floor();
+
         // Below the floor, the peer needs a snapshot first. Values would only slow that download.
         let from = if fetch.from < floor { Slot::END } else { fetch.from };
-        let end = next_page(self.chosen_log.values_from(from), &self.config).unwrap_or(Slot::END);
+        let mut end =
+            next_page(self.chosen_log.values_from(from), &self.config).unwrap_or(Slot::END);
         // In a log, values above a gap are of no use yet, and would outlive a forced membership.
-        let end = if self.config.mode == Mode::Append { end.min(committed) } else { end };
+        if self.config.mode == Mode::Append {
+            end = end.min(committed);
+        }
+
         let page = self.chosen_log.values_from(from).take_while(|(slot, _)| *slot < end);
         let chosen = page.map(|(slot, value)| (slot, value.clone())).collect();
         let snapshot = self.compaction.snapshot;
@@ -135,17 +168,28 @@ impl Paxos {
         fx: &mut Fx,
     ) {
         if !self.catch_up.finish(origin.call()) {
-            return ignore(Ignored::Unsolicited, fx);
+            ignore(Ignored::Unsolicited, fx);
+            return;
         }
         let FetchReply { chosen, committed, floor, snapshot } = reply;
+
+        // The peer may have truncated slots that this node's log lacks. If the application's state
+        // covers those slots, the node can do without their values.
         self.catch_up.skippable = self.catch_up.skippable.max(committed);
-        let has_skipped = self.chosen_log.committed() < floor && self.skip_applied(committed, fx);
+        let has_skipped = if self.chosen_log.committed() < floor {
+            self.skip_applied(committed, fx)
+        } else {
+            false
+        };
+
         let is_new =
             |slot: Slot| slot >= self.next_needed() && self.chosen_log.value(slot).is_none();
         let has_new_values = chosen.iter().any(|(slot, _)| is_new(*slot));
         for (slot, value) in chosen {
             self.learn_value(slot, value, fx);
         }
+
+        // Decide how to get what is still missing.
         let is_truncated = self.next_needed() < floor;
         match (self.config.mode, snapshot) {
             // All members have released these slots with `Done`, so their values are not needed.
@@ -153,6 +197,7 @@ impl Paxos {
             (Mode::Append, Some(upto)) if is_truncated && upto > self.delivery.next => {
                 fx.output_immediately(Output::NeedSnapshot { from: origin.from(), upto });
             }
+            // This peer has helped: ask it for the next page at once.
             _ if (has_new_values || has_skipped) && !is_truncated => self.catch_up.skip_delay(),
             // This peer cannot help: try another one after the usual delay.
             _ => self.fetch_from_next_peer(),
@@ -162,7 +207,7 @@ impl Paxos {
     /// Returns the first chosen slot whose value this node lacks.
     fn first_missing(&self) -> Option<Slot> {
         let is_behind = self.next_needed() < self.catch_up.target.max(self.chosen_log.floor());
-        is_behind.then(|| self.next_needed()).or_else(|| self.first_missing_instance())
+        if is_behind { Some(self.next_needed()) } else { self.first_missing_instance() }
     }
 
     /// Returns when `tick_catch_up` must run next.
@@ -173,6 +218,7 @@ impl Paxos {
         {
             return None;
         }
+
         match (self.first_missing(), self.catch_up.is_gap_noticed) {
             (Some(_), true) => Some(self.catch_up.not_before),
             // `is_gap_noticed` is out of date: tick now to update it.
@@ -183,15 +229,19 @@ impl Paxos {
 
     /// Returns the peer that most likely has the missing values.
     fn preferred_source(&self) -> Option<NodeId> {
-        let leader = self.leader().filter(|leader| *leader != self.config.me);
-        leader.or(self.catch_up.most_advanced.map(|(_, node)| node))
+        match self.leader() {
+            Some(leader) if leader != self.config.me => Some(leader),
+            _ => self.catch_up.most_advanced.map(|prefix| prefix.peer),
+        }
     }
 
     /// Abandons the fetch in flight after a change of leader, unless it went to the preferred peer.
     /// A fetch from a dead leader may take seconds to fail.
     pub(super) fn redirect_catch_up(&mut self) {
         let preferred = self.preferred_source();
-        self.catch_up.in_flight.take_if(|(_, to)| Some(*to) != preferred);
+        if self.catch_up.in_flight.is_some_and(|fetch| Some(fetch.to) != preferred) {
+            self.catch_up.in_flight = None;
+        }
         self.catch_up.rotations = 0;
     }
 

@@ -35,8 +35,10 @@ impl Paxos {
         fx: &mut Fx,
     ) {
         if !self.is_leader() {
-            return refuse(responder, RequestError::NotLeader(self.leader()), fx);
+            refuse(responder, RequestError::NotLeader(self.leader()), fx);
+            return;
         }
+
         match self.check_change(now, expected, change) {
             Err(error) => refuse(responder, RequestError::Refused(error), fx),
             Ok(membership) if !membership.is_voter(self.config.me) => {
@@ -68,9 +70,12 @@ impl Paxos {
         self.adopt(now, new, fx);
         if !self.is_voter() {
             // An earlier leader had proposed this node's removal.
-            return self.step_down(RoleChangeReason::NewerMembership, None, fx);
+            self.step_down(RoleChangeReason::NewerMembership, None, fx);
+            return;
         }
+
         self.update_peers(now);
+        // The new voters may have confirmed the pending reads already.
         self.finish_round(fx);
     }
 
@@ -78,6 +83,7 @@ impl Paxos {
     pub(super) fn tick_change(&mut self, fx: &mut Fx) {
         let Some(Change { membership, is_proposed: true, .. }) = &self.change else { return };
         if membership.number > self.membership.number {
+            // The membership is not chosen. If it is no longer open either, it has lost its slot.
             if matches!(&self.role, Role::Leader(leader) if !leader.is_changing()) {
                 self.fail_change(None, fx);
             }
@@ -116,22 +122,28 @@ impl Paxos {
         let current = self.membership.number;
         if self.config.mode != Mode::Append {
             return Err(ChangeError::Unsupported);
-        } else if !self.can_start_change() {
+        }
+        if !self.can_start_change() {
             return Err(ChangeError::Pending);
-        } else if expected != current {
+        }
+        if expected != current {
             return Err(ChangeError::Outdated { current });
         }
+
         let next = self.membership.apply(change)?;
-        let mut moved = None;
-        match change {
-            MembershipChange::Promote(learner) => self.check_caught_up(now, *learner)?,
-            // If the address is wrong, the other voters must be able to correct it.
-            MembershipChange::Move(node, address) if !self.is_only_voter() => {
-                moved =
-                    Some(*node).filter(|_| address != self.addresses.get(*node, &self.membership));
-            }
-            _ => {}
+        if let MembershipChange::Promote(learner) = change {
+            self.check_caught_up(now, *learner)?;
         }
+
+        // If a new address is wrong, the other voters must be able to correct it.
+        let moved = match change {
+            MembershipChange::Move(node, address) if !self.is_only_voter() => {
+                let is_new = address != self.addresses.get(*node, &self.membership);
+                is_new.then_some(*node)
+            }
+            _ => None,
+        };
+
         // The present voters choose the change, and commands wait meanwhile. The new ones go on.
         self.check_majority(now, &self.membership, None)?;
         self.check_majority(now, &next, moved)?;
@@ -149,6 +161,7 @@ impl Paxos {
         if membership.is_quorum(|node| Some(node) != without && is_healthy(node)) {
             return Ok(());
         }
+
         // A new leader has not heard from its peers yet.
         let may_yet_reply = |node| {
             self.replication.peers.get(&node).is_some_and(|peer| {
@@ -156,13 +169,16 @@ impl Paxos {
                     && now < peer.last_reply_at.plus(self.config.tuning.election_timeout)
             })
         };
-        if membership.is_quorum(|it| Some(it) != without && (is_healthy(it) || may_yet_reply(it))) {
+        let may_count = |node| Some(node) != without && (is_healthy(node) || may_yet_reply(node));
+        if membership.is_quorum(may_count) {
             return Err(ChangeError::Pending);
         }
-        Err(match (membership.voters.keys().find(|voter| !is_healthy(**voter)), without) {
-            (Some(&unhealthy), _) => ChangeError::NoMajority { unhealthy },
-            (None, needed) => ChangeError::Needed(needed.expect("all voters are a quorum")),
-        })
+
+        // If all voters are healthy, the quorum has failed only for lack of `without`.
+        match membership.voters.keys().find(|voter| !is_healthy(**voter)) {
+            Some(&unhealthy) => Err(ChangeError::NoMajority { unhealthy }),
+            None => Err(ChangeError::Needed(without.expect("all voters are a quorum"))),
+        }
     }
 
     /// Returns whether this leader has all that earlier leaders may have chosen.
@@ -176,12 +192,16 @@ impl Paxos {
         let has_caught_up = progress.close_replies >= CAUGHT_UP_REPLIES
             && self.is_healthy_member(now, learner)
             && self.durable_membership(learner) >= self.membership.number;
-        let slots = progress.lag.unwrap_or(self.chosen_log.committed().0);
-        if has_caught_up { Ok(()) } else { Err(ChangeError::Lagging { learner, slots }) }
+        if !has_caught_up {
+            let slots = progress.lag.unwrap_or(self.chosen_log.committed().0);
+            return Err(ChangeError::Lagging { learner, slots });
+        }
+        Ok(())
     }
 
     fn is_healthy_member(&self, now: Time, node: NodeId) -> bool {
         let Some(peer) = self.replication.peers.get(&node) else {
+            // The only member that is no peer is this leader.
             return self.election.is_disk_healthy;
         };
         now < peer.last_reply_at.plus(self.config.tuning.election_timeout)

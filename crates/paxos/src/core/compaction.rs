@@ -26,9 +26,11 @@ impl Compaction {
 
     /// Appends `record` to the log.
     pub(super) fn save(&mut self, record: Record, fx: &mut Fx) {
-        self.on_saved(fx.save(record.clone().into()), &record);
+        let lsn = fx.save(record.clone().into());
+        self.on_saved(lsn, &record);
     }
 
+    /// Notes the `lsn` of `record`, so that a truncation keeps the record while it is needed.
     pub(super) fn on_saved(&mut self, lsn: Lsn, record: &Record) {
         match record {
             Record::Promised { .. } => {}
@@ -52,10 +54,14 @@ impl Paxos {
         let floor = self.chosen_log.floor();
         self.replication.abandon_below(floor, fx);
         self.forget_instances(floor, fx);
+
+        // The truncation may delete any record that belongs to no retained slot, so save again all
+        // that a restart needs.
         self.compaction.save(agreement::checkpoint(&self.acceptor, &self.chosen_log), fx);
         self.save_membership_again(fx);
         self.leases.save_length_again(fx);
         self.known_votes.save(fx);
+
         let first_needed = self.compaction.first_records.values().min();
         fx.truncate_log(*first_needed.expect("the checkpoint is needed"));
     }
@@ -64,10 +70,14 @@ impl Paxos {
     /// some trailing slots for lagging peers.
     pub fn on_compact(&mut self, upto: Slot, fx: &mut Fx) {
         // After a restart, the log may not yet be truncated for the current snapshot.
-        if upto <= self.delivery.next && self.compaction.snapshot <= Some(upto) {
-            self.compaction.snapshot = Some(upto);
-            self.truncate_log(self.first_trailing_slot(upto.min(self.chosen_log.committed())), fx);
+        let is_outdated = self.compaction.snapshot.is_some_and(|latest| upto < latest);
+        if is_outdated || upto > self.delivery.next {
+            return;
         }
+
+        self.compaction.snapshot = Some(upto);
+        let floor = self.first_trailing_slot(upto.min(self.chosen_log.committed()));
+        self.truncate_log(floor, fx);
     }
 
     /// Returns whether the log begins after the application's latest snapshot, as it does when a newer
@@ -80,6 +90,8 @@ impl Paxos {
     fn first_trailing_slot(&self, upto: Slot) -> Slot {
         let lowest = Slot(upto.0.saturating_sub(self.config.tuning.trailing_slots))
             .max(self.chosen_log.floor());
+
+        // Go back from `upto` for as long as the values fit in `trailing_bytes`.
         let mut floor = upto;
         let mut budget = self.config.tuning.trailing_bytes;
         while floor > lowest {
@@ -99,13 +111,14 @@ impl Paxos {
     /// A snapshot alone therefore commits nothing.
     pub(super) fn skip_applied(&mut self, end: Slot, fx: &mut Fx) -> bool {
         let end = end.min(self.delivery.next);
-        let is_ahead = end > self.chosen_log.committed();
-        if is_ahead {
-            self.truncate_log(end, fx);
-            // The values above the gap are now committed too.
-            self.deliver(fx);
+        if end <= self.chosen_log.committed() {
+            return false;
         }
-        is_ahead
+
+        self.truncate_log(end, fx);
+        // The values above the gap are now committed too.
+        self.deliver(fx);
+        true
     }
 
     /// Continues after the application installed a snapshot of all slots below `upto`. The promise and
@@ -115,10 +128,11 @@ impl Paxos {
         if upto > self.delivery.next {
             self.compaction.snapshot = Some(upto);
             self.delivery.next = upto;
-            self.truncate_log(
-                upto.min(self.catch_up.skippable.max(self.chosen_log.committed())),
-                fx,
-            );
+
+            // A snapshot holds no memberships, so the log skips only the slots whose memberships
+            // this node is known to have.
+            let skippable = self.catch_up.skippable.max(self.chosen_log.committed());
+            self.truncate_log(upto.min(skippable), fx);
             self.catch_up.skip_delay();
         }
         self.deliver(fx);

@@ -13,29 +13,36 @@ pub(super) struct Delivery {
     pub(super) next: Slot,
     /// See [`LocalRequest::PauseDelivery`](super::LocalRequest::PauseDelivery).
     pub(super) is_paused: bool,
-    /// The ballot of the latest [`Watermark`], and the slot up to which this node's votes have been
-    /// checked against it. Otherwise a lagging node would examine all its votes for each message.
-    checked: (Ballot, Slot),
+    /// The ballot of the latest [`Watermark`].
+    checked_ballot: Ballot,
+    /// The slot up to which this node's votes have been checked against that watermark. Otherwise a
+    /// lagging node would examine all its votes for each message.
+    checked_below: Slot,
 }
 
 impl Delivery {
     pub(super) fn new(next: Slot) -> Self {
-        Self { next, is_paused: false, checked: Default::default() }
+        Self { next, is_paused: false, checked_ballot: Ballot::NONE, checked_below: Slot(0) }
     }
 
     /// Makes the next watermark check `slot` again, since a proposal may arrive after its watermark.
     pub(super) fn on_vote(&mut self, slot: Slot) {
-        self.checked.1 = self.checked.1.min(slot);
+        self.checked_below = self.checked_below.min(slot);
     }
 }
 
 impl Paxos {
     /// Learns from a leader's watermark, and notes which values must be fetched.
     pub(super) fn on_watermark(&mut self, ballot: Ballot, watermark: &Watermark, fx: &mut Fx) {
-        let start = match std::mem::replace(&mut self.delivery.checked, (ballot, watermark.end)) {
-            (checked_ballot, end) if checked_ballot == ballot => watermark.start.max(end),
-            _ => watermark.start,
+        // Skip the votes that an earlier watermark of the same ballot has covered.
+        let start = if self.delivery.checked_ballot == ballot {
+            watermark.start.max(self.delivery.checked_below)
+        } else {
+            watermark.start
         };
+        self.delivery.checked_ballot = ballot;
+        self.delivery.checked_below = watermark.end;
+
         self.catch_up.raise_target(watermark.end);
         self.learn_from_votes(&Chosen { ballot, slots: start..watermark.end }, fx);
         self.learn_instances(ballot, &watermark.ranges, fx);
@@ -46,12 +53,14 @@ impl Paxos {
         let mut learned = Vec::new();
         for vote in self.acceptor.votes(chosen.slots.clone()) {
             match self.chosen_log.on_chosen(chosen, vote) {
-                Ok(is_new) => learned.extend(is_new.then_some(vote.slot)),
+                Ok(true) => learned.push(vote.slot),
+                Ok(false) => {}
                 Err(Contradiction) => {
                     fx.output_immediately(Output::Contradiction { slot: vote.slot });
                 }
             }
         }
+
         for slot in learned {
             self.on_learned(slot, fx);
         }
@@ -60,13 +69,16 @@ impl Paxos {
     /// Learns a chosen value that a peer has sent.
     pub(super) fn learn_value(&mut self, slot: Slot, value: Value, fx: &mut Fx) {
         self.instances.observe_slot(slot);
+
         if slot < self.chosen_log.floor() && slot == self.next_needed() && !self.delivery.is_paused
         {
             // The application restarted from a snapshot that is older than the log.
             self.delivery.next = slot.next();
             fx.output_immediately(Output::Decided { slot, value, responders: Vec::new() });
-            return self.deliver(fx);
+            self.deliver(fx);
+            return;
         }
+
         match self.chosen_log.on_value(slot, value) {
             Ok(None) => {}
             Ok(Some(record)) => {
@@ -90,6 +102,7 @@ impl Paxos {
         if self.config.mode != Mode::Append || self.delivery.is_paused {
             return;
         }
+
         while (self.chosen_log.floor()..self.chosen_log.committed()).contains(&self.delivery.next) {
             let slot = self.delivery.next;
             self.delivery.next = slot.next();
@@ -97,6 +110,7 @@ impl Paxos {
             let responders = self.take_responders(slot, fx);
             fx.output_immediately(Output::Decided { slot, value, responders });
         }
+
         self.deliver_reads(fx);
     }
 

@@ -11,7 +11,7 @@
 //! finds its leader in the same way, but never campaigns. Neither does a voter without
 //! [`Config::can_lead`].
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use protocol::{CallId, NodeId, PeerReply, Responder, Rng, Time};
 
@@ -20,7 +20,7 @@ use crate::{Config, Membership, Slot, agreement::Ballot};
 
 /// The range of the election timeout when there is evidence that the leader is gone, such as a
 /// broken connection.
-const SHORT_TIMEOUT: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(150));
+const SHORT_TIMEOUT: Range<Duration> = Duration::from_millis(20)..Duration::from_millis(150);
 
 /// The number of pre-votes retried with the short timeout after the connection to the leader broke.
 const MAX_FAST_RETRIES: u8 = 3;
@@ -70,8 +70,8 @@ pub(super) struct Election {
     fast_retries_left: u8,
     /// The time at which a follower next probes its leader.
     probe_at: Time,
-    /// The latest unanswered probe of the leader, and when it was sent.
-    pending_probe: Option<(CallId, Time)>,
+    /// The latest unanswered probe of the leader.
+    pending_probe: Option<PendingProbe>,
     pre_vote: Option<PreVote>,
     pub(super) is_disk_healthy: bool,
     /// See [`LocalRequest::Resign`](super::LocalRequest::Resign).
@@ -87,10 +87,25 @@ pub(super) struct Election {
     /// The end of the time in which this lagging node lets the others campaign first. Evidence that
     /// there is no leader does not shorten that time.
     postponed_until: Time,
-    /// The first slot that this leader lacks, and the time at which its catch-up last advanced.
-    last_catch_up_progress: (Slot, Time),
+    last_catch_up_progress: CatchUpProgress,
     /// The time at which this leader noticed that no majority replies.
     quorum_lost_at: Option<Time>,
+}
+
+/// A follower's probe of its leader that has no answer yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingProbe {
+    call: CallId,
+    sent_at: Time,
+}
+
+/// How far a new leader has come in fetching the slots that were committed before its election.
+#[derive(Clone, Copy, Debug)]
+struct CatchUpProgress {
+    /// The first slot that the leader lacks.
+    needed: Slot,
+    /// The time at which the catch-up last advanced.
+    advanced_at: Time,
 }
 
 /// A pre-vote in progress.
@@ -106,6 +121,20 @@ struct PreVote {
     required: Slot,
     /// The time at which the pre-vote ends or, with too few replies, probes again.
     deadline: Time,
+}
+
+impl PreVote {
+    /// Notes the reply of `peer` to the probe `call`.
+    fn on_reply(&mut self, peer: NodeId, call: CallId, reply: &ProbeReply) {
+        self.pending_calls.retain(|pending| *pending != call);
+        self.replies.insert(peer);
+        self.has_candidate |= reply.is_campaigning;
+        self.has_healthy_leader |= reply.healthy_leader.is_some();
+
+        // A candidate should be close behind this peer, and should not need its snapshot.
+        let recent = Slot(reply.committed.0.saturating_sub(MAX_CANDIDATE_LAG_SLOTS));
+        self.required = self.required.max(recent).max(reply.floor);
+    }
 }
 
 impl Election {
@@ -131,7 +160,7 @@ impl Election {
             ballots_without_leader: 0,
             postponements: 0,
             postponed_until: Time::ZERO,
-            last_catch_up_progress: (Slot(0), Time::ZERO),
+            last_catch_up_progress: CatchUpProgress { needed: Slot(0), advanced_at: Time::ZERO },
             quorum_lost_at: None,
         }
     }
@@ -141,6 +170,7 @@ impl Election {
         self.highest_round = self.highest_round.max(ballot.round);
     }
 
+    /// Notes that this node has become a candidate with `ballot`.
     pub(super) fn on_campaign(&mut self, now: Time, ballot: Ballot, config: &Config) {
         self.observe_ballot(ballot);
         self.campaigns += 1;
@@ -156,7 +186,7 @@ impl Election {
     pub(super) fn on_elected(&mut self, now: Time, ballot: Ballot, needed: Slot) {
         self.following = Some(ballot);
         self.timeout_at = Time(u64::MAX); // A leader has no election timeout.
-        self.last_catch_up_progress = (needed, now);
+        self.last_catch_up_progress = CatchUpProgress { needed, advanced_at: now };
         self.quorum_lost_at = None;
         self.on_leader_established();
     }
@@ -164,7 +194,8 @@ impl Election {
     /// Ends a pre-vote, which asked other voters, and gives up a leader that is no longer one of them.
     pub(super) fn on_membership(&mut self, now: Time, membership: &Membership) {
         self.pre_vote = None;
-        if self.following.take_if(|ballot| !membership.is_voter(ballot.node)).is_some() {
+        if self.following.is_some_and(|ballot| !membership.is_voter(ballot.node)) {
+            self.following = None;
             self.last_leader_contact = None;
             self.shorten_timeout(now);
         }
@@ -172,7 +203,8 @@ impl Election {
 
     /// Probes the leader again at once, if `call` was the probe and had an outdated stamp.
     pub(super) fn repeat_probe(&mut self, now: Time, call: CallId) {
-        if self.pending_probe.take_if(|(probe, _)| *probe == call).is_some() {
+        if self.pending_probe.is_some_and(|probe| probe.call == call) {
+            self.pending_probe = None;
             self.probe_at = now;
         }
     }
@@ -191,6 +223,21 @@ impl Election {
         self.postponed_until = Time::ZERO;
     }
 
+    /// Notes that the leader itself has reported that it is healthy, and restarts the timer.
+    fn on_leader_contact(&mut self, now: Time, config: &Config) {
+        self.last_leader_contact = Some(now);
+
+        // If a healthy leader's heartbeats do not arrive, the leader cannot call this node.
+        if self.last_heartbeat.is_some_and(|at| now.since(at) > config.tuning.election_timeout) {
+            self.last_heartbeat = None;
+        }
+
+        self.timeout_resets_left = MAX_TIMEOUT_RESETS;
+        self.fast_retries_left = 0;
+        self.on_leader_established();
+        self.timeout_at = now.plus(self.random_timeout(config));
+    }
+
     /// Delays the next pre-vote by `timeouts` election timeouts, so that another node can win.
     pub(super) fn postpone(&mut self, now: Time, timeouts: u32, config: &Config) {
         self.postponed_until = now.plus(timeouts * self.random_timeout(config));
@@ -207,7 +254,7 @@ impl Election {
 
     /// Shortens the election timeout because there is probably no leader.
     pub(super) fn shorten_timeout(&mut self, now: Time) {
-        let soon = now.plus(self.rng.between(SHORT_TIMEOUT.0, SHORT_TIMEOUT.1));
+        let soon = now.plus(self.rng.between(SHORT_TIMEOUT.start, SHORT_TIMEOUT.end));
         self.timeout_at = self.timeout_at.min(soon.max(self.postponed_until));
     }
 
@@ -244,7 +291,7 @@ impl Paxos {
     pub fn reachable_leader(&self) -> Option<NodeId> {
         let has_contact =
             !self.election.is_leader_suspected && self.election.last_heartbeat.is_some();
-        self.leader().filter(|_| self.is_leader() || has_contact)
+        if self.is_leader() || has_contact { self.leader() } else { None }
     }
 
     /// Notes whether the application needs long to apply what was delivered. As the leader it could answer
@@ -280,7 +327,7 @@ impl Paxos {
             Role::Follower => {
                 let last_contact = self.election.last_leader_contact?;
                 let is_recent = now.since(last_contact) < self.config.tuning.election_timeout;
-                self.election.following.filter(|_| is_recent)
+                if is_recent { self.election.following } else { None }
             }
         }
     }
@@ -288,19 +335,27 @@ impl Paxos {
     /// Becomes a follower of the leader or candidate that owns `ballot`.
     pub(super) fn follow(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
         // A ballot of this node itself is its current one, or one from which it has stepped down.
-        if ballot.node == self.config.me || self.election.following >= Some(ballot) {
+        if ballot.node == self.config.me {
             return;
         }
+        if self.election.following.is_some_and(|followed| followed >= ballot) {
+            return;
+        }
+
         let reason = if self.role.ballot().is_some() {
             RoleChangeReason::HigherBallot
         } else {
             RoleChangeReason::LeaderDiscovered
         };
         self.step_down(reason, Some(ballot.node), fx);
+
         self.election.following = Some(ballot);
         self.election.on_new_ballot();
         self.redirect_catch_up();
         self.election.last_leader_contact = None;
+
+        // Give the owner of the ballot a full timeout to prove itself, unless too many ballots
+        // have had one already; see `MAX_TIMEOUT_RESETS`.
         let timeout_at = now.plus(self.election.random_timeout(&self.config));
         if self.election.timeout_resets_left > 0 {
             self.election.timeout_resets_left -= 1;
@@ -309,6 +364,7 @@ impl Paxos {
         } else {
             self.election.timeout_at = self.election.timeout_at.min(timeout_at);
         }
+
         self.election.probe_at = now;
         fx.output_immediately(Output::RoleChanged { ballot, is_leader: false, reason });
     }
@@ -323,14 +379,17 @@ impl Paxos {
         if self.role.ballot().is_none() {
             return;
         }
+
         self.role = Role::Follower;
         self.election.following = None;
         self.election.last_leader_contact = None;
         self.leases.release();
+
         self.replication.stop(successor, fx);
         self.reads.stop(successor, fx);
         self.fail_change(successor, fx);
         self.fail_forwards(successor, fx);
+
         fx.output_immediately(Output::RoleChanged {
             ballot: Ballot::NONE,
             is_leader: false,
@@ -357,20 +416,24 @@ impl Paxos {
     /// of their own, because heartbeats wake the leader.
     fn tick_leader(&mut self, now: Time, start: Slot, fx: &mut Fx) {
         let needed = self.next_needed();
-        let (last_needed, advanced_at) = self.election.last_catch_up_progress;
-        if (needed != last_needed || needed >= start) && !self.delivery.is_paused {
-            self.election.last_catch_up_progress = (needed, now);
+        let progress = self.election.last_catch_up_progress;
+        let is_on_track = needed != progress.needed || needed >= start;
+        if is_on_track && !self.delivery.is_paused {
+            self.election.last_catch_up_progress = CatchUpProgress { needed, advanced_at: now };
         } else if self.delivery.is_paused
-            || now.since(advanced_at) > self.config.tuning.stall_timeout
+            || now.since(progress.advanced_at) > self.config.tuning.stall_timeout
         {
             self.step_down(RoleChangeReason::CatchUpStalled, None, fx);
             // Wait longer than any follower, so that one of them takes over.
-            return self.election.postpone(now, 2, &self.config);
+            self.election.postpone(now, 2, &self.config);
+            return;
         }
+
         if self.has_active_quorum(now, |_| true) {
             self.election.quorum_lost_at = None;
             return;
         }
+
         // Wait for another election timeout. If this process was paused, the peers are silent only
         // because they got no heartbeats to answer.
         let lost_at = *self.election.quorum_lost_at.get_or_insert(now);
@@ -380,6 +443,7 @@ impl Paxos {
         }
     }
 
+    /// Ends, repeats or starts a pre-vote when its time has come. Otherwise probes the leader.
     fn tick_follower(&mut self, now: Time, fx: &mut Fx) {
         if let Some(pre_vote) = &self.election.pre_vote
             && now >= pre_vote.deadline
@@ -392,9 +456,12 @@ impl Paxos {
                 self.send_pre_vote(now, fx);
             }
         }
+
         if self.election.pre_vote.is_none() && now >= self.election.timeout_at {
             self.send_pre_vote(now, fx);
         }
+
+        // A pre-vote probes all voters anyway, and a node that has just campaigned has no leader.
         if self.election.pre_vote.is_some() || self.role.ballot().is_some() {
             return;
         }
@@ -402,7 +469,7 @@ impl Paxos {
             && now >= self.election.probe_at
         {
             let call = self.send(leader, self.known_votes.probe(), fx);
-            self.election.pending_probe = Some((call, now));
+            self.election.pending_probe = Some(PendingProbe { call, sent_at: now });
             self.election.probe_at = now.plus(self.config.tuning.heartbeat_interval);
         }
     }
@@ -411,15 +478,21 @@ impl Paxos {
     fn send_pre_vote(&mut self, now: Time, fx: &mut Fx) {
         self.election.is_leader_suspected = true;
         if !self.election.is_disk_healthy {
+            // A candidate must sync its own promise, so this node could not win an election.
             self.election.pre_vote = None;
             self.election.timeout_at = now.plus(self.config.tuning.election_timeout);
             return;
         }
-        let probe = |peer| self.send(peer, self.known_votes.probe(), fx);
-        let calls: Vec<_> = self.other_voters().map(probe).collect();
+
+        let mut calls = Vec::new();
+        for peer in self.other_voters() {
+            calls.push(self.send(peer, self.known_votes.probe(), fx));
+        }
         let pre_vote = self.election.pre_vote.get_or_insert_default();
         pre_vote.pending_calls.extend(calls);
         pre_vote.deadline = now.plus(self.config.tuning.probe_timeout);
+
+        // The only voter has no replies to wait for.
         if self.is_only_voter() {
             self.finish_pre_vote(now, fx);
         }
@@ -429,7 +502,9 @@ impl Paxos {
     fn finish_pre_vote(&mut self, now: Time, fx: &mut Fx) {
         let Some(pre_vote) = self.election.pre_vote.take() else { return };
         let grants_end = self.leases.grants_end(self.election.released);
+
         if pre_vote.has_healthy_leader {
+            // A peer still reaches the leader, or has not noticed its failure yet.
             self.election.timeout_at = now.plus(self.election.random_timeout(&self.config));
             if self.election.fast_retries_left > 0 {
                 self.election.fast_retries_left -= 1;
@@ -439,10 +514,13 @@ impl Paxos {
             || !self.has_quorum_replied(&pre_vote)
             || !self.can_campaign(now)
         {
+            // A campaign would compete with another one or lack a quorum, or is not allowed.
             self.election.timeout_at = now.plus(self.election.jitter_millis(50, 150));
         } else if now < grants_end {
+            // This node has granted a lease, which forbids even a promise of its own ballot.
             self.election.timeout_at = grants_end.plus(self.election.jitter_millis(5, 100));
         } else if self.delivery.is_paused {
+            // The application has no state. This wait does not count toward `MAX_POSTPONEMENTS`.
             self.election.postpone(now, 1, &self.config);
         } else if self.should_postpone_campaign(pre_vote.required) {
             self.election.postponements += 1;
@@ -457,6 +535,7 @@ impl Paxos {
         self.membership.is_quorum(|node| node == self.config.me || pre_vote.replies.contains(&node))
     }
 
+    /// Returns whether this node lags so far that it lets the others campaign first once more.
     fn should_postpone_campaign(&self, required: Slot) -> bool {
         let is_far_behind = self.next_needed() < required.max(self.chosen_log.floor())
             || self.election.is_application_behind;
@@ -468,6 +547,7 @@ impl Paxos {
         if !self.check_votes(&probe.votes, fx) {
             return;
         }
+
         let sender = responder.peer();
         // The sender's own earlier leadership must not keep it from campaigning.
         let healthy_leader = self.healthy_leader(now).filter(|ballot| Some(ballot.node) != sender);
@@ -497,52 +577,44 @@ impl Paxos {
         }
         self.known_votes.on_answer(origin.from());
         self.election.observe_ballot(reply.ballot);
+
         let call = origin.call();
-        if self.election.pending_probe.is_some_and(|(probe, _)| probe == call) {
+        if self.election.pending_probe.is_some_and(|probe| probe.call == call) {
             self.election.pending_probe = None;
         }
         if let Some(pre_vote) = &mut self.election.pre_vote
             && pre_vote.pending_calls.contains(&call)
         {
-            pre_vote.pending_calls.retain(|pending| *pending != call);
-            pre_vote.replies.insert(origin.from());
-            let recent = Slot(reply.committed.0.saturating_sub(MAX_CANDIDATE_LAG_SLOTS));
-            pre_vote.required = pre_vote.required.max(recent).max(reply.floor);
-            pre_vote.has_candidate |= reply.is_campaigning;
-            pre_vote.has_healthy_leader |= reply.healthy_leader.is_some();
+            pre_vote.on_reply(origin.from(), call, reply);
             if pre_vote.pending_calls.is_empty() {
                 self.finish_pre_vote(now, fx);
             }
         }
+
+        // Any peer can point this node to a leader, but only the leader's own reply is contact.
         let Some(ballot) = reply.healthy_leader else { return };
         if self.role.ballot().is_none_or(|own_ballot| own_ballot < ballot) {
             self.follow(now, ballot, fx);
             if ballot.node == origin.from() && self.election.following == Some(ballot) {
-                self.election.last_leader_contact = Some(now);
-                self.election
-                    .last_heartbeat
-                    .take_if(|at| now.since(*at) > self.config.tuning.election_timeout);
-                self.election.timeout_resets_left = MAX_TIMEOUT_RESETS;
-                self.election.fast_retries_left = 0;
-                self.election.on_leader_established();
-                self.election.timeout_at = now.plus(self.election.random_timeout(&self.config));
+                self.election.on_leader_contact(now, &self.config);
             }
         }
     }
 
     /// Handles the failure of `call` if it was a probe.
     pub(super) fn on_probe_failed(&mut self, now: Time, call: CallId, fx: &mut Fx) {
-        if let Some((probe, sent_at)) = self.election.pending_probe
-            && probe == call
+        if let Some(probe) = self.election.pending_probe
+            && probe.call == call
         {
             self.election.pending_probe = None;
-            if now.since(sent_at) < self.config.tuning.probe_timeout / 2 {
+            if now.since(probe.sent_at) < self.config.tuning.probe_timeout / 2 {
                 // A fast failure means that the connection was refused or reset.
                 self.election.last_leader_contact = None;
                 self.election.fast_retries_left = MAX_FAST_RETRIES;
                 self.election.shorten_timeout(now);
             }
         }
+
         if let Some(pre_vote) = &mut self.election.pre_vote
             && pre_vote.pending_calls.contains(&call)
         {

@@ -7,24 +7,30 @@ use protocol::{NodeId, Responder, Time};
 use super::{Fx, Heartbeat, HeartbeatReply, Ignored, Paxos, ignore, replication::Progress};
 
 impl Paxos {
+    /// Sends a heartbeat to every peer, and schedules the next ones.
     pub(super) fn broadcast_heartbeat(&mut self, now: Time, fx: &mut Fx) {
-        let heartbeat = self.next_heartbeat(self.config.leader_lease.then_some(now));
+        let sent_at = self.config.leader_lease.then_some(now);
+        let heartbeat = self.next_heartbeat(sent_at);
         for (node, peer) in &mut self.replication.peers {
             peer.has_extra_heartbeat = false;
             let mut heartbeat = heartbeat.clone();
             peer.limit_watermark(now, &self.config, &mut heartbeat.watermark);
             fx.send_immediately(*node, self.contacts.stamp(&self.membership, *node, heartbeat));
         }
+
         self.replication.heartbeat_at = now.plus(self.config.tuning.heartbeat_interval);
         self.replication.announce_at = None;
     }
 
     /// Returns this leader's heartbeat. With `sent_at`, it asks for a lease.
     pub(super) fn next_heartbeat(&mut self, sent_at: Option<Time>) -> Heartbeat {
-        let ballot = self.role.ballot().expect("only a leader sends heartbeats");
-        let read_seq = self.reads.read_seq();
-        let done = self.instances.done();
-        Heartbeat { ballot, watermark: self.next_watermark(), read_seq, sent_at, done }
+        Heartbeat {
+            ballot: self.role.ballot().expect("only a leader sends heartbeats"),
+            watermark: self.next_watermark(),
+            read_seq: self.reads.read_seq(),
+            sent_at,
+            done: self.instances.done(),
+        }
     }
 
     /// Follows the sender and applies its watermark, unless a higher ballot was promised.
@@ -38,12 +44,15 @@ impl Paxos {
         let ballot = heartbeat.ballot;
         self.election.observe_ballot(ballot);
         if !self.can_confirm(ballot) {
-            return self.reject_heartbeat(responder, fx);
+            self.reject_heartbeat(responder, fx);
+            return;
         }
+
         self.follow(now, ballot, fx);
         self.election.last_heartbeat = Some(now);
         self.merge_done(&heartbeat.done, fx);
         self.on_watermark(ballot, &heartbeat.watermark, fx);
+
         let reply = HeartbeatReply {
             ballot,
             read_seq: heartbeat.read_seq,
@@ -80,14 +89,17 @@ impl Paxos {
         self.merge_done(&reply.done, fx);
         self.count_confirmation(from, reply, fx);
         self.count_grant(from, reply);
-        let is_current = self.role.ballot() == Some(reply.ballot);
-        let Some(peer) = self.replication.peers.get_mut(&from).filter(|_| is_current) else {
-            return ignore(Ignored::StaleBallot, fx);
-        };
-        peer.on_heartbeat_reply(now, reply, self.chosen_log.committed());
-        self.send_missing_accepts(from, fx);
-        self.tick_change(fx);
-        self.advance_transfer(now, from, reply, fx);
+
+        if self.role.ballot() == Some(reply.ballot)
+            && let Some(peer) = self.replication.peers.get_mut(&from)
+        {
+            peer.on_heartbeat_reply(now, reply, self.chosen_log.committed());
+            self.send_missing_accepts(from, fx);
+            self.tick_change(fx);
+            self.advance_transfer(now, from, reply, fx);
+        } else {
+            ignore(Ignored::StaleBallot, fx);
+        }
     }
 
     /// Returns whether this leader should keep leading.
@@ -100,6 +112,7 @@ impl Paxos {
             .is_some_and(|value| now.since(value.arrives_by) > self.config.tuning.stall_timeout);
         let is_cause_of_stall =
             is_stalled && self.has_active_quorum(now, |peer| !peer.is_disk_stalled);
+
         self.has_active_quorum(now, |_| true) && self.election.is_disk_healthy && !is_cause_of_stall
     }
 

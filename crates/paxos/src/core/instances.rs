@@ -11,7 +11,10 @@ use bytes::Bytes;
 use protocol::{CallId, NodeId, Responder, Time};
 use rangemap::RangeSet;
 
-use super::{Fate, Forward, ForwardReply, Fx, Ignored, Output, Paxos, RequestError, Role, ignore};
+use super::{
+    Fate, Forward, ForwardReply, Fx, Ignored, Output, Paxos, RequestError, Role, ignore,
+    replication::ProposalKind,
+};
 use crate::{
     Mode, Slot, Value,
     agreement::{Acceptor, Ballot, Chosen, ChosenLog},
@@ -37,10 +40,13 @@ pub(super) struct InstanceState {
     missing: Range<Slot>,
 }
 
+/// An instance that this node has started.
 #[derive(Debug)]
 struct PendingStart {
     value: Value,
+    /// The unanswered `Forward` of the value to the leader.
     forward_call: Option<CallId>,
+    /// The time of the next attempt to propose or forward the value.
     retry_at: Time,
 }
 
@@ -66,6 +72,7 @@ impl InstanceState {
         self.done.iter().map(|(node, slot)| (*node, *slot)).collect()
     }
 
+    /// Returns the time of the next attempt for any pending instance.
     pub(super) fn deadline(&self) -> Option<Time> {
         let idle = self.pending.values().filter(|pending| pending.forward_call.is_none());
         idle.map(|pending| pending.retry_at).min()
@@ -92,10 +99,13 @@ impl Paxos {
         if self.instances.pending.len() >= self.config.tuning.max_undecided_slots {
             return Err(RequestError::Busy);
         }
+
         self.instances.observe_slot(slot);
-        let value = Value::Data(value);
-        let pending = PendingStart { value, forward_call: None, retry_at: Time::ZERO };
+        let pending =
+            PendingStart { value: Value::Data(value), forward_call: None, retry_at: Time::ZERO };
         self.instances.pending.insert(slot, pending);
+
+        // No leader is known, so hold an election soon.
         if self.leader().is_none() && self.role.ballot().is_none() {
             self.election.shorten_timeout(now);
         }
@@ -105,8 +115,10 @@ impl Paxos {
     /// Returns what this node knows about the instance in `slot`.
     #[must_use]
     pub fn fate(&self, slot: Slot) -> Fate {
+        if slot < self.chosen_log.floor() {
+            return Fate::Forgotten;
+        }
         match self.chosen_log.value(slot) {
-            _ if slot < self.chosen_log.floor() => Fate::Forgotten,
             Some(Value::Data(value)) => Fate::Decided(value.clone()),
             // Only a log has no-ops.
             Some(Value::Noop | Value::Membership(_)) => Fate::Decided(Bytes::new()),
@@ -138,12 +150,14 @@ impl Paxos {
         if self.config.mode != Mode::Explicit {
             return;
         }
+
         for (node, slot) in done {
             if self.membership.is_voter(*node) {
                 let known = self.instances.done.entry(*node).or_default();
                 *known = (*known).max(*slot);
             }
         }
+
         let first_needed = |node| self.instances.done.get(&node).copied().unwrap_or_default();
         let floor =
             self.membership.voters.keys().copied().map(first_needed).min().unwrap_or_default();
@@ -154,35 +168,43 @@ impl Paxos {
 
     /// Proposes pending instances, or forwards them to the leader.
     pub(super) fn tick_instances(&mut self, now: Time, fx: &mut Fx) {
-        let is_due =
-            |pending: &PendingStart| pending.forward_call.is_none() && pending.retry_at <= now;
-        let slots: Vec<Slot> =
-            self.instances.pending.iter().filter(|(_, p)| is_due(p)).map(|(s, _)| *s).collect();
-        for slot in slots {
-            let retry_at = now.plus(self.election.jitter_millis(20, 60));
-            let leader = self.leader();
-            let Some(pending) = self.instances.pending.get_mut(&slot) else { continue };
-            pending.retry_at = retry_at;
-            let value = pending.value.clone();
-            match (&self.role, leader) {
-                (Role::Leader(leader), _) => {
-                    if leader.can_propose(slot)
-                        && self.replication.has_capacity(&self.config, false)
-                    {
-                        self.propose(now, slot, value, fx);
-                    }
+        let due: Vec<Slot> = self
+            .instances
+            .pending
+            .iter()
+            .filter(|(_, pending)| pending.forward_call.is_none() && pending.retry_at <= now)
+            .map(|(slot, _)| *slot)
+            .collect();
+        for slot in due {
+            self.attempt_instance(now, slot, fx);
+        }
+    }
+
+    /// Makes one attempt to get the pending value of `slot` proposed, and schedules the next.
+    fn attempt_instance(&mut self, now: Time, slot: Slot, fx: &mut Fx) {
+        let retry_at = now.plus(self.election.jitter_millis(20, 60));
+        let known_leader = self.leader();
+        let Some(pending) = self.instances.pending.get_mut(&slot) else { return };
+        pending.retry_at = retry_at;
+        let value = pending.value.clone();
+
+        match (&self.role, known_leader) {
+            (Role::Leader(leader), _) => {
+                if leader.can_propose(slot)
+                    && self.replication.has_capacity(&self.config, ProposalKind::New)
+                {
+                    self.propose(now, slot, value, fx);
                 }
-                (Role::Follower, Some(leader)) if leader != self.config.me => {
-                    pending.forward_call = Some(fx.send_immediately(
-                        leader,
-                        self.contacts.stamp(&self.membership, leader, Forward { slot, value }),
-                    ));
-                }
-                // Keep the full timeout: acceptors need time to sync their promises.
-                (Role::Candidate(_), _) => {}
-                // No leader is known, so hold an election soon.
-                (Role::Follower, _) => self.election.shorten_timeout(now),
             }
+            (Role::Follower, Some(leader)) if leader != self.config.me => {
+                let forward = Forward { slot, value };
+                let request = self.contacts.stamp(&self.membership, leader, forward);
+                pending.forward_call = Some(fx.send_immediately(leader, request));
+            }
+            // Keep the full timeout: acceptors need time to sync their promises.
+            (Role::Candidate(_), _) => {}
+            // No leader is known, so hold an election soon.
+            (Role::Follower, _) => self.election.shorten_timeout(now),
         }
     }
 
@@ -196,30 +218,41 @@ impl Paxos {
     ) {
         let Forward { slot, value } = forward;
         if self.config.mode != Mode::Explicit || value.size() > MAX_VALUE {
-            return ignore(Ignored::Unsolicited, fx);
+            ignore(Ignored::Unsolicited, fx);
+            return;
         }
         self.instances.observe_slot(slot);
-        if slot < self.chosen_log.floor() {
-            return fx
-                .reply_immediately(responder, ForwardReply::Forgotten(self.chosen_log.floor()));
+
+        // Any node can answer for a slot that it knows to be decided.
+        let floor = self.chosen_log.floor();
+        if slot < floor {
+            fx.reply_immediately(responder, ForwardReply::Forgotten(floor));
+            return;
         }
-        if let Some(value) = self.chosen_log.value(slot) {
-            return fx.reply_immediately(responder, ForwardReply::Chosen(slot, value.clone()));
+        if let Some(chosen) = self.chosen_log.value(slot) {
+            fx.reply_immediately(responder, ForwardReply::Chosen(slot, chosen.clone()));
+            return;
         }
+
+        // Any other slot needs a leader with room for the waiting peer and for the proposal.
         let Role::Leader(leader) = &self.role else {
-            return fx.reply_immediately(responder, ForwardReply::NotLeader(self.leader()));
+            fx.reply_immediately(responder, ForwardReply::NotLeader(self.leader()));
+            return;
         };
         let is_free = leader.can_propose(slot);
         let waiting = &self.instances.forward_responders;
         let is_full =
             waiting.len() >= self.config.tuning.max_undecided_slots && !waiting.contains_key(&slot);
-        if is_full || (is_free && !self.replication.has_capacity(&self.config, false)) {
+        if is_full || (is_free && !self.replication.has_capacity(&self.config, ProposalKind::New)) {
             // `ForwardReply` has no `Busy`; `NotLeader` also makes the follower retry.
-            return fx.reply_immediately(responder, ForwardReply::NotLeader(None));
+            fx.reply_immediately(responder, ForwardReply::NotLeader(None));
+            return;
         }
+
         if is_free {
             self.propose(now, slot, value, fx);
         }
+
         let waiting = self.instances.forward_responders.entry(slot).or_default();
         // A peer forwards a slot again only after it has given up on its previous call.
         for previous in waiting.extract_if(.., |other| other.peer() == responder.peer()) {
@@ -248,9 +281,8 @@ impl Paxos {
 
     /// Schedules another attempt if `call` was a `Forward`.
     pub(super) fn retry_forward(&mut self, now: Time, call: CallId) {
-        let call = Some(call);
-        if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forward_call == call)
-        {
+        let mut instances = self.instances.pending.values_mut();
+        if let Some(pending) = instances.find(|pending| pending.forward_call == Some(call)) {
             pending.forward_call = None;
             pending.retry_at = now.plus(self.election.jitter_millis(20, 60));
         }
@@ -261,10 +293,13 @@ impl Paxos {
         if self.config.mode != Mode::Explicit {
             return;
         }
-        let unknown = ranges.iter().flat_map(|slots| self.instances.decided.gaps(slots));
-        for slots in unknown.collect::<Vec<_>>() {
+
+        let unknown: Vec<_> =
+            ranges.iter().flat_map(|slots| self.instances.decided.gaps(slots)).collect();
+        for slots in unknown {
             self.learn_from_votes(&Chosen { ballot, slots }, fx);
         }
+
         let missing = ranges.iter().find(|slots| self.first_unknown(slots).is_some());
         self.instances.missing = missing.cloned().unwrap_or_default();
     }
@@ -274,10 +309,13 @@ impl Paxos {
         self.first_unknown(&self.instances.missing)
     }
 
+    /// Returns the first of `slots` that is neither committed nor known to be decided.
     fn first_unknown(&self, slots: &Range<Slot>) -> Option<Slot> {
         let slots = slots.start.max(self.chosen_log.committed())..slots.end;
-        let mut gaps = (!slots.is_empty()).then(|| self.instances.decided.gaps(&slots))?;
-        gaps.next().map(|gap| gap.start)
+        if slots.is_empty() {
+            return None;
+        }
+        self.instances.decided.gaps(&slots).next().map(|gap| gap.start)
     }
 
     /// Outputs the newly chosen value of `slot`, and sends it to the peers that wait for it.
@@ -285,6 +323,7 @@ impl Paxos {
         let value = self.chosen_log.value(slot).expect("the value was just learned").clone();
         self.instances.decided.insert(slot..slot.next());
         self.instances.pending.remove(&slot);
+
         for responder in self.instances.forward_responders.remove(&slot).unwrap_or_default() {
             fx.reply_immediately(responder, ForwardReply::Chosen(slot, value.clone()));
         }
@@ -297,6 +336,7 @@ impl Paxos {
             self.instances.decided.remove(Slot(0)..floor);
         }
         self.instances.pending = self.instances.pending.split_off(&floor);
+
         let kept = self.instances.forward_responders.split_off(&floor);
         let forgotten = std::mem::replace(&mut self.instances.forward_responders, kept);
         for responder in forgotten.into_values().flatten() {
@@ -306,9 +346,8 @@ impl Paxos {
 
     /// Replies `NotLeader` to all waiting peers when this node steps down.
     pub(super) fn fail_forwards(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
-        for responder in
-            std::mem::take(&mut self.instances.forward_responders).into_values().flatten()
-        {
+        let waiting = std::mem::take(&mut self.instances.forward_responders);
+        for responder in waiting.into_values().flatten() {
             fx.reply_immediately(responder, ForwardReply::NotLeader(successor));
         }
     }

@@ -31,9 +31,9 @@ pub struct InvariantChecker {
     elected: Ballot,
     /// The last durable record checked on each node.
     last_checked: BTreeMap<NodeId, Lsn>,
-    /// The value and the voters of each proposal.
-    votes: BTreeMap<(Slot, Ballot), (Value, BTreeSet<NodeId>)>,
-    chosen: BTreeMap<Slot, (Ballot, Value)>,
+    /// The durable votes for each proposal, by its slot and ballot.
+    votes: BTreeMap<(Slot, Ballot), Tally>,
+    chosen: BTreeMap<Slot, Decision>,
     /// The incarnation (one run of a node, from start to crash) that first used each ballot.
     campaigns: BTreeMap<Ballot, u64>,
     /// How often each node has started.
@@ -42,6 +42,21 @@ pub struct InvariantChecker {
     /// The number of slots chosen after a vote at a lower ballot. Tests use it to confirm that they
     /// exercised recovery.
     pub recovered_slots: u64,
+}
+
+/// The value of a proposal, and the nodes that have voted for it.
+#[derive(Clone, Debug)]
+struct Tally {
+    value: Value,
+    voters: BTreeSet<NodeId>,
+}
+
+/// The value chosen in a slot.
+#[derive(Clone, Debug)]
+struct Decision {
+    /// The ballot at which the checker first saw a quorum for the value.
+    ballot: Ballot,
+    value: Value,
 }
 
 /// The state of a node at its previous check.
@@ -65,7 +80,7 @@ impl InvariantChecker {
     #[must_use]
     pub fn ballots_of_chosen(&self, slot: Slot) -> usize {
         let votes = self.votes.range((slot, Ballot::NONE)..(slot.next(), Ballot::NONE));
-        votes.filter(|(_, (value, _))| Some(value) == self.value(slot)).count()
+        votes.filter(|(_, tally)| Some(&tally.value) == self.value(slot)).count()
     }
 
     /// Returns the number of chosen slots.
@@ -77,12 +92,12 @@ impl InvariantChecker {
     /// Returns the value chosen in `slot`.
     #[must_use]
     pub fn value(&self, slot: Slot) -> Option<&Value> {
-        self.chosen.get(&slot).map(|(_, value)| value)
+        self.chosen.get(&slot).map(|decision| &decision.value)
     }
 
     /// Returns all chosen slots with their values.
     pub fn decisions(&self) -> impl Iterator<Item = (Slot, &Value)> {
-        self.chosen.iter().map(|(slot, (_, value))| (*slot, value))
+        self.chosen.iter().map(|(slot, decision)| (*slot, &decision.value))
     }
 
     /// Notes that `node` starts. Forgets its last checked state, because a crash may roll back what
@@ -105,12 +120,14 @@ impl InvariantChecker {
     ) -> Result<(), String> {
         let Request::Peer(_, PeerRequest::Prepare(prepare, _)) = request else { return Ok(()) };
         let ballot = prepare.ballot;
+
         let incarnation = self.incarnations[&node];
         if ballot.node != node
             || *self.campaigns.entry(ballot).or_insert(incarnation) != incarnation
         {
             return Err(format!("ballot ownership: {node} reuses ballot {ballot}"));
         }
+
         if durable_promise(durable) < ballot {
             return Err(format!(
                 "persist before send: {node} sent Prepare before its own promise was durable"
@@ -126,8 +143,8 @@ impl InvariantChecker {
     /// If a different value is chosen, or none is.
     pub fn check_decision(&self, node: NodeId, slot: Slot, value: &Value) -> Result<(), String> {
         match self.chosen.get(&slot) {
-            Some((_, chosen)) if chosen == value => Ok(()),
-            Some((ballot, chosen)) => Err(format!(
+            Some(decision) if decision.value == *value => Ok(()),
+            Some(Decision { ballot, value: chosen }) => Err(format!(
                 "agreement: {node} decided {value:?} in slot {slot}, but {chosen:?} was chosen \
                  at {ballot}"
             )),
@@ -158,6 +175,7 @@ impl InvariantChecker {
             self.check_membership(node, membership, paxos.chosen_log().committed())?;
         }
         self.check_disk(node, paxos)?;
+
         let current = NodeState {
             promised: paxos.acceptor().promised(),
             committed: paxos.chosen_log().committed(),
@@ -165,35 +183,20 @@ impl InvariantChecker {
             delivered: paxos.delivered(),
             lease_reads: paxos.reads.lease_reads,
         };
+        // The first check after a start has no earlier state, and compares the state with itself.
         let previous = self.nodes.entry(node).or_insert_with(|| current.clone());
-        if current.promised < previous.promised {
-            return Err(format!("monotonic promise: {node} regressed to {}", current.promised));
-        }
-        let has_regressed = current.committed < previous.committed
-            || current.floor < previous.floor
-            || current.delivered < previous.delivered;
-        if has_regressed {
-            return Err(format!("stability: {node} regressed from {previous:?} to {current:?}"));
-        }
-        if current.floor > current.committed {
-            return Err(format!(
-                "order: {node} has truncated the uncommitted slot {}",
-                current.committed
-            ));
-        }
-        let can_deliver =
-            paxos.is_started && paxos.config.mode == Mode::Append && !paxos.delivery.is_paused;
-        if can_deliver && (current.floor..current.committed).contains(&current.delivered) {
-            return Err(format!("prompt delivery: {node} holds back slot {}", current.delivered));
-        }
+        check_state(node, paxos, previous, &current)?;
         let delivered = previous.delivered.0..current.delivered.0;
         let has_used_lease = current.lease_reads > previous.lease_reads;
         *previous = current;
+
         for slot in delivered.map(Slot) {
             if let Some(value) = paxos.chosen_log().value(slot) {
                 self.check_decision(node, slot, value)?;
             }
         }
+
+        // A lease must be over before a higher ballot wins.
         let Role::Leader(leader) = paxos.role() else { return Ok(()) };
         let ballot = leader.ballot();
         let elected = self.elected;
@@ -215,18 +218,19 @@ impl InvariantChecker {
         if slots.is_empty() {
             return Ok(());
         }
+
         let last = Slot(slots.end.0 - 1);
-        let voters = self.votes.get(&(last, ballot)).map(|(_, voters)| voters);
+        let voters = self.votes.get(&(last, ballot)).map(|tally| &tally.voters);
         let has_voted = |node| voters.is_some_and(|voters| voters.contains(&node));
+
         // A leader that recovers a membership which it already has counts with that one.
         let mut counted = [last, slots.end].into_iter().flat_map(|slot| self.memberships.at(slot));
-        if counted.any(|membership| membership.is_quorum(has_voted)) {
-            Ok(())
-        } else {
-            Err(format!(
+        if !counted.any(|membership| membership.is_quorum(has_voted)) {
+            return Err(format!(
                 "scoped watermark: {ballot} claims slot {last} with the votes of {voters:?}"
-            ))
+            ));
         }
+        Ok(())
     }
 
     /// Checks the membership of a node that has `committed` these slots.
@@ -241,23 +245,25 @@ impl InvariantChecker {
         committed: Slot,
     ) -> Result<(), String> {
         self.memberships.check_used(node, membership)?;
-        match self.memberships.at(committed).filter(|it| it.number > membership.number) {
-            Some(newer) => Err(format!(
+        if let Some(newer) = self.memberships.at(committed)
+            && newer.number > membership.number
+        {
+            return Err(format!(
                 "current membership: {node} has {membership}, but has committed {newer}"
-            )),
-            None => Ok(()),
+            ));
         }
+        Ok(())
     }
 
     /// Checks that a node which has promised anything has the disk that its group knows.
     fn check_disk(&self, node: NodeId, paxos: &Paxos) -> Result<(), String> {
         let listed = self.memberships.newest().and_then(|newest| newest.member(node));
-        let is_other = listed.is_some_and(|it| it.disk != paxos.founding.roster().member.disk);
+        let is_other =
+            listed.is_some_and(|member| member.disk != paxos.founding.roster().member.disk);
         if is_other && paxos.acceptor().promised() > Ballot::NONE {
-            Err(format!("one disk: {node} votes with another disk"))
-        } else {
-            Ok(())
+            return Err(format!("one disk: {node} votes with another disk"));
         }
+        Ok(())
     }
 
     /// Checks the records that became durable on `node` since the previous call.
@@ -273,6 +279,7 @@ impl InvariantChecker {
             self.last_checked.insert(node, *lsn);
             self.check_record(node, record)?;
         }
+
         // If the log has lost its last records, their LSNs will be reused and need a new check.
         if let Some((last, _)) = durable.last() {
             self.last_checked.insert(node, *last);
@@ -310,6 +317,7 @@ impl InvariantChecker {
         }
     }
 
+    /// Counts a durable vote, and checks it against the other votes in its slot.
     fn check_vote(
         &mut self,
         node: NodeId,
@@ -317,20 +325,25 @@ impl InvariantChecker {
         ballot: Ballot,
         value: &Value,
     ) -> Result<(), String> {
-        let (proposed, voters) =
-            self.votes.entry((slot, ballot)).or_insert_with(|| (value.clone(), BTreeSet::new()));
+        let Tally { value: proposed, voters } = self
+            .votes
+            .entry((slot, ballot))
+            .or_insert_with(|| Tally { value: value.clone(), voters: BTreeSet::new() });
         if proposed != value {
             return Err(format!(
                 "one value per slot and ballot: slot {slot} at {ballot} has {proposed:?} and \
                  {value:?}"
             ));
         }
+
         voters.insert(node);
         let membership =
             self.memberships.of_vote(node, slot).ok_or("one disk: a vote before founding")?;
         let has_quorum = membership.is_quorum(|voter| voters.contains(&voter));
+
         match self.chosen.get(&slot) {
-            Some((chosen_ballot, chosen))
+            // A late vote for another value is harmless at a lower ballot, unless it has a quorum.
+            Some(Decision { ballot: chosen_ballot, value: chosen })
                 if chosen != value && (ballot > *chosen_ballot || has_quorum) =>
             {
                 Err(format!(
@@ -338,48 +351,67 @@ impl InvariantChecker {
                      {node} voted {value:?} at {ballot}"
                 ))
             }
-            None if has_quorum => {
-                let earlier = self.votes.range((slot, Ballot::NONE)..(slot, ballot)).next();
-                self.recovered_slots += u64::from(earlier.is_some());
-                // Votes at higher ballots may have come before this one completed its quorum.
-                let conflict = self
-                    .votes
-                    .range((slot, ballot)..(slot.next(), Ballot::NONE))
-                    .find(|(_, (voted, _))| voted != value);
-                if let Some(((_, other_ballot), (voted, _))) = conflict {
-                    return Err(format!(
-                        "higher ballots agree: slot {slot} chose {value:?} at {ballot} despite \
-                         a vote for {voted:?} at {other_ballot}"
-                    ));
-                }
-                self.chosen.insert(slot, (ballot, value.clone()));
-                let Value::Membership(membership) = value else { return Ok(()) };
-                self.check_change(slot, membership)
-            }
+            None if has_quorum => self.on_chosen(slot, ballot, value),
             _ => Ok(()),
         }
+    }
+
+    /// Checks and notes the value whose votes at `ballot` are the first quorum in `slot`.
+    fn on_chosen(&mut self, slot: Slot, ballot: Ballot, value: &Value) -> Result<(), String> {
+        let mut earlier = self.votes.range((slot, Ballot::NONE)..(slot, ballot));
+        if earlier.next().is_some() {
+            self.recovered_slots += 1;
+        }
+
+        // Votes at higher ballots may have come before this one completed its quorum.
+        let later = self.votes.range((slot, ballot)..(slot.next(), Ballot::NONE));
+        for ((_, other_ballot), Tally { value: voted, .. }) in later {
+            if voted != value {
+                return Err(format!(
+                    "higher ballots agree: slot {slot} chose {value:?} at {ballot} despite a vote \
+                     for {voted:?} at {other_ballot}"
+                ));
+            }
+        }
+
+        self.chosen.insert(slot, Decision { ballot, value: value.clone() });
+        if let Value::Membership(membership) = value {
+            self.check_change(slot, membership)?;
+        }
+        Ok(())
     }
 
     /// Checks the membership that was just chosen in `slot`.
     fn check_change(&mut self, slot: Slot, next: &Arc<Membership>) -> Result<(), String> {
         // Only a leader between the membership's proposal and its recovery can have missed it.
-        let (chosen_at, value) = &self.chosen[&slot];
+        let Decision { ballot: chosen_at, value } = &self.chosen[&slot];
         let may_have_missed = |ballot: &Ballot| {
             let mut so_far = self.votes.range((slot, Ballot::NONE)..=(slot, *ballot));
-            let last = so_far.rfind(|(_, (voted, _))| voted == value);
+            let last = so_far.rfind(|(_, tally)| tally.value == *value);
             last.is_some_and(|((_, proposed_at), _)| proposed_at < ballot && ballot < chosen_at)
         };
-        let mut above = self.chosen.range(slot.next()..);
-        if let Some((later, _)) = above.find(|(_, (ballot, _))| !may_have_missed(ballot)) {
-            return Err(format!("one sequence: slot {later} was chosen before {next} in {slot}"));
+        for (later, decision) in self.chosen.range(slot.next()..) {
+            if !may_have_missed(&decision.ballot) {
+                return Err(format!(
+                    "one sequence: slot {later} was chosen before {next} in {slot}"
+                ));
+            }
         }
+
         self.memberships.on_chosen(slot, next)?;
-        // Votes are never withdrawn, so only new voters can endanger a chosen value.
-        for (slot, (ballot, _)) in &self.chosen {
-            let votes = || self.votes.range((*slot, *ballot)..(slot.next(), Ballot::NONE));
+        self.check_survival(next)
+    }
+
+    /// Checks that each quorum of `next` has a trace of every chosen value. Votes are never
+    /// withdrawn, so only new voters can endanger a chosen value.
+    fn check_survival(&self, next: &Membership) -> Result<(), String> {
+        for (&slot, decision) in &self.chosen {
             let lacks = |node| {
-                self.durably_committed.get(&node) <= Some(slot)
-                    && !votes().any(|(_, (_, voters))| voters.contains(&node))
+                let has_committed =
+                    self.durably_committed.get(&node).is_some_and(|committed| slot < *committed);
+                let mut votes =
+                    self.votes.range((slot, decision.ballot)..(slot.next(), Ballot::NONE));
+                !has_committed && !votes.any(|(_, tally)| tally.voters.contains(&node))
             };
             if next.is_quorum(lacks) {
                 return Err(format!("survival: a majority of {next} has no trace of slot {slot}"));
@@ -387,6 +419,39 @@ impl InvariantChecker {
         }
         Ok(())
     }
+}
+
+/// Checks the `current` state of `node` by itself, and against its state at the `previous` check.
+fn check_state(
+    node: NodeId,
+    paxos: &Paxos,
+    previous: &NodeState,
+    current: &NodeState,
+) -> Result<(), String> {
+    if current.promised < previous.promised {
+        return Err(format!("monotonic promise: {node} regressed to {}", current.promised));
+    }
+
+    let has_regressed = current.committed < previous.committed
+        || current.floor < previous.floor
+        || current.delivered < previous.delivered;
+    if has_regressed {
+        return Err(format!("stability: {node} regressed from {previous:?} to {current:?}"));
+    }
+
+    if current.floor > current.committed {
+        return Err(format!(
+            "order: {node} has truncated the uncommitted slot {}",
+            current.committed
+        ));
+    }
+
+    let can_deliver =
+        paxos.is_started && paxos.config.mode == Mode::Append && !paxos.delivery.is_paused;
+    if can_deliver && (current.floor..current.committed).contains(&current.delivered) {
+        return Err(format!("prompt delivery: {node} holds back slot {}", current.delivered));
+    }
+    Ok(())
 }
 
 /// Checks that the promise or vote in `reply` is among the sender's `durable` records.
@@ -411,11 +476,10 @@ pub fn check_reply_is_durable(
         }),
         _ => true,
     };
-    if is_durable {
-        Ok(())
-    } else {
-        Err(format!("persist before send: {node} sent {reply:?} before it was durable"))
+    if !is_durable {
+        return Err(format!("persist before send: {node} sent {reply:?} before it was durable"));
     }
+    Ok(())
 }
 
 /// Returns the promise in `durable`. Ballots never decrease along the log, so it is the last

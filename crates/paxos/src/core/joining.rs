@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use protocol::{DiskId, Input, Responder, Rng, Time};
+use protocol::{DiskId, Input, NodeId, Responder, Rng, Time};
 
 use super::{
     Fx, Ignored, Output, Paxos, Probe, Reply, Request, RequestError, RoleChangeReason, Stamp,
@@ -41,22 +41,28 @@ impl Paxos {
                 self.on_local_request(now, responder, request, fx);
             }
             Input::Reply(reply) if validation::is_valid_reply(reply.reply()) => {
-                let (origin, Reply::Founding(answer)) = reply.split() else { return };
-                match self.founding.on_answer(now, origin.from(), answer, fx) {
-                    Some(Outcome::Founded(membership)) => {
-                        self.known_votes.ask_voters(&membership, self.config.me);
-                        self.start_with(now, membership, fx);
-                    }
-                    Some(Outcome::Refused(why)) => fx.output_immediately(Output::Refused(why)),
-                    Some(Outcome::Differs(peer, reason)) => {
-                        fx.output_immediately(Output::FounderDiffers { peer, reason });
-                    }
-                    None => {}
+                if let (origin, Reply::Founding(answer)) = reply.split() {
+                    self.on_founding_answer(now, origin.from(), answer, fx);
                 }
             }
             Input::Reply(_) => ignore(Ignored::Invalid, fx),
             Input::DiskHealthy(is_healthy) => self.election.is_disk_healthy = is_healthy,
             Input::CallFailed { .. } => {}
+        }
+    }
+
+    /// Passes another founder's answer to the founding, and acts on the outcome if there is one.
+    fn on_founding_answer(&mut self, now: Time, from: NodeId, answer: Answer, fx: &mut Fx) {
+        match self.founding.on_answer(now, from, answer, fx) {
+            Some(Outcome::Founded(membership)) => {
+                self.known_votes.ask_voters(&membership, self.config.me);
+                self.start_with(now, membership, fx);
+            }
+            Some(Outcome::Refused(why)) => fx.output_immediately(Output::Refused(why)),
+            Some(Outcome::Differs(peer, reason)) => {
+                fx.output_immediately(Output::FounderDiffers { peer, reason });
+            }
+            None => {}
         }
     }
 
@@ -68,6 +74,7 @@ impl Paxos {
         if !is_joining || !validation::is_valid_membership(membership) {
             return;
         }
+
         if membership.learners.get(node).is_some_and(|listed| listed.disk == member.disk) {
             self.start_with(now, Arc::clone(membership), fx);
         } else if membership.member(*node).is_some() {
@@ -82,9 +89,9 @@ impl Paxos {
 
     /// Answers a node that wants to found this group: a slow founder, or one that has lost its log.
     pub(super) fn on_late_founder(&mut self, responder: Responder, roster: &Roster, fx: &mut Fx) {
-        if responder.peer() == Some(roster.node)
-            && self.membership.member(roster.node).is_some_and(|it| it.disk != roster.member.disk)
-        {
+        let listed = self.membership.member(roster.node);
+        let has_other_disk = listed.is_some_and(|member| member.disk != roster.member.disk);
+        if responder.peer() == Some(roster.node) && has_other_disk {
             self.contacts.get_mut(roster.node).is_refused = true;
         }
         fx.reply(responder, Answer::Founded(Arc::clone(&self.membership)).into());
@@ -94,10 +101,14 @@ impl Paxos {
     pub(super) fn tick_removed(&mut self, now: Time, fx: &mut Fx) {
         if now < self.election.timeout_at {
             return;
-        } else if self.is_change_complete() {
-            self.election.timeout_at = Time(u64::MAX);
-            return fx.output_immediately(Output::Removed);
         }
+        if self.is_change_complete() {
+            self.election.timeout_at = Time(u64::MAX);
+            fx.output_immediately(Output::Removed);
+            return;
+        }
+
+        // The stamp of each probe carries the membership, and the reply says whether it is durable.
         self.election.timeout_at = now.plus(self.config.tuning.heartbeat_interval);
         for voter in self.other_voters() {
             self.send(voter, Probe::default(), fx);
@@ -109,6 +120,7 @@ impl Paxos {
         if !self.can_force() {
             return Err(RequestError::Malformed);
         }
+
         self.step_down(RoleChangeReason::NewerMembership, None, fx);
         // No peer is left to supply the slots that only the application's state covers. This comes
         // first, so that not even a crash lets the node lead without them.
@@ -144,20 +156,20 @@ pub(super) fn recover_founding(
     seed: u64,
     saved: Option<Roster>,
 ) -> Result<Founding, ConfigError> {
+    if let Some(saved) = &saved {
+        let was_explicit = saved.origin.ends_with(EXPLICIT_ORIGIN);
+        let is_explicit = config.mode == Mode::Explicit;
+        if saved.node != config.me || was_explicit != is_explicit {
+            return Err(ConfigError::WrongLog);
+        }
+    }
+
     let disk = DiskId(Rng::new(seed).fork(config.me.0.into()).next_u64());
-    let is_foreign = |saved: &Roster| {
-        saved.node != config.me
-            || saved.origin.ends_with(EXPLICIT_ORIGIN) != (config.mode == Mode::Explicit)
-    };
     let mut configured = new_roster(config, disk);
     if config.can_found_with_majority && !config.members.is_empty() {
         configured.compute_list(&config.addresses);
     }
-    if saved.as_ref().is_some_and(is_foreign) {
-        Err(ConfigError::WrongLog)
-    } else {
-        Ok(Founding::new(saved, configured))
-    }
+    Ok(Founding::new(saved, configured))
 }
 
 /// Returns the roster of a node whose log is empty.

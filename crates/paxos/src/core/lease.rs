@@ -43,12 +43,17 @@ pub(super) struct Leases {
 impl Paxos {
     /// Step 1: grants a lease if the heartbeat asks for one. Returns its end by the leader's clock.
     pub(super) fn grant_lease(&mut self, now: Time, heartbeat: &Heartbeat) -> Option<Time> {
-        let sent_at = heartbeat.sent_at.filter(|_| self.config.leader_lease)?;
+        let sent_at = heartbeat.sent_at?;
+        if !self.config.leader_lease {
+            return None;
+        }
+
         // A leader that can only send heartbeats must not keep the group from replacing it.
         let is_healthy = self.healthy_leader(now) == Some(heartbeat.ballot);
         if !is_healthy || self.leases.durable_notice.is_some() {
             return None;
         }
+
         let length = self.lease_length();
         self.leases.holder = self.leases.holder.max(heartbeat.ballot);
         self.leases.granted_until = now.plus(length);
@@ -69,7 +74,7 @@ impl Paxos {
             if node == self.config.me {
                 self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot))
             } else {
-                self.leases.held_until.get(&node) > Some(&now)
+                self.leases.held_until.get(&node).is_some_and(|until| now < *until)
             }
         };
         self.config.leader_lease && self.membership.is_quorum(has_granted)
@@ -113,7 +118,7 @@ impl Leases {
     /// Returns the time from which this node may promise any ballot, given that the leader of
     /// `released` has stepped down.
     pub(super) fn grants_end(&self, released: Option<Ballot>) -> Time {
-        let is_released = released >= Some(self.holder);
+        let is_released = released.is_some_and(|ballot| ballot >= self.holder);
         if is_released {
             self.forgotten_until
         } else {
@@ -136,7 +141,9 @@ impl Leases {
     }
 
     pub(super) fn on_durable(&mut self, call: CallId) {
-        self.durable_notice.take_if(|notice| *notice == call);
+        if self.durable_notice == Some(call) {
+            self.durable_notice = None;
+        }
     }
 
     /// Saves the length again, because the log is about to be truncated.

@@ -28,7 +28,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct KnownVotes {
     /// The latest known vote of each member.
-    latest: BTreeMap<NodeId, (Ballot, Slot)>,
+    latest: BTreeMap<NodeId, KnownVote>,
     /// Whether `latest` has changed since it was saved.
     is_unsaved: bool,
     /// The earliest time at which to save `latest`.
@@ -61,6 +61,7 @@ impl KnownVotes {
         self.unanswered.retain(|node, _| membership.is_voter(*node));
     }
 
+    /// Applies one record during recovery.
     pub(super) fn replay(&mut self, record: &NodeRecord) {
         match record {
             NodeRecord::KnownVotes(votes) => {
@@ -74,19 +75,22 @@ impl KnownVotes {
         }
     }
 
-    pub(super) fn insert(&mut self, KnownVote { voter, ballot, slot }: KnownVote) {
-        if self.latest.get(&voter).is_none_or(|latest| *latest < (ballot, slot)) {
-            self.latest.insert(voter, (ballot, slot));
+    /// Notes `vote`, unless a later vote of the same member is known.
+    pub(super) fn insert(&mut self, vote: KnownVote) {
+        // Votes are ordered by ballot, and within a ballot by slot.
+        let is_later = self
+            .latest
+            .get(&vote.voter)
+            .is_none_or(|latest| (vote.ballot, vote.slot) > (latest.ballot, latest.slot));
+        if is_later {
+            self.latest.insert(vote.voter, vote);
             self.is_unsaved = true;
         }
     }
 
     /// Returns the latest known vote of each member.
     pub(super) fn report(&self) -> Vec<KnownVote> {
-        self.latest
-            .iter()
-            .map(|(&voter, &(ballot, slot))| KnownVote { voter, ballot, slot })
-            .collect()
+        self.latest.values().copied().collect()
     }
 
     pub(super) fn probe(&self) -> Probe {
@@ -135,9 +139,16 @@ impl Paxos {
     /// of a peer leads here, so a lost probe needs no timer.
     pub(super) fn probe_unanswered(&mut self, now: Time, owner: NodeId, fx: &mut Fx) {
         let known = &mut self.known_votes;
-        let is_needed = |peer: NodeId| peer == owner || now < known.wait_until;
-        let due = known.unanswered.iter().filter(|(peer, at)| is_needed(**peer) && now >= **at);
-        for peer in due.map(|(peer, _)| *peer).collect::<Vec<_>>() {
+        let mut due = Vec::new();
+        for (&peer, &probe_at) in &known.unanswered {
+            // After `ANSWER_TIMEOUT`, only the answer of the ballot's owner is still needed.
+            let is_needed = peer == owner || now < known.wait_until;
+            if is_needed && now >= probe_at {
+                due.push(peer);
+            }
+        }
+
+        for peer in due {
             known.unanswered.insert(peer, now.plus(self.config.tuning.heartbeat_interval));
             fx.send_immediately(peer, self.contacts.stamp(&self.membership, peer, known.probe()));
         }
@@ -146,13 +157,10 @@ impl Paxos {
     /// Notes the votes that a peer reports. Stops this node and returns `false` if it lacks one of
     /// its own.
     pub(super) fn check_votes(&mut self, votes: &[KnownVote], fx: &mut Fx) -> bool {
-        for &vote @ KnownVote { voter, ballot, slot } in votes {
+        for &vote in votes {
+            let KnownVote { voter, ballot, slot } = vote;
             if voter == self.config.me && self.has_lost_vote(ballot, slot) {
-                self.step_down(RoleChangeReason::VotesLost, None, fx);
-                self.election.following = None;
-                self.known_votes.is_stopped = true;
-                fx.save(NodeRecord::VotesLost);
-                self.known_votes.stop_notice = Some(fx.reply_to_self(Reply::Durable));
+                self.stop_for_lost_votes(fx);
                 return false;
             }
             if self.membership.member(voter).is_some() {
@@ -162,6 +170,17 @@ impl Paxos {
         true
     }
 
+    /// Ends this node's part in its group for good. The record also stops the node after a restart.
+    fn stop_for_lost_votes(&mut self, fx: &mut Fx) {
+        self.step_down(RoleChangeReason::VotesLost, None, fx);
+        self.election.following = None;
+        self.known_votes.is_stopped = true;
+        fx.save(NodeRecord::VotesLost);
+        self.known_votes.stop_notice = Some(fx.reply_to_self(Reply::Durable));
+    }
+
+    /// Returns whether this node lacks a vote that it has cast. A node may forget its votes in
+    /// committed slots, and may replace a vote with one at a higher ballot.
     fn has_lost_vote(&self, ballot: Ballot, slot: Slot) -> bool {
         slot >= self.chosen_log.committed()
             && self.acceptor.vote(slot).is_none_or(|vote| vote.ballot < ballot)

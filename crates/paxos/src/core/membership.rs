@@ -24,6 +24,7 @@ pub(super) struct Contacts {
     pub(super) durable_notice: Option<CallId>,
 }
 
+/// What a node has heard from one member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Contact {
     /// The number of the newest membership that the member has reported to be durable.
@@ -38,11 +39,12 @@ impl Paxos {
     /// Adopts the membership of a peer's request if it is newer. Returns whether this node now has
     /// the same one.
     pub(super) fn check_stamp(&mut self, now: Time, stamp: Stamp, fx: &mut Fx) -> bool {
-        let theirs = stamp.id();
+        let group = stamp.group();
+        let number = stamp.number();
         if let Stamp::Full(membership) = stamp {
             self.adopt_from_peer(now, membership, fx);
         }
-        theirs == (self.membership.group, self.membership.number)
+        group == self.membership.group && number == self.membership.number
     }
 
     /// Handles the reply of a peer that has not served a request, because of its stamp.
@@ -54,13 +56,18 @@ impl Paxos {
         fx: &mut Fx,
     ) {
         let own = &self.membership;
-        match theirs.filter(|theirs| theirs.group == own.group && theirs.number >= own.number) {
-            Some(theirs) => {
-                self.election.repeat_probe(now, origin.call());
-                self.adopt_from_peer(now, theirs, fx);
-            }
-            None => self.contacts.get_mut(origin.from()).membership = None,
+        if let Some(theirs) = theirs
+            && theirs.group == own.group
+            && theirs.number >= own.number
+        {
+            // The request had an outdated stamp.
+            self.election.repeat_probe(now, origin.call());
+            self.adopt_from_peer(now, theirs, fx);
+        } else {
+            // The peer lacks this node's membership, so the next request carries all of it.
+            self.contacts.get_mut(origin.from()).membership = None;
         }
+
         self.on_call_failed(now, origin.from(), origin.call(), fx);
     }
 
@@ -73,6 +80,7 @@ impl Paxos {
         {
             return;
         }
+
         if self.role.ballot().is_some() {
             self.step_down(RoleChangeReason::NewerMembership, None, fx);
             self.election.shorten_timeout(now);
@@ -85,12 +93,15 @@ impl Paxos {
         // This record precedes every vote that rests on it, and every record with a later `committed`.
         fx.save(NodeRecord::Membership(Arc::clone(&membership)));
         self.contacts.durable_notice = Some(fx.reply_to_self(Reply::Durable));
+
         self.contacts.members.retain(|node, _| membership.member(*node).is_some());
         self.known_votes.on_membership(&membership);
         self.election.on_membership(now, &membership);
         self.catch_up.skip_delay();
+
         self.membership = membership;
         if !self.is_member() {
+            // The timer now drives `tick_removed`.
             self.election.following = None;
             self.election.timeout_at = now;
         }
@@ -136,12 +147,13 @@ impl Paxos {
 impl Contacts {
     /// Stamps a request. The whole membership goes along until `to` is known to have it.
     pub(super) fn stamp<M>(&self, own: &Arc<Membership>, to: NodeId, request: M) -> Stamped<M> {
-        let stamp = if self.get(to).membership >= Some(own.number) {
+        let is_known = self.get(to).membership.is_some_and(|number| number >= own.number);
+        let stamp = if is_known {
             Stamp::Known { group: own.group, number: own.number }
         } else {
             Stamp::Full(Arc::clone(own))
         };
-        Stamped(stamp, request)
+        Stamped { stamp, request }
     }
 
     /// Notes a member's reply to a request that it has served.
@@ -151,9 +163,14 @@ impl Contacts {
             Reply::ProbeReply(reply) => Some(reply.membership),
             _ => None,
         };
+
         let contact = self.get_mut(from);
-        let membership = contact.membership.max(durable);
-        *contact = Contact { membership, last_reply_at: Some(now), is_refused: false };
+        contact.last_reply_at = Some(now);
+        contact.is_refused = false;
+        if let Some(number) = durable {
+            // Replies can overtake each other, so keep the highest number.
+            contact.membership = Some(contact.membership.unwrap_or(0).max(number));
+        }
     }
 
     pub(super) fn get(&self, node: NodeId) -> Contact {

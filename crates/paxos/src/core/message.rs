@@ -44,18 +44,30 @@ pub enum Stamp {
 }
 
 impl Stamp {
-    /// Returns the group and the number of the membership.
+    /// Returns the group of the membership.
     #[must_use]
-    pub fn id(&self) -> (GroupIdentity, u64) {
+    pub fn group(&self) -> GroupIdentity {
         match self {
-            Self::Known { group, number } => (*group, *number),
-            Self::Full(membership) => (membership.group, membership.number),
+            Self::Known { group, .. } => *group,
+            Self::Full(membership) => membership.group,
+        }
+    }
+
+    /// Returns the number of the membership.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        match self {
+            Self::Known { number, .. } => *number,
+            Self::Full(membership) => membership.number,
         }
     }
 }
 
 /// A request of type `M` with its stamp. It may skip the log if `M` may, since the membership is chosen.
-pub(super) struct Stamped<M>(pub(super) Stamp, pub(super) M);
+pub(super) struct Stamped<M> {
+    pub(super) stamp: Stamp,
+    pub(super) request: M,
+}
 impl<M: Immediate> Immediate for Stamped<M> {
     const SAFE_BECAUSE: &'static str = M::SAFE_BECAUSE;
 }
@@ -314,9 +326,9 @@ impl Immediate for TimeoutNow {
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Peer(stamp, request) => match stamp.id() {
-                (_, 0) => request.fmt(f),
-                (_, number) => write!(f, "{request:?} in membership {number}"),
+            Self::Peer(stamp, request) => match stamp.number() {
+                0 => request.fmt(f),
+                number => write!(f, "{request:?} in membership {number}"),
             },
             Self::Founding(roster) => roster.fmt(f),
             Self::Local(request) => request.fmt(f),
@@ -331,7 +343,7 @@ impl From<LocalRequest> for Request {
 }
 
 impl<M: Into<PeerRequest>> From<Stamped<M>> for Request {
-    fn from(Stamped(stamp, request): Stamped<M>) -> Self {
+    fn from(Stamped { stamp, request }: Stamped<M>) -> Self {
         Self::Peer(stamp, request.into())
     }
 }
@@ -354,6 +366,7 @@ impl From<OtherMembership> for Reply {
     }
 }
 
+/// Implements `From` for each message that has a variant of its own name.
 macro_rules! impl_from {
     (requests: $($request:ident),*; replies: $($reply:ident),*) => {
         $(impl From<$request> for PeerRequest {

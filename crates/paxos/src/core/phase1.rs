@@ -21,24 +21,35 @@ const MAX_NOOPS: u64 = 1 << 20;
 /// A candidate's `Prepare` calls.
 #[derive(Debug, Default)]
 pub(super) struct Prepares {
-    /// The unanswered calls, each with its acceptor and the first slot that it asks for.
-    pending: Vec<(CallId, NodeId, Slot)>,
+    /// The unanswered calls.
+    pending: Vec<PendingPrepare>,
     /// The acceptors whose call has failed.
     failed: Vec<NodeId>,
     /// The time at which to call those again.
     pub(super) retry_at: Time,
 }
 
+/// A `Prepare` that has no reply yet.
+#[derive(Debug)]
+struct PendingPrepare {
+    call: CallId,
+    acceptor: NodeId,
+    /// The first slot whose vote the `Prepare` asks for.
+    first_slot: Slot,
+}
+
 impl Prepares {
+    /// Schedules another attempt if `call` was a `Prepare`.
     pub(super) fn on_failed(&mut self, call: CallId) {
-        let failed = self.finish(call);
-        self.failed.extend(failed.map(|(acceptor, _)| acceptor));
+        if let Some(prepare) = self.finish(call) {
+            self.failed.push(prepare.acceptor);
+        }
     }
 
-    fn finish(&mut self, call: CallId) -> Option<(NodeId, Slot)> {
-        let index = self.pending.iter().position(|(pending, ..)| *pending == call)?;
-        let (_, acceptor, first) = self.pending.swap_remove(index);
-        Some((acceptor, first))
+    /// Removes `call` from the unanswered calls, and returns it if it was among them.
+    fn finish(&mut self, call: CallId) -> Option<PendingPrepare> {
+        let index = self.pending.iter().position(|prepare| prepare.call == call)?;
+        Some(self.pending.swap_remove(index))
     }
 }
 
@@ -52,14 +63,21 @@ impl Paxos {
             self.election.timeout_at = now.plus(self.config.tuning.election_timeout);
             return;
         }
+
         let candidate = Candidate::new(self.membership.clone(), me, &mut self.acceptor, seen)
             .save(|record| self.compaction.save(record, fx));
         let ballot = candidate.ballot();
-        let reason = RoleChangeReason::CampaignStarted;
         self.role = Role::Candidate(candidate);
         self.election.on_campaign(now, ballot, &self.config);
         self.catch_up.most_advanced = None;
-        fx.output_immediately(Output::RoleChanged { ballot, is_leader: false, reason });
+        fx.output_immediately(Output::RoleChanged {
+            ballot,
+            is_leader: false,
+            reason: RoleChangeReason::CampaignStarted,
+        });
+
+        // No voter has a `Prepare` in flight yet, so the first calls are made like retries. The
+        // voters include this node.
         let failed = self.membership.voters.keys().copied().collect();
         self.prepares = Prepares { failed, ..Prepares::default() };
         self.retry_prepares(now, fx);
@@ -76,10 +94,10 @@ impl Paxos {
     fn send_prepare(&mut self, to: NodeId, fx: &mut Fx) {
         let Role::Candidate(candidate) = &self.role else { return };
         let prepare = candidate.prepare(to);
-        let first = prepare.slots.start;
+        let first_slot = prepare.slots.start;
         let request = PeerRequest::Prepare(prepare, self.election.released);
         let call = fx.send(to, self.contacts.stamp(&self.membership, to, request).into());
-        self.prepares.pending.push((call, to, first));
+        self.prepares.pending.push(PendingPrepare { call, acceptor: to, first_slot });
     }
 
     /// Phase 1b: replies with a promise and one page of votes, unless a lease forbids that.
@@ -95,10 +113,16 @@ impl Paxos {
         let is_new = prepare.ballot > self.acceptor.promised();
         self.election.observe_ballot(ballot);
         if self.leases.forbid_promise(now, ballot, released) {
-            return fx.reply(responder, self.acceptor.nack().into());
+            fx.reply(responder, self.acceptor.nack().into());
+            return;
         }
+
+        // Shorten the request to the votes that fit in one reply. The candidate asks for the rest.
         let votes = self.acceptor.votes(prepare.slots.clone()).map(|vote| (vote.slot, &vote.value));
-        prepare.slots.end = next_page(votes, &self.config).unwrap_or(prepare.slots.end);
+        if let Some(page_end) = next_page(votes, &self.config) {
+            prepare.slots.end = page_end;
+        }
+
         match self.acceptor.on_prepare(prepare) {
             Err(nack) => fx.reply(responder, nack.into()),
             Ok(promise) => {
@@ -114,24 +138,32 @@ impl Paxos {
     /// Counts one page of a promise. Then leads, or asks for the next page.
     pub(super) fn on_promise(&mut self, now: Time, reply: PeerReply<Promise>, fx: &mut Fx) {
         let Role::Candidate(candidate) = &mut self.role else {
-            return ignore(Ignored::StaleBallot, fx);
+            ignore(Ignored::StaleBallot, fx);
+            return;
         };
+
         let from = reply.from();
         let call = reply.call();
         let page_end = reply.reply().slots.end;
         let committed = reply.reply().committed;
         if candidate.on_promise(reply).is_err() {
-            return ignore(Ignored::StaleBallot, fx);
+            ignore(Ignored::StaleBallot, fx);
+            return;
         }
         self.catch_up.note_committed(from, committed, &self.config);
+
         if candidate.has_won() {
-            return self.become_leader(now, fx);
+            self.become_leader(now, fx);
+            return;
         }
+
         match self.prepares.finish(call) {
             // Asking for the next page after every duplicate would multiply the pages in flight.
             None => ignore(Ignored::Duplicate, fx),
+            // This acceptor has reported all its votes.
             Some(_) if page_end == Slot::END => {}
-            Some((_, first)) if page_end <= first => ignore(Ignored::Invalid, fx),
+            // After a page without slots, the candidate would repeat the same request forever.
+            Some(prepare) if page_end <= prepare.first_slot => ignore(Ignored::Invalid, fx),
             Some(_) => {
                 // Extend the timeout, so that a promise with many pages can complete.
                 self.election.restart_campaign_timer(now, &self.config);
@@ -140,6 +172,7 @@ impl Paxos {
         }
     }
 
+    /// Turns a candidate that has won into a leader, unless it would have to fill too many gaps.
     fn become_leader(&mut self, now: Time, fx: &mut Fx) {
         let Role::Candidate(candidate) = std::mem::replace(&mut self.role, Role::Follower) else {
             unreachable!("only a candidate wins an election");
@@ -150,20 +183,28 @@ impl Paxos {
         let gaps = leader.adopted_end().0 - start.0 - leader.adopted_slots().len() as u64;
         let is_state_ahead = self.delivery.next > leader.adopted_end();
         self.role = Role::Leader(leader);
+
         if self.config.mode == Mode::Append && gaps > MAX_NOOPS {
             self.step_down(RoleChangeReason::CampaignFailed, None, fx);
-            return self.election.postpone(now, 1, &self.config);
+            self.election.postpone(now, 1, &self.config);
+            return;
         }
+
         self.start_replication(now, start);
         self.forget_committed(fx);
         if is_state_ahead && self.is_only_voter() {
             // The state was saved along with a forced membership, and no peer has those slots.
             self.skip_applied(self.delivery.next, fx);
         }
+
+        // The leader proposes nothing below `start`, so it must fetch what it lacks there.
         self.election.on_elected(now, ballot, self.next_needed());
         self.catch_up.raise_target(start);
         self.redirect_catch_up();
-        let reason = RoleChangeReason::Elected;
-        fx.output_immediately(Output::RoleChanged { ballot, is_leader: true, reason });
+        fx.output_immediately(Output::RoleChanged {
+            ballot,
+            is_leader: true,
+            reason: RoleChangeReason::Elected,
+        });
     }
 }

@@ -20,8 +20,10 @@ impl Paxos {
         let proposal = leader.propose(slot, value);
         let bytes = proposal.value.size();
         self.replicate(now, &proposal, fx);
+
         let reply = self.vote(proposal, fx);
-        self.replication.on_own_vote(fx.reply_to_self(reply), bytes);
+        let call = fx.reply_to_self(reply);
+        self.replication.on_own_vote(call, bytes);
     }
 
     /// Phase 2b: votes on a leader's proposal, and learns from its watermark.
@@ -35,12 +37,16 @@ impl Paxos {
         let Accept { ballot, slot, value, watermark, .. } = accept;
         let proposal = Proposal { ballot, slot, value };
         self.election.observe_ballot(ballot);
+
         if self.acceptor.is_contradicted_by(&proposal) {
-            return fx.output_immediately(Output::Contradiction { slot });
+            fx.output_immediately(Output::Contradiction { slot });
+            return;
         }
         if self.must_catch_up_first(&watermark) {
-            return fx.reply(responder, self.acceptor.nack().into());
+            fx.reply(responder, self.acceptor.nack().into());
+            return;
         }
+
         if proposal.value.is_membership() {
             // The vote needs all earlier slots, the last of which this message announces.
             self.on_watermark(ballot, &watermark, fx);
@@ -48,6 +54,7 @@ impl Paxos {
         let reply = self.vote(proposal, fx);
         let has_voted = matches!(reply, Reply::Accepted(_));
         fx.reply(responder, reply);
+
         if has_voted {
             self.follow(now, ballot, fx);
             self.on_watermark(ballot, &watermark, fx);
@@ -59,12 +66,19 @@ impl Paxos {
         let slot = proposal.slot;
         let bytes = proposal.value.size();
         self.instances.observe_slot(slot);
-        let save = |record| {
+
+        let vote = match self.acceptor.on_proposal(proposal) {
+            Ok(vote) => vote,
+            Err(nack) => return Reply::Nack(nack),
+        };
+
+        // The closure runs only for a new vote, and not for a repeated proposal.
+        let accepted = vote.save(|record| {
             self.compaction.save(record, fx);
             self.backlog.add(self.delivery.next, bytes);
             self.delivery.on_vote(slot);
-        };
-        self.acceptor.on_proposal(proposal).map_or_else(Reply::Nack, |vote| vote.save(save).into())
+        });
+        Reply::Accepted(accepted)
     }
 
     /// Counts a vote, and learns the value if the vote completes a quorum.
@@ -72,7 +86,11 @@ impl Paxos {
         let voter = reply.from();
         let Accepted { ballot, slot } = *reply.reply();
         self.known_votes.insert(KnownVote { voter, ballot, slot });
-        let Role::Leader(leader) = &mut self.role else { return ignore(Ignored::StaleBallot, fx) };
+
+        let Role::Leader(leader) = &mut self.role else {
+            ignore(Ignored::StaleBallot, fx);
+            return;
+        };
         self.replication.on_vote(now, voter, reply.call());
         match leader.on_accepted(reply) {
             Err(StaleBallot) => ignore(Ignored::StaleBallot, fx),
@@ -86,6 +104,8 @@ impl Paxos {
                 self.learn_from_votes(&chosen, fx);
             }
         }
+
+        // The reply has made room in the voter's window.
         self.send_missing_accepts(voter, fx);
     }
 

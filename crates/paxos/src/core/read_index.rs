@@ -46,17 +46,22 @@ struct PendingRead {
 impl Paxos {
     /// Step 1: queues a read with its read index; see [`ReadIndex`](super::LocalRequest::ReadIndex).
     pub fn on_read(&mut self, responder: Responder, query: Bytes, fx: &mut Fx) {
-        let error = match &self.role {
-            _ if self.config.mode != Mode::Append => RequestError::Malformed,
-            Role::Leader(_) if !self.has_room_for_read(query.len()) => RequestError::Busy,
-            Role::Leader(leader) => {
-                let read_index = leader.watermark().slots.end.max(leader.adopted_end());
-                self.reads.bytes += query.len();
-                return self.reads.arrived.push(PendingRead { read_index, responder, query });
-            }
-            _ => RequestError::NotLeader(self.leader()),
+        if self.config.mode != Mode::Append {
+            refuse(responder, RequestError::Malformed, fx);
+            return;
+        }
+        let Role::Leader(leader) = &self.role else {
+            refuse(responder, RequestError::NotLeader(self.leader()), fx);
+            return;
         };
-        refuse(responder, error, fx);
+        if !self.has_room_for_read(query.len()) {
+            refuse(responder, RequestError::Busy, fx);
+            return;
+        }
+
+        let read_index = leader.watermark().slots.end.max(leader.adopted_end());
+        self.reads.bytes += query.len();
+        self.reads.arrived.push(PendingRead { read_index, responder, query });
     }
 
     /// Step 2: starts one round for all reads that have arrived, unless a lease confirms them.
@@ -64,6 +69,7 @@ impl Paxos {
         if !self.reads.can_start_round() {
             return;
         }
+
         if self.has_lease(now) {
             self.reads.lease_reads += self.reads.arrived.len() as u64;
             self.reads.confirmed.extend(self.reads.arrived.drain(..));
@@ -72,6 +78,8 @@ impl Paxos {
             self.reads.confirming.append(&mut self.reads.arrived);
             self.broadcast_heartbeat(now, fx);
         }
+
+        // Reads under a lease need no reply, and neither do the reads of the only voter.
         self.finish_round(fx);
     }
 
@@ -95,12 +103,13 @@ impl Paxos {
             if node == self.config.me {
                 self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot))
             } else {
-                self.reads.confirmations.get(&node) >= Some(&self.reads.read_seq)
+                self.reads.confirmations.get(&node).is_some_and(|seq| *seq >= self.reads.read_seq)
             }
         };
         if self.membership.is_quorum(has_confirmed) {
             self.reads.confirmed.extend(self.reads.confirming.drain(..));
         }
+
         self.deliver_reads(fx);
     }
 

@@ -42,7 +42,10 @@ fn read_in_range<'de, D: Deserializer<'de>>(input: D) -> Result<Record, D::Error
         Record::Learned { slot, .. } => slot < Slot::END,
         Record::Checkpoint { floor, committed, .. } => floor.max(committed) <= Slot::END,
     };
-    is_in_range.then_some(record).ok_or_else(|| D::Error::custom("a slot is out of range"))
+    if !is_in_range {
+        return Err(D::Error::custom("a slot is out of range"));
+    }
+    Ok(record)
 }
 
 impl From<Roster> for NodeRecord {

@@ -28,7 +28,8 @@ const LARGE_VALUE_BYTES: usize = 16 << 10;
 /// A leader's queued and in-flight proposals. Empty in the other roles.
 #[derive(Debug, Default)]
 pub(super) struct Replication {
-    pub(super) queue: VecDeque<(Bytes, Responder)>,
+    /// The commands that wait for a slot, oldest first.
+    pub(super) queue: VecDeque<QueuedCommand>,
     queue_bytes: usize,
     /// The clients of each proposed batch, in the order of its commands.
     responders: BTreeMap<Slot, Vec<Responder>>,
@@ -36,8 +37,8 @@ pub(super) struct Replication {
     pub(super) undecided: BTreeMap<Slot, InTransit>,
     /// The slot after the highest proposal.
     next_slot: Slot,
-    /// The leader's own votes that wait for its disk, oldest first, each with its size.
-    unsynced: VecDeque<(CallId, usize)>,
+    /// The leader's own votes that wait for its disk, oldest first.
+    unsynced: VecDeque<UnsyncedVote>,
     unsynced_bytes: usize,
     pub(super) peers: BTreeMap<NodeId, Progress>,
     pub(super) transfer: Option<Transfer>,
@@ -46,10 +47,37 @@ pub(super) struct Replication {
     pub(super) announce_at: Option<Time>,
     /// The slot at which the ranges of the next watermark start.
     ranges_from: Slot,
-    /// The numbers of batches and commands proposed since startup.
-    pub(super) batches: (u64, u64),
+    /// The number of batches proposed since startup.
+    pub(super) batches: u64,
+    /// The number of commands in those batches.
+    pub(super) batched_commands: u64,
     /// The number of commands in the latest batch.
     last_batch_len: usize,
+}
+
+/// A command that waits for a slot, and its client.
+#[derive(Debug)]
+pub(super) struct QueuedCommand {
+    command: Bytes,
+    responder: Responder,
+}
+
+/// A vote of the leader itself that is not durable yet.
+#[derive(Debug)]
+struct UnsyncedVote {
+    /// The call whose reply shows that the vote is durable.
+    call: CallId,
+    /// The estimated memory of the vote.
+    bytes: usize,
+}
+
+/// Why a leader proposes in a slot. The two kinds of proposals have different limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ProposalKind {
+    /// The leader has a new value.
+    New,
+    /// The leader completes a slot in which a lower ballot may have chosen a value.
+    Recovered,
 }
 
 /// A value that the leader is sending.
@@ -87,6 +115,7 @@ impl Paxos {
     pub fn on_command(&mut self, responder: Responder, command: Bytes, fx: &mut Fx) {
         let is_full = self.replication.queue.len() >= self.config.tuning.max_queue_commands
             || self.replication.queue_bytes + command.len() > self.config.tuning.max_queue_bytes;
+
         if !self.is_leader() {
             refuse(responder, RequestError::NotLeader(self.leader()), fx);
         } else if self.config.mode != Mode::Append {
@@ -97,7 +126,7 @@ impl Paxos {
             refuse(responder, RequestError::Busy, fx);
         } else {
             self.replication.queue_bytes += command.len();
-            self.replication.queue.push_back((command, responder));
+            self.replication.queue.push_back(QueuedCommand { command, responder });
         }
     }
 
@@ -105,15 +134,15 @@ impl Paxos {
     /// then the queued commands.
     pub(super) fn tick_proposals(&mut self, now: Time, fx: &mut Fx) {
         while self.has_ready_proposal() {
-            let (slot, value) = match self.next_recovery_slot() {
+            if let Some(slot) = self.next_recovery_slot() {
                 // The leader replaces the no-op if phase 1 has found a value.
-                Some(slot) => (slot, Value::Noop),
-                None => match self.take_unproposed_change() {
-                    Some(membership) => (self.replication.next_slot, Value::Membership(membership)),
-                    None => self.replication.next_batch(&self.config),
-                },
-            };
-            self.propose(now, slot, value, fx);
+                self.propose(now, slot, Value::Noop, fx);
+            } else if let Some(membership) = self.take_unproposed_change() {
+                self.propose(now, self.replication.next_slot, Value::Membership(membership), fx);
+            } else {
+                let batch = self.replication.next_batch(&self.config);
+                self.propose(now, self.replication.next_slot, batch, fx);
+            }
         }
     }
 
@@ -122,15 +151,16 @@ impl Paxos {
         let Role::Leader(leader) = &self.role else { return false };
         let recovery_slot = self.next_recovery_slot();
         let slot = recovery_slot.unwrap_or(self.replication.next_slot);
+        let kind =
+            if recovery_slot.is_some() { ProposalKind::Recovered } else { ProposalKind::New };
+
         let is_ready = if self.has_unproposed_change() || leader.has_adopted_membership(slot) {
             // A membership waits for all earlier slots, which the voters may have to fetch from here.
             self.chosen_log.committed() == slot
         } else {
             recovery_slot.is_some() || self.replication.is_batch_ready()
         };
-        is_ready
-            && leader.can_propose(slot)
-            && self.replication.has_capacity(&self.config, recovery_slot.is_some())
+        is_ready && leader.can_propose(slot) && self.replication.has_capacity(&self.config, kind)
     }
 
     /// Returns the next slot in which a new leader must propose before it takes new values.
@@ -141,7 +171,8 @@ impl Paxos {
         let Role::Leader(leader) = &self.role else { return None };
         match self.config.mode {
             Mode::Append => {
-                Some(self.replication.next_slot).filter(|next| *next < leader.adopted_end())
+                let next = self.replication.next_slot;
+                (next < leader.adopted_end()).then_some(next)
             }
             Mode::Explicit => leader.adopted_slots().next(),
         }
@@ -152,20 +183,26 @@ impl Paxos {
         let slot = proposal.slot;
         let bytes = proposal.value.size();
         let watermark = self.next_watermark();
-        let is_recovered = self.is_recovered(slot);
+        let kind = self.proposal_kind(slot);
         let replication = &mut self.replication;
+
+        // The value's copies, one for each peer, may have to wait for all that is in flight.
         let in_flight_kib =
             (replication.in_flight_bytes() + bytes * replication.peers.len()) / 1024;
         let value = InTransit { slot, bytes, arrives_by: now.plus(transfer_time(in_flight_kib)) };
         replication.undecided.insert(slot, value);
         replication.next_slot = replication.next_slot.max(slot.next());
+
+        // The `Accept` carries the watermark, so no heartbeat is needed to announce it.
         replication.announce_at = None;
         for (node, peer) in &mut replication.peers {
-            if peer.has_room(&self.config, is_recovered) {
+            if peer.has_room(&self.config, kind) {
                 let accept = accept(proposal, &watermark, in_flight_kib);
-                let accept = self.contacts.stamp(&self.membership, *node, accept);
-                peer.in_flight.insert(fx.send_immediately(*node, accept), value);
+                let request = self.contacts.stamp(&self.membership, *node, accept);
+                let call = fx.send_immediately(*node, request);
+                peer.in_flight.insert(call, value);
             } else {
+                // `send_missing_accepts` returns to this slot when the window has room.
                 peer.sent_below = peer.sent_below.min(slot);
             }
         }
@@ -174,43 +211,52 @@ impl Paxos {
     /// Sends `node` the undecided proposals that it has not voted for and that are not in flight,
     /// up to its window.
     pub(super) fn send_missing_accepts(&mut self, node: NodeId, fx: &mut Fx) {
-        while let Some(peer) = self.replication.peers.get(&node)
-            && let Some((&slot, &value)) =
-                self.replication.undecided.range(peer.sent_below..).next()
-            && peer.has_room(&self.config, self.is_recovered(slot))
-            && let Role::Leader(leader) = &self.role
-        {
+        loop {
+            // Find the next undecided slot that the peer may lack.
+            let Role::Leader(leader) = &self.role else { return };
+            let Some(peer) = self.replication.peers.get(&node) else { return };
+            let mut undecided = self.replication.undecided.range(peer.sent_below..);
+            let Some((&slot, &value)) = undecided.next() else { return };
+            if !peer.has_room(&self.config, self.proposal_kind(slot)) {
+                return;
+            }
+
             let is_in_flight = peer.in_flight.values().any(|sent| sent.slot == slot);
-            let missing = leader.awaited_vote(slot, node).filter(|_| !is_in_flight).cloned();
-            let call = missing.map(|proposal| {
+            if !is_in_flight && let Some(proposal) = leader.awaited_vote(slot, node).cloned() {
                 let in_flight_kib = (self.replication.in_flight_bytes() + value.bytes) / 1024;
                 let accept = accept(&proposal, &self.next_watermark(), in_flight_kib);
-                self.send(node, accept, fx)
-            });
-            let peer = self.replication.peers.get_mut(&node).expect("the peer was found above");
-            peer.in_flight.extend(call.map(|call| (call, value)));
-            peer.sent_below = slot.next();
+                let call = self.send(node, accept, fx);
+                self.replication.peer_mut(node).in_flight.insert(call, value);
+            }
+            self.replication.peer_mut(node).sent_below = slot.next();
         }
     }
 
-    fn is_recovered(&self, slot: Slot) -> bool {
-        matches!(&self.role, Role::Leader(leader) if slot < leader.adopted_end())
+    fn proposal_kind(&self, slot: Slot) -> ProposalKind {
+        match &self.role {
+            Role::Leader(leader) if slot < leader.adopted_end() => ProposalKind::Recovered,
+            _ => ProposalKind::New,
+        }
     }
 
     /// Pauses replication to `to` after a failed `Accept`. The first failure since the last
     /// broadcast sends a heartbeat, to learn whether that peer's disk is healthy.
     pub(super) fn on_accept_failed(&mut self, to: NodeId, call: CallId, fx: &mut Fx) {
         let Some(peer) = self.replication.peers.get_mut(&to) else { return };
-        if peer.in_flight.remove(&call).is_some() {
-            peer.sent_below = Slot(0);
-            let was_paused = std::mem::replace(&mut peer.is_paused, true);
-            // The reply resumes replication. Without a limit, the two messages would alternate at
-            // the speed of the network for as long as only the connection for values is down.
-            if !was_paused && !peer.has_extra_heartbeat {
-                peer.has_extra_heartbeat = true;
-                let heartbeat = self.next_heartbeat(None);
-                self.send(to, heartbeat, fx);
-            }
+        if peer.in_flight.remove(&call).is_none() {
+            return;
+        }
+
+        let was_paused = peer.is_paused;
+        peer.is_paused = true;
+        peer.sent_below = Slot(0);
+
+        // The reply resumes replication. Without a limit, the two messages would alternate at the
+        // speed of the network for as long as only the connection for values is down.
+        if !was_paused && !peer.has_extra_heartbeat {
+            peer.has_extra_heartbeat = true;
+            let heartbeat = self.next_heartbeat(None);
+            self.send(to, heartbeat, fx);
         }
     }
 
@@ -219,9 +265,14 @@ impl Paxos {
     pub(super) fn next_watermark(&mut self) -> Watermark {
         let Role::Leader(leader) = &self.role else { unreachable!("only a leader announces") };
         let slots = leader.watermark().slots;
+
+        // Only independent instances announce the chosen slots above a gap.
         let limit = if self.config.mode == Mode::Explicit { MAX_RANGES } else { 0 };
         let further = leader.chosen_from(self.replication.ranges_from.max(slots.end));
         let ranges: Vec<_> = further.take(limit).map(|chosen| chosen.slots).collect();
+
+        // After a full message, the next one continues behind its last range. Otherwise the next
+        // one starts over.
         self.replication.ranges_from = ranges.get(MAX_RANGES - 1).map_or(Slot(0), |last| last.end);
         Watermark { start: slots.start, end: slots.end, ranges }
     }
@@ -233,6 +284,7 @@ impl Paxos {
         if matches!(&self.role, Role::Leader(leader) if leader.has_chosen(slot)) {
             return responders;
         }
+
         for client in responders {
             refuse(client, RequestError::OutcomeUnknown, fx);
         }
@@ -249,9 +301,15 @@ impl Paxos {
     /// healthy. Stops for those that were removed.
     pub(super) fn update_peers(&mut self, now: Time) {
         let mut known = std::mem::take(&mut self.replication.peers);
-        let new = || Progress { last_reply_at: now, ..Progress::default() };
-        let peers = self.peers().map(|node| (node, known.remove(&node).unwrap_or_else(new)));
-        self.replication.peers = peers.collect();
+        let mut peers = BTreeMap::new();
+        for node in self.peers() {
+            let progress = known
+                .remove(&node)
+                .unwrap_or_else(|| Progress { last_reply_at: now, ..Progress::default() });
+            peers.insert(node, progress);
+        }
+
+        self.replication.peers = peers;
         self.replication.heartbeat_at = now;
     }
 }
@@ -267,12 +325,12 @@ fn accept(proposal: &Proposal, watermark: &Watermark, in_flight_kib: usize) -> A
 fn has_room<'a>(
     values: impl ExactSizeIterator<Item = &'a InTransit>,
     batches: usize,
-    is_recovered: bool,
+    kind: ProposalKind,
     config: &Config,
 ) -> bool {
     let max_bytes = batches.saturating_mul(config.tuning.max_batch_bytes);
     values.len() < batches
-        || (is_recovered
+        || (kind == ProposalKind::Recovered
             && values.len() < config.tuning.max_undecided_slots
             && values.map(|value| value.bytes).sum::<usize>() < max_bytes)
 }
@@ -282,23 +340,21 @@ impl Replication {
     ///
     /// In `Append` mode, one stuck slot eventually blocks new proposals: later slots cannot be
     /// delivered, and the next leader would have to recover all of them.
-    pub(super) fn has_capacity(&self, config: &Config, is_recovered: bool) -> bool {
-        if self.unsynced_bytes >= MAX_UNSYNCED_BYTES || self.transfer.is_some_and(|t| t.is_draining)
-        {
+    pub(super) fn has_capacity(&self, config: &Config, kind: ProposalKind) -> bool {
+        let is_draining = self.transfer.is_some_and(|transfer| transfer.is_draining);
+        if self.unsynced_bytes >= MAX_UNSYNCED_BYTES || is_draining {
             return false;
         }
+
         match config.mode {
             Mode::Append => {
+                let batches = config.tuning.max_in_flight_batches;
                 let oldest = self.undecided.keys().next().unwrap_or(&self.next_slot);
-                has_room(
-                    self.undecided.values(),
-                    config.tuning.max_in_flight_batches,
-                    is_recovered,
-                    config,
-                ) && self.next_slot.0 - oldest.0 < config.tuning.max_undecided_slots as u64
+                has_room(self.undecided.values(), batches, kind, config)
+                    && self.next_slot.0 - oldest.0 < config.tuning.max_undecided_slots as u64
             }
             // Recovery can be long in this mode, and must leave room for new instances.
-            Mode::Explicit if is_recovered => {
+            Mode::Explicit if kind == ProposalKind::Recovered => {
                 self.undecided.len() * 2 < config.tuning.max_undecided_slots
             }
             Mode::Explicit => self.undecided.len() < config.tuning.max_undecided_slots,
@@ -315,25 +371,33 @@ impl Replication {
         queued > 0 && (self.undecided.is_empty() || queued * 2 >= self.last_batch_len)
     }
 
-    /// Removes as many queued commands as fit in one batch, and returns the batch with its slot.
-    fn next_batch(&mut self, config: &Config) -> (Slot, Value) {
+    /// Removes as many queued commands as fit in one batch, and returns the batch. The caller must
+    /// propose it in `next_slot`.
+    fn next_batch(&mut self, config: &Config) -> Value {
         let mut commands = Vec::new();
         let mut responders = Vec::new();
         let mut bytes = 0;
-        while commands.len() < config.tuning.max_batch_commands
-            && let Some((command, responder)) = self.queue.pop_front_if(|(command, _)| {
-                commands.is_empty() || bytes + command.len() <= config.tuning.max_batch_bytes
-            })
-        {
-            bytes += command.len();
-            commands.push(command);
-            responders.push(responder);
+        while commands.len() < config.tuning.max_batch_commands {
+            // The first command always fits, or a large command would block the queue for good.
+            let fits = |queued: &mut QueuedCommand| {
+                commands.is_empty() || bytes + queued.command.len() <= config.tuning.max_batch_bytes
+            };
+            let Some(queued) = self.queue.pop_front_if(fits) else { break };
+            bytes += queued.command.len();
+            commands.push(queued.command);
+            responders.push(queued.responder);
         }
+
         self.queue_bytes -= bytes;
         self.last_batch_len = commands.len();
-        self.batches = (self.batches.0 + 1, self.batches.1 + commands.len() as u64);
+        self.batches += 1;
+        self.batched_commands += commands.len() as u64;
         self.responders.insert(self.next_slot, responders);
-        (self.next_slot, Value::batch(&commands))
+        Value::batch(&commands)
+    }
+
+    fn peer_mut(&mut self, node: NodeId) -> &mut Progress {
+        self.peers.get_mut(&node).expect("the leader replicates to this node")
     }
 
     /// Returns the size of the values in all unanswered `Accept` calls. The calls to all peers
@@ -343,17 +407,20 @@ impl Replication {
     }
 
     /// Notes the leader's own vote, whose reply to `call` waits for the disk.
-    pub(super) fn on_own_vote(&mut self, call: CallId, bytes: usize) {
-        self.unsynced.push_back((call, bytes + UNSYNCED_VOTE_OVERHEAD));
-        self.unsynced_bytes += bytes + UNSYNCED_VOTE_OVERHEAD;
+    pub(super) fn on_own_vote(&mut self, call: CallId, value_bytes: usize) {
+        let bytes = value_bytes + UNSYNCED_VOTE_OVERHEAD;
+        self.unsynced.push_back(UnsyncedVote { call, bytes });
+        self.unsynced_bytes += bytes;
     }
 
+    /// Notes a vote. It shows that the voter's disk works, so replication to the voter resumes.
     pub(super) fn on_vote(&mut self, now: Time, from: NodeId, call: CallId) {
         if let Some(peer) = self.on_reply(now, from, call) {
             peer.is_paused = false;
         }
     }
 
+    /// Notes a refused `Accept`, whose proposal may have to be sent again.
     pub(super) fn on_refusal(&mut self, now: Time, from: NodeId, call: CallId) {
         if let Some(peer) = self.on_reply(now, from, call) {
             peer.sent_below = Slot(0);
@@ -368,8 +435,10 @@ impl Replication {
             peer.in_flight.remove(&call);
             return Some(peer);
         }
-        while let Some((_, bytes)) = self.unsynced.pop_front_if(|(own, _)| *own <= call) {
-            self.unsynced_bytes -= bytes;
+
+        // The log is synced in order, so the leader's earlier votes are durable too.
+        while let Some(vote) = self.unsynced.pop_front_if(|vote| vote.call <= call) {
+            self.unsynced_bytes -= vote.bytes;
         }
         None
     }
@@ -380,6 +449,7 @@ impl Replication {
         self.announce_at.get_or_insert(deadline);
     }
 
+    /// Returns the time of the next heartbeat, which comes early if it has slots to announce.
     pub(super) fn heartbeat_deadline(&self) -> Time {
         self.announce_at.map_or(self.heartbeat_at, |announce_at| announce_at.min(self.heartbeat_at))
     }
@@ -400,9 +470,14 @@ impl Replication {
     /// `OutcomeUnknown`; queued ones get `NotLeader`.
     pub(super) fn stop(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
         self.abandon_below(Slot::END, fx);
-        let stopped = std::mem::replace(self, Self { batches: self.batches, ..Self::default() });
-        for (_, responder) in stopped.queue {
-            refuse(responder, RequestError::NotLeader(successor), fx);
+
+        // Only the statistics outlast a leadership.
+        let stopped = std::mem::take(self);
+        self.batches = stopped.batches;
+        self.batched_commands = stopped.batched_commands;
+
+        for queued in stopped.queue {
+            refuse(queued.responder, RequestError::NotLeader(successor), fx);
         }
     }
 }
@@ -420,14 +495,17 @@ impl Progress {
         self.close_replies = if is_close { self.close_replies.saturating_add(1) } else { 0 };
         self.last_reply_at = now;
         self.lag = Some(lag);
+
         self.is_disk_stalled = !reply.is_disk_healthy;
-        self.is_paused &= self.is_disk_stalled;
+        if reply.is_disk_healthy {
+            self.is_paused = false;
+        }
     }
 
     /// Returns whether the peer's window has room for another `Accept`.
-    fn has_room(&self, config: &Config, is_recovered: bool) -> bool {
+    fn has_room(&self, config: &Config, kind: ProposalKind) -> bool {
         let batches = config.tuning.max_in_flight_per_peer;
-        !self.is_paused && has_room(self.in_flight.values(), batches, is_recovered, config)
+        !self.is_paused && has_room(self.in_flight.values(), batches, kind, config)
     }
 
     /// Shortens `watermark` to end before the first large value that is on its way to this peer. A
@@ -444,9 +522,14 @@ impl Progress {
                 value.arrives_by = now;
             }
         }
-        let is_on_its_way =
-            |value: &&InTransit| value.bytes >= LARGE_VALUE_BYTES && now < value.arrives_by;
-        if let Some(first) = self.in_flight.values().filter(is_on_its_way).map(|v| v.slot).min() {
+
+        let first_on_its_way = self
+            .in_flight
+            .values()
+            .filter(|value| value.bytes >= LARGE_VALUE_BYTES && now < value.arrives_by)
+            .map(|value| value.slot)
+            .min();
+        if let Some(first) = first_on_its_way {
             watermark.end = watermark.end.min(first).max(watermark.start);
             watermark.ranges.retain(|slots| slots.end <= first);
         }

@@ -41,8 +41,10 @@ pub struct Status {
     pub waiting_for: Vec<NodeId>,
     /// The number of campaigns since startup.
     pub campaigns: u64,
-    /// The numbers of batches and commands proposed since startup.
-    pub batches: (u64, u64),
+    /// The number of batches proposed since startup.
+    pub batches: u64,
+    /// The number of commands in those batches.
+    pub batched_commands: u64,
     /// The number of reads since startup that a leader lease has confirmed.
     pub lease_reads: u64,
 }
@@ -75,7 +77,12 @@ impl Paxos {
         let me = self.config.me;
         let has_membership = self.has_membership();
         let has_disk = has_membership || self.founding.is_durable();
-        let founders = self.founding.waiting_for().filter(|node| !has_membership && *node != me);
+        let waiting_for = if has_membership {
+            Vec::new()
+        } else {
+            self.founding.waiting_for().filter(|node| *node != me).collect()
+        };
+
         Status {
             me,
             role: role.to_owned(),
@@ -90,9 +97,10 @@ impl Paxos {
             membership: self.membership().cloned(),
             member: has_disk.then(|| self.founding.roster().member.clone()),
             peers: self.peers().map(|node| self.peer_health(node)).collect(),
-            waiting_for: founders.collect(),
+            waiting_for,
             campaigns: self.election.campaigns,
             batches: self.replication.batches,
+            batched_commands: self.replication.batched_commands,
             lease_reads: self.reads.lease_reads,
         }
     }
@@ -102,11 +110,13 @@ impl Paxos {
         let progress = self.replication.peers.get(&node);
         let last_contact = contact.last_reply_at.map(|at| self.now.since(at));
         let is_in_contact = !contact.is_refused
-            && last_contact.is_some_and(|it| it < self.config.tuning.election_timeout);
+            && last_contact.is_some_and(|silence| silence < self.config.tuning.election_timeout);
+        let lag = if is_in_contact { progress.and_then(|peer| peer.lag) } else { None };
+
         PeerHealth {
             node,
             last_contact,
-            lag: progress.and_then(|peer| peer.lag).filter(|_| is_in_contact),
+            lag,
             is_disk_stalled: progress.is_some_and(|peer| peer.is_disk_stalled),
             is_refused: contact.is_refused,
         }

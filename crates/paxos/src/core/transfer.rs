@@ -40,8 +40,11 @@ impl Paxos {
         if !self.is_leader() {
             return Err(RequestError::NotLeader(self.leader()));
         }
+
         self.start_transfer(now, Some(to));
-        self.replication.transfer.take_if(|_| to == self.config.me);
+        if to == self.config.me {
+            self.replication.transfer = None;
+        }
         Ok(())
     }
 
@@ -53,6 +56,7 @@ impl Paxos {
         }
     }
 
+    /// Starts a transfer, and sends heartbeats at once, because only their replies advance it.
     pub(super) fn start_transfer(&mut self, now: Time, to: Option<NodeId>) {
         self.replication.transfer = Some(self.new_transfer(now, to));
         self.replication.heartbeat_at = now;
@@ -66,7 +70,9 @@ impl Paxos {
     /// Abandons an overdue transfer, and tries again if the leader has resigned. This needs
     /// no deadline, because heartbeats wake the leader.
     pub(super) fn tick_transfer(&mut self, now: Time) {
-        self.replication.transfer.take_if(|transfer| now >= transfer.deadline);
+        if self.replication.transfer.is_some_and(|transfer| now >= transfer.deadline) {
+            self.replication.transfer = None;
+        }
         if self.election.has_resigned {
             self.on_resign(now);
         }
@@ -83,13 +89,16 @@ impl Paxos {
         let Some(transfer) = self.replication.transfer else { return };
         if self.election.has_resigned && transfer.to == Some(from) && !reply.can_take_over {
             // This leader is about to stop, and the named successor may never be able to lead.
-            return self.start_transfer(now, None);
-        }
-        let lag = self.chosen_log.committed().0.saturating_sub(reply.committed.0);
-        if transfer.to.is_some_and(|to| to != from) || !reply.can_take_over || lag > CLOSE_LAG_SLOTS
-        {
+            self.start_transfer(now, None);
             return;
         }
+
+        let lag = self.chosen_log.committed().0.saturating_sub(reply.committed.0);
+        let is_successor = transfer.to.is_none_or(|to| to == from);
+        if !is_successor || !reply.can_take_over || lag > CLOSE_LAG_SLOTS {
+            return;
+        }
+
         if lag == 0 && self.replication.undecided.is_empty() {
             self.step_down(RoleChangeReason::Transferred, Some(from), fx);
             self.send(from, TimeoutNow { ballot: reply.ballot }, fx);
@@ -97,6 +106,7 @@ impl Paxos {
             // round trip and a sync to arrive, and a campaign before then would compete with it.
             self.election.timeout_at = now.plus(self.config.tuning.election_timeout);
         } else if !transfer.is_draining {
+            // The successor is close behind. Stop proposing, so that it can catch up entirely.
             let transfer = Transfer { is_draining: true, ..self.new_transfer(now, Some(from)) };
             self.replication.transfer = Some(transfer);
         }
@@ -125,6 +135,8 @@ impl Paxos {
             self.election.released = Some(ballot);
             self.campaign(now, fx);
         }
+
+        // Whether or not the node campaigns, it replies as it would to a probe.
         self.on_probe(now, responder, &Probe::default(), fx);
     }
 }

@@ -31,6 +31,7 @@ pub(super) fn is_valid_request(sender: NodeId, stamp: &Stamp, request: &PeerRequ
     if matches!(stamp, Stamp::Full(membership) if !is_valid_membership(membership)) {
         return false;
     }
+
     let is_senders = |ballot: Ballot| ballot.node == sender && is_valid_ballot(ballot);
     match request {
         PeerRequest::Prepare(prepare, _) => {
@@ -80,7 +81,7 @@ pub(super) fn is_valid_reply(reply: &Reply) -> bool {
         }
         Reply::FetchReply(FetchReply { chosen, committed, floor, snapshot }) => {
             *committed.max(floor) <= Slot::END
-                && *snapshot <= Some(Slot::END)
+                && snapshot.is_none_or(|upto| upto <= Slot::END)
                 && chosen.iter().all(|(slot, value)| is_valid_entry(*slot, value))
         }
         Reply::ForwardReply(ForwardReply::Chosen(slot, value)) => is_valid_entry(*slot, value),
