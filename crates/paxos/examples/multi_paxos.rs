@@ -17,7 +17,13 @@
 
 use std::{collections::BTreeMap, mem, ops::Range, sync::Arc, time::Duration};
 
-use paxos::{Bytes, NodeId, Rng, Time, Value, agreement::*};
+use paxos::{
+    Bytes, NodeId, Rng, Time, Value,
+    agreement::{
+        self, Accepted, Acceptor, AfterSave, Ballot, Candidate, Chosen, ChosenLog, Leader, Member,
+        Membership, Nack, Prepare, Promise, Proposal, Record, Slot,
+    },
+};
 use protocol::{Action, CallId, Core, DurableCore, Effects, Input, Lsn, PeerReply, Responder};
 
 /// The time between heartbeats, and between repeats of a request.
@@ -110,7 +116,7 @@ impl Core for Node {
 impl Node {
     /// Starts a node from its durable records. A new node has none.
     pub(crate) fn recover(me: NodeId, voters: &[NodeId], records: Vec<Record>, seed: u64) -> Self {
-        let (acceptor, chosen_log) = recover(records);
+        let (acceptor, chosen_log) = agreement::recover(records);
         let voters = voters.iter().map(|id| (*id, Member::default())).collect();
         let mut rng = Rng::new(seed);
         Self {
@@ -130,11 +136,13 @@ impl Node {
     /// Campaigns after a timeout, and sends or repeats the requests of the present role.
     fn on_tick(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.next_tick = now.plus(TICK);
+
         // A leader gets its own heartbeats, so it times out only if its disk stalls.
         self.ticks_until_election -= 1;
         if self.ticks_until_election == 0 {
             self.campaign(fx);
         }
+
         for &to in self.group.voters.keys() {
             match &self.role {
                 Role::Follower => {}
@@ -143,9 +151,10 @@ impl Node {
                 }
                 Role::Leader { leader, .. } => {
                     fx.send(to, Request::Heartbeat(leader.watermark()));
-                    for proposal in window(leader).filter_map(|slot| leader.awaited_vote(slot, to))
-                    {
-                        fx.send(to, Request::Accept(proposal.clone()));
+                    for slot in window(leader) {
+                        if let Some(proposal) = leader.awaited_vote(slot, to) {
+                            fx.send(to, Request::Accept(proposal.clone()));
+                        }
                     }
                 }
             }
@@ -154,6 +163,7 @@ impl Node {
 
     // Election: phase 1
 
+    /// Becomes a candidate with a higher ballot. `on_tick` then sends its `Prepare`.
     fn campaign(&mut self, fx: &mut Effects<Self>) {
         let group = self.group.clone();
         let seen = self.highest.round;
@@ -177,21 +187,30 @@ impl Node {
 
     fn on_prepare(&mut self, candidate: Responder, prepare: Prepare, fx: &mut Effects<Self>) {
         self.observe(prepare.ballot);
-        let promise = self.acceptor.on_prepare(prepare).map(|promise| save(promise, fx));
-        fx.reply(candidate, promise.map_or_else(Reply::Nack, Reply::Promise));
+        let reply = match self.acceptor.on_prepare(prepare) {
+            Ok(promise) => Reply::Promise(save(promise, fx)),
+            Err(nack) => Reply::Nack(nack),
+        };
+        fx.reply(candidate, reply);
     }
 
     fn on_promise(&mut self, promise: PeerReply<Promise>, fx: &mut Effects<Self>) {
         let Role::Candidate(candidate) = &mut self.role else { return };
+
         // A leader may not propose in the slots that a promise reports as committed. If it lacked
         // them and this peer crashed, the gap would stay. So it catches up first, and asks again.
         if promise.reply().committed > self.chosen_log.committed() {
-            return self.catch_up(promise.from(), promise.reply().committed, fx);
+            self.catch_up(promise.from(), promise.reply().committed, fx);
+            return;
         }
-        if candidate.on_promise(promise).is_ok()
-            && candidate.has_won()
-            && let Role::Candidate(winner) = mem::replace(&mut self.role, Role::Follower)
-        {
+
+        // A promise for an earlier ballot does not count.
+        if candidate.on_promise(promise).is_err() || !candidate.has_won() {
+            return;
+        }
+
+        // `into_leader` consumes the candidate, so take the candidate out of the role.
+        if let Role::Candidate(winner) = mem::replace(&mut self.role, Role::Follower) {
             self.lead(winner.into_leader(), fx);
         }
     }
@@ -200,19 +219,23 @@ impl Node {
     fn lead(&mut self, mut leader: Leader, fx: &mut Effects<Self>) {
         for slot in self.chosen_log.committed().0..leader.adopted_end().0 {
             // Where a promise reported a vote, `propose` takes its value and not the no-op (P2c).
-            broadcast(&self.group, &leader.propose(Slot(slot), Value::Noop), fx);
+            let proposal = leader.propose(Slot(slot), Value::Noop);
+            broadcast(&self.group, &proposal, fx);
         }
+
         self.role = Role::Leader { leader, clients: BTreeMap::new() };
         self.postpone_election();
     }
 
     // Replication: phase 2
 
+    /// Proposes a command in the first free slot. Refuses it unless this node leads and has room.
     fn on_command(&mut self, client: Responder, command: Bytes, fx: &mut Effects<Self>) {
         if let Role::Leader { leader, clients } = &mut self.role
             && let Some(slot) = window(leader).find(|slot| leader.can_propose(*slot))
         {
-            broadcast(&self.group, &leader.propose(slot, Value::Data(command)), fx);
+            let proposal = leader.propose(slot, Value::Data(command));
+            broadcast(&self.group, &proposal, fx);
             clients.insert(slot, client);
         } else {
             fx.reply(client, Reply::Command(None));
@@ -221,13 +244,18 @@ impl Node {
 
     fn on_accept(&mut self, leader: Responder, proposal: Proposal, fx: &mut Effects<Self>) {
         self.observe(proposal.ballot);
-        let vote = self.acceptor.on_proposal(proposal).map(|vote| save(vote, fx));
-        fx.reply(leader, vote.map_or_else(Reply::Nack, Reply::Accepted));
+        let reply = match self.acceptor.on_proposal(proposal) {
+            Ok(vote) => Reply::Accepted(save(vote, fx)),
+            Err(nack) => Reply::Nack(nack),
+        };
+        fx.reply(leader, reply);
     }
 
+    /// Counts a vote. If the vote completes a quorum, answers the client and learns the value.
     fn on_accepted(&mut self, vote: &PeerReply<Accepted>, fx: &mut Effects<Self>) {
         let Role::Leader { leader, clients } = &mut self.role else { return };
         let Ok(Some(chosen)) = leader.on_accepted(vote) else { return };
+
         if let Some((slot, client)) = clients.remove_entry(&vote.reply().slot) {
             fx.reply(client, Reply::Command(Some(slot)));
         }
@@ -248,6 +276,7 @@ impl Node {
         if chosen.ballot == self.highest {
             self.postpone_election();
         }
+
         self.learn_from_votes(chosen);
         self.catch_up(chosen.ballot.node, chosen.slots.end, fx);
     }
@@ -284,6 +313,7 @@ impl Node {
             fx.output((self.delivered, value.clone()));
             self.delivered = self.delivered.next();
         }
+
         self.acceptor.forget_committed(&self.chosen_log);
         if let Role::Leader { leader, .. } = &mut self.role {
             leader.skip_committed(self.chosen_log.committed());
@@ -293,7 +323,9 @@ impl Node {
 
 /// Appends the record of a promise or vote to the log. Every later message waits for its sync.
 fn save<T>(result: AfterSave<T>, fx: &mut Effects<Node>) -> T {
-    result.save(|record| _ = fx.save(record))
+    result.save(|record| {
+        fx.save(record);
+    })
 }
 
 fn broadcast(group: &Membership, proposal: &Proposal, fx: &mut Effects<Node>) {
@@ -318,13 +350,22 @@ struct Cluster {
     running: BTreeMap<NodeId, DurableCore<Node>>,
     disks: BTreeMap<NodeId, Vec<Record>>,
     /// Who made each request, by its id. Id 0 is the client's.
-    callers: BTreeMap<u64, (NodeId, CallId)>,
+    callers: BTreeMap<u64, Caller>,
+}
+
+/// Where the reply to a request must go.
+#[derive(Clone, Copy)]
+struct Caller {
+    node: NodeId,
+    call: CallId,
 }
 
 impl Cluster {
+    /// Starts or restarts a node from its disk.
     fn start(&mut self, id: NodeId) {
         let records = self.disks.entry(id).or_default().clone();
         println!("{id} starts with {} records", records.len());
+
         let saved = Lsn(records.len() as u64);
         let node = Node::recover(id, &VOTERS, records, id.0.into());
         self.running.insert(id, DurableCore::new(id, node, saved));
@@ -333,10 +374,15 @@ impl Cluster {
     /// Gives `command` to the leader, once there is one, and returns its id.
     fn submit(&mut self, command: &'static str) -> NodeId {
         self.run();
-        let is_leader = |node: &Node| matches!(node.role, Role::Leader { .. });
-        let (&id, node) = self.running.iter_mut().find(|(_, it)| is_leader(it.core())).unwrap();
+
+        let (&id, node) = self
+            .running
+            .iter_mut()
+            .find(|(_, node)| matches!(node.core().role, Role::Leader { .. }))
+            .expect("a leader was elected");
         println!("{id} leads at ballot {}, and gets {command:?}", node.core().highest);
         node.on_request(self.now, 0, None, Request::Command(command.into()));
+
         self.run();
         id
     }
@@ -354,6 +400,7 @@ impl Cluster {
         }
     }
 
+    /// Syncs the records of node `id`, and returns its next action, unless the node is down.
     fn next_action(&mut self, id: NodeId) -> Option<(NodeId, Action<Node>)> {
         let node = self.running.get_mut(&id)?;
         while node.durable_lsn() < node.saved_lsn() {
@@ -363,6 +410,7 @@ impl Cluster {
         Some((id, node.next_action()?))
     }
 
+    /// Carries out an action of node `id`. A message to a node that is down is lost.
     fn execute(&mut self, id: NodeId, action: Action<Node>) {
         match action {
             Action::Output((slot, value)) => println!("  {id} delivers {value:?} in slot {slot}"),
@@ -370,12 +418,14 @@ impl Cluster {
             Action::Send { to, call, request } => {
                 let Some(node) = self.running.get_mut(&to) else { return };
                 let request_id = self.callers.len() as u64 + 1;
-                self.callers.insert(request_id, (id, call));
+                self.callers.insert(request_id, Caller { node: id, call });
                 node.on_request(self.now, request_id, Some(id), request);
             }
             Action::Reply { request_id, reply } => {
-                let (to, call) = self.callers[&request_id];
-                self.running.entry(to).and_modify(|node| node.on_reply(self.now, id, call, reply));
+                let caller = self.callers[&request_id];
+                if let Some(node) = self.running.get_mut(&caller.node) {
+                    node.on_reply(self.now, id, caller.call, reply);
+                }
             }
             Action::TruncateLog(_) => unreachable!("the node keeps its whole log"),
         }
@@ -389,10 +439,12 @@ pub(crate) fn main() {
     }
     let leader = cluster.submit("red");
 
+    // The other two nodes are a majority, so they elect a leader and go on.
     println!("{leader} crashes");
     cluster.running.remove(&leader);
     cluster.submit("green");
 
+    // The old leader recovers from its disk, and fetches the command that it has missed.
     cluster.start(leader);
     cluster.submit("blue");
 }
