@@ -134,8 +134,9 @@ fn peer_messages_match_golden_bytes() {
 
 fn add_envelopes(golden: &mut Golden) {
     golden.section("requests as they are sent");
-    let stamps = [Stamp::Known { group: membership().group, number: 2 }, Stamp::Full(membership())];
-    let [known, full] = stamps.map(|stamp| Request::Peer(stamp, Probe::default().into()));
+    let known_stamp = Stamp::Known { group: membership().group, number: 2 };
+    let known = Request::Peer(known_stamp, Probe::default().into());
+    let full = Request::Peer(Stamp::Full(membership()), Probe::default().into());
     let (name_of, names) = simulator::variants!(Request:
         "known stamp" => Request::Peer(Stamp::Known { .. }, _),
         "full stamp" => Request::Peer(Stamp::Full(_), _),

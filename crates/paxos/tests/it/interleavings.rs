@@ -50,6 +50,13 @@ impl Envelope {
     }
 }
 
+/// A call to or from the isolated node.
+struct FailedCall {
+    caller: usize,
+    to: NodeId,
+    call: CallId,
+}
+
 /// A possible next step.
 #[derive(Clone, Copy, Debug)]
 enum Choice {
@@ -75,8 +82,8 @@ struct World {
     logs: Vec<Vec<(Slot, String)>>,
     /// The index of the node that is cut off.
     isolated: Option<usize>,
-    /// The caller, callee and id of each failed call that has not been reported yet.
-    failed_calls: Vec<(usize, NodeId, CallId)>,
+    /// The failed calls that have not been reported yet.
+    failed_calls: Vec<FailedCall>,
     has_second_command: bool,
     /// The number of timer expirations on each node.
     wake_counts: [u32; NODES],
@@ -104,6 +111,7 @@ impl World {
             .expect("valid configuration");
             DurableCore::new(*me, core, Lsn(0))
         };
+
         let mut world = Self {
             durable_cores: members.iter().map(durable_core).collect(),
             now: Time::ZERO,
@@ -118,6 +126,7 @@ impl World {
             wake_counts: [0; NODES],
             steps: 0,
         };
+
         // Only the first node's timers fire, so it wins the election.
         for round in 0.. {
             if is_leader(&world, 0) {
@@ -140,10 +149,12 @@ impl World {
                 let saved = self.durable_cores[node].saved_lsn();
                 self.durable_cores[node].on_durable(self.now, saved);
             }
+
             let Some(action) = self.durable_cores[node].next_action() else {
-                let is_own_call = |(caller, ..): &(usize, NodeId, CallId)| *caller == node;
-                if let Some(index) = self.failed_calls.iter().position(is_own_call) {
-                    let (_, to, call) = self.failed_calls.remove(index);
+                if let Some(index) =
+                    self.failed_calls.iter().position(|failed| failed.caller == node)
+                {
+                    let FailedCall { to, call, .. } = self.failed_calls.remove(index);
                     self.durable_cores[node].on_call_failed(self.now, to, call);
                     continue;
                 }
@@ -157,6 +168,7 @@ impl World {
                 }
                 continue;
             };
+
             match action {
                 Action::Send { to, call, request } => {
                     self.send(node, usize::from(to.0) - 1, call, Payload::Request(request));
@@ -180,7 +192,7 @@ impl World {
         if self.isolated != Some(from) && self.isolated != Some(to) {
             self.in_flight.push(Envelope { from, to, call, payload });
         } else if matches!(payload, Payload::Request(_)) {
-            self.failed_calls.push((from, NodeId(to as u16 + 1), call));
+            self.failed_calls.push(FailedCall { caller: from, to: NodeId(to as u16 + 1), call });
         }
     }
 
@@ -278,6 +290,7 @@ impl World {
                 }
             }
         }
+
         let longest = self.logs.iter().max_by_key(|log| log.len()).expect("nodes");
         if let Some(log) = self.logs.iter().find(|log| !longest.starts_with(log)) {
             let difference = simulator::difference(log, longest);
@@ -285,6 +298,7 @@ impl World {
                 "apply order: two nodes have delivered different logs\n{difference}"
             ));
         }
+
         let first = self.acked_slot(FIRST);
         let second = self.acked_slot(SECOND);
         if second.is_some_and(|second| first.is_none_or(|first| second <= first)) {
@@ -292,6 +306,7 @@ impl World {
                 "linearizability: the second command is in {second:?}, the first in {first:?}"
             ));
         }
+
         for (slot, command) in [(first, "first"), (second, "second")] {
             let is_in_log = slot.is_none_or(|slot| {
                 longest
@@ -345,11 +360,14 @@ impl simulator::Model for State<'_> {
     }
 
     fn describe(&self, choice: &Choice) -> String {
-        for (node, it) in (1..).zip(&self.world.durable_cores).filter(|_| self.path.is_empty()) {
-            simulator::event!(
-                "after the setup, n{node} has {}",
-                crate::scripts::describe(it.core())
-            );
+        if self.path.is_empty() {
+            for (node, durable_core) in (1..).zip(&self.world.durable_cores) {
+                let core = durable_core.core();
+                simulator::event!(
+                    "after the setup, n{node} has {}",
+                    crate::scripts::describe(core)
+                );
+            }
         }
         match *choice {
             Choice::Deliver(index) => self.world.in_flight[index].describe(),
@@ -366,14 +384,20 @@ fn replay(mut world: World, path: &[Choice]) -> World {
     world
 }
 
+/// The result of a [`search`].
+struct Found {
+    /// A shortest path to the goal.
+    path: Vec<Choice>,
+    /// Whether the search ended before it was cut off.
+    is_exhaustive: bool,
+}
+
 /// Searches breadth-first from `root`. Each state must satisfy `goal` or have a next step.
-///
-/// Returns a shortest path to the goal, and whether the search was exhaustive.
 fn search(
     root: &dyn Fn() -> World,
     choices: fn(&World) -> Vec<Choice>,
     goal: fn(&World) -> bool,
-) -> (Vec<Choice>, bool) {
+) -> Found {
     let search = Search { root, choices, goal, budget: Cell::new(max_states()) };
     let start = State { search: &search, path: Vec::new(), world: root() };
     let mut shortest_path = None;
@@ -386,7 +410,11 @@ fn search(
         }
         world.check()
     });
-    (shortest_path.expect("progress: no order of events reaches the goal"), states < max_states())
+
+    Found {
+        path: shortest_path.expect("progress: no order of events reaches the goal"),
+        is_exhaustive: states < max_states(),
+    }
 }
 
 fn deliveries(world: &World) -> Vec<Choice> {
@@ -405,14 +433,15 @@ fn first_command_in_flight() -> World {
 #[test]
 fn majority_decides_in_every_order_of_messages() {
     // Without timers, the majority decides in every message order.
-    let (path, is_exhaustive) =
+    let Found { path, is_exhaustive } =
         search(&first_command_in_flight, deliveries, |world| world.acked_slot(FIRST).is_some());
     simulator::assert_choice(is_exhaustive, EXHAUSTIVE);
+
     // The same leader commits a second command while messages about the first command are still in
     // flight.
     let after_first = || replay(first_command_in_flight(), &path);
     let same_leader = || replay(after_first(), &[Choice::AppendSecond(0)]);
-    let (_, is_exhaustive) =
+    let Found { is_exhaustive, .. } =
         search(&same_leader, deliveries, |world| world.acked_slot(SECOND).is_some());
     simulator::assert_choice(is_exhaustive, EXHAUSTIVE);
 }
@@ -421,7 +450,7 @@ fn majority_decides_in_every_order_of_messages() {
 /// only one of them has voted for. Timers make the states endless, so these searches are cut off.
 #[test]
 fn new_leader_keeps_the_command_in_a_search_that_is_cut_off() {
-    let (path, _) =
+    let Found { path, .. } =
         search(&first_command_in_flight, deliveries, |world| world.acked_slot(FIRST).is_some());
     let after_first = || replay(first_command_in_flight(), &path);
     let leader_isolated = || {
@@ -430,7 +459,8 @@ fn new_leader_keeps_the_command_in_a_search_that_is_cut_off() {
         world
     };
     let with_timer_of_node_1 = |world: &World| [deliveries(world), vec![Choice::Wake(1)]].concat();
-    let (path, _) = search(&leader_isolated, with_timer_of_node_1, |world| is_leader(world, 1));
+    let Found { path, .. } =
+        search(&leader_isolated, with_timer_of_node_1, |world| is_leader(world, 1));
     let with_both_timers = |world: &World| {
         let mut choices = deliveries(world);
         choices.extend((1..NODES).map(Choice::Wake));
@@ -471,7 +501,7 @@ fn node_that_needs_a_snapshot_does_not_win_the_election() {
         world.wake(2);
         world
     };
-    let (_, is_exhaustive) = search(
+    let Found { is_exhaustive, .. } = search(
         &root,
         |world| deliveries_then_timer(world, &[1, 2]),
         |world| {
@@ -498,7 +528,7 @@ fn value_chosen_above_a_gap_reaches_all_nodes() {
     let timers: [fn(&World) -> Vec<Choice>; 2] =
         [|world| deliveries_then_timer(world, &[1, 2]), |world| deliveries_then_timer(world, &[2])];
     for choices in timers {
-        let (_, is_exhaustive) = search(&root, choices, |world| !world.logs[2].is_empty());
+        let Found { is_exhaustive, .. } = search(&root, choices, |world| !world.logs[2].is_empty());
         simulator::assert_choice(is_exhaustive, EXHAUSTIVE);
     }
 }

@@ -18,7 +18,7 @@ const MAX_DRIFT: u32 = 1000 * MAX_CLOCK_DRIFT_PERCENT / (100 - MAX_CLOCK_DRIFT_P
 
 fn run_millis(world: &mut World<SimCluster>, millis: u64) {
     let end = world.now().plus(Duration::from_millis(millis));
-    world.run_until(end).unwrap_or_else(|it| panic!("{it}"));
+    world.run_until(end).unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// Returns the leader with the highest ballot.
@@ -75,7 +75,10 @@ fn disturb(world: &mut World<SimCluster>, rng: &mut Rng, leader: NodeId) {
         1 | 2 => {
             world.inject(&Fault::Drift(leader, MAX_DRIFT));
             world.inject(&Fault::Partition(vec![vec![leader], peers.clone()]));
-            for peer in peers.into_iter().filter(|_| rng.chance(600)) {
+            for peer in peers {
+                if !rng.chance(600) {
+                    continue;
+                }
                 world.inject(&Fault::Drift(peer, 0));
                 world.inject(&Fault::Crash(peer));
                 world.inject(&Fault::Restart(peer));
@@ -112,7 +115,7 @@ fn leases_and_transfers_survive_random_faults() {
                 disturb(&mut world, &mut rng, leader);
             }
         }
-        world.run(Duration::from_secs(30)).unwrap_or_else(|it| panic!("{it}"));
+        world.run(Duration::from_secs(30)).unwrap_or_else(|error| panic!("{error}"));
         check_logs(&world);
         let mut reasons = world.system.role_changes.iter().map(|(_, reason)| *reason);
         world.system.lease_reads.values().sum::<u64>() >= 50

@@ -131,9 +131,15 @@ fn two_campaigns_two_slots_two_learning_nodes() {
 enum Event {
     Campaign,
     Prepare(Prepare),
-    Promise(usize, Promise),
+    Promise {
+        from: usize,
+        promise: Promise,
+    },
     Proposal(Proposal),
-    Accepted(usize, Accepted),
+    Accepted {
+        from: usize,
+        vote: Accepted,
+    },
     Chosen(Chosen),
     /// A value from a peer's chosen log.
     Value(Slot, Value),
@@ -152,9 +158,9 @@ impl Event {
         match self {
             Self::Campaign => "campaigns".into(),
             Self::Prepare(prepare) => format!("gets {prepare:?}"),
-            Self::Promise(from, promise) => format!("gets {promise:?} from n{from}"),
+            Self::Promise { from, promise } => format!("gets {promise:?} from n{from}"),
             Self::Proposal(proposal) => format!("gets {proposal:?}"),
-            Self::Accepted(from, vote) => format!("gets {vote:?} from n{from}"),
+            Self::Accepted { from, vote } => format!("gets {vote:?} from n{from}"),
             Self::Chosen(chosen) => format!("gets {chosen:?}"),
             Self::Value(slot, value) => format!("gets {value:?} for slot {slot} from a peer"),
             Self::Truncate(floor) => format!("truncates the slots below {floor}"),
@@ -194,8 +200,15 @@ struct History {
     /// The values that the node was asked to propose.
     offered: BTreeSet<(Slot, String)>,
     /// Every vote that was ever durable.
-    votes: BTreeSet<(Slot, Ballot, String)>,
+    votes: BTreeSet<Vote>,
     panic: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Vote {
+    slot: Slot,
+    ballot: Ballot,
+    value: String,
 }
 
 /// The durable records. Two disks count as equal if a node recovers the same state from them.
@@ -226,13 +239,11 @@ impl Node {
             (Event::Prepare(prepare), _) => {
                 let Ok(promise) = self.acceptor.on_prepare(prepare) else { return };
                 let promise = promise.save(append);
-                self.hold(promise.ballot.node.0.into(), Event::Promise(me, promise));
+                self.hold(promise.ballot.node.0.into(), Event::Promise { from: me, promise });
             }
-            (Event::Promise(from, promise), Role::Candidate(candidate)) => {
-                world.note(
-                    STALE_PROMISE,
-                    candidate.on_promise(PeerReply::new(id(from), promise)).is_err(),
-                );
+            (Event::Promise { from, promise }, Role::Candidate(candidate)) => {
+                let result = candidate.on_promise(PeerReply::new(id(from), promise));
+                world.note(STALE_PROMISE, result.is_err());
                 if candidate.has_won() {
                     self.role = Role::Leader(candidate.clone().into_leader());
                 }
@@ -240,9 +251,9 @@ impl Node {
             (Event::Proposal(proposal), _) => {
                 let Ok(vote) = self.acceptor.on_proposal(proposal) else { return };
                 let vote = vote.save(append);
-                self.hold(vote.ballot.node.0.into(), Event::Accepted(me, vote));
+                self.hold(vote.ballot.node.0.into(), Event::Accepted { from: me, vote });
             }
-            (Event::Accepted(from, vote), Role::Leader(leader)) => {
+            (Event::Accepted { from, vote }, Role::Leader(leader)) => {
                 if let Ok(Some(chosen)) = leader.on_accepted(&PeerReply::new(id(from), vote)) {
                     world.send(world.bounds.learning_nodes, &Event::Chosen(chosen));
                 }
@@ -256,7 +267,9 @@ impl Node {
             (Event::Value(slot, value), _) => {
                 let record = self.chosen_log.on_value(slot, value).expect("one value is chosen");
                 world.note(LEARNED_FROM_PEER, record.is_some());
-                self.unsynced.extend(record);
+                if let Some(record) = record {
+                    self.unsynced.push(record);
+                }
             }
             (Event::Truncate(floor), _) => {
                 self.chosen_log.truncate_below(floor);
@@ -269,14 +282,16 @@ impl Node {
                 world.note(LOST_ROLE, self.role != Role::Follower);
                 world.note(LOST_RECORD, !self.unsynced.is_empty());
                 world.note(LOST_VALUE, chosen_log != self.chosen_log);
+
                 self.acceptor = acceptor;
                 self.chosen_log = chosen_log;
                 self.role = Role::Follower;
                 self.unsynced = Vec::new();
                 self.held = Vec::new();
             }
-            (Event::Promise(..) | Event::Accepted(..) | Event::Skip(_), _) => {}
+            (Event::Promise { .. } | Event::Accepted { .. } | Event::Skip(_), _) => {}
         }
+
         self.lead(world);
         self.share_and_forget(world);
         if self.unsynced.len() != 1 || !world.bounds.slow_disks.contains(&me) {
@@ -306,17 +321,21 @@ impl Node {
         let Some(round) = round.filter(|round| **round > self.acceptor.promised().round) else {
             return;
         };
+
         // In a later campaign, only the node's own promise keeps it from repeating a ballot.
         let seen = if self.history.campaigns == 0 { round - 1 } else { 0 };
         self.history.campaigns += 1;
         let group = Membership::founded(NODES.map(|node| (id(node), Member::default())).into());
         let candidate = Candidate::new(group.into(), id(self.me), &mut self.acceptor, seen)
             .save(|record| self.unsynced.push(record));
+
         for to in NODES {
             let Prepare { ballot, slots } = candidate.prepare(id(to));
-            let cut = slots.start.max(Slot(world.bounds.has_parts.into()));
-            for slots in [slots.start..cut, cut..slots.end].into_iter().filter(|s| !s.is_empty()) {
-                self.hold(to, Event::Prepare(Prepare { ballot, slots }));
+            let cut = if world.bounds.has_parts { slots.start.max(Slot(1)) } else { slots.start };
+            for part in [slots.start..cut, cut..slots.end] {
+                if !part.is_empty() {
+                    self.hold(to, Event::Prepare(Prepare { ballot, slots: part }));
+                }
             }
         }
         self.role = Role::Candidate(candidate);
@@ -347,9 +366,12 @@ impl Node {
         for (slot, value) in self.chosen_log.values_from(Slot(0)) {
             world.send(&peers, &Event::Value(slot, value.clone()));
         }
-        for floor in (0..=self.chosen_log.committed().0).filter(|_| truncates) {
-            world.send(learning_nodes, &Event::Truncate(Slot(floor)));
+        if truncates {
+            for floor in 0..=self.chosen_log.committed().0 {
+                world.send(learning_nodes, &Event::Truncate(Slot(floor)));
+            }
         }
+
         let had_vote = self.acceptor.vote(Slot(0)).is_some();
         self.acceptor.forget_committed(&self.chosen_log);
         world.note(FORGOT_VOTE, had_vote && self.acceptor.vote(Slot(0)).is_none());
@@ -366,7 +388,11 @@ impl Node {
     fn sync(&mut self, world: &mut World) {
         for record in self.unsynced.drain(..) {
             if let Record::Accepted { ballot, slot, value, .. } = &record {
-                self.history.votes.insert((*slot, *ballot, text(value)));
+                self.history.votes.insert(Vote {
+                    slot: *slot,
+                    ballot: *ballot,
+                    value: text(value),
+                });
             }
             self.disk.0.push(record);
         }
@@ -398,9 +424,11 @@ fn check(nodes: [&Node; 3]) -> Result<bool, String> {
     if let Some(message) = nodes.iter().find_map(|node| node.history.panic.as_ref()) {
         return Err(format!("role assertions: {message}"));
     }
+
     let mut chosen = BTreeMap::new();
     let mut quorums = BTreeSet::new();
-    for vote @ (slot, ballot, value) in nodes.iter().flat_map(|node| &node.history.votes) {
+    for vote in nodes.iter().flat_map(|node| &node.history.votes) {
+        let Vote { slot, ballot, value } = vote;
         if nodes.iter().filter(|node| node.history.votes.contains(vote)).count() < 2 {
             continue;
         }
@@ -412,6 +440,7 @@ fn check(nodes: [&Node; 3]) -> Result<bool, String> {
             return Err(format!("validity: nobody proposed {value} in slot {slot}"));
         }
     }
+
     // Every crash is a step, so this also checks what a node knows after a restart.
     for Node { me, chosen_log, role, .. } in nodes {
         for (slot, value) in chosen_log.values_from(Slot(0)) {

@@ -98,6 +98,7 @@ fn value_chosen_above_a_recovered_membership_survives_it() {
             &elect(3, 0, 3),
             &[Step::Prepare { proposer: 3, node: 2 }, propose(3)],
         ];
+
         let mut state = State::new();
         for step in steps.concat() {
             state.apply(&step).and_then(|()| state.check()).unwrap();
@@ -140,6 +141,7 @@ fn random_runs_of_150_steps() {
         }
         state.reached
     });
+
     for situation in [
         DISJOINT_QUORUMS,
         RECOVERED,
@@ -183,8 +185,12 @@ struct Node {
 
 #[derive(Clone, Hash)]
 enum Proposer {
-    /// A candidate with its stamp, and the nodes that it has asked.
-    Candidate(Candidate, Arc<Membership>, BTreeSet<usize>),
+    Candidate {
+        candidate: Candidate,
+        stamp: Arc<Membership>,
+        /// The nodes that the candidate has asked.
+        asked: BTreeSet<usize>,
+    },
     Leader(Leading),
 }
 
@@ -235,8 +241,12 @@ impl State {
                 let stamp = membership.clone();
                 let mut record = None;
                 let candidate = Candidate::new(stamp.clone(), id(node), acceptor, seen);
-                let candidate = candidate.save(|it| record = Some(it));
-                self.proposers.push(Proposer::Candidate(candidate, stamp, BTreeSet::new()));
+                let candidate = candidate.save(|promise| record = Some(promise));
+                self.proposers.push(Proposer::Candidate {
+                    candidate,
+                    stamp,
+                    asked: BTreeSet::new(),
+                });
                 self.save(node, record)
             }
             Step::Prepare { proposer, node } => self.prepare(proposer, node),
@@ -273,10 +283,10 @@ impl State {
             }
             Step::Fetch { node, peer, is_snapshot } => self.fetch(node, peer, is_snapshot),
             Step::Crash { node } => {
-                let it = &mut self.nodes[node];
-                let has_lost = it.membership != it.saved_membership;
-                (it.acceptor, it.chosen_log) = recover(it.log.clone());
-                it.membership = it.saved_membership.clone();
+                let crashed = &mut self.nodes[node];
+                let has_lost = crashed.membership != crashed.saved_membership;
+                (crashed.acceptor, crashed.chosen_log) = recover(crashed.log.clone());
+                crashed.membership = crashed.saved_membership.clone();
                 self.note(LOST_MEMBERSHIP, has_lost);
                 Ok(())
             }
@@ -295,35 +305,38 @@ impl State {
 
     /// Makes a record durable, and with it the node's membership, whose own record came earlier.
     fn save(&mut self, node: usize, record: Option<Record>) -> Result<(), String> {
-        let (it, Some(record)) = (&mut self.nodes[node], record) else { return Ok(()) };
-        it.saved_membership = it.membership.clone();
-        self.checker.check_record(id(node), &NodeRecord::Membership(it.membership.clone()))?;
+        let Some(record) = record else { return Ok(()) };
+        let Node { membership, saved_membership, log, .. } = &mut self.nodes[node];
+        *saved_membership = membership.clone();
+        self.checker.check_record(id(node), &NodeRecord::Membership(membership.clone()))?;
+
         simulator::event!("  it saves {record:?}");
-        it.log.push(record.clone());
+        log.push(record.clone());
         self.checker.check_record(id(node), &NodeRecord::Agreement(record))
     }
 
     fn prepare(&mut self, proposer: usize, node: usize) -> Result<(), String> {
-        let Proposer::Candidate(candidate, stamp, asked) = &mut self.proposers[proposer] else {
+        let Proposer::Candidate { candidate, stamp, asked } = &mut self.proposers[proposer] else {
             unreachable!("only a candidate prepares");
         };
         asked.insert(node);
         let prepare = candidate.prepare(id(node));
         let stamp = stamp.clone();
+
         let mut record = None;
         self.note(TWO_BEHIND, self.nodes[node].membership.number >= stamp.number + 2);
         if self.check_stamp(node, &stamp)
             && let Ok(promise) = self.nodes[node].acceptor.on_prepare(prepare)
-            && let Proposer::Candidate(candidate, ..) = &mut self.proposers[proposer]
+            && let Proposer::Candidate { candidate, .. } = &mut self.proposers[proposer]
         {
-            let promise = PeerReply::new(id(node), promise.save(|it| record = Some(it)));
+            let promise = PeerReply::new(id(node), promise.save(|saved| record = Some(saved)));
             candidate.on_promise(promise).expect("the promise is for this ballot");
             if candidate.has_won() {
                 let leader = candidate.clone().into_leader();
                 simulator::event!("  {} wins in {stamp}", leader.ballot());
                 let next_slot = leader.watermark().slots.start;
-                let votes = BTreeSet::new();
-                let leading = Leading { leader, next_slot, votes, stale_read: None };
+                let leading =
+                    Leading { leader, next_slot, votes: BTreeSet::new(), stale_read: None };
                 self.proposers[proposer] = Proposer::Leader(leading);
             }
         }
@@ -352,7 +365,7 @@ impl State {
             let Proposal { ballot, slot, .. } = proposal;
             match self.nodes[node].acceptor.on_proposal(proposal) {
                 Ok(vote) => {
-                    vote.save(|it| record = Some(it));
+                    vote.save(|saved| record = Some(saved));
                     self.leading(proposer).votes.insert((node, slot));
                 }
                 Err(nack) => self.note(GAP_BELOW, nack.promised <= ballot && nack.committed < slot),
@@ -363,20 +376,25 @@ impl State {
 
     /// Gives `node` the membership of `peer`, or else its next value or a snapshot of all its values.
     fn fetch(&mut self, node: usize, peer: usize, is_snapshot: bool) -> Result<(), String> {
-        let [stamp, theirs] = [node, peer].map(|it| self.nodes[it].membership.clone());
+        let stamp = self.nodes[node].membership.clone();
+        let theirs = self.nodes[peer].membership.clone();
         if !self.check_stamp(peer, &stamp) {
             self.check_stamp(node, &theirs);
             return Ok(());
         }
+
         let from = self.committed(node);
         let end = self.committed(peer);
         let memberships = self.checker.memberships();
         self.note(SKIPPED_MEMBERSHIP, is_snapshot && memberships.at(from) != memberships.at(end));
+
         let value = self.nodes[peer].chosen_log.value(from).cloned();
         let Node { acceptor, chosen_log, .. } = &mut self.nodes[node];
-        let record = match value.filter(|_| !is_snapshot) {
-            Some(value) => chosen_log.on_value(from, value).expect("one value is chosen"),
-            None => {
+        let record = match value {
+            Some(value) if !is_snapshot => {
+                chosen_log.on_value(from, value).expect("one value is chosen")
+            }
+            _ => {
                 chosen_log.truncate_below(end);
                 Some(checkpoint(acceptor, chosen_log))
             }
@@ -393,14 +411,15 @@ impl State {
                 self.checker.check_decision(id(node), slot, value)?;
             }
         }
-        let known = self.leaders().map(|(_, it)| it.leader.watermark().slots.end).max();
+
+        let known = self.leaders().map(|(_, leading)| leading.leader.watermark().slots.end).max();
         for proposer in &mut self.proposers {
             let Proposer::Leader(Leading { leader, stale_read, .. }) = proposer else { continue };
             self.checker.check_watermark(leader)?;
             // A read needs no rule of its own, not even in recovery. Neither does a lease: the nodes
             // that could grant one are those that could confirm a read.
             let read_index = leader.watermark().slots.end.max(leader.adopted_end());
-            if stale_read.is_none() && Some(read_index) >= known {
+            if stale_read.is_none() && known.is_none_or(|known| read_index >= known) {
                 continue;
             }
             let ballot = leader.ballot();
@@ -415,6 +434,7 @@ impl State {
                 return Err(format!("linearizability: {confirmed:?} confirm a read at {ballot}"));
             }
         }
+
         let newest = self.checker.memberships().newest().expect("the group is founded");
         self.note(DISJOINT_QUORUMS, newest.is_quorum(|node| node >= id(2)));
         Ok(())
@@ -433,7 +453,13 @@ impl State {
         };
         let steps = self.actions();
         let mut left = rng.below(steps.iter().map(weight).sum());
-        steps.into_iter().find(|step| left.checked_sub(weight(step)).map(|it| left = it).is_none())
+        for step in steps {
+            if left < weight(&step) {
+                return Some(step);
+            }
+            left -= weight(&step);
+        }
+        None
     }
 
     /// Adds the steps that a leader can take.
@@ -448,17 +474,24 @@ impl State {
                 let promotions = membership.learners.keys().copied().map(MembershipChange::Promote);
                 let voters = membership.voters.keys().filter(|_| membership.voters.len() > 1);
                 let changes = promotions.chain(voters.copied().map(MembershipChange::Remove));
-                steps.extend(changes.map(|it| Step::Propose { proposer, change: Some(it) }));
+                for change in changes {
+                    steps.push(Step::Propose { proposer, change: Some(change) });
+                }
             }
         }
-        steps.extend((!votes.is_empty()).then_some(Step::CountVotes { proposer }));
-        for (node, it) in self.nodes.iter().enumerate() {
+
+        if !votes.is_empty() {
+            steps.push(Step::CountVotes { proposer });
+        }
+
+        for (node, state) in self.nodes.iter().enumerate() {
             let is_news = |vote: &Proposal| {
-                vote.ballot == leader.ballot() && it.chosen_log.value(vote.slot).is_none()
+                vote.ballot == leader.ballot() && state.chosen_log.value(vote.slot).is_none()
             };
-            let own = it.membership.number;
+            let own = state.membership.number;
             let theirs = membership.number;
-            if own < theirs || (own == theirs && it.acceptor.votes(chosen.clone()).any(is_news)) {
+            if own < theirs || (own == theirs && state.acceptor.votes(chosen.clone()).any(is_news))
+            {
                 steps.push(Step::Heartbeat { proposer, node });
             }
         }
@@ -467,7 +500,7 @@ impl State {
     fn leaders(&self) -> impl Iterator<Item = (usize, &Leading)> {
         self.proposers.iter().enumerate().filter_map(|(index, proposer)| match proposer {
             Proposer::Leader(leading) => Some((index, leading)),
-            Proposer::Candidate(..) => None,
+            Proposer::Candidate { .. } => None,
         })
     }
 
@@ -483,7 +516,9 @@ impl State {
     }
 
     fn note(&mut self, situation: &'static str, is_reached: bool) {
-        self.reached.extend(is_reached.then_some(situation));
+        if is_reached {
+            self.reached.insert(situation);
+        }
     }
 }
 
@@ -493,40 +528,47 @@ impl Model for State {
     /// Leaves out the steps that could change nothing.
     fn actions(&self) -> Vec<Step> {
         let mut steps = Vec::with_capacity(64);
-        for (node, it) in self.nodes.iter().enumerate() {
+        for (node, state) in self.nodes.iter().enumerate() {
             let campaigns = self.proposers.len();
-            let promised = it.acceptor.promised();
-            if it.membership.is_voter(id(node)) && campaigns < CAMPAIGNS {
+            let promised = state.acceptor.promised();
+            if state.membership.is_voter(id(node)) && campaigns < CAMPAIGNS {
                 // The node has heard of all earlier rounds, or only of its own promise.
                 steps.push(Step::Campaign { node, seen: campaigns as u64 });
-                let is_behind = promised.round < campaigns as u64;
-                steps.extend(is_behind.then_some(Step::Campaign { node, seen: 0 }));
+                if promised.round < campaigns as u64 {
+                    steps.push(Step::Campaign { node, seen: 0 });
+                }
             }
+
             for (proposer, candidate) in self.proposers.iter().enumerate() {
-                if matches!(candidate, Proposer::Candidate(_, _, asked) if !asked.contains(&node)) {
+                if let Proposer::Candidate { asked, .. } = candidate
+                    && !asked.contains(&node)
+                {
                     steps.push(Step::Prepare { proposer, node });
                 }
             }
+
             for (index, Sent { stamp, proposal, .. }) in self.sent.iter().enumerate() {
                 let Proposal { ballot, slot, .. } = *proposal;
-                let is_in_time = ballot >= promised && stamp.number >= it.membership.number;
+                let is_in_time = ballot >= promised && stamp.number >= state.membership.number;
                 let is_new = slot >= self.committed(node)
-                    && it.acceptor.vote(slot).is_none_or(|vote| vote.ballot < ballot);
-                steps.extend(
-                    (is_in_time && is_new).then_some(Step::Accept { proposal: index, node }),
-                );
+                    && state.acceptor.vote(slot).is_none_or(|vote| vote.ballot < ballot);
+                if is_in_time && is_new {
+                    steps.push(Step::Accept { proposal: index, node });
+                }
             }
-            for peer in (0..NODES).filter(|peer| self.committed(*peer) > self.committed(node)) {
-                steps.extend([false, true].map(|is_snapshot| Step::Fetch {
-                    node,
-                    peer,
-                    is_snapshot,
-                }));
+
+            for peer in 0..NODES {
+                if self.committed(peer) > self.committed(node) {
+                    steps.push(Step::Fetch { node, peer, is_snapshot: false });
+                    steps.push(Step::Fetch { node, peer, is_snapshot: true });
+                }
             }
-            if self.committed(node) > Slot(0) || it.membership != it.saved_membership {
+
+            if self.committed(node) > Slot(0) || state.membership != state.saved_membership {
                 steps.push(Step::Crash { node });
             }
         }
+
         for (proposer, leading) in self.leaders() {
             self.add_steps_of_leader(proposer, leading, &mut steps);
         }
@@ -545,7 +587,7 @@ impl Model for State {
 
     fn describe(&self, step: &Step) -> String {
         let ballot = |proposer: &usize| match &self.proposers[*proposer] {
-            Proposer::Candidate(candidate, ..) => candidate.ballot(),
+            Proposer::Candidate { candidate, .. } => candidate.ballot(),
             Proposer::Leader(leading) => leading.leader.ballot(),
         };
         match step {

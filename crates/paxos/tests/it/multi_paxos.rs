@@ -77,7 +77,12 @@ impl SystemUnderTest for Group {
     fn recover(&mut self, node: NodeId, seed: u64, records: Vec<(Lsn, Record)>) -> Node {
         self.restarts += u64::from(!records.is_empty());
         self.delivered.insert(node, 0);
-        Node::recover(node, &self.nodes, records.into_iter().map(|(_, it)| it).collect(), seed)
+        Node::recover(
+            node,
+            &self.nodes,
+            records.into_iter().map(|(_, record)| record).collect(),
+            seed,
+        )
     }
 
     // Every node gets a different command, so that rival leaders propose different values.
@@ -123,12 +128,15 @@ impl SystemUnderTest for Group {
         let is_durable = disk.iter().rev().any(|(_, record)| match *record {
             Record::Promised { ballot } => ballot == sent && voted_in.is_none(),
             Record::Accepted { ballot, slot, .. } => {
-                ballot == sent && voted_in.is_none_or(|it| it == slot)
+                ballot == sent && voted_in.is_none_or(|voted| voted == slot)
             }
             _ => false,
         });
         let rule = "Promises and votes are durable before they are sent";
-        is_durable.then_some(()).ok_or_else(|| format!("{rule}, but {node} lacks one at {sent}"))
+        if !is_durable {
+            return Err(format!("{rule}, but {node} lacks one at {sent}"));
+        }
+        Ok(())
     }
 
     fn check_invariants(&mut self, _: NodeId, _: &ClusterView<'_, Node>) -> CheckResult {

@@ -48,7 +48,7 @@ fn new_cluster(seed: u64, mode: Mode) -> SimCluster {
 /// Runs one simulation, checking the invariants after every step.
 fn run(seed: u64, mode: Mode) -> World<SimCluster> {
     let mut world = new_cluster(seed, mode).into_world(plan(seed));
-    world.run(Duration::from_secs(30)).unwrap_or_else(|it| panic!("{it}"));
+    world.run(Duration::from_secs(30)).unwrap_or_else(|error| panic!("{error}"));
     check_validity(&world);
     if mode == Mode::Append {
         check_logs(&world);
@@ -59,7 +59,10 @@ fn run(seed: u64, mode: Mode) -> World<SimCluster> {
 /// Asserts that in `Explicit` mode each chosen value comes from a `Start` request for its slot.
 pub fn check_validity(world: &World<SimCluster>) {
     let cluster = &world.system;
-    for (slot, value) in cluster.checker.decisions().filter(|_| cluster.mode == Mode::Explicit) {
+    if cluster.mode != Mode::Explicit {
+        return;
+    }
+    for (slot, value) in cluster.checker.decisions() {
         let Value::Data(bytes) = value else { panic!("validity: a no-op in slot {slot}") };
         assert!(
             cluster.started.contains(&(slot, bytes.clone())),

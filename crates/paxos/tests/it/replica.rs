@@ -217,8 +217,10 @@ impl Harness {
 
     #[track_caller]
     fn latest_call(&self, to: NodeId, filter: fn(&Request) -> bool) -> CallId {
-        let call = self.driver.sent.iter().rfind(|(node, _, sent)| *node == to && filter(sent));
-        call.expect("the node has not sent the request that the test answers here").1
+        let latest = self.driver.sent.iter().rfind(|(node, _, sent)| *node == to && filter(sent));
+        let (_, call, _) =
+            latest.expect("the node has not sent the request that the test answers here");
+        *call
     }
 
     /// Delivers `reply` for the latest call to `from` that matches `filter`.
@@ -282,7 +284,8 @@ impl Harness {
     /// ballot if it campaigns.
     fn pre_vote(&mut self, reply: &ProbeReply) -> Option<Ballot> {
         self.wake(Duration::from_millis(800)); // Longer than any election timeout.
-        for peer in BTreeSet::from_iter(self.recipients(is_probe)) {
+        let peers: BTreeSet<_> = self.recipients(is_probe).into_iter().collect();
+        for peer in peers {
             self.reply(peer, is_probe, reply.clone());
         }
         self.core().role().ballot()

@@ -11,7 +11,7 @@ use crate::sim_cluster::{SimCluster, check_logs};
 
 fn run_millis(world: &mut World<SimCluster>, millis: u64) {
     let end = world.now().plus(Duration::from_millis(millis));
-    world.run_until(end).unwrap_or_else(|it| panic!("{it}"));
+    world.run_until(end).unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// The restored node may be the leader, and a second node may restart at the same time.
@@ -23,7 +23,8 @@ fn restored_node_stops_and_its_group_continues() {
         let mut cluster = SimCluster::new(count, Mode::Append);
         cluster.remaining_commands = 1000;
         cluster.mean_interval = Duration::from_millis(20);
-        let [restored, other] = [(); 2].map(|()| cluster.nodes[rng.below(count.into()) as usize]);
+        let restored = cluster.nodes[rng.below(count.into()) as usize];
+        let other = cluster.nodes[rng.below(count.into()) as usize];
         let mut world = cluster.into_world(FaultPlan::fault_free(seed, Duration::from_secs(60)));
         world.start();
         run_millis(&mut world, rng.below(1000));

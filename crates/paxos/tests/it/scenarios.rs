@@ -45,7 +45,7 @@ impl Scenario {
 
     fn run_millis(&mut self, millis: u64) {
         let end = self.world.now().plus(Duration::from_millis(millis));
-        self.world.run_until(end).unwrap_or_else(|it| panic!("{it}"));
+        self.world.run_until(end).unwrap_or_else(|error| panic!("{error}"));
     }
 
     fn submit(&mut self, node: u16, request: LocalRequest) {

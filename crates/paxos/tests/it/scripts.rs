@@ -101,6 +101,13 @@ fn hide_responders(mut text: String) -> String {
     text
 }
 
+/// What a node finds on its disk when it starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Disk {
+    Kept,
+    Empty,
+}
+
 struct PaxosScript {
     runner: ScriptRunner<Paxos>,
     nodes: u16,
@@ -137,12 +144,13 @@ impl PaxosScript {
     }
 
     fn start_node(&mut self, node: NodeId) {
-        self.start_with_disk(node, false);
+        self.start_with_disk(node, Disk::Kept);
     }
 
-    fn start_with_disk(&mut self, node: NodeId, is_empty: bool) {
+    fn start_with_disk(&mut self, node: NodeId, disk: Disk) {
         self.started.insert(node);
-        let members = (1..=self.nodes).map(NodeId).filter(|_| node.0 <= self.nodes);
+        let is_founder = node.0 <= self.nodes;
+        let members = if is_founder { (1..=self.nodes).map(NodeId).collect() } else { Vec::new() };
         let mut config = match self.mode {
             Mode::Append => Config::new(node, members),
             Mode::Explicit => Config::explicit(node, members),
@@ -151,15 +159,18 @@ impl PaxosScript {
             config.tuning.trailing_slots = trailing;
         }
         config.leader_lease = self.leader_lease;
+
         self.incarnations += 1;
         let seed = self.incarnations;
         let applied = self.applied.get(&node).copied().unwrap_or_default();
         self.runner.start_node(node, |mut records| {
-            if is_empty {
+            if disk == Disk::Empty {
                 self.wiped.insert(node, records.last().map_or(Lsn(0), |(lsn, _)| *lsn));
             }
             let lost = self.wiped.get(&node);
-            records.retain(|(lsn, _)| Some(lsn) > lost);
+            if let Some(lost) = lost {
+                records.retain(|(lsn, _)| lsn > lost);
+            }
             let first = founded(&config).filter(|_| self.is_founded && lost.is_none());
             Paxos::recover(config, seed, applied, first.chain(records))
                 .expect("valid configuration")
@@ -316,14 +327,17 @@ impl PaxosScript {
                 while self.runner.deliver(|_, _, text| text.starts_with("Probe")) {}
             }
             "join" | "wipe" => {
-                self.start_with_disk(node, true);
+                self.start_with_disk(node, Disk::Empty);
                 self.runner.wake(node, Duration::ZERO);
             }
-            "snapshot" => _ = self.applied.insert(node, Slot(next_number(&mut args)?)),
+            "snapshot" => {
+                self.applied.insert(node, Slot(next_number(&mut args)?));
+            }
             "members" => {
                 let core = self.runner.core(node).ok_or("the node is down")?;
                 let Status { role, membership, .. } = core.status();
-                let membership = membership.map_or("no membership".to_owned(), |it| it.to_string());
+                let membership =
+                    membership.map_or("no membership".to_owned(), |known| known.to_string());
                 self.runner.print(&format!("{node} is a {role} with {membership}"));
             }
             "manual-sync" => self.runner.set_auto_sync(node, false),

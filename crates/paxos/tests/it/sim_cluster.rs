@@ -58,7 +58,7 @@ pub struct SimCluster {
     pub restored: Option<NodeId>,
     violation: Option<String>,
     /// Decisions of the current step, checked once the checker has seen the step's durable records.
-    unchecked_decisions: Vec<(NodeId, Slot, Value)>,
+    unchecked_decisions: Vec<Decision>,
     incarnations: BTreeMap<NodeId, u64>,
     /// Adjusts each node's configuration before it starts.
     pub configure: fn(&mut Config),
@@ -67,6 +67,13 @@ pub struct SimCluster {
     /// If set, each start of a node draws its length of a lease, and may have leases
     /// turned off.
     pub has_random_leases: bool,
+}
+
+/// A value that a node has delivered.
+struct Decision {
+    node: NodeId,
+    slot: Slot,
+    value: Value,
 }
 
 impl SimCluster {
@@ -114,6 +121,7 @@ impl SystemUnderTest for SimCluster {
     fn recover(&mut self, node: NodeId, seed: u64, records: Vec<(Lsn, NodeRecord)>) -> Paxos {
         self.checker.on_start(node);
         *self.incarnations.entry(node).or_default() += 1;
+
         let mut config = match self.mode {
             Mode::Append => Config::new(node, self.nodes.clone()),
             Mode::Explicit => Config::explicit(node, self.nodes.clone()),
@@ -127,8 +135,11 @@ impl SystemUnderTest for SimCluster {
         if self.has_random_leases {
             let mut rng = protocol::Rng::new(seed).fork(1);
             config.leader_lease = rng.chance(850);
-            config.tuning.election_timeout *= 1 + u32::from(rng.chance(300));
+            if rng.chance(300) {
+                config.tuning.election_timeout *= 2;
+            }
         }
+
         self.logs.insert(node, Vec::new());
         let records = paxos::testing::founded(&config).chain(records);
         Paxos::recover(config, seed, Slot(0), records).expect("valid configuration")
@@ -139,7 +150,9 @@ impl SystemUnderTest for SimCluster {
             Output::ReadReady { responder, .. } => {
                 let end = Slot(self.logs[&node].len() as u64);
                 let required = responder.request_id().and_then(|id| self.pending_reads.remove(&id));
-                if let Some(required) = required.filter(|required| end < *required) {
+                if let Some(required) = required
+                    && end < required
+                {
                     self.violation =
                         Some(format!("linearizability: a read misses slots {end}..{required}"));
                 }
@@ -147,10 +160,12 @@ impl SystemUnderTest for SimCluster {
             }
             Output::Decided { slot, value, responders } => {
                 for request_id in responders.iter().filter_map(Responder::request_id) {
-                    self.acknowledged.extend(self.pending_appends.remove(&request_id));
+                    if let Some(command) = self.pending_appends.remove(&request_id) {
+                        self.acknowledged.insert(command);
+                    }
                     self.observed_end = self.observed_end.max(slot.next());
                 }
-                self.unchecked_decisions.push((node, slot, value.clone()));
+                self.unchecked_decisions.push(Decision { node, slot, value: value.clone() });
                 self.logs.entry(node).or_default().push((slot, value));
             }
             Output::RoleChanged { reason, ballot, is_leader } => {
@@ -158,7 +173,9 @@ impl SystemUnderTest for SimCluster {
                     self.elected = self.elected.max(ballot);
                 }
                 self.role_changes.push((node, reason));
-                self.elections += u64::from(reason == RoleChangeReason::Elected);
+                if reason == RoleChangeReason::Elected {
+                    self.elections += 1;
+                }
             }
             Output::Failed { error, .. } => self.errors.push(error),
             Output::VotesLost if self.restored == Some(node) => self.restored = None,
@@ -182,11 +199,13 @@ impl SystemUnderTest for SimCluster {
             return;
         }
         self.remaining_commands -= 1;
+
         let node = self.nodes[io.rng.below(self.nodes.len() as u64) as usize];
         let number = self.remaining_commands;
         let request_id = number + 1;
         let command = Bytes::from(format!("c{number}"));
         self.proposed.insert(command.clone());
+
         match self.mode {
             Mode::Append => {
                 self.pending_appends.insert(request_id, command.clone());
@@ -213,6 +232,7 @@ impl SystemUnderTest for SimCluster {
                 );
             }
         }
+
         let pause = io.rng.between(Duration::ZERO, self.mean_interval * 2);
         io.set_timer(pause, 0);
     }
@@ -234,15 +254,16 @@ impl SystemUnderTest for SimCluster {
         match action {
             Action::Reply { reply, .. } => {
                 match reply {
-                    Reply::Promise(promise) => {
-                        self.paged_promises += u64::from(promise.slots.end < Slot::END);
+                    Reply::Promise(promise) if promise.slots.end < Slot::END => {
+                        self.paged_promises += 1;
                     }
-                    Reply::Nack(nack) => {
-                        self.refused_slots +=
-                            u64::from(nack.committed > Slot(0) && nack.promised == self.elected);
+                    Reply::Nack(nack)
+                        if nack.committed > Slot(0) && nack.promised == self.elected =>
+                    {
+                        self.refused_slots += 1;
                     }
-                    Reply::FetchReply(page) => {
-                        self.successful_fetches += u64::from(!page.chosen.is_empty());
+                    Reply::FetchReply(page) if !page.chosen.is_empty() => {
+                        self.successful_fetches += 1;
                     }
                     _ => {}
                 }
@@ -264,7 +285,7 @@ impl SystemUnderTest for SimCluster {
                 self.lease_reads.insert((node, self.incarnations[&node]), lease_reads);
             }
         }
-        for (node, slot, value) in self.unchecked_decisions.drain(..) {
+        for Decision { node, slot, value } in self.unchecked_decisions.drain(..) {
             self.checker.check_decision(node, slot, &value)?;
         }
         Ok(())

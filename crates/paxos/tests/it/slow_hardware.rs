@@ -44,7 +44,7 @@ fn wait_until(group: &mut Group, seconds: u64, condition: &dyn Fn(&Group) -> boo
         );
         group
             .run_until(group.now().plus(Duration::from_millis(2)))
-            .unwrap_or_else(|it| panic!("{it}"));
+            .unwrap_or_else(|error| panic!("{error}"));
     }
 }
 

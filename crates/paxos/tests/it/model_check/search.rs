@@ -18,8 +18,14 @@ use super::{ADOPTED, Bounds, CHOSEN_TWICE, Event, LOST_ROLE, NODES, Node, Role, 
 /// A set of one node's events, with a bit for each.
 type Events = u128;
 
-/// A node's next state, and the messages that it sends to each node.
-type Step = (usize, [Events; 3]);
+/// The result of an event on one node.
+#[derive(Clone, Copy)]
+struct Step {
+    /// The number of the node's next state.
+    after: usize,
+    /// The messages that the node sends to each node.
+    sent: [Events; 3],
+}
 
 /// What all states of a search share.
 pub struct World {
@@ -43,12 +49,12 @@ impl World {
     /// Lets `event` happen to each of `receivers` from now on.
     pub(super) fn send(&mut self, receivers: &[usize], event: &Event) {
         for &to in receivers {
-            let number = self.events[to].insert_full(Rc::new(event.clone())).0;
+            let (number, _) = self.events[to].insert_full(Rc::new(event.clone()));
             let bit = Events::checked_shl(1, number as u32).expect("the bounds fit `Events`");
             self.sent[to] |= bit;
             match event {
-                Event::Promise(..) => self.promises[to] |= bit,
-                Event::Accepted(..) => self.votes[to] |= bit,
+                Event::Promise { .. } => self.promises[to] |= bit,
+                Event::Accepted { .. } => self.votes[to] |= bit,
                 _ => {}
             }
         }
@@ -56,7 +62,9 @@ impl World {
 
     /// Remembers that the search has reached `situation`, if it has.
     pub fn note(&mut self, situation: &'static str, is_reached: bool) {
-        self.reached.extend(is_reached.then_some(situation));
+        if is_reached {
+            self.reached.insert(situation);
+        }
     }
 
     /// Returns the node's next state and its messages. A panic becomes part of the state, so that
@@ -65,16 +73,20 @@ impl World {
         if let Some(Some(step)) = self.steps.get(before).and_then(|steps| steps.get(event)) {
             return *step;
         }
+
         let mut node = self.nodes[before].clone();
         let input = Event::clone(&self.events[node.me][event]);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| node.handle(input, self))) {
             node.history.panic = Some(simulator::panic_text(&*panic));
         }
-        let step = (self.nodes.insert_full(node).0, mem::take(&mut self.sent));
+        let (after, _) = self.nodes.insert_full(node);
+        let step = Step { after, sent: mem::take(&mut self.sent) };
+
         self.steps.resize(self.nodes.len(), Vec::new());
         let steps = &mut self.steps[before];
         steps.resize(steps.len().max(event + 1), None);
-        *steps[event].insert(step)
+        steps[event] = Some(step);
+        step
     }
 }
 
@@ -88,7 +100,7 @@ struct State<'a> {
 
 impl State<'_> {
     fn apply(&mut self, world: &mut World, node: usize, event: usize) {
-        let (after, sent) = world.step(self.nodes[node], event);
+        let Step { after, sent } = world.step(self.nodes[node], event);
         self.nodes[node] = after;
         for to in NODES {
             self.enabled[to] |= sent[to];
@@ -105,9 +117,14 @@ impl State<'_> {
     }
 }
 
-/// A node, and an event with its number.
+/// An event that happens to a node.
 #[derive(Clone, Debug)]
-struct Action(usize, usize, Rc<Event>);
+struct Action {
+    node: usize,
+    /// The number of the event among those of the node.
+    number: usize,
+    event: Rc<Event>,
+}
 
 impl simulator::Model for State<'_> {
     type Action = Action;
@@ -117,21 +134,25 @@ impl simulator::Model for State<'_> {
         let mut actions = Vec::new();
         world.expanded += 1;
         for node in NODES {
-            for event in numbers(self.enabled[node]) {
+            for number in numbers(self.enabled[node]) {
                 let mut next = *self;
-                next.apply(world, node, event);
-                if (next.nodes, next.enabled) != (self.nodes, self.enabled) {
-                    actions.push(Action(node, event, world.events[node][event].clone()));
+                next.apply(world, node, number);
+                if next.nodes != self.nodes || next.enabled != self.enabled {
+                    actions.push(Action {
+                        node,
+                        number,
+                        event: world.events[node][number].clone(),
+                    });
                 }
             }
         }
         actions
     }
 
-    fn successor(&self, &Action(node, event, _): &Action) -> Self {
+    fn successor(&self, action: &Action) -> Self {
         let world = &mut *self.world.borrow_mut();
         let mut next = *self;
-        next.apply(world, node, event);
+        next.apply(world, action.node, action.number);
         for node in NODES {
             // A leader counts votes at once.
             for vote in numbers(next.enabled[node] & world.votes[node]) {
@@ -146,7 +167,8 @@ impl simulator::Model for State<'_> {
         (self.nodes, self.enabled)
     }
 
-    fn describe(&self, action @ Action(node, _, event): &Action) -> String {
+    fn describe(&self, action: &Action) -> String {
+        let Action { node, event, .. } = action;
         let after = self.successor(action).nodes[*node];
         let result = self.world.borrow().nodes[after].describe();
         format!("n{node} {}\n  {result}", event.describe()).replace(&Slot::END.to_string(), "")
@@ -155,7 +177,10 @@ impl simulator::Model for State<'_> {
 
 fn numbers(mut events: Events) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
-        let lowest = (events != 0).then_some(events.trailing_zeros() as usize)?;
+        if events == 0 {
+            return None;
+        }
+        let lowest = events.trailing_zeros() as usize;
         events &= events - 1;
         Some(lowest)
     })
@@ -174,12 +199,16 @@ pub(super) fn search(bounds: Bounds, expected: &[&str]) {
         reached: BTreeSet::new(),
         expanded: 0,
     };
+
     for event in [Event::Campaign, Event::Sync, Event::Crash, Event::DeleteRecords] {
         world.send(&NODES, &event);
     }
-    for slot in (1..=bounds.slots).filter(|_| bounds.truncates) {
-        world.send(&NODES, &Event::Skip(Slot(slot)));
+    if bounds.truncates {
+        for slot in 1..=bounds.slots {
+            world.send(&NODES, &Event::Skip(Slot(slot)));
+        }
     }
+
     let enabled = mem::take(&mut world.sent);
     let world = &RefCell::new(world);
     let mut checked = BTreeSet::new();
@@ -191,6 +220,7 @@ pub(super) fn search(bounds: Bounds, expected: &[&str]) {
         }
         Ok(())
     });
+
     let World { reached, expanded, .. } = &*world.borrow();
     assert_eq!(*expanded, states, "the search was cut off");
     println!("{bounds:?}: complete, {states} states");

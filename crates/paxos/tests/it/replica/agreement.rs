@@ -194,7 +194,7 @@ fn leader_adopts_and_proposes_only_beyond_the_slots_that_a_promise_calls_committ
         let leader = leader([&promise(OWN, committed), &lagging]);
         let first_free = (0..9).find(|slot| leader.can_propose(Slot(*slot)));
         assert_eq!(first_free, Some(committed), "the first slot in which it can propose");
-        assert_eq!(Vec::from_iter(leader.adopted_slots()), adopted, "the adopted slots");
+        assert_eq!(leader.adopted_slots().collect::<Vec<_>>(), adopted, "the adopted slots");
         assert_eq!(leader.adopted_end(), end, "the end of the committed and adopted slots");
         assert!(!leader.can_propose(Slot::END));
     }
@@ -281,7 +281,8 @@ fn restart_learns_the_latest_votes_below_committed_and_keeps_the_others_as_votes
         saved_vote(proposal(0, HIGH, "chosen"), Slot(0)),
         saved_vote(proposal(1, HIGH, "open"), Slot(1)), // Slot 0 is committed.
     ]);
-    assert_eq!(Vec::from_iter(chosen_log.values_from(Slot(0))), [(Slot(0), &value("chosen"))]);
+    let values: Vec<_> = chosen_log.values_from(Slot(0)).collect();
+    assert_eq!(values, [(Slot(0), &value("chosen"))]);
     assert_eq!(acceptor.vote(Slot(1)), Some(&proposal(1, HIGH, "open")));
     assert_eq!(acceptor.nack().committed, Slot(1), "the acceptor must forget the committed slots");
 }

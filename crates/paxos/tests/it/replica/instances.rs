@@ -7,8 +7,9 @@ use paxos::core::{Forward, ForwardReply};
 
 fn last_heartbeat(node: &mut Harness) -> Request {
     node.wake(Duration::from_millis(100));
-    let call = node.driver.sent.iter().rfind(|(.., request)| is_heartbeat(request));
-    call.expect("a heartbeat was sent").2.clone()
+    let latest = node.driver.sent.iter().rfind(|(.., request)| is_heartbeat(request));
+    let (.., heartbeat) = latest.expect("a heartbeat was sent");
+    heartbeat.clone()
 }
 
 #[test]
@@ -98,7 +99,8 @@ fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
             };
             leader.call(None, request);
             leader.wake(Duration::ZERO);
-            let vote = follower.call(Some(N1), leader.driver.sent[0].2.clone());
+            let (.., accept) = &leader.driver.sent[0];
+            let vote = follower.call(Some(N1), accept.clone());
             leader.reply(N2, is_accept, vote.expect("a vote"));
             started_at.elapsed()
         };

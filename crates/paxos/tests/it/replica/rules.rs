@@ -130,7 +130,7 @@ fn broken_leader_connection_triggers_early_election() {
 fn promise_and_later_votes_survive_truncation() {
     for has_later_vote in [false, true] {
         let mut node = Harness::new(Mode::Append);
-        let later = Vec::from_iter(has_later_vote.then(|| proposal(7, ballot(1, N2), "v")));
+        let later = if has_later_vote { vec![proposal(7, ballot(1, N2), "v")] } else { Vec::new() };
         node.call(Some(N2), accept(ballot(1, N2), if has_later_vote { 7 } else { 0 }, "v"));
         node.call(Some(N3), prepare(ballot(4, N3)));
         node.call(Some(N3), heartbeat(ballot(4, N3), 5));
@@ -201,8 +201,6 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     node.driver.sent.clear();
     node.run_millis(5); // After `commit_linger`, a heartbeat announces the chosen slot.
     let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Vec::new() };
-    assert_eq!(
-        node.driver.sent[0].2,
-        stamped(Heartbeat { ballot, watermark, ..Heartbeat::default() })
-    );
+    let (.., request) = &node.driver.sent[0];
+    assert_eq!(*request, stamped(Heartbeat { ballot, watermark, ..Heartbeat::default() }));
 }
