@@ -20,9 +20,11 @@ enum Request {
 
 /// An approximate count, which need not be durable.
 struct Estimate(u64);
+
 impl Immediate for Estimate {
     const SAFE_BECAUSE: &'static str = "the count is only an estimate";
 }
+
 impl From<Estimate> for String {
     fn from(Estimate(count): Estimate) -> Self {
         format!("about {count} ids are allocated")
@@ -57,13 +59,18 @@ impl Core for IdAllocator {
 
 pub(crate) fn main() {
     let mut node = DurableCore::new(NodeId(1), IdAllocator::default(), Lsn(0));
-    for (request_id, request) in
-        [(1, Request::Allocate), (2, Request::Allocate), (3, Request::Count)]
-    {
+
+    let requests = [(1, Request::Allocate), (2, Request::Allocate), (3, Request::Count)];
+    for (request_id, request) in requests {
         println!("request {request_id}: {request:?}");
         node.on_request(Time::ZERO, request_id, None, request);
     }
-    println!("records for the log: {:?}", node.drain_records().collect::<Vec<_>>());
+
+    // A real driver would append these records to a log on disk.
+    let records: Vec<u64> = node.drain_records().collect();
+    println!("records for the log: {records:?}");
+
+    // The count is answered at once. Each allocation is answered when its record is durable.
     for durable in 0..=2 {
         node.on_durable(Time::ZERO, Lsn(durable));
         println!("durable records: {durable}, held actions: {}", node.held_count());

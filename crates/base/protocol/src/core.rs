@@ -61,10 +61,14 @@ pub enum Input<C: Core> {
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Responder(pub(crate) Origin);
 
+/// The source of a request, which determines where its reply goes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Origin {
+    /// The core has called itself.
     Loopback { me: NodeId, call: CallId },
+    /// The driver has delivered the request of a peer, a client or the local process.
     External { peer: Option<NodeId>, request_id: u64 },
+    /// Nobody waits for the reply.
     Detached,
 }
 
@@ -158,6 +162,7 @@ pub trait Immediate {
 /// A core can only append effects; it cannot inspect, reorder or remove them.
 pub struct Effects<C: Core> {
     pub(crate) me: NodeId,
+    /// Saved records that the driver has not taken yet.
     pub(crate) records: VecDeque<C::Record>,
     /// Actions that wait for the log, oldest first.
     pub(crate) held: VecDeque<HeldAction<C>>,
@@ -168,6 +173,7 @@ pub struct Effects<C: Core> {
     pub(crate) ready: VecDeque<Action<C>>,
     /// Released messages from this node to itself.
     pub(crate) loopback: VecDeque<Loopback<C>>,
+    /// The LSN of the last saved record, durable or not.
     pub(crate) saved: Lsn,
     pub(crate) next_call: CallId,
 }
@@ -271,11 +277,13 @@ impl<C: Core> Effects<C> {
         map: MessageMap<I, C>,
         step: impl FnOnce(&mut Effects<I>),
     ) -> Vec<I::Output> {
+        // The two cores share one log and one sequence of call ids.
         let mut inner = Effects::<I>::new(self.me, self.saved);
         inner.next_call = self.next_call;
         step(&mut inner);
         self.saved = inner.saved;
         self.next_call = inner.next_call;
+
         while let Some(record) = inner.records.pop_front() {
             self.records.push_back((map.record)(record));
         }
@@ -285,6 +293,7 @@ impl<C: Core> Effects<C> {
         while let Some(message) = inner.loopback.pop_front() {
             self.loopback.push_back(message.wrap(&map));
         }
+
         let mut outputs = Vec::new();
         while let Some(action) = inner.ready.pop_front() {
             match action {

@@ -22,9 +22,19 @@ pub struct DurableCore<C: Core> {
     me: NodeId,
     core: C,
     fx: Effects<C>,
+    /// The LSN of the last durable record.
     durable: Lsn,
-    /// An entry `(lsn, n)` holds back the next `n` actions of `fx.held` until `lsn` is durable.
-    barriers: VecDeque<(Lsn, usize)>,
+    /// What the actions in `fx.held` wait for, oldest first.
+    barriers: VecDeque<Barrier>,
+}
+
+/// Holds back the actions of one step until the records saved by the end of that step are durable.
+#[derive(Clone, Copy)]
+struct Barrier {
+    /// The last record that must be durable.
+    lsn: Lsn,
+    /// The number of held actions that wait for that record.
+    actions: usize,
 }
 
 impl<C: Core> DurableCore<C> {
@@ -154,6 +164,8 @@ impl<C: Core> DurableCore<C> {
         self.finish_step(now);
     }
 
+    /// Holds back the actions of the step that has just ended, and delivers the released messages
+    /// that the node has sent to itself.
     fn finish_step(&mut self, now: Time) {
         self.add_barrier();
         if !self.fx.loopback.is_empty() {
@@ -180,23 +192,27 @@ impl<C: Core> DurableCore<C> {
 
     /// Makes the last step's held actions wait for all records saved so far.
     fn add_barrier(&mut self) {
-        if self.fx.held_in_step > 0 {
-            let barrier = self.fx.saved;
-            self.barriers.push_back((barrier, self.fx.held_in_step));
-            self.fx.held_in_step = 0;
-            if barrier <= self.durable {
-                self.release_durable();
-            }
+        if self.fx.held_in_step == 0 {
+            return;
+        }
+
+        let lsn = self.fx.saved;
+        self.barriers.push_back(Barrier { lsn, actions: self.fx.held_in_step });
+        self.fx.held_in_step = 0;
+
+        // If no record is waiting for the disk, no `on_durable` will come to release the actions.
+        if lsn <= self.durable {
+            self.release_durable();
         }
     }
 
     /// Releases all actions whose barrier is durable.
     fn release_durable(&mut self) {
-        while let Some(&(barrier, count)) = self.barriers.front()
-            && barrier <= self.durable
+        while let Some(&barrier) = self.barriers.front()
+            && barrier.lsn <= self.durable
         {
             self.barriers.pop_front();
-            for _ in 0..count {
+            for _ in 0..barrier.actions {
                 let action = self.fx.held.pop_front().expect("barriers count only held actions");
                 self.fx.release(action);
             }
@@ -232,15 +248,15 @@ impl<C: Fork> DurableCore<C> {
     #[must_use]
     pub fn fork(&self) -> Self {
         assert!(self.is_drained(), "cannot fork a node with pending records or actions");
+
         let mut fx = Effects::new(self.me, self.fx.saved);
         fx.next_call = self.fx.next_call;
-        let barriers = VecDeque::new();
         Self {
             me: self.me,
             core: self.core.fork(&ForkToken(())),
             fx,
             durable: self.durable,
-            barriers,
+            barriers: VecDeque::new(),
         }
     }
 }

@@ -26,7 +26,8 @@ impl Histogram {
 
     /// Counts one duration.
     pub fn record(&mut self, duration: Duration) {
-        self.counts[Self::bounds().take_while(|bound| *bound < duration).count()] += 1;
+        let bucket = Self::bounds().take_while(|bound| *bound < duration).count();
+        self.counts[bucket] += 1;
         self.sum_us = self.sum_us.saturating_add(duration.as_micros() as u64);
     }
 }

@@ -31,6 +31,7 @@
 //! node.on_request(Time::ZERO, 1, None, 42);
 //! assert!(node.drain_records().eq([42]));
 //! assert!(node.next_action().is_none()); // The reply waits for the log.
+//!
 //! node.on_durable(Time::ZERO, Lsn(1));
 //! assert!(matches!(node.next_action(), Some(Action::Reply { request_id: 1, .. })));
 //! ```

@@ -50,9 +50,16 @@ impl<L: Log + ?Sized> Log for Box<L> {
 /// Detects a stalled disk by timing one unsynced record at a time.
 #[derive(Default)]
 pub struct SyncMonitor {
-    /// The record being timed, and when it is overdue.
-    timed_record: Option<(Lsn, Time)>,
+    timed_record: Option<TimedRecord>,
     is_stalled: bool,
+}
+
+/// The record whose sync a [`SyncMonitor`] is timing.
+#[derive(Clone, Copy)]
+struct TimedRecord {
+    lsn: Lsn,
+    /// The time from which the disk counts as stalled, unless the record is durable by then.
+    overdue_at: Time,
 }
 
 impl SyncMonitor {
@@ -60,20 +67,31 @@ impl SyncMonitor {
     /// once it has caught up or has synced a record in time.
     pub fn update(&mut self, now: Time, saved: Lsn, durable: Lsn) -> Option<bool> {
         let was_stalled = self.is_stalled;
-        let is_overdue = self.timed_record.is_some_and(|(_, due)| due <= now);
-        if self.timed_record.is_some_and(|(lsn, _)| durable < lsn) {
+        let is_overdue = self.timed_record.is_some_and(|record| record.overdue_at <= now);
+
+        if self.timed_record.is_some_and(|record| durable < record.lsn) {
+            // The timed record is still waiting for its sync.
             self.is_stalled = was_stalled || is_overdue;
+        } else if durable < saved {
+            // The timed record, if any, is durable. Time the newest one next. A late sync does not
+            // end a stall.
+            let overdue_at = now.plus(DISK_STALL_TIMEOUT);
+            self.timed_record = Some(TimedRecord { lsn: saved, overdue_at });
+            self.is_stalled = was_stalled && is_overdue;
         } else {
-            // The timed record, if any, is durable. Time the newest one next.
-            let is_behind = durable < saved;
-            self.timed_record = is_behind.then(|| (saved, now.plus(DISK_STALL_TIMEOUT)));
-            self.is_stalled = was_stalled && is_behind && is_overdue;
+            // The disk has caught up.
+            self.timed_record = None;
+            self.is_stalled = false;
         }
-        (self.is_stalled != was_stalled).then_some(!self.is_stalled)
+
+        if self.is_stalled == was_stalled { None } else { Some(!self.is_stalled) }
     }
 
     /// Returns the latest time at which to call [`update`](Self::update).
     pub fn deadline(&self) -> Option<Time> {
-        self.timed_record.filter(|_| !self.is_stalled).map(|(_, due)| due)
+        if self.is_stalled {
+            return None;
+        }
+        self.timed_record.map(|record| record.overdue_at)
     }
 }

@@ -53,10 +53,21 @@ pub fn replay<R: DeserializeOwned, T>(
     recover: impl FnOnce(&mut dyn Iterator<Item = (Lsn, R)>) -> T,
 ) -> Result<(T, Lsn), RecordError> {
     let last = Lsn(first.0 + records.len() as u64 - 1);
+
+    // `recover` sees only decoded records. A record that cannot be decoded ends the iterator, and
+    // its error is returned afterwards.
     let mut failure = None;
-    let recovered = recover(&mut (first.0..).zip(records).map_while(|(lsn, bytes)| {
-        let record = decode(&bytes).map_err(|error| failure = Some(error)).ok()?;
-        Some((Lsn(lsn), record))
-    }));
-    failure.map_or(Ok((recovered, last)), Err)
+    let mut decoded = (first.0..).zip(records).map_while(|(lsn, bytes)| match decode(&bytes) {
+        Ok(record) => Some((Lsn(lsn), record)),
+        Err(error) => {
+            failure = Some(error);
+            None
+        }
+    });
+    let recovered = recover(&mut decoded);
+
+    match failure {
+        Some(error) => Err(error),
+        None => Ok((recovered, last)),
+    }
 }

@@ -23,6 +23,7 @@ impl SuspendedTime {
     /// Starts measuring with two clocks, of which only the first counts during a suspension.
     #[must_use]
     pub fn new(with_suspension: fn() -> Duration, without_suspension: fn() -> Duration) -> Self {
+        // A delay between the two readings makes a sample too large, so the smallest is the best.
         let samples = (0..INITIAL_SAMPLES).map(|_| {
             let earlier = without_suspension();
             with_suspension().saturating_sub(earlier)

@@ -201,9 +201,10 @@ impl Fork for TestCore {
 fn forked_node_behaves_like_original() {
     let mut original = DurableCore::new(NodeId(1), TestCore::default(), Lsn(0));
     original.on_request(Time::ZERO, 9, None, Request::Vote);
-    original.drain_records().for_each(drop);
+    for _record in original.drain_records() {}
     original.on_durable(Time::ZERO, original.saved_lsn());
     while original.next_action().is_some() {}
+
     let run_request = |node: &mut DurableCore<TestCore>| {
         node.on_request(Time::ZERO, 11, None, Request::Save(3));
         let records: Vec<u32> = node.drain_records().collect();
