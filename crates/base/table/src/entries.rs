@@ -39,7 +39,9 @@ const ARC_BYTES: usize = 16;
 /// A map from keys to entries.
 #[derive(Clone, Default, Serialize)]
 pub(crate) struct Entries {
+    /// One element for each key.
     packed: OrdSet<Packed>,
+    /// The values above [`MAX_PACKED_VALUE`], by key.
     large: OrdMap<Bytes, Bytes>,
     #[serde(skip)]
     memory_bytes: usize,
@@ -51,23 +53,26 @@ pub(crate) struct Entries {
 
 impl Entries {
     pub(crate) fn get(&self, key: &[u8]) -> Option<Entry> {
-        self.packed.get(key).map(|packed| packed.clone().unpack(self.large_value(packed).cloned()))
+        self.packed.get(key).map(|packed| self.entry(packed))
     }
 
     pub(crate) fn iter_from(&self, start: &[u8]) -> impl Iterator<Item = (Bytes, Entry)> {
-        self.packed.range::<_, [u8]>((Included(start), Unbounded)).map(|packed| {
-            let entry = packed.clone().unpack(self.large_value(packed).cloned());
-            (Bytes::copy_from_slice(packed.key()), entry)
-        })
+        self.packed
+            .range::<_, [u8]>((Included(start), Unbounded))
+            .map(|packed| (Bytes::copy_from_slice(packed.key()), self.entry(packed)))
     }
 
     /// Stores `entry`, and returns the old one. A large value is not copied.
     pub(crate) fn insert(&mut self, key: &[u8], entry: Entry) -> Option<Entry> {
         let packed = Packed::new(key, &entry, self.spare.take());
-        let large = packed.is_large().then_some(entry.value);
+        let large = if packed.is_large() { Some(entry.value) } else { None };
         self.memory_bytes += packed.memory_bytes(large.as_ref());
+
+        // The old entry's large value must leave the map before the new one enters.
         let old = self.packed.insert(packed).map(|old| self.release(old));
-        self.large.extend(large.map(|value| (Bytes::copy_from_slice(key), value)));
+        if let Some(value) = large {
+            self.large.insert(Bytes::copy_from_slice(key), value);
+        }
         old
     }
 
@@ -85,14 +90,16 @@ impl Entries {
 
     /// Completes the removal of `old`.
     fn release(&mut self, old: Packed) -> Entry {
-        let large = old.is_large().then(|| self.large.remove(old.key())).flatten();
+        let large = if old.is_large() { self.large.remove(old.key()) } else { None };
         self.memory_bytes -= old.memory_bytes(large.as_ref());
         self.spare = Some(old.clone());
         old.unpack(large)
     }
 
-    fn large_value(&self, packed: &Packed) -> Option<&Bytes> {
-        packed.is_large().then(|| &self.large[packed.key()])
+    /// Returns the entry that `packed` stands for, with its value.
+    fn entry(&self, packed: &Packed) -> Entry {
+        let large = if packed.is_large() { Some(self.large[packed.key()].clone()) } else { None };
+        packed.clone().unpack(large)
     }
 }
 
@@ -104,20 +111,41 @@ impl Entries {
 #[derive(Clone)]
 struct Packed(Arc<[u8]>);
 
+/// The bytes before the key: the length of what follows the key, and the flags.
 const HEADER_BYTES: usize = 3;
+/// The flag of an entry that has a deadline.
 const HAS_DEADLINE: u8 = 1;
+/// The flag of an entry whose value is in [`Entries::large`].
 const IS_LARGE: u8 = 2;
 
 impl Packed {
-    fn new(key: &[u8], Entry { value, version, deadline }: &Entry, spare: Option<Self>) -> Self {
-        let is_large = value.len() > MAX_PACKED_VALUE;
-        let flags = u8::from(deadline.is_some()) * HAS_DEADLINE + u8::from(is_large) * IS_LARGE;
-        let version = version.0.to_le_bytes();
-        let deadline = deadline.map(|it| it.0.to_le_bytes());
-        let deadline = deadline.as_slice().as_flattened();
-        let value = if is_large { &[] } else { &value[..] };
-        let [low, high] = ((version.len() + deadline.len() + value.len()) as u16).to_le_bytes();
-        let bytes = [&[low, high, flags], key, &version, deadline, value].concat();
+    /// Packs `key` and `entry`, in the allocation of `spare` if that has the right size.
+    fn new(key: &[u8], entry: &Entry, spare: Option<Self>) -> Self {
+        let mut flags = 0;
+        let mut after_key = size_of::<u64>();
+        if entry.deadline.is_some() {
+            flags |= HAS_DEADLINE;
+            after_key += size_of::<u64>();
+        }
+        let is_large = entry.value.len() > MAX_PACKED_VALUE;
+        if is_large {
+            flags |= IS_LARGE;
+        } else {
+            after_key += entry.value.len();
+        }
+
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + key.len() + after_key);
+        bytes.extend_from_slice(&(after_key as u16).to_le_bytes());
+        bytes.push(flags);
+        bytes.extend_from_slice(key);
+        bytes.extend_from_slice(&entry.version.0.to_le_bytes());
+        if let Some(deadline) = entry.deadline {
+            bytes.extend_from_slice(&deadline.0.to_le_bytes());
+        }
+        if !is_large {
+            bytes.extend_from_slice(&entry.value);
+        }
+
         match spare {
             Some(mut spare) if spare.0.len() == bytes.len() => {
                 Arc::make_mut(&mut spare.0).copy_from_slice(&bytes);
@@ -145,24 +173,24 @@ impl Packed {
         self.0[2] & IS_LARGE != 0
     }
 
-    fn fields(&self) -> (Version, Option<Timestamp>, &[u8]) {
+    /// Returns the entry. `large` is its value if that is not packed. A packed value is not
+    /// copied: it shares this allocation.
+    fn unpack(self, large: Option<Bytes>) -> Entry {
         let mut rest = &self.0[self.key_end()..];
         let version = Version(rest.get_u64_le());
-        let deadline = self.has_deadline().then(|| Timestamp(rest.get_u64_le()));
-        (version, deadline, rest)
-    }
+        let deadline = if self.has_deadline() { Some(Timestamp(rest.get_u64_le())) } else { None };
 
-    fn unpack(self, large: Option<Bytes>) -> Entry {
-        let (version, deadline, value) = self.fields();
-        let start = self.0.len() - value.len();
+        let value_start = self.0.len() - rest.len();
         let value = large.unwrap_or_else(|| {
             let mut bytes = Bytes::from_owner(self.0);
-            bytes.advance(start);
+            bytes.advance(value_start);
             bytes
         });
         Entry { value, version, deadline }
     }
 
+    /// Estimates the entry's memory. The map of large values and the table's set of deadlines each
+    /// hold a further copy of the key.
     fn memory_bytes(&self, large: Option<&Bytes>) -> usize {
         let key_copy = allocated(self.key().len());
         let large = large.map_or(0, |value| LARGE_NODE_BYTES + key_copy + allocated(value.len()));
@@ -176,9 +204,15 @@ impl Packed {
 #[must_use]
 pub fn entry_bytes(key: &[u8], entry: &Entry) -> (usize, usize) {
     let packed = Packed::new(key, entry, None);
-    let large = packed.is_large().then_some(&entry.value);
-    let key_copies = usize::from(packed.is_large()) + usize::from(packed.has_deadline());
-    let in_snapshot = packed.0.len() + large.map_or(0, Bytes::len) + key_copies * key.len();
+    let mut large = None;
+    let mut in_snapshot = packed.0.len();
+    if packed.is_large() {
+        large = Some(&entry.value);
+        in_snapshot += key.len() + entry.value.len();
+    }
+    if packed.has_deadline() {
+        in_snapshot += key.len();
+    }
     (packed.memory_bytes(large), in_snapshot)
 }
 
@@ -198,6 +232,7 @@ pub fn append(value: Bytes, tail: &[u8]) -> Bytes {
         buffer.extend_from_slice(value);
         buffer
     };
+
     let mut buffer = match value.try_into_mut() {
         Ok(buffer) if buffer.capacity() >= len => buffer,
         Ok(full) => copy(&full),
@@ -210,9 +245,10 @@ pub fn append(value: Bytes, tail: &[u8]) -> Bytes {
 /// Returns `value` in a form that can be kept. It is a slice of a log batch and would keep the whole
 /// batch alive, so all but the largest values are copied.
 pub(crate) fn detach(value: &Bytes) -> Bytes {
-    match value.len() {
-        MIN_SHARED_VALUE_BYTES.. => value.clone(),
-        _ => Bytes::copy_from_slice(value),
+    if value.len() >= MIN_SHARED_VALUE_BYTES {
+        value.clone()
+    } else {
+        Bytes::copy_from_slice(value)
     }
 }
 
@@ -249,8 +285,10 @@ impl Eq for Packed {}
 
 impl PartialEq for Entries {
     fn eq(&self, other: &Self) -> bool {
-        self.packed.iter().map(|it| &it.0).eq(other.packed.iter().map(|it| &it.0))
-            && self.large == other.large
+        // `Packed` compares only keys, so compare all of its bytes here.
+        let ours = self.packed.iter().map(|packed| &packed.0);
+        let theirs = other.packed.iter().map(|packed| &packed.0);
+        ours.eq(theirs) && self.large == other.large
     }
 }
 
@@ -264,12 +302,17 @@ impl fmt::Debug for Entries {
 
 impl<'de> Deserialize<'de> for Entries {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        let (packed, large) = <(Vec<Packed>, Vec<(Bytes, Bytes)>)>::deserialize(input)?;
-        let mut entries = Self { large: OrdMap::from_iter(large), ..Self::default() };
-        for packed in packed {
+        let (packed_entries, large_values) =
+            <(Vec<Packed>, Vec<(Bytes, Bytes)>)>::deserialize(input)?;
+
+        let mut entries = Self { large: large_values.into_iter().collect(), ..Self::default() };
+        for packed in packed_entries {
             let large = entries.large.get(packed.key());
             entries.memory_bytes += packed.memory_bytes(large);
-            if large.is_some() != packed.is_large() || entries.packed.insert(packed).is_some() {
+
+            let matches_flag = large.is_some() == packed.is_large();
+            let is_duplicate = entries.packed.insert(packed).is_some();
+            if !matches_flag || is_duplicate {
                 return Err(D::Error::custom("a key does not have exactly one value"));
             }
         }
@@ -299,10 +342,16 @@ impl Visitor<'_> for PackedVisitor {
     }
 
     fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Packed, E> {
-        let is_valid = bytes.split_first_chunk().is_some_and(|(&[low, high, flags], rest)| {
-            let numbers = size_of::<u64>() * if flags & HAS_DEADLINE == 0 { 1 } else { 2 };
-            (numbers..=rest.len()).contains(&u16::from_le_bytes([low, high]).into())
-        });
-        is_valid.then(|| Packed(bytes.into())).ok_or_else(|| E::invalid_length(bytes.len(), &self))
+        let Some((&[low, high, flags], rest)) = bytes.split_first_chunk() else {
+            return Err(E::invalid_length(bytes.len(), &self));
+        };
+
+        // The part after the key must lie within the entry, and hold the version and any deadline.
+        let after_key = usize::from(u16::from_le_bytes([low, high]));
+        let numbers = if flags & HAS_DEADLINE == 0 { 1 } else { 2 };
+        if after_key > rest.len() || after_key < numbers * size_of::<u64>() {
+            return Err(E::invalid_length(bytes.len(), &self));
+        }
+        Ok(Packed(bytes.into()))
     }
 }

@@ -36,6 +36,7 @@ impl Change {
         self.key.len() + self.write.size() + CHANGE_OVERHEAD_BYTES
     }
 
+    /// Returns the table's version just before this change.
     fn previous(&self) -> Version {
         Version(self.version.0.saturating_sub(1))
     }
@@ -56,7 +57,9 @@ impl Change {
                 entry.version = version;
                 entry.deadline = deadline;
             }
-            (Some(_), Write::Delete) => drop(mirror.remove(&key)),
+            (Some(_), Write::Delete) => {
+                mirror.remove(&key);
+            }
             // The key was deleted before it was listed, and that change is still to come.
             (None, _) => {}
         }
@@ -106,6 +109,7 @@ impl History {
         self.changes.range((Excluded(version), Unbounded)).map(|(_, change)| change)
     }
 
+    /// Adds the change that `write` has made to `key`.
     pub(super) fn record(&mut self, key: &[u8], version: Version, write: &Write) {
         let write = match write {
             Write::Set(value, deadline) => Write::Set(detach(value), *deadline),
@@ -128,7 +132,8 @@ impl History {
         while should_discard(self)
             && let Some(oldest) = self.changes.remove(&Version(self.start.0 + 1))
         {
-            (self.start, self.bytes) = (oldest.version, self.bytes - oldest.size());
+            self.start = oldest.version;
+            self.bytes -= oldest.size();
         }
     }
 }
@@ -136,7 +141,9 @@ impl History {
 impl Table {
     /// Records all changes from now on, and returns the present version.
     pub fn start_history(&mut self) -> Version {
-        self.history.get_or_insert_with(|| History::after(self.last_version));
+        if self.history.is_none() {
+            self.history = Some(History::after(self.last_version));
+        }
         self.last_version
     }
 
@@ -149,10 +156,15 @@ impl Table {
     /// Returns all changes after `version`, or `None` if the history lacks one of them.
     pub fn changes_after(&self, version: Version) -> Option<impl Iterator<Item = &Change>> {
         let history = self.history.as_ref()?;
-        // Most tables of a group have nothing new, and need no search.
-        let changes = (version < self.last_version).then(|| history.iter_after(version));
         let is_kept = (history.start..=self.last_version).contains(&version);
-        is_kept.then(|| changes.into_iter().flatten())
+        if !is_kept {
+            return None;
+        }
+
+        // Most tables of a group have nothing new, and need no search.
+        let changes =
+            if version < self.last_version { Some(history.iter_after(version)) } else { None };
+        Some(changes.into_iter().flatten())
     }
 
     /// Discards the oldest changes until the rest fit into `max_bytes`. Returns the bytes freed.
@@ -172,16 +184,22 @@ impl Table {
 
     /// Adds a change of the original to a copy.
     pub fn install_change(&mut self, change: Change) {
-        self.history.get_or_insert_with(|| History::after(change.previous())).push(change);
+        let history = self.history.get_or_insert_with(|| History::after(change.previous()));
+        history.push(change);
     }
 
     /// Completes the history of a copy whose last versions are installed. `start` is the original's
     /// [`History::start`], if it has a history.
     pub fn install_history_start(&mut self, start: Option<Version>) {
-        let copied = self.history.take().filter(|history| history.end() == self.last_version);
-        if let Some(start) = start {
-            self.history = copied.or(Some(History::after(self.last_version)));
-            self.discard_history(start);
+        let Some(start) = start else {
+            self.history = None;
+            return;
+        };
+
+        // The copied changes are usable only if they lead up to the table's present version.
+        if self.history.as_ref().is_none_or(|copied| copied.end() != self.last_version) {
+            self.history = Some(History::after(self.last_version));
         }
+        self.discard_history(start);
     }
 }

@@ -6,8 +6,10 @@
 //! let mut table = Table::default();
 //! table.write(b"greeting", &Write::Set("hel".into(), None));
 //! table.write(b"greeting", &Write::Append("lo".into()));
+//!
 //! let entry = table.get(b"greeting").unwrap();
-//! assert_eq!((&entry.value[..], entry.version), (&b"hello"[..], Version(2)));
+//! assert_eq!(entry.value, "hello");
+//! assert_eq!(entry.version, Version(2));
 //! ```
 //!
 //! Every change goes through [`Table::write`] and takes the next version, so a version never
@@ -106,12 +108,14 @@ impl Table {
     /// needs a key that does not exist.
     pub fn write(&mut self, key: &[u8], write: &Write) -> bool {
         let version = Version(self.last_version.0 + 1);
+
         match write {
             Write::Set(value, deadline) => {
                 let value = detach_if_large(value);
                 self.insert(key, Entry { value, version, deadline: *deadline });
             }
             Write::Append(tail) => {
+                // Removing the entry first lets a large value grow in place.
                 let Some(old) = self.remove(key) else {
                     return self.write(key, &Write::Set(tail.clone(), None));
                 };
@@ -122,10 +126,13 @@ impl Table {
                 self.insert(key, Entry { version, deadline: *deadline, ..old });
             }
             Write::Delete => {
-                let Some(_) = self.remove(key) else { return false };
+                if self.remove(key).is_none() {
+                    return false;
+                }
                 self.last_deletion = version;
             }
         }
+
         self.last_version = version;
         if let Some(history) = &mut self.history {
             history.record(key, version, write);
@@ -186,7 +193,9 @@ impl Table {
         if version > self.last_version {
             self.last_version = version;
             self.last_deletion = version;
-            self.history = self.history.as_ref().map(|_| History::after(version));
+            if self.history.is_some() {
+                self.history = Some(History::after(version));
+            }
         }
     }
 
@@ -210,13 +219,18 @@ impl Table {
         Some(old)
     }
 
+    /// Updates `due` after the deadline of `key` has changed from `old` to `new`.
     fn move_deadline(&mut self, key: &[u8], old: Option<Timestamp>, new: Option<Timestamp>) {
-        if old != new {
-            let key = Bytes::copy_from_slice(key);
-            if let Some(old) = old {
-                self.due.remove(&(old, key.clone()));
-            }
-            self.due.extend(new.map(|new| (new, key)));
+        if old == new {
+            return;
+        }
+
+        let key = Bytes::copy_from_slice(key);
+        if let Some(old) = old {
+            self.due.remove(&(old, key.clone()));
+        }
+        if let Some(new) = new {
+            self.due.insert((new, key));
         }
     }
 }
@@ -225,9 +239,12 @@ impl Table {
 impl Table {
     /// Stores an entry of the original, or removes a key that the original has deleted.
     pub fn install(&mut self, key: Bytes, entry: Option<Entry>) {
-        let Some(entry) = entry else { return drop(self.remove(&key)) };
-        self.last_version = self.last_version.max(entry.version);
-        self.insert(&key, entry);
+        if let Some(entry) = entry {
+            self.last_version = self.last_version.max(entry.version);
+            self.insert(&key, entry);
+        } else {
+            self.remove(&key);
+        }
     }
 
     /// Completes a copy with the original's [`last_version`](Self::last_version) and
@@ -241,8 +258,10 @@ impl Table {
     /// in bytes.
     pub fn free(&mut self, max_keys: usize) -> u64 {
         self.history = None;
+
         let before = self.bytes;
-        for (key, _) in self.iter_from(&[]).take(max_keys).collect::<Vec<_>>() {
+        let keys: Vec<Bytes> = self.iter_from(&[]).take(max_keys).map(|(key, _)| key).collect();
+        for key in keys {
             self.remove(&key);
         }
         (before - self.bytes) as u64

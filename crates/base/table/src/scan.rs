@@ -27,15 +27,23 @@ impl KeyRange {
     /// Returns the range of the keys that begin with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start: Bytes = prefix.into();
-        let last = start.iter().rposition(|byte| *byte < u8::MAX);
-        let end = last.map(|last| [&start[..last], &[start[last] + 1]].concat().into());
-        Self { start, end }
+
+        // The end is the prefix with its last byte increased: "ab" ends at "ac". Bytes of 255 cannot
+        // be increased and are dropped first. If no byte is left, the range has no end.
+        let Some(last) = start.iter().rposition(|byte| *byte < u8::MAX) else {
+            return Self { start, end: None };
+        };
+        let mut end = start[..=last].to_vec();
+        end[last] += 1;
+        Self { start, end: Some(end.into()) }
     }
 
     /// Returns the range that holds only `key`.
     pub fn single(key: impl Into<Bytes>) -> Self {
         let start: Bytes = key.into();
-        Self { end: Some([&start[..], &[0]].concat().into()), start }
+        // The next key in byte order is the same key followed by a zero.
+        let end = [&start[..], &[0]].concat();
+        Self { start, end: Some(end.into()) }
     }
 
     /// Returns whether `key` is in the range.
@@ -47,14 +55,19 @@ impl KeyRange {
     /// Returns whether the bounds of `other` lie within those of this range.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
-        let is_below = |end: &Bytes| other.end.as_ref().is_some_and(|other| other <= end);
-        self.start <= other.start && self.end.as_ref().is_none_or(is_below)
+        let covers_end = match (&self.end, &other.end) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(end), Some(other_end)) => other_end <= end,
+        };
+        self.start <= other.start && covers_end
     }
 
     /// Returns whether each bound is at most one byte longer than a key can be.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
-        self.end.iter().chain([&self.start]).all(|bound| bound.len() <= MAX_KEY + 1)
+        let max_len = MAX_KEY + 1;
+        self.start.len() <= max_len && self.end.as_ref().is_none_or(|end| end.len() <= max_len)
     }
 }
 
@@ -98,12 +111,15 @@ impl Scan {
     pub fn read<'a>(&self, tables: impl IntoIterator<Item = &'a Table>) -> Page {
         let from_start = tables.into_iter().map(|table| table.iter_from(&self.range.start));
         let merged = from_start.kmerge_by(|(a, _), (b, _)| a < b);
+
+        let max_keys = self.limit.clamp(1, MAX_PAGE_KEYS);
         let mut entries = Vec::new();
         let mut bytes = 0;
         for (key, entry) in merged.take_while(|(key, _)| self.range.contains(key)) {
-            if entries.len() == self.limit.clamp(1, MAX_PAGE_KEYS) || bytes >= MAX_PAGE_BYTES {
+            if entries.len() == max_keys || bytes >= MAX_PAGE_BYTES {
                 return Page { entries, next: Some(key) };
             }
+
             let value = match self.projection {
                 Projection::Keys => Bytes::new(),
                 Projection::Values => entry.value,
@@ -118,10 +134,22 @@ impl Scan {
     /// if every group has been read that far.
     #[must_use]
     pub fn merge(&self, pages: Vec<Page>) -> Page {
-        let unread = pages.iter().filter_map(|page| page.next.clone()).min();
+        // From this key on, some group may have keys that its page does not list.
+        let first_unread = pages.iter().filter_map(|page| page.next.clone()).min();
         let merged = pages.into_iter().map(|page| page.entries).kmerge_by(|(a, _), (b, _)| a < b);
-        let mut read = merged.take_while(|(key, _)| unread.as_ref().is_none_or(|next| key < next));
-        let entries = read.by_ref().take(self.limit.max(1)).collect();
-        Page { entries, next: read.next().map(|(key, _)| key).or_else(|| unread.clone()) }
+
+        let mut entries = Vec::new();
+        for (key, entry) in merged {
+            let is_read_by_all = first_unread.as_ref().is_none_or(|next| key < next);
+            if !is_read_by_all {
+                break;
+            }
+            if entries.len() == self.limit.max(1) {
+                let next = Some(key);
+                return Page { entries, next };
+            }
+            entries.push((key, entry));
+        }
+        Page { entries, next: first_unread }
     }
 }

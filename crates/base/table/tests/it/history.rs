@@ -35,7 +35,10 @@ fn mirror_equals_the_table_whenever_it_was_listed() {
         Write::Append(b("c")),
         Write::Append(b("d")),
     ];
-    let list = |table: &Table| BTreeMap::from_iter(Scan::new(<_>::default()).read([table]).entries);
+    let list = |table: &Table| -> BTreeMap<_, _> {
+        Scan::new(table::KeyRange::default()).read([table]).entries.into_iter().collect()
+    };
+
     let mut tables = vec![watched_table()];
     for write in &writes {
         let mut table = tables.last().expect("a table").clone();

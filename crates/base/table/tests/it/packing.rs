@@ -29,18 +29,28 @@ fn values_of_all_sizes_match_a_plain_map_also_in_earlier_clones() {
             table.write(&key, &write);
             Change { key: key.clone(), version: table.last_version(), write }.apply_to(&mut map);
             assert!(table.get(&key).as_ref() == map.get(&key), "step {step}");
-            clones.extend((step % 100 == 0).then(|| (table.clone(), map.clone())));
+            if step % 100 == 0 {
+                clones.push((table.clone(), map.clone()));
+            }
         }
+
         for (mut table, map) in clones {
             let encoded = codec::encode(&table, u64::MAX).unwrap();
             let decoded: Table = codec::decode(&encoded, u64::MAX).unwrap();
             assert!(table.iter_from(&[]).eq(map) && decoded == table);
             assert_eq!(decoded.memory_bytes(), table.memory_bytes());
             assert!(table.memory_bytes() >= table.bytes());
-            let sizes = table.iter_from(&[]).map(|(key, entry)| entry_bytes(&key, &entry));
-            let (memory, snapshot) = sizes.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
+
+            let mut memory = 0;
+            let mut snapshot = 0;
+            for (key, entry) in table.iter_from(&[]) {
+                let (in_memory, in_snapshot) = entry_bytes(&key, &entry);
+                memory += in_memory;
+                snapshot += in_snapshot;
+            }
             assert_eq!(memory, table.memory_bytes());
             assert!((snapshot..snapshot + 16 * (table.len() + 1)).contains(&encoded.len()));
+
             table.free(usize::MAX);
             assert_eq!(table.memory_bytes(), 0);
         }

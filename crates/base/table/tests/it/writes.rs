@@ -57,13 +57,22 @@ fn size_and_deadlines_stay_exact_under_writes_installs_and_frees() {
         let mut rng = Rng::new(seed);
         let mut table = Table::default();
         for step in 0..1000 {
-            let [key, value] = [(); 2].map(|()| Bytes::from(vec![b'x'; rng.below(8) as usize]));
+            let key = Bytes::from(vec![b'x'; rng.below(8) as usize]);
+            let value = Bytes::from(vec![b'x'; rng.below(8) as usize]);
             let deadline = rng.chance(500).then(|| Timestamp(rng.below(3)));
             match rng.below(7) {
-                0 => _ = table.write(&key, &Write::Set(value, deadline)),
-                1 => _ = table.write(&key, &Write::Append(value)),
-                2 => _ = table.write(&key, &Write::Deadline(deadline)),
-                3 => _ = table.write(&key, &Write::Delete),
+                0 => {
+                    table.write(&key, &Write::Set(value, deadline));
+                }
+                1 => {
+                    table.write(&key, &Write::Append(value));
+                }
+                2 => {
+                    table.write(&key, &Write::Deadline(deadline));
+                }
+                3 => {
+                    table.write(&key, &Write::Delete);
+                }
                 4 => table.install(key, Some(Entry { value, version: Version(step), deadline })),
                 5 => table.install(key, None),
                 _ => {
@@ -72,6 +81,7 @@ fn size_and_deadlines_stay_exact_under_writes_installs_and_frees() {
                     assert_eq!(freed as usize, before - counted_bytes(&table), "step {step}");
                 }
             }
+
             assert_eq!(table.bytes(), counted_bytes(&table), "step {step}");
             let due = |(key, entry): (Bytes, Entry)| Some((entry.deadline?, key));
             let expected: BTreeSet<_> = table.iter_from(&[]).filter_map(due).collect();
