@@ -15,9 +15,14 @@ use viewservice::{
     ViewService,
 };
 
-/// The sender of a ping is a primary whose backup has the full state.
-const SYNCED: bool = true;
-const NOT_SYNCED: bool = false;
+/// What a ping says about the sender's backup.
+#[derive(PartialEq)]
+enum Backup {
+    /// The sender is a primary whose backup has the full state.
+    Synced,
+    /// The sender has no such backup, or is not the primary.
+    NotSynced,
+}
 
 /// Starts the service from the records on its simulated disk.
 fn start_service(runner: &mut ScriptRunner<ViewService>) {
@@ -32,59 +37,63 @@ fn join(runner: &mut ScriptRunner<ViewService>, node: NodeId) {
 }
 
 /// Sends a ping from `node`, whose newest known view is `view`.
-fn ping(
-    runner: &mut ScriptRunner<ViewService>,
-    node: NodeId,
-    view: ViewNum,
-    is_backup_synced: bool,
-) {
+fn ping(runner: &mut ScriptRunner<ViewService>, node: NodeId, view: ViewNum, backup: Backup) {
     // The servers join once and in order, so each incarnation equals the node id.
     let member = Member { node, incarnation: Incarnation(node.0.into()) };
-    let server = MemberAddr { member, addr: format!("host{}:4000", node.0) };
-    let ping =
-        Ping { server, view, is_backup_synced, inherited: Vec::new(), is_backup_lost: false };
+    let ping = Ping {
+        server: MemberAddr { member, addr: format!("host{}:4000", node.0) },
+        view,
+        is_backup_synced: backup == Backup::Synced,
+        inherited: Vec::new(),
+        is_backup_lost: false,
+    };
     runner.inject_request(node, SERVICE_NODE, Request::Ping(ping));
 }
 
+/// Prints what the service has saved and replied since the previous step.
 fn print_step(runner: &mut ScriptRunner<ViewService>, title: &str) {
     println!("-- {title} --\n{}", runner.take_output());
 }
 
 pub(crate) fn main() {
-    let mut runner = ScriptRunner::new(|_| false);
+    let is_hidden = |_message: &str| false;
+    let mut runner = ScriptRunner::new(is_hidden);
     start_service(&mut runner);
 
     join(&mut runner, NodeId(1));
-    ping(&mut runner, NodeId(1), ViewNum(0), NOT_SYNCED);
+    ping(&mut runner, NodeId(1), ViewNum(0), Backup::NotSynced);
     print_step(&mut runner, "the first server to ping becomes primary");
 
     join(&mut runner, NodeId(2));
-    ping(&mut runner, NodeId(2), ViewNum(0), NOT_SYNCED);
+    ping(&mut runner, NodeId(2), ViewNum(0), Backup::NotSynced);
     print_step(&mut runner, "the second server is idle until the primary adopts view 1");
 
-    ping(&mut runner, NodeId(1), ViewNum(1), NOT_SYNCED);
-    ping(&mut runner, NodeId(1), ViewNum(2), SYNCED);
+    ping(&mut runner, NodeId(1), ViewNum(1), Backup::NotSynced);
+    ping(&mut runner, NodeId(1), ViewNum(2), Backup::Synced);
     print_step(&mut runner, "the primary gets a backup and reports that it is synced");
 
     runner.crash(SERVICE_NODE, 0);
     start_service(&mut runner);
-    ping(&mut runner, NodeId(2), ViewNum(2), NOT_SYNCED);
+    ping(&mut runner, NodeId(2), ViewNum(2), Backup::NotSynced);
     print_step(&mut runner, "the service crashed and recovered the view from its log");
 
     join(&mut runner, NodeId(3));
     // Wait out the restart grace period (1 s) and the failure timeout (500 ms).
     for _ in 0..15 {
-        ping(&mut runner, NodeId(2), ViewNum(2), NOT_SYNCED);
+        ping(&mut runner, NodeId(2), ViewNum(2), Backup::NotSynced);
         runner.wake(SERVICE_NODE, PING_INTERVAL);
     }
-    ping(&mut runner, NodeId(3), ViewNum(0), NOT_SYNCED);
+    ping(&mut runner, NodeId(3), ViewNum(0), Backup::NotSynced);
     runner.wake(SERVICE_NODE, Duration::from_millis(10));
+    // Leave the pings of that wait out of the output.
     runner.take_output();
-    ping(&mut runner, NodeId(2), ViewNum(2), NOT_SYNCED);
+
+    ping(&mut runner, NodeId(2), ViewNum(2), Backup::NotSynced);
     print_step(&mut runner, "the primary timed out, so the backup takes over");
 
-    ping(&mut runner, NodeId(1), ViewNum(2), SYNCED);
+    ping(&mut runner, NodeId(1), ViewNum(2), Backup::Synced);
     print_step(&mut runner, "the old primary returns and learns the new view");
+
     let view = runner.core(SERVICE_NODE).expect("the service is running").view();
     assert_eq!(view.primary.as_ref().map(|primary| primary.member.node), Some(NodeId(2)));
 }

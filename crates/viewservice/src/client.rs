@@ -26,19 +26,15 @@ pub fn connect(
     addr: Addr,
     seed: u64,
 ) -> Peers<Request, Reply> {
-    let service = SERVICE.to_owned();
-    let addrs = BTreeMap::from([(SERVICE_NODE, addr)]);
-    Peers::new(
-        network,
-        PeersConfig {
-            identity,
-            service,
-            addrs,
-            limits: LIMITS,
-            call_timeout: |_| CALL_TIMEOUT,
-            seed,
-        },
-    )
+    let config = PeersConfig {
+        identity,
+        service: SERVICE.to_owned(),
+        addrs: BTreeMap::from([(SERVICE_NODE, addr)]),
+        limits: LIMITS,
+        call_timeout: |_| CALL_TIMEOUT,
+        seed,
+    };
+    Peers::new(network, config)
 }
 
 /// A read-only client of the view service. Cheap to clone.

@@ -50,31 +50,35 @@ impl ViewService {
     ///
     /// Fails if a record is inconsistent with the preceding ones.
     pub fn recover(records: impl IntoIterator<Item = (Lsn, Record)>) -> Result<Self, ReplayError> {
-        let mut state = ViewState::default();
-        let mut since_checkpoint = 0;
         // The log may have kept some truncated records. They cannot be replayed without their
         // predecessors, and the next checkpoint includes their effects.
-        let records = Vec::from_iter(records);
+        let records: Vec<_> = records.into_iter().collect();
         let start = records
             .iter()
-            .position(|(lsn, record)| *lsn == Lsn(1) || matches!(record, Record::Checkpoint(_)));
-        for (index, (_, record)) in records.into_iter().skip(start.unwrap_or(0)).enumerate() {
-            since_checkpoint =
-                if matches!(record, Record::Checkpoint(_)) { 0 } else { since_checkpoint + 1 };
-            if let Record::Checkpoint(saved) = &record
-                && saved.last_incarnation.0.max(saved.view.number.0) > MAX_COUNTER
-            {
-                return Err(ReplayError { state: Box::new(state), record });
+            .position(|(lsn, record)| *lsn == Lsn(1) || matches!(record, Record::Checkpoint(_)))
+            .unwrap_or(0);
+
+        let mut state = ViewState::default();
+        let mut records_since_checkpoint = 0;
+        for (index, (_, record)) in records.into_iter().skip(start).enumerate() {
+            if let Record::Checkpoint(saved) = &record {
+                if saved.last_incarnation.0 > MAX_COUNTER || saved.view.number.0 > MAX_COUNTER {
+                    return Err(ReplayError { state: Box::new(state), record });
+                }
+                records_since_checkpoint = 0;
+            } else {
+                records_since_checkpoint += 1;
             }
             let is_first = index == 0;
             state.replay(record, is_first)?;
         }
+
         Ok(Self {
             state,
             detector: FailureDetector::default(),
             outdated_log: None,
             view_started_at: Time::ZERO,
-            records_since_checkpoint: since_checkpoint,
+            records_since_checkpoint,
             checkpoint_interval: CHECKPOINT_INTERVAL,
             is_started: false,
         })
@@ -98,6 +102,7 @@ impl ViewService {
         &self.state.view
     }
 
+    /// Issues a new incarnation to a server that has just started.
     fn on_join(
         &mut self,
         now: Time,
@@ -112,11 +117,14 @@ impl ViewService {
             return Err(RequestError::NeverIssued);
         }
         self.detector.check_join(now, &self.state.view, join.node)?;
+
         let (reply, record) = self.state.issue_incarnation();
         self.save(vec![record], fx);
         Ok(reply)
     }
 
+    /// Notes that the sender is alive, changes the view if the rules allow that, and returns the
+    /// current view.
     fn on_ping(
         &mut self,
         now: Time,
@@ -124,40 +132,54 @@ impl ViewService {
         ping: &Ping,
         fx: &mut Effects<Self>,
     ) -> Result<PingReply, RequestError> {
-        let Ping { server, .. } = ping;
+        self.check_ping(responder, ping)?;
+        self.detector.on_ping(now, &self.state.view, ping)?;
+
+        let sender = ping.member();
+        let suspicions = self.detector.suspicions(now, self.view(), sender.node);
+        let old_view = self.state.view.clone();
+        let records = if self.detector.is_awaiting_reconnects(now) {
+            // The view stays as it is just after a restart of the service. A server that has not
+            // reconnected yet may know that the log is outdated.
+            self.state.record_adoption(ping).into_iter().collect()
+        } else {
+            self.state.on_ping(ping, &suspicions)
+        };
+        self.save(records, fx);
+
+        if self.state.view.number != old_view.number {
+            self.view_started_at = now;
+            if ping.is_backup_lost && old_view.role(sender) == ViewRole::Primary {
+                self.detector.on_backup_lost(now, &old_view, sender.node);
+            }
+            fx.output(self.state.view.clone());
+        }
+
+        Ok(PingReply { view: self.state.view.clone() })
+    }
+
+    /// Checks a ping's sender, size and numbers. If the ping shows that the log is outdated, this
+    /// ping and all later joins and pings are rejected.
+    fn check_ping(&mut self, responder: &Responder, ping: &Ping) -> Result<(), RequestError> {
+        let server = &ping.server;
         if responder.peer() != Some(server.member.node) {
             return Err(RequestError::NodeMismatch);
         }
         if server.addr.len() > MAX_ADDR_LEN || ping.inherited.len() > MAX_INHERITED {
             return Err(RequestError::TooLarge);
         }
+
+        // A view is announced only once it is durable. So if a server knows a view that the log
+        // lacks, the log is an old copy.
         if ping.view > self.view().number {
-            let server = server.clone();
-            let view = ping.view;
-            self.outdated_log = Some(Outage::OutdatedLog { server, view });
+            self.outdated_log =
+                Some(Outage::OutdatedLog { server: server.clone(), view: ping.view });
         }
         if self.outdated_log.is_some() {
             return Err(RequestError::NeverIssued);
         }
-        self.state.validate_ping(ping)?;
-        self.detector.on_ping(now, &self.state.view, ping)?;
-        let suspicions = self.detector.suspicions(now, self.view(), server.member.node);
-        let old_view = self.state.view.clone();
-        // A server that has not reconnected yet may know that the log is outdated.
-        let records = if self.detector.is_awaiting_reconnects(now) {
-            Vec::from_iter(self.state.record_adoption(ping))
-        } else {
-            self.state.on_ping(ping, &suspicions)
-        };
-        self.save(records, fx);
-        if self.state.view.number != old_view.number {
-            self.view_started_at = now;
-            if ping.is_backup_lost && old_view.role(ping.member()) == ViewRole::Primary {
-                self.detector.on_backup_lost(now, &old_view, server.member.node);
-            }
-            fx.output(self.state.view.clone());
-        }
-        Ok(PingReply { view: self.state.view.clone() })
+
+        self.state.validate_ping(ping)
     }
 
     fn status(&self, now: Time) -> Status {
@@ -176,6 +198,7 @@ impl ViewService {
         for record in records {
             fx.save(record);
         }
+
         if self.records_since_checkpoint >= self.checkpoint_interval {
             let checkpoint_lsn = fx.save(Record::Checkpoint(self.state.clone()));
             fx.truncate_log(checkpoint_lsn);
@@ -199,6 +222,7 @@ impl Core for ViewService {
             self.view_started_at = now;
             self.detector = FailureDetector::new(&self.state.view, now);
         }
+
         let Input::Request { responder, request } = input else { return };
         let reply = match request {
             Request::Join(join) => Reply::Join(self.on_join(now, &responder, join, fx)),

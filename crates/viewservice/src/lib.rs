@@ -73,7 +73,7 @@ pub use message::{
     Join, JoinReply, MAX_SERVERS, Outage, Ping, PingReply, Reply, Request, RequestError,
     ServerStatus, Status,
 };
-pub use pinger::{PING_INTERVAL, Pinger, PingerEvent};
+pub use pinger::{BackupReport, PING_INTERVAL, Pinger, PingerEvent};
 pub use view::{
     Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, MemberAddr, SERVICE_NODE, View, ViewNum,
     ViewRole,

@@ -234,6 +234,7 @@ impl fmt::Display for Outage {
                 condition(has_lost_state)
             )?,
         }
+
         // The service does not know whether the servers have disks, so cover every case.
         write!(
             f,

@@ -40,6 +40,15 @@ struct InFlight {
     expires_at: Time,
 }
 
+/// What a primary says about its backup in a ping. Other servers send the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BackupReport {
+    /// See [`Ping::is_backup_synced`].
+    pub is_synced: bool,
+    /// See [`Ping::is_backup_lost`].
+    pub is_lost: bool,
+}
+
 /// The effect of a reply from the view service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PingerEvent {
@@ -83,24 +92,25 @@ impl Pinger {
         &mut self,
         now: Time,
         adopted_view: ViewNum,
-        is_backup_synced: bool,
-        is_backup_lost: bool,
+        backup: BackupReport,
     ) -> Option<Request> {
         if self.deadline() > now {
             return None;
         }
+
         self.next_due = now.plus(PING_INTERVAL);
         self.in_flight = Some(InFlight { call: None, expires_at: self.next_due });
-        Some(match self.member() {
-            None => Request::Join(Join { node: self.node }),
-            Some(member) => Request::Ping(Ping {
-                server: MemberAddr { member, addr: self.addr.clone() },
-                view: adopted_view,
-                is_backup_synced,
-                inherited: self.inherited.clone(),
-                is_backup_lost,
-            }),
-        })
+
+        let Some(member) = self.member() else {
+            return Some(Request::Join(Join { node: self.node }));
+        };
+        Some(Request::Ping(Ping {
+            server: MemberAddr { member, addr: self.addr.clone() },
+            view: adopted_view,
+            is_backup_synced: backup.is_synced,
+            inherited: self.inherited.clone(),
+            is_backup_lost: backup.is_lost,
+        }))
     }
 
     /// Records the call id of the request that [`poll`](Self::poll) just returned.
@@ -113,6 +123,7 @@ impl Pinger {
     /// Handles the reply to `call`.
     pub fn on_reply(&mut self, _now: Time, call: CallId, reply: Reply) -> PingerEvent {
         self.finish_call(call);
+
         match reply {
             // A late reply to another join attempt. Its incarnation stays unused.
             Reply::Join(_) if self.incarnation.is_some() => PingerEvent::Ignored,
@@ -125,7 +136,7 @@ impl Pinger {
             Reply::Join(Ok(joined)) => {
                 self.incarnation = Some(joined.incarnation);
                 self.in_flight = None;
-                self.next_due = Time::ZERO;
+                self.ping_soon();
                 PingerEvent::Joined(joined.incarnation)
             }
             Reply::Ping(Ok(reply)) => {

@@ -48,13 +48,17 @@ pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
     let NodeStorage { log, recovered, cluster, .. } = storage.check_log()?;
     let (core, saved) = record::replay(recovered, |records| ViewService::recover(records))?;
     let core = core.map_err(|error| OpenError::Recovery(error.to_string()))?;
+
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
     // The service is a cluster of its own, with the id that it drew at its first start.
     cluster.save_id(ClusterId(wal::random_disk_id().0)).map_err(OpenError::ClusterFile)?;
     let identity = Identity::server(cluster.id(), me);
+
+    // The RPC server passes each request through the inbox to the driver, which runs the core.
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
     let rpc_service = RpcService::from_inbox(LIMITS, handle.clone());
     let mut service = Server::new(identity.clone()).mount(SERVICE, rpc_service).start(listener);
+
     let on_output = |view: View| tracing::info!(%view, "view changed");
     let driver = DriverConfig { me, core, saved, log, transport: NoPeers, inbox_rx, on_output };
     service.tasks.spawn_fallible(Box::pin(drive(driver)));

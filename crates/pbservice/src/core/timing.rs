@@ -2,6 +2,7 @@
 //! batch for the backup).
 
 use protocol::{CallId, Effects, NodeId, Time};
+use viewservice::BackupReport;
 
 use super::{Replica, RoleState, primary::Phase};
 use crate::{
@@ -14,44 +15,56 @@ impl Replica {
     pub(super) fn next_deadline(&self) -> Time {
         let ping_deadline = self.pinger.deadline();
         let RoleState::Primary(primary) = &self.role else { return ping_deadline };
-        let is_idle = match primary.phase {
-            Phase::Alone | Phase::Deposed(_) => true,
-            Phase::Transferring(_) => false,
-            Phase::FinishingTransfer(_) | Phase::Paired => !primary.stream.has_unsent(),
+
+        let has_items_to_send = match primary.phase {
+            Phase::Alone | Phase::Deposed(_) => false,
+            // The next chunk is queued only when a forward is about to be sent.
+            Phase::Transferring(_) => true,
+            Phase::FinishingTransfer(_) | Phase::Paired => primary.stream.has_unsent(),
         };
-        if is_idle || primary.stream.has_call_in_flight() {
-            return ping_deadline;
+        if has_items_to_send && !primary.stream.has_call_in_flight() {
+            ping_deadline.min(primary.stream.retry_at)
+        } else {
+            ping_deadline
         }
-        ping_deadline.min(primary.stream.retry_at)
     }
 
     /// Sends the ping and the forward, if due.
     pub(super) fn on_timer(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let is_backup_lost = match &self.role {
-            RoleState::Primary(primary) => primary.stream.has_timed_out(now),
-            RoleState::Idle | RoleState::Backup(_) => false,
-        };
-        let adopted = self.view.number.max(self.persister.view);
-        if let Some(request) =
-            self.pinger.poll(now, adopted, self.is_backup_synced(), is_backup_lost)
-        {
-            // `send` holds the ping until earlier records are durable, so the view service suspects
-            // a server with a stalled disk.
-            let call = fx.send(self.config.view_service, Request::View(request));
-            self.pinger.on_sent(call);
-        }
+        self.send_ping(now, fx);
         self.send_forward(now, fx);
+    }
+
+    /// Sends the next join or ping to the view service, if it is due.
+    fn send_ping(&mut self, now: Time, fx: &mut Effects<Self>) {
+        let backup = match &self.role {
+            RoleState::Primary(primary) => BackupReport {
+                is_synced: primary.is_backup_synced(),
+                is_lost: primary.stream.has_timed_out(now),
+            },
+            RoleState::Idle | RoleState::Backup(_) => BackupReport::default(),
+        };
+        // A restarted server reports the view in its log, so that a view service with an outdated
+        // log notices.
+        let adopted = self.view.number.max(self.persister.view);
+        let Some(request) = self.pinger.poll(now, adopted, backup) else { return };
+
+        // `send` holds the ping until earlier records are durable, so the view service suspects a
+        // server with a stalled disk.
+        let call = fx.send(self.config.view_service, Request::View(request));
+        self.pinger.on_sent(call);
     }
 
     /// Sends the next batch to the backup, unless a forward is in flight or backing off.
     fn send_forward(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let (RoleState::Primary(primary), Some(from)) = (&self.role, self.pinger.member()) else {
-            return;
-        };
+        let RoleState::Primary(primary) = &self.role else { return };
+        let Some(from) = self.pinger.member() else { return };
         if !primary.stream.can_send(now) {
             return;
         }
+
         self.queue_next_chunk(now);
+
         let RoleState::Primary(primary) = &mut self.role else { return };
         let Some(backup) = &self.view.backup else { return };
         let Some((first, items)) = primary.stream.next_batch() else { return };

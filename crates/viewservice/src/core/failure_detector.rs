@@ -60,21 +60,36 @@ pub(super) struct FailureDetector {
     reconnects_end: Time,
 }
 
+/// What the detector knows about one server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct ServerEntry {
     server: MemberAddr,
     last_ping: Time,
     /// The view number in the server's last ping.
     reported_view: Option<ViewNum>,
-    /// The primary that reported this server lost, and the end of the cooldown.
-    cooldown: Option<(NodeId, Time)>,
+    /// Set when a primary reports that it has lost this server as its backup.
+    cooldown: Option<Cooldown>,
     /// Whether its last ping reported that it has recovered the primary's state from disk.
     has_primary_state: bool,
+}
+
+/// A period in which a server is not appointed as the backup of one primary. See
+/// [`BACKUP_COOLDOWN`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Cooldown {
+    /// The primary that could not reach the server.
+    primary: NodeId,
+    ends_at: Time,
 }
 
 impl ServerEntry {
     fn since_last_ping(&self, now: Time) -> Duration {
         now.since(self.last_ping)
+    }
+
+    /// Returns whether this server may not become the backup of `primary` yet.
+    fn is_in_cooldown(&self, now: Time, primary: NodeId) -> bool {
+        self.cooldown.is_some_and(|cooldown| cooldown.primary == primary && now < cooldown.ends_at)
     }
 }
 
@@ -82,25 +97,28 @@ impl FailureDetector {
     /// Creates the detector at service startup. Members of `view` count as having just pinged, so
     /// the service's downtime causes no view change.
     pub(super) fn new(view: &View, now: Time) -> Self {
-        let servers = view.servers().map(|server| {
-            let server = server.clone();
-            let node = server.member.node;
-            (
-                node,
-                ServerEntry {
-                    server,
-                    last_ping: now,
-                    reported_view: None,
-                    cooldown: None,
-                    has_primary_state: false,
-                },
-            )
-        });
-        let servers: BTreeMap<NodeId, ServerEntry> = servers.collect();
-        let after = |delay| if servers.is_empty() { now } else { now.plus(delay) };
-        let timeouts_start = after(RESTART_GRACE);
-        let reconnects_end = after(RESTART_GRACE + FAILURE_TIMEOUT);
-        Self { servers, last_ping: now, timeouts_start, reconnects_end }
+        let mut servers = BTreeMap::new();
+        for server in view.servers() {
+            let entry = ServerEntry {
+                server: server.clone(),
+                last_ping: now,
+                reported_view: None,
+                cooldown: None,
+                has_primary_state: false,
+            };
+            servers.insert(server.member.node, entry);
+        }
+
+        // Before the first view, there are no members to wait for.
+        if servers.is_empty() {
+            return Self { servers, last_ping: now, timeouts_start: now, reconnects_end: now };
+        }
+        Self {
+            servers,
+            last_ping: now,
+            timeouts_start: now.plus(RESTART_GRACE),
+            reconnects_end: now.plus(RESTART_GRACE + FAILURE_TIMEOUT),
+        }
     }
 
     /// Returns whether the service has just restarted, so a live server may not have pinged yet.
@@ -132,11 +150,13 @@ impl FailureDetector {
         view: &View,
         ping: &Ping,
     ) -> Result<(), RequestError> {
+        // If no server at all was heard for a while, the service itself was probably cut off.
         if now.since(self.last_ping) > ISOLATION_TIMEOUT {
             self.timeouts_start = self.timeouts_start.max(now);
         }
         self.last_ping = now;
         self.evict_idle(now, view);
+
         let member = ping.member();
         let cooldown = match self.servers.get(&member.node) {
             Some(entry) if entry.server.member.supersedes(member) => {
@@ -148,11 +168,11 @@ impl FailureDetector {
             None if self.servers.len() >= MAX_SERVERS => return Err(RequestError::TooManyServers),
             None => None,
         };
-        let server = ping.server.clone();
+
         let has_primary_state =
             view.primary.as_ref().is_some_and(|primary| ping.inherits_from(primary.member));
         let entry = ServerEntry {
-            server,
+            server: ping.server.clone(),
             last_ping: now,
             reported_view: Some(ping.view),
             cooldown,
@@ -176,7 +196,7 @@ impl FailureDetector {
         if let Some(entry) = self.servers.get_mut(&backup.member.node)
             && entry.server.member == backup.member
         {
-            entry.cooldown = Some((primary, now.plus(BACKUP_COOLDOWN)));
+            entry.cooldown = Some(Cooldown { primary, ends_at: now.plus(BACKUP_COOLDOWN) });
         }
     }
 
@@ -206,10 +226,11 @@ impl FailureDetector {
             entry.server.member.node != sender
                 && view.role(entry.server.member) == ViewRole::Idle
                 && entry.since_last_ping(now) <= CANDIDATE_TIMEOUT
-                && entry.cooldown.is_none_or(|(primary, until)| primary != sender || until <= now)
+                && !entry.is_in_cooldown(now, sender)
         };
-        let eligible = self.servers.values().filter(is_eligible);
-        eligible
+        self.servers
+            .values()
+            .filter(is_eligible)
             .min_by_key(|entry| entry.server.member.incarnation)
             .map(|entry| entry.server.clone())
     }
@@ -227,22 +248,24 @@ impl FailureDetector {
 
     /// Returns the reason why no server can act as primary, if any.
     pub(super) fn outage(&self, now: Time, state: &ViewState) -> Option<Outage> {
-        let View { number, primary, backup } = &state.view;
-        let Some(primary) = primary.clone() else { return Some(Outage::NoServers) };
-        let backup = backup.clone();
-        let view = *number;
+        let Some(primary) = state.view.primary.clone() else { return Some(Outage::NoServers) };
         if !self.is_dead(now, primary.member) {
             return None;
         }
+
+        let view = state.view.number;
         let has_lost_state = self.servers.get(&primary.member.node).is_some_and(|entry| {
             entry.server.member.supersedes(primary.member) && !entry.has_primary_state
         });
         if !state.is_acknowledged {
             return Some(Outage::Unacknowledged { view, primary, has_lost_state });
         }
-        match &backup {
-            Some(server) if !self.is_dead(now, server.member) => None,
-            _ => Some(Outage::NoLiveBackup { view, primary, backup, has_lost_state }),
+
+        let backup = state.view.backup.clone();
+        if backup.as_ref().is_some_and(|backup| !self.is_dead(now, backup.member)) {
+            // The backup will take over at its next ping.
+            return None;
         }
+        Some(Outage::NoLiveBackup { view, primary, backup, has_lost_state })
     }
 }

@@ -48,14 +48,19 @@ impl ViewState {
     /// Handles a validated ping and returns the records to save. The view changes at most once.
     pub fn on_ping(&mut self, ping: &Ping, suspicions: &Suspicions) -> Vec<Record> {
         let mut records = Vec::new();
-        records.extend(self.record_adoption(ping));
+        if let Some(record) = self.record_adoption(ping) {
+            records.push(record);
+        }
+
         if let Some((primary, backup)) = self.next_members(ping, suspicions) {
+            // Whatever `next_members` has decided, the rule at the top of this file must hold.
             let keeps_primary = self.view.primary.as_ref().is_none_or(|current| {
                 current.member == primary.member || ping.inherits_from(current.member)
             });
             assert!(keeps_primary || self.is_acknowledged, "the successor may lack writes");
             records.push(self.change_view(primary, backup));
         }
+
         records
     }
 
@@ -71,6 +76,7 @@ impl ViewState {
         if !is_current_primary || self.is_acknowledged || (self.is_adopted && !acknowledges) {
             return None;
         }
+
         self.is_adopted = true;
         self.is_acknowledged = acknowledges;
         Some(Record::ViewAdopted { view: self.view.number, is_acknowledged: acknowledges })
@@ -95,12 +101,14 @@ impl ViewState {
         let sender = ping.member();
         let role = self.view.role(sender);
         let candidate = || suspicions.candidate.clone();
+
         // There is no data before the first view, so any server may become primary.
         let Some(primary) = &self.view.primary else {
             return Some((ping.server.clone(), None));
         };
+
         let backup = self.view.backup.as_ref();
-        let live_backup = backup.filter(|_| !suspicions.is_backup_dead);
+        let live_backup = if suspicions.is_backup_dead { None } else { backup };
 
         // The primary has restarted with its disk. It has all the data, so it may resume even if
         // the view is not acknowledged.
@@ -113,10 +121,15 @@ impl ViewState {
             let backup = live_backup.cloned().or_else(candidate);
             return Some((ping.server.clone(), backup));
         }
+
         // The primary has restarted without its data. The backup takes over, if known to be synced.
-        if sender.supersedes(primary.member) && self.is_acknowledged && live_backup.is_some() {
-            let successor = live_backup.cloned()?;
-            return Some((successor, candidate().or_else(|| Some(ping.server.clone()))));
+        if sender.supersedes(primary.member)
+            && self.is_acknowledged
+            && let Some(successor) = live_backup
+        {
+            // The restarted server is idle now, so it becomes the backup if no other server can.
+            let next_backup = candidate().unwrap_or_else(|| ping.server.clone());
+            return Some((successor.clone(), Some(next_backup)));
         }
 
         // The backup changes only on the primary's own ping. Otherwise a primary that has just
@@ -143,6 +156,7 @@ impl ViewState {
         {
             return Some((ping.server.clone(), candidate()));
         }
+
         None
     }
 
@@ -152,14 +166,15 @@ impl ViewState {
     ///
     /// Panics if primary and backup are the same node, or if the members are unchanged.
     fn change_view(&mut self, primary: MemberAddr, backup: Option<MemberAddr>) -> Record {
-        let node_of = |server: &MemberAddr| server.member.node;
         assert!(
-            backup.as_ref().is_none_or(|backup| node_of(backup) != node_of(&primary)),
+            backup.as_ref().is_none_or(|backup| backup.member.node != primary.member.node),
             "a server cannot be its own backup"
         );
+
         let view = View { number: self.view.number.next(), primary: Some(primary), backup };
         let members = |view: &View| view.servers().map(|server| server.member).collect::<Vec<_>>();
         assert_ne!(members(&view), members(&self.view), "a view change must change the members");
+
         self.set_view(view.clone());
         Record::NewView(view)
     }
@@ -173,10 +188,8 @@ impl ViewState {
     /// Issues the next incarnation. Returns the reply and the record to save.
     pub fn issue_incarnation(&mut self) -> (JoinReply, Record) {
         self.last_incarnation.0 += 1;
-        (
-            JoinReply { incarnation: self.last_incarnation },
-            Record::IncarnationIssued(self.last_incarnation),
-        )
+        let incarnation = self.last_incarnation;
+        (JoinReply { incarnation }, Record::IncarnationIssued(incarnation))
     }
 
     /// Checks a ping against the persistent state.
@@ -193,6 +206,7 @@ impl ViewState {
         if !issued.contains(&server.member.incarnation) || *view > self.view.number {
             return Err(RequestError::NeverIssued);
         }
+
         match self.view.member_of(server.member.node) {
             Some(member) if member.supersedes(server.member) => {
                 Err(RequestError::Superseded { by: member.incarnation })
@@ -223,6 +237,7 @@ impl ViewState {
         if !is_consistent {
             return Err(ReplayError { state: Box::new(self.clone()), record });
         }
+
         match record {
             Record::IncarnationIssued(incarnation) => self.last_incarnation = incarnation,
             Record::NewView(view) => self.set_view(view),

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use protocol::{CallId, NodeId, Time};
 use viewservice::{
-    Incarnation, JoinReply, Member, MemberAddr, PING_INTERVAL, Ping, PingReply, Pinger,
-    PingerEvent, Reply, Request, RequestError, View, ViewNum,
+    BackupReport, Incarnation, JoinReply, Member, MemberAddr, PING_INTERVAL, Ping, PingReply,
+    Pinger, PingerEvent, Reply, Request, RequestError, View, ViewNum,
 };
 
 fn at(millis: u64) -> Time {
@@ -18,7 +18,7 @@ fn join_reply(incarnation: u64) -> Reply {
 
 /// Polls as the primary of view 3, whose backup is synced and not lost.
 fn poll(pinger: &mut Pinger, now: Time) -> Option<Request> {
-    pinger.poll(now, ViewNum(3), true, false)
+    pinger.poll(now, ViewNum(3), BackupReport { is_synced: true, is_lost: false })
 }
 
 /// Returns a pinger that received incarnation 7 at time zero.

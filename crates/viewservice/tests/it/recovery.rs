@@ -14,28 +14,37 @@ use crate::harness::Harness;
 
 #[test]
 fn replay_of_the_log_gives_the_state_before_the_restart() {
-    let steps: [fn(&mut Harness); 7] = [
-        |it| _ = it.start_empty(1),
-        |it| _ = it.ping(1, 1),
-        |it| _ = it.start_empty(2),
-        |it| _ = it.ping(1, 1),
-        |it| _ = it.ping_unsynced(1, 2),
-        |it| _ = it.ping(1, 2),
-        |it| it.run_intervals(6, &[(2, 2)]),
-    ];
-    let mut harness = Harness::new();
-    for step in steps {
-        step(&mut harness);
+    #[track_caller]
+    fn assert_replays(harness: &Harness) {
         let replayed = ViewService::recover(harness.disk().to_vec()).expect("its own log is valid");
         simulator::assert_same!(replayed.state(), harness.core().state());
     }
+
+    let mut harness = Harness::new();
+    harness.start_empty(1);
+    assert_replays(&harness);
+    harness.ping(1, 1);
+    assert_replays(&harness);
+
+    harness.start_empty(2);
+    assert_replays(&harness);
+    harness.ping(1, 1);
+    assert_replays(&harness);
+    harness.ping_unsynced(1, 2);
+    assert_replays(&harness);
+    harness.ping(1, 2);
+    assert_replays(&harness);
+
+    harness.run_intervals(6, &[(2, 2)]);
+    assert_replays(&harness);
 }
 
 #[test]
 fn replay_begins_with_the_state_of_the_first_checkpoint() {
     let saved = Harness::pair().core().state().clone();
     let mut replayed = ViewState::default();
-    assert_eq!(replayed.replay(Record::Checkpoint(saved.clone()), true), Ok(()));
+    let is_first = true;
+    assert_eq!(replayed.replay(Record::Checkpoint(saved.clone()), is_first), Ok(()));
     assert_eq!(replayed, saved);
 }
 
@@ -58,7 +67,10 @@ fn checkpoint_never_splits_records_of_one_ping() {
         assert_eq!(view.number.0, 2, "the idle server is appointed at once");
         harness.ping_unsynced(1, 2);
         let disk = harness.disk().to_vec();
-        checkpoints += usize::from(matches!(disk[0].1, Record::Checkpoint(_)));
+        if matches!(disk[0], (_, Record::Checkpoint(_))) {
+            checkpoints += 1;
+        }
+
         for end in 1..=disk.len() {
             let recovered = ViewService::recover(disk[..end].to_vec());
             let recovered = recovered
@@ -102,7 +114,8 @@ fn restarted_primary_yields_only_to_live_synced_backup() {
                 harness.ping(2, 2);
             }
         }
-        assert_eq!(harness.summary().1, expected, "the primary");
+        let (_, primary, _) = harness.summary();
+        assert_eq!(primary, expected, "the primary");
     }
 }
 
@@ -245,7 +258,7 @@ fn log_that_keeps_truncated_records_recovers_full_state() {
 fn inconsistent_log_fails_recovery() {
     let harness = Harness::pair();
     let records: Vec<_> = harness.disk().to_vec();
-    let is_required = |index: &usize| !matches!(records[*index].1, Record::ViewAdopted { .. });
+    let is_required = |index: &usize| !matches!(records[*index], (_, Record::ViewAdopted { .. }));
     for missing in (0..records.len() - 1).filter(is_required) {
         let mut with_gap = records.clone();
         let (_, record) = with_gap.remove(missing);

@@ -6,8 +6,8 @@ use net::{Addr, CallError, MemoryNetwork, Network, PeerTransport, Peers, PeersCo
 use protocol::{CallId, NodeId, Time};
 use tokio::time::{Instant, sleep, timeout};
 use viewservice::{
-    Incarnation, Join, Member, MemberAddr, Ping, Pinger, PingerEvent, Reply, Request, SERVICE_NODE,
-    Status, View, ViewClient, ViewNum, connect,
+    BackupReport, Incarnation, Join, Member, MemberAddr, Ping, Pinger, PingerEvent, Reply, Request,
+    SERVICE_NODE, Status, View, ViewClient, ViewNum, connect,
     server::{LIMITS, NodeOptions, NodeStorage, SERVICE, Service},
 };
 use wal::SimDisk;
@@ -66,7 +66,8 @@ impl TestServer {
 
     /// Sends the request that is due, if any, and waits up to one ping interval for the reply.
     async fn step(&mut self) {
-        let Some(request) = self.pinger.poll(self.now(), self.view.number, true, false) else {
+        let backup = BackupReport { is_synced: true, is_lost: false };
+        let Some(request) = self.pinger.poll(self.now(), self.view.number, backup) else {
             return;
         };
         self.last_call += 1;
@@ -116,12 +117,16 @@ async fn ping_until(
     }
 }
 
-/// Returns `(view number, primary, backup, is_acknowledged)`, with 0 for a vacant role.
-fn summary(status: &Status) -> (u64, u16, u16, bool) {
+/// Returns whether the current view is acknowledged and is `(view number, primary, backup)`, with
+/// 0 for a vacant role.
+fn is_acknowledged(status: &Status, (number, primary, backup): (u64, u16, u16)) -> bool {
     let view = &status.view;
     let node =
         |server: &Option<MemberAddr>| server.as_ref().map_or(0, |server| server.member.node.0);
-    (view.number.0, node(&view.primary), node(&view.backup), status.is_acknowledged)
+    status.is_acknowledged
+        && view.number.0 == number
+        && node(&view.primary) == primary
+        && node(&view.backup) == backup
 }
 
 #[tokio::test]
@@ -132,11 +137,12 @@ async fn connections_are_counted_and_closed_on_shutdown() {
     let counters = Arc::clone(&service.counters);
     let accepted = || counters.snapshot()["accepted"];
     assert_eq!(accepted(), 0);
+
     let client = ViewClient::new(Arc::clone(&network), addr.clone());
     let mut first = TestServer::new(&network, &addr, 1);
     let mut second = TestServer::new(&network, &addr, 2);
     let view = ping_until(&client, &mut [&mut first, &mut second], |status| {
-        summary(status) == (2, 1, 2, true)
+        is_acknowledged(status, (2, 1, 2))
     })
     .await;
     assert_eq!(accepted(), 3, "one connection each for the client and two servers");
@@ -172,9 +178,10 @@ async fn form_pair(
     addr: &Addr,
 ) -> (ViewClient, TestServer, TestServer) {
     let client = ViewClient::new(Arc::clone(network), addr.clone());
-    let [mut first, mut second] = [1, 2].map(|node| TestServer::new(network, addr, node));
+    let mut first = TestServer::new(network, addr, 1);
+    let mut second = TestServer::new(network, addr, 2);
     ping_until(&client, &mut [&mut first, &mut second], |status| {
-        summary(status) == (2, 1, 2, true)
+        is_acknowledged(status, (2, 1, 2))
     })
     .await;
     (client, first, second)
@@ -190,6 +197,7 @@ async fn killed_service_recovers_view_and_incarnations() {
     let addr = service.addr.clone();
     let (client, mut first, mut second) = form_pair(&network, &addr).await;
     let before = client.status().await.expect("call");
+
     // No graceful shutdown, as with kill -9.
     drop(service);
     let service = open(Arc::clone(&network), &addr, storage(&path).await).await;
@@ -200,6 +208,7 @@ async fn killed_service_recovers_view_and_incarnations() {
     let after = client.status().await.expect("call");
     assert_eq!((after.view, after.last_incarnation), (before.view, before.last_incarnation));
     assert!(after.is_adopted && after.is_acknowledged);
+
     service.shutdown().await.expect("shutdown");
     let Err(error) = NodeStorage::open(&path, NodeId(1), wal::Config::small()) else {
         panic!("opened with the wrong node id");
@@ -221,6 +230,7 @@ async fn service_outage_causes_no_view_change() {
     let addr = service.addr.clone();
     let (client, mut first, mut second) = form_pair(&network, &addr).await;
     let before = client.status().await.expect("call");
+
     for round in 1..=10 {
         disk.crash(round);
         drop(service);
@@ -236,8 +246,9 @@ async fn service_outage_causes_no_view_change() {
         );
         assert!(after.is_adopted && after.is_acknowledged && after.outage.is_none());
     }
+
     // A real failure is still detected.
-    ping_until(&client, &mut [&mut second], |status| summary(status) == (3, 2, 0, true)).await;
+    ping_until(&client, &mut [&mut second], |status| is_acknowledged(status, (3, 2, 0))).await;
     assert!(first.errors.is_empty() && second.errors.is_empty());
     service.shutdown().await.expect("shutdown");
 }
@@ -246,6 +257,7 @@ async fn service_outage_causes_no_view_change() {
 async fn request_must_match_node_of_handshake() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let service = open(Arc::clone(&network), &Addr::any(), NodeStorage::in_memory(0)).await;
+
     for (node, is_match) in [(None, false), (Some(NodeId(2)), false), (Some(NodeId(1)), true)] {
         let identity = net::Identity::caller(node);
         let addrs = [(SERVICE_NODE, service.addr.clone())].into();

@@ -86,7 +86,7 @@ const TIME_FIELDS: [&str; 9] = [
     "last_ping",
     "timeouts_start",
     "reconnects_end",
-    "cooldown",
+    "ends_at",
 ];
 
 /// Reduces a timestamp to the part that can affect the core's behavior.
@@ -100,7 +100,7 @@ fn normalize_time(field: &str, time: Time, now: Time) -> u64 {
         "last_ping" | "timeouts_start" if time <= now => millis(now.since(time)),
         // In the future: count down from the maximum, so that it differs from any past time.
         "timeouts_start" => u64::MAX - millis(time.since(now)),
-        "cooldown" | "reconnects_end" => millis(time.since(now)),
+        "ends_at" | "reconnects_end" => millis(time.since(now)),
         other => unreachable!("`{other}` is in TIME_FIELDS but not handled"),
     }
 }

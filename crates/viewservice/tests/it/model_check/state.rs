@@ -45,8 +45,12 @@ impl SimServer {
 /// A reply that waits for its records to be durable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum HeldReply {
-    /// The recipient's node id and restart count, and its new incarnation.
-    Join(u16, u8, Incarnation),
+    /// The new incarnation of the process with this node id and restart count.
+    Join {
+        node: u16,
+        restart_count: u8,
+        incarnation: Incarnation,
+    },
     View(View),
 }
 
@@ -165,7 +169,7 @@ impl ModelState {
     fn release_replies(&mut self) {
         for held in std::mem::take(&mut self.held) {
             match held {
-                HeldReply::Join(node, restart_count, incarnation) => {
+                HeldReply::Join { node, restart_count, incarnation } => {
                     if self.issued.contains(&incarnation) {
                         self.violations.insert(UNIQUE_INCARNATIONS);
                     }
@@ -240,8 +244,8 @@ impl ModelState {
             Step::Transfer { primary, backup } => {
                 let last_write = self.server_mut(primary).last_write;
                 let process = self.server_mut(backup);
-                (process.last_write, process.incarnations_on_disk) =
-                    (last_write, process.incarnation.into_iter().collect());
+                process.last_write = last_write;
+                process.incarnations_on_disk = process.incarnation.into_iter().collect();
                 self.server_mut(primary).is_backup_synced = true;
                 self.send_ping(primary);
             }
@@ -258,9 +262,11 @@ impl ModelState {
             }
             step => self.apply_at_service(step),
         }
+
         if !self.options.has_slow_disk && !self.pending.is_empty() {
             self.apply(Step::Sync);
         }
+
         for node in 1..=NODES {
             let process = &self.servers[usize::from(node) - 1];
             if self.can_serve(node, process) && process.last_write != self.last_acked_write {
@@ -276,7 +282,7 @@ impl ModelState {
             if keeps_disk { (old.last_write, old.incarnations_on_disk) } else { (0, Vec::new()) };
         let restart_count = old.restart_count + 1;
         self.restarts += 1;
-        let incarnation = old.incarnation.filter(|_| self.options.reuses_incarnation);
+        let incarnation = if self.options.reuses_incarnation { old.incarnation } else { None };
         let inherited = incarnations_on_disk.clone();
         *self.server_mut(node) = SimServer {
             restart_count,
@@ -308,9 +314,9 @@ impl ModelState {
         }
         let acks_early = self.options.acks_early;
         let process = self.server_mut(node);
+        let is_alone = process.view.backup.is_none() && !process.incarnations_on_disk.is_empty();
         process.is_backup_synced =
-            acks_early || process.view.backup.is_none() && !process.incarnations_on_disk.is_empty();
-        process.is_backup_synced &= process.role(node) == Some(ViewRole::Primary);
+            process.role(node) == Some(ViewRole::Primary) && (acks_early || is_alone);
         self.send_ping(node);
     }
 
@@ -325,7 +331,11 @@ impl ModelState {
                 let restart_count = self.server_mut(node).restart_count;
                 simulator::event!("  it saves {record:?}");
                 self.pending.push(record);
-                self.held.push(HeldReply::Join(node, restart_count, joined.incarnation));
+                self.held.push(HeldReply::Join {
+                    node,
+                    restart_count,
+                    incarnation: joined.incarnation,
+                });
             }
             Step::DeliverPing { ping, suspicions } => {
                 let before = self.memory.view.clone();
@@ -340,13 +350,15 @@ impl ModelState {
             }
             Step::Sync => {
                 for record in self.pending.drain(..) {
-                    self.disk.replay(record, false).expect("the log is consistent");
+                    let is_first = false;
+                    self.disk.replay(record, is_first).expect("the log is consistent");
                 }
                 self.release_replies();
             }
             Step::Crash { kept } => {
                 for record in self.pending.drain(..).take(kept) {
-                    self.disk.replay(record, false).expect("the log is consistent");
+                    let is_first = false;
+                    self.disk.replay(record, is_first).expect("the log is consistent");
                 }
                 self.held.clear();
                 self.memory = self.disk.clone();
@@ -361,8 +373,8 @@ impl ModelState {
     /// or alive.
     fn candidates(&self, sender: NodeId, is_backup_dead: bool) -> Vec<Option<MemberAddr>> {
         let view = &self.memory.view;
-        let backup =
-            view.backup.as_ref().filter(|_| !is_backup_dead).map(|server| server.member.node);
+        let live_backup = if is_backup_dead { None } else { view.backup.as_ref() };
+        let backup = live_backup.map(|server| server.member.node);
         let is_idle = |server: &&MemberAddr| {
             let node = server.member.node;
             view.role(server.member) == ViewRole::Idle && node != sender && Some(node) != backup
