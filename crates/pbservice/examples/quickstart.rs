@@ -14,7 +14,7 @@ use pbservice::{
     server::{NodeOptions, ServerNode},
 };
 use protocol::NodeId;
-use viewservice::{SERVICE_NODE, server};
+use viewservice::{SERVICE_NODE, View};
 
 /// Starts a server without a disk.
 async fn start_server(
@@ -28,21 +28,36 @@ async fn start_server(
     Ok(pbservice::server::open(Config::new(me, ""), options).await?)
 }
 
+/// Waits until the primary reports that its backup has the full state, and returns their view.
+async fn wait_for_synced_backup(connections: &Connections) -> Result<View, Box<dyn Error>> {
+    loop {
+        let status = connections.view_status().await?;
+        if status.is_acknowledged && status.view.backup.is_some() {
+            return Ok(status.view);
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
-    let view_service = server::open(server::NodeOptions {
+    let view_service = viewservice::server::open(viewservice::server::NodeOptions {
         network: Arc::clone(&network),
         me: SERVICE_NODE,
         addr: Addr::any(),
         storage: NodeStorage::in_memory(0),
     })
     .await?;
+
+    // The view service makes one server the primary and another the backup. The third stays idle.
     let mut servers = BTreeMap::new();
     for me in (1..=3).map(NodeId) {
-        servers
-            .insert(me, start_server(Arc::clone(&network), view_service.addr.clone(), me).await?);
+        let server = start_server(Arc::clone(&network), view_service.addr.clone(), me).await?;
+        servers.insert(me, server);
     }
+
+    // A client needs only the address of the view service.
     let seed = 1;
     let connections = Connections::new(network, view_service.addr.clone(), seed);
     let mut client = Client::new(connections.clone(), seed);
@@ -50,26 +65,25 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let key = Bytes::from("greeting");
     client.put(key.clone(), Bytes::from("good")).await?;
     println!("put, in {}", client.view());
-    // Wait until the primary reports that its backup has the full state. Before that, killing the
-    // primary could destroy the only copy.
-    let view = loop {
-        let status = connections.view_status().await?;
-        if status.is_acknowledged && status.view.backup.is_some() {
-            break status.view;
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    };
+
+    // Until the backup has the full state, killing the primary could destroy the only copy.
+    let view = wait_for_synced_backup(&connections).await?;
     println!("{view}: the backup is synced");
     client.append(key.clone(), Bytes::from(" morning")).await?;
 
+    // Dropping a server stops it like a crash.
     let primary = view.primary.ok_or("the view has no primary")?.member;
     println!("killing {primary}");
-    drop(servers.remove(&primary.node));
+    servers.remove(&primary.node);
+
+    // The client retries until the backup has taken over.
     println!("get: {:?}, in {}", client.get(key.clone()).await?, client.view());
     client.append(key.clone(), Bytes::from(" to you")).await?;
     println!("get: {:?}", client.get(key).await?);
-    for (_, server) in servers {
+
+    for server in servers.into_values() {
         server.shutdown().await?;
     }
-    Ok(view_service.shutdown().await?)
+    view_service.shutdown().await?;
+    Ok(())
 }

@@ -68,6 +68,7 @@ pub enum NextStep {
     Error(RequestError),
 }
 
+/// What the application has asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Operation {
     Command(Command),
@@ -78,8 +79,10 @@ enum Operation {
 #[derive(Clone, Debug)]
 pub struct Clerk {
     view: View,
+    /// `None` until the first command, and after the session has expired.
     session: Option<SessionId>,
     nonce: u64,
+    /// The sequence number of the latest command.
     seq: SeqNum,
     operation: Option<Operation>,
     /// Whether an earlier attempt may have applied the current command.
@@ -88,6 +91,7 @@ pub struct Clerk {
     is_submitting: bool,
     /// Whether the attempt in flight goes to the view service.
     is_fetching_view: bool,
+    /// The upper bound of the next random delay.
     backoff: Duration,
     rng: Rng,
 }
@@ -157,19 +161,20 @@ impl Clerk {
         self.attempt(Duration::ZERO)
     }
 
+    /// Returns the next attempt at the current operation. An operation needs a view with a primary
+    /// first, and a command also needs a session.
     fn attempt(&mut self, delay: Duration) -> Attempt {
         self.is_submitting = false;
         self.is_fetching_view = self.view.primary.is_none();
         let Some(primary) = &self.view.primary else {
             return Attempt { delay, target: Target::ViewService };
         };
+
         let request = match (&self.operation, self.session) {
             (Some(Operation::Get(key)), _) => Request::Get(Get { key: key.clone() }),
             (Some(Operation::Command(command)), Some(session)) => {
                 self.is_submitting = true;
-                let seq = self.seq;
-                let command = command.clone();
-                Request::Submit(Submit { session, seq, command })
+                Request::Submit(Submit { session, seq: self.seq, command: command.clone() })
             }
             (Some(Operation::Command(_)) | None, _) => {
                 Request::OpenSession(OpenSession { nonce: self.nonce })
@@ -183,21 +188,7 @@ impl Clerk {
     /// Call this once for each attempt. Never pass the late result of an abandoned attempt.
     pub fn on_result(&mut self, result: AttemptResult) -> NextStep {
         match result {
-            // This view or the cached one came from a view service with an outdated log. Drop the
-            // session, because this view's primary may have given its id to another client.
-            AttemptResult::View(view) if view.number <= self.view.number && view != self.view => {
-                self.adopt(view);
-                self.on_result(AttemptResult::Error(RequestError::SessionExpired))
-            }
-            AttemptResult::View(view) => {
-                let is_newer = view.number > self.view.number;
-                if is_newer {
-                    self.adopt(view);
-                }
-                // Back off if the view is unchanged, to avoid a busy loop.
-                let delay = if is_newer { Duration::ZERO } else { self.next_backoff() };
-                NextStep::Retry(self.attempt(delay))
-            }
+            AttemptResult::View(view) => self.on_view(view),
             AttemptResult::Reply(reply) => self.on_reply(reply),
             AttemptResult::Error(RequestError::Interrupted) | AttemptResult::NoReply => {
                 self.mark_may_have_applied();
@@ -219,15 +210,7 @@ impl Clerk {
             // A busy primary may have been replaced, for example because its disk stalled.
             AttemptResult::Error(RequestError::NotPrimary(_) | RequestError::Busy)
             | AttemptResult::Unreachable => self.fetch_view(),
-            AttemptResult::Error(RequestError::SessionExpired) => {
-                self.session = None;
-                if self.may_have_applied {
-                    // An earlier attempt may have been applied before the session was evicted.
-                    self.operation = None;
-                    return NextStep::OutcomeUnknown;
-                }
-                NextStep::Retry(self.attempt(Duration::ZERO))
-            }
+            AttemptResult::Error(RequestError::SessionExpired) => self.on_session_expired(),
             AttemptResult::Error(error) => {
                 self.operation = None;
                 // The error covers only this attempt; an earlier one may have been applied.
@@ -238,6 +221,34 @@ impl Clerk {
                 }
             }
         }
+    }
+
+    /// Handles the view that the view service has returned.
+    fn on_view(&mut self, view: View) -> NextStep {
+        if view.number > self.view.number {
+            self.adopt(view);
+            NextStep::Retry(self.attempt(Duration::ZERO))
+        } else if view == self.view {
+            // Back off if the view is unchanged, to avoid a busy loop.
+            let delay = self.next_backoff();
+            NextStep::Retry(self.attempt(delay))
+        } else {
+            // This view or the cached one came from a view service with an outdated log. Drop the
+            // session, because this view's primary may have given its id to another client.
+            self.adopt(view);
+            self.on_session_expired()
+        }
+    }
+
+    /// Drops the session, and retries with a new session if that cannot apply the command twice.
+    fn on_session_expired(&mut self) -> NextStep {
+        self.session = None;
+        if self.may_have_applied {
+            // An earlier attempt may have been applied before the session was evicted.
+            self.operation = None;
+            return NextStep::OutcomeUnknown;
+        }
+        NextStep::Retry(self.attempt(Duration::ZERO))
     }
 
     /// Caches a view and resets the backoff, since failures in the old view say nothing about
@@ -273,7 +284,9 @@ impl Clerk {
 
     /// Records that the outcome of the latest attempt is unknown.
     fn mark_may_have_applied(&mut self) {
-        self.may_have_applied |= self.is_submitting;
+        if self.is_submitting {
+            self.may_have_applied = true;
+        }
     }
 
     /// Schedules a call to the view service. Backs off only if the failed attempt was also such a
@@ -285,6 +298,7 @@ impl Clerk {
         NextStep::Retry(Attempt { delay, target: Target::ViewService })
     }
 
+    /// Returns a random delay, and doubles the range of the next delay up to [`MAX_BACKOFF`].
     fn next_backoff(&mut self) -> Duration {
         let delay = self.rng.between(self.backoff / 2, self.backoff);
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);

@@ -59,7 +59,7 @@ impl Connections {
         view_addr: Addr,
         seed: u64,
     ) -> Self {
-        let service = PeersConfig {
+        let view_service_config = PeersConfig {
             identity: identity.clone(),
             service: viewservice::server::SERVICE.to_owned(),
             addrs: BTreeMap::from([(SERVICE_NODE, view_addr)]),
@@ -67,17 +67,18 @@ impl Connections {
             call_timeout: |_| ATTEMPT_TIMEOUT,
             seed,
         };
-        let servers = PeersConfig {
-            identity: identity.clone(),
+        let servers_config = PeersConfig {
+            identity,
             service: SERVICE.to_owned(),
             addrs: BTreeMap::new(),
             limits: ConnectionLimits::CLIENT,
             call_timeout: |_| ATTEMPT_TIMEOUT,
             seed,
         };
+
         Self {
-            view_service: Peers::new(Arc::clone(&network), service),
-            servers: Peers::new(network, servers),
+            view_service: Peers::new(Arc::clone(&network), view_service_config),
+            servers: Peers::new(network, servers_config),
             addresses: Arc::default(),
         }
     }
@@ -139,7 +140,8 @@ impl Connections {
 
     /// Registers the address of a server that is not in the view.
     pub fn add_server(&self, server: &MemberAddr) {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).update(&self.servers, server);
+        let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        addresses.update(&self.servers, server);
     }
 
     /// Returns whether the view service's address is wrong, so that waiting cannot help.
@@ -197,7 +199,8 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
-        self.submit(Command::Put(key, value)).await.map(|_| ())
+        self.submit(Command::Put(key, value)).await?;
+        Ok(())
     }
 
     /// Appends `suffix` to the value of `key`, creating the key if needed.
@@ -206,7 +209,8 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn append(&mut self, key: Bytes, suffix: Bytes) -> Result<(), Error> {
-        self.submit(Command::Append(key, suffix)).await.map(|_| ())
+        self.submit(Command::Append(key, suffix)).await?;
+        Ok(())
     }
 
     /// Removes `key` and returns whether it existed.
@@ -215,7 +219,8 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn delete(&mut self, key: Bytes) -> Result<bool, Error> {
-        Ok(self.submit(Command::Delete(key)).await? == Response::Deleted(true))
+        let response = self.submit(Command::Delete(key)).await?;
+        Ok(response == Response::Deleted(true))
     }
 
     /// Returns the value of `key`. The read is linearizable.
@@ -227,6 +232,7 @@ impl Client {
         if key.len() > MAX_KEY {
             return Err(Error::TooLarge);
         }
+
         let first = self.clerk.get(key);
         match self.run(first).await? {
             ClientReply::Value(value) => Ok(value),
@@ -239,6 +245,7 @@ impl Client {
         if !command.is_within_limits() {
             return Err(Error::TooLarge);
         }
+
         let first = self.clerk.submit(command);
         match self.run(first).await? {
             ClientReply::Applied(Response::TooLarge) => Err(Error::TooLarge),
@@ -256,12 +263,14 @@ impl Client {
                 break;
             }
             is_retry = true;
+
             let result = match attempt.target {
                 Target::ViewService => self.fetch_view(&mut retries).await,
                 Target::Server(server, request) => {
                     self.call_server(&server, request, &mut retries).await
                 }
             };
+
             match self.clerk.on_result(result) {
                 NextStep::Retry(next) => attempt = next,
                 NextStep::Applied(response) => return Ok(ClientReply::Applied(response)),
@@ -273,6 +282,7 @@ impl Client {
                 NextStep::OutcomeUnknown | NextStep::Error(_) => return Err(Error::OutcomeUnknown),
             }
         }
+
         let error = retries.give_up(self.clerk.may_have_applied());
         self.clerk.abandon();
         Err(error)
@@ -288,14 +298,17 @@ impl Client {
                     None => "there is no primary yet".to_owned(),
                 };
                 retries.set_cause(SERVICE_NODE, cause);
-                return AttemptResult::View(view);
+                AttemptResult::View(view)
             }
-            Ok(Err(error)) => retries.set_cause(SERVICE_NODE, format!("the view service: {error}")),
-            Err(_) => {}
+            Ok(Err(error)) => {
+                retries.set_cause(SERVICE_NODE, format!("the view service: {error}"));
+                AttemptResult::Unreachable
+            }
+            Err(_elapsed) => AttemptResult::Unreachable,
         }
-        AttemptResult::Unreachable
     }
 
+    /// Sends `request` to `server`, and waits for the reply or for a view with another primary.
     async fn call_server(
         &self,
         server: &MemberAddr,
@@ -309,6 +322,7 @@ impl Client {
             Either::Left((reply, _)) => reply,
             Either::Right((view, _)) => return AttemptResult::PrimaryChanged(view),
         };
+
         match reply {
             Ok(Reply::Client(Ok(reply))) => AttemptResult::Reply(reply),
             Ok(Reply::Client(Err(error))) => {

@@ -11,6 +11,8 @@ mod primary;
 pub(crate) mod stream;
 mod timing;
 
+use std::cmp::Ordering;
+
 use protocol::{CallId, Core, Effects, Fork, ForkToken, Input, Responder, Time};
 use viewservice::{Member, Pinger, PingerEvent, View, ViewNum, ViewRole};
 use wal::space::WriteBudget;
@@ -96,13 +98,24 @@ impl Replica {
         }
     }
 
-    /// Returns the last stream position at this server, and the last one known to be at the backup.
+    /// Returns the last stream position that this server has assigned as primary, or has received
+    /// as backup.
     #[must_use]
-    pub fn positions(&self) -> (Position, Position) {
+    pub fn last_position(&self) -> Position {
         match &self.role {
-            RoleState::Idle => (Position(0), Position(0)),
-            RoleState::Backup(up_to) => (*up_to, *up_to),
-            RoleState::Primary(primary) => primary.positions(),
+            RoleState::Idle => Position(0),
+            RoleState::Backup(up_to) => *up_to,
+            RoleState::Primary(primary) => primary.stream.last(),
+        }
+    }
+
+    /// Returns the last stream position that this server knows to be at the backup.
+    #[must_use]
+    pub fn acked_position(&self) -> Position {
+        match &self.role {
+            RoleState::Idle => Position(0),
+            RoleState::Backup(up_to) => *up_to,
+            RoleState::Primary(primary) => primary.stream.acked(),
         }
     }
 
@@ -119,7 +132,6 @@ impl Replica {
     /// Returns a status report.
     #[must_use]
     pub fn status(&self) -> Status {
-        let (last, acked) = self.positions();
         Status {
             member: self.member(),
             view: self.view.clone(),
@@ -128,8 +140,8 @@ impl Replica {
             keys: self.state.len() as u64,
             bytes: self.state.bytes() as u64,
             sessions: self.state.sessions().len() as u64,
-            last,
-            acked,
+            last: self.last_position(),
+            acked: self.acked_position(),
             is_disk_stalled: self.is_disk_stalled,
             is_full: self.budget.is_full(),
         }
@@ -138,10 +150,12 @@ impl Replica {
     /// Returns a hash of the state, with the view and position that it reflects.
     #[must_use]
     pub fn digest(&self) -> Digest {
-        let (last, _) = self.positions();
-        let view = self.view.number;
-        let is_complete = self.state.is_complete();
-        Digest { view, last, is_complete, state: self.state.digest() }
+        Digest {
+            view: self.view.number,
+            last: self.last_position(),
+            is_complete: self.state.is_complete(),
+            state: self.state.digest(),
+        }
     }
 
     fn on_request(
@@ -160,25 +174,31 @@ impl Replica {
             }
             Request::Digest => fx.reply(responder, Reply::Digest(self.digest())),
             Request::OpenSession(_) | Request::Submit(_) | Request::Get(_) => {
-                // `None` if this server is serving as primary. Otherwise, the newest view number
-                // that it knows.
-                let not_primary_as_of = match &self.role {
-                    RoleState::Primary(_) if self.is_view_in_doubt => Some(self.view.number),
-                    RoleState::Primary(primary) => primary.deposed_by(),
-                    RoleState::Idle | RoleState::Backup(_) => Some(self.view.number),
-                };
-                match not_primary_as_of {
-                    Some(number) => {
-                        fx.reply_immediately(responder, EarlyRejection::NotPrimary(number));
-                    }
-                    None if self.is_disk_stalled => {
-                        fx.reply_immediately(responder, EarlyRejection::Busy);
-                    }
-                    None => self.on_client_request(now, responder, request, fx),
+                if let Some(rejection) = self.early_rejection() {
+                    fx.reply_immediately(responder, rejection);
+                } else {
+                    self.on_client_request(now, responder, request, fx);
                 }
             }
             // Servers send requests to the view service but never serve them.
             Request::View(_) => ignore(Ignored::WrongService, fx),
+        }
+    }
+
+    /// Returns the reason why this server cannot serve clients now, if there is one.
+    fn early_rejection(&self) -> Option<EarlyRejection> {
+        let RoleState::Primary(primary) = &self.role else {
+            return Some(EarlyRejection::NotPrimary(self.view.number));
+        };
+
+        if self.is_view_in_doubt {
+            Some(EarlyRejection::NotPrimary(self.view.number))
+        } else if let Some(known) = primary.deposed_by() {
+            Some(EarlyRejection::NotPrimary(known))
+        } else if self.is_disk_stalled {
+            Some(EarlyRejection::Busy)
+        } else {
+            None
         }
     }
 
@@ -193,21 +213,7 @@ impl Replica {
                 PingerEvent::Ignored => {}
                 PingerEvent::Joined(incarnation) => self.persister.on_joined(incarnation, fx),
                 PingerEvent::View(view) => self.on_view(now, view, fx),
-                PingerEvent::Error(viewservice::RequestError::Superseded { by }) => {
-                    let successor = Member { node: self.config.me, incarnation: by };
-                    fx.output_immediately(Output::Superseded(successor));
-                }
-                PingerEvent::Error(error) => {
-                    if error == viewservice::RequestError::NeverIssued {
-                        // The view service has lost records, for example because an old disk image
-                        // was restored. It may appoint a second primary.
-                        self.is_view_in_doubt = true;
-                        if let RoleState::Primary(primary) = &mut self.role {
-                            primary.fail_pending(fx);
-                        }
-                    }
-                    fx.output_immediately(Output::Rejected(error));
-                }
+                PingerEvent::Error(error) => self.on_rejected(error, fx),
             },
             Reply::Forward(result) => self.on_forward_reply(now, call, result, fx),
             Reply::Client(_) | Reply::Status(_) | Reply::Digest(_) => {
@@ -216,21 +222,43 @@ impl Replica {
         }
     }
 
-    /// Adopts `view` if it is newer than the current one, and switches role.
-    fn on_view(&mut self, now: Time, view: View, fx: &mut Effects<Self>) {
-        if view.number >= self.view.number {
-            // Two views share a number only if the view service has run from an old directory.
-            self.is_view_in_doubt = view.number == self.view.number && view != self.view;
-        }
-        if view.number <= self.view.number {
-            if view.number < self.view.number {
-                ignore(Ignored::OldView, fx);
+    /// Handles the view service's rejection of a join or a ping.
+    fn on_rejected(&mut self, error: viewservice::RequestError, fx: &mut Effects<Self>) {
+        match error {
+            viewservice::RequestError::Superseded { by } => {
+                let successor = Member { node: self.config.me, incarnation: by };
+                fx.output_immediately(Output::Superseded(successor));
             }
-            return;
+            viewservice::RequestError::NeverIssued => {
+                // The view service has lost records, for example because an old disk image was
+                // restored. It may appoint a second primary.
+                self.is_view_in_doubt = true;
+                if let RoleState::Primary(primary) = &mut self.role {
+                    primary.fail_pending(fx);
+                }
+                fx.output_immediately(Output::Rejected(error));
+            }
+            _ => fx.output_immediately(Output::Rejected(error)),
         }
+    }
+
+    /// Adopts `view` if it is newer than the current one.
+    fn on_view(&mut self, now: Time, view: View, fx: &mut Effects<Self>) {
+        match view.number.cmp(&self.view.number) {
+            Ordering::Less => ignore(Ignored::OldView, fx),
+            // Two views share a number only if the view service has run from an old directory.
+            Ordering::Equal => self.is_view_in_doubt = view != self.view,
+            Ordering::Greater => self.adopt_view(now, view, fx),
+        }
+    }
+
+    /// Moves to a newer view, and switches to this server's role in that view.
+    fn adopt_view(&mut self, now: Time, view: View, fx: &mut Effects<Self>) {
         let role = self.member().map_or(ViewRole::Idle, |member| view.role(member));
         fx.output_immediately(Output::ViewAdopted(view.clone()));
         self.view = view;
+        self.is_view_in_doubt = false;
+
         let old_role = std::mem::replace(&mut self.role, RoleState::Idle);
         match role {
             ViewRole::Primary => self.become_primary(now, old_role, fx),
@@ -249,17 +277,21 @@ impl Replica {
                 step_down(old_role, fx);
             }
         }
+
         if role != ViewRole::Idle {
             self.persister.log_view(self.view.number, fx);
         }
         self.pinger.ping_soon();
     }
 
+    /// Starts to serve as the primary of the current view. A server that lacks the state for that
+    /// view stays idle instead.
     fn become_primary(&mut self, now: Time, old_role: RoleState, fx: &mut Effects<Self>) {
         if self.view.number == FIRST_VIEW && !self.state.is_complete() {
             self.state = State::empty();
             self.persister.log_init(fx);
         }
+
         // A store is empty in view 1, so existing data means that the view service has forgotten
         // its views. Other servers may have newer data, so an operator has to decide.
         let has_foreign_state = self.view.number == FIRST_VIEW && !self.state.is_unused();
@@ -268,18 +300,18 @@ impl Replica {
             fx.output_immediately(Output::MissingState(self.view.number));
             return;
         }
-        let is_alone = self.view.backup.is_none();
-        let phase =
-            if is_alone { Phase::Alone } else { Phase::Transferring(TransferProgress::start()) };
-        let mut primary = Primary::new(now, phase);
-        if !is_alone {
+
+        // Every view begins with a transfer of the whole state to its backup.
+        let mut primary = Primary::new(now, Phase::Alone);
+        if self.view.backup.is_some() {
+            primary.phase = Phase::Transferring(TransferProgress::start());
             primary.stream.push(now, self.state.begin_transfer());
         }
-        match old_role {
-            // The pending replies are safe to send: no other server has been primary since the old
-            // view, and none can be until this server acknowledges the new view.
-            RoleState::Primary(old) => old.release_all(fx),
-            RoleState::Idle | RoleState::Backup(_) => {}
+
+        // The pending replies are safe to send: no other server has been primary since the old
+        // view, and none can be until this server acknowledges the new view.
+        if let RoleState::Primary(old_primary) = old_role {
+            old_primary.release_all(fx);
         }
         self.role = RoleState::Primary(primary);
     }
@@ -332,6 +364,7 @@ impl Fork for Replica {
     }
 }
 
+/// Reports that a message was ignored, entirely or in part.
 fn ignore(reason: Ignored, fx: &mut Effects<Replica>) {
     fx.output_immediately(Output::Ignored(reason));
 }

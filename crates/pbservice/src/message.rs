@@ -166,15 +166,15 @@ impl StreamItem {
     /// Returns the approximate size in bytes, encoded or in memory.
     #[must_use]
     pub fn size(&self) -> usize {
-        ITEM_OVERHEAD
-            + match self {
-                Self::Probe | Self::OpenSession { .. } | Self::Begin { .. } => 0,
-                Self::Apply { command, .. } => command.size(),
-                Self::Keys { pairs, .. } => {
-                    pairs.iter().map(|(key, value)| key.len() + value.len() + PAIR_OVERHEAD).sum()
-                }
-                Self::Sessions { rows, .. } => rows.len() * ITEM_OVERHEAD,
+        let payload = match self {
+            Self::Probe | Self::OpenSession { .. } | Self::Begin { .. } => 0,
+            Self::Apply { command, .. } => command.size(),
+            Self::Keys { pairs, .. } => {
+                pairs.iter().map(|(key, value)| pair_size(key, value)).sum()
             }
+            Self::Sessions { rows, .. } => rows.len() * ITEM_OVERHEAD,
+        };
+        ITEM_OVERHEAD + payload
     }
 
     /// Returns whether this is part of a state transfer rather than an operation.
@@ -195,21 +195,29 @@ impl StreamItem {
         match self {
             Self::Probe | Self::OpenSession { .. } => true,
             Self::Apply { command, .. } => command.is_within_limits(),
-            Self::Begin { sessions_opened, clock } => sessions_opened.max(clock) <= &MAX_CLOCK,
+            Self::Begin { sessions_opened, clock } => {
+                *sessions_opened <= MAX_CLOCK && *clock <= MAX_CLOCK
+            }
             Self::Keys { pairs, up_to } => {
-                let cost = |(key, value): &(Bytes, Bytes)| key.len() + value.len() + PAIR_OVERHEAD;
-                let before_last: usize = pairs.iter().rev().skip(1).map(cost).sum();
-                let pair_fits = |(key, value): &(Bytes, Bytes)| {
-                    key.len() <= MAX_KEY && value.len() <= MAX_VALUE
-                };
+                // Only the last pair may take a chunk beyond `MAX_CHUNK_BYTES`.
+                let bytes_before_last: usize =
+                    pairs.iter().rev().skip(1).map(|(key, value)| pair_size(key, value)).sum();
+                let pairs_fit = pairs
+                    .iter()
+                    .all(|(key, value)| key.len() <= MAX_KEY && value.len() <= MAX_VALUE);
                 let bound_fits = up_to.as_ref().is_none_or(|key| key.len() <= MAX_KEY);
-                bound_fits && before_last < MAX_CHUNK_BYTES && pairs.iter().all(pair_fits)
+                bytes_before_last < MAX_CHUNK_BYTES && pairs_fit && bound_fits
             }
             Self::Sessions { rows, .. } => {
                 rows.len() <= MAX_CHUNK_ROWS && rows.iter().all(|row| row.last_used <= MAX_CLOCK)
             }
         }
     }
+}
+
+/// Returns the bytes that a key and its value take in a chunk.
+fn pair_size(key: &[u8], value: &[u8]) -> usize {
+    key.len() + value.len() + PAIR_OVERHEAD
 }
 
 /// A client's request for a new session.
@@ -533,7 +541,10 @@ pub enum Record {
 /// Refuses logged items whose counters exceed [`MAX_CLOCK`].
 fn read_in_range<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<StreamItem>, D::Error> {
     let items = Vec::<StreamItem>::deserialize(input)?;
-    let mut starts = items.iter().filter(|item| matches!(item, StreamItem::Begin { .. }));
-    let is_in_range = starts.all(StreamItem::is_within_limits);
-    is_in_range.then_some(items).ok_or_else(|| D::Error::custom("a counter is out of range"))
+    for item in &items {
+        if matches!(item, StreamItem::Begin { .. }) && !item.is_within_limits() {
+            return Err(D::Error::custom("a counter is out of range"));
+        }
+    }
+    Ok(items)
 }

@@ -21,7 +21,7 @@ use wal::{NodeStorage, OpenError, Wal};
 use crate::{
     config::{Config, forward_timeout},
     core::Replica,
-    message::{NodeStatus, Output, Reply, Request, RequestError, StreamItem},
+    message::{NodeStatus, Output, Reply, Request, RequestError, Status, StreamItem},
 };
 
 /// The service name that clients connect to.
@@ -70,6 +70,7 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode
         let reason = format!("{me} is reserved for the view service; servers are numbered from 1");
         return Err(OpenError::Config(reason));
     }
+
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
     if config.addr.is_empty() {
         config.addr = listener.addr().to_string();
@@ -79,44 +80,55 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode
         let reason = format!("the address has {length} bytes; the limit is {MAX_ADDR_LEN}");
         return Err(OpenError::Config(reason));
     }
+
     config.is_durable = wal.is_some();
     let (core, saved) = record::replay(recovered, |records| Replica::recover(config, records))?;
 
+    // Both RPC services pass their requests through the inbox to the driver, which runs the core.
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
-    let addrs = BTreeMap::from([(viewservice::SERVICE_NODE, view_addr.clone())]);
-    let parent = Parent { service: viewservice::server::SERVICE, addrs };
     let identity = Identity::server(cluster.id(), me);
     let server = net::Server::new(identity.clone());
-    let clients =
-        client_service(&handle, StatusSources { wal: wal.clone(), counters: server.counters() });
-    let server = server.mount(SERVICE, clients).mount(PEER_SERVICE, peer_service(&handle));
-    let mut node = server.start(listener);
-    let transport = ReplicaTransport::new(Arc::clone(&network), identity.clone(), view_addr, seed);
+    let sources = StatusSources { wal: wal.clone(), counters: server.counters() };
+    let mut node = server
+        .mount(SERVICE, client_service(&handle, sources))
+        .mount(PEER_SERVICE, peer_service(&handle))
+        .start(listener);
+    let transport =
+        ReplicaTransport::new(Arc::clone(&network), identity.clone(), view_addr.clone(), seed);
+
+    // A server belongs to the cluster of its view service. A new server learns that cluster's id.
+    let parent = Parent {
+        service: viewservice::server::SERVICE,
+        addrs: BTreeMap::from([(viewservice::SERVICE_NODE, view_addr)]),
+    };
     node.tasks.spawn_fallible(Box::pin(async move {
         if identity.cluster().is_some() {
             return net::check_addresses(&*network, &identity, Some(parent)).await;
         }
         let id = net::learn_cluster(&*network, &identity, &parent).await;
-        cluster.save_id(id).map(|()| identity.set_cluster(id))
+        cluster.save_id(id)?;
+        identity.set_cluster(id);
+        Ok(())
     }));
-    let (superseded_tx, mut superseded_rx) = mpsc::channel(1);
+
+    let (superseded_tx, superseded_rx) = mpsc::channel(1);
     let on_output = output_handler(transport.backup.clone(), superseded_tx);
-    node.tasks.spawn_fallible(Box::pin(drive(DriverConfig {
-        me,
-        core,
-        saved,
-        log,
-        transport,
-        inbox_rx,
-        on_output,
-    })));
-    node.tasks.spawn_fallible(Box::pin(async move {
-        superseded_rx.recv().await.map_or(Ok(()), |by| Err(io::Error::other(Superseded(by))))
-    }));
+    let driver = DriverConfig { me, core, saved, log, transport, inbox_rx, on_output };
+    node.tasks.spawn_fallible(Box::pin(drive(driver)));
+    node.tasks.spawn_fallible(Box::pin(stop_if_superseded(superseded_rx)));
     if let Some(wal) = wal {
         node.tasks.spawn_fallible(Box::pin(report_space(wal, handle.clone())));
     }
+
     Ok(node.with_handle(handle))
+}
+
+/// Fails, which stops the server, when a newer incarnation has taken over the node id.
+async fn stop_if_superseded(mut superseded: mpsc::Receiver<Member>) -> io::Result<()> {
+    match superseded.recv().await {
+        Some(successor) => Err(io::Error::other(Superseded(successor))),
+        None => Ok(()),
+    }
 }
 
 /// Keeps the replica informed of the space on its disk.
@@ -133,11 +145,15 @@ struct StatusSources {
     counters: Arc<Counters>,
 }
 
+/// Returns the service that passes clients' requests to the core, and completes its status reports.
 fn client_service(handle: &ReplicaHandle, sources: StatusSources) -> RpcService {
+    let role_for = |request: &Request| match request {
+        // A digest keeps the core busy for as long as it takes to hash all keys.
+        Request::Digest => Role::Admin,
+        _ => Role::Client,
+    };
+
     let shared = Arc::new((handle.clone(), sources));
-    // A digest keeps the core busy for as long as it takes to hash all keys.
-    let role_for =
-        |it: &Request| if matches!(it, Request::Digest) { Role::Admin } else { Role::Client };
     RpcService::with_roles(ConnectionLimits::CLIENT, role_for, move |_, request| {
         let shared = Arc::clone(&shared);
         async move {
@@ -153,7 +169,7 @@ fn client_service(handle: &ReplicaHandle, sources: StatusSources) -> RpcService 
 }
 
 impl StatusSources {
-    fn status(&self, server: crate::message::Status) -> NodeStatus {
+    fn status(&self, server: Status) -> NodeStatus {
         let log = self.wal.as_deref().map(Wal::stats);
         NodeStatus { server, log, connections: self.counters.accepted.load(Relaxed) }
     }
@@ -174,6 +190,7 @@ fn output_handler(
 ) -> impl FnMut(Output) + Send {
     let mut addresses = AddressBook::default();
     let mut last_rejection = None;
+
     move |output| match output {
         Output::ViewAdopted(view) => {
             tracing::info!(%view, "view changed");
@@ -190,9 +207,9 @@ fn output_handler(
         Output::Rejected(reason) => {
             // Rejections repeat with every ping, so warn only when the reason changes.
             // `NodeIdInUse` is normal just after a restart.
-            if last_rejection.replace(reason) == Some(reason)
-                || reason == viewservice::RequestError::NodeIdInUse
-            {
+            let is_repeated = last_rejection == Some(reason);
+            last_rejection = Some(reason);
+            if is_repeated || reason == viewservice::RequestError::NodeIdInUse {
                 tracing::debug!(%reason, "the view service rejected this server");
             } else {
                 tracing::warn!(%reason, "the view service rejected this server");
@@ -230,14 +247,15 @@ impl ReplicaTransport {
     fn new(network: Arc<dyn Network>, identity: Identity, view_addr: Addr, seed: u64) -> Self {
         let view_service =
             viewservice::connect(Arc::clone(&network), identity.clone(), view_addr, seed);
-        let service = PEER_SERVICE.to_owned();
-        let addrs = BTreeMap::new();
-        let limits = ConnectionLimits::PEER;
-        let backup = Peers::new(
-            network,
-            PeersConfig { identity, service, addrs, limits, call_timeout, seed },
-        );
-        Self { view_service, backup }
+        let backup_config = PeersConfig {
+            identity,
+            service: PEER_SERVICE.to_owned(),
+            addrs: BTreeMap::new(),
+            limits: ConnectionLimits::PEER,
+            call_timeout,
+            seed,
+        };
+        Self { view_service, backup: Peers::new(network, backup_config) }
     }
 }
 

@@ -1,9 +1,10 @@
 //! The session table, which makes commands take effect at most once.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::collections::BTreeMap;
+
+use protocol::SeqNum;
 
 use crate::message::{Response, SessionId, SessionRow};
-use protocol::SeqNum;
 
 /// The maximum number of sessions. Opening another evicts the least recently used.
 pub(crate) const MAX_SESSIONS: usize = 131_072;
@@ -66,10 +67,16 @@ impl SessionTable {
         self.rows.is_empty()
     }
 
-    /// Returns the number of sessions ever opened, and the logical clock.
+    /// Returns the number of sessions ever opened.
     #[must_use]
-    pub fn counters(&self) -> (u64, u64) {
-        (self.sessions_opened, self.clock)
+    pub fn sessions_opened(&self) -> u64 {
+        self.sessions_opened
+    }
+
+    /// Returns the logical clock: the number of commands applied and sessions opened so far.
+    #[must_use]
+    pub fn clock(&self) -> u64 {
+        self.clock
     }
 
     /// Returns whether a request is new, a duplicate, stale or from an expired session.
@@ -108,6 +115,7 @@ impl SessionTable {
         {
             self.lru.remove(&entry.last_used);
         }
+
         self.sessions_opened += 1;
         let session = SessionId { number: self.sessions_opened, nonce };
         let last_used = self.tick();
@@ -141,6 +149,7 @@ impl SessionTable {
         }
     }
 
+    /// Adds a row, or replaces the row of the same session.
     pub(crate) fn insert(&mut self, row: SessionRow) {
         let SessionRow { session, seq, response, last_used } = row;
         if let Some(old) = self.rows.insert(session, Session { seq, response, last_used }) {
@@ -156,8 +165,7 @@ impl SessionTable {
         max_rows: usize,
     ) -> (Vec<SessionRow>, Option<SessionId>) {
         let mut rows = Vec::new();
-        let remaining = self.rows.range((Bound::Included(from), Bound::Unbounded));
-        for (session, entry) in remaining {
+        for (session, entry) in self.rows.range(from..) {
             if rows.len() == max_rows {
                 return (rows, Some(*session));
             }

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     hash::{DefaultHasher, Hash, Hasher},
-    ops::Bound,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -48,17 +47,36 @@ impl TransferProgress {
             StreamItem::Begin { .. } => None,
             StreamItem::Keys { pairs, up_to } => {
                 let Self::Keys(from) = self else { return None };
-                let is_valid =
-                    is_ascending_within(&from, pairs.iter().map(|(key, _)| key), up_to.as_ref());
-                let next = up_to.clone().map_or(Self::Sessions(SessionId::lowest(0)), Self::Keys);
-                is_valid.then_some(next)
+                let keys = pairs.iter().map(|(key, _)| key);
+                if !is_ascending_within(&from, keys, up_to.as_ref()) {
+                    return None;
+                }
+                Some(Self::after_keys(up_to.clone()))
             }
             StreamItem::Sessions { rows, up_to } => {
                 let Self::Sessions(from) = self else { return None };
-                let is_valid =
-                    is_ascending_within(&from, rows.iter().map(|row| &row.session), up_to.as_ref());
-                is_valid.then_some(up_to.map_or(Self::Complete, Self::Sessions))
+                let sessions = rows.iter().map(|row| &row.session);
+                if !is_ascending_within(&from, sessions, up_to.as_ref()) {
+                    return None;
+                }
+                Some(Self::after_sessions(*up_to))
             }
+        }
+    }
+
+    /// Returns the progress after a chunk of keys with the upper bound `up_to`.
+    fn after_keys(up_to: Option<Bytes>) -> Self {
+        match up_to {
+            Some(key) => Self::Keys(key),
+            None => Self::Sessions(SessionId::lowest(0)),
+        }
+    }
+
+    /// Returns the progress after a chunk of sessions with the upper bound `up_to`.
+    fn after_sessions(up_to: Option<SessionId>) -> Self {
+        match up_to {
+            Some(session) => Self::Sessions(session),
+            None => Self::Complete,
         }
     }
 
@@ -85,11 +103,9 @@ fn is_ascending_within<'a, T: Ord + 'a>(
     up_to: Option<&T>,
 ) -> bool {
     let starts_in_range = values.clone().next().is_none_or(|first| first >= from);
-    let ends_in_range =
-        |up_to: &T| up_to > from && values.clone().last().is_none_or(|last| last < up_to);
-    starts_in_range
-        && up_to.is_none_or(ends_in_range)
-        && values.is_sorted_by(|previous, next| previous < next)
+    let ends_in_range = up_to
+        .is_none_or(|up_to| up_to > from && values.clone().last().is_none_or(|last| last < up_to));
+    starts_in_range && ends_in_range && values.is_sorted_by(|previous, next| previous < next)
 }
 
 /// The result of [`State::apply`].
@@ -134,7 +150,7 @@ impl State {
     /// Returns whether no operation was ever applied.
     #[must_use]
     pub fn is_unused(&self) -> bool {
-        self.values.is_empty() && self.sessions.counters() == (0, 0)
+        self.values.is_empty() && self.sessions.sessions_opened() == 0 && self.sessions.clock() == 0
     }
 
     /// Returns whether all keys and sessions are present.
@@ -219,10 +235,12 @@ impl State {
                 ApplyOutcome::SessionOpened(session)
             }
             StreamItem::Apply { session, seq, command } => {
+                // The clock advances even for a skipped command, to stay equal to the sender's.
                 let last_used = self.sessions.tick();
                 if !self.progress.covers_key(command.key()) {
                     return ApplyOutcome::NoResponse;
                 }
+
                 let response = self.execute(command);
                 if self.progress.covers_session(*session) {
                     self.sessions.record(*session, *seq, response, last_used);
@@ -246,18 +264,14 @@ impl State {
                 for (key, value) in pairs {
                     self.set(key, value);
                 }
-                self.progress = match up_to {
-                    Some(key) => TransferProgress::Keys(key.clone()),
-                    None => TransferProgress::Sessions(SessionId::lowest(0)),
-                };
+                self.progress = TransferProgress::after_keys(up_to.clone());
                 ApplyOutcome::NoResponse
             }
             StreamItem::Sessions { rows, up_to } => {
                 for row in rows {
                     self.sessions.insert(*row);
                 }
-                self.progress =
-                    up_to.map_or(TransferProgress::Complete, TransferProgress::Sessions);
+                self.progress = TransferProgress::after_sessions(*up_to);
                 ApplyOutcome::NoResponse
             }
         }
@@ -266,8 +280,10 @@ impl State {
     /// Returns the first item of a transfer or checkpoint.
     #[must_use]
     pub fn begin_transfer(&self) -> StreamItem {
-        let (sessions_opened, clock) = self.sessions.counters();
-        StreamItem::Begin { sessions_opened, clock }
+        StreamItem::Begin {
+            sessions_opened: self.sessions.sessions_opened(),
+            clock: self.sessions.clock(),
+        }
     }
 
     /// Returns the chunk that follows `progress`, and the new progress.
@@ -289,15 +305,12 @@ impl State {
         match progress {
             TransferProgress::Keys(from) => {
                 let (pairs, up_to) = self.pairs_from(from, max_bytes);
-                let next = match &up_to {
-                    Some(key) => TransferProgress::Keys(key.clone()),
-                    None => TransferProgress::Sessions(SessionId::lowest(0)),
-                };
+                let next = TransferProgress::after_keys(up_to.clone());
                 (StreamItem::Keys { pairs, up_to }, next)
             }
             TransferProgress::Sessions(from) => {
                 let (rows, up_to) = self.sessions.rows_from(*from, max_rows);
-                let next = up_to.map_or(TransferProgress::Complete, TransferProgress::Sessions);
+                let next = TransferProgress::after_sessions(up_to);
                 (StreamItem::Sessions { rows, up_to }, next)
             }
             TransferProgress::Complete => (StreamItem::Probe, TransferProgress::Complete),
@@ -308,8 +321,7 @@ impl State {
     fn pairs_from(&self, from: &Bytes, max_bytes: usize) -> (Vec<(Bytes, Bytes)>, Option<Bytes>) {
         let mut pairs = Vec::new();
         let mut bytes = 0;
-        let remaining = self.values.range::<Bytes, _>((Bound::Included(from), Bound::Unbounded));
-        for (key, value) in remaining {
+        for (key, value) in self.values.range::<Bytes, _>(from..) {
             if bytes >= max_bytes {
                 return (pairs, Some(key.clone()));
             }
@@ -360,6 +372,7 @@ impl State {
         if value.len() + suffix.len() > MAX_VALUE {
             return Response::TooLarge;
         }
+
         // Append in place, unless a reply still refers to the old bytes.
         let mut grown = BytesMut::from(std::mem::take(value));
         grown.extend_from_slice(suffix);

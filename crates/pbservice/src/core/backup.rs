@@ -4,7 +4,6 @@
 //! called *forwards*.
 
 use protocol::{Effects, Responder};
-use viewservice::MemberAddr;
 
 use super::{Replica, RoleState, ignore};
 use crate::{
@@ -43,6 +42,7 @@ impl Replica {
         if responder.peer() != Some(forward.from.node) {
             return Err(ForwardError::NotFromPrimary);
         }
+
         let known = self.view.number;
         if forward.view < known {
             return Err(ForwardError::StaleView { stale: forward.view, known });
@@ -52,7 +52,8 @@ impl Replica {
             self.pinger.ping_soon();
             return Err(ForwardError::NotBackup);
         }
-        let primary = self.view.primary.as_ref().map(|MemberAddr { member, .. }| *member);
+
+        let primary = self.view.primary.as_ref().map(|primary| primary.member);
         match self.role {
             RoleState::Backup(_) if primary != Some(forward.from) => {
                 Err(ForwardError::NotFromPrimary)
@@ -78,13 +79,18 @@ impl Replica {
         if !is_well_formed(first, &items) {
             return Err(ForwardError::Malformed);
         }
+
+        // After a gap, the reply tells the primary where to continue.
         let next = up_to.0 + 1;
         if first.0 > next {
             ignore(Ignored::Gap, fx);
             return Ok(up_to);
         }
-        let last = Position(next.max(first.0 + items.len() as u64) - 1);
+
+        // A repeated forward begins with items that the backup has already. If the backup has
+        // positions up to 4, a forward of 3 to 6 has two such duplicates.
         let duplicates = usize::try_from(next - first.0).unwrap_or(usize::MAX).min(items.len());
+        let last = Position(up_to.0 + (items.len() - duplicates) as u64);
         if !self.are_chunks_in_order(up_to, &items[duplicates..]) {
             return Err(ForwardError::Malformed);
         }
@@ -95,6 +101,7 @@ impl Replica {
         if items.is_empty() {
             return Ok(up_to);
         }
+
         for item in &items {
             self.state.apply(item);
         }
@@ -108,7 +115,7 @@ impl Replica {
     /// A gap would otherwise go unnoticed, because the last chunk marks the state as complete.
     fn are_chunks_in_order(&self, up_to: Position, items: &[StreamItem]) -> bool {
         // Skip the stream's initial `Begin`, which `is_well_formed` has checked.
-        let skip = usize::from(up_to == Position(0));
+        let skip = if up_to == Position(0) { 1 } else { 0 };
         let progress = self.state.progress().clone();
         items.iter().skip(skip).try_fold(progress, TransferProgress::advance).is_some()
     }
@@ -117,14 +124,19 @@ impl Replica {
 /// Returns whether a batch is within all limits and, at position 1, starts with
 /// [`StreamItem::Begin`].
 fn is_well_formed(first: Position, items: &[StreamItem]) -> bool {
-    let bytes: usize = items.iter().map(StreamItem::size).sum();
-    let last_bytes = items.last().map_or(0, StreamItem::size);
-    let starts_with_begin =
-        items.first().is_some_and(|item| matches!(item, StreamItem::Begin { .. }));
-    first > Position(0)
-        && items.len() <= MAX_BATCH_ITEMS
-        && bytes - last_bytes < MAX_BATCH_BYTES
-        && items.iter().all(StreamItem::is_within_limits)
-        && (first > Position(1) || starts_with_begin)
-        && u64::MAX - first.0 > items.len() as u64
+    // Only the last item may take a batch beyond `MAX_BATCH_BYTES`.
+    let bytes_before_last: usize = items.iter().rev().skip(1).map(StreamItem::size).sum();
+    let is_within_limits = items.len() <= MAX_BATCH_ITEMS
+        && bytes_before_last < MAX_BATCH_BYTES
+        && items.iter().all(StreamItem::is_within_limits);
+
+    let has_valid_start = match first {
+        Position(0) => false,
+        Position(1) => matches!(items.first(), Some(StreamItem::Begin { .. })),
+        _ => true,
+    };
+    // The positions of the items must not overflow.
+    let has_valid_end = u64::MAX - first.0 > items.len() as u64;
+
+    is_within_limits && has_valid_start && has_valid_end
 }

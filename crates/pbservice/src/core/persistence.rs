@@ -38,6 +38,15 @@ const CHUNKS_PER_MEASUREMENT: usize = 8;
 /// of date, so the server inherits no role. The view service never issues this number.
 const STALE_COPY: Incarnation = Incarnation(0);
 
+/// A checkpoint whose chunks are still being logged.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct RunningCheckpoint {
+    /// The part of the state that the chunks have covered so far.
+    progress: TransferProgress,
+    /// The checkpoint's first record. After the last chunk, all earlier records are unnecessary.
+    start_lsn: Lsn,
+}
+
 /// Writes a server's log records. Does nothing for an in-memory server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Persister {
@@ -53,8 +62,7 @@ pub(super) struct Persister {
     is_init_logged: bool,
     /// Bytes logged since the last checkpoint began.
     bytes_since_checkpoint: usize,
-    /// The progress and first record of the running checkpoint.
-    checkpoint: Option<(TransferProgress, Lsn)>,
+    checkpoint: Option<RunningCheckpoint>,
     /// Bytes of operations that no checkpoint chunk has matched yet. Negative after a large chunk.
     chunk_credit: isize,
     /// The last complete state, kept until a new one has arrived.
@@ -140,27 +148,23 @@ impl Persister {
         self.is_init_logged = false;
         self.wiped_lsn = Some(start_lsn);
         self.abandoned_bytes += ITEM_OVERHEAD;
+
         let Some(old_copy) = &self.old_copy else {
-            return self.drop_old_copy(fx);
-        };
-        let copy_bytes = old_copy.transfer_bytes();
-        let has_space = copy_bytes as u64 <= self.available_bytes;
-        if !has_space || self.abandoned_bytes <= self.checkpoint_bytes.max(copy_bytes) {
+            // Nothing before this record is worth keeping.
+            self.drop_old_copy(fx);
             return;
-        }
+        };
+
         // Failed transfers must not fill the disk, so log the old copy again and truncate
         // everything before it.
-        fx.save(Record::Wiped(STALE_COPY));
-        fx.save(Record::Items(vec![old_copy.begin_transfer()]));
-        let mut progress = TransferProgress::start();
-        while progress != TransferProgress::Complete {
-            let (chunk, next) = old_copy.next_chunk(&progress);
-            fx.save(Record::Items(vec![chunk]));
-            progress = next;
+        let copy_bytes = old_copy.transfer_bytes();
+        let has_space = copy_bytes as u64 <= self.available_bytes;
+        if has_space && self.abandoned_bytes > self.checkpoint_bytes.max(copy_bytes) {
+            log_stale_copy(old_copy, fx);
+            self.wiped_lsn = Some(fx.save(Record::Wiped(incarnation)));
+            self.abandoned_bytes = 0;
+            fx.truncate_log(start_lsn);
         }
-        self.wiped_lsn = Some(fx.save(Record::Wiped(incarnation)));
-        self.abandoned_bytes = 0;
-        fx.truncate_log(start_lsn);
     }
 
     /// Discards everything before the current transfer, once the records so far are durable.
@@ -174,14 +178,19 @@ impl Persister {
     }
 
     fn free_discarded_keys(&mut self) {
-        self.discarded =
-            self.discarded.take().and_then(|state| state.free_keys(KEYS_FREED_PER_STEP));
+        if let Some(state) = self.discarded.take() {
+            self.discarded = state.free_keys(KEYS_FREED_PER_STEP);
+        }
     }
 
     /// Forgets earlier incarnations and any running checkpoint. Returns the current incarnation, or
     /// `None` if nothing is to be logged.
     fn reset(&mut self) -> Option<Incarnation> {
-        let incarnation = self.incarnation.filter(|_| self.is_durable)?;
+        if !self.is_durable {
+            return None;
+        }
+        let incarnation = self.incarnation?;
+
         self.incarnations = vec![incarnation];
         self.bytes_since_checkpoint = 0;
         self.checkpoint = None;
@@ -201,17 +210,21 @@ impl Persister {
         if !self.is_durable {
             return;
         }
+
         let items: Vec<StreamItem> =
             items.iter().filter(|item| !item.is_probe()).cloned().collect();
         if items.is_empty() {
             return;
         }
-        self.chunk_credit += self.save(items, fx) as isize;
-        if !state.is_complete() {
-            return;
+        let logged_bytes = self.save(items, fx);
+        self.chunk_credit += logged_bytes as isize;
+
+        // During a transfer, the old copy is still needed and there is no state to checkpoint.
+        if state.is_complete() {
+            self.drop_old_copy(fx);
+            let max_log_bytes = self.checkpoint_bytes.max(2 * state.transfer_bytes());
+            self.advance_checkpoint(max_log_bytes, state, fx);
         }
-        self.drop_old_copy(fx);
-        self.advance_checkpoint(self.checkpoint_bytes.max(2 * state.transfer_bytes()), state, fx);
     }
 
     /// Starts a checkpoint if the log exceeds `max_log_bytes`, and writes the chunks that are due.
@@ -225,24 +238,55 @@ impl Persister {
             let start_lsn = fx.save(Record::Checkpoint(self.incarnations.clone()));
             self.bytes_since_checkpoint = 0;
             self.save(vec![state.begin_transfer()], fx);
-            self.checkpoint = Some((TransferProgress::start(), start_lsn));
+            self.checkpoint =
+                Some(RunningCheckpoint { progress: TransferProgress::start(), start_lsn });
             self.chunk_credit = 0;
         }
+
         while self.chunk_credit >= CHUNK_INTERVAL as isize
-            && let Some((progress, start_lsn)) = self.checkpoint.take()
+            && let Some(RunningCheckpoint { progress, start_lsn }) = self.checkpoint.take()
         {
             let (chunk, progress) = state.next_chunk(&progress);
             let chunk_bytes = self.save(vec![chunk], fx);
             self.chunk_credit -= CHUNK_INTERVAL.max(chunk_bytes / CHECKPOINT_RATIO) as isize;
+
             if progress == TransferProgress::Complete {
+                // The view is logged again, because its earlier record may be truncated.
                 self.log_view(self.view, fx);
                 fx.truncate_log(start_lsn);
             } else {
-                self.checkpoint = Some((progress, start_lsn));
+                self.checkpoint = Some(RunningCheckpoint { progress, start_lsn });
             }
         }
+
+        // Operations earn credit for chunks only while a checkpoint is running.
         if self.checkpoint.is_none() {
             self.chunk_credit = 0;
+        }
+    }
+
+    /// Applies the record at `lsn` to `state` and to this persister during recovery.
+    fn replay(&mut self, lsn: Lsn, record: Record, state: &mut State) {
+        match record {
+            Record::Joined(incarnation) => push_incarnation(&mut self.incarnations, incarnation),
+            Record::Initialized(incarnation) => {
+                *state = State::empty();
+                self.incarnations = vec![incarnation];
+            }
+            Record::Wiped(incarnation) => {
+                self.retire(state);
+                self.wiped_lsn = Some(lsn);
+                self.checkpoint = None;
+                self.incarnations = vec![incarnation];
+            }
+            Record::Checkpoint(incarnations) => self.incarnations = incarnations,
+            Record::ViewAdopted(view) => self.view = view,
+            Record::Items(items) => {
+                for item in &items {
+                    self.replay_item(lsn, item, state);
+                    state.apply(item);
+                }
+            }
         }
     }
 
@@ -253,10 +297,14 @@ impl Persister {
     fn replay_item(&mut self, lsn: Lsn, item: &StreamItem, state: &State) {
         if matches!(item, StreamItem::Begin { .. }) && state.is_complete() {
             // The checkpoint starts at the preceding record, a `Record::Checkpoint`.
-            self.checkpoint = Some((TransferProgress::start(), Lsn(lsn.0 - 1)));
+            let start_lsn = Lsn(lsn.0 - 1);
+            self.checkpoint =
+                Some(RunningCheckpoint { progress: TransferProgress::start(), start_lsn });
             self.bytes_since_checkpoint = 0;
-        } else if let Some((progress, start_lsn)) = self.checkpoint.take() {
-            self.checkpoint = progress.advance(item).map(|progress| (progress, start_lsn));
+        } else if let Some(RunningCheckpoint { progress, start_lsn }) = self.checkpoint.take()
+            && let Some(progress) = progress.advance(item)
+        {
+            self.checkpoint = Some(RunningCheckpoint { progress, start_lsn });
         }
         self.bytes_since_checkpoint += item.size();
     }
@@ -268,6 +316,19 @@ impl Persister {
         self.is_init_logged = false;
         fx.save(Record::Items(items));
         bytes
+    }
+}
+
+/// Logs all of `old_copy` like a transfer, under the incarnation [`STALE_COPY`].
+fn log_stale_copy(old_copy: &State, fx: &mut Effects<Replica>) {
+    fx.save(Record::Wiped(STALE_COPY));
+    fx.save(Record::Items(vec![old_copy.begin_transfer()]));
+
+    let mut progress = TransferProgress::start();
+    while progress != TransferProgress::Complete {
+        let (chunk, next) = old_copy.next_chunk(&progress);
+        fx.save(Record::Items(vec![chunk]));
+        progress = next;
     }
 }
 
@@ -292,15 +353,19 @@ impl Replica {
     /// Refills the write budget, frees discarded keys, and shrinks the log if disk space is short.
     pub(super) fn on_space(&mut self, available_bytes: u64, fx: &mut Effects<Self>) {
         let persister = &mut self.persister;
-        let state_bytes = self.state.transfer_bytes();
         persister.available_bytes = available_bytes;
         persister.free_discarded_keys();
+
         // Keep space for the unwritten part of a checkpoint, and for the operations that are logged
         // between its chunks.
-        let written = persister.checkpoint.as_ref().map_or(0, |_| persister.bytes_since_checkpoint);
-        let reserve = state_bytes.saturating_sub(written) + state_bytes / 2;
+        let state_bytes = self.state.transfer_bytes();
+        let written_bytes =
+            if persister.checkpoint.is_some() { persister.bytes_since_checkpoint } else { 0 };
+        let unwritten_bytes = state_bytes.saturating_sub(written_bytes);
+        let reserve = unwritten_bytes + state_bytes / 2;
         let headroom = available_bytes.saturating_sub(reserve as u64);
         self.budget.refill(headroom);
+
         if self.role == RoleState::Idle || self.is_disk_stalled {
             return;
         }
@@ -309,11 +374,14 @@ impl Replica {
             if available_bytes == 0 && persister.bytes_since_checkpoint > 0 {
                 persister.drop_old_copy(fx);
             }
-        } else if headroom < persister.bytes_since_checkpoint.max(state_bytes) as u64
-            && available_bytes >= state_bytes.saturating_sub(written) as u64
-        {
-            // Space is short, but a checkpoint still fits. Client writes normally drive it; they
-            // may now be refused, so write some chunks here.
+            return;
+        }
+
+        // Client writes normally drive a checkpoint. When space is short they may be refused, so
+        // write some chunks here.
+        let is_space_short = headroom < persister.bytes_since_checkpoint.max(state_bytes) as u64;
+        let checkpoint_fits = available_bytes >= unwritten_bytes as u64;
+        if is_space_short && checkpoint_fits {
             persister.chunk_credit += (CHUNKS_PER_MEASUREMENT * CHUNK_INTERVAL) as isize;
             let max_garbage = (headroom as usize).max(state_bytes / 8).max(CHUNK_INTERVAL);
             persister.advance_checkpoint(state_bytes + max_garbage, &self.state, fx);
@@ -322,55 +390,35 @@ impl Replica {
 
     /// Rebuilds a server from its log. Pass no records for a new server.
     pub fn recover(config: Config, records: impl IntoIterator<Item = (Lsn, Record)>) -> Self {
-        let mut persister = Persister::new(&config);
-        let mut state = State::missing();
         // The log may have kept truncated records, and so begin in the middle of a checkpoint or a
         // transfer. Its last chunk would mark the state as complete without the earlier keys.
         let records = records.into_iter().skip_while(|(_, record)| {
             !matches!(record, Record::Initialized(_) | Record::Wiped(_) | Record::Checkpoint(_))
         });
+
+        let mut persister = Persister::new(&config);
+        let mut state = State::missing();
         for (lsn, record) in records {
-            match record {
-                Record::Joined(incarnation) => {
-                    push_incarnation(&mut persister.incarnations, incarnation);
-                }
-                Record::Initialized(incarnation) => {
-                    state = State::empty();
-                    persister.incarnations = vec![incarnation];
-                }
-                Record::Wiped(incarnation) => {
-                    persister.retire(&mut state);
-                    persister.wiped_lsn = Some(lsn);
-                    persister.checkpoint = None;
-                    persister.incarnations = vec![incarnation];
-                }
-                Record::Checkpoint(incarnations) => persister.incarnations = incarnations,
-                Record::ViewAdopted(view) => persister.view = view,
-                Record::Items(items) => {
-                    for item in &items {
-                        persister.replay_item(lsn, item, &state);
-                        state.apply(item);
-                    }
-                }
-            }
+            persister.replay(lsn, record, &mut state);
         }
+
+        // The view service lets this server take the role of an incarnation that it inherits from.
+        // So the server names its earlier incarnations only if it has their whole state.
         let is_stale = persister.incarnations.contains(&STALE_COPY);
         let can_inherit = state.is_complete() && config.is_durable && !is_stale;
         let inherited = if can_inherit { persister.incarnations.clone() } else { Vec::new() };
         let pinger = Pinger::new(config.me, config.addr.clone(), inherited);
-        let view = View::default();
-        let role = RoleState::Idle;
-        let budget = WriteBudget::default();
+
         Self {
             config,
             pinger,
-            view,
-            role,
+            view: View::default(),
+            role: RoleState::Idle,
             state,
             persister,
             is_view_in_doubt: false,
             is_disk_stalled: false,
-            budget,
+            budget: WriteBudget::default(),
         }
     }
 }

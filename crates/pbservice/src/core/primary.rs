@@ -19,7 +19,7 @@ use crate::{
     config::{FORWARD_BACKOFF, MAX_PENDING_BYTES, MAX_PENDING_REPLIES},
     message::{
         ClientReply, Command, EarlyRejection, ForwardAck, ForwardError, ITEM_OVERHEAD, Ignored,
-        OpenSession, Position, Reply, Request, RequestError, ServerRole, StreamItem,
+        OpenSession, Position, Reply, Request, RequestError, ServerRole, StreamItem, Submit,
     },
     sessions::RequestStatus,
     state::{ApplyOutcome, TransferProgress},
@@ -50,6 +50,7 @@ struct PendingReply {
 }
 
 impl PendingReply {
+    /// Returns the bytes that count toward [`MAX_PENDING_BYTES`].
     fn size(&self) -> usize {
         match &self.reply {
             Ok(ClientReply::Value(Some(value))) => value.len(),
@@ -63,7 +64,9 @@ impl PendingReply {
 pub(super) struct Primary {
     pub(super) phase: Phase,
     pub(super) stream: Stream,
+    /// The replies that wait for the backup, oldest first.
     pending: VecDeque<PendingReply>,
+    /// The total [size](PendingReply::size) of those replies.
     pending_bytes: usize,
 }
 
@@ -77,42 +80,89 @@ impl Replica {
         request: Request,
         fx: &mut Effects<Self>,
     ) {
-        let RoleState::Primary(primary) = &mut self.role else { return };
+        let RoleState::Primary(primary) = &self.role else { return };
         let is_write = !matches!(request, Request::Get(_));
         if primary.is_busy(is_write) {
-            return fx.reply_immediately(responder, EarlyRejection::Busy);
+            fx.reply_immediately(responder, EarlyRejection::Busy);
+            return;
         }
-        let reply = match request {
+
+        match request {
             Request::OpenSession(OpenSession { nonce }) => {
+                // The item names the session to evict, so that the backup evicts the same one.
                 let evict = self.state.sessions().eviction_candidate();
                 let item = StreamItem::OpenSession { nonce, evict };
-                return self.apply_and_forward(now, responder, item, fx);
+                self.apply_and_forward(now, responder, item, fx);
             }
-            Request::Submit(submit) if !submit.command.is_within_limits() => {
-                Err(RequestError::TooLarge)
+            Request::Submit(submit) => self.on_submit(now, responder, submit, fx),
+            Request::Get(get) => {
+                let value = self.state.get(&get.key).cloned();
+                self.probe_and_reply(now, responder, Ok(ClientReply::Value(value)), fx);
             }
-            Request::Submit(submit) => match self.state.classify(submit.session, submit.seq) {
-                RequestStatus::New => {
-                    let is_admitted = self.budget.try_spend(ITEM_OVERHEAD + submit.command.size());
-                    if is_admitted || matches!(submit.command, Command::Delete(_)) {
-                        let session = submit.session;
-                        let seq = submit.seq;
-                        let command = submit.command;
-                        let item = StreamItem::Apply { session, seq, command };
-                        return self.apply_and_forward(now, responder, item, fx);
-                    }
-                    if !self.budget.is_full() {
-                        return fx.reply_immediately(responder, EarlyRejection::Busy);
-                    }
-                    Err(RequestError::NoSpace(self.config.me))
-                }
-                RequestStatus::Duplicate(response) => Ok(ClientReply::Applied(response)),
-                RequestStatus::StaleRequest => Err(RequestError::StaleRequest),
-                RequestStatus::SessionExpired => Err(RequestError::SessionExpired),
-            },
-            Request::Get(get) => Ok(ClientReply::Value(self.state.get(&get.key).cloned())),
-            _ => return,
+            // `on_request` handles the requests that do not come from a client.
+            _ => {}
+        }
+    }
+
+    /// Applies a command at most once. A retry gets the response that its session has stored.
+    fn on_submit(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        submit: Submit,
+        fx: &mut Effects<Self>,
+    ) {
+        if !submit.command.is_within_limits() {
+            self.probe_and_reply(now, responder, Err(RequestError::TooLarge), fx);
+            return;
+        }
+
+        let reply = match self.state.classify(submit.session, submit.seq) {
+            RequestStatus::New => {
+                self.on_new_command(now, responder, submit, fx);
+                return;
+            }
+            RequestStatus::Duplicate(response) => Ok(ClientReply::Applied(response)),
+            RequestStatus::StaleRequest => Err(RequestError::StaleRequest),
+            RequestStatus::SessionExpired => Err(RequestError::SessionExpired),
         };
+        // Even a retry waits for the backup, which may not have received the first attempt yet.
+        self.probe_and_reply(now, responder, reply, fx);
+    }
+
+    /// Applies a command that was not applied before, if the disk has space for the command.
+    fn on_new_command(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        submit: Submit,
+        fx: &mut Effects<Self>,
+    ) {
+        let Submit { session, seq, command } = submit;
+        let has_budget = self.budget.try_spend(ITEM_OVERHEAD + command.size());
+
+        // A delete is always accepted, because deletes are the way to free space.
+        if has_budget || matches!(command, Command::Delete(_)) {
+            let item = StreamItem::Apply { session, seq, command };
+            self.apply_and_forward(now, responder, item, fx);
+        } else if self.budget.is_full() {
+            self.probe_and_reply(now, responder, Err(RequestError::NoSpace(self.config.me)), fx);
+        } else {
+            // The next measurement of the disk refills the budget.
+            fx.reply_immediately(responder, EarlyRejection::Busy);
+        }
+    }
+
+    /// Schedules the reply to a request that has changed nothing. If replies must wait, the backup
+    /// first has to confirm that this server is still the primary.
+    fn probe_and_reply(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        reply: Result<ClientReply, RequestError>,
+        fx: &mut Effects<Self>,
+    ) {
+        let RoleState::Primary(primary) = &mut self.role else { return };
         primary.probe_backup(now);
         primary.reply(responder, reply, fx);
     }
@@ -131,6 +181,7 @@ impl Replica {
             ApplyOutcome::Applied(response) => ClientReply::Applied(response),
             ApplyOutcome::NoResponse => unreachable!("a primary has the complete state"),
         };
+
         self.persister.log_items(std::slice::from_ref(&item), &self.state, fx);
         primary.push(now, item);
         primary.reply(responder, Ok(reply), fx);
@@ -151,17 +202,22 @@ impl Replica {
         fx: &mut Effects<Self>,
     ) {
         let RoleState::Primary(primary) = &mut self.role else {
-            return ignore(Ignored::StaleReply, fx);
+            ignore(Ignored::StaleReply, fx);
+            return;
         };
         if !primary.stream.finish_call(call) {
-            return ignore(Ignored::StaleReply, fx);
+            ignore(Ignored::StaleReply, fx);
+            return;
         }
+
         match result {
             Ok(ForwardAck { view, up_to }) if view == self.view.number => {
                 if primary.stream.on_ack(now, up_to) == AckResult::Invalid {
                     primary.stream.retry_at = now.plus(FORWARD_BACKOFF);
-                    return ignore(Ignored::InvalidAck, fx);
+                    ignore(Ignored::InvalidAck, fx);
+                    return;
                 }
+
                 primary.release_acked(fx);
                 if let Phase::FinishingTransfer(last) = primary.phase
                     && last <= up_to
@@ -177,6 +233,7 @@ impl Replica {
                 self.pinger.ping_soon();
             }
             Err(_) => primary.stream.retry_at = now.plus(FORWARD_BACKOFF),
+            // The acknowledgment belongs to another view.
             Ok(_) => {
                 primary.stream.retry_at = now.plus(FORWARD_BACKOFF);
                 ignore(Ignored::StaleReply, fx);
@@ -199,6 +256,7 @@ impl Replica {
         if !primary.stream.can_queue_chunk() {
             return;
         }
+
         let (chunk, progress) = self.state.next_chunk(progress);
         if progress == TransferProgress::Complete && primary.stream.has_chunk() {
             // Replies wait for the backup once the last chunk is queued, so first let the backup
@@ -206,6 +264,7 @@ impl Replica {
             // until it times out.
             return;
         }
+
         primary.stream.push(now, chunk);
         primary.phase = match progress {
             TransferProgress::Complete => Phase::FinishingTransfer(primary.stream.last()),
@@ -216,8 +275,7 @@ impl Replica {
 
 impl Primary {
     pub(super) fn new(now: Time, phase: Phase) -> Self {
-        let stream = Stream::new(now);
-        Self { phase, stream, pending: VecDeque::new(), pending_bytes: 0 }
+        Self { phase, stream: Stream::new(now), pending: VecDeque::new(), pending_bytes: 0 }
     }
 
     /// Replies now or, if replies must wait, [once](Self::push_pending) the backup has everything
@@ -311,10 +369,6 @@ impl Primary {
             Phase::Alone | Phase::Paired => true,
             Phase::Transferring(_) | Phase::FinishingTransfer(_) | Phase::Deposed(_) => false,
         }
-    }
-
-    pub(super) fn positions(&self) -> (Position, Position) {
-        (self.stream.last(), self.stream.acked())
     }
 
     pub(super) fn memory_bytes(&self) -> usize {

@@ -29,6 +29,7 @@ pub(crate) enum AckResult {
 pub(crate) struct Stream {
     /// The unacknowledged items.
     queue: VecDeque<StreamItem>,
+    /// The total size of the items in the queue.
     bytes: usize,
     /// The last position that the backup has acknowledged.
     acked: Position,
@@ -36,6 +37,7 @@ pub(crate) struct Stream {
     sent: usize,
     /// The number of state chunks in the queue.
     chunks: usize,
+    /// The forward that has been sent and not yet answered.
     in_flight: Option<CallId>,
     /// The size of the latest forward.
     batch_bytes: usize,
@@ -100,7 +102,9 @@ impl Stream {
             self.last_progress = now;
         }
         self.bytes += item.size();
-        self.chunks += usize::from(item.is_chunk());
+        if item.is_chunk() {
+            self.chunks += 1;
+        }
         self.queue.push_back(item);
     }
 
@@ -126,7 +130,11 @@ impl Stream {
             items.push(item.clone());
         }
         self.sent = items.len();
-        (self.sent > 0).then(|| (Position(self.acked.0 + 1), items))
+
+        if items.is_empty() {
+            return None;
+        }
+        Some((Position(self.acked.0 + 1), items))
     }
 
     /// Records the call id of the forward just sent.
@@ -136,12 +144,12 @@ impl Stream {
 
     /// Ends the forward in flight. Returns false, without effect, if `call` is another call.
     pub(crate) fn finish_call(&mut self, call: CallId) -> bool {
-        let is_current = self.in_flight == Some(call);
-        if is_current {
-            self.in_flight = None;
-            self.sent = 0;
+        if self.in_flight != Some(call) {
+            return false;
         }
-        is_current
+        self.in_flight = None;
+        self.sent = 0;
+        true
     }
 
     /// Dequeues the items up to and including `up_to`.
@@ -149,10 +157,13 @@ impl Stream {
         if up_to < self.acked || up_to > self.last() {
             return AckResult::Invalid;
         }
+
         while self.acked < up_to {
             let Some(item) = self.queue.pop_front() else { break };
             self.bytes -= item.size();
-            self.chunks -= usize::from(item.is_chunk());
+            if item.is_chunk() {
+                self.chunks -= 1;
+            }
             self.acked.0 += 1;
             self.last_progress = now;
         }

@@ -16,7 +16,7 @@ pub(super) fn apply_item(session: u64, seq: u64, command: Command) -> StreamItem
 
 /// Returns a random operation. Uses few keys and sessions, so that operations collide.
 fn random_item(rng: &mut Rng, state: &State) -> StreamItem {
-    let (opened, _) = state.sessions().counters();
+    let opened = state.sessions().sessions_opened();
     if opened == 0 || rng.chance(100) {
         // Evict a random session to keep the table small.
         let should_evict = state.sessions().len() > 3;
@@ -61,7 +61,7 @@ fn run_transfer(seed: u64) -> usize {
         assert!(chunk.is_within_limits());
         target.apply(&chunk);
         progress = next;
-        chunks = chunks + 1;
+        chunks += 1;
         assert_eq!(target.progress(), &progress);
     }
     assert_eq!(target, source);

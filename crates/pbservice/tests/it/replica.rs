@@ -75,10 +75,18 @@ struct Harness {
     me: Member,
     /// All records, including truncated ones.
     disk: Vec<(Lsn, Record)>,
-    /// For each truncation: the LSN that must be durable first, and the first LSN to keep.
-    truncations: Vec<(Lsn, Lsn)>,
+    truncations: Vec<Truncation>,
     pings: Vec<(CallId, viewservice::Request)>,
-    forwards: Vec<(NodeId, CallId, ForwardBatch)>,
+    forwards: Vec<(CallId, ForwardBatch)>,
+}
+
+/// A replica's request to truncate its log.
+#[derive(Clone, Copy)]
+struct Truncation {
+    /// The LSN that must be durable first.
+    durable_at: Lsn,
+    /// The first LSN to keep.
+    first_needed: Lsn,
 }
 
 impl Harness {
@@ -198,7 +206,7 @@ impl Harness {
     /// Removes and returns the forward in flight.
     #[track_caller]
     fn take_forward(&mut self) -> (CallId, ForwardBatch) {
-        let (_, call, forward) = self.forwards.pop().expect("the primary must have sent a forward");
+        let (call, forward) = self.forwards.pop().expect("the primary must have sent a forward");
         assert!(self.forwards.is_empty(), "more than one forward is in flight");
         (call, forward)
     }
@@ -243,18 +251,20 @@ impl Harness {
             let next = self.disk.last().map_or(1, |(lsn, _)| lsn.0 + 1);
             self.disk.extend((next..).map(Lsn).zip(self.driver.records.drain(..)));
             let first_needed = std::mem::replace(&mut self.driver.first_needed, Lsn(0));
-            self.truncations.extend(
-                (first_needed > Lsn(0))
-                    .then_some((self.driver.durable_core.saved_lsn(), first_needed)),
-            );
-            for (to, call, request) in self.driver.sent.drain(..) {
+            if first_needed > Lsn(0) {
+                let durable_at = self.driver.durable_core.saved_lsn();
+                self.truncations.push(Truncation { durable_at, first_needed });
+            }
+
+            for (_, call, request) in self.driver.sent.drain(..) {
                 assert!(call.0 < MAX_STEPS, "the replica never stops sending");
                 match request {
-                    Request::Forward(forward) => self.forwards.push((to, call, forward)),
+                    Request::Forward(forward) => self.forwards.push((call, forward)),
                     Request::View(ping) => self.pings.push((call, ping)),
                     other => panic!("a server does not send {other:?}"),
                 }
             }
+
             if self.driver.durable_core.deadline().is_none_or(|deadline| deadline > self.driver.now)
             {
                 return;
@@ -295,7 +305,7 @@ fn add_backup(mut harness: Harness) -> Harness {
         harness.deliver_view(view(2, &[member(1), member(2)]));
         harness.ack_all_forwards();
     });
-    let (last, _) = harness.core().positions();
+    let last = harness.core().last_position();
     simulator::event!(
         "n2 is the backup of view 2, and has acknowledged the last chunk at {last:?}"
     );

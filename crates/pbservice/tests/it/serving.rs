@@ -260,9 +260,13 @@ async fn run_workload(mut client: RecordingClient, number: u64, deadline: Instan
         // The client's timeout outlasts any failover, so every operation succeeds.
         match rng.below(10) {
             0 => client.put(&key, &value).await.expect("put"),
-            1 => drop(client.delete(&key).await.expect("delete")),
+            1 => {
+                client.delete(&key).await.expect("delete");
+            }
             2..=5 => client.append(&key, &value).await.expect("append"),
-            _ => drop(client.get(&key).await.expect("get")),
+            _ => {
+                client.get(&key).await.expect("get");
+            }
         }
         tokio::time::sleep(Duration::from_millis(rng.below(20))).await;
     }

@@ -51,12 +51,15 @@ impl History {
         if matches!(observed, OpResult::Opened(_)) {
             return;
         }
+
         // Extend each linearization by pending operations until it includes this client's.
         // Keep the linearization if it then gives the observed result.
         let mut frontier = std::mem::take(&mut self.possible);
         while let Some((value, mut results)) = frontier.pop_first() {
             if let Some(result) = results.remove(&client) {
-                self.possible.extend((result == observed).then_some((value, results)));
+                if result == observed {
+                    self.possible.insert((value, results));
+                }
                 continue;
             }
             for (next_client, op) in self.pending.iter().filter(|(id, _)| !results.contains_key(id))

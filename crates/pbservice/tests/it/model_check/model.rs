@@ -55,14 +55,26 @@ fn spend(budget: &mut u8) -> bool {
 /// One step of the model. Where a variant has one `usize` field, it is a process index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// `(client, process)`: the client's current request arrives.
-    SendRequest(usize, usize),
-    /// `(client, process)`: a late duplicate of the client's previous request arrives.
-    SendStaleRequest(usize, usize),
-    /// `(message, process)`: the message arrives. The process matters only for forwards.
-    Deliver(usize, usize),
+    /// The client's current request arrives.
+    SendRequest {
+        client: usize,
+        process: usize,
+    },
+    /// A late duplicate of the client's previous request arrives.
+    SendStaleRequest {
+        client: usize,
+        process: usize,
+    },
+    /// The message arrives. The process matters only for forwards.
+    Deliver {
+        message: usize,
+        process: usize,
+    },
     /// Like `Deliver`, but the message stays in flight.
-    Duplicate(usize, usize),
+    Duplicate {
+        message: usize,
+        process: usize,
+    },
     FailForward(usize),
     EndBackoff(usize),
     Tick(usize),
@@ -110,10 +122,12 @@ impl Model for ModelCheck {
         if cluster.is_done() || cluster.view().number.0 > self.last_view {
             return actions;
         }
+
         let is_up = |index: &usize| cluster.processes[*index].is_up;
         let running: Vec<usize> = (0..cluster.processes.len()).filter(is_up).collect();
         let node = |index: usize| cluster.processes[index].node;
         let budget = &cluster.budget;
+
         for (index, message) in cluster.messages.iter().enumerate() {
             let targets: Vec<usize> = match message.to {
                 Endpoint::Server(to) => {
@@ -122,13 +136,14 @@ impl Model for ModelCheck {
                 // The process index is unused for other recipients.
                 _ => vec![0],
             };
-            for target in targets {
-                actions.push(Action::Deliver(index, target));
+            for process in targets {
+                actions.push(Action::Deliver { message: index, process });
                 if budget.duplicates > 0 {
-                    actions.push(Action::Duplicate(index, target));
+                    actions.push(Action::Duplicate { message: index, process });
                 }
             }
         }
+
         for (index, client) in cluster.clients.iter().enumerate() {
             // Send only to reachable primaries: a request to any other server has no effect.
             let can_serve = |index: &usize| {
@@ -138,13 +153,14 @@ impl Model for ModelCheck {
             };
             for process in running.iter().copied().filter(can_serve) {
                 if !client.is_done() && client.attempts < budget.attempts {
-                    actions.push(Action::SendRequest(index, process));
+                    actions.push(Action::SendRequest { client: index, process });
                 }
                 if client.completed > 0 && budget.duplicates > 0 {
-                    actions.push(Action::SendStaleRequest(index, process));
+                    actions.push(Action::SendStaleRequest { client: index, process });
                 }
             }
         }
+
         if budget.suspicions > 0 {
             let can_ping = |index: &&usize| {
                 let has_joined = cluster.processes[**index].core().member().is_some();
@@ -159,25 +175,35 @@ impl Model for ModelCheck {
                 });
             actions.extend(subsets.map(Action::SuspectAllExcept));
         }
+
         for index in running {
             let process = &cluster.processes[index];
-            let mut push_if = |allowed: bool, action| allowed.then(|| actions.push(action));
-            push_if(
-                budget.failed_forwards > 0 && process.is_forwarding(),
-                Action::FailForward(index),
-            );
-            push_if(process.is_backing_off(), Action::EndBackoff(index));
-            push_if(budget.ticks > 0, Action::Tick(index));
-            push_if(
-                budget.backup_timeouts > 0 && process.is_forwarding(),
-                Action::BackupTimeout(index),
-            );
-            push_if(budget.restarts > 0, Action::Restart(index));
-            push_if(budget.node_id_clashes > 0, Action::StartWithSameNodeId(index));
+            if budget.failed_forwards > 0 && process.is_forwarding() {
+                actions.push(Action::FailForward(index));
+            }
+            if process.is_backing_off() {
+                actions.push(Action::EndBackoff(index));
+            }
+            if budget.ticks > 0 {
+                actions.push(Action::Tick(index));
+            }
+            if budget.backup_timeouts > 0 && process.is_forwarding() {
+                actions.push(Action::BackupTimeout(index));
+            }
+            if budget.restarts > 0 {
+                actions.push(Action::Restart(index));
+            }
+            if budget.node_id_clashes > 0 {
+                actions.push(Action::StartWithSameNodeId(index));
+            }
         }
-        let mut push_if = |allowed: bool, action| allowed.then(|| actions.push(action));
-        push_if(budget.service_restarts > 0, Action::RestartService);
-        push_if(budget.isolations > 0, Action::IsolatePrimary);
+
+        if budget.service_restarts > 0 {
+            actions.push(Action::RestartService);
+        }
+        if budget.isolations > 0 {
+            actions.push(Action::IsolatePrimary);
+        }
         actions
     }
 
@@ -185,7 +211,9 @@ impl Model for ModelCheck {
         let mut cluster = self.cluster.clone();
         let budget = &mut cluster.budget;
         let allowed = match action {
-            Action::Duplicate(..) | Action::SendStaleRequest(..) => spend(&mut budget.duplicates),
+            Action::Duplicate { .. } | Action::SendStaleRequest { .. } => {
+                spend(&mut budget.duplicates)
+            }
             Action::FailForward(_) => spend(&mut budget.failed_forwards),
             Action::Tick(_) => spend(&mut budget.ticks),
             Action::BackupTimeout(_) => spend(&mut budget.backup_timeouts),
@@ -194,23 +222,24 @@ impl Model for ModelCheck {
             Action::StartWithSameNodeId(_) => spend(&mut budget.node_id_clashes),
             Action::RestartService => spend(&mut budget.service_restarts),
             Action::IsolatePrimary => spend(&mut budget.isolations),
-            Action::SendRequest(..) | Action::Deliver(..) | Action::EndBackoff(_) => true,
+            Action::SendRequest { .. } | Action::Deliver { .. } | Action::EndBackoff(_) => true,
         };
         assert!(allowed, "{action:?} exceeds the budget");
+
         match action {
-            Action::SendRequest(client, process) => {
+            Action::SendRequest { client, process } => {
                 let op_index = cluster.clients[client].completed;
                 cluster.send_request(client, op_index, process);
             }
-            Action::SendStaleRequest(client, process) => {
+            Action::SendStaleRequest { client, process } => {
                 let op_index = cluster.clients[client].completed - 1;
                 cluster.send_request(client, op_index, process);
             }
-            Action::Deliver(message, process) => {
+            Action::Deliver { message, process } => {
                 let message = cluster.messages.remove(message);
                 cluster.deliver(&message, process);
             }
-            Action::Duplicate(message, process) => {
+            Action::Duplicate { message, process } => {
                 let message = cluster.messages[message].clone();
                 cluster.deliver(&message, process);
             }
@@ -233,6 +262,7 @@ impl Model for ModelCheck {
             Action::RestartService => cluster.restart_service(),
             Action::IsolatePrimary => cluster.isolated = cluster.primary(),
         }
+
         cluster.canonicalize();
         Self { cluster, last_view: self.last_view }
     }
@@ -254,12 +284,15 @@ impl Model for ModelCheck {
             Endpoint::Process(process) => node(process).to_string(),
             Endpoint::Client(client) => format!("client {client}"),
         };
+
         let event = match action {
-            Action::SendRequest(client, at) => format!("{} gets {}", node(at), request(client, 0)),
-            Action::SendStaleRequest(client, at) => {
-                format!("{} gets a late copy of {}", node(at), request(client, 1))
+            Action::SendRequest { client, process } => {
+                format!("{} gets {}", node(process), request(client, 0))
             }
-            Action::Deliver(message, _) | Action::Duplicate(message, _) => {
+            Action::SendStaleRequest { client, process } => {
+                format!("{} gets a late copy of {}", node(process), request(client, 1))
+            }
+            Action::Deliver { message, .. } | Action::Duplicate { message, .. } => {
                 let Message { from, to, payload, .. } = &cluster.messages[message];
                 format!("{} gets {payload:?} from {}", name(*to), name(*from))
             }
@@ -364,14 +397,14 @@ impl ActionPicker {
     /// for the action's kind.
     fn weight(&self, cluster: &ModelState, action: &Action) -> u64 {
         let (base_weight, kind) = match action {
-            Action::Deliver(message, _) => {
+            Action::Deliver { message, .. } => {
                 let message = &cluster.messages[*message];
                 let is_slow = (message.digest ^ self.salt).is_multiple_of(SLOW_ONE_IN);
                 (if is_slow { 2 } else { 100 }, 0)
             }
-            Action::SendRequest(..) => (40, 1),
+            Action::SendRequest { .. } => (40, 1),
             Action::Tick(_) | Action::EndBackoff(_) => (20, 2),
-            Action::Duplicate(..) | Action::SendStaleRequest(..) => (4, 3),
+            Action::Duplicate { .. } | Action::SendStaleRequest { .. } => (4, 3),
             Action::SuspectAllExcept(_) => (1, 4),
             Action::FailForward(_) => (6, 5),
             Action::BackupTimeout(_) => (6, 6),

@@ -127,7 +127,7 @@ impl ModelState {
         for process in pinging {
             self.tick(*process);
             let ping = |message: &Message| {
-                (message.from, message.to) == (Endpoint::Process(*process), Endpoint::Service)
+                message.from == Endpoint::Process(*process) && message.to == Endpoint::Service
             };
             let index = self.messages.iter().rposition(ping).expect("a ping was just sent");
             pings.push(self.messages.remove(index));

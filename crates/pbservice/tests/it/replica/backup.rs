@@ -105,7 +105,7 @@ fn durable_backup_logs_each_acknowledged_item_once() {
         Record::Items(items) => items,
         _ => Vec::new(),
     });
-    assert_eq!(Vec::from_iter(logged), items);
+    assert_eq!(logged.collect::<Vec<_>>(), items);
 }
 
 #[test]
@@ -141,7 +141,8 @@ fn new_view_resets_state_and_stream() {
     assert_eq!(backup.deliver_items(5, vec![apply_item(1, put("k", "v"))]), Ok(Position(5)));
     backup.deliver_view(view(3, &[member(1), member(2)]));
     assert!(backup.core().state().is_empty() && !backup.core().state().is_complete());
-    assert_eq!(backup.core().positions(), (Position(0), Position(0)));
+    assert_eq!(backup.core().last_position(), Position(0));
+    assert_eq!(backup.core().acked_position(), Position(0));
     let forward = |first, items| ForwardBatch { view: ViewNum(3), from: member(1), first, items };
     // Positions do not carry over from the previous view.
     let continuation = forward(Position(6), vec![apply_item(2, put("k", "w"))]);

@@ -265,7 +265,7 @@ fn one_invalid_item_rejects_entire_forward() {
     let items = vec![apply_item(put("k", "v")), bad, apply_item(put("k", "w"))];
     assert_eq!(backup.deliver_items(5, items), Err(ForwardError::Malformed));
     assert_eq!(backup.core().state().get(b"k"), None);
-    assert_eq!(backup.core().positions().0, Position(4));
+    assert_eq!(backup.core().last_position(), Position(4));
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn random_forwards_never_crash_backup() {
         let mut backup = Harness::new(member(2));
         backup.deliver_view(view(2, &[member(1), member(2)]));
         for _ in 0..40 {
-            let (received, _) = backup.core().positions();
+            let received = backup.core().last_position();
             let next = received.0 + 1;
             let before = backup.core().state().clone();
             let near = next.saturating_sub(2) + rng.below(5);

@@ -51,17 +51,16 @@ impl StateHistory {
     ///
     /// An input logs its operations first. Checkpoint chunks after them do not change the state.
     fn state_at(&self, up_to: Lsn) -> &State {
-        self.0.range(up_to..).next().expect("every input was recorded").1
+        let (_, state) = self.0.range(up_to..).next().expect("every input was recorded");
+        state
     }
 }
 
 /// Returns the log as it was when `up_to` became durable, after truncation.
 fn retained(harness: &Harness, up_to: Lsn) -> Vec<(Lsn, Record)> {
-    let durable = |(durable_at, _): &&(Lsn, Lsn)| *durable_at <= up_to;
-    let first_needed =
-        harness.truncations.iter().filter(durable).map(|(_, first_needed)| *first_needed).max();
-    let records =
-        harness.disk.iter().filter(|(lsn, _)| Some(*lsn) >= first_needed && *lsn <= up_to);
+    let done = harness.truncations.iter().filter(|truncation| truncation.durable_at <= up_to);
+    let first_needed = done.map(|truncation| truncation.first_needed).max().unwrap_or(Lsn(0));
+    let records = harness.disk.iter().filter(|(lsn, _)| (first_needed..=up_to).contains(lsn));
     records.cloned().collect()
 }
 
@@ -70,14 +69,16 @@ fn retained(harness: &Harness, up_to: Lsn) -> Vec<(Lsn, Record)> {
 fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
     for (index, (up_to, _)) in harness.disk.iter().enumerate() {
         let truncated = index + 1 - retained(harness, *up_to).len();
-        let has_truncated = harness.truncations.iter().any(|(durable_at, _)| durable_at == up_to);
-        for first in (0..=truncated).filter(|it| has_truncated || [0, truncated].contains(it)) {
+        let has_truncated =
+            harness.truncations.iter().any(|truncation| truncation.durable_at == *up_to);
+        for first in (0..=truncated).filter(|first| has_truncated || [0, truncated].contains(first))
+        {
             let records = &harness.disk[first..=index];
             let restarted = Replica::recover(harness.config.clone(), records.iter().cloned());
             if restarted.state() != history.state_at(*up_to) {
                 simulator::begin_run();
-                for (lsn, it) in records {
-                    simulator::event!("record {}: {it:?}", lsn.0);
+                for (lsn, record) in records {
+                    simulator::event!("record {}: {record:?}", lsn.0);
                 }
                 panic!(
                     "durability: this log recovers another state than the server had at its end\n{}",
@@ -90,7 +91,11 @@ fn assert_every_prefix_recovers(harness: &Harness, history: &StateHistory) {
 
 /// Returns the number of records written while a checkpoint was running.
 fn records_in_checkpoints(harness: &Harness) -> u64 {
-    harness.truncations.iter().map(|(durable_at, first_needed)| durable_at.0 - first_needed.0).sum()
+    harness
+        .truncations
+        .iter()
+        .map(|truncation| truncation.durable_at.0 - truncation.first_needed.0)
+        .sum()
 }
 
 fn is_chunk(record: &Record) -> bool {
@@ -106,17 +111,26 @@ fn random_command(rng: &mut Rng) -> Command {
     }
 }
 
-/// Runs random commands on a primary without a backup. The returned map holds each command's
-/// sequence number, keyed by the last LSN that the command wrote.
-fn run_workload(seed: u64, operations: u64) -> (Harness, StateHistory, BTreeMap<Lsn, u64>) {
+/// The result of [`run_workload`].
+struct Workload {
+    harness: Harness,
+    history: StateHistory,
+    /// Each command's sequence number, keyed by the last LSN that the command wrote.
+    acked: BTreeMap<Lsn, u64>,
+}
+
+/// Runs random commands on a primary without a backup.
+fn run_workload(seed: u64, operations: u64) -> Workload {
     let mut rng = Rng::new(seed);
     let mut harness = Harness::durable(member(1), CHECKPOINT_BYTES, Vec::new());
     let mut history = StateHistory::new(&harness);
     let mut acked = BTreeMap::new();
+
     harness.deliver_view(view(1, &[member(1)]));
     history.record(&harness);
     harness.call(Request::OpenSession(OpenSession { nonce: 0 })).expect("open session");
     history.record(&harness);
+
     for seq in 1..=operations {
         let result = harness.call(submit(seq, random_command(&mut rng)));
         assert!(matches!(
@@ -126,13 +140,13 @@ fn run_workload(seed: u64, operations: u64) -> (Harness, StateHistory, BTreeMap<
         history.record(&harness);
         acked.insert(harness.disk.last().expect("a record").0, seq);
     }
-    (harness, history, acked)
+    Workload { harness, history, acked }
 }
 
 /// `log_items` takes checkpoints of the state that it is given, and checks whether that is complete.
 #[test]
 fn backup_applies_items_before_it_logs_them() {
-    let (mut server, ..) = run_workload(1, 0);
+    let mut server = run_workload(1, 0).harness;
     server.deliver_view(view(2, &[member(2), member(1)]));
     server.truncations.clear();
     let items = vec![
@@ -149,7 +163,7 @@ fn backup_applies_items_before_it_logs_them() {
 fn every_primary_log_prefix_recovers_matching_state() {
     let mut records = 0;
     let is_split = simulator::seeds(6, |seed| {
-        let (harness, history, acked) = run_workload(seed, 250);
+        let Workload { harness, history, acked } = run_workload(seed, 250);
         assert_every_prefix_recovers(&harness, &history);
         // After a restart, a retry of the last acknowledged command is detected.
         for (up_to, seq) in acked {
@@ -174,7 +188,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
 
 #[test]
 fn checkpoints_bound_log_size() {
-    let (harness, ..) = run_workload(1, 1_500);
+    let harness = run_workload(1, 1_500).harness;
     let records = retained(&harness, harness.disk.last().expect("records").0);
     let bytes = |record: &Record| match record {
         Record::Items(items) => items.iter().map(StreamItem::size).sum(),
@@ -197,7 +211,7 @@ fn checkpoints_bound_log_size() {
 #[test]
 fn every_backup_log_prefix_recovers_matching_state() {
     simulator::seeds(4, |seed| {
-        let (mut primary, ..) = run_workload(seed, 120);
+        let mut primary = run_workload(seed, 120).harness;
         primary.deliver_view(view(2, &[member(1), member(2)]));
         let mut backup = Harness::durable(member(2), CHECKPOINT_BYTES, Vec::new());
         let mut history = StateHistory::new(&backup);
@@ -206,7 +220,7 @@ fn every_backup_log_prefix_recovers_matching_state() {
         let mut rng = Rng::new(seed);
         for seq in 121..=400 {
             primary.send(submit(seq, random_command(&mut rng)));
-            if let Some((_, call, forward)) = primary.forwards.pop() {
+            if let Some((call, forward)) = primary.forwards.pop() {
                 let up_to = backup
                     .deliver_forward(Some(NodeId(1)), forward.clone())
                     .expect("the forward is accepted");
@@ -223,7 +237,7 @@ fn every_backup_log_prefix_recovers_matching_state() {
 /// list them.
 #[test]
 fn only_complete_state_is_inherited() {
-    let (harness, ..) = run_workload(1, 30);
+    let harness = run_workload(1, 30).harness;
     let restarted = Member { incarnation: Incarnation(7), ..member(1) };
     for (up_to, _) in &harness.disk {
         let inherited = Harness::durable(restarted, CHECKPOINT_BYTES, retained(&harness, *up_to))
@@ -259,7 +273,7 @@ fn only_complete_state_is_inherited() {
 
 #[test]
 fn new_backup_no_longer_inherits_old_state() {
-    let (harness, ..) = run_workload(1, 30);
+    let harness = run_workload(1, 30).harness;
     let second = Member { incarnation: Incarnation(7), ..member(1) };
     let mut backup = Harness::durable(second, CHECKPOINT_BYTES, harness.disk.clone());
     backup.deliver_view(view(9, &[member(2), second]));
@@ -309,7 +323,7 @@ fn log_bytes(harness: &Harness) -> usize {
 
 #[test]
 fn old_copy_survives_failed_transfers_in_bounded_log() {
-    let (mut server, ..) = run_workload(1, 30);
+    let mut server = run_workload(1, 30).harness;
     let old_copy = server.core().state().clone();
     let start = server.disk.len();
     let max_bytes = log_bytes(&server) + 3 * CHECKPOINT_BYTES.max(old_copy.transfer_bytes());
@@ -342,7 +356,7 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
 #[test]
 fn full_primary_refuses_puts_until_deletes_free_space() {
     const DISK_BYTES: usize = 1 << 20;
-    let (mut primary, ..) = run_workload(1, 0);
+    let mut primary = run_workload(1, 0).harness;
     let mut seq = 0;
     let mut write = |command: Command| loop {
         let available = DISK_BYTES.checked_sub(log_bytes(&primary)).expect("the log fits");
@@ -368,7 +382,7 @@ fn full_primary_refuses_puts_until_deletes_free_space() {
 
 #[test]
 fn status_reports_stalled_disk_without_waiting_for_it() {
-    let driver = &mut run_workload(1, 0).0.driver;
+    let driver = &mut run_workload(1, 0).harness.driver;
     driver.submit(None, submit(1, put("k", "v")));
     driver.on_disk_health(false);
     let request_id = driver.submit(None, Request::Status);
@@ -379,7 +393,7 @@ fn status_reports_stalled_disk_without_waiting_for_it() {
 
 #[test]
 fn old_copy_is_not_logged_again_without_space_for_it() {
-    let (mut server, ..) = run_workload(1, 30);
+    let mut server = run_workload(1, 30).harness;
     let old_copy = server.core().state().clone();
     for number in 2..20 {
         server.send(Request::Space(old_copy.transfer_bytes() as u64 / 2));
@@ -416,8 +430,9 @@ fn deposed_primary_does_not_report_store_as_full() {
 /// The disk has space for one checkpoint, but not for an abandoned one and a second attempt.
 #[test]
 fn checkpoint_resumes_after_restart() {
-    let (harness, history, _) = run_workload(1, 250);
-    let (end_lsn, start_lsn) = *harness.truncations.last().expect("a checkpoint has finished");
+    let Workload { harness, history, .. } = run_workload(1, 250);
+    let Truncation { durable_at: end_lsn, first_needed: start_lsn } =
+        *harness.truncations.last().expect("a checkpoint has finished");
     let second = Member { incarnation: Incarnation(7), ..member(1) };
     let third = Member { incarnation: Incarnation(8), ..member(1) };
     // The last of these crashes loses only the truncation.
@@ -442,7 +457,7 @@ fn checkpoint_resumes_after_restart() {
 /// Pings wait for the log, so a burst of chunks would make the view service suspect the server.
 #[test]
 fn checkpoint_of_large_values_is_spread_over_many_writes() {
-    let (mut primary, ..) = run_workload(1, 0);
+    let mut primary = run_workload(1, 0).harness;
     let value = Bytes::from(vec![0; pbservice::MAX_VALUE]);
     for seq in 1..=40 {
         let start = primary.disk.len();
@@ -476,7 +491,7 @@ fn old_copy_is_freed_after_the_transfer() {
 
 #[test]
 fn restarted_server_reports_its_last_view() {
-    let (mut harness, ..) = run_workload(1, 250);
+    let mut harness = run_workload(1, 250).harness;
     let reported_view = |harness: &Harness| {
         let log = retained(harness, harness.disk.last().expect("records").0);
         Harness::durable(RESTARTED, CHECKPOINT_BYTES, log).last_ping().view

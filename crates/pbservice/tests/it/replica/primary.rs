@@ -17,7 +17,7 @@ fn ack(up_to: u64) -> ForwardAck {
 fn primary_without_backup_waits_for_nothing() {
     let mut primary = lone_primary();
     assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(None)));
-    assert_eq!(primary.core().positions().0, Position(0), "no backup would acknowledge a probe");
+    assert_eq!(primary.core().last_position(), Position(0), "no backup would acknowledge a probe");
     assert!(primary.last_ping().is_backup_synced, "the view must be acknowledged at once");
 }
 
@@ -224,7 +224,7 @@ fn out_of_range_ack_is_ignored() {
     // Only positions 3 (already acknowledged) and 4 (the put) would be valid.
     for up_to in [6, 99, u64::MAX, 0, 2] {
         let mut primary = paired_primary();
-        let (_, acked) = primary.core().positions();
+        let acked = primary.core().acked_position();
         let write = primary.send(submit(1, put("k", "v")));
         let (call, forward) = primary.take_forward();
         assert_eq!(forward.first, Position(4), "the transfer took three positions");
@@ -232,7 +232,7 @@ fn out_of_range_ack_is_ignored() {
         primary.deliver_forward_reply(call, Ok(ack(up_to)));
         primary.assert_ignored(&[Ignored::InvalidAck]);
         assert_eq!(primary.reply_to(write), None);
-        assert_eq!(primary.core().positions().1, acked);
+        assert_eq!(primary.core().acked_position(), acked);
         // The forward is retried, and a valid acknowledgment completes the write.
         primary.advance(FORWARD_BACKOFF);
         primary.ack_all_forwards();
@@ -286,7 +286,7 @@ fn backup_is_reported_lost_only_without_progress() {
     // Replies for the old stream are ignored.
     let forwards = std::mem::take(&mut primary.forwards);
     primary.take_ignored();
-    for (_, call, forward) in forwards {
+    for (call, forward) in forwards {
         primary.deliver_forward_reply(
             call,
             Ok(ForwardAck { view: forward.view, up_to: forward.first }),

@@ -38,7 +38,7 @@ fn transfer_resumes_after_lost_replies() {
     }
     assert!(forwards > 6, "{forwards} forwards");
     assert_eq!(backup.core().state().progress(), &TransferProgress::Complete);
-    while let Some((_, call, forward)) = primary.forwards.pop() {
+    while let Some((call, forward)) = primary.forwards.pop() {
         let up_to =
             backup.deliver_forward(Some(NodeId(1)), forward).expect("the forward is accepted");
         primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to }));

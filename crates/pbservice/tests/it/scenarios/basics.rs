@@ -207,9 +207,11 @@ fn append_forwards_only_its_argument() {
         }
         let cost = cluster.world.system.checker.forwarded_bytes() - before;
         assert!(cost < 64 << 10, "100 appends cost {cost} bytes");
-        let values = (cluster.get(client, "a"), cluster.local_value(2, "a"));
-        simulator::assert_same!(values.0, values.1, "the backup's value differs");
-        let len = values.1.map_or(0, |value| value.len());
+
+        let at_primary = cluster.get(client, "a");
+        let at_backup = cluster.local_value(2, "a");
+        simulator::assert_same!(at_primary, at_backup, "the backup's value differs");
+        let len = at_backup.map_or(0, |value| value.len());
         assert!(len == (1 << 20) - 1000, "the value has {len} bytes");
     });
 }
@@ -394,7 +396,7 @@ fn retry_after_failover_returns_original_response() {
                 == Some(true)
         });
         let retried = submit_raw(cluster, successor, delete);
-        let is_equal = (first, retried) == (Response::Deleted(true), Response::Deleted(true));
+        let is_equal = first == Response::Deleted(true) && retried == Response::Deleted(true);
         assert!(is_equal, "first {first:?}, then {retried:?}");
     });
 }

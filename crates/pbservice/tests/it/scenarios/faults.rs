@@ -65,18 +65,26 @@ fn put_during_failover_completes_and_persists() {
     });
 }
 
+/// The clients of [`replace_primary_during_get`], and the time at which the get began.
+struct DelayedGet {
+    reader: usize,
+    writer: usize,
+    start: Time,
+}
+
 /// Delays a get by `delay_secs`. Meanwhile the primary is cut off from the view service, and its
-/// successor overwrites the value. Returns the reader, the writer, and when the get began.
+/// successor overwrites the value.
 fn replace_primary_during_get(
     cluster: &mut PbCluster,
     seed: u64,
     delay_secs: u64,
     timeout_secs: u64,
-) -> (usize, usize, Time) {
+) -> DelayedGet {
     let reader = cluster.add_client();
     let writer = cluster.add_client();
     cluster.execute(reader, put("a", "1"));
     cluster.execute(reader, get("a"));
+
     // Even seeds cut the link in both directions. Odd seeds drop only the pings.
     match seed % 2 {
         0 => cluster.cut_link(1, 0),
@@ -88,11 +96,13 @@ fn replace_primary_during_get(
     client.delays.insert(NodeId(1), (delay, delay + Duration::from_millis(200)));
     client.timeout = Duration::from_secs(timeout_secs);
     cluster.submit(reader, get("a"));
+
     cluster.wait_until(PING_INTERVAL * 10, "a successor", |cluster| {
-        cluster.primary_and_backup().0 == 2
+        let (primary, _) = cluster.primary_and_backup();
+        primary == 2
     });
     cluster.execute(writer, put("a", "111"));
-    (reader, writer, start)
+    DelayedGet { reader, writer, start }
 }
 
 #[test]
@@ -100,7 +110,7 @@ fn deposed_primary_serves_no_stale_read() {
     scenario_on(10, pb_pair(2), |cluster, seed| {
         let delay_secs = 4;
         let timeout_secs = 10;
-        let (reader, _, start) =
+        let DelayedGet { reader, start, .. } =
             replace_primary_during_get(cluster, seed, delay_secs, timeout_secs);
         // Without replies from the view service, the old primary keeps its view.
         let role = cluster.inspect_server(1, |server| server.role());
@@ -130,7 +140,7 @@ fn deposed_primary_with_crashed_backup_serves_nothing() {
         cluster.wait_until_paired(Duration::from_secs(2));
         let delay_secs = 5;
         let timeout_secs = 6;
-        let (reader, writer, start) =
+        let DelayedGet { reader, writer, start } =
             replace_primary_during_get(&mut cluster, seed, delay_secs, timeout_secs);
         cluster.restart(3);
         cluster.wait_until(Duration::from_secs(2), "another backup", |cluster| {
@@ -282,7 +292,8 @@ fn appends_apply_exactly_once_on_lossy_links() {
 #[test]
 fn replicas_are_equal_after_lossy_appends() {
     scenario(10, |seed| {
-        let mut cluster = paired_cluster(2, seed, true);
+        let is_lossy = true;
+        let mut cluster = paired_cluster(2, seed, is_lossy);
         let clients = cluster.add_clients(10);
         cluster.run_workload(&clients, Duration::from_secs(5), &mut |_, number| {
             append("log", format!("[{number}]"))

@@ -165,7 +165,7 @@ fn export(dir: &Path) -> Result<(), CliError> {
         output::print_json(&json!({"key": bytes_to_json(key), "value": bytes_to_json(value)}))?;
     }
     crate::output_file::sync_stdout()?;
-    let (_, operations) = state.sessions().counters();
+    let operations = state.sessions().clock();
     eprintln!(
         "exported {} keys, the result of {operations} operations; unless this server was the last \
          primary, acknowledged writes may be missing",

@@ -198,7 +198,12 @@ impl SystemUnderTest for PbStore {
         match core {
             Node::Service(service) => format!("{:?}", service.state()),
             Node::Server(server) => {
-                format!("{:?} {:?} {:?}", server.view(), server.positions(), server.state())
+                format!(
+                    "{:?} {:?} {:?}",
+                    server.view(),
+                    (server.last_position(), server.acked_position()),
+                    server.state()
+                )
             }
         }
     }
@@ -230,7 +235,8 @@ impl SystemUnderTest for PbStore {
                 let name = server
                     .member()
                     .map_or("an unregistered server".into(), |member| member.to_string());
-                let (last, forwarded) = server.positions();
+                let last = server.last_position();
+                let forwarded = server.acked_position();
                 let completeness =
                     if server.state().is_complete() { "complete" } else { "incomplete" };
                 format!(
@@ -387,8 +393,9 @@ fn quiescent_primary<'a>(nodes: &'a ClusterView<'_, Node>) -> Result<&'a Replica
         let Some(backup) = find(&state.view.backup) else {
             return Err(format!("the backup of {} is not running", state.view));
         };
-        let (last, forwarded) = primary.positions();
-        if last != forwarded || backup.positions().0 != last {
+        let last = primary.last_position();
+        let forwarded = primary.acked_position();
+        if last != forwarded || backup.last_position() != last {
             return Err("the backup has not caught up".into());
         }
         if backup.state() != primary.state() {

@@ -246,7 +246,7 @@ impl PbChecker {
             member: server.member(),
             view: number,
             role,
-            positions: server.positions(),
+            positions: (server.last_position(), server.acked_position()),
             last_backup_view,
         };
         let has_advanced =

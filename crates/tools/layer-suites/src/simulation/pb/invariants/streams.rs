@@ -89,7 +89,8 @@ impl Streams {
 }
 
 pub(super) fn check_queue_bounds(node: NodeId, server: &Replica) -> CheckResult {
-    let (last, forwarded) = server.positions();
+    let last = server.last_position();
+    let forwarded = server.acked_position();
     let queued = server.memory_bytes() - server.state().bytes();
     if last.0 - forwarded.0 > MAX_QUEUE_ITEMS as u64 + SLACK_ITEMS {
         return Err(format!("bounded queues: {node} has {} items queued", last.0 - forwarded.0));
@@ -123,8 +124,8 @@ pub(super) fn check_pair_agrees(
     if matches!(primary.role(), ServerRole::Deposed) {
         return Ok(());
     }
-    let (at_primary, _) = primary.positions();
-    let (at_backup, _) = backup.positions();
+    let at_primary = primary.last_position();
+    let at_backup = backup.last_position();
     if at_backup > at_primary {
         return Err(format!(
             "stream agreement: in view {} the backup has {at_backup:?}, the primary {at_primary:?}",
