@@ -16,7 +16,8 @@ use paxosrsm::{Codec, Members, message::ClientRequest};
 use shardmaster::{ConfigNum, Gid};
 
 use crate::{
-    Client, Command, Query, QueryResult, Response, Runner,
+    client::{Client, Runner},
+    command::{Command, Query, QueryResult, Response},
     migrator::{Migrator, MigratorReply, MigratorRequest},
 };
 

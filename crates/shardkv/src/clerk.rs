@@ -13,7 +13,12 @@ use paxosrsm::{ClientId, Codec, RequestError, clerk::AttemptResult};
 use protocol::NodeId;
 use shardmaster::{ConfigNum, Gid};
 
-use crate::{CloseRequest, Command, OpenRequest, OpenRequests, Request, RequestId, Verdict};
+use crate::{
+    command::{CloseRequest, Command},
+    open_requests::{OpenRequest, OpenRequests},
+    request::{Request, Verdict},
+    session::RequestId,
+};
 use routing::{Next, Router, Search};
 
 /// How long a request waits for a newer map before it tries the cached one again. The cached map

@@ -23,8 +23,13 @@ use shardmaster::{ConfigNum, GroupMembers, JoiningGroup, ShardId, ShardMap};
 use tokio::sync::Semaphore;
 
 use crate::{
-    Attempt, Clerk, Get, Group, Limits, MAX_MAP_WAIT, OpenRequest, PendingRequest, QueryResult,
-    RefusalReason, Request, RequestId, Response, Step, WriteRequest,
+    clerk::{Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, Step},
+    command::{QueryResult, Response, WriteRequest},
+    group::Group,
+    limits::Limits,
+    open_requests::OpenRequest,
+    request::{Get, Request},
+    session::RequestId,
 };
 pub use environment::Environment;
 use master::{MasterCalls, MasterRequest};
@@ -48,7 +53,7 @@ pub struct Connections {
 #[derive(Default)]
 struct Common {
     /// Enforces [`Limits::max_waiting_calls`] for each node.
-    waiting_calls: Mutex<crate::Map<NodeId, Arc<Semaphore>>>,
+    waiting_calls: Mutex<crate::layer::Map<NodeId, Arc<Semaphore>>>,
     /// The map that a client has fetched last.
     last_map: Mutex<Arc<ShardMap>>,
 }

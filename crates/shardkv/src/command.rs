@@ -9,7 +9,12 @@ use paxosrsm::{
 use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupMembers, ShardId, ShardMap};
 
-use crate::{ClosedRequests, LAYER, RequestId, TransferChunk, TransferCursor, impl_layer_codec};
+use crate::{
+    impl_layer_codec,
+    layer::LAYER,
+    session::{ClosedRequests, RequestId},
+    transfer::{TransferChunk, TransferCursor},
+};
 
 /// A change to a group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +39,7 @@ pub struct WriteRequest {
 }
 
 impl WriteRequest {
-    /// Creates a request for a [`Clerk`](crate::Clerk), which fills in the other fields.
+    /// Creates a request for a [`Clerk`](crate::clerk::Clerk), which fills in the other fields.
     #[must_use]
     pub fn new(op: kvpaxos::Command) -> Self {
         Self { id: RequestId::NONE, first_incomplete: SeqNum(0), op }

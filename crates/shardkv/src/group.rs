@@ -13,12 +13,17 @@ mod write;
 
 use std::collections::BTreeMap;
 
+use paxosrsm::ClientId;
 use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, ExpiredClients, Gid, Scheme, ShardId, ShardMap};
 use table::History;
 
 use crate::{
-    Attachment, ClientId, LAYER, Limits, Map, Shard, TransferCursor, WrongGroup, shard::OpCounter,
+    command::WrongGroup,
+    layer::{Attachment, LAYER, Map},
+    limits::Limits,
+    shard::{OpCounter, Shard},
+    transfer::TransferCursor,
 };
 
 /// The migration phase of an owned shard.

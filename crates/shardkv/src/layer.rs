@@ -12,17 +12,16 @@
 
 use std::fmt::Debug;
 
-use paxosrsm::memory::Overhead;
+use paxosrsm::{ClientId, memory::Overhead};
 use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::ExpiredClients;
 
-use crate::ClientId;
 pub use crate::{
     client::{Environment, Runner},
     group::{OwnedShard, Phase, RetiredShard, space::fits_in_place},
     open_requests::{OpenRequest, OpenRequests},
     request::{Request, Route, Verdict},
-    session::{ClosedRequests, RequestId, Session, SessionItem, ShardSessions},
+    session::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId, Session, SessionItem, ShardSessions},
     shard::{Shard, TableUpdate},
 };
 

@@ -37,22 +37,24 @@
 //!
 //! # Where to start reading
 //!
-//! - A write: `group/write.rs` applies it at most once, with the records of `session.rs`. `clerk.rs`
-//!   repeats it.
-//! - A migration: `group/migration.rs` has the rules, `transfer.rs` copies, `migrator.rs` drives.
+//! - A write: `group/write.rs` applies it at most once, with the records of `session.rs`. The
+//!   [`clerk`] repeats the write until a group answers.
+//! - A migration: `group/migration.rs` has the rules; its `freeze_shard` is where a group stops
+//!   serving a shard. [`transfer`] cuts a shard into chunks, and the [`migrator`] decides when to
+//!   take each step.
 //! - [`layer`] is for code that builds on this crate. Until then, read `Group<A>` as `Group`.
 //!
 //! [`Client`] and [`server`] add the I/O. A simulation runs the same client in its own [`Environment`].
 //! The chapter *shardkv* of Synod's book explains the design.
 
 mod background;
-mod clerk;
+pub mod clerk;
 mod client;
 mod command;
 mod group;
 pub mod layer;
 mod limits;
-mod migrator;
+pub mod migrator;
 mod open_requests;
 mod request;
 pub mod server;
@@ -60,29 +62,16 @@ mod session;
 mod shard;
 mod state_machine;
 pub mod task;
-mod transfer;
+pub mod transfer;
 
 pub use client::{Client, Connections, Error};
 pub use command::{
-    Command, GroupOverview, GroupStats, MigratorCommand, Query, QueryResult, Response,
-    WriteRequest, WrongGroup,
+    CloseRequest, Command, GroupOverview, GroupStats, IncomingShard, MigratorCommand,
+    PendingMigrations, Query, QueryResult, Response, WriteRequest, WrongGroup,
 };
 pub use group::Group;
 pub use kvpaxos::{Expect, Version};
 pub use limits::Limits;
 pub use paxosrsm::{ClientId, SeqNum};
-pub use request::GroupQuery;
+pub use request::{Get, GroupQuery};
 pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
-
-/// What only tests and tools need: the clerk and the migrator without their I/O, and the chunks of a migration.
-pub mod internals {
-    pub use crate::clerk::{Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, Step};
-    pub use crate::command::{CloseRequest, IncomingShard, PendingMigrations};
-    pub use crate::migrator::*;
-    pub use crate::request::Get;
-    pub use crate::session::MAX_OPEN_REQUESTS;
-    pub use crate::transfer::{TransferChunk, TransferCursor, TransferItem};
-}
-
-// Within this crate, these names have short paths too.
-use {internals::*, layer::*};

@@ -30,8 +30,10 @@ use shardmaster::{
 };
 
 use crate::{
-    Map, MigratorCommand,
-    command::{Command, IncomingShard, PendingMigrations, Query, QueryResult, Response},
+    command::{
+        Command, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult, Response,
+    },
+    layer::Map,
     task::{Call, CallId, GroupByOwner, Input, Task},
     transfer::{TransferChunk, TransferCursor},
 };

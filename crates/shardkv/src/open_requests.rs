@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use paxosrsm::{ClientId, SeqNum};
 use shardmaster::ShardId;
 
-use crate::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId};
+use crate::session::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId};
 use unreported::Unreported;
 
 /// The right to close one request id. It cannot be copied.
@@ -24,7 +24,7 @@ use unreported::Unreported;
 /// Code that has given the value away cannot close the id:
 ///
 /// ```compile_fail,E0382
-/// fn close_early(clerk: &mut shardkv::internals::Clerk, hand_over: fn(shardkv::layer::OpenRequest)) {
+/// fn close_early(clerk: &mut shardkv::clerk::Clerk, hand_over: fn(shardkv::layer::OpenRequest)) {
 ///     let open = clerk.open_request().unwrap();
 ///     hand_over(open);
 ///     clerk.close_request(open);

@@ -1,12 +1,13 @@
-//! What the [`Clerk`](crate::Clerk) needs to know of a request, and this layer's requests.
+//! What the [`Clerk`](crate::clerk::Clerk) needs to know of a request, and this layer's requests.
 
 use bytes::Bytes;
 use paxosrsm::Codec;
 use shardmaster::{Gid, ShardId};
 
 use crate::{
-    CloseRequest, Command, OpenRequests, Query, QueryResult, RequestId, Response, WriteRequest,
-    WrongGroup,
+    command::{CloseRequest, Command, Query, QueryResult, Response, WriteRequest, WrongGroup},
+    open_requests::OpenRequests,
+    session::RequestId,
 };
 
 /// A command or query that a clerk can route and repeat. It may be delivered more than once.

@@ -1,5 +1,5 @@
 //! Runs a node that hosts replicas of one or more groups. Beside each replica, a
-//! [migrator](crate::Migrator) moves shards.
+//! [migrator](crate::migrator::Migrator) moves shards.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,7 +16,10 @@ use shardmaster::ShardMaster;
 use tokio::sync::{mpsc, watch};
 
 pub use crate::background::{LocalReplica, ReplicaContext};
-use crate::{Client, Connections, Group};
+use crate::{
+    client::{Client, Connections},
+    group::Group,
+};
 
 /// A replica's [notifications](paxosrsm::message::Output::Notification). They end when it stops.
 pub type Notifications = mpsc::Receiver<Bytes>;

@@ -12,8 +12,11 @@ use paxosrsm::{
 };
 
 use crate::{
-    Attachment, Command, Group, MigratorCommand, Query, QueryResult, Response, Shard, group::space,
+    command::{Command, MigratorCommand, Query, QueryResult, Response},
+    group::{Group, space},
+    layer::Attachment,
     limits::MAX_CALLS_PER_CONNECTION,
+    shard::Shard,
 };
 
 /// The format version, stored in the first byte of a snapshot.

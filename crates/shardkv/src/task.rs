@@ -2,7 +2,7 @@
 //!
 //! A [`Task`] is like a protocol core without a log and without callers: it gets replies and timeouts,
 //! and returns the calls to make. The [`Migrator`](crate::migrator::Migrator) is one, and higher layers
-//! add theirs. A [`Runner`](crate::Runner) runs every task, in a server and in a simulation alike.
+//! add theirs. A [`Runner`](crate::layer::Runner) runs every task, in a server and in a simulation alike.
 
 #![deny(clippy::disallowed_methods)]
 

@@ -66,6 +66,7 @@ pub use command::{
 pub use partition::{Scheme, ShardId};
 pub use paxosrsm::{Members, paxos::agreement::GroupIdentity};
 pub use protocol::Gid;
+pub use rebalance::balance;
 pub use shard_map::{
     ConfigNum, DEFAULT_SHARDS, GroupInfo, GroupMembers, RemovedGroup, ShardAssignment, ShardMap,
 };
@@ -78,9 +79,4 @@ pub mod limits {
         shard_map::{MAX_ADDRESS_LEN, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS},
         state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS},
     };
-}
-
-/// What only tests need: the function that spreads the shards evenly over the groups.
-pub mod internals {
-    pub use crate::rebalance::balance;
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 
 use super::Client;
-use crate::{Clerk, CloseRequest};
+use crate::{clerk::Clerk, command::CloseRequest};
 
 /// How long a [`CloseRequest`] is retried. It outlasts a change of leader, and hardly delays an exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

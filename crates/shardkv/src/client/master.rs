@@ -9,7 +9,7 @@ use shardmaster::{Command, ConfigNum, Gid, Query, QueryResult, Response};
 use tokio::sync::oneshot;
 
 use super::{Client, Error, lock};
-use crate::Limits;
+use crate::limits::Limits;
 
 /// The delay after a failed call.
 const RETRY_DELAY: Duration = Duration::from_millis(20);

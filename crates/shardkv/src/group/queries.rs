@@ -4,8 +4,10 @@ use shardmaster::{ConfigNum, Gid, ShardId};
 
 use super::{Group, OwnedShard, Phase};
 use crate::{
-    Attachment, GroupOverview, GroupStats, IncomingShard, Map, PendingMigrations, QueryResult,
-    Shard, TransferChunk, TransferCursor,
+    command::{GroupOverview, GroupStats, IncomingShard, PendingMigrations, QueryResult},
+    layer::{Attachment, Map},
+    shard::Shard,
+    transfer::{TransferChunk, TransferCursor},
 };
 
 /// The maximum number of shards in a list for the migrator. Incoming ones are counted per old owner.

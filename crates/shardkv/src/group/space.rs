@@ -1,10 +1,18 @@
 //! What each command makes a group keep, so that a full group refuses only what it must.
 
-use paxosrsm::memory::{Priority, Space};
+use paxosrsm::{
+    SeqNum,
+    memory::{Priority, Space},
+};
 use table::Table;
 
 use super::Group;
-use crate::{Attachment, Command, MigratorCommand, SeqNum, Shard, TransferCursor, WriteRequest};
+use crate::{
+    command::{Command, MigratorCommand, WriteRequest},
+    layer::Attachment,
+    shard::Shard,
+    transfer::TransferCursor,
+};
 
 /// The memory that a write takes if it is its client's first one in the shard, in bytes.
 const SESSION_BYTES: usize = 192;

@@ -4,10 +4,13 @@
 //! response in that shard, and the record moves with the shard. A retry therefore finds either a
 //! group that answers `WrongGroup`, or the record.
 
+use paxosrsm::SeqNum;
+
 use super::Group;
 use crate::{
-    Attachment, CloseRequest, ClosedRequests, RequestId, Response, SeqNum, WriteRequest,
-    session::{Session, keep_none},
+    command::{CloseRequest, Response, WriteRequest},
+    layer::Attachment,
+    session::{ClosedRequests, RequestId, Session, keep_none},
 };
 
 /// Handles one attempt of write `id`, so that all its attempts together take effect at most once.

@@ -13,7 +13,7 @@
 use shardmaster::{ConfigNum, Gid, ShardId};
 
 use super::MigratorReply;
-use crate::{MigratorCommand, PendingMigrations};
+use crate::command::{MigratorCommand, PendingMigrations};
 
 /// A frozen shard, the configuration that reassigned it, and its new owner.
 pub(super) type FrozenCopy = (ShardId, ConfigNum, Gid);

@@ -11,7 +11,7 @@ use paxosrsm::{ClientId, SeqNum};
 use shardmaster::ShardId;
 
 use super::OpenRequests;
-use crate::{CloseRequest, RequestId};
+use crate::{command::CloseRequest, session::RequestId};
 
 /// The finished requests whose records the shards may still keep.
 #[derive(Debug, Default)]

@@ -15,9 +15,9 @@ use layer_suites::direct::{
     members,
 };
 use shardkv::{
-    ConfigNum, Gid, Query, QueryResult, Response, SeqNum, WriteRequest, WrongGroup,
-    internals::{Attempt, Clerk, Get, MAX_OPEN_REQUESTS, RefusalReason, Step},
-    layer::{ClosedRequests, OpenRequests, Request, RequestId, Route, Verdict},
+    ConfigNum, Get, Gid, Query, QueryResult, Response, SeqNum, WriteRequest, WrongGroup,
+    clerk::{Attempt, Clerk, RefusalReason, Step},
+    layer::{ClosedRequests, MAX_OPEN_REQUESTS, OpenRequests, Request, RequestId, Route, Verdict},
 };
 
 use crate::fixture::{Harness, Op, b, id, written};

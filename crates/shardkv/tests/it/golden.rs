@@ -9,12 +9,10 @@ use table::{Change, Entry, Timestamp, Write};
 
 use layer_suites::{add_messages, direct::members};
 use shardkv::{
-    Command, ConfigNum, Gid, GroupOverview, GroupStats, MigratorCommand, Query, QueryResult,
-    Response, ShardId, Version, WrongGroup,
-    internals::{
-        CloseRequest, IncomingShard, PendingMigrations, TransferChunk, TransferCursor, TransferItem,
-    },
+    CloseRequest, Command, ConfigNum, Gid, GroupOverview, GroupStats, IncomingShard,
+    MigratorCommand, PendingMigrations, Query, QueryResult, Response, ShardId, Version, WrongGroup,
     layer::ClosedRequests,
+    transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 
 use crate::fixture::{

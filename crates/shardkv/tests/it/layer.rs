@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use shardkv::{
     Command, ConfigNum, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
     WriteRequest,
-    internals::{TransferChunk, TransferCursor, TransferItem},
     layer::{Attachment, LAYER, RequestId, TableUpdate},
+    transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 use shardmaster::{Change, ExpiredClients};
 

@@ -5,7 +5,7 @@ use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardkv::{
     Command, Gid, MigratorCommand, ShardId,
-    internals::{MigratorReply, MigratorRequest},
+    migrator::{MigratorReply, MigratorRequest},
 };
 use shardmaster::{Change, Refusal};
 

@@ -8,12 +8,12 @@ use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 use layer_suites::direct::{IDENTITY, members};
 use shardkv::task::{CallId, Task};
 use shardkv::{
-    Command, ConfigNum, Gid, MigratorCommand, Query, QueryResult, Response, ShardId, ShardMap,
-    Version,
-    internals::{
-        IncomingShard, MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest,
-        POLL_INTERVAL, PendingMigrations, Requests, TransferChunk, TransferCursor, TransferItem,
+    Command, ConfigNum, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
+    Response, ShardId, ShardMap, Version,
+    migrator::{
+        MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, POLL_INTERVAL, Requests,
     },
+    transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 use table::Entry;
 

@@ -23,8 +23,8 @@ use paxosrsm::{
 use protocol::Rng;
 use shardkv::{
     Command, Group, Response, WriteRequest,
-    internals::{Migrator, MigratorReply, MigratorRequest},
     layer::Phase,
+    migrator::{Migrator, MigratorReply, MigratorRequest},
 };
 use shardmaster::{Change, Gid, ShardId};
 use simulator::{Model, assert_choice, event, explore};

@@ -5,13 +5,11 @@
 use layer_suites::direct::{drive, joining};
 use paxosrsm::StateMachine;
 use shardkv::{
-    Command, ConfigNum, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
-    ShardMap,
-    internals::{
-        IncomingShard, Migrator, MigratorReply, MigratorRequest, PendingMigrations, TransferChunk,
-        TransferCursor,
-    },
+    Command, ConfigNum, Gid, Group, IncomingShard, MigratorCommand, PendingMigrations, Query,
+    QueryResult, Response, ShardId, ShardMap,
     layer::Phase,
+    migrator::{Migrator, MigratorReply, MigratorRequest},
+    transfer::{TransferChunk, TransferCursor},
 };
 use shardmaster::Change;
 use table::Write;

@@ -11,7 +11,7 @@ use paxosrsm::Service;
 use protocol::Time;
 use shardkv::{
     Command, Gid, MigratorCommand, Query, QueryResult, Response,
-    internals::{Migrator, MigratorReply, MigratorRequest, Requests},
+    migrator::{Migrator, MigratorReply, MigratorRequest, Requests},
     task::Task,
 };
 

@@ -10,8 +10,8 @@ use paxosrsm::{
 };
 
 use shardkv::{
-    Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, SeqNum,
-    ShardId, WrongGroup, internals::CloseRequest, layer::ClosedRequests,
+    CloseRequest, Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult,
+    Response, SeqNum, ShardId, WrongGroup, layer::ClosedRequests,
 };
 
 use crate::fixture::{

@@ -12,7 +12,7 @@ use layer_suites::direct::{joining, trace::describe_command};
 use shardkv::{
     Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
     Version, WrongGroup,
-    internals::{TransferChunk, TransferCursor, TransferItem},
+    transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 use table::{Entry, Write};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use protocol::{Gid, Rng};
-use shardmaster::{Change, Response, Scheme, ShardId, ShardMap, ShardMaster, internals::balance};
+use shardmaster::{Change, Response, Scheme, ShardId, ShardMap, ShardMaster, balance};
 
 use crate::fixture::{apply, join, leave};
 

@@ -18,7 +18,7 @@ use paxosrsm::Service;
 use protocol::NodeId;
 use shardkv::{
     Gid, Response,
-    internals::{Migrator, MigratorReply, MigratorRequest},
+    migrator::{Migrator, MigratorReply, MigratorRequest},
     task::Task,
 };
 use shardmaster::{

@@ -9,7 +9,7 @@ use layer_suites::{
 use paxosrsm::{Codec, RequestError, clerk::AttemptResult};
 use shardkv::{
     ClientId, ConfigNum, Gid, WrongGroup,
-    internals::{Attempt, RefusalReason, Step},
+    clerk::{Attempt, RefusalReason, Step},
 };
 use table::MAX_VALUE;
 use txn2pc::{

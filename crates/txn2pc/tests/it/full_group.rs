@@ -10,7 +10,7 @@ use paxosrsm::{
     snapshot::Restored,
 };
 use protocol::{DurableCore, Lsn, NodeId};
-use shardkv::{SeqNum, WriteRequest, internals::CloseRequest, layer::ClosedRequests};
+use shardkv::{CloseRequest, SeqNum, WriteRequest, layer::ClosedRequests};
 use simulator::Driver;
 use txn2pc::{Command, Decision, Expiry, Op, Participant, ShardId};
 

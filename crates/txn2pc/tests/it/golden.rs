@@ -8,8 +8,8 @@ use bytes::Bytes;
 use layer_suites::{add_messages, b, direct::pending_migrations};
 use paxosrsm::{StateMachine, conformance, memory::Space};
 use shardkv::{
-    ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup, internals::TransferCursor,
-    layer::ClosedRequests,
+    ClientId, ConfigNum, Gid, MigratorCommand, SeqNum, WrongGroup, layer::ClosedRequests,
+    transfer::TransferCursor,
 };
 use simulator::Golden;
 use table::{Timestamp, Write};

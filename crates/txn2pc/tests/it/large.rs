@@ -12,9 +12,8 @@ use layer_suites::{Layer, Parts, TestCluster, b};
 use paxosrsm::{StateMachine, consensus::MAX_COMMAND_BYTES};
 use protocol::codec;
 use shardkv::{
-    SeqNum,
-    internals::{CloseRequest, MAX_OPEN_REQUESTS},
-    layer::{Attachment, ClosedRequests},
+    CloseRequest, SeqNum,
+    layer::{Attachment, ClosedRequests, MAX_OPEN_REQUESTS},
 };
 use table::{MAX_VALUE, Timestamp};
 use txn2pc::{

@@ -8,7 +8,7 @@ use paxosrsm::{Service, StateMachine, state_machine::encode};
 use protocol::Rng;
 use shardkv::{
     Gid, SeqNum,
-    internals::{TransferChunk, TransferCursor, TransferItem},
+    transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 use table::Write;
 use txn2pc::{

@@ -14,7 +14,7 @@ use datastore::{
 };
 use layer_suites::{add_messages, b};
 use paxosrsm::{StateMachine, conformance, memory::Space};
-use shardkv::{ConfigNum, Gid, MigratorCommand, ShardId, WrongGroup, internals::TransferCursor};
+use shardkv::{ConfigNum, Gid, MigratorCommand, ShardId, WrongGroup, transfer::TransferCursor};
 use simulator::Golden;
 use txn2pc::Op;
 

@@ -9,7 +9,7 @@ use datastore::{
 };
 use layer_suites::b;
 use paxosrsm::StateMachine;
-use shardkv::{Gid, ShardId, internals::TransferCursor};
+use shardkv::{Gid, ShardId, transfer::TransferCursor};
 use txn2pc::Op;
 
 use crate::fixture::{Harness, decide, exec, prepare, put};

@@ -20,8 +20,7 @@ use layer_suites::{
 };
 use paxosrsm::{ClientId, Codec, SeqNum, StateMachine};
 use shardkv::{
-    MigratorCommand, ShardId, WriteRequest,
-    internals::CloseRequest,
+    CloseRequest, MigratorCommand, ShardId, WriteRequest,
     layer::{ClosedRequests, RequestId},
 };
 use shardmaster::ExpiredClients;

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use paxosrsm::{Codec, clerk::AttemptResult};
 use shardkv::{
     ClientId, Group, ShardMap,
-    internals::{Attempt, Clerk, Step},
+    clerk::{Attempt, Clerk, Step},
 };
 
 use super::Harness;

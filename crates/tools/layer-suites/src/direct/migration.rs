@@ -2,11 +2,10 @@
 
 use paxosrsm::Service;
 use shardkv::{
-    Command, Gid, MigratorCommand, Query, QueryResult, Response, ShardId,
-    internals::{
-        IncomingShard, MigratorReply, MigratorRequest, PendingMigrations, TransferChunk,
-        TransferCursor,
-    },
+    Command, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult, Response,
+    ShardId,
+    migrator::{MigratorReply, MigratorRequest},
+    transfer::{TransferChunk, TransferCursor},
 };
 use shardmaster::Change;
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use protocol::Rng;
 use shardkv::{
-    Command, ConfigNum, Gid, MigratorCommand, Response, ShardId,
-    internals::{IncomingShard, TransferChunk},
+    Command, ConfigNum, Gid, IncomingShard, MigratorCommand, Response, ShardId,
+    transfer::TransferChunk,
 };
 use simulator::event;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use paxosrsm::{Codec, clerk::AttemptResult, message::ClientRequest};
 use protocol::Rng;
-use shardkv::{Command, MigratorCommand, internals::TransferCursor};
+use shardkv::{Command, MigratorCommand, transfer::TransferCursor};
 
 use super::ShardedStore;
 use crate::StoreLimits;

@@ -13,8 +13,8 @@ use paxosrsm::{Codec, Service as _, message::ClientRequest, sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
     Command, ConfigNum, MigratorCommand, Query, QueryResult, Response, ShardId, WriteRequest,
-    internals::{TransferChunk, TransferCursor, TransferItem},
     layer::{Phase, RequestId, ShardSessions},
+    transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 use shardmaster::{Change, ShardMaster};
 use simulator::observation::{
