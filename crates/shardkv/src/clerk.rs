@@ -3,7 +3,11 @@
 //! The [`Clerk`] gives a write one id, and sends it under that id until it has a response, whatever
 //! replica or group it must turn to. It takes another id only if no attempt can have been applied.
 //! `routing.rs` chooses where each attempt goes. Safety does not depend on that choice.
+//! `request.rs` says what the clerk needs to know of a request, and `open_requests.rs` tracks the
+//! ids of the unfinished requests.
 
+pub(crate) mod open_requests;
+pub(crate) mod request;
 mod routing;
 
 use std::time::Duration;
@@ -15,10 +19,10 @@ use shardmaster::{ConfigNum, Gid};
 
 use crate::{
     command::{CloseRequest, Command},
-    open_requests::{OpenRequest, OpenRequests},
-    request::{Request, Verdict},
     session::RequestId,
 };
+use open_requests::{OpenRequest, OpenRequests};
+use request::{Request, Verdict};
 use routing::{Next, Router, Search};
 
 /// How long a request waits for a newer map before it tries the cached one again. The cached map

@@ -23,12 +23,14 @@ use shardmaster::{ConfigNum, GroupMembers, JoiningGroup, ShardId, ShardMap};
 use tokio::sync::Semaphore;
 
 use crate::{
-    clerk::{Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, Step},
+    clerk::{
+        Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, Step,
+        open_requests::OpenRequest,
+        request::{Get, Request},
+    },
     command::{QueryResult, Response, WriteRequest},
     group::Group,
     limits::Limits,
-    open_requests::OpenRequest,
-    request::{Get, Request},
     session::RequestId,
 };
 pub use environment::Environment;

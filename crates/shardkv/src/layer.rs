@@ -17,10 +17,12 @@ use serde::{Serialize, de::DeserializeOwned};
 use shardmaster::ExpiredClients;
 
 pub use crate::{
+    clerk::{
+        open_requests::{OpenRequest, OpenRequests},
+        request::{Request, Route, Verdict},
+    },
     client::{Environment, Runner},
     group::{OwnedShard, Phase, RetiredShard, space::fits_in_place},
-    open_requests::{OpenRequest, OpenRequests},
-    request::{Request, Route, Verdict},
     session::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId, Session, SessionItem, ShardSessions},
     shard::{Shard, TableUpdate},
 };

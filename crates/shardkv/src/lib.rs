@@ -47,7 +47,6 @@
 //! [`Client`] and [`server`] add the I/O. A simulation runs the same client in its own [`Environment`].
 //! The chapter *shardkv* of Synod's book explains the design.
 
-mod background;
 pub mod clerk;
 mod client;
 mod command;
@@ -55,8 +54,6 @@ mod group;
 pub mod layer;
 mod limits;
 pub mod migrator;
-mod open_requests;
-mod request;
 pub mod server;
 mod session;
 mod shard;
@@ -64,6 +61,7 @@ mod state_machine;
 pub mod task;
 pub mod transfer;
 
+pub use clerk::request::{Get, GroupQuery};
 pub use client::{Client, Connections, Error};
 pub use command::{
     CloseRequest, Command, GroupOverview, GroupStats, IncomingShard, MigratorCommand,
@@ -73,5 +71,4 @@ pub use group::Group;
 pub use kvpaxos::{Expect, Version};
 pub use limits::Limits;
 pub use paxosrsm::{ClientId, SeqNum};
-pub use request::{Get, GroupQuery};
 pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};

@@ -1,6 +1,8 @@
 //! Runs a node that hosts replicas of one or more groups. Beside each replica, a
 //! [migrator](crate::migrator::Migrator) moves shards.
 
+mod background;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -15,11 +17,11 @@ use protocol::{Gid, NodeId};
 use shardmaster::ShardMaster;
 use tokio::sync::{mpsc, watch};
 
-pub use crate::background::{LocalReplica, ReplicaContext};
 use crate::{
     client::{Client, Connections},
     group::Group,
 };
+pub use background::{LocalReplica, ReplicaContext};
 
 /// A replica's [notifications](paxosrsm::message::Output::Notification). They end when it stops.
 pub type Notifications = mpsc::Receiver<Bytes>;

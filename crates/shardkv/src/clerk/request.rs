@@ -5,8 +5,8 @@ use paxosrsm::Codec;
 use shardmaster::{Gid, ShardId};
 
 use crate::{
+    clerk::open_requests::OpenRequests,
     command::{CloseRequest, Command, Query, QueryResult, Response, WriteRequest, WrongGroup},
-    open_requests::OpenRequests,
     session::RequestId,
 };
 
