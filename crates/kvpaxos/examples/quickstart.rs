@@ -17,22 +17,27 @@ const CLIENT_SEED: u64 = 1;
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
-    let ids = (1..=3).map(NodeId);
     let addrs: BTreeMap<NodeId, Addr> =
-        ids.clone().map(|id| (id, Addr::from(format!("server {id}")))).collect();
+        (1..=3).map(NodeId).map(|node| (node, Addr::from(format!("server {node}")))).collect();
+
     let mut servers = BTreeMap::new();
-    for me in ids {
-        let builder = Server::builder(me, NodeAddrs(addrs.clone())).network(network.clone());
-        servers.insert(me, builder.in_memory().start(Store::default()).await?);
+    for &node in addrs.keys() {
+        let builder =
+            Server::builder(node, NodeAddrs(addrs.clone())).network(network.clone()).in_memory();
+        let server = builder.start(Store::default()).await?;
+        servers.insert(node, server);
     }
     let connections = Connections::new(network, addrs, CLIENT_SEED);
     let mut client = Client::new(connections.clone(), CLIENT_SEED);
 
+    // Each write gets a new version.
     let key = Bytes::from("greeting");
     let version = client.put(key.clone(), Bytes::from("good")).await?;
     println!("put: version {}", version.0);
     let version = client.append(key.clone(), Bytes::from(" morning")).await?;
     println!("append: version {}", version.0);
+
+    // The key exists, so this compare-and-set fails and returns the key's version.
     let result = client.cas(key.clone(), Expect::Absent, Bytes::from("lost")).await?;
     println!("cas, expecting no value: {result:?}");
 
@@ -42,12 +47,16 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     if let Some(server) = servers.remove(&leader) {
         server.shutdown().await?;
     }
+
+    // The other two servers elect a new leader, and the client finds that leader by itself.
     let value = client.get(key.clone()).await?;
     println!("get after failover: {value:?}");
-    let suffix = Bytes::from(" to you");
-    println!("append: version {}", client.append(key.clone(), suffix).await?.0);
-    println!("get: {:?}", client.get(key).await?);
-    for (_, server) in servers {
+    let version = client.append(key.clone(), Bytes::from(" to you")).await?;
+    println!("append: version {}", version.0);
+    let value = client.get(key).await?;
+    println!("get: {value:?}");
+
+    for server in servers.into_values() {
         server.shutdown().await?;
     }
     Ok(())

@@ -82,6 +82,7 @@ impl Client {
         if count == 0 {
             return Ok(Vec::new());
         }
+
         // The pairs received consecutive versions, and the response has the last one.
         let Version(last) = self.submit(Command::PutMany(pairs)).await?.written()?;
         Ok((0..count).rev().map(|offset| Version(last.saturating_sub(offset))).collect())
@@ -98,6 +99,7 @@ impl Client {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
+
         let count = keys.len();
         match self.query(Query::GetMany(keys)).await? {
             QueryResult::Many(values) if values.len() == count => Ok(values),
@@ -133,7 +135,11 @@ impl Client {
 impl Response {
     /// Returns the version that a put or an append has written.
     pub fn written(self) -> Result<Version, Error> {
-        self.compared()?.map_err(|_| Error::OutcomeUnknown)
+        match self {
+            Self::Written(version) => Ok(version),
+            Self::TooLarge => Err(Error::TooLarge),
+            Self::Existed(_) | Self::CompareFailed(_) => Err(Error::OutcomeUnknown),
+        }
     }
 
     /// Returns the result of a compare-and-set, as [`Client::cas`] does.

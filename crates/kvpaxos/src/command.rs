@@ -166,6 +166,11 @@ const DELETE: u8 = 2;
 const CAS: u8 = 3;
 const PUT_MANY: u8 = 4;
 
+// The tags of the `Expect` in an encoded compare-and-set.
+const EXPECT_ABSENT: u8 = 0;
+const EXPECT_VALUE: u8 = 1;
+const EXPECT_VERSION: u8 = 2;
+
 impl Codec for Command {
     fn encode(&self, buf: &mut Vec<u8>) {
         match self {
@@ -175,10 +180,10 @@ impl Codec for Command {
             Self::Cas(key, expect, value) => {
                 put_fields(buf, CAS, &[key, value]);
                 match expect {
-                    Expect::Absent => buf.push(0),
-                    Expect::Value(value) => put_fields(buf, 1, &[value]),
+                    Expect::Absent => buf.push(EXPECT_ABSENT),
+                    Expect::Value(expected) => put_fields(buf, EXPECT_VALUE, &[expected]),
                     Expect::Version(version) => {
-                        buf.push(2);
+                        buf.push(EXPECT_VERSION);
                         buf.extend_from_slice(&version.0.to_le_bytes());
                     }
                 }
@@ -204,15 +209,17 @@ impl Codec for Command {
                 let key = reader.bytes()?;
                 let value = reader.bytes()?;
                 let expect = match reader.u8()? {
-                    0 => Expect::Absent,
-                    1 => Expect::Value(reader.bytes()?),
-                    2 => Expect::Version(Version(reader.u64()?)),
+                    EXPECT_ABSENT => Expect::Absent,
+                    EXPECT_VALUE => Expect::Value(reader.bytes()?),
+                    EXPECT_VERSION => Expect::Version(Version(reader.u64()?)),
                     _ => return None,
                 };
                 Self::Cas(key, expect, value)
             }
             PUT_MANY => {
-                Self::PutMany(read_list(&mut reader, |it| Some((it.bytes()?, it.bytes()?)))?)
+                let pairs =
+                    read_list(&mut reader, |reader| Some((reader.bytes()?, reader.bytes()?)))?;
+                Self::PutMany(pairs)
             }
             _ => return None,
         };
@@ -220,6 +227,7 @@ impl Codec for Command {
     }
 }
 
+/// Writes `tag`, and then each field with its length.
 fn put_fields(buf: &mut Vec<u8>, tag: u8, fields: &[&Bytes]) {
     buf.push(tag);
     for field in fields {
@@ -247,10 +255,7 @@ const SCAN: u8 = 2;
 impl Codec for Query {
     fn encode(&self, buf: &mut Vec<u8>) {
         match self {
-            Self::Get(key) => {
-                buf.push(GET);
-                put_bytes(buf, key);
-            }
+            Self::Get(key) => put_fields(buf, GET, &[key]),
             Self::GetMany(keys) => {
                 buf.push(GET_MANY);
                 buf.extend_from_slice(&(keys.len() as u64).to_le_bytes());
@@ -292,13 +297,14 @@ impl Codec for QueryResult {
             }
             Self::Many(values) => {
                 // 16 bytes per value are enough for its flag, version and length.
-                let size = |entry: &VersionedValue| entry.0.len();
-                buf.reserve(values.iter().map(|entry| 16 + entry.as_ref().map_or(0, size)).sum());
+                let value_bytes: usize =
+                    values.iter().flatten().map(|(value, _)| value.len()).sum();
+                buf.reserve(16 * values.len() + value_bytes);
+
                 buf.push(MANY);
                 buf.extend_from_slice(&(values.len() as u64).to_le_bytes());
-                for entry in values {
-                    let value = entry.as_ref().map(|(value, version)| (*version, value));
-                    put_optional_value(buf, value);
+                for value in values {
+                    put_optional_value(buf, value.as_ref());
                 }
             }
             Self::Page(page) => encode(&(PAGE, page), buf),
@@ -323,11 +329,15 @@ impl Codec for QueryResult {
     }
 }
 
-fn put_optional_value(buf: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
-    buf.push(u8::from(value.is_some()));
-    if let Some((version, value)) = value {
-        buf.extend_from_slice(&version.0.to_le_bytes());
-        put_bytes(buf, value);
+/// Writes whether a key exists, and if so its version and value.
+fn put_optional_value(buf: &mut Vec<u8>, value: Option<&VersionedValue>) {
+    match value {
+        None => buf.push(ABSENT),
+        Some((value, version)) => {
+            buf.push(PRESENT);
+            buf.extend_from_slice(&version.0.to_le_bytes());
+            put_bytes(buf, value);
+        }
     }
 }
 
@@ -335,8 +345,8 @@ fn put_optional_value(buf: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
 /// input.
 fn read_optional_value(reader: &mut Reader<'_>) -> Option<Option<VersionedValue>> {
     match reader.u8()? {
-        0 => Some(None),
-        1 => {
+        ABSENT => Some(None),
+        PRESENT => {
             let version = Version(reader.u64()?);
             Some(Some((reader.bytes()?, version)))
         }

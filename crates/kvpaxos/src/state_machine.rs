@@ -27,8 +27,11 @@ impl Command {
     /// [within its limits](Self::is_within_limits), whatever its condition, or if an append would make
     /// the value longer than [`MAX_VALUE`].
     pub fn apply_to(self, table: &mut Table) -> Response {
+        if !self.is_within_limits() {
+            return Response::TooLarge;
+        }
+
         match self {
-            _ if !self.is_within_limits() => return Response::TooLarge,
             Self::Put(key, value) => {
                 table.write(&key, &Write::Set(value, None));
             }
@@ -109,8 +112,11 @@ impl Service for Store {
     /// Reads a key, several keys or [a page](table::Scan::read), if the query is
     /// [within its limits](Query::is_within_limits).
     fn query(&self, query: Query) -> QueryResult {
+        if !query.is_within_limits() {
+            return QueryResult::TooLarge;
+        }
+
         match query {
-            _ if !query.is_within_limits() => QueryResult::TooLarge,
             Query::Get(key) => QueryResult::One(self.get(&key)),
             Query::GetMany(keys) => self.get_many(&keys),
             Query::Scan(scan) => QueryResult::Page(scan.read([&self.table])),
@@ -118,11 +124,17 @@ impl Service for Store {
     }
 
     fn validate_command(_: Option<NodeId>, command: &Command) -> Result<(), RequestError> {
-        command.is_within_limits().then_some(()).ok_or(RequestError::TooLarge)
+        if !command.is_within_limits() {
+            return Err(RequestError::TooLarge);
+        }
+        Ok(())
     }
 
     fn validate_query(query: &Query) -> Result<(), RequestError> {
-        query.is_within_limits().then_some(()).ok_or(RequestError::TooLarge)
+        if !query.is_within_limits() {
+            return Err(RequestError::TooLarge);
+        }
+        Ok(())
     }
 
     fn snapshot(&self) -> LazySnapshot {

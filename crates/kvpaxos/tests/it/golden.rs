@@ -71,7 +71,7 @@ fn decoding_random_bytes_never_panics() {
         assert_round_trips::<Query>(&random_bytes);
         assert_round_trips::<QueryResult>(&random_bytes);
         // A checksum protects snapshots, but `restore` must still tolerate any input.
-        drop(paxosrsm::conformance::restore::<Store>(&random_bytes));
+        let _ = paxosrsm::conformance::restore::<Store>(&random_bytes);
     });
     let format = Store::default().snapshot().into_bytes()[0];
     let forged = paxosrsm::LazySnapshot::from_serde(format, u64::MAX).into_bytes();

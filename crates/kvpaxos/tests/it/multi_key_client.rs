@@ -88,5 +88,5 @@ async fn scan_continues_after_leader_change() {
         }
     }
     assert!(pages >= 7, "{pages} pages");
-    assert_eq!(found, Vec::from_iter(expected));
+    assert_eq!(found, expected.into_iter().collect::<Vec<_>>());
 }

@@ -313,7 +313,7 @@ fn lagging_replica_catches_up_from_snapshot() {
         let local = cluster.local_value(isolated, "k");
         assert!(local == Some(b"799".to_vec()), "{local:?} at {isolated}");
         for node in 1..=3 {
-            let size = newest_snapshot(&cluster, node).1;
+            let (_, size) = newest_snapshot(&cluster, node);
             assert!((1..=500).contains(&size), "a snapshot of {size} bytes");
         }
         cluster.quiesce_and_verify();
