@@ -134,7 +134,8 @@ impl Client {
 
     /// Turns automatic load-based rebalancing on or off.
     pub async fn set_auto_rebalance(&mut self, is_enabled: bool) -> Result<(), Error> {
-        self.submit(Command::SetAutoRebalance(is_enabled)).await.map(drop)
+        self.submit(Command::SetAutoRebalance(is_enabled)).await?;
+        Ok(())
     }
 
     async fn submit(&mut self, command: Command) -> Result<Response, Error> {

@@ -73,8 +73,10 @@ impl ClientRegistry {
 
     /// Returns whether this registry has issued `client`, and that id is still valid.
     pub(crate) fn is_valid(&self, client: ClientId) -> bool {
-        let age = self.issued.checked_sub(client.number).and_then(|age| usize::try_from(age).ok());
-        age.and_then(|age| self.nonces.iter().nth_back(age)) == Some(&client.nonce)
+        // The newest id has age 0, and its nonce is the last one.
+        let Some(age) = self.issued.checked_sub(client.number) else { return false };
+        let Ok(age) = usize::try_from(age) else { return false };
+        self.nonces.iter().nth_back(age) == Some(&client.nonce)
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -94,10 +96,12 @@ impl ClientRegistry {
         self.discard_old_nonces();
     }
 
+    /// Expires the ids that have outlived [`LIFETIME_TICKS`], and the oldest beyond [`MAX_CLIENTS`].
     pub(crate) fn tick(&mut self) {
         let is_full = self.history.len() >= LIFETIME_TICKS as usize;
         let too_old = if is_full { self.history.pop_front().unwrap_or(0) } else { 0 };
         self.history.push_back(self.issued);
+
         self.expired = self.expired.max(too_old).max(self.issued.saturating_sub(MAX_CLIENTS));
         self.discard_old_nonces();
     }

@@ -276,24 +276,30 @@ impl Overview {
     /// while a shard has lost its owner and has no new one, and if `num` does not exist yet.
     #[must_use]
     pub fn is_installed(&self, num: ConfigNum) -> bool {
+        if num > self.map.num {
+            return false;
+        }
+
+        let is_orphaned = |assignment: &ShardAssignment| {
+            assignment.gid == Gid::NONE && assignment.previous_owner.is_some()
+        };
+        if self.map.assignments.iter().any(is_orphaned) {
+            return false;
+        }
+
         let has_installed =
             |gid: &Gid| self.installed.get(gid).is_some_and(|installed| *installed >= num);
-        let is_orphaned = |assignment: &ShardAssignment| {
-            !assignment.gid.is_some() && assignment.previous_owner.is_some()
-        };
-        let has_left =
-            |gid: &Gid| self.map.removed.get(gid).is_some_and(|group| group.left_at <= num);
+        for (gid, group) in &self.map.groups {
+            if group.joined_at <= num && !has_installed(gid) {
+                return false;
+            }
+        }
+
         // A draining group blocks completion if it left by `num`, because its data is still needed,
         // or if it left later and has not installed `num` itself.
-        let is_blocking = |gid: &Gid| has_left(gid) || !has_installed(gid);
-        num <= self.map.num
-            && self
-                .map
-                .groups
-                .iter()
-                .all(|(gid, group)| group.joined_at > num || has_installed(gid))
-            && !self.map.assignments.iter().any(is_orphaned)
-            && !self.draining_groups().iter().any(is_blocking)
+        let has_left =
+            |gid: &Gid| self.map.removed.get(gid).is_some_and(|group| group.left_at <= num);
+        self.draining_groups().iter().all(|gid| !has_left(gid) && has_installed(gid))
     }
 
     /// Returns the groups that have left but may still have to hand over shards.

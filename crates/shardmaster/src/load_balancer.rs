@@ -32,8 +32,15 @@ pub(crate) struct LoadBalancer {
     imbalanced_ticks: u64,
     /// The time of the latest rebalance.
     last_move: Option<u64>,
-    /// The previous owner of each recently moved shard, and the time of the move.
-    previous_owners: BTreeMap<ShardId, (Gid, u64)>,
+    /// The shards that were moved recently.
+    recent_moves: BTreeMap<ShardId, RecentMove>,
+}
+
+/// Where a shard came from, and when.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RecentMove {
+    previous_owner: Gid,
+    moved_at: u64,
 }
 
 impl LoadBalancer {
@@ -64,9 +71,12 @@ impl LoadBalancer {
 
     /// Updates the duration of the imbalance and expires old moves.
     pub(crate) fn tick(&mut self, map: &ShardMap, now: u64) {
-        self.imbalanced_ticks =
-            if is_imbalanced(&self.group_loads(map)) { self.imbalanced_ticks + 1 } else { 0 };
-        self.previous_owners.retain(|_, (_, moved_at)| *moved_at + NO_RETURN_TICKS > now);
+        if is_imbalanced(&self.group_loads(map)) {
+            self.imbalanced_ticks += 1;
+        } else {
+            self.imbalanced_ticks = 0;
+        }
+        self.recent_moves.retain(|_, recent| recent.moved_at + NO_RETURN_TICKS > now);
     }
 
     /// Returns the shards to move now, each with its new owner.
@@ -75,13 +85,14 @@ impl LoadBalancer {
         map: &ShardMap,
         now: u64,
     ) -> Result<Vec<(ShardId, Gid)>, NoRebalance> {
-        let mut groups = self.group_loads(map);
+        let groups = self.group_loads(map);
         if !is_imbalanced(&groups) {
             return Err(NoRebalance::Balanced);
         }
         if self.imbalanced_ticks < MIN_IMBALANCE_TICKS {
             return Err(NoRebalance::ImbalanceTooRecent);
         }
+
         // A migration from or to a dead group would never finish.
         let is_overdue = |gid: &Gid| {
             self.last_report
@@ -94,36 +105,45 @@ impl LoadBalancer {
         if self.last_move.is_some_and(|last_move| last_move + COOLDOWN_TICKS > now) {
             return Err(NoRebalance::Cooldown);
         }
+
+        let moves = self.choose_moves(map, groups);
+        if moves.is_empty() {
+            return Err(NoRebalance::NoUsefulMove);
+        }
+        Ok(moves)
+    }
+
+    /// Chooses one shard after another to move from the busiest group to the idlest, until the load
+    /// is even or no move helps. `groups` has the load of each group.
+    fn choose_moves(&self, map: &ShardMap, mut groups: BTreeMap<Gid, u64>) -> Vec<(ShardId, Gid)> {
         let mut moves: Vec<(ShardId, Gid)> = Vec::new();
-        while moves.len() < MAX_MOVES {
+        while moves.len() < MAX_MOVES && is_imbalanced(&groups) {
             let busiest = groups.iter().max_by_key(|(gid, load)| (**load, Reverse(**gid)));
             let idlest = groups.iter().min_by_key(|(gid, load)| (**load, **gid));
-            let (Some((&from, &max_load)), Some((&to, &min_load))) = (busiest, idlest) else {
-                break;
-            };
+            let Some((&from, &max_load)) = busiest else { break };
+            let Some((&to, &min_load)) = idlest else { break };
+
             // Choose the busiest shard that keeps the receiver below the sender's current load.
+            let is_candidate = |shard: ShardId, load: u64| {
+                let is_return =
+                    self.recent_moves.get(&shard).is_some_and(|recent| recent.previous_owner == to);
+                let is_planned = moves.iter().any(|(moved, _)| *moved == shard);
+                let is_useful = load > 0 && min_load + load < max_load;
+                map.owner(shard) == from && !is_return && !is_planned && is_useful
+            };
             let best = self
                 .load
                 .iter()
-                .filter(|(shard, load)| {
-                    let is_return =
-                        self.previous_owners.get(shard).is_some_and(|(gid, _)| *gid == to);
-                    let is_planned = moves.iter().any(|(moved, _)| moved == *shard);
-                    map.owner(**shard) == from
-                        && !is_return
-                        && !is_planned
-                        && min_load + u64::from(**load) < max_load
-                })
-                .max_by_key(|(shard, load)| (**load, Reverse(**shard)));
-            let Some((shard, load)) = best.filter(|(_, load)| **load > 0) else { break };
-            groups.insert(from, max_load - u64::from(*load));
-            groups.insert(to, min_load + u64::from(*load));
-            moves.push((*shard, to));
-            if !is_imbalanced(&groups) {
-                break;
-            }
+                .map(|(shard, load)| (*shard, u64::from(*load)))
+                .filter(|&(shard, load)| is_candidate(shard, load))
+                .max_by_key(|&(shard, load)| (load, Reverse(shard)));
+            let Some((shard, load)) = best else { break };
+
+            groups.insert(from, max_load - load);
+            groups.insert(to, min_load + load);
+            moves.push((shard, to));
         }
-        if moves.is_empty() { Err(NoRebalance::NoUsefulMove) } else { Ok(moves) }
+        moves
     }
 
     /// Records that `moves` were applied to the configuration `before`.
@@ -131,7 +151,8 @@ impl LoadBalancer {
         self.last_move = Some(now);
         self.imbalanced_ticks = 0;
         for (shard, _) in moves {
-            self.previous_owners.insert(*shard, (before.owner(*shard), now));
+            let recent = RecentMove { previous_owner: before.owner(*shard), moved_at: now };
+            self.recent_moves.insert(*shard, recent);
         }
     }
 }

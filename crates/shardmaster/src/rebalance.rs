@@ -14,6 +14,7 @@ use crate::Gid;
 /// left. Any tie may go either way, but all replicas must compute the same result.
 /// Without groups, every owner becomes [`Gid::NONE`].
 pub fn balance(owners: &mut [Gid], groups: &BTreeSet<Gid>) {
+    // Count the shards of each group. The shards of all other owners need a new owner.
     let mut counts: BTreeMap<Gid, usize> = groups.iter().map(|gid| (*gid, 0)).collect();
     let mut unassigned = Vec::new();
     for (shard, owner) in owners.iter_mut().enumerate() {
@@ -28,10 +29,13 @@ pub fn balance(owners: &mut [Gid], groups: &BTreeSet<Gid>) {
     if counts.is_empty() {
         return;
     }
+
     for shard in unassigned {
         let smallest = smallest_group(&counts);
         assign(owners, shard, smallest, &mut counts);
     }
+
+    // Move one shard at a time from the largest group to the smallest, until the counts are even.
     loop {
         let smallest = smallest_group(&counts);
         let largest = largest_group(&counts);
@@ -44,6 +48,7 @@ pub fn balance(owners: &mut [Gid], groups: &BTreeSet<Gid>) {
     }
 }
 
+/// Gives `shard` to group `to`, and keeps `counts` up to date.
 fn assign(owners: &mut [Gid], shard: usize, to: Gid, counts: &mut BTreeMap<Gid, usize>) {
     if let Some(count) = counts.get_mut(&owners[shard]) {
         *count -= 1;

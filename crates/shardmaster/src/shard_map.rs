@@ -127,7 +127,8 @@ impl ShardMap {
     /// Returns the shards of `keys`, sorted and without duplicates.
     pub fn shards_of_keys<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<ShardId> {
         let mut shards = Vec::new();
-        for shard in keys.into_iter().map(|key| self.shard_of(key)) {
+        for key in keys {
+            let shard = self.shard_of(key);
             if let Err(index) = shards.binary_search(&shard) {
                 shards.insert(index, shard);
             }
@@ -145,6 +146,11 @@ impl ShardMap {
     #[must_use]
     pub fn owner(&self, shard: ShardId) -> Gid {
         self.assignment(shard).map_or(Gid::NONE, |assignment| assignment.gid)
+    }
+
+    /// Returns the owner of each shard, indexed by shard id.
+    pub(crate) fn owners(&self) -> Vec<Gid> {
+        self.assignments.iter().map(|assignment| assignment.gid).collect()
     }
 
     /// Iterates over all shards and their assignments.
@@ -169,9 +175,11 @@ impl ShardMap {
 
     /// Iterates over the shards that their owners have not yet reported as installed.
     fn moving_shards(&self, installed: &BTreeMap<Gid, ConfigNum>) -> impl Iterator<Item = ShardId> {
-        self.shards().filter_map(|(shard, ShardAssignment { gid, since, .. })| {
-            installed.get(&gid).is_none_or(|num| *num < since).then_some(shard)
-        })
+        self.shards()
+            .filter(|(_, assignment)| {
+                installed.get(&assignment.gid).is_none_or(|num| *num < assignment.since)
+            })
+            .map(|(shard, _)| shard)
     }
 
     /// Looks up a current or draining group.
@@ -223,38 +231,88 @@ impl ShardMap {
         installed: &BTreeMap<Gid, ConfigNum>,
     ) -> Self {
         let num = self.num.next();
-        let reassign = |(old, gid): (&ShardAssignment, &Gid)| {
-            if old.gid == *gid {
-                return *old;
-            }
-            let previous_owner = if old.gid.is_some() { old.gid } else { old.previous_owner };
-            ShardAssignment { gid: *gid, since: num, previous_owner }
+        let assignments = self.next_assignments(owners);
+        let mut next = Self {
+            num,
+            scheme: self.scheme,
+            earlier_owners: self.next_earlier_owners(&assignments, installed),
+            assignments,
+            removed: self.next_removed(&groups, installed),
+            groups,
         };
-        let assignments: Vec<_> = self.assignments.iter().zip(owners).map(reassign).collect();
-        let earlier_owners = self.moving_shards(installed).filter_map(|shard| {
+
+        // The new owner of a reassigned shard will ask all its sources, also those that have left.
+        let sources: BTreeSet<Gid> = next
+            .shards()
+            .filter(|(_, assignment)| assignment.since == num)
+            .flat_map(|(shard, _)| next.sources(shard))
+            .collect();
+        for (gid, group) in &mut next.removed {
+            if sources.contains(gid) {
+                group.needed_until = num;
+            }
+        }
+        next
+    }
+
+    /// Returns the assignments of the next configuration, which has these `owners`.
+    fn next_assignments(&self, owners: &[Gid]) -> Vec<ShardAssignment> {
+        let mut assignments = Vec::with_capacity(owners.len());
+        for (&old, &gid) in self.assignments.iter().zip(owners) {
+            if old.gid == gid {
+                assignments.push(old);
+            } else {
+                // A shard without an owner is still to be fetched from the last owner that it had.
+                let previous_owner = if old.gid.is_some() { old.gid } else { old.previous_owner };
+                assignments.push(ShardAssignment { gid, since: self.num.next(), previous_owner });
+            }
+        }
+        assignments
+    }
+
+    /// Returns the [`earlier_owners`](Self::earlier_owners) of the next configuration, which has these
+    /// `assignments`. A shard that may not have arrived keeps all its sources.
+    fn next_earlier_owners(
+        &self,
+        assignments: &[ShardAssignment],
+        installed: &BTreeMap<Gid, ConfigNum>,
+    ) -> BTreeMap<ShardId, Vec<Gid>> {
+        let mut earlier_owners = BTreeMap::new();
+        for shard in self.moving_shards(installed) {
             let previous_owner = assignments[usize::from(shard.0)].previous_owner;
             let earlier: Vec<Gid> =
                 self.sources(shard).filter(|gid| *gid != previous_owner).collect();
-            (!earlier.is_empty()).then_some((shard, earlier))
-        });
-        let earlier_owners = earlier_owners.collect();
-        let leaving = self.groups.iter().map(|(gid, info)| {
-            (*gid, RemovedGroup { info: info.clone(), left_at: num, needed_until: num })
-        });
-        let draining = self.draining_groups(installed);
-        let kept =
-            self.removed.iter().filter(|(gid, _)| draining.contains(gid) || self.is_lost(**gid));
-        let kept = kept.map(|(gid, removed)| (*gid, removed.clone()));
-        let removed = leaving.chain(kept).filter(|(gid, _)| !groups.contains_key(gid)).collect();
-        let mut next =
-            Self { num, scheme: self.scheme, assignments, earlier_owners, groups, removed };
-        let reassigned = next.shards().filter(|(_, assignment)| assignment.since == num);
-        let sources: BTreeSet<Gid> =
-            reassigned.flat_map(|(shard, _)| next.sources(shard)).collect();
-        for (_, group) in next.removed.iter_mut().filter(|(gid, _)| sources.contains(gid)) {
-            group.needed_until = num;
+            if !earlier.is_empty() {
+                earlier_owners.insert(shard, earlier);
+            }
         }
-        next
+        earlier_owners
+    }
+
+    /// Returns the [`removed`](Self::removed) groups of the next configuration, whose current groups
+    /// are `groups`.
+    fn next_removed(
+        &self,
+        groups: &BTreeMap<Gid, GroupInfo>,
+        installed: &BTreeMap<Gid, ConfigNum>,
+    ) -> BTreeMap<Gid, RemovedGroup> {
+        let num = self.num.next();
+        let mut removed = BTreeMap::new();
+        for (gid, info) in &self.groups {
+            if !groups.contains_key(gid) {
+                let leaving = RemovedGroup { info: info.clone(), left_at: num, needed_until: num };
+                removed.insert(*gid, leaving);
+            }
+        }
+
+        let draining = self.draining_groups(installed);
+        for (gid, group) in &self.removed {
+            let has_rejoined = groups.contains_key(gid);
+            if !has_rejoined && (draining.contains(gid) || self.is_lost(*gid)) {
+                removed.insert(*gid, group.clone());
+            }
+        }
+        removed
     }
 
     /// Returns the groups that have left but may still have to hand over shards.
@@ -266,36 +324,33 @@ impl ShardMap {
     ///   [`needed_until`](RemovedGroup::needed_until), and so may still ask G for a shard.
     #[must_use]
     pub(crate) fn draining_groups(&self, installed: &BTreeMap<Gid, ConfigNum>) -> BTreeSet<Gid> {
-        let has_installed = |gid: Gid, num: ConfigNum| {
-            installed.get(&gid).is_some_and(|installed| *installed >= num)
-        };
         // Whether `gid` may still ask for a shard of a removed group whose `needed_until` is
         // `until`.
         let may_need = |gid: Gid, joined_at: ConfigNum, until: ConfigNum| {
-            !has_installed(gid, until.max(joined_at))
+            installed.get(&gid).is_none_or(|installed| *installed < until.max(joined_at))
         };
-        let is_needed_directly = |removed_gid: &Gid, until: ConfigNum| {
-            let is_source = |shard| self.sources(shard).any(|gid| gid == *removed_gid);
-            let is_lagging =
-                |(gid, group): (&Gid, &GroupInfo)| may_need(*gid, group.joined_at, until);
-            self.moving_shards(installed).any(is_source) || self.groups.iter().any(is_lagging)
-        };
-        let removed = || {
-            let groups = self.removed.iter().map(|(gid, removed)| (*gid, removed));
-            groups.filter(|(gid, _)| !self.is_lost(*gid))
-        };
-        let mut draining: BTreeSet<Gid> = removed()
-            .filter(|(gid, group)| is_needed_directly(gid, group.needed_until))
-            .map(|(gid, _)| gid)
-            .collect();
+        let candidates = self.removed.iter().filter(|(gid, _)| !self.is_lost(**gid));
+
+        // First find the groups that a moving shard or a current group needs.
+        let mut draining = BTreeSet::new();
+        for (&removed_gid, removed) in candidates.clone() {
+            let is_source = |shard| self.sources(shard).any(|gid| gid == removed_gid);
+            let is_lagging = |(gid, group): (&Gid, &GroupInfo)| {
+                may_need(*gid, group.joined_at, removed.needed_until)
+            };
+            if self.moving_shards(installed).any(is_source) || self.groups.iter().any(is_lagging) {
+                draining.insert(removed_gid);
+            }
+        }
+
         // Draining groups can depend on each other, so iterate to a fixed point.
         loop {
             let count = draining.len();
-            for (removed_gid, group) in removed() {
+            for (&removed_gid, removed) in candidates.clone() {
                 let is_needed_by = |other: &Gid| {
                     let RemovedGroup { info, left_at, .. } = &self.removed[other];
                     *other != removed_gid
-                        && may_need(*other, info.joined_at, group.needed_until.min(*left_at))
+                        && may_need(*other, info.joined_at, removed.needed_until.min(*left_at))
                 };
                 if draining.iter().any(is_needed_by) {
                     draining.insert(removed_gid);

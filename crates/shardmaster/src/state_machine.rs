@@ -9,7 +9,7 @@
 
 #![deny(clippy::disallowed_methods)]
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use paxosrsm::{
     LazySnapshot, RequestError, Service, SnapshotReader, net::Role, state_machine::read_serde,
@@ -56,9 +56,15 @@ pub struct ShardMaster {
     is_auto_rebalance_on: bool,
     /// The replicated clock: the number of [`Command::Tick`]s applied.
     ticks: u64,
-    /// A group's report of a configuration that did not exist here. It proves that this state was
-    /// restored from an old copy.
-    lost_config: Option<(Gid, ConfigNum)>,
+    lost_config: Option<LostConfig>,
+}
+
+/// A group's report of a configuration that did not exist here. It proves that this state was
+/// restored from an old copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct LostConfig {
+    gid: Gid,
+    num: ConfigNum,
 }
 
 impl Service for ShardMaster {
@@ -75,7 +81,10 @@ impl Service for ShardMaster {
                 Response::Refused(Refusal::Outdated(self.latest().num))
             }
             Command::Change(change) | Command::ChangeIf(_, change) => {
-                self.apply_change(change).map_or_else(Response::Refused, Response::Changed)
+                match self.apply_change(change) {
+                    Ok(num) => Response::Changed(num),
+                    Err(refusal) => Response::Refused(refusal),
+                }
             }
             Command::Register { nonce } => Response::Registered(self.clients.register(nonce)),
             Command::SetAutoRebalance(is_enabled) => {
@@ -91,6 +100,7 @@ impl Service for ShardMaster {
                 Response::Ok
             }
         };
+
         self.discard_old_configs();
         response
     }
@@ -100,19 +110,23 @@ impl Service for ShardMaster {
             Query::Map(num) => {
                 let latest = self.latest();
                 let num = num.map_or(latest.num, |num| num.min(latest.num));
-                self.map(num).map_or_else(
-                    || QueryResult::ConfigDiscarded(self.oldest()),
-                    |map| QueryResult::Map(map.clone()),
-                )
+                match self.map(num) {
+                    Some(map) => QueryResult::Map(map.clone()),
+                    None => QueryResult::ConfigDiscarded(self.oldest()),
+                }
             }
             Query::NextConfig { gid, current, identity, membership } => {
                 let is_listed = self.is_listed(gid, identity);
-                if let Some(num) = self.outdated_by(gid, current).filter(|_| is_listed) {
+                if is_listed && let Some(num) = self.outdated_by(gid, current) {
                     return QueryResult::Outdated(num);
                 }
-                let is_current = is_listed && !self.is_superseded(gid, membership);
-                let next = self.next_config(gid, current).filter(|_| is_current);
-                QueryResult::NextConfig(next.cloned(), self.clients.expired())
+
+                let next = if is_listed && !self.is_superseded(gid, membership) {
+                    self.next_config(gid, current).cloned()
+                } else {
+                    None
+                };
+                QueryResult::NextConfig(next, self.clients.expired())
             }
             Query::Installed(groups) => QueryResult::Installed(
                 groups.into_iter().map(|(gid, num)| self.has_installed(gid, num)).collect(),
@@ -161,6 +175,7 @@ impl Service for ShardMaster {
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
         let master: Self = read_serde(FORMAT_VERSION, input)?;
+
         let mut pairs = master.maps.iter().zip(master.maps.iter().skip(1));
         let is_contiguous = pairs.all(|(previous, next)| previous.num.next() == next.num);
         let has_shards = master.maps.front().is_some_and(|map| !map.assignments.is_empty());
@@ -201,6 +216,7 @@ impl ShardMaster {
         if let Some(gid) = owners.iter().find(|gid| !joining.contains_key(gid)) {
             return Err(Refusal::NoSuchGroup(*gid));
         }
+
         let mut master = Self::new(scheme, owners.len() as u16);
         let mut groups = BTreeMap::new();
         master.join(&mut groups, joining)?;
@@ -238,17 +254,20 @@ impl ShardMaster {
         if map.num != self.latest().num.next() {
             self.maps.clear();
         }
+
         self.installed.retain(|gid, num| map.since(*gid).is_some_and(|since| since <= *num));
-        self.lost_config.take_if(|(_, num)| *num <= map.num);
+        if self.lost_config.is_some_and(|lost| lost.num <= map.num) {
+            self.lost_config = None;
+        }
         self.maps.push_back(map);
     }
 
     /// Appends the configuration that results from `change`, or refuses and changes nothing.
     fn apply_change(&mut self, change: Change) -> Result<ConfigNum, Refusal> {
         self.check_can_append(&change)?;
+
         let latest = self.latest();
-        let mut owners: Vec<Gid> =
-            latest.assignments.iter().map(|assignment| assignment.gid).collect();
+        let mut owners = latest.owners();
         let mut groups = latest.groups.clone();
         match change {
             Change::Join(joining) => {
@@ -263,7 +282,9 @@ impl ShardMaster {
                     return Err(Refusal::InvalidGroupCount);
                 }
                 for gid in gids {
-                    groups.remove(&gid).ok_or(Refusal::NoSuchGroup(gid))?;
+                    if groups.remove(&gid).is_none() {
+                        return Err(Refusal::NoSuchGroup(gid));
+                    }
                 }
                 if groups.is_empty() && !allow_empty {
                     return Err(Refusal::LastGroup);
@@ -281,17 +302,7 @@ impl ShardMaster {
                 }
                 *owner = to;
             }
-            Change::SetSharding(scheme, shards) => {
-                if !(1..=MAX_SHARDS).contains(&shards) {
-                    return Err(Refusal::InvalidShardCount);
-                }
-                if latest.is_sharding_fixed() {
-                    return Err(Refusal::ShardingFixed);
-                }
-                let num = latest.num.next();
-                self.maps.push_back(ShardMap { num, ..ShardMap::initial(scheme, shards) });
-                return Ok(num);
-            }
+            Change::SetSharding(scheme, shards) => return self.set_sharding(scheme, shards),
             Change::DeclareLost(gid) => return self.declare_lost(gid, owners, groups),
             Change::Rebalance => {
                 let moves = self.balancer.plan(latest, self.ticks).map_err(Refusal::NoRebalance)?;
@@ -302,7 +313,22 @@ impl ShardMaster {
                 self.balancer.on_moved(&before, &moves, self.ticks);
             }
         }
+
         self.append_config(&owners, groups)
+    }
+
+    /// Appends a configuration without groups that has this scheme and number of shards.
+    fn set_sharding(&mut self, scheme: Scheme, shards: u16) -> Result<ConfigNum, Refusal> {
+        if !(1..=MAX_SHARDS).contains(&shards) {
+            return Err(Refusal::InvalidShardCount);
+        }
+        if self.latest().is_sharding_fixed() {
+            return Err(Refusal::ShardingFixed);
+        }
+
+        let num = self.latest().num.next();
+        self.maps.push_back(ShardMap { num, ..ShardMap::initial(scheme, shards) });
+        Ok(num)
     }
 
     /// Appends a configuration in which `gid` has left and has no replicas.
@@ -316,20 +342,24 @@ impl ShardMaster {
         if latest.is_lost(gid) {
             return Err(Refusal::GroupLost(gid));
         }
+
+        // A draining group owns no shards, so only the loss of a current group reassigns any.
         if groups.remove(&gid).is_some() {
             if groups.is_empty() {
                 return Err(Refusal::LastGroup);
             }
             balance(&mut owners, &groups.keys().copied().collect());
         }
+
         let mut next = latest.next(&owners, groups, &self.installed);
-        next.removed.get_mut(&gid).ok_or(Refusal::NoSuchGroup(gid))?.info.members.clear();
+        let lost = next.removed.get_mut(&gid).ok_or(Refusal::NoSuchGroup(gid))?;
+        lost.info.members.clear();
         self.append(next)
     }
 
     /// Refuses a change if this state is an old copy, or if the history is full.
     fn check_can_append(&self, change: &Change) -> Result<(), Refusal> {
-        if let Some((gid, num)) = self.lost_config {
+        if let Some(LostConfig { gid, num }) = self.lost_config {
             return Err(Refusal::OldCopy(gid, num));
         }
         // A full history must not keep the lagging group itself from leaving.
@@ -351,55 +381,76 @@ impl ShardMaster {
         if !(1..=MAX_GROUPS_PER_CHANGE).contains(&joining.len()) {
             return Err(Refusal::InvalidGroupCount);
         }
+
         let latest = self.latest();
         let draining = latest.draining_groups(&self.installed);
         // The old addresses of the joining groups must not conflict with their new ones.
         groups.retain(|gid, _| !joining.contains_key(gid));
-        let still_draining = draining.iter().filter(|gid| !joining.contains_key(gid));
-        let still_draining: Vec<_> = still_draining.map(|gid| &latest.removed[gid].info).collect();
-        for (gid, JoiningGroup { members, identity }) in joining {
+        let still_draining: Vec<&GroupInfo> = draining
+            .iter()
+            .filter(|gid| !joining.contains_key(gid))
+            .map(|gid| &latest.removed[gid].info)
+            .collect();
+
+        for (gid, group) in joining {
             let is_valid = gid.is_some()
-                && (1..=MAX_MEMBERS).contains(&members.len())
-                && members.values().all(|addr| (1..=MAX_ADDRESS_LEN).contains(&addr.len()));
+                && (1..=MAX_MEMBERS).contains(&group.members.len())
+                && group.members.values().all(|addr| (1..=MAX_ADDRESS_LEN).contains(&addr.len()));
             if !is_valid {
                 return Err(Refusal::InvalidGroup(gid));
             }
             if latest.is_lost(gid) {
                 return Err(Refusal::GroupLost(gid));
             }
-            let has_conflict = |(node, addr): &(&NodeId, &String)| {
-                let mut in_use = groups.values().chain(still_draining.iter().copied());
-                in_use.any(|group| group.members.get(node).is_some_and(|known| known != *addr))
-            };
-            if let Some((node, _)) = members.iter().find(has_conflict) {
-                return Err(Refusal::DuplicateNodeId(*node));
-            }
-            if let Some(before) = latest.groups.get(&gid) {
-                // Only the identity shows that the nodes at the new addresses have the group's data.
-                let is_same_group =
-                    identity == before.identity && members.keys().eq(before.members.keys());
-                if !is_same_group || members == before.members {
-                    return Err(Refusal::GroupExists(gid));
-                }
-                groups.insert(gid, GroupInfo { members, ..*before });
-                continue;
-            }
-            let joined_at = latest.num.next();
-            let mut info =
-                GroupInfo { since: joined_at, joined_at, members, membership: 0, identity };
-            // A group that rejoins while draining must have the same node ids and identity. It
-            // continues from its current configuration.
-            if let Some(before) = latest.group_info(gid).filter(|_| draining.contains(&gid)) {
-                info.since = before.since;
-                info.membership = before.membership;
-                let has_same_nodes = before.members.keys().eq(info.members.keys());
-                if !has_same_nodes || identity != before.identity {
-                    return Err(Refusal::MembersChanged(gid));
+
+            // A node may serve several groups, but all of them must list the same address for it.
+            for (node, addr) in &group.members {
+                let mut others = groups.values().chain(still_draining.iter().copied());
+                if others.any(|other| other.members.get(node).is_some_and(|known| known != addr)) {
+                    return Err(Refusal::DuplicateNodeId(*node));
                 }
             }
-            groups.insert(gid, info);
+
+            groups.insert(gid, self.info_after_join(gid, group, &draining)?);
         }
         Ok(())
+    }
+
+    /// Returns the entry of a joining group in the next configuration. The group is a current one with
+    /// new addresses, one of the `draining` ones, or a new one.
+    fn info_after_join(
+        &self,
+        gid: Gid,
+        group: JoiningGroup,
+        draining: &BTreeSet<Gid>,
+    ) -> Result<GroupInfo, Refusal> {
+        let JoiningGroup { members, identity } = group;
+        let latest = self.latest();
+        let joined_at = latest.num.next();
+        // Only the identity shows that the nodes at the new addresses have the group's data.
+        let is_same_group = |before: &GroupInfo| {
+            identity == before.identity && members.keys().eq(before.members.keys())
+        };
+
+        if let Some(before) = latest.groups.get(&gid) {
+            if !is_same_group(before) || members == before.members {
+                return Err(Refusal::GroupExists(gid));
+            }
+            return Ok(GroupInfo { members, ..*before });
+        }
+
+        // A group that rejoins while draining must have the same node ids and identity. It
+        // continues from its current configuration.
+        if draining.contains(&gid)
+            && let Some(before) = latest.group_info(gid)
+        {
+            if !is_same_group(before) {
+                return Err(Refusal::MembersChanged(gid));
+            }
+            return Ok(GroupInfo { joined_at, members, ..*before });
+        }
+
+        Ok(GroupInfo { since: joined_at, joined_at, members, membership: 0, identity })
     }
 
     /// Returns whether the latest configuration lists group `gid` with this identity.
@@ -422,17 +473,15 @@ impl ShardMaster {
         self.append(self.latest().next(owners, groups, &self.installed))
     }
 
+    /// Appends `next` to the history, unless it is too large.
     fn append(&mut self, next: ShardMap) -> Result<ConfigNum, Refusal> {
-        // A new group starts without progress, even if an earlier group had the same id.
-        let keep_known = |(gid, num): (&Gid, &ConfigNum)| {
-            let is_known = next.since(*gid).is_some_and(|since| since < next.num);
-            is_known.then_some((*gid, *num))
-        };
-        let installed = self.installed.iter().filter_map(keep_known).collect();
         if codec::size(&next) > MAX_CONFIG_BYTES {
             return Err(Refusal::ConfigTooLarge);
         }
-        self.installed = installed;
+
+        // A new group starts without progress, even if an earlier group had the same id.
+        self.installed.retain(|gid, _| next.since(*gid).is_some_and(|since| since < next.num));
+
         let num = next.num;
         assert_eq!(num, self.latest().num.next(), "configurations are numbered without gaps");
         self.maps.push_back(next);
@@ -445,10 +494,14 @@ impl ShardMaster {
     /// That is the one that it has reported as `installed`, but at least its [first](ShardMap::since).
     fn slowest_group(&self) -> Option<(ConfigNum, Gid)> {
         let latest = self.latest();
-        let progress = |gid: &Gid| {
-            (self.installed.get(gid).copied().max(latest.since(*gid)).unwrap_or_default(), *gid)
+        let needed_by = |gid: Gid| {
+            let installed = self.installed.get(&gid).copied().unwrap_or_default();
+            let since = latest.since(gid).unwrap_or_default();
+            installed.max(since)
         };
-        latest.groups.keys().chain(&latest.draining_groups(&self.installed)).map(progress).min()
+
+        let draining = latest.draining_groups(&self.installed);
+        latest.groups.keys().chain(&draining).map(|&gid| (needed_by(gid), gid)).min()
     }
 
     /// Discards all configurations before the one that the slowest group needs, except the latest
@@ -465,10 +518,11 @@ impl ShardMaster {
     fn on_report(&mut self, report: &GroupReport) {
         let GroupReport { gid, members, adopted, installed, expired, load } = report;
         self.clients.skip(*expired);
+
         // An old copy may not list the group either, so this check comes first.
         let highest = *adopted.max(installed);
         if highest > self.latest().num {
-            self.lost_config = Some((*gid, highest));
+            self.lost_config = Some(LostConfig { gid: *gid, num: highest });
             return;
         }
         if !self.is_listed(*gid, members.identity)
@@ -477,6 +531,7 @@ impl ShardMaster {
         {
             return;
         }
+
         let map = self.maps.back().expect("the history is never empty");
         self.balancer.on_report(map, *gid, self.ticks, load);
         let recorded = self.installed.entry(*gid).or_default();
@@ -491,8 +546,8 @@ impl ShardMaster {
         if self.lost_config.is_some() || latest.members(gid) == Some(&members.addrs) {
             return;
         }
-        let owners: Vec<_> = latest.assignments.iter().map(|assignment| assignment.gid).collect();
-        let mut next = latest.next(&owners, latest.groups.clone(), &self.installed);
+
+        let mut next = latest.next(&latest.owners(), latest.groups.clone(), &self.installed);
         if next.update_members(gid, members) {
             // If the configuration is too large, a later report tries again.
             let _ = self.append(next);
@@ -528,11 +583,11 @@ impl ShardMaster {
         if latest.is_lost(gid) {
             return Some(latest.num);
         }
+
         let since = latest.since(gid)?;
-        let installed = self.installed.get(&gid);
-        let is_behind =
-            installed.is_some_and(|installed| *installed >= since && *installed > current);
-        installed.copied().filter(|_| is_behind)
+        let installed = *self.installed.get(&gid)?;
+        let is_behind = installed >= since && installed > current;
+        is_behind.then_some(installed)
     }
 
     /// Returns whether a group has installed configuration `num`, or no longer needs to.

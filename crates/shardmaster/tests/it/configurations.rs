@@ -430,11 +430,14 @@ fn only_nodes_may_report() {
 #[test]
 fn last_group_leaves_only_if_that_is_allowed() {
     let mut master = ShardMaster::new(Scheme::HashTag, 4);
-    let leave = |gid, allow_empty| Change::Leave { gids: [Gid(gid)].into(), allow_empty };
     assert_applied(&mut master, join(&[1, 2]));
-    assert_applied(&mut master, leave(1, false));
-    assert_refused(&mut master, leave(2, false), Refusal::LastGroup);
-    assert!(assert_applied(&mut master, leave(2, true)).groups.is_empty());
+    assert_applied(&mut master, Change::Leave { gids: [Gid(1)].into(), allow_empty: false });
+
+    let last_leaves = Change::Leave { gids: [Gid(2)].into(), allow_empty: false };
+    assert_refused(&mut master, last_leaves, Refusal::LastGroup);
+
+    let last_leaves = Change::Leave { gids: [Gid(2)].into(), allow_empty: true };
+    assert!(assert_applied(&mut master, last_leaves).groups.is_empty());
 }
 
 #[test]
@@ -443,12 +446,17 @@ fn report_of_missing_configuration_stops_all_changes() {
     for gid in [1, 9] {
         let mut master = ShardMaster::new(Scheme::HashTag, 4);
         assert_applied(&mut master, join(&[1]));
+
         // The group still waits for a shard of configuration 2.
-        let adopted = ConfigNum(2);
-        let installed = ConfigNum(1);
-        let (members, expired, load) = Default::default();
-        let report = GroupReport { gid: Gid(gid), members, adopted, installed, expired, load };
-        master.apply(Command::Report(report));
+        master.apply(Command::Report(GroupReport {
+            gid: Gid(gid),
+            members: shardmaster::Members::default(),
+            adopted: ConfigNum(2),
+            installed: ConfigNum(1),
+            expired: shardmaster::ExpiredClients::default(),
+            load: Vec::new(),
+        }));
+
         for change in [join(&[2]), leave(&[1]), Change::Rebalance] {
             assert_refused(&mut master, change, Refusal::OldCopy(Gid(gid), ConfigNum(2)));
         }

@@ -2,8 +2,8 @@
 
 use paxosrsm::Service;
 use shardmaster::{
-    Change, Command, ConfigNum, Gid, GroupIdentity, GroupReport, Members, Query, QueryResult,
-    Refusal, Scheme, ShardId, ShardMaster, limits::MAX_CONFIGS,
+    Change, Command, ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupReport, Members, Query,
+    QueryResult, Refusal, Scheme, ShardId, ShardMaster, limits::MAX_CONFIGS,
 };
 
 use crate::fixture::{IDENTITY, assert_applied, assert_refused, join, leave, members, report};
@@ -16,9 +16,14 @@ fn membership(number: u64, like: u32) -> Members {
 /// Reports the members of group 1, and returns whether that created a configuration.
 fn report_members(master: &mut ShardMaster, members: Members) -> bool {
     let before = master.latest().num;
-    let (adopted, installed, expired, load) = Default::default();
-    let report = GroupReport { gid: Gid(1), members, adopted, installed, expired, load };
-    master.apply(Command::Report(report));
+    master.apply(Command::Report(GroupReport {
+        gid: Gid(1),
+        members,
+        adopted: ConfigNum(0),
+        installed: ConfigNum(0),
+        expired: ExpiredClients::default(),
+        load: Vec::new(),
+    }));
     master.latest().num > before
 }
 
