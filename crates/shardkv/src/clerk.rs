@@ -141,14 +141,18 @@ impl Clerk {
         result: AttemptResult,
     ) -> Step<R::Reply> {
         use AttemptResult::{Done, Error, Members, NoReply, Unreachable};
+
         let is_unapplied_command = pending.request.is_command() && !pending.may_have_applied;
-        if let NoReply | Error(RequestError::OutcomeUnknown) = result
+        // Without an answer, the group may have applied the command. That does not hold while the
+        // session is full, because the attempt was then a `Close` and not the request itself.
+        if matches!(result, NoReply | Error(RequestError::OutcomeUnknown))
             && pending.request.is_command()
             && pending.needs_room.is_none()
         {
             pending.may_have_applied = true;
             pending.request.on_unknown_outcome();
         }
+
         let router = &mut self.router;
         let search = &mut pending.search;
         let next = match result {
@@ -177,17 +181,20 @@ impl Clerk {
         self.follow(pending, next)
     }
 
+    /// Handles a group's reply to the last attempt.
     fn on_reply<R: Request>(
         &mut self,
         pending: &mut PendingRequest<R>,
         bytes: &Bytes,
     ) -> Step<R::Reply> {
+        // This reply answers a `Close` that was to make room, so the request itself comes next.
         if pending.needs_room.take().is_some() {
             return self.step(pending);
         }
         let Some((verdict, reply)) = pending.request.on_reply(bytes) else {
             return self.refuse(pending, RefusalReason::Malformed);
         };
+
         let next = match (verdict, pending.request.assigned_id()) {
             (Verdict::WrongGroup(hints), _) => {
                 self.router.on_wrong_group(&mut pending.search, hints)
@@ -228,24 +235,37 @@ impl Clerk {
             Next::FetchMap(known, delay) => return Step::FetchMap(known, delay),
             Next::Split => return Step::Split,
         };
-        if let Some(id) = pending.request.assigned_id().filter(|id| **id == RequestId::NONE) {
+
+        if let Some(id) = pending.request.assigned_id()
+            && *id == RequestId::NONE
+        {
             let Some(opened) = self.open_request() else { return Step::Register(None) };
-            *id = pending.open.insert(opened).id();
+            *id = opened.id();
+            pending.open = Some(opened);
         }
+
         let Some(bytes) = self.next_attempt(pending) else {
             return self.refuse(pending, RefusalReason::TooLarge);
         };
-        let Search { gid, to, .. } = &pending.search;
-        let is_command = pending.request.is_command();
-        Step::Send(Attempt { gid: *gid, to: *to, delay, bytes, is_command, membership })
+        Step::Send(Attempt {
+            gid: pending.search.gid,
+            to: pending.search.to,
+            delay,
+            bytes,
+            is_command: pending.request.is_command(),
+            membership,
+        })
     }
 
     /// Encodes the request, or else the command that makes room for it in a full session.
     fn next_attempt(&self, pending: &mut PendingRequest<impl Request>) -> Option<Bytes> {
-        pending.needs_room = pending.needs_room.filter(|id| self.open.contains(*id));
+        if pending.needs_room.is_some_and(|id| !self.open.contains(id)) {
+            pending.needs_room = None;
+        }
         let Some(RequestId { client, .. }) = pending.needs_room else {
             return pending.request.next_attempt(&self.open);
         };
+
         let closed = self.open.closed(client);
         let shards = self.router.shards_of(&pending.search);
         Some(Command::Close(CloseRequest { client, closed, shards }).to_bytes())
@@ -262,6 +282,7 @@ impl Clerk {
         if pending.may_have_applied { Step::OutcomeUnknown } else { Step::Refused(reason) }
     }
 
+    /// Ends a request with `step`.
     fn finish<T>(&mut self, pending: &mut PendingRequest<impl Request>, step: Step<T>) -> Step<T> {
         self.abandon(pending);
         step

@@ -30,6 +30,7 @@ use crate::{
     },
     command::{QueryResult, Response, WriteRequest},
     group::Group,
+    layer::Map,
     limits::Limits,
     session::RequestId,
 };
@@ -39,6 +40,10 @@ pub use runner::Runner;
 
 /// The delay before [`Connections::identify`] asks the next replica.
 const IDENTIFY_BACKOFF: Duration = Duration::from_millis(20);
+
+/// The node id under which [`Retries`] lists a failure of the shardmaster. The shardmaster as a whole
+/// has no node id, so its cause is listed last.
+const MASTER_CAUSE: NodeId = NodeId(u16::MAX);
 
 /// The error of an operation. Each variant states whether the operation may have been applied.
 pub type Error = net::ClientError;
@@ -55,7 +60,7 @@ pub struct Connections {
 #[derive(Default)]
 struct Common {
     /// Enforces [`Limits::max_waiting_calls`] for each node.
-    waiting_calls: Mutex<crate::layer::Map<NodeId, Arc<Semaphore>>>,
+    waiting_calls: Mutex<Map<NodeId, Arc<Semaphore>>>,
     /// The map that a client has fetched last.
     last_map: Mutex<Arc<ShardMap>>,
 }
@@ -126,6 +131,7 @@ impl Connections {
     ) -> Result<JoiningGroup, Error> {
         let members = addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect();
         let group = self.group_at(gid, addrs);
+
         let mut retries = Retries::new(timeout);
         for node in group.servers().iter().cycle() {
             match group.members(*node).await {
@@ -206,10 +212,14 @@ impl Client {
     /// Creates a client in any environment, such as a simulation. `limits` must be those of the store.
     #[must_use]
     pub fn in_environment(environment: Arc<dyn Environment>, limits: Limits, seed: u64) -> Self {
+        let common = match environment.connections() {
+            Some(connections) => Arc::clone(&connections.common),
+            None => Arc::default(),
+        };
         let shared = Shared {
             clerk: Mutex::new(Clerk::new(seed)),
             master: MasterCalls::new(environment.now(), &limits),
-            common: environment.connections().map(|it| Arc::clone(&it.common)).unwrap_or_default(),
+            common,
             environment,
             limits,
         };
@@ -348,6 +358,7 @@ impl Client {
         self.renew_id_if_due().await;
         let deadline = self.deadline();
         loop {
+            // The block releases the clerk's lock before the call to the shardmaster.
             let request = {
                 let mut clerk = self.shared.clerk();
                 if clerk.map().is_none() {
@@ -358,6 +369,7 @@ impl Client {
                     MasterRequest::Register(None)
                 }
             };
+
             let result = self.call_master(request, deadline).await;
             if self.environment().now() >= deadline || self.is_misconfigured() {
                 return Err(Error::Unreachable(result.err().unwrap_or_default()));
@@ -476,8 +488,9 @@ impl Client {
         let (pending, mut step) = self.shared.clerk().submit(request);
         let mut guard = RequestGuard { client: self, pending };
         let mut retries = Retries::new(deadline.since(self.environment().now()));
+
         loop {
-            let request = match step {
+            step = match step {
                 Step::Done(reply) => return Ok(Some(reply)),
                 Step::Split => return Ok(None),
                 Step::OutcomeUnknown => return Err(Error::OutcomeUnknown),
@@ -486,56 +499,73 @@ impl Client {
                 Step::Refused(RefusalReason::Malformed) => return Err(retries.refusal()),
                 // Checked after the final steps, so that a late reply is still returned.
                 _ if self.environment().now() >= deadline => {
-                    let mut clerk = self.shared.clerk();
-                    clerk.on_deadline(&guard.pending);
-                    // The group may have left, and been powered off. Each attempt then takes so
-                    // long that the time ends before the clerk asks for a newer map.
-                    if let Some(map) = clerk.map() {
-                        drop(self.spawn_map_fetch(map.num));
-                        if map.groups.is_empty() {
-                            retries.set_cause(NodeId(u16::MAX), "no group has joined yet".into());
-                        }
-                    }
-                    return Err(retries.give_up(guard.pending.may_have_applied()));
+                    return Err(self.give_up(&guard.pending, retries));
                 }
                 Step::Send(attempt) => {
                     let limit = self.call_limit(&guard.pending.request, attempt.to);
-                    let Some(result) = self.send(&attempt, limit, deadline, &mut retries).await
-                    else {
-                        step = Step::Send(attempt);
-                        continue;
-                    };
-                    step = self.shared.clerk().on_result(&mut guard.pending, result);
-                    continue;
+                    match self.send(&attempt, limit, deadline, &mut retries).await {
+                        Some(result) => self.shared.clerk().on_result(&mut guard.pending, result),
+                        // The deadline has passed, so the next turn of the loop gives up.
+                        None => Step::Send(attempt),
+                    }
                 }
+                // The cached map may be right, so the request does not wait long for a newer one.
                 Step::FetchMap(known, delay) if self.shared.clerk().map().is_some() => {
                     self.environment().trace("client used a stale shard map");
                     self.pause(delay, deadline).await;
                     let until = self.environment().now().plus(MAX_MAP_WAIT).min(deadline);
                     let _ = self.environment().timeout_at(until, self.spawn_map_fetch(known)).await;
-                    step = self.shared.clerk().step(&mut guard.pending);
-                    continue;
+                    self.shared.clerk().step(&mut guard.pending)
                 }
                 Step::FetchMap(known, delay) => {
                     self.pause(delay, deadline).await;
-                    MasterRequest::FetchMap(known)
+                    self.try_master(MasterRequest::FetchMap(known), deadline, &mut retries).await?;
+                    self.shared.clerk().step(&mut guard.pending)
                 }
                 Step::Register(old) => {
                     if old.is_some() {
                         self.environment().trace("client expired");
                     }
-                    MasterRequest::Register(old)
+                    self.try_master(MasterRequest::Register(old), deadline, &mut retries).await?;
+                    self.shared.clerk().step(&mut guard.pending)
                 }
             };
-            if let Err(error) = self.call_master(request, deadline).await {
-                if self.is_misconfigured() {
-                    return Err(Error::Unreachable(error));
-                }
-                // The shardmaster as a whole has no node id, so its cause is listed last.
-                retries.set_cause(NodeId(u16::MAX), error.trim_start_matches(": ").to_owned());
-            }
-            step = self.shared.clerk().step(&mut guard.pending);
         }
+    }
+
+    /// Calls the shardmaster once for a request, and notes a failure in `retries`. Returns an error
+    /// only if another call cannot help.
+    async fn try_master(
+        &self,
+        request: MasterRequest,
+        deadline: Time,
+        retries: &mut Retries,
+    ) -> Result<(), Error> {
+        if let Err(cause) = self.call_master(request, deadline).await {
+            if self.is_misconfigured() {
+                return Err(Error::Unreachable(cause));
+            }
+            retries.set_cause(MASTER_CAUSE, cause.trim_start_matches(": ").to_owned());
+        }
+        Ok(())
+    }
+
+    /// Returns the error of a request whose deadline has passed, and lets later requests try
+    /// another route.
+    fn give_up<R>(&self, pending: &PendingRequest<R>, mut retries: Retries) -> Error {
+        let mut clerk = self.shared.clerk();
+        clerk.on_deadline(pending);
+
+        // The group may have left, and been powered off. Each attempt then takes so long that the
+        // time ends before the clerk asks for a newer map.
+        if let Some(map) = clerk.map() {
+            // The fetch goes on in the background although nobody waits for its end.
+            drop(self.spawn_map_fetch(map.num));
+            if map.groups.is_empty() {
+                retries.set_cause(MASTER_CAUSE, "no group has joined yet".into());
+            }
+        }
+        retries.give_up(pending.may_have_applied())
     }
 
     /// Waits for `delay` between two attempts, but not past `deadline`.
@@ -546,15 +576,18 @@ impl Client {
 
     /// Returns the text for [`Error::Unreachable`] if the time ends in a call to the shardmaster.
     fn master_timeout_cause(&self) -> String {
-        let connections = self.environment().connections();
-        let mut causes = connections.map(|it| it.master.connect_errors()).unwrap_or_default();
-        causes.insert(0, ": the shardmaster did not answer".to_owned());
+        let mut causes = vec![": the shardmaster did not answer".to_owned()];
+        if let Some(connections) = self.environment().connections() {
+            causes.extend(connections.master.connect_errors());
+        }
         causes.join("; ")
     }
 
     /// Returns whether all addresses of the shardmaster are wrong, so that waiting cannot help.
     fn is_misconfigured(&self) -> bool {
-        self.environment().connections().is_some_and(|it| it.master.is_misconfigured())
+        self.environment()
+            .connections()
+            .is_some_and(|connections| connections.master.is_misconfigured())
     }
 
     /// Sends one attempt. Returns `None` if the deadline passes during its delay or its wait for `limit`.
@@ -567,6 +600,8 @@ impl Client {
     ) -> Option<clerk::AttemptResult> {
         let Attempt { gid, to, delay, ref bytes, is_command, membership } = *attempt;
         let environment = self.environment();
+
+        // The permit is held until the attempt has ended.
         let _permit = match &limit {
             Some(limit) => Some(environment.timeout_at(deadline, limit.acquire()).await?),
             None => None,
@@ -577,6 +612,7 @@ impl Client {
                 return None;
             }
         }
+
         let map = self.map();
         let Some(addr) = map.as_ref().and_then(|map| map.members(gid)?.get(&to)) else {
             return Some(clerk::AttemptResult::Unreachable);
@@ -588,15 +624,18 @@ impl Client {
 
     /// Returns the semaphore of `node` if the request counts towards [`Limits::max_waiting_calls`].
     fn call_limit(&self, request: &impl Request, node: NodeId) -> Option<Arc<Semaphore>> {
-        request.may_wait().then(|| {
-            let mut limits = lock(&self.shared.common.waiting_calls);
-            let new = || Semaphore::new(self.limits().max_waiting_calls).into();
-            let limit = limits.entry(node).or_insert_with(new);
-            if limit.available_permits() == 0 {
-                self.environment().trace("limit of waiting calls reached");
-            }
-            Arc::clone(limit)
-        })
+        if !request.may_wait() {
+            return None;
+        }
+
+        let mut limits = lock(&self.shared.common.waiting_calls);
+        let limit = limits
+            .entry(node)
+            .or_insert_with(|| Arc::new(Semaphore::new(self.limits().max_waiting_calls)));
+        if limit.available_permits() == 0 {
+            self.environment().trace("limit of waiting calls reached");
+        }
+        Some(Arc::clone(limit))
     }
 }
 

@@ -49,7 +49,10 @@ impl WriteRequest {
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         let has_valid_id = self.id.is_valid() && self.first_incomplete <= self.id.seq;
-        self.op.key().filter(|_| has_valid_id && self.op.is_within_limits())
+        if !has_valid_id || !self.op.is_within_limits() {
+            return None;
+        }
+        self.op.key()
     }
 }
 
@@ -243,9 +246,9 @@ pub struct PendingMigrations {
     pub can_reconfigure: bool,
     /// The shards to pull. A shard has one entry for each old owner that may have it.
     pub incoming: Vec<IncomingShard>,
-    /// Frozen shards that await dropping, each with the configuration that reassigned it and its
-    /// new owner. A copy that is kept for lack of an owner is not listed, and never gets a `Drop`.
-    pub frozen: Vec<(ShardId, ConfigNum, Gid)>,
+    /// Frozen shards that await dropping. A copy that is kept for lack of an owner is not listed, and
+    /// never gets a `Drop`.
+    pub frozen: Vec<FrozenCopy>,
     /// Dropped shards whose memory has not been freed yet.
     pub dropped: Vec<(ShardId, ConfigNum)>,
     /// The number of operations on each served shard since this replica started.
@@ -265,6 +268,17 @@ pub struct IncomingShard {
     pub members: GroupMembers,
     /// The position that the copy has reached.
     pub cursor: TransferCursor,
+}
+
+/// A shard that this group keeps frozen until its new owner has installed it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FrozenCopy {
+    /// The shard.
+    pub shard: ShardId,
+    /// The configuration that reassigned the shard.
+    pub config: ConfigNum,
+    /// The new owner.
+    pub to: Gid,
 }
 
 /// A group's configuration and served shards, for operators and tests.
@@ -319,6 +333,7 @@ impl Codec for WriteRequest {
         if [reader.u8()?, reader.u8()?] != [LAYER, WRITE] {
             return None;
         }
+
         let client = ClientId { number: reader.u64()?, nonce: reader.u64()? };
         let id = RequestId { client, seq: SeqNum(reader.u64()?) };
         let first_incomplete = SeqNum(reader.u64()?);

@@ -214,17 +214,23 @@ impl<A: Attachment> Group<A> {
         shard: ShardId,
         update: impl FnOnce(&mut Shard<A>) -> T,
     ) -> Result<T, WrongGroup> {
-        let owned = self.owned.get_mut(&shard).filter(|owned| owned.phase.is_serving());
-        let Some(OwnedShard { shard, .. }) = owned else { return Err(self.hints(shard)) };
+        let shard = match self.owned.get_mut(&shard) {
+            Some(owned) if owned.phase.is_serving() => &mut owned.shard,
+            _ => return Err(self.hints(shard)),
+        };
+
         let history_bytes = |shard: &Shard<A>| shard.table.history().map_or(0, History::bytes);
-        let version = shard.last_version();
-        let bytes = shard.table.bytes();
-        let history = history_bytes(shard);
+        let version_before = shard.last_version();
+        let bytes_before = shard.table.bytes();
+        let history_bytes_before = history_bytes(shard);
+
         let result = update(shard);
-        if shard.table.last_deletion() > version {
-            self.freed_bytes += bytes.saturating_sub(shard.table.bytes()) as u64;
+
+        let has_deleted = shard.table.last_deletion() > version_before;
+        if has_deleted {
+            self.freed_bytes += bytes_before.saturating_sub(shard.table.bytes()) as u64;
         }
-        self.history_growth += history_bytes(shard).saturating_sub(history);
+        self.history_growth += history_bytes(shard).saturating_sub(history_bytes_before);
         Ok(result)
     }
 
@@ -249,6 +255,7 @@ impl<A: Attachment> Group<A> {
         self.wrong_group(shards)
     }
 
+    /// Returns what a client needs to find `missing`, a shard that is not served here.
     fn hints(&self, missing: ShardId) -> WrongGroup {
         let previous_owner = match self.owned.get(&missing).map(|owned| &owned.phase) {
             Some(Phase::Incoming { .. }) => self.map.sources(missing).next().unwrap_or(Gid::NONE),

@@ -110,7 +110,7 @@ macro_rules! impl_layer_codec {
                 $(if *bytes.first()? < $layer {
                     return <$lower>::decode(bytes).map(Self::$variant);
                 })?
-                paxosrsm::state_machine::decode(bytes.strip_prefix(&[$layer])?).map(|Own(it)| it)
+                paxosrsm::state_machine::decode(bytes.strip_prefix(&[$layer])?).map(|Own(own)| own)
             }
         }
 

@@ -64,7 +64,7 @@ pub mod transfer;
 pub use clerk::request::{Get, GroupQuery};
 pub use client::{Client, Connections, Error};
 pub use command::{
-    CloseRequest, Command, GroupOverview, GroupStats, IncomingShard, MigratorCommand,
+    CloseRequest, Command, FrozenCopy, GroupOverview, GroupStats, IncomingShard, MigratorCommand,
     PendingMigrations, Query, QueryResult, Response, WriteRequest, WrongGroup,
 };
 pub use group::Group;

@@ -10,12 +10,12 @@ use shardmaster::{LIFETIME_TICKS, server::TICK_INTERVAL};
 /// a run of a few seconds reaches each limit and outlasts each timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The number of records at which a client's [session](crate::Session::is_full) in a shard is
+    /// The number of records at which a client's [session](crate::layer::Session::is_full) in a shard is
     /// full. The client must then list the requests that it has not finished.
     pub max_records: usize,
     /// The size of a chunk of a migrating shard, in bytes. A larger item gets a chunk of its own.
     pub max_chunk_bytes: usize,
-    /// The number of calls to one node that [may wait](crate::Request::may_wait). The rest of the
+    /// The number of calls to one node that [may wait](crate::layer::Request::may_wait). The rest of the
     /// connection's capacity is reserved for the requests that these calls wait for.
     pub max_waiting_calls: usize,
     /// The time after which the shardmaster lets a client id expire.

@@ -31,7 +31,8 @@ use shardmaster::{
 
 use crate::{
     command::{
-        Command, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult, Response,
+        Command, FrozenCopy, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
+        Response,
     },
     layer::Map,
     task::{Call, CallId, GroupByOwner, Input, Task},
@@ -64,12 +65,34 @@ pub enum MigratorRequest {
     /// A command to the migrator's own group.
     LocalCommand(Command),
     /// A query to another group.
-    RemoteQuery(Gid, GroupMembers, Query),
+    RemoteQuery {
+        /// The other group.
+        gid: Gid,
+        /// The other group's replicas.
+        members: GroupMembers,
+        /// The query.
+        query: Query,
+    },
     /// A command to another group.
-    RemoteCommand(Gid, GroupMembers, Command),
-    /// Asks the shardmaster for this group's next configuration after the given one. The last field is
-    /// the number of the group's membership.
-    NextConfig(Gid, ConfigNum, GroupIdentity, u64),
+    RemoteCommand {
+        /// The other group.
+        gid: Gid,
+        /// The other group's replicas.
+        members: GroupMembers,
+        /// The command.
+        command: Command,
+    },
+    /// Asks the shardmaster for this group's next configuration.
+    NextConfig {
+        /// The migrator's own group.
+        gid: Gid,
+        /// The group's current configuration.
+        current: ConfigNum,
+        /// The group's identity.
+        identity: GroupIdentity,
+        /// The number of the group's membership.
+        membership: u64,
+    },
     /// Asks the shardmaster whether each group has installed the given configuration.
     Installed(Vec<(Gid, ConfigNum)>),
     /// Asks the shardmaster for the latest configuration, to refresh addresses.
@@ -118,10 +141,14 @@ struct Source {
 }
 
 impl Source {
+    fn of(incoming: &IncomingShard) -> Self {
+        Self { shard: incoming.shard, config: incoming.config, gid: incoming.from }
+    }
+
     /// Returns the old owner's replicas, unless `map` is too old: it may then list an earlier group
     /// with the same id.
     fn members_in(self, map: &ShardMap) -> Option<&GroupMembers> {
-        map.members(self.gid).filter(|_| map.num > self.config)
+        if map.num > self.config { map.members(self.gid) } else { None }
     }
 }
 
@@ -149,8 +176,12 @@ struct ShardPull {
 #[derive(Clone, Debug, PartialEq)]
 enum PullStep {
     Fetch,
-    /// Carries the cursor after the chunk, and whether to freeze the old owner next.
-    Install(TransferCursor, bool),
+    Install {
+        /// The cursor after the chunk.
+        next: TransferCursor,
+        /// Whether to freeze the shard at the old owner after this chunk.
+        should_freeze: bool,
+    },
     Freeze,
 }
 
@@ -159,10 +190,13 @@ enum PullStep {
 enum Purpose {
     Leadership,
     Poll,
-    /// Carries the expired client ids that the group already knows, and whether it can advance.
-    NextConfig(ExpiredClients, bool),
+    NextConfig {
+        /// The expired client ids that the group already knows.
+        known_expired: ExpiredClients,
+        can_reconfigure: bool,
+    },
     LatestConfig,
-    Installed(Vec<old_copies::FrozenCopy>),
+    Installed(Vec<FrozenCopy>),
     /// A `Reconfigure` or `ExpireClients` command.
     Reconfigure,
     Pull(PullId, PullStep),
@@ -172,6 +206,13 @@ enum Purpose {
     /// Ends the wait for a shard that only a lost group can have.
     GiveUp(MigrationId),
     StopIfBehind,
+}
+
+/// The operation count of each served shard at one time.
+#[derive(Debug)]
+struct Measurement {
+    time: Time,
+    op_counts: Map<ShardId, u64>,
 }
 
 /// The migration driver of one replica.
@@ -195,8 +236,7 @@ pub struct Migrator {
     /// The configuration last reported to the shardmaster as installed.
     reported: Option<ConfigNum>,
     next_report: Time,
-    /// The time of the last measurement, and each shard's operation count at that time.
-    last_counts: Option<(Time, Map<ShardId, u64>)>,
+    last_measurement: Option<Measurement>,
     /// Smoothed operations per second for each shard.
     rates: Map<ShardId, u32>,
 }
@@ -225,7 +265,7 @@ impl Task for Migrator {
     }
 
     fn deadline(&self) -> Option<Time> {
-        (!self.is_in_flight(&Purpose::Leadership)).then_some(self.next_poll)
+        if self.is_in_flight(&Purpose::Leadership) { None } else { Some(self.next_poll) }
     }
 
     fn is_finished(&self) -> bool {
@@ -253,37 +293,49 @@ impl Migrator {
         self.next_poll = self.next_poll.min(now);
     }
 
-    /// Polls the group if that is due and the local replica is the leader.
-    pub fn tick(&mut self, now: Time, is_leader: bool) -> Requests {
+    /// Polls the group if that is due. The local replica must be the leader.
+    pub fn tick_as_leader(&mut self, now: Time) -> Requests {
         let mut requests = Requests::new();
         if now < self.next_poll {
             return requests;
         }
+
         self.next_poll = now.plus(POLL_INTERVAL);
-        if !is_leader {
-            // Drop all state: the new leader resumes from the group's log.
-            let Self { gid, members, last_id, next_poll, .. } = std::mem::take(self);
-            *self = Self { gid, members, last_id, next_poll, ..Self::default() };
-        } else if !self.is_in_flight(&Purpose::Poll) {
-            self.send(
-                Purpose::Poll,
-                MigratorRequest::LocalQuery(Query::PendingMigrations),
-                &mut requests,
-            );
+        if !self.is_in_flight(&Purpose::Poll) {
+            let poll = MigratorRequest::LocalQuery(Query::PendingMigrations);
+            self.send(Purpose::Poll, poll, &mut requests);
         }
         requests
+    }
+
+    /// Drops all work instead of a poll that is due, because the local replica is not the leader. The
+    /// leader's migrator resumes that work from the group's log.
+    pub fn tick_as_follower(&mut self, now: Time) {
+        if now < self.next_poll {
+            return;
+        }
+
+        *self = Self {
+            gid: self.gid,
+            members: std::mem::take(&mut self.members),
+            // The ids go on, so that a late reply cannot pass for the reply to a new request.
+            last_id: self.last_id,
+            next_poll: now.plus(POLL_INTERVAL),
+            ..Self::default()
+        };
     }
 
     /// Handles a reply and returns the next requests to send.
     pub fn on_reply(&mut self, now: Time, id: CallId, reply: MigratorReply) -> Requests {
         let mut requests = Requests::new();
         let Some(purpose) = self.in_flight.swap_remove(&id) else { return requests };
+
         match (purpose, reply) {
             (Purpose::Leadership, MigratorReply::Leadership(Some(members))) => {
                 self.set_members(members);
-                return self.tick(now, true);
+                return self.tick_as_leader(now);
             }
-            (Purpose::Leadership, _) => return self.tick(now, false),
+            (Purpose::Leadership, _) => self.tick_as_follower(now),
             (
                 Purpose::Poll,
                 MigratorReply::QueryResult(QueryResult::PendingMigrations(migrations)),
@@ -291,14 +343,12 @@ impl Migrator {
                 self.on_pending_migrations(now, *migrations, &mut requests);
             }
             (
-                Purpose::NextConfig(known, can_reconfigure),
+                Purpose::NextConfig { known_expired, can_reconfigure },
                 MigratorReply::NextConfig(map, expired),
             ) => {
-                if expired > known {
-                    let expire = MigratorRequest::LocalCommand(Command::Migrator(
-                        MigratorCommand::ExpireClients(expired),
-                    ));
-                    self.send(Purpose::Reconfigure, expire, &mut requests);
+                if expired > known_expired {
+                    let expire = MigratorCommand::ExpireClients(expired);
+                    self.commit(Purpose::Reconfigure, expire, &mut requests);
                 }
                 if let Some(map) = map {
                     self.on_next_config(map, can_reconfigure, &mut requests);
@@ -306,12 +356,11 @@ impl Migrator {
             }
             (Purpose::Installed(frozen), reply) => {
                 for command in old_copies::drop_commands(&frozen, reply) {
-                    let drop = MigratorRequest::LocalCommand(Command::Migrator(command));
-                    self.send(Purpose::Drop, drop, &mut requests);
+                    self.commit(Purpose::Drop, command, &mut requests);
                 }
             }
             (Purpose::LatestConfig, MigratorReply::LatestConfig(map)) => self.on_latest_config(map),
-            (Purpose::NextConfig(..), MigratorReply::Outdated(config)) => {
+            (Purpose::NextConfig { .. }, MigratorReply::Outdated(config)) => {
                 self.on_outdated(config, &mut requests);
             }
             (Purpose::StopIfBehind, MigratorReply::Timeout) => self.outdated_by = ConfigNum(0),
@@ -333,8 +382,8 @@ impl Migrator {
         // A group that has left, drained and joined again starts over, so shards that were
         // incoming before it left do not hold it back.
         if can_reconfigure || map.since(self.gid) == Some(map.num) {
-            let reconfigure = Command::Migrator(MigratorCommand::Reconfigure(Box::new(map)));
-            self.send(Purpose::Reconfigure, MigratorRequest::LocalCommand(reconfigure), requests);
+            let reconfigure = MigratorCommand::Reconfigure(Box::new(map));
+            self.commit(Purpose::Reconfigure, reconfigure, requests);
         } else if !self.is_in_flight(&Purpose::LatestConfig) {
             // The group waits for a shard, and a later configuration may tell where its old owner is.
             self.send(Purpose::LatestConfig, MigratorRequest::LatestConfig, requests);
@@ -360,6 +409,11 @@ impl Migrator {
         requests.push((id, request));
     }
 
+    /// Sends `command` to the migrator's own group.
+    fn commit(&mut self, purpose: Purpose, command: MigratorCommand, requests: &mut Requests) {
+        self.send(purpose, MigratorRequest::LocalCommand(Command::Migrator(command)), requests);
+    }
+
     /// Starts all outstanding work that is not already in flight.
     fn on_pending_migrations(
         &mut self,
@@ -368,85 +422,105 @@ impl Migrator {
         requests: &mut Requests,
     ) {
         let installed = old_copies::installed_config(&migrations);
-        let questions = old_copies::drop_questions(&migrations);
+        let has_progress = self.reported.is_none_or(|reported| reported < installed);
         let is_settled = migrations.can_reconfigure
             && migrations.frozen.is_empty()
             && migrations.dropped.is_empty();
-        if !is_settled || self.reported < Some(installed) {
+        if !is_settled || has_progress {
             self.busy_at = now;
         } else if now.since(self.busy_at) > IDLE_AFTER {
             self.next_poll = now.plus(IDLE_POLL_INTERVAL);
         }
+
         self.give_up_lost_shards(&migrations, requests);
-        for incoming in migrations.incoming {
+        for incoming in &migrations.incoming {
             self.start_pull(incoming, requests);
         }
-        let is_dropping =
-            |purpose: &Purpose| matches!(purpose, Purpose::Installed(_) | Purpose::Drop);
-        if !migrations.frozen.is_empty() && !self.in_flight.values().any(is_dropping) {
-            let request = MigratorRequest::Installed(questions);
-            self.send(Purpose::Installed(migrations.frozen), request, requests);
-        }
-        for (shard, config) in migrations.dropped {
-            let purpose = Purpose::FreeDropped(MigrationId { shard, config });
-            if !self.is_in_flight(&purpose) {
-                let free = MigratorRequest::LocalCommand(Command::Migrator(
-                    MigratorCommand::FreeDropped { shard, config },
-                ));
-                self.send(purpose, free, requests);
-            }
-        }
-        let is_reconfiguring =
-            |purpose: &Purpose| matches!(purpose, Purpose::NextConfig(..) | Purpose::Reconfigure);
-        if !self.in_flight.values().any(is_reconfiguring) {
-            // Ask even if the group cannot advance: the reply also has the expired client ids.
-            let current = migrations.config;
-            self.send(
-                Purpose::NextConfig(migrations.expired, migrations.can_reconfigure),
-                MigratorRequest::NextConfig(
-                    self.gid,
-                    current,
-                    self.members.identity,
-                    self.members.number,
-                ),
-                requests,
-            );
-        }
-        if self.reported < Some(installed) || now >= self.next_report {
+
+        self.ask_about_frozen_copies(&migrations, requests);
+        self.free_dropped_copies(&migrations, requests);
+        self.ask_for_next_config(&migrations, requests);
+
+        if has_progress || now >= self.next_report {
             self.reported = Some(installed);
             self.next_report = now.plus(REPORT_INTERVAL);
-            let load = self.update_rates(now, migrations.op_counts);
-            let members = self.members.clone();
-            let expired = migrations.expired;
-            let gid = self.gid;
-            let adopted = migrations.config;
-            let report = GroupReport { gid, members, adopted, installed, expired, load };
+            let report = GroupReport {
+                gid: self.gid,
+                members: self.members.clone(),
+                adopted: migrations.config,
+                installed,
+                expired: migrations.expired,
+                load: self.update_rates(now, migrations.op_counts),
+            };
             self.send(Purpose::Report, MigratorRequest::Report(report), requests);
         }
+    }
+
+    /// Asks the shardmaster which frozen copies their new owners have installed.
+    fn ask_about_frozen_copies(&mut self, migrations: &PendingMigrations, requests: &mut Requests) {
+        let is_dropping =
+            |purpose: &Purpose| matches!(purpose, Purpose::Installed(_) | Purpose::Drop);
+        if migrations.frozen.is_empty() || self.in_flight.values().any(is_dropping) {
+            return;
+        }
+
+        let request = MigratorRequest::Installed(old_copies::drop_questions(migrations));
+        self.send(Purpose::Installed(migrations.frozen.clone()), request, requests);
+    }
+
+    /// Frees the next batch of keys of each dropped copy.
+    fn free_dropped_copies(&mut self, migrations: &PendingMigrations, requests: &mut Requests) {
+        for &(shard, config) in &migrations.dropped {
+            let purpose = Purpose::FreeDropped(MigrationId { shard, config });
+            if !self.is_in_flight(&purpose) {
+                self.commit(purpose, MigratorCommand::FreeDropped { shard, config }, requests);
+            }
+        }
+    }
+
+    /// Asks the shardmaster for the next configuration. The migrator asks even if the group cannot
+    /// advance, because the reply also has the expired client ids.
+    fn ask_for_next_config(&mut self, migrations: &PendingMigrations, requests: &mut Requests) {
+        let is_reconfiguring = |purpose: &Purpose| {
+            matches!(purpose, Purpose::NextConfig { .. } | Purpose::Reconfigure)
+        };
+        if self.in_flight.values().any(is_reconfiguring) {
+            return;
+        }
+
+        let purpose = Purpose::NextConfig {
+            known_expired: migrations.expired,
+            can_reconfigure: migrations.can_reconfigure,
+        };
+        let request = MigratorRequest::NextConfig {
+            gid: self.gid,
+            current: migrations.config,
+            identity: self.members.identity,
+            membership: self.members.number,
+        };
+        self.send(purpose, request, requests);
     }
 
     /// Returns operations per second for each shard that was measured before. Each rate is averaged
     /// with the previous one, so that a burst does not trigger a rebalance.
     fn update_rates(&mut self, now: Time, op_counts: Vec<(ShardId, u64)>) -> Vec<(ShardId, u32)> {
-        if self
-            .last_counts
-            .as_ref()
-            .is_some_and(|(counted_at, _)| now.since(*counted_at) < MIN_RATE_WINDOW)
+        if let Some(last) = &self.last_measurement
+            && now.since(last.time) < MIN_RATE_WINDOW
         {
             return Vec::new();
         }
-        let current = (now, op_counts.iter().copied().collect());
-        let Some((counted_at, previous)) = self.last_counts.replace(current) else {
-            return Vec::new();
-        };
-        let seconds = now.since(counted_at).as_secs_f64();
-        let rate = |(shard, total): (ShardId, u64)| {
-            let delta = total.saturating_sub(*previous.get(&shard)?);
-            let rate = (delta as f64 / seconds) as u32;
+        let current = Measurement { time: now, op_counts: op_counts.iter().copied().collect() };
+        let Some(previous) = self.last_measurement.replace(current) else { return Vec::new() };
+
+        let seconds = now.since(previous.time).as_secs_f64();
+        let mut rates = Vec::new();
+        for (shard, count) in op_counts {
+            let Some(&previous_count) = previous.op_counts.get(&shard) else { continue };
+            let rate = (count.saturating_sub(previous_count) as f64 / seconds) as u32;
             let previous_rate = self.rates.get(&shard).copied().unwrap_or(rate);
-            Some((shard, u32::midpoint(rate, previous_rate)))
-        };
-        let rates: Vec<(ShardId, u32)> = op_counts.into_iter().filter_map(rate).collect();
+            rates.push((shard, u32::midpoint(rate, previous_rate)));
+        }
+
         self.rates = rates.iter().copied().collect();
         rates
     }
@@ -454,27 +528,28 @@ impl Migrator {
 
 /// The steps of pulling one shard.
 impl Migrator {
-    fn start_pull(&mut self, incoming: IncomingShard, requests: &mut Requests) {
-        if self.is_lost(&incoming) {
+    /// Starts to pull a shard from one old owner, unless that pull runs already or has to wait.
+    fn start_pull(&mut self, incoming: &IncomingShard, requests: &mut Requests) {
+        if self.is_lost(incoming) {
             return;
         }
-        let IncomingShard { shard, config, from, members, cursor } = incoming;
-        let source = Source { shard, config, gid: from };
-        let active = self.pulls.keys().filter(|source| source.gid == from).count();
-        if active < MAX_PULLS_PER_GROUP && !self.pulls.contains_key(&source) {
-            let members = source.members_in(&self.latest_map).cloned().unwrap_or(members);
-            // `last_id` is unique per attempt, because every attempt sends a request.
-            let pull = ShardPull {
-                attempt: self.last_id,
-                members,
-                cursor,
-                prefetched: None,
-                is_installing: false,
-                catch_up_rounds: 0,
-            };
-            self.pulls.insert(source, pull);
-            self.fetch(source, requests);
+        let source = Source::of(incoming);
+        let active = self.pulls.keys().filter(|other| other.gid == source.gid).count();
+        if active >= MAX_PULLS_PER_GROUP || self.pulls.contains_key(&source) {
+            return;
         }
+
+        let pull = ShardPull {
+            // `last_id` is unique per attempt, because every attempt sends a request.
+            attempt: self.last_id,
+            members: source.members_in(&self.latest_map).unwrap_or(&incoming.members).clone(),
+            cursor: incoming.cursor.clone(),
+            prefetched: None,
+            is_installing: false,
+            catch_up_rounds: 0,
+        };
+        self.pulls.insert(source, pull);
+        self.fetch(source, requests);
     }
 
     fn on_pull_reply(
@@ -489,20 +564,20 @@ impl Migrator {
         if self.pulls.get(&source).is_none_or(|pull| pull.attempt != attempt) {
             return;
         }
+
         match (step, reply) {
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Chunk(chunk))) => {
                 self.on_fetched(source, chunk, requests);
             }
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Superseded)) => {
-                let abandon = Command::Migrator(MigratorCommand::Abandon {
-                    shard: source.shard,
-                    config: source.config,
-                });
+                let abandon =
+                    MigratorCommand::Abandon { shard: source.shard, config: source.config };
                 // Handle the reply like that to the last `Install`, which also ends the pull.
-                let purpose = Purpose::Pull(pull_id, PullStep::Install(TransferCursor::End, false));
-                self.send(purpose, MigratorRequest::LocalCommand(abandon), requests);
+                let last_step =
+                    PullStep::Install { next: TransferCursor::End, should_freeze: false };
+                self.commit(Purpose::Pull(pull_id, last_step), abandon, requests);
             }
-            (PullStep::Install(next, should_freeze), MigratorReply::Response(Response::Ok)) => {
+            (PullStep::Install { next, should_freeze }, MigratorReply::Response(Response::Ok)) => {
                 self.on_installed(now, source, next, should_freeze, requests);
             }
             (PullStep::Freeze, MigratorReply::Response(Response::Ok)) => {
@@ -513,16 +588,20 @@ impl Migrator {
                 self.without_copy.insert(source, ());
             }
             // A step failed. End the pull; a later poll restarts it.
-            _ => drop(self.pulls.swap_remove(&source)),
+            _ => {
+                self.pulls.swap_remove(&source);
+            }
         }
     }
 
+    /// Asks the old owner for the chunk at the pull's cursor.
     fn fetch(&mut self, source: Source, requests: &mut Requests) {
         let Some(pull) = self.pulls.get(&source) else { return };
         let pull_id = PullId { source, attempt: pull.attempt };
         let from = pull.cursor.clone();
         let query = Query::Chunk { shard: source.shard, config: source.config, from };
-        let request = MigratorRequest::RemoteQuery(source.gid, pull.members.clone(), query);
+        let request =
+            MigratorRequest::RemoteQuery { gid: source.gid, members: pull.members.clone(), query };
         self.send(Purpose::Pull(pull_id, PullStep::Fetch), request, requests);
     }
 
@@ -540,25 +619,26 @@ impl Migrator {
         let Some(chunk) = pull.prefetched.take() else { return };
         let from = pull.cursor.clone();
         let next = chunk.next.clone();
+
+        // The old owner has nothing more to send until it has frozen the shard.
         if chunk.items.is_empty() && next == from {
-            return self.freeze_old_owner(source, requests);
+            self.freeze_old_owner(source, requests);
+            return;
         }
-        pull.catch_up_rounds += u32::from(matches!(next, TransferCursor::Changes(..)));
+
+        if matches!(next, TransferCursor::Changes(..)) {
+            pull.catch_up_rounds += 1;
+        }
         let should_freeze = chunk.is_caught_up || pull.catch_up_rounds == MAX_CATCH_UP_ROUNDS;
         pull.cursor = next.clone();
         pull.is_installing = true;
+
         let pull_id = PullId { source, attempt: pull.attempt };
-        let install = Command::Migrator(MigratorCommand::Install {
-            shard: source.shard,
-            config: source.config,
-            from,
-            chunk,
-        });
-        self.send(
-            Purpose::Pull(pull_id, PullStep::Install(next.clone(), should_freeze)),
-            MigratorRequest::LocalCommand(install),
-            requests,
-        );
+        let step = PullStep::Install { next: next.clone(), should_freeze };
+        let install =
+            MigratorCommand::Install { shard: source.shard, config: source.config, from, chunk };
+        self.commit(Purpose::Pull(pull_id, step), install, requests);
+
         if !should_freeze && next != TransferCursor::End {
             self.fetch(source, requests);
         }
@@ -586,13 +666,13 @@ impl Migrator {
 
     fn freeze_old_owner(&mut self, source: Source, requests: &mut Requests) {
         let Some(pull) = self.pulls.get(&source) else { return };
-        let freeze = Command::Migrator(MigratorCommand::Freeze {
-            shard: source.shard,
-            config: source.config,
-        });
         let pull_id = PullId { source, attempt: pull.attempt };
-        let members = pull.members.clone();
-        let request = MigratorRequest::RemoteCommand(source.gid, members, freeze);
+        let freeze = MigratorCommand::Freeze { shard: source.shard, config: source.config };
+        let request = MigratorRequest::RemoteCommand {
+            gid: source.gid,
+            members: pull.members.clone(),
+            command: Command::Migrator(freeze),
+        };
         self.send(Purpose::Pull(pull_id, PullStep::Freeze), request, requests);
     }
 }

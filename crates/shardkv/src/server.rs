@@ -44,7 +44,8 @@ pub async fn open<E: ConsensusEngine>(
     builder: Builder<E>,
     master: BTreeMap<NodeId, Addr>,
 ) -> Result<Node, OpenError> {
-    Ok(open_wrapped(builder, master, Group::new).await?.0)
+    let (node, _) = open_wrapped(builder, master, Group::new).await?;
+    Ok(node)
 }
 
 /// Like [`open`], for a state machine that [wraps](crate::layer) a [`Group`]. Also returns what that
@@ -60,23 +61,28 @@ pub async fn open_wrapped<E: ConsensusEngine, M: StateMachine>(
 ) -> Result<(Node, Vec<(ReplicaContext, Notifications)>), OpenError> {
     let builder = builder.parent(net::Parent { service: ShardMaster::NAME, addrs: master.clone() });
     let (mut node, replicas) = paxosrsm::server::open(builder, new_state).await?;
+
+    // The replicas of a node share their connections to the shardmaster and to the other groups.
     let first = &replicas[0];
-    let network = first.network.clone();
-    let identity = first.identity.clone();
-    let seed = first.seed;
-    let master = shardmaster::Connections::with_identity(
-        Arc::clone(&network),
-        identity.clone(),
+    let master_connections = shardmaster::Connections::with_identity(
+        Arc::clone(&first.network),
+        first.identity.clone(),
         master,
-        seed,
+        first.seed,
     );
-    let master_members = master.watch_members();
-    let master_members = master_members.ok_or(OpenError::Config("no shardmaster".to_owned()))?;
-    let addrs = BTreeMap::new();
-    let other_groups = paxosrsm::client::Connections::with_identity(network, identity, addrs, seed);
+    let Some(master_members) = master_connections.watch_members() else {
+        return Err(OpenError::Config("no shardmaster".to_owned()));
+    };
+    let other_groups = paxosrsm::client::Connections::with_identity(
+        Arc::clone(&first.network),
+        first.identity.clone(),
+        BTreeMap::new(),
+        first.seed,
+    );
+
     let mut contexts = Vec::new();
     for RunningReplica { group: gid, handle, notifications, seed, .. } in replicas {
-        let connections = Connections::from_parts(other_groups.clone(), master.clone());
+        let connections = Connections::from_parts(other_groups.clone(), master_connections.clone());
         let client = Client::new(connections, seed);
         let replica = Arc::new(Local::<E>(handle));
         let context = ReplicaContext::new(gid, client, replica);
@@ -107,9 +113,9 @@ impl<E: ConsensusEngine> LocalReplica for Local<E> {
 
     fn call(&self, request: ClientRequest, timeout: Duration) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
-            let call =
-                tokio::time::timeout(timeout, self.0.request(None, Request::Client(request)));
-            into_result(call.await.ok()?.ok()?).ok().map(|done| done.bytes)
+            let call = self.0.request(None, Request::Client(request));
+            let Ok(Ok(reply)) = tokio::time::timeout(timeout, call).await else { return None };
+            into_result(reply).ok().map(|done| done.bytes)
         })
     }
 }

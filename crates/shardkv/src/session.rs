@@ -109,7 +109,8 @@ impl<R> Session<R> {
     /// Returns the record of a request.
     #[must_use]
     pub fn record(&self, seq: SeqNum) -> Option<&R> {
-        self.find(seq).ok().map(|index| &self.records[index].1)
+        let (_, record) = &self.records[self.find(seq).ok()?];
+        Some(record)
     }
 
     /// Returns whether the client has declared the request finished.
@@ -152,7 +153,9 @@ impl<R> Session<R> {
 
     /// Removes and returns the record of a request.
     pub fn remove(&mut self, seq: SeqNum) -> Option<R> {
-        self.find(seq).ok().map(|index| self.records.remove(index).1)
+        let index = self.find(seq).ok()?;
+        let (_, record) = self.records.remove(index);
+        Some(record)
     }
 
     /// Returns all records, sorted by sequence number.
@@ -253,11 +256,13 @@ impl<R: Clone> ShardSessions<R> {
         expired: ExpiredClients,
         mut should_keep: impl FnMut(RequestId, &R) -> bool,
     ) {
-        let sessions = self.select(|client| expired.contains(client));
-        for client in sessions.map(|(client, _)| client).collect::<Vec<_>>() {
+        let expired_clients: Vec<ClientId> =
+            self.select(|client| expired.contains(client)).map(|(client, _)| client).collect();
+
+        for client in expired_clients {
             let is_empty = self.update(client, |session| {
-                let records = &mut session.records;
-                records
+                session
+                    .records
                     .retain(|(seq, record)| should_keep(RequestId { client, seq: *seq }, record));
                 session.release_spare_capacity();
                 if session.records.is_empty() {
@@ -283,6 +288,8 @@ impl<R: Clone> ShardSessions<R> {
             let others = records.map(move |record| (client, None, Some(record)));
             std::iter::once((client, Some(closed), first)).chain(others)
         });
+
+        // The parts are references until here, so that the skipped records are not cloned.
         parts.skip(skip).map(|(client, closed, record)| {
             (client, closed.cloned().unwrap_or_default(), record.cloned())
         })

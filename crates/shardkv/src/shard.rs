@@ -56,7 +56,9 @@ impl<A: Attachment> Shard<A> {
     /// Changes the table, but none of its keys. Returns the bytes that `TrimHistory` has freed.
     pub fn update_table(&mut self, update: TableUpdate) -> usize {
         match update {
-            TableUpdate::StartHistory => _ = self.table.start_history(),
+            TableUpdate::StartHistory => {
+                self.table.start_history();
+            }
             TableUpdate::DiscardHistory(version) => self.table.discard_history(version),
             TableUpdate::TrimHistory(max_bytes) => return self.table.trim_history(max_bytes),
             TableUpdate::SkipTo(version) => self.table.skip_to(version),
@@ -159,12 +161,18 @@ impl ChangeTracker {
         if self.since.is_none() {
             return write(table);
         }
-        let version = table.last_version();
-        let old = table.get(key).map(|entry| entry.version);
+
+        let version_before = table.last_version();
+        let old_version = table.get(key).map(|entry| entry.version);
         let result = write(table);
-        if table.last_version() > version {
-            self.record(key, old, table.last_version(), table.last_deletion() > version);
+
+        let has_changed = table.last_version() > version_before;
+        if has_changed {
+            let is_deleted = table.last_deletion() > version_before;
+            self.record(key, old_version, table.last_version(), is_deleted);
         }
+
+        // A client that creates and deletes ever new keys must not make the tracker grow forever.
         if self.deleted.len() > table.len() + MAX_EXCESS_DELETIONS {
             self.start(table.last_version());
         }
@@ -180,8 +188,12 @@ impl ChangeTracker {
         self.bytes
     }
 
+    /// Notes that `key` has changed at version `new`. `old` is its version before, if it existed.
     fn record(&mut self, key: &[u8], old: Option<Version>, new: Version, is_deleted: bool) {
         let entries_before = self.changed.len() + self.deleted.len();
+
+        // Only the last change of a key is kept. The table no longer knows the version of a deleted
+        // key, so that version comes from `deleted`.
         if let Some(old) = old.or_else(|| self.deleted.remove(key)) {
             self.changed.remove(&old);
         }

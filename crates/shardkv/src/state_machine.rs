@@ -58,17 +58,25 @@ impl<A: Attachment> StateMachine for Group<A> {
     /// Clients may write keys, and other nodes may also freeze a shard. The other commands come only from
     /// the node's own migrator.
     fn validate_command(caller: Caller, command: &Command) -> Result<(), InvalidRequest> {
-        let is_valid = match command {
-            Command::Write(request) => return request.key().map(drop).ok_or(TooLarge.into()),
+        match command {
+            Command::Write(request) => {
+                if request.key().is_none() {
+                    return Err(TooLarge.into());
+                }
+            }
             Command::Close(request) => {
-                request.shards.is_sorted_by(|a, b| a < b) && request.closed.is_valid()
+                if !request.shards.is_sorted_by(|a, b| a < b) || !request.closed.is_valid() {
+                    return Err(Malformed.into());
+                }
             }
             Command::Migrator(command) => {
                 caller.require(Role::Node)?;
-                caller.node.is_some() && matches!(command, MigratorCommand::Freeze { .. })
+                if caller.node.is_none() || !matches!(command, MigratorCommand::Freeze { .. }) {
+                    return Err(Malformed.into());
+                }
             }
-        };
-        if is_valid { Ok(()) } else { Err(Malformed.into()) }
+        }
+        Ok(())
     }
 
     fn validate_query(caller: Caller, query: &Query) -> Result<(), InvalidRequest> {

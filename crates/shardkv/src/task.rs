@@ -82,7 +82,10 @@ impl<P> PendingCalls<P> {
 
     /// Assigns new ids to the calls of a nested task. `purpose` receives each original id.
     pub fn nest<R>(&mut self, calls: Vec<Call<R>>, purpose: impl Fn(CallId) -> P) -> Vec<Call<R>> {
-        calls.into_iter().map(|it| self.issue(purpose(it.id), it.delay, it.request)).collect()
+        calls
+            .into_iter()
+            .map(|call| self.issue(purpose(call.id), call.delay, call.request))
+            .collect()
     }
 
     /// Removes a call and returns its purpose, if the task still waits for it.

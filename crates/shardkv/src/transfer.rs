@@ -102,6 +102,7 @@ impl<A: Attachment> Shard<A> {
             // The tracker overflowed and was reset, so the copy must restart.
             return TransferChunk { next: TransferCursor::Start, ..TransferChunk::default() };
         }
+
         let mut writer = ChunkWriter { items: Vec::new(), bytes_left: max_bytes, is_full: false };
         let next = self.fill_chunk(from, is_frozen, &mut writer);
         let is_caught_up = !writer.is_full && matches!(next, TransferCursor::Changes(..));
@@ -126,6 +127,7 @@ impl<A: Attachment> Shard<A> {
         writer: &mut ChunkWriter,
     ) -> TransferCursor {
         let mut next = self.copy_table(from, writer);
+
         // While the shard is served, each write changes a session, so the sessions have to wait.
         while is_frozen && !writer.is_full {
             next = match next {
@@ -147,14 +149,16 @@ impl<A: Attachment> Shard<A> {
             next = match next {
                 TransferCursor::Start => TransferCursor::History(Version(0), self.tracked_since()),
                 TransferCursor::History(after, since) => {
-                    match self.copy_history(after, since, writer) {
-                        copied if writer.is_full => TransferCursor::History(copied, since),
-                        _ => TransferCursor::Keys(Bytes::new(), since),
+                    let copied = self.copy_history(after, since, writer);
+                    if writer.is_full {
+                        TransferCursor::History(copied, since)
+                    } else {
+                        TransferCursor::Keys(Bytes::new(), since)
                     }
                 }
                 TransferCursor::Keys(start, since) => self.copy_keys(&start, since, writer),
-                TransferCursor::Changes(since, history) => {
-                    return self.copy_changes((since, history), writer);
+                TransferCursor::Changes(last_change, last_in_history) => {
+                    return self.copy_changes(last_change, last_in_history, writer);
                 }
                 _ => break,
             };
@@ -162,11 +166,14 @@ impl<A: Attachment> Shard<A> {
         next
     }
 
+    /// Returns the version after which the shard's changes are tracked.
     fn tracked_since(&self) -> Version {
         // Without a change tracker, there are no changes to send after the keys.
         self.changes.since.unwrap_or(self.last_version())
     }
 
+    /// Copies the keys from `start` on. Returns the cursor at which `writer` became full, or else the
+    /// start of the changes.
     fn copy_keys(&self, start: &[u8], since: Version, writer: &mut ChunkWriter) -> TransferCursor {
         for (key, entry) in self.table.iter_from(start) {
             if !writer.try_push_key(&key, Some(entry)) {
@@ -176,30 +183,37 @@ impl<A: Attachment> Shard<A> {
         TransferCursor::Changes(since, since)
     }
 
+    /// Copies the keys that have changed after version `last_change`, and then the history after
+    /// version `last_in_history`.
     fn copy_changes(
         &self,
-        (mut last_copied, history): (Version, Version),
+        mut last_change: Version,
+        last_in_history: Version,
         writer: &mut ChunkWriter,
     ) -> TransferCursor {
-        for (version, key) in self.changes.after(last_copied) {
+        for (version, key) in self.changes.after(last_change) {
             if !writer.try_push_key(key, self.table.get(key)) {
-                return TransferCursor::Changes(last_copied, history);
+                return TransferCursor::Changes(last_change, last_in_history);
             }
-            last_copied = *version;
+            last_change = *version;
         }
-        let history = self.copy_history(history, self.last_version(), writer);
-        TransferCursor::Changes(last_copied, history)
+
+        let last_in_history = self.copy_history(last_in_history, self.last_version(), writer);
+        TransferCursor::Changes(last_change, last_in_history)
     }
 
     /// Copies the history between two versions, and returns the last version copied.
     fn copy_history(&self, after: Version, upto: Version, writer: &mut ChunkWriter) -> Version {
-        let changes =
-            self.table.history().into_iter().flat_map(|history| history.iter_after(after));
-        let copied = changes.take_while(|change| {
-            change.version <= upto
-                && writer.try_push(change.size(), || TransferItem::Change((*change).clone()))
-        });
-        copied.last().map_or(after, |change| change.version)
+        let Some(history) = self.table.history() else { return after };
+
+        let mut last_copied = after;
+        for change in history.iter_after(after).take_while(|change| change.version <= upto) {
+            if !writer.try_push(change.size(), || TransferItem::Change(change.clone())) {
+                break;
+            }
+            last_copied = change.version;
+        }
+        last_copied
     }
 
     /// Copies the sessions, without their first `copied` items. Returns the cursor at which `writer`
@@ -225,10 +239,12 @@ impl<A: Attachment> Shard<A> {
             }
             copied += 1;
         }
-        let deleted = self.table.last_deletion();
-        let history = self.table.history().map(History::start);
-        if !writer.try_push(0, || TransferItem::LastVersions(self.last_version(), deleted, history))
-        {
+
+        let last_deletion = self.table.last_deletion();
+        let history_start = self.table.history().map(History::start);
+        let last_versions =
+            TransferItem::LastVersions(self.last_version(), last_deletion, history_start);
+        if !writer.try_push(0, || last_versions) {
             return TransferCursor::Attachment(copied);
         }
         TransferCursor::End
@@ -242,7 +258,6 @@ impl<A: Attachment> Shard<A> {
         id: ShardId,
         map: &ShardMap,
     ) -> bool {
-        let owns_key = |key: &[u8]| map.shard_of(key) == id;
         if chunk.next == TransferCursor::Start {
             // The old owner's change tracking overflowed, so the copy restarts from scratch.
             if !chunk.items.is_empty() {
@@ -250,46 +265,62 @@ impl<A: Attachment> Shard<A> {
             }
             *self = Self::default();
         }
-        let versions = chunk.items.iter().filter_map(|item| match item {
-            TransferItem::Key(_, entry) => Some(entry.version),
-            _ => None,
-        });
-        let latest = versions.max().unwrap_or_default().max(self.last_version());
+
+        if !self.are_valid(&chunk.items, |key| map.shard_of(key) == id) {
+            return false;
+        }
+        for item in &chunk.items {
+            self.install_item(item.clone());
+        }
+        true
+    }
+
+    /// Returns whether all `items` can be added to this copy, whose keys `owns_key` selects.
+    fn are_valid(&self, items: &[TransferItem], owns_key: impl Fn(&[u8]) -> bool) -> bool {
+        // The shard's next write takes the version after the one in `LastVersions`. So no key may
+        // have a higher version, or that version would be issued twice.
+        let mut highest = self.last_version();
+        for item in items {
+            if let TransferItem::Key(_, entry) = item {
+                highest = highest.max(entry.version);
+            }
+        }
+
         let is_valid_write = |key: &Bytes, bytes: usize, version: Version| {
             let is_within_limits = key.len() <= MAX_KEY && bytes <= MAX_VALUE;
             is_within_limits && (1..=MAX_VERSION).contains(&version.0) && owns_key(key)
         };
-        let is_valid = |item: &TransferItem| match item {
+        items.iter().all(|item| match item {
             TransferItem::Key(key, entry) => is_valid_write(key, entry.value.len(), entry.version),
-            TransferItem::Change(it) => is_valid_write(&it.key, it.write.size(), it.version),
+            TransferItem::Change(change) => {
+                is_valid_write(&change.key, change.write.size(), change.version)
+            }
             TransferItem::Deleted(key) => owns_key(key),
             TransferItem::Session(..) => true,
-            TransferItem::Attachment(item) => {
-                decode(item).is_some_and(|item| A::is_valid(&item, &owns_key))
+            TransferItem::Attachment(bytes) => {
+                decode(bytes).is_some_and(|item| A::is_valid(&item, &owns_key))
             }
-            TransferItem::LastVersions(version, deleted, _) => {
-                deleted <= version && latest <= *version && version.0 <= MAX_VERSION
+            TransferItem::LastVersions(last_write, last_deletion, _) => {
+                last_deletion <= last_write && highest <= *last_write && last_write.0 <= MAX_VERSION
             }
-        };
-        if !chunk.items.iter().all(is_valid) {
-            return false;
+        })
+    }
+
+    /// Adds an item that [is valid](Self::are_valid) to this copy.
+    fn install_item(&mut self, item: TransferItem) {
+        match item {
+            TransferItem::Key(key, entry) => self.table.install(key, Some(entry)),
+            TransferItem::Deleted(key) => self.table.install(key, None),
+            TransferItem::Change(change) => self.table.install_change(change),
+            TransferItem::Session(item) => self.sessions.install(item),
+            TransferItem::Attachment(bytes) => {
+                self.attachment.install(decode(&bytes).expect("the item is valid"));
+            }
+            TransferItem::LastVersions(last_write, last_deletion, history_start) => {
+                self.table.install_last_versions(last_write, last_deletion);
+                self.table.install_history_start(history_start);
+            }
         }
-        for item in &chunk.items {
-            match item.clone() {
-                TransferItem::Key(key, entry) => self.table.install(key, Some(entry)),
-                TransferItem::Deleted(key) => self.table.install(key, None),
-                TransferItem::Change(change) => self.table.install_change(change),
-                TransferItem::Session(item) => self.sessions.install(item),
-                TransferItem::Attachment(item) => {
-                    self.attachment.install(decode(&item).expect("the item is valid"));
-                }
-                TransferItem::LastVersions(version, deleted, history) => {
-                    self.table.install_last_versions(version, deleted);
-                    self.table.install_history_start(history);
-                }
-            }
-        }
-        true
     }
 }
 
@@ -315,10 +346,12 @@ impl ChunkWriter {
     fn try_push(&mut self, size: usize, item: impl FnOnce() -> TransferItem) -> bool {
         let size = size + ITEM_OVERHEAD;
         self.is_full = size > self.bytes_left && !self.items.is_empty();
-        if !self.is_full {
-            self.bytes_left = self.bytes_left.saturating_sub(size);
-            self.items.push(item());
+        if self.is_full {
+            return false;
         }
-        !self.is_full
+
+        self.bytes_left = self.bytes_left.saturating_sub(size);
+        self.items.push(item());
+        true
     }
 }

@@ -87,7 +87,10 @@ impl OpenRequests {
     /// nothing. The result is then 0, which closes no request.
     #[must_use]
     pub fn first_incomplete(&self, id: RequestId) -> SeqNum {
-        self.under(id.client).next().filter(|_| self.contains(id)).unwrap_or_default()
+        if !self.contains(id) {
+            return SeqNum(0);
+        }
+        self.under(id.client).next().unwrap_or_default()
     }
 
     /// Returns all closed requests of `client`, which must have an open one.

@@ -156,10 +156,12 @@ impl Request for Get {
     }
 
     fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, QueryResult)> {
-        Some(match QueryResult::decode(bytes)? {
-            result @ QueryResult::WrongGroup(hints) => (Verdict::WrongGroup(hints), result),
-            result => (Verdict::Done, result),
-        })
+        let result = QueryResult::decode(bytes)?;
+        let verdict = match result {
+            QueryResult::WrongGroup(hints) => Verdict::WrongGroup(hints),
+            _ => Verdict::Done,
+        };
+        Some((verdict, result))
     }
 
     fn may_wait(&self) -> bool {
@@ -169,13 +171,18 @@ impl Request for Get {
 
 /// A query about a group as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupQuery(pub Gid, pub Query);
+pub struct GroupQuery {
+    /// The group to ask.
+    pub gid: Gid,
+    /// The query.
+    pub query: Query,
+}
 
 impl Request for GroupQuery {
     type Reply = QueryResult;
 
     fn route(&self) -> Route {
-        Route::Group(self.0)
+        Route::Group(self.gid)
     }
 
     fn is_command(&self) -> bool {
@@ -183,7 +190,7 @@ impl Request for GroupQuery {
     }
 
     fn next_attempt(&mut self, _: &OpenRequests) -> Option<Bytes> {
-        Some(self.1.to_bytes())
+        Some(self.query.to_bytes())
     }
 
     fn on_reply(&mut self, bytes: &Bytes) -> Option<(Verdict, QueryResult)> {

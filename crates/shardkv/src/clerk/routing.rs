@@ -4,14 +4,14 @@
 //! the router remembers that as a *redirect*. A group that has newer members than the map answers
 //! with them, and the router corrects its copy.
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Ordering, sync::Arc, time::Duration};
 
 use paxosrsm::{
     Members,
     clerk::{Backoff, LeaderHints, MAX_BACKOFF, MIN_BACKOFF},
 };
 use protocol::{NodeId, Rng};
-use shardmaster::{ConfigNum, Gid, GroupInfo, ShardId, ShardMap};
+use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 
 use super::{Clerk, PendingRequest};
 use crate::{clerk::request::Route, command::WrongGroup, layer::Map};
@@ -52,9 +52,16 @@ pub(super) struct Search {
 
 impl Search {
     pub(super) fn new(route: Route) -> Self {
-        let (has_rechecked_map, backoff, failed_attempts, redirects, waits, gid, to) =
-            Default::default();
-        Self { route, has_rechecked_map, backoff, failed_attempts, redirects, waits, gid, to }
+        Self {
+            route,
+            has_rechecked_map: false,
+            backoff: Backoff::default(),
+            failed_attempts: 0,
+            redirects: 0,
+            waits: 0,
+            gid: Gid::default(),
+            to: NodeId::default(),
+        }
     }
 }
 
@@ -75,13 +82,20 @@ pub(super) struct Router {
 
 impl Router {
     pub(super) fn new(seed: u64) -> Self {
-        let (map, latest_map, leaders, hint_filter, redirects) = Default::default();
-        Self { map, latest_map, leaders, hint_filter, redirects, rng: Rng::new(seed) }
+        Self {
+            map: None,
+            latest_map: None,
+            leaders: Map::default(),
+            hint_filter: LeaderHints::default(),
+            redirects: Map::default(),
+            rng: Rng::new(seed),
+        }
     }
 
     /// Chooses the group and the replica of the next attempt.
     pub(super) fn attempt(&mut self, search: &mut Search, delay: Duration) -> Next {
         let Some(map) = &self.map else { return Next::FetchMap(ConfigNum(0), delay) };
+
         let gid = match &search.route {
             Route::Key(key) => self.owner(map, map.shard_of(key)),
             Route::Group(gid) => *gid,
@@ -94,28 +108,32 @@ impl Router {
                 gid
             }
         };
-        let group = map.group_info(gid).filter(|group| !group.members.is_empty());
-        let Some(&GroupInfo { ref members, membership, .. }) = group else {
+        let Some(group) = map.group_info(gid).filter(|group| !group.members.is_empty()) else {
             // The shard is unassigned. A later configuration may assign it.
             return Next::FetchMap(map.num, delay.max(MAX_BACKOFF));
         };
-        let leader = self.leaders.get(&gid).filter(|leader| members.contains_key(leader)).copied();
-        let to = leader.unwrap_or_else(|| {
-            let index = self.rng.below(members.len() as u64) as usize;
-            let to = members.keys().nth(index).copied().unwrap_or_default();
-            self.leaders.insert(gid, to);
-            to
-        });
+
+        let to = match self.leaders.get(&gid) {
+            Some(leader) if group.members.contains_key(leader) => *leader,
+            _ => {
+                let index = self.rng.below(group.members.len() as u64) as usize;
+                let guess = group.members.keys().nth(index).copied().unwrap_or_default();
+                self.leaders.insert(gid, guess);
+                guess
+            }
+        };
+
         search.gid = gid;
         search.to = to;
-        Next::Send { delay, membership }
+        Next::Send { delay, membership: group.membership }
     }
 
     /// Notes that a replica has answered, and whom it takes for the leader.
     pub(super) fn on_reply(&mut self, search: &Search, leader: Option<NodeId>) {
         self.hint_filter.on_reply(search.to);
-        let leader = self.hint_filter.filter(leader);
-        self.leaders.extend(leader.map(|leader| (search.gid, leader)));
+        if let Some(leader) = self.hint_filter.filter(leader) {
+            self.leaders.insert(search.gid, leader);
+        }
     }
 
     pub(super) fn on_unreachable(&mut self, search: &mut Search) -> Next {
@@ -139,9 +157,13 @@ impl Router {
         self.attempt(search, delay)
     }
 
+    /// Returns the shards of a request. The shard of a key is unknown until a map is cached.
     pub(super) fn shards_of(&self, search: &Search) -> Vec<ShardId> {
         match &search.route {
-            Route::Key(key) => self.map.iter().map(|map| map.shard_of(key)).collect(),
+            Route::Key(key) => match &self.map {
+                Some(map) => vec![map.shard_of(key)],
+                None => Vec::new(),
+            },
             Route::AllOf(shards) | Route::EachOf(shards) => shards.clone(),
             Route::Group(_) => Vec::new(),
         }
@@ -150,36 +172,27 @@ impl Router {
     /// Returns the group to contact for `shard`, ignoring redirects to groups that are lost or no
     /// longer in the map.
     fn owner(&self, map: &ShardMap, shard: ShardId) -> Gid {
-        let redirect = self.redirects.get(&shard);
-        let redirect = redirect.filter(|gid| map.members(**gid).is_some() && !map.is_lost(**gid));
-        redirect.copied().unwrap_or_else(|| map.owner(shard))
+        match self.redirects.get(&shard) {
+            Some(&gid) if map.members(gid).is_some() && !map.is_lost(gid) => gid,
+            _ => map.owner(shard),
+        }
+    }
+
+    /// Returns the number of the cached map, or 0 if there is none.
+    fn cached_config(&self) -> ConfigNum {
+        self.map.as_ref().map_or(ConfigNum(0), |map| map.num)
     }
 
     /// Reroutes a request whose shard has left the group or has not arrived yet.
     pub(super) fn on_wrong_group(&mut self, search: &mut Search, wrong_group: WrongGroup) -> Next {
-        let cached_config = self.map.as_ref().map_or(ConfigNum(0), |map| map.num);
         let shards = self.shards_of(search);
         let was_redirected =
             shards.iter().any(|shard| self.redirects.get(shard) == Some(&search.gid));
         if was_redirected {
-            // This old owner has frozen the shard, or never received it.
-            self.redirect_to_next_source(search);
-            // Some shards may have migrated and others not, so that no group serves them all.
-            if shards.len() > 1 && matches!(search.route, Route::AllOf(_)) {
-                // The parts are new requests, which would all start from the stale map again.
-                if wrong_group.config > cached_config
-                    && !std::mem::replace(&mut search.has_rechecked_map, true)
-                {
-                    return Next::FetchMap(cached_config, Duration::ZERO);
-                }
-                return Next::Split;
-            }
-            let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
-            if wrong_group.config > cached_config && search.redirects >= MAX_REDIRECTS {
-                return Next::FetchMap(cached_config, jitter);
-            }
-            return self.attempt(search, jitter);
+            return self.on_refused_by_old_owner(search, &shards, wrong_group);
         }
+
+        // The shard has not reached its new owner, so an old owner may still serve it.
         if let Some(old_owner) = self.old_owner(&shards, wrong_group) {
             search.redirects += 1;
             if search.redirects <= MAX_REDIRECTS || search.redirects.is_multiple_of(MAX_REDIRECTS) {
@@ -187,28 +200,66 @@ impl Router {
                 return self.attempt(search, Duration::ZERO);
             }
         }
-        search.waits += u32::from(wrong_group.config < cached_config);
-        if wrong_group.config > cached_config
-            || (wrong_group.config < cached_config && search.waits.is_multiple_of(MAX_WAITS))
-            || (wrong_group.config == cached_config && wrong_group.previous_owner == Gid::NONE)
-        {
+
+        let cached_config = self.cached_config();
+        let should_fetch_map = match wrong_group.config.cmp(&cached_config) {
+            Ordering::Greater => true,
+            Ordering::Equal => wrong_group.previous_owner == Gid::NONE,
+            Ordering::Less => {
+                search.waits += 1;
+                search.waits.is_multiple_of(MAX_WAITS)
+            }
+        };
+        if should_fetch_map {
             return Next::FetchMap(cached_config, search.backoff.after_refusal(&mut self.rng));
         }
         // The group is behind the cached map, or still waits for the shard.
         self.retry(search)
     }
 
+    /// Reroutes a request that was redirected to an old owner in vain. That group has frozen the
+    /// shard, or never received it.
+    fn on_refused_by_old_owner(
+        &mut self,
+        search: &mut Search,
+        shards: &[ShardId],
+        wrong_group: WrongGroup,
+    ) -> Next {
+        let cached_config = self.cached_config();
+        let is_map_stale = wrong_group.config > cached_config;
+        self.redirect_to_next_source(search);
+
+        // Some shards may have migrated and others not, so that no group serves them all.
+        if shards.len() > 1 && matches!(search.route, Route::AllOf(_)) {
+            // The parts are new requests, which would all start from the stale map again.
+            if is_map_stale && !search.has_rechecked_map {
+                search.has_rechecked_map = true;
+                return Next::FetchMap(cached_config, Duration::ZERO);
+            }
+            return Next::Split;
+        }
+
+        let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
+        if is_map_stale && search.redirects >= MAX_REDIRECTS {
+            return Next::FetchMap(cached_config, jitter);
+        }
+        self.attempt(search, jitter)
+    }
+
     /// Returns the group that may still serve a shard which has not reached its new owner.
     fn old_owner(&self, shards: &[ShardId], wrong_group: WrongGroup) -> Option<Gid> {
         let map = self.map.as_ref()?;
+
         // A new owner that is stuck in an earlier configuration cannot name the old one.
-        let is_unknown = |shard: &&ShardId| {
-            map.assignment(**shard).is_some_and(|assignment| assignment.since > wrong_group.config)
-        };
-        match shards.iter().find(is_unknown) {
-            Some(shard) => map.sources(*shard).next(),
-            None => Some(wrong_group.previous_owner).filter(|gid| map.members(*gid).is_some()),
+        for &shard in shards {
+            if map.assignment(shard).is_some_and(|assignment| assignment.since > wrong_group.config)
+            {
+                return map.sources(shard).next();
+            }
         }
+
+        let is_listed = map.members(wrong_group.previous_owner).is_some();
+        is_listed.then_some(wrong_group.previous_owner)
     }
 
     /// Tries the hinted leader or the next replica. Turns to an old owner after all replicas have
@@ -220,19 +271,24 @@ impl Router {
     ) -> Next {
         let Some(map) = &self.map else { return self.retry(search) };
         let Some(members) = map.members(search.gid) else { return self.retry(search) };
-        let current = self.leaders.get(&search.gid).copied();
-        let hint = leader.filter(|leader| members.contains_key(leader) && *leader != search.to);
-        if let Some(leader) = hint {
+
+        if let Some(leader) = leader
+            && members.contains_key(&leader)
+            && leader != search.to
+        {
             self.leaders.insert(search.gid, leader);
             let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
             return self.attempt(search, jitter);
         }
-        let next =
-            members.keys().find(|node| Some(**node) > current).or_else(|| members.keys().next());
+
         // Requests that fail together move on by one replica, not by one each.
-        if let Some(node) = next.copied().filter(|_| current == Some(search.to)) {
-            self.leaders.insert(search.gid, node);
+        if self.leaders.get(&search.gid) == Some(&search.to) {
+            let following = members.keys().find(|node| **node > search.to);
+            if let Some(next) = following.or(members.keys().next()) {
+                self.leaders.insert(search.gid, *next);
+            }
         }
+
         search.failed_attempts += 1;
         let cached_config = map.num;
         let is_redirected = self.redirects.values().any(|gid| *gid == search.gid);
@@ -242,6 +298,7 @@ impl Router {
         // If each attempt runs into its timeout, the request has no time to try every replica
         // twice. So turn to an old owner after the first round.
         let should_redirect = should_refresh || search.failed_attempts == members.len();
+
         let delay = search.backoff.after_failure(&mut self.rng);
         if should_redirect {
             self.redirect_to_next_source(search);
@@ -255,12 +312,14 @@ impl Router {
     /// Routes each shard to the next group that may serve it: from the owner back through the
     /// earlier owners, and then to the owner again.
     fn redirect_to_next_source(&mut self, search: &Search) {
-        let (Some(map), shards) = (&self.map, self.shards_of(search)) else { return };
-        for shard in shards {
+        let Some(map) = &self.map else { return };
+        for shard in self.shards_of(search) {
             let candidates = std::iter::once(map.owner(shard)).chain(map.sources(shard));
             let next = candidates.skip_while(|gid| *gid != search.gid).nth(1);
             self.redirects.swap_remove(&shard);
-            self.redirects.extend(next.map(|gid| (shard, gid)));
+            if let Some(next) = next {
+                self.redirects.insert(shard, next);
+            }
         }
     }
 }

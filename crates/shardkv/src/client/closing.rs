@@ -1,7 +1,8 @@
 //! Sends the [`CloseRequest`]s that let the shards discard the records of finished requests.
 //!
-//! `open_requests/unreported.rs` decides when. No guarantee rests on them: if one is lost, or finds that a
-//! shard has moved, the records stay until the client's next request there, or until its id expires.
+//! `clerk/open_requests/unreported.rs` decides when. No guarantee rests on them: if one is lost, or
+//! finds that a shard has moved, the records stay until the client's next request there, or until its
+//! id expires.
 
 use std::time::Duration;
 

@@ -69,8 +69,13 @@ impl Renewal {
 
 impl MasterCalls {
     pub(super) fn new(now: Time, limits: &Limits) -> Self {
-        let caller = || Caller { last_result: Ok(()), shared_until: now }.into();
-        Self { maps: caller(), ids: caller(), renewal: Renewal::new(now, limits).into() }
+        let new_caller =
+            || tokio::sync::Mutex::new(Caller { last_result: Ok(()), shared_until: now });
+        Self {
+            maps: new_caller(),
+            ids: new_caller(),
+            renewal: std::sync::Mutex::new(Renewal::new(now, limits)),
+        }
     }
 }
 
@@ -88,10 +93,9 @@ impl Client {
     /// succeeds.
     pub async fn renew_id_if_due(&self) {
         let now = self.environment().now();
-        let state = &self.shared.master.renewal;
         let timeout = self.limits().master_timeout;
         let should_wait = {
-            let mut renewal = lock(state);
+            let mut renewal = lock(&self.shared.master.renewal);
             let should_wait = renewal.should_wait(now);
             if now < renewal.next_attempt && !should_wait {
                 return;
@@ -99,6 +103,7 @@ impl Client {
             renewal.next_attempt = now.plus(timeout);
             should_wait
         };
+
         let request = MasterRequest::Register(self.shared.clerk().client_id());
         let client = self.clone();
         let attempt = self.spawn(async move {
@@ -106,6 +111,7 @@ impl Client {
                 client.stop_waiting_for_renewal();
             }
         });
+
         if should_wait && self.environment().timeout(timeout, attempt).await.is_none() {
             self.stop_waiting_for_renewal();
         }
@@ -126,7 +132,10 @@ impl Client {
     /// Fetches a map newer than `known` in the background.
     pub(super) fn spawn_map_fetch(&self, known: ConfigNum) -> oneshot::Receiver<()> {
         let client = self.clone();
-        self.spawn(async move { _ = client.call_or_share(MasterRequest::FetchMap(known)).await })
+        self.spawn(async move {
+            // If the fetch fails, the client goes on with its cached map.
+            let _ = client.call_or_share(MasterRequest::FetchMap(known)).await;
+        })
     }
 
     /// Runs `future` in the background. The result tells when it has ended.
@@ -172,12 +181,17 @@ impl Client {
         })
     }
 
+    /// Makes one call at a time for maps, and one for ids. A request that has waited for another call
+    /// takes the result of that call if it can.
     async fn call_or_share(&self, request: MasterRequest) -> Result<(), String> {
         let shared = &self.shared;
         let requested_at = self.environment().now();
-        let is_fetch = matches!(request, MasterRequest::FetchMap(_));
-        let caller = if is_fetch { &shared.master.maps } else { &shared.master.ids };
-        let mut caller = caller.lock().await;
+        let mut caller = match request {
+            MasterRequest::FetchMap(_) => shared.master.maps.lock().await,
+            MasterRequest::Register(_) => shared.master.ids.lock().await,
+        };
+
+        // An earlier call may have brought what this request needs.
         let is_needed = match request {
             MasterRequest::FetchMap(known) => {
                 shared.clerk().map().is_none_or(|map| map.num <= known)
@@ -187,9 +201,13 @@ impl Client {
         if !is_needed {
             return Ok(());
         }
+
         if requested_at >= caller.shared_until {
             let started = self.environment().now();
-            let result = if is_fetch { self.fetch_map().await } else { self.register().await };
+            let result = match request {
+                MasterRequest::FetchMap(_) => self.fetch_map().await,
+                MasterRequest::Register(_) => self.register().await,
+            };
             // Requests made during the call share only a failure: they may need a newer map.
             caller.shared_until = if result.is_ok() { started } else { self.environment().now() };
             caller.last_result =
@@ -221,6 +239,7 @@ impl Client {
         let timeout = shared.limits.master_timeout * REGISTER_TIMEOUTS;
         let response = environment.submit_to_master(Command::Register { nonce }, timeout).await?;
         let Response::Registered(id) = response else { return Err(Error::Malformed) };
+
         shared.clerk().set_client_id(id);
         *lock(&shared.master.renewal) = Renewal::new(started, &shared.limits);
         Ok(())

@@ -22,7 +22,7 @@ pub struct Runner<'a, T: Task> {
     client: Client,
     send: Transport<'a, T::Request, T::Reply>,
     calls: FuturesUnordered<InFlight<'a, T::Reply>>,
-    timer: Option<(Time, BoxFuture<'static, ()>)>,
+    timer: Option<Timer>,
     has_started: bool,
 }
 
@@ -33,10 +33,14 @@ impl<'a, T: Task<Reply: 'a>> Runner<'a, T> {
         task: T,
         send: impl Fn(T::Request) -> BoxFuture<'a, T::Reply> + Send + 'a,
     ) -> Self {
-        let client = client.clone();
-        let send = Box::new(send);
-        let calls = FuturesUnordered::new();
-        Self { task, client, send, calls, timer: None, has_started: false }
+        Self {
+            task,
+            client: client.clone(),
+            send: Box::new(send),
+            calls: FuturesUnordered::new(),
+            timer: None,
+            has_started: false,
+        }
     }
 
     /// Runs the task until it is finished.
@@ -49,9 +53,11 @@ impl<'a, T: Task<Reply: 'a>> Runner<'a, T> {
     /// Waits for the next input, and lets the task handle it. Dropping the future loses no input.
     pub async fn step(&mut self) {
         let input = poll_fn(|context| self.poll_input(context)).await;
-        let client = &self.client;
+
         let environment = self.client.environment();
-        let calls = self.task.step(environment.now(), input, &|it| client.group_by_owner(it));
+        let calls =
+            self.task.step(environment.now(), input, &|shards| self.client.group_by_owner(shards));
+
         for Call { id, delay, request } in calls {
             let mut reply = (self.send)(request);
             if !delay.is_zero() {
@@ -74,24 +80,38 @@ impl<'a, T: Task<Reply: 'a>> Runner<'a, T> {
     fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Input<T::Reply>> {
         let environment = self.client.environment();
         let deadline = self.task.deadline();
+
         // The deadline comes first, so that a stream of replies cannot postpone it.
-        if !self.has_started || deadline.is_some_and(|it| it <= environment.now()) {
+        if !self.has_started || deadline.is_some_and(|deadline| deadline <= environment.now()) {
             self.has_started = true;
             return Poll::Ready(Input::Wake);
         }
         if let Poll::Ready(Some(reply)) = self.calls.poll_next_unpin(context) {
             return Poll::Ready(reply);
         }
-        if self.timer.as_ref().map(|(time, _)| *time) != deadline {
-            self.timer = deadline.map(|time| (time, environment.sleep_until(time)));
+
+        // Nothing is ready, so the timer must wake the runner at the task's present deadline.
+        if self.timer.as_ref().map(|timer| timer.deadline) != deadline {
+            self.timer = deadline
+                .map(|deadline| Timer { deadline, sleep: environment.sleep_until(deadline) });
         }
-        match self.timer.take_if(|(_, timer)| timer.poll_unpin(context).is_ready()) {
-            Some(_) => Poll::Ready(Input::Wake),
-            None => Poll::Pending,
+        if let Some(timer) = &mut self.timer
+            && timer.sleep.poll_unpin(context).is_ready()
+        {
+            self.timer = None;
+            return Poll::Ready(Input::Wake);
         }
+        Poll::Pending
     }
 }
 
+/// The wait for a task's deadline.
+struct Timer {
+    deadline: Time,
+    sleep: BoxFuture<'static, ()>,
+}
+
+/// A call that waits for its reply.
 struct InFlight<'a, Reply> {
     id: CallId,
     reply: BoxFuture<'a, Reply>,

@@ -69,12 +69,14 @@ impl<A: Attachment> Group<A> {
         if map.num <= self.map.num {
             return Response::Ok;
         }
+
         let is_next = map.num == self.map.num.next();
         let is_joining =
             map.since(self.gid) == Some(map.num) && self.served_shards().next().is_none();
         if !(is_joining || is_next && self.can_reconfigure()) {
             return Response::Refused;
         }
+
         if is_joining {
             self.drop_all_copies();
         }
@@ -111,20 +113,27 @@ impl<A: Attachment> Group<A> {
     ///   [proof](Self::is_superseded) that the shard has skipped that group.
     fn on_reassigned(&mut self, shard: ShardId, assignment: ShardAssignment) {
         let ShardAssignment { gid: to, since: config, previous_owner } = assignment;
+
+        // A copy that was kept for lack of an owner is complete, so this group still holds the shard.
         if let Some(retired) = self.take_unassigned(shard) {
             self.owned.insert(shard, OwnedShard { phase: Phase::Serving, shard: retired.shard });
         }
+
         if let Some(owned) = self.owned.get_mut(&shard) {
+            // This group holds the shard. If the shard was outgoing, that migration ends here, and
+            // `last_held` proves to its new owner that the shard will not come.
             self.last_held.insert(shard, config);
             owned.phase = Phase::Serving;
             owned.shard.changes = ChangeTracker::default();
+
             if to == Gid::NONE {
-                self.retire(shard, to, config, false);
+                self.retire(shard, to, config);
             } else if to != self.gid {
                 owned.shard.changes.start(owned.shard.last_version());
                 owned.phase = Phase::Outgoing { to, config };
             }
         } else if to == self.gid {
+            // Only the first owner of a shard has no keys to wait for.
             let phase = if previous_owner.is_some() {
                 Phase::Incoming { config, cursor: TransferCursor::Start }
             } else {
@@ -150,11 +159,13 @@ impl<A: Attachment> Group<A> {
         if config > self.map.num {
             return Response::ConfigNotReached;
         }
+
         match self.owned.get(&shard).map(|owned| &owned.phase) {
             Some(&Phase::Outgoing { to, config: expected_config }) if expected_config == config => {
-                self.retire(shard, to, config, false);
+                self.retire(shard, to, config);
                 Response::Ok
             }
+            // The shard is already frozen for the sender, which may have missed the first reply.
             _ if self.retired.get(&(shard, config)).is_some_and(|copy| copy.to.is_some()) => {
                 Response::Ok
             }
@@ -188,6 +199,7 @@ impl<A: Attachment> Group<A> {
         let Phase::Incoming { config: expected_config, ref cursor } = owned.phase else {
             return Response::Refused;
         };
+
         if expected_config != config {
             return Response::Refused;
         }
@@ -195,9 +207,11 @@ impl<A: Attachment> Group<A> {
             let is_duplicate = *cursor == chunk.next;
             return if is_duplicate { Response::Ok } else { Response::Refused };
         }
+
         if !owned.shard.install_chunk(chunk, shard, &self.map) {
             return Response::Refused;
         }
+
         owned.phase = Phase::Incoming { config, cursor: chunk.next.clone() };
         self.expire_clients(chunk.expired);
         if chunk.next == TransferCursor::End
@@ -243,7 +257,7 @@ impl<A: Attachment> Group<A> {
     fn abandon(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         // Incoming shards always belong to the current configuration.
         if config == self.map.num && !self.is_serving(shard) {
-            self.retire(shard, Gid::NONE, config, true);
+            self.retire_as_dropped(shard, config);
         }
         Response::Ok
     }
@@ -257,25 +271,35 @@ impl<A: Attachment> Group<A> {
     /// Removes and returns the copy of `shard` that was kept while it had no owner.
     fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard<A>> {
         let mut copies = self.retired.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
-        let key = *copies.find(|(_, retired)| retired.to == Gid::NONE && !retired.is_dropped)?.0;
+        let (&key, _) =
+            copies.find(|(_, retired)| retired.to == Gid::NONE && !retired.is_dropped)?;
         self.retired.remove(&key)
     }
 
     /// Drops the copies from an earlier membership of this group, which nobody needs any more.
     fn drop_all_copies(&mut self) {
         while let Some((&shard, _)) = self.owned.first_key_value() {
-            self.retire(shard, Gid::NONE, self.map.num, true);
+            self.retire_as_dropped(shard, self.map.num);
         }
         for retired in self.retired.values_mut() {
             retired.is_dropped = true;
         }
     }
 
-    /// Turns an owned shard into a [`RetiredShard`] of `config`.
-    pub(super) fn retire(&mut self, shard: ShardId, to: Gid, config: ConfigNum, is_dropped: bool) {
+    /// Stops serving an owned shard, and keeps it as a [`RetiredShard`] of `config`, frozen for group
+    /// `to`. Requests of clients look only at the owned shards, so they no longer find this one.
+    pub(super) fn retire(&mut self, shard: ShardId, to: Gid, config: ConfigNum) {
         if let Some(owned) = self.owned.remove(&shard) {
-            self.retired
-                .insert((shard, config), RetiredShard { to, shard: owned.shard, is_dropped });
+            let frozen = RetiredShard { to, shard: owned.shard, is_dropped: false };
+            self.retired.insert((shard, config), frozen);
+        }
+    }
+
+    /// Turns an owned shard that no group needs into a dropped [`RetiredShard`] of `config`.
+    fn retire_as_dropped(&mut self, shard: ShardId, config: ConfigNum) {
+        if let Some(owned) = self.owned.remove(&shard) {
+            let dropped = RetiredShard { to: Gid::NONE, shard: owned.shard, is_dropped: true };
+            self.retired.insert((shard, config), dropped);
         }
     }
 

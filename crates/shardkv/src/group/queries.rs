@@ -2,11 +2,12 @@
 
 use shardmaster::{ConfigNum, Gid, ShardId};
 
-use super::{Group, OwnedShard, Phase};
+use super::{Group, Phase};
 use crate::{
-    command::{GroupOverview, GroupStats, IncomingShard, PendingMigrations, QueryResult},
+    command::{
+        FrozenCopy, GroupOverview, GroupStats, IncomingShard, PendingMigrations, QueryResult,
+    },
     layer::{Attachment, Map},
-    shard::Shard,
     transfer::{TransferChunk, TransferCursor},
 };
 
@@ -31,62 +32,87 @@ impl<A: Attachment> Group<A> {
         if config > self.map.num {
             return QueryResult::ConfigNotReached;
         }
-        let chunk = |shard: &Shard<A>, is_frozen| {
-            let expired = self.expired;
-            let top_layer = self.top_layer;
-            let chunk = shard.chunk(from, is_frozen, self.max_chunk_bytes);
-            QueryResult::Chunk(TransferChunk { expired, top_layer, ..chunk })
-        };
-        if let Some(retired) =
-            self.retired.get(&(shard, config)).filter(|retired| !retired.is_dropped)
+
+        let frozen = self.retired.get(&(shard, config)).filter(|retired| !retired.is_dropped);
+        let copy = if let Some(frozen) = frozen {
+            &frozen.shard
+        } else if let Some(owned) = self.owned.get(&shard)
+            && let Phase::Outgoing { config: expected_config, .. } = owned.phase
+            && expected_config == config
         {
-            return chunk(&retired.shard, true);
-        }
-        match self.owned.get(&shard) {
-            Some(OwnedShard { phase: Phase::Outgoing { config: expected, .. }, shard })
-                if *expected == config =>
-            {
-                chunk(shard, false)
-            }
-            _ if self.is_superseded(shard, config) => QueryResult::Superseded,
-            _ => QueryResult::NoSuchShard,
-        }
+            &owned.shard
+        } else if self.is_superseded(shard, config) {
+            return QueryResult::Superseded;
+        } else {
+            return QueryResult::NoSuchShard;
+        };
+
+        let is_frozen = frozen.is_some();
+        let chunk = copy.chunk(from, is_frozen, self.max_chunk_bytes);
+        QueryResult::Chunk(TransferChunk {
+            expired: self.expired,
+            top_layer: self.top_layer,
+            ..chunk
+        })
     }
 
+    /// Returns the work that the group's migrator has to do.
     pub(crate) fn pending_migrations(&self) -> PendingMigrations {
-        let mut listed: Map<Gid, usize> = Map::default();
-        let mut incoming = Vec::new();
-        for (shard, owned) in self.owned() {
-            let Phase::Incoming { config, ref cursor } = owned.phase else { continue };
-            // Limit per old owner, so that one unreachable group cannot stall the other pulls.
-            let counts = self.map.sources(shard).map(|from| {
-                let count = listed.entry(from).or_default();
-                *count += 1;
-                *count
-            });
-            if counts.min() <= Some(MAX_LISTED) {
-                incoming.extend(self.map.sources(shard).map(|from| {
-                    let members = self.map.members(from).cloned().unwrap_or_default();
-                    IncomingShard { shard, config, from, members, cursor: cursor.clone() }
-                }));
+        let mut frozen = Vec::new();
+        let mut dropped = Vec::new();
+        for (shard, config, copy) in self.retired() {
+            if copy.is_dropped {
+                dropped.push((shard, config));
+            } else if copy.to.is_some() {
+                frozen.push(FrozenCopy { shard, config, to: copy.to });
             }
         }
-        let dropped = self.retired.iter().filter(|(_, copy)| copy.is_dropped);
-        let frozen = self.retired.iter().filter(|(_, copy)| !copy.is_dropped && copy.to.is_some());
+        dropped.truncate(MAX_LISTED);
+
+        let op_counts = self.served_shards().map(|(id, shard)| (id, shard.op_count.total()));
         PendingMigrations {
             config: self.map.num,
             expired: self.expired,
             can_reconfigure: self.can_reconfigure(),
-            incoming,
-            frozen: frozen
-                .map(|((shard, config), retired)| (*shard, *config, retired.to))
-                .collect(),
-            dropped: dropped.map(|(key, _)| *key).take(MAX_LISTED).collect(),
-            op_counts: self
-                .served_shards()
-                .map(|(shard_id, shard)| (shard_id, shard.op_count.total()))
-                .collect(),
+            incoming: self.incoming_shards(),
+            frozen,
+            dropped,
+            op_counts: op_counts.collect(),
         }
+    }
+
+    /// Lists the incoming shards, each once for every old owner that may have it.
+    fn incoming_shards(&self) -> Vec<IncomingShard> {
+        let mut shards_by_source: Map<Gid, usize> = Map::default();
+        let mut incoming = Vec::new();
+        for (shard, owned) in self.owned() {
+            let Phase::Incoming { config, ref cursor } = owned.phase else { continue };
+
+            // Limit per old owner, so that one unreachable group cannot stall the other pulls.
+            let mut is_within_limit = false;
+            for from in self.map.sources(shard) {
+                let count = shards_by_source.entry(from).or_default();
+                *count += 1;
+                if *count <= MAX_LISTED {
+                    is_within_limit = true;
+                }
+            }
+            if !is_within_limit {
+                continue;
+            }
+
+            for from in self.map.sources(shard) {
+                let members = self.map.members(from).cloned().unwrap_or_default();
+                incoming.push(IncomingShard {
+                    shard,
+                    config,
+                    from,
+                    members,
+                    cursor: cursor.clone(),
+                });
+            }
+        }
+        incoming
     }
 
     pub(crate) fn stats(&self) -> GroupStats {

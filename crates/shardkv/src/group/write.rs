@@ -44,6 +44,7 @@ fn write_once(
     if session.is_full(id.seq, first_incomplete, max_records) {
         return Response::SessionFull;
     }
+
     let Some(response) = apply() else { return Response::Refused };
     session.close(&ClosedRequests::below(first_incomplete), keep_none);
     session.insert(id.seq, response.clone());
@@ -65,21 +66,25 @@ impl<A: Attachment> Group<A> {
         let WriteRequest { id, first_incomplete, op } = request;
         let is_expired = self.is_expired(id.client);
         let max_records = self.max_records;
-        self.update_if_serving(self.map.shard_of(&key), |shard| {
+
+        let result = self.update_if_serving(self.map.shard_of(&key), |shard| {
+            // The records of an expired client may be gone, so its retry would look like a new write.
             if is_expired {
                 return Response::ClientExpired;
             }
+
             let apply = || {
-                is_allowed(&shard.attachment, &key).then(|| {
-                    shard.op_count.increment();
-                    shard.changes.track(&mut shard.table, &key, |table| op.apply_to(table))
-                })
+                if !is_allowed(&shard.attachment, &key) {
+                    return None;
+                }
+                shard.op_count.increment();
+                Some(shard.changes.track(&mut shard.table, &key, |table| op.apply_to(table)))
             };
             shard.sessions.update(id.client, |session| {
                 write_once(session, id, first_incomplete, max_records, apply)
             })
-        })
-        .unwrap_or_else(Response::WrongGroup)
+        });
+        result.unwrap_or_else(Response::WrongGroup)
     }
 
     /// Discards the records of a client's closed requests.
@@ -88,6 +93,7 @@ impl<A: Attachment> Group<A> {
         if !closed.is_valid() {
             return Response::Refused;
         }
+
         for shard in shards {
             // If the shard has moved, the client's next attempt finds the new owner.
             _ = self.update_if_serving(shard, |shard| {
@@ -103,6 +109,7 @@ impl<A: Attachment> Group<A> {
     /// Returns the response to a write that was applied before, if its shard is served here.
     #[must_use]
     pub fn recorded_response(&self, request: &WriteRequest) -> Option<&kvpaxos::Response> {
-        self.shard_for_key(request.key()?)?.sessions.record(request.id)
+        let shard = self.shard_for_key(request.key()?)?;
+        shard.sessions.record(request.id)
     }
 }

@@ -10,13 +10,10 @@
 //!                                         └──────── the answers ────▶ drop_commands
 //! ```
 
-use shardmaster::{ConfigNum, Gid, ShardId};
+use shardmaster::{ConfigNum, Gid};
 
 use super::MigratorReply;
-use crate::command::{MigratorCommand, PendingMigrations};
-
-/// A frozen shard, the configuration that reassigned it, and its new owner.
-pub(super) type FrozenCopy = (ShardId, ConfigNum, Gid);
+use crate::command::{FrozenCopy, MigratorCommand, PendingMigrations};
 
 /// Returns the configuration that a group in this state reports to the shardmaster as *installed*.
 ///
@@ -24,10 +21,11 @@ pub(super) type FrozenCopy = (ShardId, ConfigNum, Gid);
 /// that this configuration or an earlier one has assigned to it. Old owners keep their copies until
 /// they hear of the promise, so the group promises as much as it can.
 pub(super) fn installed_config(migrations: &PendingMigrations) -> ConfigNum {
-    match migrations.can_reconfigure {
-        true => migrations.config,
+    if migrations.can_reconfigure {
+        migrations.config
+    } else {
         // Incoming shards always belong to the current configuration.
-        false => ConfigNum(migrations.config.0.saturating_sub(1)),
+        ConfigNum(migrations.config.0.saturating_sub(1))
     }
 }
 
@@ -37,7 +35,7 @@ pub(super) fn installed_config(migrations: &PendingMigrations) -> ConfigNum {
 /// configuration, as installed. A yes must prove that nobody needs the copy. The yes must also come
 /// if the migrations of later configurations never finish.
 pub(super) fn drop_questions(migrations: &PendingMigrations) -> Vec<(Gid, ConfigNum)> {
-    migrations.frozen.iter().map(|&(_, config, to)| (to, config)).collect()
+    migrations.frozen.iter().map(|copy| (copy.to, copy.config)).collect()
 }
 
 /// Returns a `Drop` for each of the `frozen` copies that `reply` proves to be no longer needed.
@@ -47,6 +45,12 @@ pub(super) fn drop_questions(migrations: &PendingMigrations) -> Vec<(Gid, Config
 /// asks again later about each copy that the group still has.
 pub(super) fn drop_commands(frozen: &[FrozenCopy], reply: MigratorReply) -> Vec<MigratorCommand> {
     let MigratorReply::Installed(answers) = reply else { return Vec::new() };
-    let unneeded = frozen.iter().zip(answers).filter(|(_, is_installed)| *is_installed);
-    unneeded.map(|(&(shard, config, _), _)| MigratorCommand::Drop { shard, config }).collect()
+
+    let mut commands = Vec::new();
+    for (copy, is_installed) in frozen.iter().zip(answers) {
+        if is_installed {
+            commands.push(MigratorCommand::Drop { shard: copy.shard, config: copy.config });
+        }
+    }
+    commands
 }

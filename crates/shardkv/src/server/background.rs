@@ -58,19 +58,25 @@ impl ReplicaContext {
     /// Runs the replica's migrator until the future is dropped.
     pub fn run_migrator(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let timed_out = || {
-                self.client.environment().trace("request of a migrator failed");
-                MigratorReply::Timeout
-            };
-            let send = |request| self.send(request).map(|it| it.unwrap_or_else(&timed_out)).boxed();
+            let send = |request| self.send(request).boxed();
             Runner::new(&self.client, Migrator::new(self.gid), send).finish().await;
         })
     }
 
-    async fn send(&self, request: MigratorRequest) -> Option<MigratorReply> {
+    /// Sends a request of the migrator. Every failure counts as a timeout.
+    async fn send(&self, request: MigratorRequest) -> MigratorReply {
+        let Some(reply) = self.try_send(request).await else {
+            self.client.environment().trace("request of a migrator failed");
+            return MigratorReply::Timeout;
+        };
+        reply
+    }
+
+    async fn try_send(&self, request: MigratorRequest) -> Option<MigratorReply> {
         let environment = self.client.environment();
         let timeout = self.timeout();
-        Some(match request {
+
+        let reply = match request {
             MigratorRequest::Leadership => {
                 let members = self.replica.leadership().await;
                 self.is_leader.store(members.is_some(), Relaxed);
@@ -87,16 +93,16 @@ impl ReplicaContext {
                 let reply = self.replica.call(encode_command(&command), timeout);
                 MigratorReply::Response(Codec::decode(&reply.await?)?)
             }
-            MigratorRequest::RemoteQuery(gid, members, query) => {
+            MigratorRequest::RemoteQuery { gid, members, query } => {
                 let reply = environment.call_group(gid, &members, encode_query(&query), timeout);
                 MigratorReply::QueryResult(Codec::decode(&reply.await.ok()?)?)
             }
-            MigratorRequest::RemoteCommand(gid, members, command) => {
+            MigratorRequest::RemoteCommand { gid, members, command } => {
                 let reply =
                     environment.call_group(gid, &members, encode_command(&command), timeout);
                 MigratorReply::Response(Codec::decode(&reply.await.ok()?)?)
             }
-            MigratorRequest::NextConfig(gid, current, identity, membership) => {
+            MigratorRequest::NextConfig { gid, current, identity, membership } => {
                 let query = shardmaster::Query::NextConfig { gid, current, identity, membership };
                 self.query_master(query).await?
             }
@@ -111,7 +117,8 @@ impl ReplicaContext {
                 environment.submit_to_master(report, timeout).await.ok()?;
                 MigratorReply::Response(Response::Ok)
             }
-        })
+        };
+        Some(reply)
     }
 
     /// Gives the client the group's configuration, which has the number `config`.

@@ -238,7 +238,8 @@ fn old_owner_is_tried_after_request_ran_out_of_time() {
     let (mut pending, _) = clerk.submit(Get(b("0a")));
     assert_eq!(expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply)).gid, Gid(2));
     clerk.on_deadline(&pending);
-    assert_eq!(expect_send(clerk.submit(Get(b("0a"))).1).gid, Gid(1));
+    let (_, step) = clerk.submit(Get(b("0a")));
+    assert_eq!(expect_send(step).gid, Gid(1));
 }
 
 #[test]
@@ -256,7 +257,10 @@ fn request_to_dead_group_is_split_between_old_owners() {
     }
     assert_eq!(step, Step::Split);
     assert_eq!(clerk.step(&mut concurrent), step, "another request must not undo the redirects");
-    assert_eq!(["0a", "1a"].map(|key| expect_send(clerk.submit(Get(b(key))).1).gid.0), [1, 2]);
+    for (key, gid) in [("0a", Gid(1)), ("1a", Gid(2))] {
+        let (_, step) = clerk.submit(Get(b(key)));
+        assert_eq!(expect_send(step).gid, gid);
+    }
 }
 
 #[test]
@@ -305,7 +309,8 @@ fn first_incomplete_is_lowest_open_request() {
 fn refusal_after_timeout_means_unknown_outcome() {
     let mut clerk = clerk(first_map());
     let large = WriteRequest::new(Op::Put(b("0a"), Bytes::from(vec![0; MAX_VALUE + 1])));
-    assert_eq!(clerk.submit(large).1, Step::Refused(RefusalReason::TooLarge));
+    let (_, step) = clerk.submit(large);
+    assert_eq!(step, Step::Refused(RefusalReason::TooLarge));
     for (result, reason) in [
         (AttemptResult::Error(RequestError::TooLarge), RefusalReason::TooLarge),
         (AttemptResult::Error(RequestError::Malformed), RefusalReason::Malformed),
@@ -347,7 +352,8 @@ fn dropped_requests_beyond_the_limit_are_not_declared_finished_either() {
     );
     clerk.set_client_id(ClientId::lowest(8));
     assert!(!clerk.is_open(id(7, 1)), "the clerk keeps the dropped ids for ever");
-    assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))).1, 0);
+    let (_, first_incomplete) = id_and_first_incomplete(&expect_send(clerk.step(&mut pending)));
+    assert_eq!(first_incomplete, 0);
 }
 
 fn closed_by(attempt: &Attempt) -> ClosedRequests {
@@ -361,7 +367,8 @@ fn closed_by(attempt: &Attempt) -> ClosedRequests {
 fn requests_that_fail_together_try_the_same_next_replica() {
     let mut clerk = clerk(first_map());
     let requests = [(); 3].map(|()| clerk.submit(put("0a")));
-    let failed = expect_send(requests[0].1.clone()).to;
+    let (_, first_step) = &requests[0];
+    let failed = expect_send(first_step.clone()).to;
     let next = requests.map(|(mut pending, _)| {
         expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply)).to
     });

@@ -9,7 +9,7 @@ use table::{Change, Entry, Timestamp, Write};
 
 use layer_suites::{add_messages, direct::members};
 use shardkv::{
-    CloseRequest, Command, ConfigNum, Gid, GroupOverview, GroupStats, IncomingShard,
+    CloseRequest, Command, ConfigNum, FrozenCopy, Gid, GroupOverview, GroupStats, IncomingShard,
     MigratorCommand, PendingMigrations, Query, QueryResult, Response, ShardId, Version, WrongGroup,
     layer::ClosedRequests,
     transfer::{TransferChunk, TransferCursor, TransferItem},
@@ -136,7 +136,7 @@ fn query_results() -> Vec<QueryResult> {
             members,
             cursor: TransferCursor::Start,
         }],
-        frozen: vec![(shard, config, from)],
+        frozen: vec![FrozenCopy { shard, config, to: from }],
         dropped: vec![(shard, config)],
         op_counts: vec![(shard, 300)],
     };

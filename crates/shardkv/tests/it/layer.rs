@@ -48,7 +48,8 @@ impl Attachment for Reservations {
     }
 
     fn overhead(&self) -> Overhead {
-        let pending_bytes = self.0.iter().map(|item| (size_of_val(item) + item.1.len()) as u64);
+        let pending_bytes =
+            self.0.iter().map(|(_, key)| (size_of::<Self::Item>() + key.len()) as u64);
         Overhead { pending_bytes: pending_bytes.sum(), ..Overhead::default() }
     }
 }

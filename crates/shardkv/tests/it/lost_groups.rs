@@ -18,7 +18,9 @@ fn migrate_without(harness: &mut Harness, dead: u32) {
     for _ in 0..64 {
         for (gid, migrator) in &mut migrators {
             drive(migrator, |request| match request {
-                MigratorRequest::RemoteQuery(Gid(to), ..) if to == dead => MigratorReply::Timeout,
+                MigratorRequest::RemoteQuery { gid: Gid(to), .. } if to == dead => {
+                    MigratorReply::Timeout
+                }
                 request => harness.run(*gid, request),
             });
         }

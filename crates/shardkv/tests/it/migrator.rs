@@ -8,8 +8,8 @@ use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 use layer_suites::direct::{IDENTITY, members};
 use shardkv::task::{CallId, Task};
 use shardkv::{
-    Command, ConfigNum, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
-    Response, ShardId, ShardMap, Version,
+    Command, ConfigNum, FrozenCopy, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query,
+    QueryResult, Response, ShardId, ShardMap, Version,
     migrator::{
         MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, POLL_INTERVAL, Requests,
     },
@@ -24,8 +24,13 @@ pub const NOW: Time = Time(1);
 
 /// Returns a shard reassigned by configuration 2, of which nothing is copied yet.
 fn incoming(shard: u16, from: u32) -> IncomingShard {
-    let (shard, config, from, members) = (ShardId(shard), ConfigNum(2), Gid(from), members(from));
-    IncomingShard { shard, config, from, members, cursor: TransferCursor::Start }
+    IncomingShard {
+        shard: ShardId(shard),
+        config: ConfigNum(2),
+        from: Gid(from),
+        members: members(from),
+        cursor: TransferCursor::Start,
+    }
 }
 
 fn waiting_for(incoming: Vec<IncomingShard>) -> PendingMigrations {
@@ -36,7 +41,7 @@ fn waiting_for(incoming: Vec<IncomingShard>) -> PendingMigrations {
 #[track_caller]
 pub fn poll(migrator: &mut Migrator, migrations: &PendingMigrations) -> Requests {
     let now = migrator.deadline().expect("a next poll");
-    let (id, request) = only(migrator.tick(now, true));
+    let (id, request) = only(migrator.tick_as_leader(now));
     assert_eq!(request, MigratorRequest::LocalQuery(Query::PendingMigrations));
     migrator.on_reply(
         now,
@@ -54,7 +59,8 @@ pub fn only(mut requests: Requests) -> (CallId, MigratorRequest) {
 
 /// Keeps only the chunk requests.
 fn fetches(requests: Requests) -> Requests {
-    let is_fetch = |request: &MigratorRequest| matches!(request, MigratorRequest::RemoteQuery(..));
+    let is_fetch =
+        |request: &MigratorRequest| matches!(request, MigratorRequest::RemoteQuery { .. });
     requests.into_iter().filter(|(_, request)| is_fetch(request)).collect()
 }
 
@@ -68,7 +74,7 @@ fn ok() -> MigratorReply {
 
 fn fetch(from: TransferCursor) -> MigratorRequest {
     let query = Query::Chunk { shard: ShardId(0), config: ConfigNum(2), from };
-    MigratorRequest::RemoteQuery(Gid(1), members(1), query)
+    MigratorRequest::RemoteQuery { gid: Gid(1), members: members(1), query }
 }
 
 fn install(from: TransferCursor, chunk: &TransferChunk) -> MigratorRequest {
@@ -86,7 +92,7 @@ fn install(from: TransferCursor, chunk: &TransferChunk) -> MigratorRequest {
 fn freeze() -> MigratorRequest {
     let freeze =
         Command::Migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
-    MigratorRequest::RemoteCommand(Gid(1), members(1), freeze)
+    MigratorRequest::RemoteCommand { gid: Gid(1), members: members(1), command: freeze }
 }
 
 /// Returns a chunk that holds all keys of the shard.
@@ -104,15 +110,17 @@ fn caught_up_chunk() -> TransferChunk {
 #[test]
 fn migrator_is_idle_unless_replica_is_leader() {
     let mut migrator = Migrator::new(Gid(2));
-    assert!(migrator.tick(Time::ZERO, false).is_empty());
+    migrator.tick_as_follower(Time::ZERO);
     let next = Time::ZERO.plus(POLL_INTERVAL);
     assert_eq!(migrator.deadline().expect("a next poll"), next);
-    assert!(migrator.tick(NOW, true).is_empty(), "no poll is due");
-    let (id, request) = only(migrator.tick(next, true));
+    assert!(migrator.tick_as_leader(NOW).is_empty(), "no poll is due");
+
+    let (id, request) = only(migrator.tick_as_leader(next));
     assert_eq!(request, MigratorRequest::LocalQuery(Query::PendingMigrations));
-    assert!(migrator.tick(next.plus(POLL_INTERVAL), true).is_empty(), "a poll is in flight");
+    assert!(migrator.tick_as_leader(next.plus(POLL_INTERVAL)).is_empty(), "a poll is in flight");
+
     // After losing leadership, the migrator ignores late replies.
-    assert!(migrator.tick(next.plus(2 * POLL_INTERVAL), false).is_empty());
+    migrator.tick_as_follower(next.plus(2 * POLL_INTERVAL));
     let late =
         MigratorReply::QueryResult(QueryResult::PendingMigrations(Box::new(waiting_for(vec![
             incoming(0, 1),
@@ -141,7 +149,12 @@ fn migrator_polls_group_then_requests_next_configuration() {
     assert_eq!(
         requests,
         [
-            MigratorRequest::NextConfig(Gid(2), ConfigNum(3), IDENTITY, 0),
+            MigratorRequest::NextConfig {
+                gid: Gid(2),
+                current: ConfigNum(3),
+                identity: IDENTITY,
+                membership: 0
+            },
             MigratorRequest::Report(report)
         ]
     );
@@ -164,7 +177,15 @@ fn migrator_polls_group_then_requests_next_configuration() {
     // During a migration the group cannot advance.
     let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
     let (id, request) = only(poll(&mut migrator, &migrations));
-    assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(3), IDENTITY, 0));
+    assert_eq!(
+        request,
+        MigratorRequest::NextConfig {
+            gid: Gid(2),
+            current: ConfigNum(3),
+            identity: IDENTITY,
+            membership: 0
+        }
+    );
     let reply = MigratorReply::NextConfig(Some(map), migrations.expired);
     let (_, request) = only(migrator.on_reply(NOW, id, reply));
     assert_eq!(request, MigratorRequest::LatestConfig, "no command for the group's log");
@@ -208,7 +229,8 @@ fn next_chunk_is_prefetched_during_install() {
     assert!(early.is_empty(), "installs are sequential: {early:?}");
     let (last, request) = only(migrator.on_reply(NOW, ids[0], ok()));
     assert_eq!(request, install(midway(), &caught_up_chunk()));
-    assert_eq!(only(migrator.on_reply(NOW, last, ok())).1, freeze());
+    let (_, request) = only(migrator.on_reply(NOW, last, ok()));
+    assert_eq!(request, freeze());
 }
 
 #[test]
@@ -267,7 +289,8 @@ fn failed_pull_restarts_at_next_poll() {
             (id, _) = only(migrator.on_reply(NOW, id, reply));
         }
         assert!(migrator.on_reply(NOW, id, failure).is_empty());
-        assert_eq!(only(fetches(poll(&mut migrator, &migrations))).1, fetch(TransferCursor::Start));
+        let (_, request) = only(fetches(poll(&mut migrator, &migrations)));
+        assert_eq!(request, fetch(TransferCursor::Start));
     }
 }
 
@@ -280,7 +303,7 @@ fn poll_behind(
 ) -> Requests {
     let requests = poll(migrator, migrations);
     let next =
-        requests.iter().find(|(_, request)| matches!(request, MigratorRequest::NextConfig(..)));
+        requests.iter().find(|(_, request)| matches!(request, MigratorRequest::NextConfig { .. }));
     let groups = BTreeMap::from([(Gid(1), GroupInfo { members: addrs, ..GroupInfo::default() })]);
     let map = ShardMap { num: ConfigNum(num), groups, ..ShardMap::default() };
     let reply = MigratorReply::NextConfig(Some(map.clone()), Default::default());
@@ -297,7 +320,9 @@ fn pull_restarts_when_old_owner_has_new_members() {
     let (lost, _) = only(poll_behind(&mut migrator, &migrations, (3, members(1))));
     assert_eq!(poll_behind(&mut migrator, &migrations, (4, members(9))), [], "the pull goes on");
     let (_, request) = only(fetches(poll(&mut migrator, &migrations)));
-    assert!(matches!(request, MigratorRequest::RemoteQuery(_, addrs, _) if addrs == members(9)));
+    assert!(
+        matches!(request, MigratorRequest::RemoteQuery { members: addrs, .. } if addrs == members(9))
+    );
     assert_eq!(migrator.on_reply(NOW, lost, chunk_reply(caught_up_chunk())), []);
 }
 
@@ -322,7 +347,7 @@ fn newer_configuration_overrides_refreshed_addresses() {
     let (_, request) = only(fetches(poll(&mut migrator, &waiting_for(vec![later]))));
     let query =
         Query::Chunk { shard: ShardId(1), config: ConfigNum(5), from: TransferCursor::Start };
-    assert_eq!(request, MigratorRequest::RemoteQuery(Gid(1), members(9), query));
+    assert_eq!(request, MigratorRequest::RemoteQuery { gid: Gid(1), members: members(9), query });
 }
 
 #[test]
@@ -333,7 +358,7 @@ fn concurrent_pulls_are_limited_per_group() {
     let requests = fetches(poll(&mut migrator, &migrations));
     let count_from = |gid| {
         let is_from_group = |request: &MigratorRequest| match request {
-            MigratorRequest::RemoteQuery(source, ..) => *source == Gid(gid),
+            MigratorRequest::RemoteQuery { gid: source, .. } => *source == Gid(gid),
             _ => false,
         };
         requests.iter().filter(|(_, request)| is_from_group(request)).count()
@@ -348,13 +373,14 @@ fn concurrent_pulls_are_limited_per_group() {
 #[test]
 fn drop_is_not_repeated_while_in_flight() {
     let mut migrator = Migrator::new(Gid(1));
-    let frozen = vec![(ShardId(0), ConfigNum(2), Gid(2))];
+    let frozen = vec![FrozenCopy { shard: ShardId(0), config: ConfigNum(2), to: Gid(2) }];
     let migrations = PendingMigrations { frozen, ..PendingMigrations::default() };
     let (id, query) = poll(&mut migrator, &migrations).remove(0);
     let (id, _) = only(migrator.on_reply(NOW, id, MigratorReply::Installed(vec![true])));
     assert_eq!(poll(&mut migrator, &migrations), []);
     migrator.on_reply(NOW, id, MigratorReply::Timeout);
-    assert_eq!(only(poll(&mut migrator, &migrations)).1, query);
+    let (_, request) = only(poll(&mut migrator, &migrations));
+    assert_eq!(request, query);
 }
 
 #[test]
@@ -379,5 +405,6 @@ fn dropped_shard_is_freed_in_sequential_steps() {
     assert!(in_flight.iter().map(|(_, request)| request).eq(&expected), "{in_flight:?}");
     assert!(commands(poll(&mut migrator, &migrations)).is_empty());
     assert!(migrator.on_reply(NOW, in_flight[0].0, ok()).is_empty());
-    assert_eq!(only(commands(poll(&mut migrator, &migrations))).1, free);
+    let (_, request) = only(commands(poll(&mut migrator, &migrations)));
+    assert_eq!(request, free);
 }

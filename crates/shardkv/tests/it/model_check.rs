@@ -76,9 +76,14 @@ struct State<'a> {
 
 impl<'a> State<'a> {
     fn new(scenario: Scenario<'a>) -> Self {
-        let harness = Harness::new(scenario.shards, &[1]);
-        let (sent, latest, acknowledged) = Default::default();
-        let mut state = Self { scenario, harness, sent, latest, acknowledged, changes_applied: 0 };
+        let mut state = Self {
+            scenario,
+            harness: Harness::new(scenario.shards, &[1]),
+            sent: BTreeMap::new(),
+            latest: Vec::new(),
+            acknowledged: BTreeSet::new(),
+            changes_applied: 0,
+        };
         for gid in 1..=scenario.groups {
             state.harness.group(gid);
         }
@@ -103,7 +108,9 @@ impl<'a> State<'a> {
     fn send(&mut self, message: Message) {
         let (to, bytes) = match &*message {
             (gid, MigratorRequest::LocalCommand(command))
-            | (_, MigratorRequest::RemoteCommand(gid, _, command)) => (*gid, command.to_bytes()),
+            | (_, MigratorRequest::RemoteCommand { gid, command, .. }) => {
+                (*gid, command.to_bytes())
+            }
             (_, report) => (Gid::NONE, format!("{report:?}").into()),
         };
         self.sent.insert(fingerprint(to.0.into(), &bytes), message);
@@ -116,7 +123,7 @@ impl<'a> State<'a> {
         for gid in (1..=self.scenario.groups).map(Gid) {
             drive(&mut Migrator::new(gid), |request| match request {
                 MigratorRequest::LocalCommand(_)
-                | MigratorRequest::RemoteCommand(..)
+                | MigratorRequest::RemoteCommand { .. }
                 | MigratorRequest::Report(_) => {
                     self.latest.push(Rc::new((gid, request)));
                     MigratorReply::Timeout
@@ -141,7 +148,8 @@ impl<'a> State<'a> {
     fn deliver(&mut self, (gid, request): &(Gid, MigratorRequest)) {
         let reply = self.harness.run(*gid, request.clone());
         if let MigratorReply::Response(response) = &reply {
-            let to = if let MigratorRequest::RemoteCommand(to, ..) = request { to } else { gid };
+            let to =
+                if let MigratorRequest::RemoteCommand { gid: to, .. } = request { to } else { gid };
             event!("  {response:?}; {}", describe_group(&self.harness.groups[to]));
         }
         if let MigratorReply::Response(Response::Done(_)) = reply
@@ -277,7 +285,7 @@ impl Model for State<'_> {
         match action.as_deref() {
             Some(
                 (gid, MigratorRequest::LocalCommand(command))
-                | (_, MigratorRequest::RemoteCommand(gid, _, command)),
+                | (_, MigratorRequest::RemoteCommand { gid, command, .. }),
             ) => format!("{gid} gets {}", describe_command(command)),
             Some((gid, MigratorRequest::Report(report))) => {
                 format!("the shardmaster hears that {gid} has installed {}", report.installed)
@@ -383,12 +391,12 @@ fn invariants_hold_while_changes_overtake_migrations() {
         for step in 0..1000 {
             let gid = Gid(1 + rng.below(4) as u32);
             if rng.chance(25) {
-                let change = match state.harness.master.latest().groups.contains_key(&gid) {
-                    true if rng.chance(500) => {
-                        Change::Leave { gids: [gid].into(), allow_empty: true }
-                    }
-                    true => Change::Move(ShardId(rng.below(2) as u16), gid),
-                    false => joining(&[gid.0]),
+                let change = if !state.harness.master.latest().groups.contains_key(&gid) {
+                    joining(&[gid.0])
+                } else if rng.chance(500) {
+                    Change::Leave { gids: [gid].into(), allow_empty: true }
+                } else {
+                    Change::Move(ShardId(rng.below(2) as u16), gid)
                 };
                 state.change(change);
             } else if rng.chance(15) {

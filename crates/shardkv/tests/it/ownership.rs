@@ -5,8 +5,8 @@
 use layer_suites::direct::{drive, joining};
 use paxosrsm::StateMachine;
 use shardkv::{
-    Command, ConfigNum, Gid, Group, IncomingShard, MigratorCommand, PendingMigrations, Query,
-    QueryResult, Response, ShardId, ShardMap,
+    Command, ConfigNum, FrozenCopy, Gid, Group, IncomingShard, MigratorCommand, PendingMigrations,
+    Query, QueryResult, Response, ShardId, ShardMap,
     layer::Phase,
     migrator::{Migrator, MigratorReply, MigratorRequest},
     transfer::{TransferChunk, TransferCursor},
@@ -137,7 +137,8 @@ fn freeze_ends_the_service_and_keeps_the_copy() {
     for attempt in ["the first freeze", "a repeated freeze"] {
         assert_eq!(freeze(harness.group(1), 2), Response::Ok, "{attempt}");
         assert_eq!(phase(harness.group(1)), None);
-        assert_eq!(pending_migrations(harness.group(1)).frozen, [(SHARD, ConfigNum(2), Gid(2))]);
+        let copy = FrozenCopy { shard: SHARD, config: ConfigNum(2), to: Gid(2) };
+        assert_eq!(pending_migrations(harness.group(1)).frozen, [copy]);
     }
 }
 
@@ -217,9 +218,10 @@ fn outgoing_shard_tracks_its_changes() {
 #[test]
 fn shard_is_dropped_only_after_new_owner_installs() {
     let mut migrator = Migrator::new(Gid(1));
-    let frozen = [(0, 2, 2), (1, 3, 3)];
-    let frozen =
-        frozen.map(|(shard, config, to)| (ShardId(shard), ConfigNum(config), Gid(to))).to_vec();
+    let frozen = vec![
+        FrozenCopy { shard: ShardId(0), config: ConfigNum(2), to: Gid(2) },
+        FrozenCopy { shard: ShardId(1), config: ConfigNum(3), to: Gid(3) },
+    ];
     let requests =
         poll(&mut migrator, &PendingMigrations { frozen, ..PendingMigrations::default() });
     let query = MigratorRequest::Installed(vec![(Gid(2), ConfigNum(2)), (Gid(3), ConfigNum(3))]);
@@ -262,7 +264,8 @@ fn frozen_copy_is_kept_while_the_shardmaster_does_not_answer() {
         MigratorRequest::Installed(_) => MigratorReply::Timeout,
         request => harness.run(Gid(1), request),
     });
-    assert_eq!(pending_migrations(harness.group(1)).frozen, [(SHARD, ConfigNum(2), Gid(2))]);
+    let copy = FrozenCopy { shard: SHARD, config: ConfigNum(2), to: Gid(2) };
+    assert_eq!(pending_migrations(harness.group(1)).frozen, [copy]);
 }
 
 /// The shard leaves group 1 in configuration 2, returns in 3, and leaves again in 4.
@@ -282,5 +285,6 @@ fn drop_affects_only_the_copy_of_its_own_configuration() {
     harness.begin_migration(0);
     freeze(harness.group(1), 4);
     assert_eq!(drop_copy(harness.group(1), 2), Response::Ok);
-    assert_eq!(pending_migrations(harness.group(1)).frozen, [(SHARD, ConfigNum(4), Gid(2))]);
+    let copy = FrozenCopy { shard: SHARD, config: ConfigNum(4), to: Gid(2) };
+    assert_eq!(pending_migrations(harness.group(1)).frozen, [copy]);
 }

@@ -19,34 +19,44 @@ use crate::fixture::{Harness, append, id, value, write};
 
 struct ScriptRunner {
     harness: Harness,
-    /// Each group's migrator and its undelivered requests.
-    migrators: BTreeMap<Gid, (Migrator, Requests)>,
+    migrators: BTreeMap<Gid, RunningMigrator>,
     now: Time,
+}
+
+/// A group's migrator and its undelivered requests.
+struct RunningMigrator {
+    migrator: Migrator,
+    pending: Requests,
 }
 
 impl ScriptRunner {
     /// Runs a group's migrator until it has printed `steps` lines or is idle.
     fn run_migrator(&mut self, gid: Gid, steps: usize) -> String {
-        let (migrator, pending) =
-            self.migrators.entry(gid).or_insert((Migrator::new(gid), Vec::new()));
+        let RunningMigrator { migrator, pending } =
+            self.migrators.entry(gid).or_insert_with(|| RunningMigrator {
+                migrator: Migrator::new(gid),
+                pending: Vec::new(),
+            });
         let mut lines = Vec::new();
         let mut requests = 0..1000;
         while lines.len() < steps {
             requests.next().expect("the migrator becomes idle");
             if pending.is_empty() {
                 self.now = migrator.deadline().expect("a next poll").max(self.now);
-                *pending = migrator.tick(self.now, true);
+                *pending = migrator.tick_as_leader(self.now);
             }
+
             let (id, request) = pending.remove(0);
             let reply = self.harness.run(gid, request.clone());
-            lines.extend(
-                describe(&self.harness, &request, &reply).map(|line| format!("{gid}  {line}\n")),
-            );
+            if let Some(line) = describe(&self.harness, &request, &reply) {
+                lines.push(format!("{gid}  {line}\n"));
+            }
             pending.extend(migrator.on_reply(self.now, id, reply));
+
             // Idle: the poll led only to a request for the next configuration, and there is none.
             if let (
                 MigratorRequest::LocalQuery(_),
-                &[(_, MigratorRequest::NextConfig(gid, current, identity, membership))],
+                &[(_, MigratorRequest::NextConfig { gid, current, identity, membership })],
             ) = (request, &pending[..])
                 && let shardmaster::QueryResult::NextConfig(None, _) = self
                     .harness
@@ -65,17 +75,17 @@ fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply)
     let items = |count| if count == 1 { "1 item".into() } else { format!("{count} items") };
     Some(match (request, reply) {
         (
-            MigratorRequest::RemoteQuery(gid, _, Query::Chunk { shard, from, .. }),
+            MigratorRequest::RemoteQuery { gid, query: Query::Chunk { shard, from, .. }, .. },
             MigratorReply::QueryResult(QueryResult::Chunk(chunk)),
         ) => {
             format!("asks {gid} for {shard} from {from:?}: gets {}", items(chunk.items.len()))
         }
         (
-            MigratorRequest::RemoteCommand(
+            MigratorRequest::RemoteCommand {
                 gid,
-                _,
-                Command::Migrator(MigratorCommand::Freeze { shard, .. }),
-            ),
+                command: Command::Migrator(MigratorCommand::Freeze { shard, .. }),
+                ..
+            },
             MigratorReply::Response(Response::Ok),
         ) => format!("freezes {shard} in {gid}"),
         (MigratorRequest::LocalCommand(command), MigratorReply::Response(Response::Ok)) => {

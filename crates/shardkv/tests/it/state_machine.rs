@@ -241,7 +241,7 @@ fn sessions_encode_alike_in_whichever_order_their_clients_came() {
         }
         sessions.expire(expired(400), |_, ()| false);
         paxosrsm::state_machine::encode(&sessions, &mut bytes);
-        (bytes, Vec::from_iter(sessions.items(0)))
+        (bytes, sessions.items(0).collect::<Vec<_>>())
     };
     assert_eq!(encoded((1..500).collect()), encoded((400..500).rev().collect()));
 }

@@ -450,7 +450,10 @@ fn copy_is_exact_despite_chunks_read_at_different_versions() {
 
 #[test]
 fn shard_arrives_intact_despite_writes_and_reordering() {
-    simulator::seeds(25, |seed| drop(random_migration(seed, false)));
+    simulator::seeds(25, |seed| {
+        let snapshots = false;
+        random_migration(seed, snapshots);
+    });
 }
 
 #[test]

@@ -126,7 +126,8 @@ impl Client {
         };
         // The map may be from before the first join. Asking for a group that it lacks renews it.
         let gids: BTreeSet<_> = map.groups.keys().copied().chain([FIRST_SET]).collect();
-        let ask = |gid| Box::pin(store.request(GroupQuery(gid, Query::TopLayer), deadline));
+        let ask =
+            |gid| Box::pin(store.request(GroupQuery { gid, query: Query::TopLayer }, deadline));
         Ok(select_ok(gids.into_iter().map(ask)).await.map(drop)?)
     }
 

@@ -146,12 +146,14 @@ impl<M: GroupMachine> Harness<M> {
             MigratorRequest::LocalQuery(query) => {
                 MigratorReply::QueryResult(self.group(local.0).query_shardkv(query))
             }
-            MigratorRequest::RemoteQuery(gid, _, query) => {
+            MigratorRequest::RemoteQuery { gid, query, .. } => {
                 MigratorReply::QueryResult(self.group(gid.0).query_shardkv(query))
             }
             MigratorRequest::LocalCommand(command) => apply(self.group(local.0), command),
-            MigratorRequest::RemoteCommand(gid, _, command) => apply(self.group(gid.0), command),
-            MigratorRequest::NextConfig(gid, current, identity, membership) => {
+            MigratorRequest::RemoteCommand { gid, command, .. } => {
+                apply(self.group(gid.0), command)
+            }
+            MigratorRequest::NextConfig { gid, current, identity, membership } => {
                 query_master(Query::NextConfig { gid, current, identity, membership })
             }
             MigratorRequest::Installed(groups) => query_master(Query::Installed(groups)),
@@ -169,7 +171,7 @@ impl<M: GroupMachine> Harness<M> {
 /// Ticks `migrator` at its deadline and passes its requests to `run` until it is idle.
 pub fn drive(migrator: &mut Migrator, mut run: impl FnMut(MigratorRequest) -> MigratorReply) {
     let now = migrator.deadline().expect("a next poll");
-    let mut requests = migrator.tick(now, true);
+    let mut requests = migrator.tick_as_leader(now);
     for _ in 0..MAX_STEPS {
         if requests.is_empty() {
             return;

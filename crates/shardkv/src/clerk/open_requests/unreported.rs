@@ -97,6 +97,7 @@ impl OpenRequests {
                 requests.push(CloseRequest { client, closed, shards: finished.shards() });
             }
         }
+
         self.unreported.by_client.retain(|_, finished| finished.highest > last);
         requests
     }

@@ -104,8 +104,15 @@ fn migration_survives_restart_of_all_groups() {
     });
 }
 
-/// Returns the log size and the snapshot size of each replica of groups 1 to 3.
-fn disk_usage(cluster: &ShardedCluster) -> Vec<(NodeId, u64, u64)> {
+/// The bytes that one replica keeps on its disk.
+#[derive(Debug)]
+struct DiskUsage {
+    log: u64,
+    snapshot: u64,
+}
+
+/// Returns the disk usage of each replica of groups 1 to 3.
+fn disk_usage(cluster: &ShardedCluster) -> Vec<(NodeId, DiskUsage)> {
     let view = cluster.world.view();
     let nodes = (1..=3).flat_map(|gid| (1..=3).map(move |node| NodeId(10 * gid + node)));
     let bytes = |record: &paxosrsm::paxos::core::NodeRecord| {
@@ -116,13 +123,13 @@ fn disk_usage(cluster: &ShardedCluster) -> Vec<(NodeId, u64, u64)> {
     };
     let of_node = |node: NodeId| {
         let log: usize = view.durable(node).iter().map(|(_, record)| bytes(record)).sum();
-        (node, log as u64, cluster.world.system.snapshot_bytes(node))
+        (node, DiskUsage { log: log as u64, snapshot: cluster.world.system.snapshot_bytes(node) })
     };
     nodes.map(of_node).collect()
 }
 
-fn total_bytes(usage: &[(NodeId, u64, u64)]) -> u64 {
-    usage.iter().map(|(_, log, snapshot)| log + snapshot).sum()
+fn total_bytes(usage: &[(NodeId, DiskUsage)]) -> u64 {
+    usage.iter().map(|(_, disk)| disk.log + disk.snapshot).sum()
 }
 
 #[test]
@@ -135,6 +142,7 @@ fn migrated_shards_are_deleted_from_disk() {
         cluster.execute_per_key(&clients, &keys, |key| put(key, value(key)));
         cluster.run_for(Duration::from_secs(5));
         let one_group = total_bytes(&disk_usage(cluster));
+
         for round in 0..6_u32 {
             // All shards move to the next group, for two full rotations.
             let joining = (round + 1) % 3 + 1;
@@ -151,6 +159,7 @@ fn migrated_shards_are_deleted_from_disk() {
                 );
             }
         }
+
         // Deletion is asynchronous and must survive a power cut of all nodes.
         for gid in 0..=3 {
             cluster.stop_group(gid);

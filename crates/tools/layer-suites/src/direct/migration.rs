@@ -180,7 +180,7 @@ impl<M: GroupMachine> Harness<M> {
             running.retain(|gid| !dead.contains(&gid.0));
             for gid in &running {
                 drive(&mut self.migrator(*gid), |request| match request {
-                    MigratorRequest::RemoteQuery(to, ..) if !running.contains(&to) => {
+                    MigratorRequest::RemoteQuery { gid: to, .. } if !running.contains(&to) => {
                         MigratorReply::Timeout
                     }
                     request => self.run(*gid, request),
