@@ -30,7 +30,7 @@ use crate::{
     },
     command::{QueryResult, Response, WriteRequest},
     group::Group,
-    layer::Map,
+    hash_map::Map,
     limits::Limits,
     session::RequestId,
 };

@@ -11,10 +11,12 @@ use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupMembers, ShardId, ShardMa
 
 use crate::{
     impl_layer_codec,
-    layer::LAYER,
     session::{ClosedRequests, RequestId},
     transfer::{TransferChunk, TransferCursor},
 };
+
+/// The number of this layer. A wrapper takes the next one.
+pub const LAYER: u8 = 0;
 
 /// A change to a group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]

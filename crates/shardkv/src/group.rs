@@ -19,8 +19,9 @@ use shardmaster::{ConfigNum, ExpiredClients, Gid, Scheme, ShardId, ShardMap};
 use table::History;
 
 use crate::{
-    command::WrongGroup,
-    layer::{Attachment, LAYER, Map},
+    attachment::Attachment,
+    command::{LAYER, WrongGroup},
+    hash_map::Map,
     limits::Limits,
     shard::{OpCounter, Shard},
     transfer::TransferCursor,

@@ -10,77 +10,19 @@
 //! own layer's encoding. This crate's client and migrator therefore work with every wrapper. To hold
 //! one of their requests back, a wrapper's leader answers [`Busy`](paxosrsm::RequestError::Busy).
 
-use std::fmt::Debug;
-
-use paxosrsm::{ClientId, memory::Overhead};
-use serde::{Serialize, de::DeserializeOwned};
-use shardmaster::ExpiredClients;
-
 pub use crate::{
+    attachment::Attachment,
     clerk::{
         open_requests::{OpenRequest, OpenRequests},
         request::{Request, Route, Verdict},
     },
     client::{Environment, Runner},
+    command::LAYER,
     group::{OwnedShard, Phase, RetiredShard, space::fits_in_place},
+    hash_map::Map,
     session::{ClosedRequests, MAX_OPEN_REQUESTS, RequestId, Session, SessionItem, ShardSessions},
     shard::{Shard, TableUpdate},
 };
-
-/// A hash map whose order depends only on its insertions and removals. It generates much less
-/// machine code than a `BTreeMap`.
-pub type Map<K, V> = indexmap::IndexMap<K, V, foldhash::fast::FixedState>;
-
-/// The number of this layer. A wrapper takes the next one.
-pub const LAYER: u8 = 0;
-
-/// State of a higher layer that belongs to a shard and moves with it. `()` has none.
-pub trait Attachment:
-    Clone + Debug + Default + Eq + Serialize + DeserializeOwned + Send + 'static
-{
-    /// A part of the state, which fits into one command.
-    type Item: Serialize + DeserializeOwned;
-
-    /// Returns the state of a frozen shard in a fixed order, without the first `skip` items.
-    fn items(&self, skip: usize) -> impl Iterator<Item = Self::Item>;
-
-    /// Returns whether an item from another group can be installed in a shard with these keys.
-    fn is_valid(item: &Self::Item, owns_key: &dyn Fn(&[u8]) -> bool) -> bool;
-
-    /// Adds a valid item to the copy at the new owner.
-    fn install(&mut self, item: Self::Item);
-
-    /// Discards what only these requests of `client` needed.
-    fn close_requests(&mut self, client: ClientId, closed: &ClosedRequests);
-
-    /// Discards what only these clients needed. The group refuses them from now on.
-    fn expire_clients(&mut self, expired: ExpiredClients);
-
-    /// Returns an estimate of all its memory. It is called often, and must be fast.
-    fn overhead(&self) -> Overhead;
-}
-
-impl Attachment for () {
-    type Item = ();
-
-    fn items(&self, _: usize) -> impl Iterator<Item = ()> {
-        std::iter::empty()
-    }
-
-    fn is_valid((): &(), _: &dyn Fn(&[u8]) -> bool) -> bool {
-        false
-    }
-
-    fn install(&mut self, (): ()) {}
-
-    fn close_requests(&mut self, _: ClientId, _: &ClosedRequests) {}
-
-    fn expire_clients(&mut self, _: ExpiredClients) {}
-
-    fn overhead(&self) -> Overhead {
-        Overhead::default()
-    }
-}
 
 /// Implements [`Codec`](paxosrsm::Codec) for an enum of a layer's requests or replies.
 ///

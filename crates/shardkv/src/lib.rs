@@ -47,10 +47,12 @@
 //! [`Client`] and [`server`] add the I/O. A simulation runs the same client in its own [`Environment`].
 //! The chapter *shardkv* of Synod's book explains the design.
 
+mod attachment;
 pub mod clerk;
 mod client;
 mod command;
 mod group;
+mod hash_map;
 pub mod layer;
 mod limits;
 pub mod migrator;

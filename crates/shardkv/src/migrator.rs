@@ -34,7 +34,7 @@ use crate::{
         Command, FrozenCopy, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
         Response,
     },
-    layer::Map,
+    hash_map::Map,
     task::{Call, CallId, GroupByOwner, Input, Task},
     transfer::{TransferChunk, TransferCursor},
 };

@@ -14,7 +14,7 @@ use paxosrsm::memory::Overhead;
 use serde::{Deserialize, Serialize};
 use table::{History, Table, Version, Write};
 
-use crate::{layer::Attachment, session::ShardSessions};
+use crate::{attachment::Attachment, session::ShardSessions};
 
 /// One partition of the key space, and the unit of migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,9 +12,9 @@ use paxosrsm::{
 };
 
 use crate::{
+    attachment::Attachment,
     command::{Command, MigratorCommand, Query, QueryResult, Response},
     group::{Group, space},
-    layer::Attachment,
     limits::MAX_CALLS_PER_CONNECTION,
     shard::Shard,
 };

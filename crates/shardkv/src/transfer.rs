@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use shardmaster::{ExpiredClients, ShardId, ShardMap};
 use table::{Change, Entry, History, MAX_KEY, MAX_VALUE, Version};
 
-use crate::{layer::Attachment, session::SessionItem, shard::Shard};
+use crate::{attachment::Attachment, session::SessionItem, shard::Shard};
 
 /// The largest valid version. It is never reached in practice, and rules out an overflow.
 const MAX_VERSION: u64 = 1 << 62;

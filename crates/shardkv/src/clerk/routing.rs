@@ -14,7 +14,7 @@ use protocol::{NodeId, Rng};
 use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 
 use super::{Clerk, PendingRequest};
-use crate::{clerk::request::Route, command::WrongGroup, layer::Map};
+use crate::{clerk::request::Route, command::WrongGroup, hash_map::Map};
 
 /// How many times one request is redirected to the old owner of a migrating shard. After that, the
 /// request waits at the new owner, and tries the old one only once in this many attempts.

@@ -6,7 +6,7 @@ use kvpaxos::Version;
 use shardmaster::{ConfigNum, Gid, ShardId};
 
 use super::{Group, Phase};
-use crate::{command::Response, layer::Attachment, shard::Shard};
+use crate::{attachment::Attachment, command::Response, shard::Shard};
 
 /// More versions than a shard issues between two configurations. A version that was issued for a
 /// lost write must not be issued again, or a compare could match another value.

@@ -16,8 +16,8 @@ use shardmaster::{ConfigNum, ExpiredClients, Gid, ShardAssignment, ShardId, Shar
 
 use super::{Group, OwnedShard, Phase, RetiredShard};
 use crate::{
+    attachment::Attachment,
     command::{MigratorCommand, Response},
-    layer::Attachment,
     session::keep_none,
     shard::{ChangeTracker, Shard},
     transfer::{TransferChunk, TransferCursor},

@@ -4,10 +4,11 @@ use shardmaster::{ConfigNum, Gid, ShardId};
 
 use super::{Group, Phase};
 use crate::{
+    attachment::Attachment,
     command::{
         FrozenCopy, GroupOverview, GroupStats, IncomingShard, PendingMigrations, QueryResult,
     },
-    layer::{Attachment, Map},
+    hash_map::Map,
     transfer::{TransferChunk, TransferCursor},
 };
 

@@ -8,8 +8,8 @@ use table::Table;
 
 use super::Group;
 use crate::{
+    attachment::Attachment,
     command::{Command, MigratorCommand, WriteRequest},
-    layer::Attachment,
     shard::Shard,
     transfer::TransferCursor,
 };

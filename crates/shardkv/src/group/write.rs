@@ -8,8 +8,8 @@ use paxosrsm::SeqNum;
 
 use super::Group;
 use crate::{
+    attachment::Attachment,
     command::{CloseRequest, Response, WriteRequest},
-    layer::Attachment,
     session::{ClosedRequests, RequestId, Session, keep_none},
 };
 
