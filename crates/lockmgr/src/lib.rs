@@ -50,8 +50,9 @@
 //!
 //! # Where to start reading
 //!
-//! `table/lock.rs` and `table/grant.rs` for the table, `state_machine/leader.rs` for leases,
-//! `session.rs` for the client.
+//! `table/lock.rs` and `table/grant.rs` for the table, `table/waits_for.rs` for deadlocks, and
+//! `session.rs` for the client. For leases, read [`Timers`] in `table/timers.rs`, and then
+//! [`LockScheduler`] in `state_machine/leader.rs`, which runs the timers on the leader.
 //! The chapter *lockmgr* of Synod's book explains the design.
 //!
 //! ```text
@@ -80,8 +81,8 @@ pub use command::{
 pub use policy::{DEADLOCK_SEARCH_DELAY, Policy, Priority};
 pub use protocol::SeqNum;
 pub use session::{LockLoss, Session};
-pub use state_machine::LockStateMachine;
-pub use table::{HolderView, LockView, Table, TableState, TableView, WaiterView};
+pub use state_machine::{LockScheduler, LockStateMachine};
+pub use table::{HolderView, LockView, Table, TableState, TableView, Timers, WaiterView};
 
 /// The limits of requests, of the lock table and of what it reports.
 pub mod limits {
@@ -94,13 +95,12 @@ pub mod limits {
     };
 }
 
-/// What only tests, tools and health checks need: the messages and log entries of the service, and the
-/// parts of its leader.
+/// What only tests, tools and health checks need: the messages and log entries of the service, the
+/// results of those entries, and the list of all policies.
 pub mod internals {
     pub use crate::{
         message::{LockServiceReply, LogEntry, Query},
         policy::POLICIES,
-        state_machine::{Applied, LockScheduler, Response},
-        table::Timers,
+        state_machine::{Applied, Response},
     };
 }

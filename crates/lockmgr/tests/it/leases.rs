@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use lockmgr::{
-    Command, LockStateMachine, Owner, OwnerOptions, Policy, Refusal, Reply, Token,
-    internals::{LockScheduler, LockServiceReply, LogEntry, Query},
+    Command, LockScheduler, LockStateMachine, Owner, OwnerOptions, Policy, Refusal, Reply, Token,
+    internals::{LockServiceReply, LogEntry, Query},
     limits::MAX_DURATION,
 };
 use paxosrsm::{

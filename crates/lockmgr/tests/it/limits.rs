@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use lockmgr::{
     Command, DEADLOCK_SEARCH_DELAY, InvalidCommand, LockEvent, LockMode, LockSpec,
     LockStateMachine, Owner, OwnerOptions, Policy, Refusal, Reply, StartTimestamp, Table,
-    TableLimit,
-    internals::{LogEntry, Timers},
+    TableLimit, Timers,
+    internals::LogEntry,
     limits::{
         MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_LOCKS_SHOWN, MAX_NAME_LEN,
         MAX_OWNERS, MAX_REPORTED_EDGES,

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, fmt::Debug, time::Duration};
 use lockmgr::{
     Acquire, CancelReason, Command, DEADLOCK_SEARCH_DELAY, Discipline, LockEvent, LockMode,
     LockRequestId, LockSpec, LockStateMachine, Name, Owner, OwnerOptions, Release, Reply, SeqNum,
-    StartTimestamp, Token, WaitEdge, WaitPolicy,
-    internals::{Applied, LockServiceReply, LogEntry, POLICIES, Query, Timers},
+    StartTimestamp, Timers, Token, WaitEdge, WaitPolicy,
+    internals::{Applied, LockServiceReply, LogEntry, POLICIES, Query},
 };
 use paxosrsm::StateMachine;
 use protocol::Rng;
