@@ -47,10 +47,8 @@ impl Connections {
             addrs.clone(),
             seed,
         );
-        Self {
-            calls,
-            polls: paxosrsm::client::Connections::with_identity(network, identity, addrs, !seed),
-        }
+        let polls = paxosrsm::client::Connections::with_identity(network, identity, addrs, !seed);
+        Self { calls, polls }
     }
 
     /// Wraps connections that the caller has set up.
@@ -92,7 +90,8 @@ impl Connections {
     pub async fn skip_tokens(&self, token: Token, timeout: Duration) -> Result<Token, Error> {
         let mut client = Client::new(&self.calls, 0);
         let entry = LogEntry::SkipTokens(token);
-        match decode(client.0.submit_without_session(entry.to_bytes(), timeout).await)? {
+        let result = client.0.submit_without_session(entry.to_bytes(), timeout).await;
+        match decode(result)? {
             LockServiceReply::LastToken(token) => Ok(token),
             _ => Err(Error::OutcomeUnknown),
         }
@@ -116,7 +115,8 @@ impl Client {
         timeout: Duration,
     ) -> Result<LockServiceReply, Error> {
         command.validate().map_err(Refusal::Invalid)?;
-        decode(self.0.submit_without_session(LogEntry::Client(command).to_bytes(), timeout).await)
+        let entry = LogEntry::Client(command).to_bytes();
+        decode(self.0.submit_without_session(entry, timeout).await)
     }
 
     pub(crate) async fn query(
@@ -128,9 +128,12 @@ impl Client {
     }
 }
 
+/// Decodes the service's reply, and turns a refusal into an error.
 fn decode(result: Result<Bytes, ClientError>) -> Result<LockServiceReply, Error> {
-    match LockServiceReply::decode(&result.map_err(ClientError::widen::<Refusal>)?) {
+    let bytes = result.map_err(ClientError::widen::<Refusal>)?;
+    match LockServiceReply::decode(&bytes) {
         Some(LockServiceReply::Outcome(Reply::Refused(refusal))) => Err(refusal.into()),
-        reply => reply.ok_or(Error::OutcomeUnknown),
+        Some(reply) => Ok(reply),
+        None => Err(Error::OutcomeUnknown),
     }
 }

@@ -203,6 +203,15 @@ impl OwnerOptions {
             lock_delay: Duration::ZERO,
         }
     }
+
+    fn validate(&self) -> Result<(), InvalidCommand> {
+        let is_lease_valid =
+            self.lease.is_none_or(|lease| !lease.is_zero() && lease <= MAX_DURATION);
+        if !is_lease_valid || self.lock_delay > MAX_DURATION {
+            return Err(InvalidCommand::Duration);
+        }
+        Ok(())
+    }
 }
 
 /// The behavior of a request that cannot be granted immediately.
@@ -233,6 +242,30 @@ pub struct Acquire {
     pub specs: Vec<LockSpec>,
     /// The behavior on a conflict.
     pub wait_policy: WaitPolicy,
+}
+
+impl Acquire {
+    /// Checks that the request names 1 to `max_locks` distinct locks, and does not wait too long.
+    fn validate(&self, max_locks: usize) -> Result<(), InvalidCommand> {
+        if self.specs.is_empty() || self.specs.len() > max_locks {
+            return Err(InvalidCommand::LockList);
+        }
+        if !self.specs.iter().all(|spec| spec.name.is_valid()) {
+            return Err(InvalidCommand::Name);
+        }
+
+        let mut names: Vec<_> = self.specs.iter().map(|spec| &spec.name).collect();
+        names.sort_unstable();
+        let has_duplicate = names.windows(2).any(|pair| pair[0] == pair[1]);
+        if has_duplicate {
+            return Err(InvalidCommand::LockList);
+        }
+
+        if self.wait_policy.timeout() > MAX_DURATION {
+            return Err(InvalidCommand::Duration);
+        }
+        Ok(())
+    }
 }
 
 /// A request to release one lock.
@@ -315,24 +348,10 @@ impl Command {
 
     /// Like [`validate`](Self::validate), for requests of up to `max_locks` locks.
     pub(crate) fn validate_with(&self, max_locks: usize) -> Result<(), InvalidCommand> {
-        let require = |is_valid: bool, error| is_valid.then_some(()).ok_or(error);
         match self {
-            Self::Open { options, .. } | Self::Register { options, .. } => {
-                let lease = options.lease.unwrap_or(MAX_DURATION);
-                require(
-                    !lease.is_zero() && lease.max(options.lock_delay) <= MAX_DURATION,
-                    InvalidCommand::Duration,
-                )
-            }
-            Self::Acquire(Acquire { specs, wait_policy, .. }) => {
-                require((1..=max_locks).contains(&specs.len()), InvalidCommand::LockList)?;
-                require(specs.iter().all(|spec| spec.name.is_valid()), InvalidCommand::Name)?;
-                let mut names: Vec<_> = specs.iter().map(|spec| &spec.name).collect();
-                names.sort_unstable();
-                require(names.windows(2).all(|pair| pair[0] != pair[1]), InvalidCommand::LockList)?;
-                require(wait_policy.timeout() <= MAX_DURATION, InvalidCommand::Duration)
-            }
-            Self::Release(release) => require(release.name.is_valid(), InvalidCommand::Name),
+            Self::Open { options, .. } | Self::Register { options, .. } => options.validate(),
+            Self::Acquire(acquire) => acquire.validate(max_locks),
+            Self::Release(release) if !release.name.is_valid() => Err(InvalidCommand::Name),
             _ => Ok(()),
         }
     }

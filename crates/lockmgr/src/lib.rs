@@ -7,20 +7,31 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use lockmgr::*;
+//! use lockmgr::{
+//!     Acquire, Command, LockMode, LockRequestId, LockSpec, OwnerOptions, Policy, Reply, SeqNum,
+//!     Table, Token, WaitPolicy,
+//! };
 //! use protocol::Time;
 //!
 //! let mut table = Table::with_tokens(Policy::Detect);
-//! let mut apply = |command| table.apply(Time::ZERO, command, &mut Vec::new());
+//! let mut events = Vec::new();
 //!
-//! let options = OwnerOptions::session(Duration::from_secs(10));
-//! let Reply::Opened(owner) = apply(Command::Open { options, nonce: 0 }) else { panic!() };
-//! let reply = apply(Command::Acquire(Acquire {
+//! // Open a session with a lease of ten seconds.
+//! let open = Command::Open { options: OwnerOptions::session(Duration::from_secs(10)), nonce: 0 };
+//! let Reply::Opened(owner) = table.apply(Time::ZERO, open, &mut events) else {
+//!     panic!("an empty table has room for a session");
+//! };
+//!
+//! // Acquire a lock exclusively. The grant comes with the table's first fencing token.
+//! let acquire = Command::Acquire(Acquire {
 //!     request_id: LockRequestId { owner, seq: SeqNum(1) },
 //!     specs: vec![LockSpec::new("backups", LockMode::X)],
 //!     wait_policy: WaitPolicy::NoWait,
-//! }));
-//! assert!(matches!(reply, Reply::Granted(grants) if grants[0].token == Some(Token(1))));
+//! });
+//! let Reply::Granted(grants) = table.apply(Time::ZERO, acquire, &mut events) else {
+//!     panic!("no other session holds the lock");
+//! };
+//! assert_eq!(grants[0].token, Some(Token(1)));
 //! ```
 //!
 //! # Guarantees
@@ -95,8 +106,8 @@ pub mod limits {
     };
 }
 
-/// What only tests, tools and health checks need: the messages and log entries of the service, the
-/// results of those entries, and the list of all policies.
+/// What only tests, tools and health checks need: the service's messages, its log entries with their
+/// results, and the list of policies.
 pub mod internals {
     pub use crate::{
         message::{LockServiceReply, LogEntry, Query},

@@ -59,8 +59,9 @@ impl std::str::FromStr for Policy {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let policy = POLICIES.into_iter().find(|policy| policy.to_string() == text);
-        policy
+        POLICIES
+            .into_iter()
+            .find(|policy| policy.to_string() == text)
             .ok_or_else(|| format!("`{text}` is not a policy: use detect, wound-wait or wait-die"))
     }
 }

@@ -28,6 +28,8 @@ pub async fn open<E: ConsensusEngine>(
     let (node, mut replicas) = server::open(builder, |_| LockStateMachine::default()).await?;
     let RunningReplica { handle, mut notifications, .. } = replicas.remove(0);
     let mut node = node.with_handle(handle.clone());
+
+    // The leader's scheduler emits its log entries as notifications, which this task submits.
     node.tasks.spawn(async move {
         let mut entries = Vec::new();
         while notifications.recv_many(&mut entries, MAX_PROPOSALS).await > 0 {
@@ -44,11 +46,13 @@ async fn propose<E: ConsensusEngine>(handle: &ReplicaHandle<E>, entry: Bytes, po
         Some(LogEntry::NewEpoch(_)) => LogEntry::NewEpoch(policy).to_bytes(),
         _ => entry,
     };
+
     if let Ok(Reply::Done(done)) = handle.request(None, Request::command(entry)).await {
         log_warnings(&done.bytes, policy);
     }
 }
 
+/// Tells the operator of a policy that was ignored, and of each deadlock that was broken.
 fn log_warnings(reply: &Bytes, configured: Policy) {
     match LockServiceReply::decode(reply) {
         Some(LockServiceReply::Policy(policy)) if policy != configured => {

@@ -13,6 +13,7 @@ use crate::{
     Acquire, CancelReason, Command, Connections, Error, Grant, InvalidCommand, LockRequestId,
     LockSpec, Name, Owner, OwnerOptions, Refusal, Release, Reply, Token, WaitPolicy,
     client::Client,
+    command::MAX_DURATION,
     message::{LockServiceReply, Query},
 };
 
@@ -51,10 +52,14 @@ impl Status {
         if self.is_expired {
             return Some(LockLoss::Expired);
         }
-        match self.held.iter().find(|(_, token)| **token <= self.revoked_up_to) {
-            Some((name, _)) => Some(LockLoss::Revoked(name.clone())),
-            None => (Instant::now() >= self.valid_until).then_some(LockLoss::Unconfirmed),
+        let revoked = self.held.iter().find(|(_, token)| **token <= self.revoked_up_to);
+        if let Some((name, _)) = revoked {
+            return Some(LockLoss::Revoked(name.clone()));
         }
+        if Instant::now() >= self.valid_until {
+            return Some(LockLoss::Unconfirmed);
+        }
+        None
     }
 }
 
@@ -68,6 +73,7 @@ struct Requests {
 }
 
 impl Requests {
+    /// Submits the cleanup command, if there is one. Fails if the service does not answer.
     async fn clean_up(&mut self, timeout: Duration) -> Result<(), Error> {
         let Some(command) = self.cleanup.clone() else { return Ok(()) };
         if is_unanswered(&self.calls.submit(command, timeout).await) {
@@ -88,6 +94,7 @@ impl Requests {
                 Err(_) => break,
             }
         }
+
         self.clean_up(BACKGROUND_TIMEOUT).await.map_err(|_| Error::OutcomeUnknown)?;
         Err(Refusal::TimedOut.into())
     }
@@ -131,13 +138,17 @@ impl Shared {
                 status.revoked_up_to = status.revoked_up_to.max(*revoked_up_to);
             }
             Ok(LockServiceReply::Outcome(Reply::Granted(grants))) => {
-                let tokens =
-                    grants.iter().filter_map(|grant| Some((grant.name.clone(), grant.token?)));
-                status.held.extend(tokens);
+                for grant in grants {
+                    if let Some(token) = grant.token {
+                        status.held.insert(grant.name.clone(), token);
+                    }
+                }
             }
             Err(Error::Refused(Refusal::Wounded { .. })) => {
-                status.revoked_up_to =
-                    status.held.values().copied().fold(status.revoked_up_to, Token::max);
+                // A wounded session has lost every lock that it held.
+                if let Some(&highest) = status.held.values().max() {
+                    status.revoked_up_to = status.revoked_up_to.max(highest);
+                }
             }
             Err(Error::Refused(Refusal::UnknownOwner(_))) => status.is_expired = true,
             _ => {}
@@ -181,9 +192,11 @@ impl Shared {
                 self.abandoned.notified().await;
                 continue;
             };
+
             if is_unanswered(&client.submit(command.clone(), timeout).await) {
                 sleep(BACKGROUND_RETRY_INTERVAL).await;
             } else {
+                // A newer request may have set its own cleanup command during the call.
                 self.requests.lock().await.cleanup.take_if(|pending| *pending == command);
             }
         }
@@ -215,24 +228,34 @@ impl Session {
         seed: u64,
     ) -> Result<Self, Error> {
         let lease = options.lease.ok_or(Refusal::Invalid(InvalidCommand::Duration))?;
+
         let mut calls = Client::new(&connections.calls, seed);
         let sent_at = Instant::now();
         let open = Command::Open { options, nonce: net::random_nonce() };
-        let LockServiceReply::Outcome(Reply::Opened(owner)) = calls.submit(open, timeout).await?
-        else {
+        let reply = calls.submit(open, timeout).await?;
+        let LockServiceReply::Outcome(Reply::Opened(owner)) = reply else {
             return Err(Error::OutcomeUnknown);
         };
-        let valid_until = sent_at + lease;
-        let held = BTreeMap::new();
-        let status = Status { valid_until, is_expired: false, held, revoked_up_to: Token(0) };
-        let polls = Client::new(&connections.polls, seed);
-        let latest = LockRequestId { owner, seq: SeqNum(0) };
+
+        // The leader starts its timer after `sent_at`, so the client's count ends first.
+        let status = Status {
+            valid_until: sent_at + lease,
+            is_expired: false,
+            held: BTreeMap::new(),
+            revoked_up_to: Token(0),
+        };
+        let requests = Requests {
+            calls,
+            polls: Client::new(&connections.polls, seed),
+            latest: LockRequestId { owner, seq: SeqNum(0) },
+            cleanup: None,
+        };
         let shared = Arc::new(Shared {
             owner,
             lease,
             connections,
             status: watch::Sender::new(status),
-            requests: Mutex::new(Requests { calls, polls, latest, cleanup: None }),
+            requests: Mutex::new(requests),
             abandoned: Notify::new(),
         });
         Ok(Self::start(shared, timeout))
@@ -261,8 +284,10 @@ impl Session {
     #[must_use]
     pub fn token(&self, name: &Name) -> Option<Token> {
         let status = self.shared.status.borrow();
-        let is_alive = !status.is_expired && Instant::now() < status.valid_until;
-        status.held.get(name).copied().filter(|token| is_alive && *token > status.revoked_up_to)
+        if status.is_expired || Instant::now() >= status.valid_until {
+            return None;
+        }
+        status.held.get(name).copied().filter(|token| *token > status.revoked_up_to)
     }
 
     /// Acquires all of these locks or none, waiting up to `wait` for them.
@@ -309,13 +334,18 @@ impl Session {
     /// [`token`](Self::token) still returns the lock's token.
     pub async fn release(&self, name: Name, token: Option<Token>) -> Result<(), Error> {
         let guard = self.next_request().await?;
+
+        // The session stops relying on the lock before the service can grant it to another owner.
         self.shared.status.send_modify(|status| {
             if token.is_none() || status.held.get(&name) == token.as_ref() {
                 status.held.remove(&name);
             }
         });
+
+        // A release is its own cleanup command, because the table applies it at most once.
         let release = Command::Release(Release { request_id: guard.requests.latest, name, token });
-        self.request(guard, release.clone(), release, Duration::ZERO).await.map(drop)
+        self.request(guard, release.clone(), release, Duration::ZERO).await?;
+        Ok(())
     }
 
     /// Cleans up the previous request and allocates the next sequence number.
@@ -336,9 +366,12 @@ impl Session {
         wait: Duration,
     ) -> Result<LockServiceReply, Error> {
         let sent_at = Instant::now();
-        let limit = wait.min(crate::command::MAX_DURATION).saturating_add(self.timeout);
+        let limit = wait.min(MAX_DURATION).saturating_add(self.timeout);
+
+        // Set the cleanup command first, because this future may be dropped at any await.
         let requests = &mut *guard.requests;
         requests.cleanup = Some(cleanup);
+
         let is_release = matches!(command, Command::Release(_));
         let reply = match requests.calls.submit(command, limit).await {
             Ok(LockServiceReply::Outcome(Reply::Waiting)) => {
@@ -349,6 +382,7 @@ impl Session {
             Err(Error::Unreachable(_)) if is_release => Err(Error::OutcomeUnknown),
             reply => reply,
         };
+
         if !matches!(reply, Err(Error::OutcomeUnknown)) {
             requests.cleanup = None;
         }
@@ -373,7 +407,8 @@ impl Session {
     pub async fn close(mut self) -> Result<(), Error> {
         self.tasks.abort_all();
         let mut requests = self.shared.requests.lock().await;
-        requests.calls.submit(Command::Close(self.owner()), self.timeout).await.map(drop)
+        requests.calls.submit(Command::Close(self.owner()), self.timeout).await?;
+        Ok(())
     }
 
     /// Returns the reason if a lock is lost or may be lost.
@@ -398,8 +433,13 @@ impl Session {
             let valid_until = status.borrow_and_update().valid_until;
             match self.loss() {
                 Some(loss) if predicate(&loss) => return loss,
-                Some(_) => _ = status.changed().await,
-                None => _ = timeout_at(valid_until, status.changed()).await,
+                Some(_) => {
+                    let _ = status.changed().await;
+                }
+                // The status does not change when the lease runs out, so also wake at that time.
+                None => {
+                    let _ = timeout_at(valid_until, status.changed()).await;
+                }
             }
         }
     }

@@ -15,7 +15,8 @@ use paxosrsm::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CancelReason, Command, LockEvent, OwnerOptions, Policy, Refusal, Reply, TableState, Token,
+    CancelReason, Command, LockEvent, Owner, OwnerOptions, Policy, Refusal, Reply, TableState,
+    Token,
     message::{LockServiceReply, LogEntry, Query},
     table::{ENTRY_BYTES, OWNER_BYTES},
 };
@@ -88,6 +89,21 @@ impl LockStateMachine {
     }
 }
 
+/// Returns the first [`MAX_VICTIMS`] owners whose requests were refused to break a deadlock.
+fn deadlock_victims(applied: &[Applied]) -> Vec<(Owner, Refusal)> {
+    applied
+        .iter()
+        .flat_map(|applied| &applied.events)
+        .filter_map(|event| match event {
+            LockEvent::Refused(request_id, refusal @ Refusal::Deadlock(_)) => {
+                Some((request_id.owner, refusal.clone()))
+            }
+            _ => None,
+        })
+        .take(MAX_VICTIMS)
+        .collect()
+}
+
 impl StateMachine for LockStateMachine {
     type Command = LogEntry;
     type Response = Response;
@@ -102,6 +118,7 @@ impl StateMachine for LockStateMachine {
 
     fn apply(&mut self, entry: LogEntry) -> Response {
         self.applied = self.applied.wrapping_add(1);
+
         let mut applied = Vec::new();
         let reply = match entry {
             LogEntry::Client(command) => {
@@ -116,17 +133,14 @@ impl StateMachine for LockStateMachine {
                 LockServiceReply::Policy(self.state.policy())
             }
             LogEntry::Timeouts { epoch, commands } => {
+                // Timers of an earlier epoch do not count: a leader may have acknowledged a
+                // renewal since they fired.
                 if epoch == self.epoch {
-                    applied.extend(commands.into_iter().map(|command| self.execute(command)));
-                }
-                let events = applied.iter().flat_map(|applied| &applied.events);
-                let victims = events.filter_map(|event| match event {
-                    LockEvent::Refused(_, refusal @ Refusal::Deadlock(_)) => {
-                        Some((event.owner(), refusal.clone()))
+                    for command in commands {
+                        applied.push(self.execute(command));
                     }
-                    _ => None,
-                });
-                LockServiceReply::Victims(victims.take(MAX_VICTIMS).collect())
+                }
+                LockServiceReply::Victims(deadlock_victims(&applied))
             }
             LogEntry::SkipTokens(token) => {
                 LockServiceReply::LastToken(self.state.skip_tokens(token))
@@ -145,6 +159,7 @@ impl StateMachine for LockStateMachine {
             }
             _ => return Err(Malformed.into()),
         };
+
         match command {
             Command::Open { options: OwnerOptions { lease: Some(_), .. }, .. }
             | Command::Acquire(_)
@@ -206,10 +221,8 @@ impl StateMachine for LockStateMachine {
     }
 
     fn snapshot(&self) -> LazySnapshot {
-        LazySnapshot::from_serde(
-            FORMAT_VERSION,
-            Self { state: self.state.without_index(), ..*self },
-        )
+        let copy = Self { state: self.state.without_index(), ..*self };
+        LazySnapshot::from_serde(FORMAT_VERSION, copy)
     }
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {

@@ -24,7 +24,7 @@ use protocol::Time;
 
 use super::{Applied, LockStateMachine, Response};
 use crate::{
-    Owner, Reply,
+    LockRequestId, Owner, Reply,
     message::{LockServiceReply, LogEntry, Query},
     table::{RETRY_INTERVAL, Timers},
 };
@@ -49,6 +49,14 @@ enum Role {
     Active { timers: Timers, applied: u64 },
 }
 
+/// A client's query for the outcome of its waiting request. The leader holds the reply back.
+#[derive(Debug)]
+struct LongPoll {
+    /// The time at which the leader replies even if the request is still waiting.
+    deadline: Time,
+    request: Pending,
+}
+
 /// The leader's part of the lock service: runs the timers and holds long polls.
 ///
 /// It emits its entries as notifications, because only [`server`](crate::server) knows the
@@ -57,8 +65,9 @@ enum Role {
 pub struct LockScheduler {
     now: Time,
     role: Role,
-    /// At most one long poll for each session, with its deadline.
-    polls: BTreeMap<Owner, (Time, Pending)>,
+    /// At most one long poll for each session.
+    polls: BTreeMap<Owner, LongPoll>,
+    /// The sessions in `polls`, ordered by the deadlines of their long polls.
     poll_deadlines: BTreeSet<(Time, Owner)>,
 }
 
@@ -73,62 +82,85 @@ impl Scheduler<LockStateMachine> for LockScheduler {
         match event {
             Event::Wake => self.on_wake(now.local, machine, out),
             Event::Leading(true) => self.start_epoch(),
-            Event::Leading(false) => {
-                let old = std::mem::replace(self, Self { now: self.now, ..Self::default() });
-                out.extend(old.polls.into_values().map(|(_, request)| Action::Reject(request)));
-            }
+            Event::Leading(false) => self.step_down(out),
             // Clients retry until the first epoch has set the policy.
             Event::Command(request, LogEntry::Client(_)) if machine.epoch == 0 => {
-                return out.push(Action::Reject(request));
+                out.push(Action::Reject(request));
+                return;
             }
             Event::Applied(_, ref response) => self.on_applied(machine, response, out),
             // Also renew on arrival, so that a slow disk or peer does not cause the lease to expire.
-            Event::Query(_, Query::Renew(owner)) => _ = self.renew(machine, owner),
+            Event::Query(_, Query::Renew(owner)) => {
+                self.renew(machine, owner);
+            }
             Event::Evaluated(request, reply) => {
-                return self.on_evaluated(machine, request, &reply, out);
+                self.on_evaluated(machine, request, &reply, out);
+                return;
             }
             _ => {}
         }
+
         event.proceed(out);
     }
 
     fn deadline(&self) -> Option<Time> {
-        let (tick, timer) = match &self.role {
-            Role::Follower => (None, None),
-            Role::Starting(due) => (Some(*due), None),
-            // Tick regularly, so that an idle leader is not mistaken for a paused one.
-            Role::Active { timers, .. } => (Some(self.now.plus(MAX_PAUSE / 4)), timers.deadline()),
+        let for_role = match &self.role {
+            Role::Follower => None,
+            Role::Starting(due) => Some(*due),
+            Role::Active { timers, .. } => {
+                // Tick regularly, so that an idle leader is not mistaken for a paused one.
+                let tick = self.now.plus(MAX_PAUSE / 4);
+                Some(timers.deadline().map_or(tick, |due| due.min(tick)))
+            }
         };
-        let poll = self.poll_deadlines.first().map(|(due, _)| *due);
-        let earliest = [tick, timer, poll].into_iter().flatten().min()?;
+        let for_polls = self.poll_deadlines.first().map(|(due, _)| *due);
+
+        let earliest = [for_role, for_polls].into_iter().flatten().min()?;
         Some(earliest.max(self.now.plus(MIN_TICK_DELAY)))
     }
 }
 
 impl LockScheduler {
+    /// Discards the timers, and rejects the long polls so that their clients find the new leader.
+    fn step_down(&mut self, out: &mut Vec<Action>) {
+        self.role = Role::Follower;
+        self.poll_deadlines.clear();
+        for poll in std::mem::take(&mut self.polls).into_values() {
+            out.push(Action::Reject(poll.request));
+        }
+    }
+
+    /// Does what is due at `now`: fires timers, proposes a new epoch, and ends long polls.
     fn on_wake(&mut self, now: Time, machine: &LockStateMachine, out: &mut Vec<Action>) {
         let was_paused = now.since(self.now) > MAX_PAUSE;
         self.now = now;
+
         match self.timers(machine.applied) {
             Some(_) if was_paused => self.start_epoch(),
             Some(timers) => {
-                let epoch = machine.epoch;
                 let commands = timers.fire(&machine.state, now);
                 if !commands.is_empty() {
-                    out.push(Action::Notify(LogEntry::Timeouts { epoch, commands }.to_bytes()));
+                    let entry = LogEntry::Timeouts { epoch: machine.epoch, commands };
+                    out.push(Action::Notify(entry.to_bytes()));
                 }
             }
             None => {}
         }
+
+        // A proposal may be lost, so the leader repeats `NewEpoch` until the entry is applied.
         if matches!(self.role, Role::Starting(due) if due <= now) {
             self.role = Role::Starting(now.plus(RETRY_INTERVAL));
             out.push(Action::Notify(LogEntry::NewEpoch(machine.state.policy()).to_bytes()));
         }
-        while let Some(&(_, owner)) = self.poll_deadlines.first().filter(|(due, _)| *due <= now) {
+
+        while let Some(&(due, owner)) = self.poll_deadlines.first()
+            && due <= now
+        {
             self.end_poll(owner, out);
         }
     }
 
+    /// Brings the timers and long polls up to date with an entry that the replica has applied.
     fn on_applied(
         &mut self,
         machine: &LockStateMachine,
@@ -149,15 +181,18 @@ impl LockScheduler {
             }
             _ => {}
         }
+
+        // An event may have ended the wait of its owner.
         for event in response.applied.iter().flat_map(|applied| &applied.events) {
             self.end_poll(event.owner(), out);
         }
     }
 
+    /// Decides what to do with the result of a query: send it, reject the query, or hold it back.
     fn on_evaluated(
         &mut self,
         machine: &LockStateMachine,
-        mut request: Pending,
+        request: Pending,
         reply: &LockServiceReply,
         out: &mut Vec<Action>,
     ) {
@@ -170,12 +205,7 @@ impl LockScheduler {
                 out.push(Action::Reject(request));
             }
             (Some(Query::AwaitOutcome(request_id)), LockServiceReply::Outcome(Reply::Waiting)) => {
-                self.end_poll(request_id.owner, out);
-                // The second evaluation must not wait again.
-                request.bytes = Query::Outcome(request_id).to_bytes();
-                let deadline = self.now.plus(LONG_POLL_TIMEOUT);
-                self.poll_deadlines.insert((deadline, request_id.owner));
-                self.polls.insert(request_id.owner, (deadline, request));
+                self.start_poll(request_id, request, out);
             }
             _ => out.push(Action::Reply(request, reply.to_bytes())),
         }
@@ -203,11 +233,29 @@ impl LockScheduler {
         self.timers(machine.applied).is_some_and(|timers| timers.renew(&machine.state, now, owner))
     }
 
+    /// Holds back `request`, which asks for the outcome of `request_id`. It replaces the owner's
+    /// earlier long poll.
+    fn start_poll(
+        &mut self,
+        request_id: LockRequestId,
+        mut request: Pending,
+        out: &mut Vec<Action>,
+    ) {
+        let owner = request_id.owner;
+        self.end_poll(owner, out);
+
+        // The second evaluation must not wait again.
+        request.bytes = Query::Outcome(request_id).to_bytes();
+        let deadline = self.now.plus(LONG_POLL_TIMEOUT);
+        self.poll_deadlines.insert((deadline, owner));
+        self.polls.insert(owner, LongPoll { deadline, request });
+    }
+
     /// Answers the owner's long poll, if it has one, with the current outcome of its request.
     fn end_poll(&mut self, owner: Owner, out: &mut Vec<Action>) {
-        if let Some((deadline, request)) = self.polls.remove(&owner) {
-            self.poll_deadlines.remove(&(deadline, owner));
-            out.push(Action::Evaluate(request));
+        if let Some(poll) = self.polls.remove(&owner) {
+            self.poll_deadlines.remove(&(poll.deadline, owner));
+            out.push(Action::Evaluate(poll.request));
         }
     }
 }

@@ -16,8 +16,13 @@ use crate::{
     Reply, TableLimit, Token, WaitPolicy, command::MAX_ENTRIES,
 };
 
-/// A contended lock and the conflicting owner.
-type Conflict = (Name, Owner);
+/// A lock for which a new request competes with another owner.
+#[derive(Clone)]
+struct Conflict {
+    name: Name,
+    /// The other owner.
+    rival: Owner,
+}
 
 impl TableState {
     /// Grants a request that has no blocker. Otherwise queues it, if it may wait.
@@ -28,22 +33,32 @@ impl TableState {
     ) -> Result<Reply, Refusal> {
         let owner = acquire.request_id.owner;
         let claims = self.admit(owner, &acquire.specs, events)?;
+
         // An older owner or an upgrade enters a queue ahead of others, which must then wait for it.
         let overtaken = self.forbidden_waiters(owner, &claims);
-        let conflict = self.blockers(&claims).next().map(|(name, by)| (name.clone(), by));
-        if let Some((name, by)) = conflict.or_else(|| overtaken.first().cloned()) {
+        let conflict = match self.blockers(&claims).next() {
+            Some((name, rival)) => Some(Conflict { name: name.clone(), rival }),
+            None => overtaken.first().cloned(),
+        };
+
+        if let Some(Conflict { name, rival }) = conflict {
             match acquire.wait_policy {
-                WaitPolicy::NoWait if self.is_expired(by) => return Err(Refusal::LockDelay(name)),
-                WaitPolicy::NoWait => return Err(Refusal::Conflict { name, by }),
+                WaitPolicy::NoWait if self.is_expired(rival) => {
+                    return Err(Refusal::LockDelay(name));
+                }
+                WaitPolicy::NoWait => return Err(Refusal::Conflict { name, by: rival }),
                 WaitPolicy::Timeout(_) => {
                     self.prevent_deadlock(owner, &claims, overtaken, events)?;
                 }
             }
+
+            // Look again, because wound-wait may have aborted the blockers.
             if self.blockers(&claims).next().is_some() {
                 self.enqueue(acquire, claims);
                 return Ok(Reply::Waiting);
             }
         }
+
         Ok(Reply::Granted(self.grant(owner, claims)))
     }
 
@@ -54,13 +69,15 @@ impl TableState {
         specs: &[LockSpec],
         events: &mut Vec<LockEvent>,
     ) -> Result<Vec<Claim>, Refusal> {
-        let phase = &self.owners[&owner].phase;
-        if *phase != Phase::Active {
-            if *phase == Phase::Shrinking {
+        match self.owners[&owner].phase {
+            Phase::Active => {}
+            Phase::Shrinking => {
                 self.abort(owner, &Refusal::Shrinking(owner), events);
+                return Err(Refusal::Shrinking(owner));
             }
-            return Err(Refusal::Shrinking(owner));
+            _ => return Err(Refusal::Shrinking(owner)),
         }
+
         let claims = self.new_claims(owner, specs);
         if self.locks.entries + uncovered(&claims).count() > MAX_ENTRIES {
             return Err(Refusal::TableFull(TableLimit::Entries));
@@ -68,16 +85,19 @@ impl TableState {
         Ok(claims)
     }
 
+    /// Counts the arrival of a request, and returns a claim for each of its locks.
     fn new_claims(&mut self, owner: Owner, specs: &[LockSpec]) -> Vec<Claim> {
         self.arrivals = self.arrivals.saturating_add(1);
         let state = &self.owners[&owner];
         let rank = if self.policy == Policy::Detect { self.arrivals } else { state.start_ts.0 };
-        let claim = |LockSpec { name, mode }: &LockSpec| {
-            let prior_hold = state.held.get(name).copied();
+
+        let mut claims = Vec::with_capacity(specs.len());
+        for spec in specs {
+            let prior_hold = state.held.get(&spec.name).copied();
             let position = QueuePosition { is_new_holder: prior_hold.is_none(), rank, owner };
-            Claim { name: name.clone(), mode: *mode, position, prior_hold }
-        };
-        specs.iter().map(claim).collect()
+            claims.push(Claim { name: spec.name.clone(), mode: spec.mode, position, prior_hold });
+        }
+        claims
     }
 
     /// Returns the claims that other owners may conflict with, each with its lock.
@@ -88,6 +108,7 @@ impl TableState {
         uncovered(claims).filter_map(|claim| Some((claim, self.locks.by_name.get(&claim.name)?)))
     }
 
+    /// Returns each owner that these claims must wait for, with the name of the contended lock.
     fn blockers<'a>(&'a self, claims: &'a [Claim]) -> impl Iterator<Item = (&'a Name, Owner)> {
         self.contended(claims).flat_map(|(claim, lock)| {
             lock.blockers(claim.position, claim.mode).map(|blocker| (&claim.name, blocker.owner))
@@ -98,6 +119,7 @@ impl TableState {
         for claim in uncovered(&claims) {
             self.locks.update(&claim.name, |lock| lock.queue.insert(claim.position, claim.mode));
         }
+
         let state = self.owner_mut(acquire.request_id.owner);
         state.claims = claims;
         state.timeout = acquire.wait_policy.timeout();
@@ -117,13 +139,17 @@ impl TableState {
     fn grant(&mut self, owner: Owner, claims: Vec<Claim>) -> Vec<Grant> {
         let mut grants = Vec::with_capacity(claims.len());
         for claim in &claims {
-            let Hold { mode, token } = claim.covering_hold().unwrap_or_else(|| {
-                let hold = Hold { mode: claim.mode, token: self.next_token() };
-                self.set_hold(owner, &claim.name, Some(hold));
-                hold
-            });
-            grants.push(Grant { name: claim.name.clone(), mode, token });
+            let hold = match claim.covering_hold() {
+                Some(hold) => hold,
+                None => {
+                    let hold = Hold { mode: claim.mode, token: self.next_token() };
+                    self.set_hold(owner, &claim.name, Some(hold));
+                    hold
+                }
+            };
+            grants.push(Grant { name: claim.name.clone(), mode: hold.mode, token: hold.token });
         }
+
         self.owner_mut(owner).claims = claims;
         grants
     }
@@ -142,11 +168,13 @@ impl TableState {
             let mut after = Bound::Unbounded;
             while let Some(position) = self.next_unblocked(&name, after, &mut examined) {
                 after = Bound::Excluded(position);
+
                 let owner = position.owner;
                 let claims = mem::take(&mut self.owner_mut(owner).claims);
                 for claim in &claims {
                     self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
                 }
+
                 let grants = self.grant(owner, claims);
                 let state = self.owner_mut(owner);
                 state.reply = Reply::Granted(grants.clone());
@@ -164,14 +192,17 @@ impl TableState {
         examined: &mut BTreeSet<Owner>,
     ) -> Option<QueuePosition> {
         let lock = self.locks.by_name.get(name)?;
+        // An exclusive holder is the only holder, and blocks the whole queue.
         if lock.holders.values().next() == Some(&LockMode::X) {
             return None;
         }
+
         for (position, mode) in lock.queue.range((after, Bound::Unbounded)) {
             let claims = &self.owners[&position.owner].claims;
             if examined.insert(position.owner) && self.blockers(claims).next().is_none() {
                 return Some(*position);
             }
+            // An exclusive request blocks every request behind it.
             if *mode == LockMode::X {
                 break;
             }
@@ -204,24 +235,26 @@ impl TableState {
             let rank = if self.is_ordered_by_age(claim) { 0 } else { claim.position.rank };
             lock.blockers(QueuePosition { rank, ..claim.position }, claim.mode)
                 .filter(move |blocker| !self.allows_wait(owner, blocker.owner))
-                .map(|blocker| (claim.name.clone(), blocker.owner))
+                .map(|blocker| Conflict { name: claim.name.clone(), rival: blocker.owner })
         })
     }
 
     /// Returns the queued requests that these claims would overtake, and that the policy forbids to
     /// wait for `owner`.
     fn forbidden_waiters(&self, owner: Owner, claims: &[Claim]) -> Vec<Conflict> {
-        let mut overtaken = Vec::new();
         if self.policy == Policy::Detect {
-            return overtaken;
+            return Vec::new();
         }
-        for (claim, lock) in
-            self.contended(claims).filter(|(claim, _)| !self.is_ordered_by_age(claim))
-        {
+
+        let mut overtaken = Vec::new();
+        for (claim, lock) in self.contended(claims) {
+            if self.is_ordered_by_age(claim) {
+                continue;
+            }
             let behind = (Bound::Excluded(claim.position), Bound::Unbounded);
             for waiter in lock.conflicts(behind, claim.mode) {
                 if !self.allows_wait(waiter.owner, owner) {
-                    overtaken.push((claim.name.clone(), waiter.owner));
+                    overtaken.push(Conflict { name: claim.name.clone(), rival: waiter.owner });
                 }
             }
         }
@@ -237,26 +270,52 @@ impl TableState {
         overtaken: Vec<Conflict>,
         events: &mut Vec<LockEvent>,
     ) -> Result<(), Refusal> {
-        if self.policy == Policy::Detect {
-            return Ok(());
+        match self.policy {
+            Policy::Detect => Ok(()),
+            Policy::WaitDie => self.wait_or_die(owner, claims, overtaken, events),
+            Policy::WoundWait => self.wound_or_wait(owner, claims, overtaken, events),
         }
-        if self.policy == Policy::WaitDie {
-            if let Some((name, by)) = self.forbidden_blockers(owner, claims).next() {
-                return Err(Refusal::Died { name, by });
-            }
-            for (name, younger) in overtaken {
-                self.refuse(younger, &Refusal::Died { name, by: owner }, events);
-            }
-            return Ok(());
+    }
+
+    /// Applies wait-die: a request that would have to wait for an older owner is refused.
+    fn wait_or_die(
+        &mut self,
+        owner: Owner,
+        claims: &[Claim],
+        overtaken: Vec<Conflict>,
+        events: &mut Vec<LockEvent>,
+    ) -> Result<(), Refusal> {
+        if let Some(Conflict { name, rival: older }) = self.forbidden_blockers(owner, claims).next()
+        {
+            return Err(Refusal::Died { name, by: older });
         }
-        // Wound-wait. An older waiter wounds the owner that would overtake it.
-        if let Some((name, by)) = overtaken.into_iter().next() {
-            let refusal = Refusal::Wounded { name, by };
+
+        // The overtaken requests would now have to wait for `owner`, which is older.
+        for Conflict { name, rival: younger } in overtaken {
+            self.refuse(younger, &Refusal::Died { name, by: owner }, events);
+        }
+        Ok(())
+    }
+
+    /// Applies wound-wait: an owner for which an older owner would have to wait is aborted.
+    fn wound_or_wait(
+        &mut self,
+        owner: Owner,
+        claims: &[Claim],
+        overtaken: Vec<Conflict>,
+        events: &mut Vec<LockEvent>,
+    ) -> Result<(), Refusal> {
+        // An older waiter wounds the owner that would overtake it.
+        if let Some(Conflict { name, rival: older }) = overtaken.into_iter().next() {
+            let refusal = Refusal::Wounded { name, by: older };
             self.abort(owner, &refusal, events);
             return Err(refusal);
         }
+
         let forbidden: Vec<_> = self.forbidden_blockers(owner, claims).collect();
-        for (name, younger) in forbidden {
+        for Conflict { name, rival: younger } in forbidden {
+            // An owner that blocks several locks is listed for each, but is wounded only once. A
+            // prepared owner keeps its locks, and so does an expired owner during its lock delay.
             let state = &self.owners[&younger];
             let is_still_blocking = state.is_waiting() || !state.held.is_empty();
             if is_still_blocking && matches!(state.phase, Phase::Active | Phase::Shrinking) {

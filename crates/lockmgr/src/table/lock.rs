@@ -41,11 +41,14 @@ impl Lock {
         position: QueuePosition,
         mode: LockMode,
     ) -> impl Iterator<Item = Blocker> {
-        let holders = self.holders.iter().take_while(move |(_, held)| mode.conflicts_with(**held));
-        let other_holders = holders.filter(move |(owner, _)| **owner != position.owner);
-        let other_holders =
-            other_holders.map(|(&owner, &mode)| Blocker { owner, mode, is_holder: true });
-        other_holders.chain(self.conflicts((Bound::Unbounded, Bound::Excluded(position)), mode))
+        let other_holders = self
+            .holders
+            .iter()
+            .take_while(move |(_, held)| mode.conflicts_with(**held))
+            .filter(move |(owner, _)| **owner != position.owner)
+            .map(|(&owner, &mode)| Blocker { owner, mode, is_holder: true });
+        let requests_ahead = self.conflicts((Bound::Unbounded, Bound::Excluded(position)), mode);
+        other_holders.chain(requests_ahead)
     }
 
     /// Returns the requests in a range of the queue that conflict with `mode`.
@@ -79,11 +82,14 @@ impl LockIndex {
     /// Changes one lock, which is created if it is new and removed if it ends up unused.
     pub(super) fn update<T>(&mut self, name: &Name, change: impl FnOnce(&mut Lock) -> T) {
         let lock = self.by_name.entry(name.clone()).or_default();
+
+        // Take the lock out of the totals, and count it again after the change.
         self.entries -= lock.entries();
         self.name_bytes -= lock.entries() * name.0.len();
         change(lock);
         self.entries += lock.entries();
         self.name_bytes += lock.entries() * name.0.len();
+
         if lock.entries() == 0 {
             self.by_name.remove(name);
         }

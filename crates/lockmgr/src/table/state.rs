@@ -128,12 +128,16 @@ impl TableState {
 
     /// Returns the memory of the refusals that the owners keep for retries, which may name many locks.
     pub(crate) fn refusal_bytes(&self) -> usize {
-        let bytes_of = |state: &Arc<OwnerState>| {
-            let in_reply = if let Reply::Refused(it) = &state.reply { it.heap_bytes() } else { 0 };
-            let in_phase = if let Phase::Aborted(it) = &state.phase { it.heap_bytes() } else { 0 };
-            in_reply + in_phase
-        };
-        self.owners.values().map(bytes_of).sum()
+        let mut bytes = 0;
+        for state in self.owners.values() {
+            if let Reply::Refused(refusal) = &state.reply {
+                bytes += refusal.heap_bytes();
+            }
+            if let Phase::Aborted(refusal) = &state.phase {
+                bytes += refusal.heap_bytes();
+            }
+        }
+        bytes
     }
 
     /// Changes the policy, unless the queues are already ordered by the old one.
@@ -152,7 +156,9 @@ impl TableState {
     /// Expires every owner, and skips `count` tokens.
     pub(crate) fn revoke_all(&mut self, count: u64) {
         self.last_token = self.last_token.map(|latest| Token(latest.0.saturating_add(count)));
-        for owner in self.owners.keys().copied().collect::<Vec<_>>() {
+
+        let owners: Vec<Owner> = self.owners.keys().copied().collect();
+        for owner in owners {
             self.expire(owner, &mut Vec::new());
         }
         // No request waits any more.
@@ -161,8 +167,12 @@ impl TableState {
 
     /// Returns a copy for a snapshot, without the fields that are not serialized.
     pub(crate) fn without_index(&self) -> Self {
-        let (locks, freed) = Default::default();
-        Self { owners: self.owners.clone(), locks, freed, ..*self }
+        Self {
+            owners: self.owners.clone(),
+            locks: LockIndex::default(),
+            freed: BTreeSet::new(),
+            ..*self
+        }
     }
 
     /// Rebuilds the index of a deserialized state. Returns `None` if the state is inconsistent.
@@ -171,7 +181,12 @@ impl TableState {
             for (name, hold) in &state.held {
                 self.locks.update(name, |lock| lock.holders.insert(owner, hold.mode));
             }
-            for claim in uncovered(&state.claims).filter(|_| state.is_waiting()) {
+
+            // The claims of a granted request are kept too, but are in no queue.
+            if !state.is_waiting() {
+                continue;
+            }
+            for claim in uncovered(&state.claims) {
                 if claim.position.owner != owner {
                     return None;
                 }
@@ -195,6 +210,7 @@ impl TableState {
         events: &mut Vec<LockEvent>,
     ) -> Result<Reply, Refusal> {
         command.validate_with(MAX_ENTRIES).map_err(Refusal::Invalid)?;
+
         match command {
             Command::Open { options, nonce } => return self.open(*options, *nonce),
             Command::Register { owner, start_ts, options } => {
@@ -224,6 +240,7 @@ impl TableState {
         Ok(Reply::Done)
     }
 
+    /// Returns the state of an owner that exists and has not expired.
     pub(super) fn live_owner(&self, owner: Owner) -> Result<&OwnerState, Refusal> {
         match self.owners.get(&owner) {
             Some(state) if state.phase != Phase::Expired => Ok(state),
@@ -231,6 +248,7 @@ impl TableState {
         }
     }
 
+    /// Like [`live_owner`](Self::live_owner), but fails for an aborted transaction too.
     fn unaborted_owner(&self, owner: Owner) -> Result<&OwnerState, Refusal> {
         match self.live_owner(owner)? {
             OwnerState { phase: Phase::Aborted(refusal), .. } => Err(refusal.clone()),
@@ -269,22 +287,25 @@ impl TableState {
         start_ts: StartTimestamp,
         options: OwnerOptions,
     ) -> Result<(), Refusal> {
-        if self.owners.len() >= MAX_OWNERS && !self.owners.contains_key(&owner) {
+        if self.owners.contains_key(&owner) {
+            return Ok(());
+        }
+        if self.owners.len() >= MAX_OWNERS {
             return Err(Refusal::TableFull(TableLimit::Owners));
         }
-        self.owners.entry(owner).or_insert_with(|| {
-            Arc::new(OwnerState {
-                start_ts,
-                options,
-                phase: Phase::Active,
-                held: BTreeMap::new(),
-                revoked_up_to: Token(0),
-                seq: SeqNum(0),
-                reply: Reply::Refused(Refusal::Cancelled),
-                claims: Vec::new(),
-                timeout: Duration::ZERO,
-            })
-        });
+
+        let state = OwnerState {
+            start_ts,
+            options,
+            phase: Phase::Active,
+            held: BTreeMap::new(),
+            revoked_up_to: Token(0),
+            seq: SeqNum(0),
+            reply: Reply::Refused(Refusal::Cancelled),
+            claims: Vec::new(),
+            timeout: Duration::ZERO,
+        };
+        self.owners.insert(owner, Arc::new(state));
         Ok(())
     }
 
@@ -298,6 +319,7 @@ impl TableState {
         if request_id.seq <= self.unaborted_owner(request_id.owner)?.seq {
             return Ok(self.outcome_of(request_id));
         }
+
         self.start_request(request_id, events);
         let reply = execute(self, events).unwrap_or_else(Reply::Refused);
         self.owner_mut(request_id.owner).reply = reply.clone();
@@ -309,18 +331,22 @@ impl TableState {
     fn start_request(&mut self, request_id: LockRequestId, events: &mut Vec<LockEvent>) {
         self.refuse(request_id.owner, &Refusal::Cancelled, events);
         self.grant_unblocked(events);
+
         let state = self.owner_mut(request_id.owner);
         state.seq = request_id.seq;
         state.reply = Reply::Refused(Refusal::Cancelled);
         state.claims = Vec::new();
     }
 
-    fn release(&mut self, Release { request_id, name, token }: &Release) -> Result<Reply, Refusal> {
+    fn release(&mut self, release: &Release) -> Result<Reply, Refusal> {
+        let Release { request_id, name, token } = release;
         let state = self.owner_mut(request_id.owner);
-        let hold = state.held.get(name).filter(|hold| token.is_none() || hold.token == *token);
-        if hold.is_none() || state.phase == Phase::Prepared {
+        let is_held =
+            state.held.get(name).is_some_and(|hold| token.is_none() || hold.token == *token);
+        if !is_held || state.phase == Phase::Prepared {
             return Err(Refusal::NotHeld(name.clone()));
         }
+
         if state.options.discipline == Discipline::TwoPhase {
             state.phase = Phase::Shrinking;
         }
@@ -329,6 +355,7 @@ impl TableState {
         Ok(Reply::Done)
     }
 
+    /// Cancels a request, unless its owner has made a newer request or is prepared.
     fn cancel(
         &mut self,
         request_id: LockRequestId,
@@ -339,6 +366,7 @@ impl TableState {
         if request_id.seq < state.seq || state.phase == Phase::Prepared {
             return;
         }
+
         let owner = request_id.owner;
         let has_arrived = request_id.seq == state.seq;
         let is_granted = matches!(state.reply, Reply::Granted(_));
@@ -352,6 +380,7 @@ impl TableState {
         }
     }
 
+    /// Gives the owner back the holds that it had before its latest request was granted.
     fn undo_grant(&mut self, owner: Owner) {
         let state = self.owner_mut(owner);
         state.reply = Reply::Refused(Refusal::Cancelled);
@@ -370,12 +399,16 @@ impl TableState {
         Ok(())
     }
 
+    /// Ends the owner's lease. Its locks stay blocked if the owner has a lock delay.
     fn expire(&mut self, owner: Owner, events: &mut Vec<LockEvent>) {
-        if !self.live_owner(owner).is_ok_and(|state| state.phase != Phase::Prepared) {
+        let Ok(state) = self.live_owner(owner) else { return };
+        if state.phase == Phase::Prepared {
             return;
         }
+
         events.push(LockEvent::LocksLost(owner, Refusal::UnknownOwner(owner)));
         self.refuse(owner, &Refusal::UnknownOwner(owner), events);
+
         let state = self.owner_mut(owner);
         state.phase = Phase::Expired;
         if state.options.lock_delay.is_zero() || state.held.is_empty() {
@@ -393,6 +426,7 @@ impl TableState {
     pub(super) fn abort(&mut self, owner: Owner, refusal: &Refusal, events: &mut Vec<LockEvent>) {
         self.refuse(owner, refusal, events);
         self.release_all(owner);
+
         let revoked_up_to = self.last_token.unwrap_or(Token(0));
         let state = self.owner_mut(owner);
         state.revoked_up_to = revoked_up_to;
@@ -403,6 +437,7 @@ impl TableState {
         if state.options.discipline == Discipline::TwoPhase {
             state.phase = Phase::Aborted(refusal.clone());
         }
+
         events.push(LockEvent::LocksLost(owner, refusal.clone()));
     }
 
@@ -412,6 +447,7 @@ impl TableState {
         if !state.is_waiting() {
             return;
         }
+
         state.reply = Reply::Refused(refusal.clone());
         events.push(LockEvent::Refused(LockRequestId { owner, seq: state.seq }, refusal.clone()));
         for claim in mem::take(&mut state.claims) {
@@ -421,12 +457,14 @@ impl TableState {
     }
 
     fn release_all(&mut self, owner: Owner) {
-        for name in mem::take(&mut self.owner_mut(owner).held).into_keys() {
+        let held = mem::take(&mut self.owner_mut(owner).held);
+        for name in held.into_keys() {
             self.locks.update(&name, |lock| lock.holders.remove(&owner));
             self.freed.insert(name);
         }
     }
 
+    /// Sets or removes the owner's hold on a lock, in the owner's state and in the index.
     pub(super) fn set_hold(&mut self, owner: Owner, name: &Name, hold: Option<Hold>) {
         let held = &mut self.owner_mut(owner).held;
         if let Some(hold) = hold {

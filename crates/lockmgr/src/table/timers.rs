@@ -7,7 +7,7 @@ use std::{
 
 use protocol::{SeqNum, Time};
 
-use super::state::{Phase, TableState};
+use super::state::{OwnerState, Phase, TableState};
 use crate::{
     CancelReason, Command, LockEvent, LockRequestId, Owner, Policy, Reply,
     policy::DEADLOCK_SEARCH_DELAY,
@@ -45,6 +45,45 @@ struct Deadlines {
 impl Deadlines {
     fn earliest(&self) -> Option<Time> {
         [self.lease, self.lock_delay, self.timeout, self.search].into_iter().flatten().min()
+    }
+
+    /// Makes the timers of the lease and of the lock delay match the owner's phase.
+    fn update_lease(&mut self, owner: &OwnerState, now: Time, lease: Lease) {
+        match owner.phase {
+            Phase::Prepared => self.lease = None,
+            Phase::Expired => {
+                self.lease = None;
+                self.lock_delay.get_or_insert(now.plus(owner.options.lock_delay));
+            }
+            Phase::Active | Phase::Shrinking | Phase::Aborted(_) => {
+                let is_renewed = lease == Lease::Restart && !self.is_expiring;
+                if self.lease.is_none() || is_renewed {
+                    self.lease = owner.options.lease.map(|length| now.plus(length));
+                }
+            }
+        }
+    }
+
+    /// Starts the timeout and the deadlock search of a request that has begun to wait, and stops
+    /// those of a request that no longer waits.
+    fn update_wait(&mut self, owner: &OwnerState, now: Time, policy: Policy) {
+        if !owner.is_waiting() {
+            self.seq = None;
+            self.timeout = None;
+            self.search = None;
+            return;
+        }
+        if self.seq == Some(owner.seq) {
+            return;
+        }
+
+        self.seq = Some(owner.seq);
+        self.timeout = Some(now.plus(owner.timeout));
+
+        // No request waits for an owner that holds no locks and is last in each queue, so that
+        // owner cannot close a cycle.
+        let can_deadlock = policy == Policy::Detect && !owner.held.is_empty();
+        self.search = if can_deadlock { Some(now.plus(DEADLOCK_SEARCH_DELAY)) } else { None };
     }
 }
 
@@ -105,6 +144,7 @@ impl Timers {
             }
             _ => {}
         }
+
         for event in events {
             self.update(state, now, event.owner(), Lease::Keep);
         }
@@ -115,6 +155,8 @@ impl Timers {
         let mut expired = Vec::new();
         let mut commands = Vec::new();
         let mut searches = 0;
+
+        // A timer that fires is set again, in case its command never reaches the log.
         let fire_if_due = |timer: &mut Option<Time>| {
             let is_due = timer.is_some_and(|due| due <= now);
             if is_due {
@@ -122,7 +164,9 @@ impl Timers {
             }
             is_due
         };
-        while let Some(&(_, owner)) = self.by_deadline.first().filter(|(due, _)| *due <= now)
+
+        while let Some(&(due, owner)) = self.by_deadline.first()
+            && due <= now
             && expired.len() + commands.len() < MAX_FIRED
         {
             let mut deadlines = self.owners[&owner];
@@ -130,26 +174,34 @@ impl Timers {
                 deadlines.is_expiring = true;
                 expired.push(owner);
             }
+
             if fire_if_due(&mut deadlines.lock_delay) {
                 commands.push(Command::EndLockDelay(owner));
             }
+
             if fire_if_due(&mut deadlines.search) && searches < MAX_SEARCHES {
                 // An owner can close a cycle only if some request waits for one of its locks.
-                let waiter = state.oldest_waiter_behind(owner);
-                searches += usize::from(waiter.is_some());
-                match waiter.and_then(|_| state.find_cycle(owner)) {
-                    Some(_) => commands.push(Command::BreakDeadlocks(owner)),
-                    None => deadlines.search = None,
+                let is_awaited = state.oldest_waiter_behind(owner).is_some();
+                if is_awaited {
+                    searches += 1;
+                }
+                if is_awaited && state.find_cycle(owner).is_some() {
+                    commands.push(Command::BreakDeadlocks(owner));
+                } else {
+                    deadlines.search = None;
                 }
             }
+
             if fire_if_due(&mut deadlines.timeout)
                 && let Some(seq) = deadlines.seq
             {
                 let request_id = LockRequestId { owner, seq };
                 commands.push(Command::Cancel { request_id, reason: CancelReason::TimedOut });
             }
+
             self.set(owner, deadlines);
         }
+
         // Expiries go first and together, so that no lock is granted to an owner whose lease is
         // over.
         if !expired.is_empty() {
@@ -161,43 +213,30 @@ impl Timers {
     /// Makes the owner's timers match its state.
     fn update(&mut self, state: &TableState, now: Time, owner: Owner, lease: Lease) {
         let Some(entry) = state.owners.get(&owner) else {
-            return self.set(owner, Deadlines::default());
+            self.set(owner, Deadlines::default());
+            return;
         };
+
         let old = self.owners.get(&owner).copied().unwrap_or_default();
         let mut new = old;
-        match entry.phase {
-            Phase::Prepared => new.lease = None,
-            Phase::Expired => {
-                new.lease = None;
-                new.lock_delay.get_or_insert(now.plus(entry.options.lock_delay));
-            }
-            _ if old.lease.is_none() || (lease == Lease::Restart && !old.is_expiring) => {
-                new.lease = entry.options.lease.map(|length| now.plus(length));
-            }
-            _ => {}
-        }
-        new.seq = entry.is_waiting().then_some(entry.seq);
-        if new.seq != old.seq {
-            new.timeout = new.seq.map(|_| now.plus(entry.timeout));
-            // No request waits for an owner that holds no locks and is last in each queue, so
-            // that owner cannot close a cycle.
-            let can_deadlock = state.policy == Policy::Detect && !entry.held.is_empty();
-            new.search = new.seq.filter(|_| can_deadlock).map(|_| now.plus(DEADLOCK_SEARCH_DELAY));
-        }
+        new.update_lease(entry, now, lease);
+        new.update_wait(entry, now, state.policy);
         if new != old {
             self.set(owner, new);
         }
     }
 
+    /// Replaces the owner's deadlines. An owner without a deadline is forgotten.
     fn set(&mut self, owner: Owner, deadlines: Deadlines) {
-        let earliest = deadlines.earliest();
-        let old = match earliest {
-            Some(_) => self.owners.insert(owner, deadlines),
-            None => self.owners.remove(&owner),
-        };
-        if let Some(due) = old.and_then(|old| old.earliest()) {
+        if let Some(old) = self.owners.remove(&owner)
+            && let Some(due) = old.earliest()
+        {
             self.by_deadline.remove(&(due, owner));
         }
-        self.by_deadline.extend(earliest.map(|due| (due, owner)));
+
+        if let Some(due) = deadlines.earliest() {
+            self.owners.insert(owner, deadlines);
+            self.by_deadline.insert((due, owner));
+        }
     }
 }

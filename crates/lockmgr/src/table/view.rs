@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{lock::QueuePosition, state::TableState};
+use super::state::TableState;
 use crate::{
     Grant, LockMode, LockRequestId, Name, Owner, Policy, Refusal, Reply, Token, policy::Priority,
 };
@@ -79,23 +79,24 @@ impl TableState {
     #[must_use]
     pub fn inspect(&self, name: &Name) -> Option<LockView> {
         let lock = self.locks.by_name.get(name)?;
-        let holder = |(&owner, &mode): (&Owner, &LockMode)| {
+
+        let mut holders = Vec::new();
+        for (&owner, &mode) in lock.holders.iter().take(MAX_OWNERS_SHOWN) {
             let token = self.owners[&owner].held[name].token;
-            HolderView { owner, mode, token, is_expired: self.is_expired(owner) }
-        };
-        let waiter = |(&position, &mode): (&QueuePosition, &LockMode)| {
-            let blockers = lock.blockers(position, mode).take(MAX_BLOCKERS_SHOWN);
-            WaiterView {
-                owner: position.owner,
-                mode,
-                blockers: blockers.map(|blocker| blocker.owner).collect(),
-            }
-        };
-        Some(LockView {
-            name: name.clone(),
-            holders: lock.holders.iter().take(MAX_OWNERS_SHOWN).map(holder).collect(),
-            queue: lock.queue.iter().take(MAX_OWNERS_SHOWN).map(waiter).collect(),
-        })
+            holders.push(HolderView { owner, mode, token, is_expired: self.is_expired(owner) });
+        }
+
+        let mut queue = Vec::new();
+        for (&position, &mode) in lock.queue.iter().take(MAX_OWNERS_SHOWN) {
+            let blockers = lock
+                .blockers(position, mode)
+                .take(MAX_BLOCKERS_SHOWN)
+                .map(|blocker| blocker.owner)
+                .collect();
+            queue.push(WaiterView { owner: position.owner, mode, blockers });
+        }
+
+        Some(LockView { name: name.clone(), holders, queue })
     }
 
     /// Returns the locks of `owner`, ordered by name.

@@ -34,10 +34,11 @@ impl TableState {
     /// The start of a search needs a `scanned` of its own. If it is upgrading a lock, it is also a
     /// holder: its scan skips that holder, and later scans must still find it.
     fn unscanned_edges<'a>(&'a self, owner: Owner, scanned: &mut Scanned<'a>) -> Vec<WaitEdge> {
-        let mut edges = Vec::new();
         let Some(state) = self.owners.get(&owner).filter(|waiter| waiter.is_waiting()) else {
-            return edges;
+            return Vec::new();
         };
+
+        let mut edges = Vec::new();
         for (claim, lock) in self.contended(&state.claims) {
             let edge = |blocker: Blocker| WaitEdge {
                 waiter: LockRequestId { owner, seq: state.seq },
@@ -47,6 +48,7 @@ impl TableState {
                 blocker_mode: blocker.mode,
                 is_holder: blocker.is_holder,
             };
+
             match scanned.get(&claim.name) {
                 None => edges.extend(lock.blockers(claim.position, claim.mode).map(edge)),
                 Some(&last) if last < claim.position => {
@@ -55,6 +57,7 @@ impl TableState {
                 }
                 Some(_) => continue,
             }
+
             if claim.mode == LockMode::X {
                 scanned.insert(&claim.name, claim.position);
             }
@@ -66,16 +69,20 @@ impl TableState {
     ///
     /// The graph may also have cycles without `start`, and `start` may no longer exist.
     pub(super) fn find_cycle(&self, start: Owner) -> Option<Vec<WaitEdge>> {
+        // This is a breadth-first search. It remembers the edge that first led to each owner.
         let mut reached_by: BTreeMap<Owner, WaitEdge> = BTreeMap::new();
         let mut scanned = Scanned::new();
         let mut edges = VecDeque::from(self.unscanned_edges(start, &mut Scanned::new()));
+
         while let Some(edge) = edges.pop_front() {
             if edge.blocker == start {
+                // Follow the remembered edges back to `start`, which has no such edge.
                 let previous = |next: &WaitEdge| reached_by.remove(&next.waiter.owner);
                 let mut cycle: Vec<_> = std::iter::successors(Some(edge), previous).collect();
                 cycle.reverse();
                 return Some(cycle);
             }
+
             if let Entry::Vacant(entry) = reached_by.entry(edge.blocker) {
                 edges.extend(self.unscanned_edges(edge.blocker, &mut scanned));
                 entry.insert(edge);
@@ -92,6 +99,7 @@ impl TableState {
         while let Some(mut cycle) = self.find_cycle(start) {
             let youngest = cycle.iter().map(|edge| self.priority(edge.blocker)).max();
             let victim = youngest.expect("a cycle has edges").owner;
+
             cycle.truncate(MAX_REPORTED_EDGES);
             let refusal = Refusal::Deadlock(cycle);
             match self.owners[&victim].options.discipline {
