@@ -5,7 +5,8 @@ use lockmgr::{
 };
 
 pub(crate) fn list(items: impl Iterator<Item = String>) -> String {
-    Some(Vec::from_iter(items).join(", ")).filter(|it| !it.is_empty()).unwrap_or("none".into())
+    let text = items.collect::<Vec<_>>().join(", ");
+    if text.is_empty() { "none".into() } else { text }
 }
 
 pub(crate) fn command(command: &Command) -> String {
@@ -53,8 +54,11 @@ pub(crate) fn event(event: &LockEvent) -> String {
 /// Returns, for example, `1 holds S, 2 awaits X`. The waiters are in the order of the queue.
 pub(crate) fn lock(state: &TableState, name: &str) -> String {
     let Some(lock) = state.inspect(&name.into()) else { return "free".into() };
-    let holders = lock.holders.iter().map(|it| format!("{} holds {}", it.owner, it.mode));
-    list(holders.chain(lock.queue.iter().map(|it| format!("{} awaits {}", it.owner, it.mode))))
+    let holders =
+        lock.holders.iter().map(|holder| format!("{} holds {}", holder.owner, holder.mode));
+    let waiters =
+        lock.queue.iter().map(|waiter| format!("{} awaits {}", waiter.owner, waiter.mode));
+    list(holders.chain(waiters))
 }
 
 pub(crate) fn variant_name(refusal: &Refusal) -> String {

@@ -12,7 +12,8 @@ use crate::commands::{acquire, exclusive, release, request_id};
 
 #[test]
 fn golden_bytes_are_unchanged() {
-    let [older, younger] = [1, 2].map(Owner::session);
+    let older = Owner::session(1);
+    let younger = Owner::session(2);
     let open = Command::Open { options: OwnerOptions::session(MAX_DURATION), nonce: 0 };
     let timeouts = vec![
         Command::BreakDeadlocks(younger),

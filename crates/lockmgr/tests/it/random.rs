@@ -92,6 +92,7 @@ impl Run {
         event!("the policy is {policy}");
         run.model.policy = policy;
         run.machine.apply(LogEntry::NewEpoch(policy));
+
         for _ in 0..steps {
             match run.rng.below(100) {
                 0..12 => run.advance(),
@@ -115,14 +116,17 @@ impl Run {
             self.in_flight.push(command.clone());
         }
         self.log.push(LogEntry::Client(command.clone()));
+
         event!("{}", describe::command(&command));
         let actual = self.machine.apply(LogEntry::Client(command.clone())).applied.remove(0);
         describe::trace_result(&actual.reply, &actual.events);
         let show = |name| format!("{name}: {}", describe::lock(self.machine.state(), name));
         event!("  [{}]", NAMES.map(show).join("; "));
+
         let (reply, events) = self.model.apply(&actual);
         self.compare_results(&actual, &reply, &events);
         self.timers.on_applied(self.machine.state(), self.model.now, &command, &reply, &events);
+
         let queued_refusals = events.into_iter().filter_map(|event| match event {
             LockEvent::Refused(_, refusal) => Some(Reply::Refused(refusal)),
             _ => None,
@@ -140,17 +144,26 @@ impl Run {
         if actual.reply == *reply && sorted(&actual.events) == sorted(events) {
             return;
         }
-        for lock in self.machine.state().view().locks.iter().filter(|it| it.holders.len() > 1) {
-            let is_shared = lock.holders.iter().all(|holder| holder.mode == LockMode::S);
-            assert!(is_shared, "mutual exclusion: the holders of `{}` conflict", lock.name);
+
+        for lock in self.machine.state().view().locks {
+            if lock.holders.len() > 1 {
+                let is_shared = lock.holders.iter().all(|holder| holder.mode == LockMode::S);
+                assert!(is_shared, "mutual exclusion: the holders of `{}` conflict", lock.name);
+            }
         }
-        let results = [(&actual.reply, &actual.events[..]), (reply, events)];
-        let [found, expected] = results.map(|(reply, events)| {
+
+        let in_words = |reply: &Reply, events: &[LockEvent]| {
             list([describe::reply(reply)].into_iter().chain(events.iter().map(describe::event)))
-        });
-        let [granted, unblocked] = results.map(|(reply, events)| {
-            grants(&actual.command, reply, events).iter().map(|it| it.0).collect::<BTreeSet<_>>()
-        });
+        };
+        let found = in_words(&actual.reply, &actual.events);
+        let expected = in_words(reply, events);
+
+        let new_holders = |reply: &Reply, events: &[LockEvent]| -> BTreeSet<Owner> {
+            grants(&actual.command, reply, events).iter().map(|granted| granted.owner).collect()
+        };
+        let granted = new_holders(&actual.reply, &actual.events);
+        let unblocked = new_holders(reply, events);
+
         let differs_in =
             |refusal| found.matches(refusal).count() != expected.matches(refusal).count();
         let rule = match actual.command {
@@ -186,14 +199,17 @@ impl Run {
                 "lock outcomes: the holders and queue of `{name}` are wrong"
             );
         }
+
         let counted = state.entry_count();
         assert!(
             counted == entries,
             "lock outcomes: the index counts {counted} of {entries} entries"
         );
-        for (&owner, modeled) in
-            model.owners.iter().filter(|(_, modeled)| modeled.phase != Phase::Expired)
-        {
+
+        for (&owner, modeled) in &model.owners {
+            if modeled.phase == Phase::Expired {
+                continue;
+            }
             assert!(
                 state.held_by(owner).eq(modeled.held.values().cloned()),
                 "lock outcomes: {owner} does not hold exactly what it was granted"
@@ -204,6 +220,7 @@ impl Run {
                 "lock outcomes: the stored reply of {owner} must be: {}",
                 describe::reply(&modeled.reply)
             );
+
             let found = state.edges_of(modeled.request_id);
             let edges = model.edges(owner);
             for edge in &found {
@@ -211,9 +228,11 @@ impl Run {
             }
             for edge in &edges {
                 // A holder that waits for an upgrade need not be listed a second time.
-                let is_same = |it: &WaitEdge| {
-                    it == edge
-                        || it.is_holder && (&it.name, it.blocker) == (&edge.name, edge.blocker)
+                let is_same = |other: &WaitEdge| {
+                    other == edge
+                        || (other.is_holder
+                            && other.name == edge.name
+                            && other.blocker == edge.blocker)
                 };
                 assert!(found.iter().any(is_same), "grant order: the table overlooks that {edge}");
                 assert!(model.is_allowed(edge), "deadlock prevention: {edge}");
@@ -277,7 +296,8 @@ impl Run {
                     due.push(Command::EndLockDelay(owner));
                 }
                 Phase::Expired | Phase::Prepared => {}
-                _ => expired.extend(modeled.options.lease.is_some_and(is_over).then_some(owner)),
+                _ if modeled.options.lease.is_some_and(is_over) => expired.push(owner),
+                _ => {}
             }
             if let (Reply::Waiting, WaitPolicy::Timeout(wait)) =
                 (&modeled.reply, modeled.wait_policy)
@@ -289,7 +309,11 @@ impl Run {
                 });
             }
         }
-        (!expired.is_empty()).then_some(Command::Expire(expired)).into_iter().chain(due).collect()
+
+        if !expired.is_empty() {
+            due.insert(0, Command::Expire(expired));
+        }
+        due
     }
 
     fn renew(&mut self) {

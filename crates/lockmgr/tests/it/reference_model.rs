@@ -48,22 +48,23 @@ impl ModelOwner {
 }
 
 /// Returns the grants in the reply and the events of a command.
-pub(crate) fn grants(
-    command: &Command,
-    reply: &Reply,
-    events: &[LockEvent],
-) -> Vec<(Owner, Vec<Grant>)> {
-    let mut all: Vec<_> = events
-        .iter()
-        .filter_map(|event| match event {
-            LockEvent::Granted(id, grants) => Some((id.owner, grants.clone())),
-            _ => None,
-        })
-        .collect();
+pub(crate) fn grants(command: &Command, reply: &Reply, events: &[LockEvent]) -> Vec<OwnerGrants> {
+    let mut all = Vec::new();
+    for event in events {
+        if let LockEvent::Granted(id, grants) = event {
+            all.push(OwnerGrants { owner: id.owner, grants: grants.clone() });
+        }
+    }
     if let (Command::Acquire(acquire), Reply::Granted(grants)) = (command, reply) {
-        all.push((acquire.request_id.owner, grants.clone()));
+        all.push(OwnerGrants { owner: acquire.request_id.owner, grants: grants.clone() });
     }
     all
+}
+
+/// The locks that one command has granted to one owner.
+pub(crate) struct OwnerGrants {
+    pub(crate) owner: Owner,
+    grants: Vec<Grant>,
 }
 
 #[derive(Default)]
@@ -76,7 +77,7 @@ pub(crate) struct Model {
     tokens: u64,
     events: Vec<LockEvent>,
     /// The real table's grants in this command, in the order of their tokens.
-    actual_grants: Vec<(Owner, Vec<Grant>)>,
+    actual_grants: Vec<OwnerGrants>,
 }
 
 impl Model {
@@ -84,7 +85,8 @@ impl Model {
     /// produced.
     pub(crate) fn apply(&mut self, actual: &Applied) -> (Reply, Vec<LockEvent>) {
         self.actual_grants = grants(&actual.command, &actual.reply, &actual.events);
-        self.actual_grants.sort_by_key(|(_, grants)| grants.iter().map(|it| it.token).max());
+        self.actual_grants
+            .sort_by_key(|granted| granted.grants.iter().map(|grant| grant.token).max());
         let reply = self.execute(actual).unwrap_or_else(Reply::Refused);
         self.grant_all();
         (reply, std::mem::take(&mut self.events))
@@ -130,7 +132,9 @@ impl Model {
                     self.expire(*owner);
                 }
             }
-            Command::EndLockDelay(owner) => _ = self.owners.remove(owner),
+            Command::EndLockDelay(owner) => {
+                self.owners.remove(owner);
+            }
             Command::BreakDeadlocks(_) => {
                 for event in &actual.events {
                     if let LockEvent::Refused(_, Refusal::Deadlock(cycle)) = event {
@@ -201,6 +205,7 @@ impl Model {
         if self.owner_mut(owner).phase != Phase::Active {
             return Err(Refusal::Shrinking(owner));
         }
+
         self.arrivals += 1;
         let arrival = self.arrivals;
         let now = self.now;
@@ -210,12 +215,14 @@ impl Model {
         state.wait_policy = acquire.wait_policy;
         state.reply = Reply::Waiting;
         state.specs = acquire.specs.clone();
+
         let mut outgoing = self.edges(owner);
         let mut incoming = self.forbidden_edges_to(owner);
         outgoing.retain(|edge| acquire.wait_policy == WaitPolicy::NoWait || !self.is_allowed(edge));
-        let blocker = outgoing.iter().position(|it| self.is_named(actual, &it.name, it.blocker));
+        let blocker =
+            outgoing.iter().position(|edge| self.is_named(actual, &edge.name, edge.blocker));
         let waiter =
-            incoming.iter().position(|it| self.is_named(actual, &it.name, it.waiter.owner));
+            incoming.iter().position(|edge| self.is_named(actual, &edge.name, edge.waiter.owner));
         let is_first = blocker.into_iter().chain(waiter).min().unwrap_or(0) == 0;
         simulator::assert_choice(
             is_first,
@@ -223,6 +230,7 @@ impl Model {
         );
         outgoing.rotate_left(blocker.unwrap_or(0));
         incoming.rotate_left(waiter.unwrap_or(0));
+
         if acquire.wait_policy == WaitPolicy::NoWait {
             let blockers = outgoing.iter().map(|edge| (edge.name.clone(), edge.blocker));
             match blockers
@@ -236,6 +244,7 @@ impl Model {
                 None => {}
             }
         }
+
         // First handle the edges that cause the new request itself to be refused.
         let edges = if self.policy == Policy::WaitDie {
             [outgoing, incoming]
@@ -253,6 +262,7 @@ impl Model {
                 _ => self.abort(edge.blocker, Refusal::Wounded { name, by: waiter }),
             }
         }
+
         if self.is_grantable(owner) {
             self.grant(owner);
         }
@@ -265,7 +275,7 @@ impl Model {
         match refusal {
             Refusal::Conflict { name, by }
             | Refusal::Died { name, by }
-            | Refusal::Wounded { name, by } => (name, *by) == (lock, other),
+            | Refusal::Wounded { name, by } => name == lock && *by == other,
             Refusal::LockDelay(name) => name == lock && self.owners[&other].phase == Phase::Expired,
             _ => false,
         }
@@ -362,12 +372,14 @@ impl Model {
     fn grant(&mut self, owner: Owner) -> Vec<Grant> {
         let state = self.owners.get_mut(&owner).expect("a known owner");
         state.held_before = state.held.clone();
-        let actual = self.actual_grants.iter().find(|(to, _)| *to == owner);
-        let token_of = |name: &Name| actual?.1.iter().find(|grant| grant.name == *name)?.token;
+
+        let actual = self.actual_grants.iter().find(|granted| granted.owner == owner);
+        let token_of = |name: &Name| actual?.grants.iter().find(|grant| grant.name == *name)?.token;
         let mut missing_locks: Vec<_> = state.missing_locks().cloned().collect();
         let mut tokens = missing_locks.iter().filter_map(|spec| token_of(&spec.name)).zip(1..);
         let is_consecutive = tokens.all(|(token, count)| token.0 == self.tokens + count);
         missing_locks.sort_by_key(|spec| token_of(&spec.name));
+
         for LockSpec { name, mode } in missing_locks {
             if let Some(Token(token)) = token_of(&name) {
                 let last = std::mem::replace(&mut self.tokens, token);
@@ -379,6 +391,7 @@ impl Model {
             is_consecutive,
             "the locks of a request get consecutive tokens, in order",
         );
+
         let grants: Vec<_> =
             state.specs.iter().map(|spec| state.held[&spec.name].clone()).collect();
         state.reply = Reply::Granted(grants.clone());
@@ -387,7 +400,7 @@ impl Model {
 
     fn grant_all(&mut self) {
         loop {
-            let granted = self.actual_grants.iter().map(|(owner, _)| owner);
+            let granted = self.actual_grants.iter().map(|granted| &granted.owner);
             let mut candidates = granted.chain(self.owners.keys());
             let Some(&owner) = candidates.find(|owner| self.is_grantable(**owner)) else { return };
             let grants = self.grant(owner);
@@ -447,13 +460,12 @@ impl Model {
             for ((blocker, blocker_mode), is_holder) in
                 holders.chain(ahead.map(|queued| (queued, false)))
             {
-                if blocker != owner && (*mode, blocker_mode) != (LockMode::S, LockMode::S) {
-                    let name = name.clone();
-                    let requested_mode = *mode;
+                let are_both_shared = *mode == LockMode::S && blocker_mode == LockMode::S;
+                if blocker != owner && !are_both_shared {
                     edges.push(WaitEdge {
                         waiter,
-                        name,
-                        requested_mode,
+                        name: name.clone(),
+                        requested_mode: *mode,
                         blocker,
                         blocker_mode,
                         is_holder,

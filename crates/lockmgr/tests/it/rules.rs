@@ -117,7 +117,7 @@ fn release_grants_exactly_the_requests_that_it_unblocks() {
 fn waiter_learns_of_its_grant_from_an_event_and_from_its_stored_reply() {
     let mut locks = Locks::after(&[(1, "k", X), (2, "k", X)]);
     locks.release(1, "k");
-    let grants = Vec::from_iter(locks.table.held_by(Owner::session(2)));
+    let grants: Vec<_> = locks.table.held_by(Owner::session(2)).collect();
     assert_eq!(locks.events, [LockEvent::Granted(request_id(2, 2), grants.clone())]);
     assert_eq!(locks.apply(acquire(2, 2, exclusive("k"))), Reply::Granted(grants));
 }

@@ -40,14 +40,19 @@ impl Script {
                 nonce: 0,
             });
         }
+
         let seq = number("seq")?;
         let wait = number("wait")?;
         let token = number("token")?;
-        self.last_seq += u64::from(matches!(&*line.name, "acquire" | "release") && seq.is_none());
+        if matches!(&*line.name, "acquire" | "release") && seq.is_none() {
+            self.last_seq += 1;
+        }
+
         let owner = args.next_pos().ok_or("missing owner")?;
         let (client, transaction) = owner.split_once('.').unwrap_or((owner, "0"));
         let owner = Owner { client: client.parse()?, nonce: 0, number: transaction.parse()? };
         let request_id = LockRequestId { owner, seq: SeqNum(seq.unwrap_or(self.last_seq)) };
+
         let command = match &*line.name {
             "register" => {
                 let start_ts =

@@ -428,6 +428,7 @@ async fn compete(seed: u64) -> u64 {
     let latest_token = Cell::new(None);
     let expiries = Cell::new(0);
     let sessions = RefCell::new(Vec::<std::sync::Weak<Session>>::new());
+
     let client = async |label| {
         while Instant::now() < end {
             let session = Arc::new(cluster.session(label, OwnerOptions::session(2 * SECOND)).await);
@@ -453,11 +454,13 @@ async fn compete(seed: u64) -> u64 {
                     );
                     sleep(SECOND / 50).await;
                 }
-                let is_lost = session.release(name.clone(), None).await.is_err();
-                expiries.set(expiries.get() + u64::from(is_lost));
+                if session.release(name.clone(), None).await.is_err() {
+                    expiries.set(expiries.get() + 1);
+                }
             }
         }
     };
+
     let faults = async {
         let mut rng = Rng::new(seed);
         while Instant::now() < end {
@@ -465,12 +468,13 @@ async fn compete(seed: u64) -> u64 {
             let client = clients[rng.below(3) as usize];
             // The leader, a client, or both together lose their links to the followers.
             let minority = [leader.to_string(), client.to_owned()];
-            for node in
-                NODES.map(|node| node.to_string()).iter().filter(|node| **node != minority[0])
-            {
-                for label in minority.iter().filter(|_| rng.chance(900)) {
-                    cluster.faults.cut(label, node);
-                    cluster.faults.cut(node, label);
+            let followers = NODES.iter().filter(|node| **node != leader).map(ToString::to_string);
+            for node in followers {
+                for label in &minority {
+                    if rng.chance(900) {
+                        cluster.faults.cut(label, &node);
+                        cluster.faults.cut(&node, label);
+                    }
                 }
             }
             sleep(rng.between(SECOND, 6 * SECOND)).await;
@@ -478,6 +482,7 @@ async fn compete(seed: u64) -> u64 {
             sleep(3 * SECOND).await;
         }
     };
+
     tokio::join!(join_all(clients.map(&client)), faults);
     assert!(latest_token.get() >= Some(Token(5)), "too little progress: {latest_token:?}");
     expiries.get()
