@@ -57,6 +57,7 @@ impl NodeAddrs {
                 return Err(format!("node {id} is listed twice"));
             }
         }
+
         if addresses.is_empty() {
             return Err("the list of nodes is empty: expected ID=HOST:PORT,...".to_owned());
         }

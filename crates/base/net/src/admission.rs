@@ -104,15 +104,20 @@ impl Admission {
         let handshakes = eighth.min(MAX_HANDSHAKES);
         let clients = (4 * eighth).min(max_connections);
         let nodes = (3 * eighth).min(max_connections);
+
         if clients < max_connections && !HAS_WARNED_OF_LIMIT.swap(true, Relaxed) {
             tracing::warn!(
                 "the limit of {files} open files allows only {clients} clients; raise it with \
                  ulimit -n"
             );
         }
-        let capacities = [handshakes, clients, nodes].map(|capacity| capacity.max(1));
-        let eviction_warnings = WarningLimiter::default();
-        Self { pools: Mutex::default(), capacities, counters, eviction_warnings }
+
+        Self {
+            pools: Mutex::default(),
+            capacities: [handshakes, clients, nodes].map(|capacity| capacity.max(1)),
+            counters,
+            eviction_warnings: WarningLimiter::default(),
+        }
     }
 
     /// Returns the total capacity of all pools.
@@ -128,8 +133,9 @@ impl Admission {
     pub(crate) fn admit(self: &Arc<Self>, task: AbortHandle) -> Permit {
         let id = self.counters.accepted.fetch_add(1, Relaxed);
         Counters::increment(&self.counters.open);
+
         let activity =
-            Arc::new(Activity { opened_at: Instant::now(), last_request: 0.into(), task });
+            Arc::new(Activity { opened_at: Instant::now(), last_request: AtomicU64::new(0), task });
         let mut permit =
             Permit { admission: Arc::clone(self), id, pool: Pool::Handshakes, activity };
         permit.move_to(Pool::Handshakes);
@@ -156,6 +162,7 @@ impl Admission {
             .expect("a full pool is not empty");
         victim.task.abort();
         connections.remove(&id);
+
         Counters::increment(&self.counters.evicted);
         if let Some(count) = self.eviction_warnings.on_event() {
             tracing::warn!(?pool, limit, count, "too many connections: closed the least used");
@@ -177,6 +184,7 @@ impl Permit {
         let mut pools = lock(&self.admission.pools);
         pools[self.pool as usize].remove(&self.id);
         self.pool = pool;
+
         let connections = &mut pools[pool as usize];
         if connections.len() >= self.admission.capacities[pool as usize] {
             self.admission.evict(pool, connections);
@@ -200,19 +208,26 @@ impl Drop for Permit {
 /// Limits the warnings about a problem that callers can cause at any rate.
 #[derive(Default)]
 pub(crate) struct WarningLimiter {
-    /// The time of the last warning, and the number of events since.
-    state: Mutex<(Option<Instant>, u64)>,
+    state: Mutex<WarningState>,
+}
+
+#[derive(Default)]
+struct WarningState {
+    /// The time of the last warning.
+    warned_at: Option<Instant>,
+    /// The number of events since the last warning.
+    events: u64,
 }
 
 impl WarningLimiter {
     /// Counts an event. If a warning is due, returns the number of events since the last warning.
     pub(crate) fn on_event(&self) -> Option<u64> {
-        let (warned_at, count) = &mut *lock(&self.state);
-        *count += 1;
-        if warned_at.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
+        let mut state = lock(&self.state);
+        state.events += 1;
+        if state.warned_at.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
             return None;
         }
-        *warned_at = Some(Instant::now());
-        Some(std::mem::take(count))
+        state.warned_at = Some(Instant::now());
+        Some(std::mem::take(&mut state.events))
     }
 }

@@ -55,9 +55,9 @@ impl Budget {
     pub fn new(pool_bytes: impl Fn() -> usize + Send + Sync + 'static) -> Self {
         Self(Arc::new(Shared {
             pool_bytes: Box::new(move || pool_bytes().min(MAX_POOL_BYTES)),
-            used_bytes: <_>::default(),
+            used_bytes: Default::default(),
             frames: Arc::new(Semaphore::new(MAX_POOL_BYTES)),
-            refusals: 0.into(),
+            refusals: AtomicU64::new(0),
             warnings: WarningLimiter::default(),
         }))
     }
@@ -71,24 +71,27 @@ impl Budget {
         is_urgent: impl FnOnce() -> bool,
     ) -> Option<Charge> {
         let size = (self.0.pool_bytes)();
-        let take = |pool: Pool| {
-            let add = |used: usize| (used == 0 || used + bytes <= size).then_some(used + bytes);
-            self.0.used_bytes[pool as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
-            Some(Charge { budget: self.clone(), pool, bytes })
-        };
-        let charge = take(pool).or_else(|| is_urgent().then(|| take(Pool::Reserve))?);
-        if charge.is_none() {
-            self.0.refusals.fetch_add(1, Relaxed);
-            if let Some(count) = self.0.warnings.on_event() {
-                tracing::warn!(
-                    ?pool,
-                    size,
-                    count,
-                    "too little memory for clients: they must retry"
-                );
-            }
+        if let Some(charge) = self.charge_if_room(pool, bytes, size) {
+            return Some(charge);
         }
-        charge
+        if is_urgent()
+            && let Some(charge) = self.charge_if_room(Pool::Reserve, bytes, size)
+        {
+            return Some(charge);
+        }
+
+        self.0.refusals.fetch_add(1, Relaxed);
+        if let Some(count) = self.0.warnings.on_event() {
+            tracing::warn!(?pool, size, count, "too little memory for clients: they must retry");
+        }
+        None
+    }
+
+    /// Takes `bytes` from `pool` if that is empty, or would then use at most `size` bytes.
+    fn charge_if_room(&self, pool: Pool, bytes: usize, size: usize) -> Option<Charge> {
+        let add = |used: usize| (used == 0 || used + bytes <= size).then_some(used + bytes);
+        self.0.used_bytes[pool as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(Charge { budget: self.clone(), pool, bytes })
     }
 
     /// Returns how often [`try_charge`](Self::try_charge) has failed.

@@ -78,9 +78,13 @@ pub async fn learn_cluster(network: &dyn Network, node: &Identity, parent: &Pare
                 service => format!("the {service} service at {addr} ({reason})"),
             });
         }
-        if let (Some(cluster), 1) = (clusters.first(), clusters.len()) {
+
+        if clusters.len() == 1
+            && let Some(cluster) = clusters.first()
+        {
             return *cluster;
         }
+
         node.report_waiting(start, missing.join(", "));
         pause(start).await;
     }
@@ -100,26 +104,43 @@ pub async fn check_addresses(
     parent: Option<Parent>,
 ) -> io::Result<()> {
     let start = Instant::now();
-    let check = async |addrs: &(dyn Fn() -> Parent + Sync)| loop {
-        let replies = ask(network, node, &addrs(), start).await;
-        if replies.is_empty() || has_own_node(replies, node.cluster())? {
-            return io::Result::Ok(());
-        }
-        pause(start).await;
-    };
     // The members may change meanwhile.
     let peers = || Parent { service: INFO_SERVICE, addrs: node.info().addrs };
     let parent = || parent.clone().unwrap_or_default();
-    try_join(check(&peers), check(&parent)).await.map(drop)
+    try_join(
+        wait_for_own_node(network, node, &peers, start),
+        wait_for_own_node(network, node, &parent, start),
+    )
+    .await?;
+    Ok(())
+}
+
+/// Asks the nodes that `whom` returns until one of them is in the cluster of `node`. Succeeds at
+/// once if there is no node to ask, and fails as [`has_own_node`] does.
+async fn wait_for_own_node(
+    network: &dyn Network,
+    node: &Identity,
+    whom: &(dyn Fn() -> Parent + Sync),
+    start: Instant,
+) -> io::Result<()> {
+    loop {
+        let replies = ask(network, node, &whom(), start).await;
+        if replies.is_empty() || has_own_node(replies, node.cluster())? {
+            return Ok(());
+        }
+        pause(start).await;
+    }
 }
 
 /// The cluster at each address, or the reason why it could not be read.
 type Replies = Vec<(Addr, Result<Option<ClusterId>, HandshakeError>)>;
 
+/// Asks all nodes of `whom` at once for their cluster ids. The first round began at `start`.
 async fn ask(network: &dyn Network, node: &Identity, whom: &Parent, start: Instant) -> Replies {
     let hello = &node.hello(whom.service);
     // Early rounds do not wait long for a dead node. Later ones allow for a slow name server.
     let time_limit = CONNECT_TIMEOUT + OVERDUE_CONNECT_TIMEOUT.min(start.elapsed() / 2);
+
     let mut calls = Vec::new();
     for (&expected, addr) in &whom.addrs {
         calls.push(async move {
@@ -148,6 +169,7 @@ fn has_own_node(replies: Replies, own: Option<ClusterId>) -> io::Result<bool> {
             _ => {}
         }
     }
+
     if foreign.len() > total / 2 {
         return Err(io::Error::other(IdentityError::Foreign(foreign.remove(0))));
     }

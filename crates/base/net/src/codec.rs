@@ -86,7 +86,8 @@ struct Appender<'a>(&'a mut BytesMut);
 
 impl io::Write for Appender<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.write_all(bytes).map(|()| bytes.len())
+        self.write_all(bytes)?;
+        Ok(bytes.len())
     }
 
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -112,7 +113,10 @@ where
 {
     fn body(&self) -> Result<&dyn Encode, ServerError> {
         let Self::Done(result) = self else { unreachable!("only finished messages are sent") };
-        Ok(result.as_ref().map_err(ServerError::clone)?)
+        match result {
+            Ok(body) => Ok(body),
+            Err(error) => Err(error.clone()),
+        }
     }
 }
 
@@ -232,12 +236,17 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
     ) -> Result<(), FrameError> {
         let header = |message| Response { request_id: response.request_id, message };
         let written = response.message.and_then(|reply| {
-            self.framer.write_frame(&header(Ok(())), reply.0.body()?, dst).map_err(|error| {
-                let detail = format!("{REPLY_TOO_LARGE}: {error}");
-                ServerError::new(io::ErrorKind::InvalidData, detail)
+            let body = reply.0.body()?;
+            self.framer.write_frame(&header(Ok(())), body, dst).map_err(|error| {
+                ServerError::new(io::ErrorKind::InvalidData, format!("{REPLY_TOO_LARGE}: {error}"))
             })
         });
-        written.or_else(|error| self.framer.write_frame(&header(Err(error)), &(), dst))
+
+        // The error of a handler, or of an oversized reply, travels in a header without a body.
+        match written {
+            Ok(()) => Ok(()),
+            Err(error) => self.framer.write_frame(&header(Err(error)), &(), dst),
+        }
     }
 }
 
@@ -273,7 +282,8 @@ impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
             ClientMessage::Request(Request { context, id, message }) => {
                 let time_left = context.deadline.saturating_duration_since(Instant::now());
                 let header = Header::Request { time_left, id };
-                self.framer.write_frame(&header, message.0.body().map_err(io::Error::other)?, dst)
+                let body = message.0.body().map_err(io::Error::other)?;
+                self.framer.write_frame(&header, body, dst)
             }
             ClientMessage::Cancel { request_id, .. } => {
                 self.framer.write_frame(&Header::Cancel { request_id }, &(), dst)
@@ -302,17 +312,33 @@ impl Framer {
     ) -> Result<(), FrameError> {
         let start = dst.len();
         dst.put_u32(0); // The length is filled in below.
-        let payload = dst.len();
-        header
-            .encode(self.limit as u64, dst)
-            .and_then(|()| body.encode((self.limit - (dst.len() - payload)) as u64, dst))
-            .inspect_err(|_| dst.truncate(start))?;
-        let length = u32::try_from(dst.len() - payload).unwrap_or(u32::MAX);
-        dst[start..payload].copy_from_slice(&length.to_be_bytes());
+        let payload_start = dst.len();
+        if let Err(error) = self.write_payload(header, body, dst) {
+            dst.truncate(start);
+            return Err(error.into());
+        }
+
+        let length = u32::try_from(dst.len() - payload_start).unwrap_or(u32::MAX);
+        dst[start..payload_start].copy_from_slice(&length.to_be_bytes());
+
+        // Shrink the buffer after an earlier large frame.
         if start == 0 && dst.capacity() > 4 * FLUSH_THRESHOLD.max(dst.len()) {
-            *dst = BytesMut::from(&dst[..]); // Shrink after an earlier large frame.
+            *dst = BytesMut::from(&dst[..]);
         }
         Ok(())
+    }
+
+    /// Appends `header` and `body` to `dst`. Fails if together they exceed the limit.
+    fn write_payload(
+        &self,
+        header: &dyn Encode,
+        body: &dyn Encode,
+        dst: &mut BytesMut,
+    ) -> Result<(), Malformed> {
+        let start = dst.len();
+        header.encode(self.limit as u64, dst)?;
+        let header_len = dst.len() - start;
+        body.encode((self.limit - header_len) as u64, dst)
     }
 
     /// Removes and decodes the first frame of `src`, if it is complete.
@@ -326,15 +352,21 @@ impl Framer {
         if length > self.limit {
             return Err(FrameError::Oversize { announced: length, limit: self.limit });
         }
+
         let frame_len = PREFIX_LEN + length;
         let Some(frame) = src.get(PREFIX_LEN..frame_len) else {
             // Grow with the bytes received, because the length prefix is untrusted.
-            src.reserve((frame_len - src.len()).min(src.len().max(READ_BUFFER_SIZE)));
+            let missing = frame_len - src.len();
+            let max_growth = src.len().max(READ_BUFFER_SIZE);
+            src.reserve(missing.min(max_growth));
             return Ok(None);
         };
+
         let value = catch_unwind(AssertUnwindSafe(|| decode(frame)))
             .map_err(|_| FrameError::Panicked)??;
         src.advance(frame_len);
+
+        // Shrink the buffer after a large frame.
         if src.is_empty() && src.capacity() > 2 * READ_BUFFER_SIZE {
             *src = BytesMut::with_capacity(READ_BUFFER_SIZE);
         }

@@ -18,6 +18,7 @@ const LARGE_TRANSFER: usize = 16 * 1024 * 1024;
 
 /// Finds a free address for each node of a test cluster.
 pub async fn free_addrs(network: &dyn Network, nodes: &[NodeId]) -> BTreeMap<NodeId, Addr> {
+    // All listeners stay open until the end, so that no two nodes get the same address.
     let mut listeners = Vec::new();
     for node in nodes {
         listeners.push((*node, listen(network).await));
@@ -40,9 +41,8 @@ pub async fn open_when_free<T, E, F: Future<Output = Result<T, E>>>(
     let retries = Retries::new(Duration::from_secs(60));
     loop {
         let opened = open().await;
-        if !opened.as_ref().is_err_and(is_addr_in_use)
-            || !retries.back_off(Duration::from_millis(50)).await
-        {
+        let is_in_use = opened.as_ref().is_err_and(is_addr_in_use);
+        if !is_in_use || !retries.back_off(Duration::from_millis(50)).await {
             return opened;
         }
     }
@@ -105,6 +105,7 @@ async fn bytes_arrive_in_order_both_ways(network: &dyn Network) {
         client.flush().await.expect("flush");
         with_timeout("read", server.read_exact(&mut received)).await.expect("read");
         assert_eq!(received, sent);
+
         server.write_all(&received).await.expect("write");
         server.flush().await.expect("flush");
         with_timeout("read", client.read_exact(&mut received)).await.expect("read");
@@ -139,11 +140,13 @@ async fn dropped_listener_frees_its_address(network: &dyn Network) {
 async fn eof_follows_last_byte(network: &dyn Network) {
     let mut listener = listen(network).await;
     let (mut client, mut server) = connect_pair(network, &mut *listener).await;
+
     client.write_all(b"request").await.expect("write");
     client.shutdown().await.expect("shutdown");
     let mut received = Vec::new();
     with_timeout("read to EOF", server.read_to_end(&mut received)).await.expect("read");
     assert_eq!(received, b"request");
+
     // The other direction is still open.
     server.write_all(b"reply").await.expect("write after half-close");
     server.flush().await.expect("flush after half-close");
@@ -157,13 +160,16 @@ async fn slow_reader_applies_backpressure(network: &dyn Network) {
     let mut listener = listen(network).await;
     let (mut client, mut server) = connect_pair(network, &mut *listener).await;
     let sent: Vec<u8> = (0..LARGE_TRANSFER).map(|n| (n % 251) as u8).collect();
+
     let write = async {
         client.write_all(&sent).await.expect("write");
         client.shutdown().await.expect("shutdown");
     };
     let mut write = std::pin::pin!(write);
+
     // The write must block until the other side reads.
     assert!(timeout(Duration::from_millis(50), &mut write).await.is_err(), "unbounded buffer");
+
     let mut received = Vec::with_capacity(LARGE_TRANSFER);
     let read = async { server.read_to_end(&mut received).await.expect("read") };
     with_timeout("transfer", async { tokio::join!(write, read) }).await;
@@ -178,10 +184,12 @@ async fn concurrent_connections_are_independent(network: &dyn Network) {
     for _ in 0..32 {
         pairs.push(connect_pair(network, &mut *listener).await);
     }
+
     for (n, (client, _)) in (0u8..).zip(&mut pairs) {
         client.write_all(&[n; 3]).await.expect("write");
         client.flush().await.expect("flush");
     }
+
     for (n, (_, server)) in (0u8..).zip(&mut pairs) {
         let mut received = [0; 3];
         with_timeout("read", server.read_exact(&mut received)).await.expect("read");
@@ -192,6 +200,7 @@ async fn concurrent_connections_are_independent(network: &dyn Network) {
 async fn accept_is_cancel_safe(network: &dyn Network) {
     let mut listener = listen(network).await;
     assert!(timeout(Duration::from_millis(1), listener.accept()).await.is_err(), "no client yet");
+
     let addr = listener.addr();
     for _ in 0..8 {
         // Cancel `accept` repeatedly while a client is connecting.

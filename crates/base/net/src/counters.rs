@@ -6,7 +6,10 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use crate::{codec::FrameError, handshake::ConnectionRefusal, handshake::HandshakeError};
+use crate::{
+    codec::FrameError,
+    handshake::{ConnectionRefusal, HandshakeError},
+};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -92,7 +95,7 @@ impl Counters {
 
     pub(crate) fn record_handshake_error(&self, error: &HandshakeError) {
         match error {
-            HandshakeError::Io(e) if e.kind() != io::ErrorKind::UnexpectedEof => {
+            HandshakeError::Io(cause) if cause.kind() != io::ErrorKind::UnexpectedEof => {
                 Self::increment(&self.io_errors);
             }
             HandshakeError::Io(_)

@@ -108,32 +108,46 @@ where
         envelopes: Vec::with_capacity(MAX_REQUEST_BATCH),
         record_buf: Vec::new(),
     };
+
     driver.node.wake(Time::ZERO);
     loop {
         driver.submit_records();
+
         while let Some(action) = driver.node.next_action() {
             match action {
                 Action::Send { to, call, request } => {
                     let reply = transport.call(to, request);
-                    in_flight.push(async move { (to, call, reply.await) });
+                    in_flight
+                        .push(async move { CompletedCall { peer: to, call, result: reply.await } });
                 }
                 Action::Reply { request_id, reply } => driver.pending.reply(request_id, reply),
                 Action::Output(output) => (driver.on_output)(output),
                 Action::TruncateLog(first_needed) => driver.log.truncate_prefix(first_needed),
             }
         }
-        // Other tasks send the messages, and so the heartbeats.
-        if driver.busy_since.take_if(|it| driver.clock.now().since(*it) > MAX_BUSY_TIME).is_some() {
+
+        // Other tasks send the messages, and so the heartbeats. A core that always has input must
+        // let those tasks run.
+        if let Some(since) = driver.busy_since
+            && driver.clock.now().since(since) > MAX_BUSY_TIME
+        {
+            driver.busy_since = None;
             tokio::task::yield_now().await;
         }
-        if std::future::poll_fn(|cx| driver.poll(cx, &mut in_flight)).await?.is_break() {
+
+        let flow = std::future::poll_fn(|cx| driver.poll(cx, &mut in_flight)).await?;
+        if flow.is_break() {
             return Ok(());
         }
     }
 }
 
-/// The peer, id and result of an outgoing call.
-type CompletedCall<R> = (NodeId, CallId, Result<R, CallError>);
+/// An outgoing call that has got its reply or has failed.
+struct CompletedCall<R> {
+    peer: NodeId,
+    call: CallId,
+    result: Result<R, CallError>,
+}
 
 struct Driver<C: Core, L, O> {
     node: DurableCore<C>,
@@ -164,6 +178,7 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
         if has_records {
             self.log.submit();
         }
+
         if self.record_buf.capacity() > MAX_RETAINED_BUFFER {
             self.record_buf = Vec::new();
         }
@@ -183,22 +198,19 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
             let mut now = self.clock.now();
             let busy_since = self.busy_since.take().unwrap_or(now);
             let mut has_input = false;
+
             while let Poll::Ready(durable) = self.log.poll_durable(cx) {
                 self.node.on_durable(now, durable?);
                 has_input = true;
             }
-            while let Poll::Ready(Some((peer, call, result))) = in_flight.poll_next_unpin(cx) {
-                match result {
-                    Ok(reply) => self.node.on_reply(now, peer, call, reply),
-                    Err(error) => {
-                        tracing::trace!(%peer, %error, "call failed");
-                        self.node.on_call_failed(now, peer, call);
-                    }
-                }
+
+            while let Poll::Ready(Some(completed)) = in_flight.poll_next_unpin(cx) {
+                self.on_call_completed(now, completed);
                 has_input = true;
             }
-            match self.inbox_rx.envelopes.poll_recv_many(cx, &mut self.envelopes, MAX_REQUEST_BATCH)
-            {
+
+            let inbox = &mut self.inbox_rx.envelopes;
+            match inbox.poll_recv_many(cx, &mut self.envelopes, MAX_REQUEST_BATCH) {
                 Poll::Ready(0) => return Poll::Ready(Ok(ControlFlow::Break(()))),
                 Poll::Ready(_) => has_input = true,
                 Poll::Pending => {}
@@ -212,25 +224,40 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
                 let request_id = self.pending.insert(reply_tx);
                 self.node.on_request(now, request_id, peer, request);
             }
-            if let Some(is_healthy) =
-                self.sync_monitor.update(now, self.node.saved_lsn(), self.node.durable_lsn())
-            {
+
+            let health_change =
+                self.sync_monitor.update(now, self.node.saved_lsn(), self.node.durable_lsn());
+            if let Some(is_healthy) = health_change {
                 log_disk_health(is_healthy);
                 self.node.on_disk_health(now, is_healthy);
                 has_input = true;
             }
+
             if self.node.deadline().is_some_and(|due| due <= now) {
                 self.node.wake(now);
                 has_input = true;
             }
+
             if has_input {
                 self.busy_since = Some(busy_since);
                 return Poll::Ready(Ok(ControlFlow::Continue(())));
             }
+
             // No input: wait for the next deadline, or loop if it has passed in the meantime.
             let deadline =
-                self.node.deadline().into_iter().chain(self.sync_monitor.deadline()).min();
+                [self.node.deadline(), self.sync_monitor.deadline()].into_iter().flatten().min();
             ready!(self.clock.poll(cx, deadline));
+        }
+    }
+
+    fn on_call_completed(&mut self, now: Time, completed: CompletedCall<C::Reply>) {
+        let CompletedCall { peer, call, result } = completed;
+        match result {
+            Ok(reply) => self.node.on_reply(now, peer, call, reply),
+            Err(error) => {
+                tracing::trace!(%peer, %error, "call failed");
+                self.node.on_call_failed(now, peer, call);
+            }
         }
     }
 }
@@ -278,6 +305,7 @@ impl Clock {
         let Some(instant) = self.start.checked_add(awake) else {
             return Poll::Pending;
         };
+
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(instant)));
         if deadline < self.armed_for {
             timer.as_mut().reset(instant);
@@ -316,8 +344,8 @@ pub struct InboxReceiver<Q, R> {
 /// [`INBOX_CAPACITY`](crate::limits::INBOX_CAPACITY).
 #[must_use]
 pub fn inbox<Q, R>(capacity: usize) -> (Inbox<Q, R>, InboxReceiver<Q, R>) {
-    let (sender, envelopes) = mpsc::channel(capacity);
-    (Inbox { envelopes: sender }, InboxReceiver { envelopes })
+    let (sender, receiver) = mpsc::channel(capacity);
+    (Inbox { envelopes: sender }, InboxReceiver { envelopes: receiver })
 }
 
 impl<Q, R> Inbox<Q, R> {

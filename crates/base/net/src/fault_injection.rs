@@ -37,13 +37,32 @@ pub struct FaultInjector {
 }
 
 struct FaultState {
-    links: BTreeMap<(String, String), Arc<Link>>,
+    links: BTreeMap<Direction, Arc<Link>>,
     labels: BTreeMap<Addr, String>,
-    cuts: BTreeSet<(String, String)>,
+    cuts: BTreeSet<Direction>,
     isolated: BTreeSet<String>,
-    /// Connections that one side closed during a partition. The other side must not notice until
-    /// the partition heals.
-    deferred_closes: Vec<(Arc<Link>, Connection)>,
+    deferred_closes: Vec<DeferredClose>,
+}
+
+/// The labels of a link's sender and receiver.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Direction {
+    from: String,
+    to: String,
+}
+
+impl Direction {
+    fn new(from: &str, to: &str) -> Self {
+        Self { from: from.to_owned(), to: to.to_owned() }
+    }
+}
+
+/// A connection that one side closed during a partition. The other side must not notice until the
+/// partition heals.
+struct DeferredClose {
+    link: Arc<Link>,
+    /// Dropping the stream closes the connection.
+    _stream: Connection,
 }
 
 /// One direction between two nodes.
@@ -96,12 +115,12 @@ impl FaultInjector {
     ///
     /// Existing connections stay open and still deliver bytes in the other direction.
     pub fn cut(&self, from: &str, to: &str) {
-        self.change(|state| state.cuts.insert((from.into(), to.into())));
+        self.change(|state| state.cuts.insert(Direction::new(from, to)));
     }
 
     /// Undoes [`cut`](Self::cut). The blocked bytes are delivered.
     pub fn heal(&self, from: &str, to: &str) {
-        self.change(|state| state.cuts.remove(&(from.into(), to.into())));
+        self.change(|state| state.cuts.remove(&Direction::new(from, to)));
     }
 
     /// Cuts all links to and from `label`.
@@ -148,11 +167,13 @@ impl FaultInjector {
         });
     }
 
+    /// Changes the faults, and lets the streams and connection attempts see the change.
     fn change<T>(&self, mutate: impl FnOnce(&mut FaultState) -> T) {
         let mut state = lock(&self.state);
         mutate(&mut state);
         let released = state.update_links();
         drop(state);
+
         // Dropping a stream may take the lock again.
         drop(released);
         self.changes.send_modify(|count| *count += 1);
@@ -176,44 +197,39 @@ impl FaultInjector {
     fn defer_close(&self, link: Arc<Link>, stream: Connection) {
         let mut state = lock(&self.state);
         if state.deferred_closes.len() < MAX_DEFERRED_CLOSES {
-            state.deferred_closes.push((link, stream));
+            state.deferred_closes.push(DeferredClose { link, _stream: stream });
         }
     }
 }
 
 impl FaultState {
+    /// Returns the link from `from` to `to`, which is created on first use.
     fn link(&mut self, from: &str, to: &str) -> Arc<Link> {
-        let pair = (from.to_owned(), to.to_owned());
-        let is_cut = self.is_cut(&pair);
-        let link = self.links.entry(pair).or_insert_with(|| {
-            let link = Link::default();
-            link.is_cut.store(is_cut, Ordering::Release);
-            Arc::new(link)
+        let direction = Direction::new(from, to);
+        let is_cut = self.is_cut(&direction);
+        let link = self.links.entry(direction).or_insert_with(|| {
+            Arc::new(Link { is_cut: AtomicBool::new(is_cut), ..Link::default() })
         });
         Arc::clone(link)
     }
 
-    fn is_cut(&self, pair: &(String, String)) -> bool {
-        self.cuts.contains(pair)
-            || self.isolated.contains(&pair.0)
-            || self.isolated.contains(&pair.1)
+    fn is_cut(&self, direction: &Direction) -> bool {
+        self.cuts.contains(direction)
+            || self.isolated.contains(&direction.from)
+            || self.isolated.contains(&direction.to)
     }
 
     /// Applies the current cuts to all links and wakes their streams. Returns the deferred
     /// connections that can now be closed.
-    fn update_links(&mut self) -> Vec<(Arc<Link>, Connection)> {
-        for (pair, link) in &self.links {
-            link.is_cut.store(self.is_cut(pair), Ordering::Release);
-            lock(&link.wakers).retain(|wakers| {
-                let Some(wakers) = wakers.upgrade() else { return false };
-                wakers.reader.wake();
-                wakers.writer.wake();
-                true
-            });
+    fn update_links(&mut self) -> Vec<DeferredClose> {
+        for (direction, link) in &self.links {
+            link.is_cut.store(self.is_cut(direction), Ordering::Release);
+            link.wake_streams();
         }
+
         let (kept, released) = std::mem::take(&mut self.deferred_closes)
             .into_iter()
-            .partition(|(link, _)| link.is_cut());
+            .partition(|close| close.link.is_cut());
         self.deferred_closes = kept;
         released
     }
@@ -239,10 +255,12 @@ impl Link {
         if rate == 0 {
             return now + self.delay();
         }
+
         let mut busy_until = lock(&self.busy_until);
         let start = busy_until.map_or(now, |until| until.max(now));
-        let duration = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        *busy_until.insert(start + duration) + self.delay()
+        let end = start + Duration::from_secs_f64(bytes as f64 / rate as f64);
+        *busy_until = Some(end);
+        end + self.delay()
     }
 
     fn resets(&self) -> u64 {
@@ -251,6 +269,16 @@ impl Link {
 
     fn register_wakers(&self, wakers: &Arc<StreamWakers>) {
         lock(&self.wakers).push(Arc::downgrade(wakers));
+    }
+
+    /// Wakes the streams that use this link, and forgets those that have been dropped.
+    fn wake_streams(&self) {
+        lock(&self.wakers).retain(|wakers| {
+            let Some(wakers) = wakers.upgrade() else { return false };
+            wakers.reader.wake();
+            wakers.writer.wake();
+            true
+        });
     }
 }
 
@@ -287,6 +315,7 @@ impl Network for FaultyNetwork {
         Box::pin(async move {
             let mut changes = self.faults.subscribe();
             let (outbound, inbound) = self.faults.links(&self.label, addr);
+
             // Connecting takes a round trip, so a cut in either direction blocks it.
             while outbound.is_cut() || inbound.is_cut() {
                 if changes.changed().await.is_err() {
@@ -297,25 +326,22 @@ impl Network for FaultyNetwork {
             if !round_trip.is_zero() {
                 tokio::time::sleep(round_trip).await;
             }
+
             let inner = self.network.connect(addr).await?;
             let wakers = Arc::new(StreamWakers::default());
             outbound.register_wakers(&wakers);
             inbound.register_wakers(&wakers);
-            let resets = outbound.resets();
-            let send_queue = DelayQueue::default();
-            let recv_queue = DelayQueue::default();
-            let faults = self.faults.clone();
-            let inner = Some(inner);
-            Ok(Box::new(FaultyStream {
-                inner,
+            let stream = FaultyStream {
+                inner: Some(inner),
+                resets: outbound.resets(),
                 outbound,
                 inbound,
-                resets,
                 wakers,
-                send_queue,
-                recv_queue,
-                faults,
-            }) as Connection)
+                send_queue: DelayQueue::default(),
+                recv_queue: DelayQueue::default(),
+                faults: self.faults.clone(),
+            };
+            Ok(Box::new(stream) as Connection)
         })
     }
 }
@@ -337,21 +363,27 @@ struct FaultyStream {
 /// Bytes in transit in one direction, with their arrival times.
 #[derive(Default)]
 struct DelayQueue {
-    chunks: VecDeque<(Instant, Bytes)>,
+    chunks: VecDeque<Chunk>,
     queued_bytes: usize,
     is_eof: bool,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
+struct Chunk {
+    /// The time at which the bytes arrive.
+    due: Instant,
+    bytes: Bytes,
+}
+
 impl DelayQueue {
     fn push(&mut self, due: Instant, bytes: Bytes) {
         self.queued_bytes += bytes.len();
-        self.chunks.push_back((due, bytes));
+        self.chunks.push_back(Chunk { due, bytes });
     }
 
     /// Returns the first chunk once it is due. Registers no waker if the queue is empty.
     fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Poll<&mut Bytes> {
-        let Some((due, bytes)) = self.chunks.front_mut() else { return Poll::Pending };
+        let Some(Chunk { due, bytes }) = self.chunks.front_mut() else { return Poll::Pending };
         if *due > Instant::now() {
             let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(*due)));
             if timer.deadline() != *due {
@@ -365,9 +397,9 @@ impl DelayQueue {
     /// Removes `count` bytes from the first chunk.
     fn consume(&mut self, count: usize) {
         self.queued_bytes -= count;
-        if let Some((_, bytes)) = self.chunks.front_mut() {
-            bytes.advance(count);
-            if bytes.is_empty() {
+        if let Some(chunk) = self.chunks.front_mut() {
+            chunk.bytes.advance(count);
+            if chunk.bytes.is_empty() {
                 self.chunks.pop_front();
             }
         }
@@ -375,16 +407,22 @@ impl DelayQueue {
 }
 
 impl FaultyStream {
+    /// Returns the wrapped stream, or an error if the connection has been reset.
     fn inner(&mut self) -> io::Result<Pin<&mut Connection>> {
+        self.check_not_reset()?;
+        self.inner.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+
+    fn check_not_reset(&self) -> io::Result<()> {
         if self.outbound.resets() != self.resets {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        self.inner.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
+        Ok(())
     }
 
     /// Writes the delayed bytes that are due. Becomes ready when the send queue is empty.
     fn poll_deliver(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.inner()?;
+        self.check_not_reset()?;
         while !self.send_queue.chunks.is_empty() {
             if self.outbound.is_cut() {
                 return Poll::Pending;
@@ -436,17 +474,22 @@ impl AsyncRead for FaultyStream {
         if let Poll::Ready(Err(error)) = self.poll_deliver(cx) {
             return Poll::Ready(Err(error));
         }
+
         if self.inbound.is_cut() {
             return Poll::Pending;
         }
+
+        // Without a delay, bytes bypass the queue, unless they would overtake queued bytes.
         if self.recv_queue.chunks.is_empty() && self.inbound.is_instant() && !self.recv_queue.is_eof
         {
             return self.inner()?.poll_read(cx, buf);
         }
+
         self.fill_recv_queue(cx)?;
         if self.recv_queue.chunks.is_empty() && self.recv_queue.is_eof {
             return Poll::Ready(Ok(()));
         }
+
         let arrived = ready!(self.recv_queue.poll_arrival(cx));
         let count = arrived.len().min(buf.remaining());
         buf.put_slice(&arrived[..count]);
@@ -462,13 +505,15 @@ impl AsyncWrite for FaultyStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.wakers.writer.register(cx.waker());
-        self.inner()?;
+        self.check_not_reset()?;
         if self.outbound.is_cut() {
             return Poll::Pending;
         }
+
         if self.send_queue.chunks.is_empty() && self.outbound.is_instant() {
             return self.inner()?.poll_write(cx, bytes);
         }
+
         if self.send_queue.queued_bytes >= MAX_BYTES_IN_TRANSIT {
             ready!(self.poll_deliver(cx))?;
         }
@@ -495,7 +540,9 @@ impl AsyncWrite for FaultyStream {
 
 impl Drop for FaultyStream {
     fn drop(&mut self) {
-        if let Some(inner) = self.inner.take().filter(|_| self.outbound.is_cut()) {
+        if let Some(inner) = self.inner.take()
+            && self.outbound.is_cut()
+        {
             self.faults.defer_close(Arc::clone(&self.outbound), inner);
         }
     }

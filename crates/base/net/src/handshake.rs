@@ -50,7 +50,9 @@ impl VersionRange {
     /// Returns the newest version that is in both ranges.
     #[must_use]
     pub fn agree(self, other: Self) -> Option<u16> {
-        (self.oldest.max(other.oldest)..=self.newest.min(other.newest)).last()
+        let oldest = self.oldest.max(other.oldest);
+        let newest = self.newest.min(other.newest);
+        (oldest <= newest).then_some(newest)
     }
 }
 
@@ -233,7 +235,10 @@ pub async fn read_hello<S: AsyncRead + Unpin + ?Sized>(
     stream: &mut S,
 ) -> Result<Hello, HandshakeError> {
     let hello: Hello = read_frame(stream).await?;
-    if hello.service.len() > MAX_SERVICE_NAME { Err(HandshakeError::Malformed) } else { Ok(hello) }
+    if hello.service.len() > MAX_SERVICE_NAME {
+        return Err(HandshakeError::Malformed);
+    }
+    Ok(hello)
 }
 
 /// Completes the server's side of the handshake by sending its [`NodeInfo`] or a refusal.
@@ -263,10 +268,14 @@ where
     let payload = protocol::codec::encode(value, MAX_HELLO_FRAME as u64)
         .map_err(|_| HandshakeError::Malformed)?;
     let length = u16::try_from(payload.len()).map_err(|_| HandshakeError::Malformed)?;
+
     let mut frame = Vec::with_capacity(HEADER_LEN + payload.len());
     frame.extend_from_slice(&MAGIC);
-    frame.extend([VERSIONS.oldest, VERSIONS.newest, length].into_iter().flat_map(u16::to_be_bytes));
+    frame.extend_from_slice(&VERSIONS.oldest.to_be_bytes());
+    frame.extend_from_slice(&VERSIONS.newest.to_be_bytes());
+    frame.extend_from_slice(&length.to_be_bytes());
     frame.extend_from_slice(&payload);
+
     stream.write_all(&frame).await?;
     stream.flush().await?;
     Ok(())
@@ -290,6 +299,7 @@ where
     if magic != MAGIC {
         return Err(HandshakeError::BadMagic);
     }
+
     let versions =
         VersionRange { oldest: stream.read_u16().await?, newest: stream.read_u16().await? };
     let length = usize::from(stream.read_u16().await?);
@@ -298,7 +308,10 @@ where
     }
     let mut payload = vec![0; length];
     stream.read_exact(&mut payload).await?;
+
     // This build has one version, so nothing depends on which was agreed.
-    VERSIONS.agree(versions).ok_or(HandshakeError::VersionMismatch { versions })?;
+    if VERSIONS.agree(versions).is_none() {
+        return Err(HandshakeError::VersionMismatch { versions });
+    }
     protocol::codec::decode(&payload, MAX_HELLO_FRAME as u64).map_err(|_| HandshakeError::Malformed)
 }

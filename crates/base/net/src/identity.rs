@@ -48,12 +48,18 @@ struct Shared {
     /// Cancelled once a server has its cluster id.
     is_new: CancellationToken,
     addrs: Mutex<BTreeMap<NodeId, Addr>>,
-    /// What a new node waits for, and whether that is logged.
-    missing: Mutex<Option<(String, bool)>>,
+    /// What a new node waits for.
+    waiting: Mutex<Option<WaitReport>>,
     /// The time at which each node has last connected to this one.
     callers: Mutex<BTreeMap<NodeId, Instant>>,
     /// Notified when a node of another cluster is refused.
     foreign_node: Notify,
+}
+
+/// The latest report of [`Identity::report_waiting`].
+struct WaitReport {
+    missing: String,
+    is_logged: bool,
 }
 
 impl Identity {
@@ -73,9 +79,12 @@ impl Identity {
     /// cluster id yet, the client's connections wait for it.
     #[must_use]
     pub fn to_client(&self) -> Self {
-        let cluster = Arc::clone(&self.0.cluster);
-        let is_new = self.0.is_new.clone();
-        Self(Arc::new(Shared { kind: Kind::ClientOfNode, cluster, is_new, ..Shared::default() }))
+        Self(Arc::new(Shared {
+            kind: Kind::ClientOfNode,
+            cluster: Arc::clone(&self.0.cluster),
+            is_new: self.0.is_new.clone(),
+            ..Shared::default()
+        }))
     }
 
     /// Like [`client`](Self::client), but may name a node id in the handshake.
@@ -141,12 +150,13 @@ impl Identity {
     /// Tells refused callers that this new node is waiting for `missing`. Also logs each change,
     /// once the wait that began at `start` has become long.
     pub fn report_waiting(&self, start: Instant, missing: String) {
-        let mut last = lock(&self.0.missing);
+        let mut last = lock(&self.0.waiting);
         let is_due = start.elapsed() >= WAITING_REPORT_DELAY;
-        if is_due && !matches!(&*last, Some((text, true)) if *text == missing) {
+        let is_repeat = last.as_ref().is_some_and(|last| last.is_logged && last.missing == missing);
+        if is_due && !is_repeat {
             tracing::warn!("this node is new and waits for {missing}");
         }
-        *last = Some((missing, is_due));
+        *last = Some(WaitReport { missing, is_logged: is_due });
     }
 
     /// Waits until this node has refused a node of another cluster.
@@ -190,20 +200,29 @@ impl Identity {
         if remote.node != node {
             return Err(HandshakeError::WrongNode { expected: node, found: remote.node });
         }
+
         let Some(expected) = remote.cluster else {
             // Only a founder accepts a connection without a cluster id, and only that of a peer.
-            return self.0.node.map(drop).ok_or(HandshakeError::Malformed);
+            if self.0.node.is_none() {
+                return Err(HandshakeError::Malformed);
+            }
+            return Ok(());
         };
+
         match self.0.kind {
-            Kind::Caller => _ = self.0.cluster.get_or_init(|| expected),
+            // A client belongs to the cluster of the first server that accepts it.
+            Kind::Caller => {
+                self.0.cluster.get_or_init(|| expected);
+            }
             Kind::ClientOfNode => self.0.is_new.cancelled().await,
             Kind::Founder | Kind::Server => {}
         }
+
         // This side may have learned its cluster since the `Hello` was sent.
-        if self.cluster().is_none_or(|own| own == expected) {
-            return Ok(());
+        if self.cluster().is_some_and(|own| own != expected) {
+            return Err(HandshakeError::Refused(ConnectionRefusal::WrongCluster { expected }));
         }
-        Err(HandshakeError::Refused(ConnectionRefusal::WrongCluster { expected }))
+        Ok(())
     }
 
     /// Checks that this node may serve, and that the caller is not from another cluster.
@@ -212,24 +231,35 @@ impl Identity {
         hello: &Hello,
         is_for_peers: bool,
     ) -> Result<(), ConnectionRefusal> {
-        lock(&self.0.callers).extend(hello.node.map(|node| (node, Instant::now())));
+        // A node that calls is running, so this node may end its backoff toward that node.
+        if let Some(node) = hello.node {
+            lock(&self.0.callers).insert(node, Instant::now());
+        }
+
+        // A founder needs its peers to get a cluster id.
         if is_for_peers && self.0.kind == Kind::Founder && self.cluster().is_none() {
             return Ok(());
         }
+
         let _ = timeout(CLUSTER_ID_WAIT, self.0.is_new.cancelled()).await;
         let Some(expected) = self.cluster() else {
-            let missing = lock(&self.0.missing).clone();
-            let missing = missing.map_or("its peers".to_owned(), |(text, _)| text);
-            // The refusal must fit into a handshake frame.
-            let missing = missing.chars().take(MAX_HELLO_FRAME / 8).collect();
-            return Err(ConnectionRefusal::NotFounded { missing });
+            return Err(ConnectionRefusal::NotFounded { missing: self.describe_missing() });
         };
-        if hello.cluster.is_none_or(|cluster| cluster == expected) {
-            return Ok(());
+
+        if hello.cluster.is_some_and(|cluster| cluster != expected) {
+            if hello.node.is_some() {
+                self.0.foreign_node.notify_one();
+            }
+            return Err(ConnectionRefusal::WrongCluster { expected });
         }
-        if hello.node.is_some() {
-            self.0.foreign_node.notify_one();
+        Ok(())
+    }
+
+    /// Returns what this new node waits for, shortened so that a refusal fits a handshake frame.
+    fn describe_missing(&self) -> String {
+        match &*lock(&self.0.waiting) {
+            Some(report) => report.missing.chars().take(MAX_HELLO_FRAME / 8).collect(),
+            None => "its peers".to_owned(),
         }
-        Err(ConnectionRefusal::WrongCluster { expected })
     }
 }

@@ -25,13 +25,19 @@ pub(crate) trait Ping: Send + Sync {
     fn is_healthy(&self, reply: Incoming) -> bool;
 }
 
-impl<Q: Serialize + Send + 'static, R: 'static> Ping for (fn() -> Q, fn(R) -> bool) {
+/// A [`Ping`] for a service with requests of type `Q` and replies of type `R`.
+pub(crate) struct TypedPing<Q, R> {
+    pub(crate) request: fn() -> Q,
+    pub(crate) is_healthy: fn(R) -> bool,
+}
+
+impl<Q: Serialize + Send + 'static, R: 'static> Ping for TypedPing<Q, R> {
     fn request(&self) -> Outgoing {
-        Outgoing::new(self.0())
+        Outgoing::new((self.request)())
     }
 
     fn is_healthy(&self, reply: Incoming) -> bool {
-        self.1(reply.downcast())
+        (self.is_healthy)(reply.downcast())
     }
 }
 
@@ -58,31 +64,43 @@ impl Keepalive {
     ) -> Option<T> {
         let mut heard_at = period.start;
         loop {
-            if let Ok(reply) = timeout_at(period.end.min(heard_at + timeout / 2), &mut call).await {
+            let ping_at = period.end.min(heard_at + timeout / 2);
+            if let Ok(reply) = timeout_at(ping_at, &mut call).await {
                 return Some(reply);
             }
+
             self.send(ping);
-            if let Ok(reply) = timeout_at(period.end.min(heard_at + timeout), &mut call).await {
+            let give_up_at = period.end.min(heard_at + timeout);
+            if let Ok(reply) = timeout_at(give_up_at, &mut call).await {
                 return Some(reply);
             }
-            heard_at = lock(&self.answered_at).filter(|at| heard_at < *at && *at < period.end)?;
+
+            // The timeout starts again if the server has answered a ping in the meantime.
+            let answered_at = (*lock(&self.answered_at))?;
+            if answered_at <= heard_at || answered_at >= period.end {
+                return None;
+            }
+            heard_at = answered_at;
         }
     }
 
     /// Sends a ping, unless one is in flight.
     fn send(&self, ping: &Arc<dyn Ping>) {
         let mut latest = lock(&self.ping);
-        if latest.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
-            let client = self.client.clone();
-            let answered_at = Arc::clone(&self.answered_at);
-            let context = context_until(std::time::Instant::now() + MAX_ATTEMPT_TIMEOUT);
-            let ping = Arc::clone(ping);
-            *latest = Some(AbortOnDropHandle::new(tokio::spawn(async move {
-                let reply = client.call(context, ping.request()).await;
-                if reply.is_ok_and(|reply| ping.is_healthy(reply)) {
-                    *lock(&answered_at) = Some(Instant::now());
-                }
-            })));
+        if latest.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
         }
+
+        let client = self.client.clone();
+        let answered_at = Arc::clone(&self.answered_at);
+        let context = context_until(std::time::Instant::now() + MAX_ATTEMPT_TIMEOUT);
+        let ping = Arc::clone(ping);
+        let task = tokio::spawn(async move {
+            let reply = client.call(context, ping.request()).await;
+            if reply.is_ok_and(|reply| ping.is_healthy(reply)) {
+                *lock(&answered_at) = Some(Instant::now());
+            }
+        });
+        *latest = Some(AbortOnDropHandle::new(task));
     }
 }

@@ -6,17 +6,24 @@
 //! ```
 //! use std::{sync::Arc, time::Duration};
 //!
-//! use net::*;
+//! use net::{
+//!     Addr, ConnectionLimits, Identity, MemoryNetwork, Network, PeerTransport, Peers, PeersConfig,
+//!     RpcService, Server,
+//! };
 //! use protocol::{ClusterId, NodeId};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let (network, limits) = (Arc::new(MemoryNetwork::new()), ConnectionLimits::CLIENT);
+//! let network = Arc::new(MemoryNetwork::new());
+//! let limits = ConnectionLimits::CLIENT;
+//!
+//! // Node 1 of cluster 7 serves a function that doubles a number.
 //! let service = RpcService::from_fn(limits, |_peer, n: u32| async move { Ok(2 * n) });
 //! let listener = network.listen(&Addr::any()).await?;
 //! let identity = Identity::fixed(ClusterId(7), NodeId(1));
 //! let server = Server::new(identity).mount("double", service).start(listener);
 //!
+//! // The client connects when it makes its first call.
 //! let client = Peers::<u32, u32>::new(network, PeersConfig {
 //!     identity: Identity::client(),
 //!     service: "double".into(),
@@ -26,6 +33,7 @@
 //!     seed: 0,
 //! });
 //! assert_eq!(client.call(NodeId(1), 21).await?, 42);
+//!
 //! server.shutdown().await?;
 //! # Ok(())
 //! # }

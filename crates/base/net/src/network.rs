@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fmt, io,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll},
     time::Duration,
 };
@@ -18,7 +18,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use crate::Role;
+use crate::{Role, mutex::lock};
 
 /// A listening address, such as `host:port`. Each [`Network`] defines its own syntax.
 ///
@@ -176,7 +176,8 @@ impl Network for TcpNetwork {
                 Some(_) => error,
                 None => io::Error::new(io::ErrorKind::NotFound, format!("unknown host ({error})")),
             };
-            configure_socket(TcpStream::connect(addr.as_str()).await.map_err(describe)?)
+            let stream = TcpStream::connect(addr.as_str()).await.map_err(describe)?;
+            configure_socket(stream)
         })
     }
 }
@@ -192,7 +193,10 @@ impl Listener for TcpAcceptor {
     }
 
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Connection>> {
-        Box::pin(async move { configure_accepted(self.listener.accept().await?.0) })
+        Box::pin(async move {
+            let (stream, _) = self.listener.accept().await?;
+            configure_accepted(stream)
+        })
     }
 }
 
@@ -249,8 +253,7 @@ impl MemoryNetwork {
     }
 
     fn table(&self) -> MutexGuard<'_, ListenerTable> {
-        // A panic cannot leave the table inconsistent, so poisoning is ignored.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 
     fn bind(&self, requested: &Addr) -> io::Result<MemoryListener> {
@@ -265,6 +268,7 @@ impl MemoryNetwork {
         if table.listeners.contains_key(&addr) {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, format!("{addr} is in use")));
         }
+
         let (sender, incoming) = mpsc::channel(BACKLOG);
         table.listeners.insert(addr.clone(), sender);
         Ok(MemoryListener { network: self.clone(), addr, incoming })
@@ -273,9 +277,10 @@ impl MemoryNetwork {
 
 impl Network for MemoryNetwork {
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
-        Box::pin(
-            async move { self.bind(addr).map(|listener| Box::new(listener) as Box<dyn Listener>) },
-        )
+        Box::pin(async move {
+            let listener = self.bind(addr)?;
+            Ok(Box::new(listener) as Box<dyn Listener>)
+        })
     }
 
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {

@@ -46,7 +46,7 @@ use crate::{
     codec::{ClientCodec, Decode, Incoming, Outgoing, REPLY_TOO_LARGE},
     context_until,
     handshake::HandshakeError,
-    keepalive::{Keepalive, Ping},
+    keepalive::{Keepalive, Ping, TypedPing},
     limits::{
         CONNECT_TIMEOUT, FLUSH_THRESHOLD, LONG_CALL_THRESHOLD, MAX_ATTEMPT_TIMEOUT, MAX_BACKOFF,
         MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF, OVERDUE_CONNECT_TIMEOUT, READ_BUFFER_SIZE,
@@ -122,13 +122,25 @@ struct CallLimits {
     ping: Option<Arc<dyn Ping>>,
 }
 
+impl CallLimits {
+    /// Returns `deadline`, or the end of the caller's whole operation if that comes first.
+    fn cut_off(&self, deadline: Instant) -> Instant {
+        self.give_up_at.map_or(deadline, |at| at.min(deadline))
+    }
+}
+
 impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
     /// Creates the set of peers. Each connection is opened by its first call.
     pub fn new(network: Arc<dyn Network>, config: PeersConfig<Q>) -> Self {
         let PeersConfig { identity, service, addrs, limits, call_timeout, seed } = config;
-        let table = Mutex::new(PeerTable::new(addrs, seed));
-        let decode = Incoming::decode::<R>;
-        let shared = Arc::new(Shared { network, identity, service, limits, decode, table });
+        let shared = Arc::new(Shared {
+            network,
+            identity,
+            service,
+            limits,
+            decode: Incoming::decode::<R>,
+            table: Mutex::new(PeerTable::new(addrs, seed)),
+        });
         Self {
             pool: Arc::new(ConnectionPool { shared }),
             call_timeout,
@@ -146,15 +158,17 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
     /// Like [`reopen`](Self::reopen), but the new connections present `identity`.
     #[must_use]
     pub fn reopen_as(&self, identity: Identity) -> Self {
-        let Shared { network, service, limits, table, .. } = &*self.pool.shared;
-        let mut table = lock(table);
-        let addrs = table.peers.iter().map(|(node, peer)| (*node, peer.addr.clone())).collect();
-        let service = service.clone();
-        let seed = table.rng.next_u64();
-        let limits = *limits;
-        let call_timeout = self.call_timeout;
-        let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
-        Self::new(Arc::clone(network), config)
+        let shared = &self.pool.shared;
+        let mut table = lock(&shared.table);
+        let config = PeersConfig {
+            identity,
+            service: shared.service.clone(),
+            addrs: table.peers.iter().map(|(node, peer)| (*node, peer.addr.clone())).collect(),
+            limits: shared.limits,
+            call_timeout: self.call_timeout,
+            seed: table.rng.next_u64(),
+        };
+        Self::new(Arc::clone(&shared.network), config)
     }
 }
 
@@ -198,7 +212,7 @@ impl<Q: Serialize + Send + 'static, R: 'static> Peers<Q, R> {
     /// The caller must leave one of the connection's requests in flight free for the ping.
     #[must_use]
     pub fn with_keepalive(self, ping: fn() -> Q, is_healthy: fn(R) -> bool) -> Self {
-        Self { ping: Some(Arc::new((ping, is_healthy))), ..self }
+        Self { ping: Some(Arc::new(TypedPing { request: ping, is_healthy })), ..self }
     }
 
     /// Makes one attempt of an operation, with the [`attempt_timeout`] for a request of `bytes`.
@@ -215,9 +229,13 @@ impl<Q: Serialize + Send + 'static, R: 'static> Peers<Q, R> {
     ) -> Result<R, CallError> {
         let base = (self.call_timeout)(&request);
         let timeout = attempt_timeout(base, bytes, retries.timeouts);
-        let give_up_at = Some(retries.deadline());
-        let ping = self.ping.clone();
-        let limits = CallLimits { timeout, is_extended: timeout > base, give_up_at, ping };
+        let limits = CallLimits {
+            timeout,
+            is_extended: timeout > base,
+            give_up_at: Some(retries.deadline()),
+            ping: self.ping.clone(),
+        };
+
         let result = self.pool.send(to, Outgoing::new(request), limits).await;
         self.pool.record_attempt(to, result.as_ref().err(), retries);
         result.map(Incoming::downcast)
@@ -225,14 +243,22 @@ impl<Q: Serialize + Send + 'static, R: 'static> Peers<Q, R> {
 }
 
 impl ConnectionPool {
+    /// Notes in `retries` how an attempt at `to` has ended. `error` is `None` if it has succeeded.
     fn record_attempt(&self, to: NodeId, error: Option<&CallError>, retries: &mut Retries) {
-        let Some(error) = error else { return drop(retries.causes.remove(&to)) };
-        retries.timeouts += u32::from(matches!(error, CallError::TimedOut));
-        retries.is_reply_too_large |=
-            matches!(error, CallError::Remote(text) if text.starts_with(REPLY_TOO_LARGE));
-        if let CallError::Denied(denied) = error {
-            retries.denied = Some(*denied);
+        let Some(error) = error else {
+            retries.causes.remove(&to);
+            return;
+        };
+
+        match error {
+            CallError::TimedOut => retries.timeouts += 1,
+            CallError::Remote(text) if text.starts_with(REPLY_TOO_LARGE) => {
+                retries.is_reply_too_large = true;
+            }
+            CallError::Denied(denied) => retries.denied = Some(*denied),
+            _ => {}
         }
+
         let cause = match (error, lock(&self.shared.table).peers.get(&to)) {
             (CallError::NotConnected(Some(error)), _) => error.to_string(),
             (_, Some(peer)) => format!("{}: {error}", peer.addr),
@@ -305,7 +331,7 @@ impl ConnectionPool {
     pub fn close(&self) {
         let mut table = lock(&self.shared.table);
         table.is_closed = true;
-        for (_, peer) in std::mem::take(&mut table.peers) {
+        for peer in std::mem::take(&mut table.peers).into_values() {
             peer.close();
         }
     }
@@ -321,35 +347,33 @@ impl ConnectionPool {
         let deadline = sent_at + limits.timeout;
         // tarpc reads the system's clock, which may be ahead if tokio's is paused.
         let lag = sent_at.into_std().elapsed();
-        let end = limits.give_up_at.map_or(deadline, |at| at.min(deadline));
+        let end = limits.cut_off(deadline);
+
         let shared = Arc::clone(&self.shared);
         let route = shared.route(to);
         Box::pin(async move {
-            let connection = match route {
-                Route::Up(connection) => connection,
-                Route::Wait(connected) => match timeout_at(end, connected).await {
-                    Ok(Ok(connection)) => connection,
-                    Ok(Err(_)) => return Err(CallError::NotConnected(shared.last_error(to))),
-                    Err(_) => return Err(CallError::NotConnected(None)),
-                },
-                Route::Down(error) => return Err(CallError::NotConnected(error)),
-            };
+            let connection = shared.wait_for_connection(to, route, end).await?;
             let is_long = limits.is_extended || limits.timeout > LONG_CALL_THRESHOLD;
             let long_call = is_long.then(|| connection.start_long_call(sent_at));
+
+            // Answered pings can extend the call, so tarpc must allow the longest such time.
             let latest =
                 if limits.ping.is_some() { sent_at + MAX_ATTEMPT_TIMEOUT } else { deadline };
             let context = context_until(latest.into_std() + lag);
             let call = pin!(connection.client.call(context, request));
+
             // tarpc enforces the deadline only after it has sent the request, which never happens
             // if the peer has stopped reading.
-            let result = match &limits.ping {
+            let finished = match &limits.ping {
                 None => timeout_at(end, call).await.ok(),
                 Some(ping) => {
-                    let end = limits.give_up_at.map_or(latest, |at| at.min(latest));
-                    connection.keepalive.wait(call, sent_at..end, limits.timeout, ping).await
+                    let period = sent_at..limits.cut_off(latest);
+                    connection.keepalive.wait(call, period, limits.timeout, ping).await
                 }
             };
-            let result = result.unwrap_or(Err(RpcError::DeadlineExceeded));
+            let result = finished.unwrap_or(Err(RpcError::DeadlineExceeded));
+
+            // The call has ended, so it must no longer keep a silent connection open.
             drop(long_call);
             shared.on_call_result(to, &connection, sent_at, &limits, result)
         })
@@ -357,6 +381,25 @@ impl ConnectionPool {
 }
 
 impl Shared {
+    /// Returns the connection of `route`. If that is still being opened, waits until `deadline`.
+    async fn wait_for_connection(
+        &self,
+        to: NodeId,
+        route: Route,
+        deadline: Instant,
+    ) -> Result<Arc<ClientConnection>, CallError> {
+        match route {
+            Route::Up(connection) => Ok(connection),
+            Route::Wait(connected) => match timeout_at(deadline, connected).await {
+                Ok(Ok(connection)) => Ok(connection),
+                // The sender is dropped when the connection attempt ends without a connection.
+                Ok(Err(_)) => Err(CallError::NotConnected(self.last_error(to))),
+                Err(_) => Err(CallError::NotConnected(None)),
+            },
+            Route::Down(error) => Err(CallError::NotConnected(error)),
+        }
+    }
+
     fn last_error(&self, node: NodeId) -> Option<Arc<ConnectError>> {
         lock(&self.table).peers.get(&node)?.last_error.clone()
     }
@@ -381,18 +424,18 @@ impl Shared {
     ) -> Result<Incoming, CallError> {
         let error = match result {
             Ok(reply) => {
-                connection.has_replied.store(true, Relaxed);
-                if connection.consecutive_timeouts.load(Relaxed) != 0 {
-                    connection.consecutive_timeouts.store(0, Relaxed);
-                }
+                connection.on_reply();
                 return Ok(reply);
             }
             Err(RpcError::Send(_)) => CallError::TooLarge,
-            Err(RpcError::Server(error)) => Denied::from_message(&error.detail)
-                .map_or(CallError::Remote(error.detail), CallError::Denied),
+            Err(RpcError::Server(error)) => match Denied::from_message(&error.detail) {
+                Some(denied) => CallError::Denied(denied),
+                None => CallError::Remote(error.detail),
+            },
             Err(RpcError::Shutdown | RpcError::Channel(_)) => CallError::ConnectionLost,
             Err(RpcError::DeadlineExceeded) => CallError::TimedOut,
         };
+
         let should_close = match error {
             CallError::TimedOut => {
                 connection.on_timeout(sent_at, limits) && !connection.is_behind_long_call(sent_at)
@@ -409,6 +452,7 @@ impl Shared {
     /// Closes `connection` and marks the peer as down, unless another call has already done so.
     fn disconnect(&self, node: NodeId, connection: &Arc<ClientConnection>) {
         connection.close();
+
         let mut table = lock(&self.table);
         let PeerTable { peers, rng, .. } = &mut *table;
         let Some(peer) = peers.get_mut(&node) else { return };
@@ -418,12 +462,15 @@ impl Shared {
         }
     }
 
+    /// Finds the connection for a new call, and starts a connection attempt if one is due.
     fn route(self: &Arc<Self>, to: NodeId) -> Route {
         let mut table = lock(&self.table);
-        let PeerTable { peers, rng, is_closed, .. } = &mut *table;
-        let Some(peer) = peers.get_mut(&to).filter(|_| !*is_closed) else {
+        if table.is_closed {
             return Route::Down(None);
-        };
+        }
+        let PeerTable { peers, rng, .. } = &mut *table;
+        let Some(peer) = peers.get_mut(&to) else { return Route::Down(None) };
+
         if let PeerState::Up(connection) = &peer.state {
             if !connection.is_closed() {
                 return Route::Up(Arc::clone(connection));
@@ -434,15 +481,20 @@ impl Shared {
             self.log_problem(to, format_args!("lost the connection to {}", peer.addr));
             peer.on_disconnected(&connection, rng);
         }
-        let has_refused = peer.last_error.as_ref().is_some_and(|error| error.is_port_closed());
-        let is_back = self.identity.last_call_from(to) > Some(peer.failed_at);
-        let should_wait = peer.failures == 0 || has_refused;
-        if matches!(peer.state, PeerState::Down { retry_at } if is_back || retry_at <= Instant::now())
+
+        // A peer that has called this node since the last failure is back, which ends the backoff.
+        let is_back = self.identity.last_call_from(to).is_some_and(|at| at > peer.failed_at);
+        if let PeerState::Down { retry_at } = peer.state
+            && (is_back || retry_at <= Instant::now())
         {
             let connect = Arc::clone(self).connect(to, peer.addr.clone());
             let task = tokio::spawn(connect).abort_handle();
             peer.state = PeerState::Connecting { task, waiters: Vec::new() };
         }
+
+        // A call waits only for an attempt that is likely to succeed, or to fail at once.
+        let has_refused = peer.last_error.as_ref().is_some_and(|error| error.is_port_closed());
+        let should_wait = peer.failures == 0 || has_refused;
         match &mut peer.state {
             PeerState::Connecting { waiters, .. } if should_wait => {
                 // A new node may connect only once it has a cluster id, which may take any time.
@@ -461,6 +513,7 @@ impl Shared {
     /// Makes one attempt to connect to `node`.
     async fn connect(self: Arc<Self>, node: NodeId, addr: Addr) {
         self.identity.wait_until_ready().await;
+
         let shared = Arc::clone(&self);
         let target = addr.clone();
         let mut attempt = Box::pin(async move {
@@ -468,6 +521,7 @@ impl Shared {
             shared.identity.handshake(&mut stream, node, &shared.service).await?;
             Ok(stream)
         });
+
         let connected = timeout(CONNECT_TIMEOUT, &mut attempt).await.unwrap_or_else(|_| {
             self.keep_overdue_attempt(node, addr.clone(), attempt);
             Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into()))
@@ -487,6 +541,7 @@ impl Shared {
         else {
             return;
         };
+
         if peer.overdue_attempt.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
             let shared = Arc::clone(self);
             peer.overdue_attempt = Some(AbortOnDropHandle::new(tokio::spawn(async move {
@@ -498,6 +553,8 @@ impl Shared {
         }
     }
 
+    /// Records the result of a connection attempt, unless the peer has meanwhile been connected,
+    /// removed or given another address.
     fn on_connect_result(
         &self,
         node: NodeId,
@@ -509,6 +566,7 @@ impl Shared {
         let Some(peer) = peers.get_mut(&node).filter(|peer| peer.needs_connection(&addr)) else {
             return;
         };
+
         match connected {
             Ok(stream) => {
                 *has_connected = true;
@@ -516,16 +574,17 @@ impl Shared {
                     let service = &self.service;
                     tracing::info!(peer = %node, %service, "connected to {addr}");
                 }
-                peer.on_connected(Arc::new(ClientConnection::new(
-                    stream,
-                    self.limits,
-                    self.decode,
-                )));
+                let connection = ClientConnection::new(stream, self.limits, self.decode);
+                peer.on_connected(Arc::new(connection));
             }
             Err(cause) => {
                 let error = ConnectError { addr, cause };
                 // Attempts repeat every second, so log only a new cause.
-                if peer.last_error.as_ref().map(ToString::to_string) != Some(error.to_string()) {
+                let is_new_cause = peer
+                    .last_error
+                    .as_ref()
+                    .is_none_or(|last| last.to_string() != error.to_string());
+                if is_new_cause {
                     self.log_problem(node, format_args!("cannot connect to {error}"));
                 }
                 peer.on_connect_failed(error, rng);
@@ -607,12 +666,17 @@ impl ClientConnection {
         let mut config = client::Config::default();
         config.max_in_flight_requests = limits.max_in_flight;
         config.pending_request_buffer = limits.max_in_flight;
+
         let codec = ClientCodec::new(limits.max_frame, decode);
         let mut framed = Framed::with_capacity(stream, codec, READ_BUFFER_SIZE);
         framed.set_backpressure_boundary(FLUSH_THRESHOLD);
+
         let client::NewClient { client, dispatch } = client::new(config, framed);
         // Each call reports the connection's error itself.
-        let dispatch = AbortOnDropHandle::new(tokio::spawn(async { drop(dispatch.await) }));
+        let task = tokio::spawn(async {
+            let _ = dispatch.await;
+        });
+
         Self {
             keepalive: Keepalive::new(client.clone()),
             client,
@@ -620,7 +684,15 @@ impl ClientConnection {
             consecutive_timeouts: AtomicU32::new(0),
             silent_since: Mutex::new(Instant::now()),
             long_calls: Mutex::default(),
-            dispatch,
+            dispatch: AbortOnDropHandle::new(task),
+        }
+    }
+
+    /// Notes that a call has got its reply, which shows that the connection is alive.
+    fn on_reply(&self) {
+        self.has_replied.store(true, Relaxed);
+        if self.consecutive_timeouts.load(Relaxed) != 0 {
+            self.consecutive_timeouts.store(0, Relaxed);
         }
     }
 
@@ -631,6 +703,7 @@ impl ClientConnection {
         if count == 1 {
             *silent_since = sent_at;
         }
+
         if limits.give_up_at.is_some_and(|at| at < sent_at + limits.timeout) {
             // The caller gave up early, so the peer may just be slow. Allow it one whole timeout.
             return count >= MAX_CONSECUTIVE_TIMEOUTS && silent_since.elapsed() >= limits.timeout;
@@ -665,8 +738,14 @@ impl ClientConnection {
 impl Peer {
     fn new(addr: Addr) -> Self {
         let now = Instant::now();
-        let state = PeerState::Down { retry_at: now };
-        Self { addr, state, failures: 0, failed_at: now, last_error: None, overdue_attempt: None }
+        Self {
+            addr,
+            state: PeerState::Down { retry_at: now },
+            failures: 0,
+            failed_at: now,
+            last_error: None,
+            overdue_attempt: None,
+        }
     }
 
     fn needs_connection(&self, addr: &Addr) -> bool {
@@ -705,10 +784,11 @@ impl Peer {
     /// Delays the next attempt by exponential backoff with jitter.
     fn back_off(&mut self, rng: &mut Rng) {
         let backoff = MIN_BACKOFF.saturating_mul(1 << self.failures.min(16)).min(MAX_BACKOFF);
+        let delay = rng.between(backoff / 2, backoff);
+
         self.failures = self.failures.saturating_add(1);
         self.failed_at = Instant::now();
-        self.state =
-            PeerState::Down { retry_at: self.failed_at + rng.between(backoff / 2, backoff) };
+        self.state = PeerState::Down { retry_at: self.failed_at + delay };
     }
 
     fn close(self) {
@@ -766,15 +846,24 @@ impl<Q, R: DeserializeOwned + Send + 'static> PerClassTransport<Q, R> {
     ) -> Self {
         let PeersConfig { identity, service, addrs, limits, call_timeout, seed } = config;
         let peers = |service, seed| {
-            let identity = identity.clone();
-            let addrs = addrs.clone();
-            let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
+            let config = PeersConfig {
+                identity: identity.clone(),
+                service,
+                addrs: addrs.clone(),
+                limits,
+                call_timeout,
+                seed,
+            };
             Peers::new(Arc::clone(network), config)
         };
+
         // Each class gets its own seed, so that their backoff jitter differs.
-        let control = peers(control_service_name(&service), seed);
-        let [slow, bulk] = [seed ^ 2, seed ^ 1].map(|seed| peers(service.clone(), seed));
-        Self { control, slow, bulk, classify }
+        Self {
+            control: peers(control_service_name(&service), seed),
+            slow: peers(service.clone(), seed ^ 2),
+            bulk: peers(service, seed ^ 1),
+            classify,
+        }
     }
 }
 

@@ -66,7 +66,10 @@ impl Caller {
     ///
     /// If the caller's role is lower.
     pub fn require(self, role: Role) -> Result<(), Denied> {
-        if self.role < role { Err(Denied(role)) } else { Ok(()) }
+        if self.role < role {
+            return Err(Denied(role));
+        }
+        Ok(())
     }
 }
 

@@ -61,8 +61,8 @@ pub struct ConnectError {
 impl ConnectError {
     /// Returns whether the machine answered that nothing listens at the address.
     pub(crate) fn is_port_closed(&self) -> bool {
-        let is_refusal = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
-        matches!(&self.cause, HandshakeError::Io(error) if is_refusal(error))
+        let HandshakeError::Io(error) = &self.cause else { return false };
+        error.kind() == io::ErrorKind::ConnectionRefused
     }
 
     /// Returns whether the address is wrong, so that waiting cannot help. A closed port is not such
@@ -123,10 +123,14 @@ impl CallError {
     /// Returns whether connecting took too long. The attempt continues, so a later call may succeed.
     #[must_use]
     pub fn is_connect_timeout(&self) -> bool {
-        let Self::NotConnected(error) = self else { return false };
-        error.as_ref().is_none_or(|error| {
-            matches!(&error.cause, HandshakeError::Io(cause) if cause.kind() == io::ErrorKind::TimedOut)
-        })
+        match self {
+            Self::NotConnected(None) => true,
+            Self::NotConnected(Some(error)) => {
+                let HandshakeError::Io(cause) = &error.cause else { return false };
+                cause.kind() == io::ErrorKind::TimedOut
+            }
+            _ => false,
+        }
     }
 }
 

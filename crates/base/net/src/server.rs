@@ -109,6 +109,7 @@ impl Server {
             let server = Arc::new(self);
             let mut tasks = JoinSet::new();
             token.run_until_cancelled(accept_loop(&server, &mut *listener, &mut tasks)).await;
+
             // Refuse new connections first, then close the existing ones.
             drop(listener);
             tasks.shutdown().await;
@@ -118,11 +119,13 @@ impl Server {
     }
 }
 
+/// Accepts connections forever, and serves each in a task of its own in `tasks`.
 async fn accept_loop(server: &Arc<Server>, listener: &mut dyn Listener, tasks: &mut JoinSet<()>) {
     let counters = &server.counters;
     let mut backoff = MIN_ACCEPT_BACKOFF;
     let admission = Arc::new(Admission::new(server.max_connections, server.counters()));
     let mut idle_checks = interval(IDLE_TIMEOUT / 10);
+
     loop {
         let accepted = tokio::select! {
             // An evicted connection keeps its file descriptor until its task has ended.
@@ -138,12 +141,14 @@ async fn accept_loop(server: &Arc<Server>, listener: &mut dyn Listener, tasks: &
                 continue;
             }
         };
+
         match accepted {
             Ok(stream) => {
                 backoff = MIN_ACCEPT_BACKOFF;
                 if admission.is_full(Pool::Handshakes) {
                     sleep(HANDSHAKE_GRACE).await;
                 }
+
                 let (task, registration) = AbortHandle::new_pair();
                 let serve = serve_connection(Arc::clone(server), stream, admission.admit(task));
                 tasks.spawn(Abortable::new(serve, registration).map(drop));
@@ -167,67 +172,80 @@ async fn on_accept_error(error: &io::Error, backoff: Duration) -> Duration {
         tokio::task::yield_now().await;
         return MIN_ACCEPT_BACKOFF;
     }
+
     tracing::warn!(%error, ?backoff, "cannot accept connections");
     sleep(backoff).await;
     (backoff * 2).min(MAX_ACCEPT_BACKOFF)
 }
 
+/// Runs the handshake, serves requests until the connection ends, and counts how it has ended.
 async fn serve_connection(server: Arc<Server>, mut stream: Connection, mut permit: Permit) {
     let counters = &server.counters;
     let handshake = server_handshake(&server, &mut stream);
     let (hello, service) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(Some(accepted))) => accepted,
-        Ok(Ok(None)) => return counters.record_close(Ok(&())),
-        Ok(Err(error)) => return counters.record_handshake_error(&error),
-        Err(_) => return Counters::increment(&counters.slow_hello),
+        Ok(Ok(None)) => {
+            Counters::increment(&counters.closed);
+            return;
+        }
+        Ok(Err(error)) => {
+            counters.record_handshake_error(&error);
+            return;
+        }
+        Err(_) => {
+            Counters::increment(&counters.slow_hello);
+            return;
+        }
     };
+
+    // Nodes have connections and memory of their own, so that clients cannot crowd them out.
     let (pool, frames) = if hello.node.is_some() {
         (Pool::Nodes, &server.node_frames)
     } else {
         (Pool::Clients, &server.budget)
     };
     permit.move_to(pool);
+
     let caller = Caller { node: hello.node, role: stream.role() };
     let codec = ServerCodec::new(service.limits.max_frame, service.decode);
     let transport = ServerTransport::new(stream, codec, frames.clone(), server.budget.clone());
     let outcome = serve_requests(service, caller, transport, &permit).await;
+
     if let Err(error) = &outcome {
         tracing::debug!(node = ?hello.node, service = hello.service, %error, "connection closed");
     }
     counters.record_close(outcome.as_ref());
 }
 
-/// Returns `None` if the caller asked only for [`handshake::INFO_SERVICE`].
+/// Reads the caller's [`Hello`], and accepts or refuses the connection. Returns `None` if the
+/// caller asked only for [`handshake::INFO_SERVICE`].
 async fn server_handshake(
     server: &Server,
     stream: &mut Connection,
 ) -> Result<Option<(Hello, RpcService)>, HandshakeError> {
     let result = match handshake::read_hello(stream).await {
-        // Services rely on the node id. This comes first, because even a refused node has effects.
-        Ok(hello) if hello.node.is_some() && stream.role() < Role::Node => {
-            let refusal = ConnectionRefusal::Denied(Denied(Role::Node));
-            server.log_refusal(Some(&hello), &refusal);
-            Err(refusal)
+        Ok(hello) => {
+            let role = stream.role();
+            server.check_hello(hello, role).await
         }
-        Ok(hello) if hello.service == handshake::INFO_SERVICE => Ok(None),
-        Ok(hello) => server
-            .find_service(&hello)
-            .await
-            .inspect_err(|refusal| server.log_refusal(Some(&hello), refusal))
-            .map(|service| Some((hello, service))),
         // Health checks connect and close without a handshake, which deserves no warning. TLS logs
         // its own refusals.
         Err(error @ (HandshakeError::Io(_) | HandshakeError::Tls(_))) => return Err(error),
+        Err(error @ HandshakeError::VersionMismatch { .. }) => {
+            server.log_refusal(None, &error);
+            Err(ConnectionRefusal::WrongVersion { expected: handshake::VERSIONS })
+        }
         Err(error) => {
             server.log_refusal(None, &error);
-            if let HandshakeError::UnexpectedTls = error {
+            // The magic bytes show the caller that this side does not use TLS.
+            if matches!(error, HandshakeError::UnexpectedTls) {
                 stream.write_all(&handshake::MAGIC).await?;
                 stream.flush().await?;
             }
-            let HandshakeError::VersionMismatch { .. } = error else { return Err(error) };
-            Err(ConnectionRefusal::WrongVersion { expected: handshake::VERSIONS })
+            return Err(error);
         }
     };
+
     match result {
         Ok(accepted) => {
             let services = server.services.keys().cloned().collect();
@@ -243,6 +261,32 @@ async fn server_handshake(
 }
 
 impl Server {
+    /// Decides whether to accept a caller with this `hello` and `role`, and logs a refusal. Returns
+    /// `None` for [`handshake::INFO_SERVICE`], which needs nothing after the handshake.
+    async fn check_hello(
+        &self,
+        hello: Hello,
+        role: Role,
+    ) -> Result<Option<(Hello, RpcService)>, ConnectionRefusal> {
+        // Services rely on the node id. This comes first, because even a refused node has effects.
+        if hello.node.is_some() && role < Role::Node {
+            let refusal = ConnectionRefusal::Denied(Denied(Role::Node));
+            self.log_refusal(Some(&hello), &refusal);
+            return Err(refusal);
+        }
+        if hello.service == handshake::INFO_SERVICE {
+            return Ok(None);
+        }
+
+        match self.find_service(&hello).await {
+            Ok(service) => Ok(Some((hello, service))),
+            Err(refusal) => {
+                self.log_refusal(Some(&hello), &refusal);
+                Err(refusal)
+            }
+        }
+    }
+
     fn log_refusal(&self, hello: Option<&Hello>, reason: &dyn std::error::Error) {
         let Some(count) = self.refusal_warnings.on_event() else { return };
         let caller = hello.and_then(|hello| hello.node).map(display);
@@ -251,6 +295,7 @@ impl Server {
         tracing::warn!(count, caller, caller_cluster, service, %reason, "refused a connection");
     }
 
+    /// Returns the service that `hello` names, if both this node and the service admit the caller.
     async fn find_service(&self, hello: &Hello) -> Result<RpcService, ConnectionRefusal> {
         let service = self.services.get(&hello.service);
         let is_for_peers = service.is_some_and(|service| service.is_for_peers);
@@ -311,8 +356,13 @@ impl RpcService {
                 Err(denied) => deny(denied),
             }
         });
-        let decode = Incoming::decode::<Q>;
-        Self { limits, decode, handler, admit: Arc::new(|_| Ok(())), is_for_peers: false }
+        Self {
+            limits,
+            decode: Incoming::decode::<Q>,
+            handler,
+            admit: Arc::new(|_| Ok(())),
+            is_for_peers: false,
+        }
     }
 
     /// Creates a service that forwards all requests to a core's inbox.
@@ -341,8 +391,11 @@ impl RpcService {
     /// cluster id, so the handler must recognize the requests of other groups.
     #[must_use]
     pub fn for_peers(self) -> Self {
-        let is_node = |hello: &Hello| hello.node.map(drop).ok_or(ConnectionRefusal::NotAMember);
-        Self { is_for_peers: true, ..self.admit(is_node) }
+        let require_node = |hello: &Hello| match hello.node {
+            Some(_) => Ok(()),
+            None => Err(ConnectionRefusal::NotAMember),
+        };
+        Self { is_for_peers: true, ..self.admit(require_node) }
     }
 
     fn check_admission(&self, hello: &Hello) -> Result<(), ConnectionRefusal> {
@@ -375,22 +428,29 @@ async fn serve_requests(
     // not used, because that passes each reply through another queue.
     let channel = BaseChannel::with_defaults(transport);
     let mut channel = pin!(channel.max_concurrent_requests(limits.max_in_flight));
+
     let mut handlers = FuturesUnordered::new();
     let mut replies = VecDeque::new();
+
     let serve = std::future::poll_fn(|cx| {
         loop {
             while let Poll::Ready(Some(finished)) = handlers.poll_next_unpin(cx) {
                 // An aborted handler has no reply.
-                replies.extend(finished);
+                if let Ok(reply) = finished {
+                    replies.push_back(reply);
+                }
             }
+
             while !replies.is_empty() && channel.as_mut().poll_ready(cx)?.is_ready() {
                 channel.as_mut().start_send(replies.pop_front().expect("not empty"))?;
             }
+
             // Write before reading, so that the caller can work on these replies meanwhile.
             let _ = channel.as_mut().poll_flush(cx)?;
-            let running = handlers.len();
+
             // Stop reading from a caller that does not read its replies.
-            while replies.len() + (handlers.len() - running) < MAX_UNWRITTEN_REPLIES
+            let mut started = 0;
+            while replies.len() + started < MAX_UNWRITTEN_REPLIES
                 && let Poll::Ready(next) = channel.as_mut().poll_next(cx)?
             {
                 let Some(TrackedRequest { request, abort_registration, .. }) = next else {
@@ -398,8 +458,11 @@ async fn serve_requests(
                 };
                 let reply = handler(caller, request.message).reply(request.id);
                 handlers.push(Abortable::new(reply, abort_registration));
+                started += 1;
             }
-            if handlers.len() == running {
+
+            // Without a new handler to poll, there is nothing to do until the next wake-up.
+            if started == 0 {
                 // The channel itself replies to requests beyond the limit.
                 let _ = channel.as_mut().poll_flush(cx)?;
                 return Poll::Pending;

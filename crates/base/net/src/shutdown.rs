@@ -130,9 +130,12 @@ impl Tasks {
     fn shutdown(mut self) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async move {
             self.token.cancel();
+
+            // Wait for every task even after an error, and keep the first error.
             let mut result = Ok(());
             while !self.set.is_empty() {
-                result = result.and(self.join().await);
+                let joined = self.join().await;
+                result = result.and(joined);
             }
             result
         })

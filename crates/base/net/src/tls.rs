@@ -41,9 +41,12 @@ impl Network for Tls {
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
             let listener = self.network.listen(addr).await?;
-            let certificates = Arc::clone(&self.certificates);
-            let warnings = Arc::default();
-            Ok(Box::new(TlsListener { listener, certificates, warnings }) as Box<dyn Listener>)
+            let listener = TlsListener {
+                listener,
+                certificates: Arc::clone(&self.certificates),
+                warnings: Arc::default(),
+            };
+            Ok(Box::new(listener) as Box<dyn Listener>)
         })
     }
 
@@ -95,6 +98,7 @@ impl Listener for TlsListener {
     }
 }
 
+/// Runs the server's side of a TLS handshake, and reads the caller's role from its certificate.
 async fn authenticate(
     acceptor: TlsAcceptor,
     stream: Connection,
@@ -102,23 +106,24 @@ async fn authenticate(
 ) -> io::Result<SecuredStream> {
     let (error, stream): (_, Connection) = match acceptor.accept(stream).into_fallible().await {
         Ok(stream) => {
-            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            match certificate.and_then(certificates::role_of) {
-                Some(role) => return Ok(SecuredStream::open(stream.into(), role)),
-                None => {
-                    return Err(warn(&warnings, io::Error::other("its certificate has no role")));
-                }
-            }
+            let (_, session) = stream.get_ref();
+            let certificate = session.peer_certificates().and_then(|chain| chain.first());
+            let Some(role) = certificate.and_then(certificates::role_of) else {
+                return Err(warn(&warnings, io::Error::other("its certificate has no role")));
+            };
+            return Ok(SecuredStream::open(stream.into(), role));
         }
         // Health checks connect and close without a handshake, which deserves no warning.
         Err((error, _)) if error.kind() != io::ErrorKind::InvalidData => return Err(error),
         Err((error, stream)) => (warn(&warnings, explain(error)), stream),
     };
+
     // Closing a socket with unread bytes resets it, and the caller might not learn the reason.
     tokio::io::copy(&mut stream.take(MAX_DRAINED_BYTES), &mut tokio::io::sink()).await?;
     Err(error)
 }
 
+/// Logs the refusal of a connection, unless another was logged just now. Returns `reason`.
 fn warn(warnings: &WarningLimiter, reason: io::Error) -> io::Error {
     if let Some(count) = warnings.on_event() {
         tracing::warn!(count, %reason, "refused a connection");

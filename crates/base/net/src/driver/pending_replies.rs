@@ -29,6 +29,7 @@ impl<R> PendingReplies<R> {
             self.waiting.retain(|_, reply_tx| !reply_tx.is_closed());
             self.sweep_at = MIN_SWEEP.max(2 * self.waiting.len());
         }
+
         self.last_request_id += 1;
         if let Some(reply_tx) = reply_tx {
             self.waiting.insert(self.last_request_id, reply_tx);
@@ -57,9 +58,12 @@ mod tests {
             let (reply_tx, reply) = oneshot::channel();
             request_ids.push(pending.insert(Some(reply_tx)));
             // Only every fifth caller keeps waiting.
-            waiting.extend((n % 5 == 0).then_some((n, reply)));
+            if n % 5 == 0 {
+                waiting.push((n, reply));
+            }
             assert!(pending.waiting.len() <= MIN_SWEEP.max(2 * waiting.len()), "after {n}");
         }
+
         for (request_id, n) in request_ids.into_iter().zip(0..) {
             pending.reply(request_id, n);
         }

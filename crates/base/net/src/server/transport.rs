@@ -44,9 +44,12 @@ impl Decoder for BudgetedCodec {
     fn decode(&mut self, src: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         let Some(message) = self.codec.decode(src)? else {
             let length = src.first_chunk().map_or(0, |prefix| u32::from_be_bytes(*prefix) as usize);
-            let must_reserve = length > LARGE_FRAME && self.reservation.is_none();
-            return Ok(must_reserve.then_some(Frame::Large(length)));
+            if length > LARGE_FRAME && self.reservation.is_none() {
+                return Ok(Some(Frame::Large(length)));
+            }
+            return Ok(None);
         };
+
         if self.reservation.take().is_some() {
             // Free the large buffer, even if it holds the start of the next frame.
             let rest = std::mem::replace(src, BytesMut::with_capacity(READ_BUFFER_SIZE));
@@ -111,15 +114,22 @@ impl Stall {
         refusals: u64,
         blocks_frames: bool,
     ) -> Poll<()> {
-        self.0.take_if(|period| period.buffered_bytes != buffered_bytes);
+        // A buffer that has changed shows progress, which ends the period.
+        if self.0.as_ref().is_some_and(|period| period.buffered_bytes != buffered_bytes) {
+            self.0 = None;
+        }
+
         loop {
-            let start =
-                || Period { buffered_bytes, refusals, timer: Box::pin(sleep(STALL_TIMEOUT)) };
-            let period = self.0.get_or_insert_with(start);
+            let period = self.0.get_or_insert_with(|| Period {
+                buffered_bytes,
+                refusals,
+                timer: Box::pin(sleep(STALL_TIMEOUT)),
+            });
             ready!(period.timer.as_mut().poll(cx));
             if period.refusals != refusals || blocks_frames {
                 return Poll::Ready(());
             }
+            // Nobody has needed the memory, so the caller gets another period.
             self.0 = None;
         }
     }
@@ -133,21 +143,18 @@ impl ServerTransport {
         replies: Budget,
     ) -> Self {
         let codec = BudgetedCodec { codec, reservation: None };
-        let framed = Framed::with_capacity(stream, codec, READ_BUFFER_SIZE);
         let frame_pool = PollSemaphore::new(frames.frames());
-        let (wanted_permits, frame_start, timer, unwritten, read_stall, write_stall) =
-            Default::default();
         Self {
-            framed,
+            framed: Framed::with_capacity(stream, codec, READ_BUFFER_SIZE),
             frames,
             frame_pool,
-            wanted_permits,
-            frame_start,
-            timer,
+            wanted_permits: None,
+            frame_start: None,
+            timer: None,
             replies,
-            unwritten,
-            read_stall,
-            write_stall,
+            unwritten: None,
+            read_stall: Stall::default(),
+            write_stall: Stall::default(),
         }
     }
 
@@ -160,11 +167,13 @@ impl ServerTransport {
                 Some(Frame::Complete(message)) => return Poll::Ready(Some(Ok(message))),
                 Some(Frame::Large(length)) => length,
             };
+
             let permits =
                 *self.wanted_permits.get_or_insert_with(|| self.frames.frame_permits(length));
             self.framed.codec_mut().reservation =
                 ready!(self.frame_pool.poll_acquire_many(cx, permits));
             self.wanted_permits = None;
+
             let buffer = self.framed.read_buffer_mut();
             buffer.reserve(PREFIX_LEN + length - buffer.len());
         }
@@ -176,12 +185,11 @@ impl ServerTransport {
             self.frame_start = None;
             return Poll::Pending;
         }
+
         let due = *self.frame_start.get_or_insert_with(Instant::now) + FRAME_TIMEOUT;
         loop {
             let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(due)));
-            if timer.as_mut().poll(cx).is_pending() {
-                return Poll::Pending;
-            }
+            ready!(timer.as_mut().poll(cx));
             if Instant::now() >= due {
                 return Poll::Ready(());
             }
@@ -206,6 +214,7 @@ impl Stream for ServerTransport {
             self.read_stall = Stall::default();
             return Poll::Ready(item);
         }
+
         // A frame that waits for its reservation is not read, so its sender cannot make progress.
         if self.framed.codec().reservation.is_some() {
             let bytes = self.framed.read_buffer().len();
@@ -214,7 +223,9 @@ impl Stream for ServerTransport {
                 return Poll::Ready(Some(Err(FrameError::Stalled)));
             }
         }
-        self.poll_frame_timeout(cx).map(|()| Some(Err(FrameError::TimedOut)))
+
+        ready!(self.poll_frame_timeout(cx));
+        Poll::Ready(Some(Err(FrameError::TimedOut)))
     }
 }
 
@@ -222,8 +233,10 @@ impl Sink<Response<Outgoing>> for ServerTransport {
     type Error = FrameError;
 
     fn poll_ready(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        let has_room = self.framed.write_buffer().len() < FLUSH_THRESHOLD;
-        if has_room { Poll::Ready(Ok(())) } else { self.poll_flush(cx) }
+        if self.framed.write_buffer().len() < FLUSH_THRESHOLD {
+            return Poll::Ready(Ok(()));
+        }
+        self.poll_flush(cx)
     }
 
     fn start_send(
@@ -244,11 +257,10 @@ impl Sink<Response<Outgoing>> for ServerTransport {
             let refusals = self.replies.refusals();
             // Unwritten replies also stop the reading, perhaps in the middle of a frame.
             let blocks_frames = self.blocks_frames();
-            return self
-                .write_stall
-                .poll(cx, bytes, refusals, blocks_frames)
-                .map(|()| Err(FrameError::Stalled));
+            ready!(self.write_stall.poll(cx, bytes, refusals, blocks_frames));
+            return Poll::Ready(Err(FrameError::Stalled));
         }
+
         self.write_stall = Stall::default();
         if self.unwritten.take().is_some() {
             // An idle connection must not keep a large buffer.

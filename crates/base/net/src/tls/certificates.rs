@@ -54,8 +54,19 @@ pub struct Certificates {
     current: Mutex<Arc<Configs>>,
 }
 
-/// The contents of the authorities' file, the certificate and the key.
-type Files = [Vec<u8>; 3];
+/// The contents of the three PEM files.
+#[derive(PartialEq)]
+struct Files {
+    authorities: Vec<u8>,
+    certificate: Vec<u8>,
+    key: Vec<u8>,
+}
+
+/// The checks of the other side's certificate against the trusted authorities.
+struct Verifiers {
+    of_clients: Arc<dyn ClientCertVerifier>,
+    of_servers: Arc<WebPkiServerVerifier>,
+}
 
 /// What one version of the files amounts to.
 pub(super) struct Configs {
@@ -75,12 +86,16 @@ impl Certificates {
     /// If a file is missing or malformed, or the certificate has expired, lacks `role`, or does not
     /// match the key or the authorities.
     pub fn load(dir: &Path, role: Role) -> Result<Arc<Self>, CertificateError> {
-        let current = Mutex::new(Arc::new(Configs::new(dir, role, read(dir, role)?)?));
+        let configs = Configs::new(dir, role, read(dir, role)?)?;
+        let current = Mutex::new(Arc::new(configs));
         let certificates = Arc::new(Self { dir: dir.to_owned(), role, current });
+
+        // The thread holds a weak reference, so that it ends once the certificates are dropped.
         let weak = Arc::downgrade(&certificates);
-        let thread = std::thread::Builder::new().name("certificates".to_owned());
-        let spawned = thread.spawn(move || follow(&weak));
-        spawned.map_err(|cause| error(dir, format!("cannot be watched ({cause}): try again")))?;
+        std::thread::Builder::new()
+            .name("certificates".to_owned())
+            .spawn(move || follow(&weak))
+            .map_err(|cause| error(dir, format!("cannot be watched ({cause}): try again")))?;
         Ok(certificates)
     }
 
@@ -117,7 +132,9 @@ fn follow(certificates: &Weak<Certificates>) {
         std::thread::sleep(RELOAD_INTERVAL);
         let Some(certificates) = certificates.upgrade() else { return };
         let error = certificates.reload().err();
-        if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+        if error != last_error
+            && let Some(error) = &error
+        {
             tracing::warn!("the earlier certificates stay in use, because {error}");
         }
         last_error = error;
@@ -128,37 +145,50 @@ fn error(path: &Path, problem: String) -> CertificateError {
     CertificateError { path: path.to_owned(), problem }
 }
 
-fn paths(dir: &Path, role: Role) -> [PathBuf; 3] {
-    let [certificate, key] = file_names(role);
-    [dir.join(CA_FILE), dir.join(certificate), dir.join(key)]
-}
-
 fn read(dir: &Path, role: Role) -> Result<Files, CertificateError> {
-    let [authorities, certificate, key] = paths(dir, role).map(|path| {
+    let read_file = |name: &str| {
+        let path = dir.join(name);
         let hint = format!("correct --certs, or see `{} --help`", role.create_command());
         fs::read(&path).map_err(|cause| error(&path, format!("cannot be read ({cause}): {hint}")))
-    });
-    Ok([authorities?, certificate?, key?])
+    };
+
+    let [certificate_name, key_name] = file_names(role);
+    Ok(Files {
+        authorities: read_file(CA_FILE)?,
+        certificate: read_file(&certificate_name)?,
+        key: read_file(&key_name)?,
+    })
 }
 
+/// Returns the certificates in `pem`, or `None` if there are none or one is malformed.
 fn parse_certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
     let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok()?;
     (!all.is_empty()).then_some(all)
 }
 
-fn parse_authorities(pem: &[u8]) -> Option<Arc<RootCertStore>> {
+/// Returns the verifiers that trust the authorities in `pem`, or `None` if `pem` is malformed.
+fn parse_authorities(pem: &[u8], provider: &Arc<CryptoProvider>) -> Option<Verifiers> {
     let mut roots = RootCertStore::empty();
-    parse_certificates(pem)?.into_iter().try_for_each(|it| roots.add(it)).ok()?;
-    Some(Arc::new(roots))
+    for certificate in parse_certificates(pem)? {
+        roots.add(certificate).ok()?;
+    }
+    let roots = Arc::new(roots);
+
+    let of_clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+    let of_servers = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
+    Some(Verifiers { of_clients: of_clients.build().ok()?, of_servers: of_servers.build().ok()? })
 }
 
+/// Returns the earliest time at which a certificate of `chain` expires, or `None` if any is
+/// malformed.
 fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Option<SystemTime> {
-    let expiry = |certificate: &CertificateDer<'_>| {
+    let mut expiries = Vec::new();
+    for certificate in chain {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
         let seconds = u64::try_from(parsed.validity().not_after.timestamp()).ok()?;
-        SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
-    };
-    chain.iter().map(expiry).min().flatten()
+        expiries.push(SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))?);
+    }
+    expiries.into_iter().min()
 }
 
 /// Returns the highest role whose name `certificate` has.
@@ -166,38 +196,41 @@ pub(super) fn role_of(certificate: &CertificateDer<'_>) -> Option<Role> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     Role::ALL.into_iter().rfind(|role| {
         ServerName::try_from(role.dns_name())
-            .is_ok_and(|it| verify_server_name(&parsed, &it).is_ok())
+            .is_ok_and(|name| verify_server_name(&parsed, &name).is_ok())
     })
 }
 
 /// Checks the own certificate as the other side will, which could report less clearly. An error is
 /// the problem, as a phrase.
-fn check(
-    chain: &[CertificateDer<'_>],
-    role: Role,
-    (of_clients, of_servers): (&dyn ClientCertVerifier, &dyn ServerCertVerifier),
-) -> Result<(), String> {
-    use rustls::{CertificateError as E, Error::InvalidCertificate};
-    let describe = |cause| match cause {
-        InvalidCertificate(E::ExpiredContext { .. }) => "has expired".to_owned(),
-        InvalidCertificate(E::NotValidYetContext { .. }) => "is not valid yet".to_owned(),
-        InvalidCertificate(E::UnknownIssuer | E::BadSignature) => {
-            format!("is from another authority than {CA_FILE}")
-        }
-        cause => format!("is not valid ({cause})"),
-    };
+fn check(chain: &[CertificateDer<'_>], role: Role, verifiers: &Verifiers) -> Result<(), String> {
     let own = &chain[0];
     let others = &chain[1..];
     let now = UnixTime::now();
-    of_clients.verify_client_cert(own, others, now).map_err(describe)?;
-    if role_of(own) < Some(role) {
+
+    verifiers.of_clients.verify_client_cert(own, others, now).map_err(describe)?;
+    if role_of(own).is_none_or(|highest| highest < role) {
         return Err(format!("lacks the role `{role}` (the DNS name {})", role.dns_name()));
     }
+
+    // A node also shows its certificate as a server.
     if role == Role::Node {
         let name = ServerName::try_from(role.dns_name()).map_err(|cause| cause.to_string())?;
-        of_servers.verify_server_cert(own, others, &name, &[], now).map_err(describe)?;
+        verifiers.of_servers.verify_server_cert(own, others, &name, &[], now).map_err(describe)?;
     }
     Ok(())
+}
+
+/// Returns why a certificate was refused, as a phrase that follows the name of its file.
+fn describe(cause: rustls::Error) -> String {
+    use rustls::{CertificateError as Invalid, Error::InvalidCertificate};
+    match cause {
+        InvalidCertificate(Invalid::ExpiredContext { .. }) => "has expired".to_owned(),
+        InvalidCertificate(Invalid::NotValidYetContext { .. }) => "is not valid yet".to_owned(),
+        InvalidCertificate(Invalid::UnknownIssuer | Invalid::BadSignature) => {
+            format!("is from another authority than {CA_FILE}")
+        }
+        cause => format!("is not valid ({cause})"),
+    }
 }
 
 /// Returns ring's algorithms without the key exchange P-384, which rustls would prefer. It takes
@@ -209,44 +242,85 @@ fn provider() -> CryptoProvider {
 }
 
 impl Configs {
+    /// Parses and checks `files`, which were read from `dir`.
     fn new(dir: &Path, role: Role, files: Files) -> Result<Self, CertificateError> {
-        let [ca_path, path, key_path] = paths(dir, role);
-        let replace = |path: &Path, problem: &str| {
-            error(path, format!("{problem}: replace it with one from `{}`", role.create_command()))
+        let [certificate_name, key_name] = file_names(role);
+        let must_replace = |name: &str, problem: &str| {
+            let hint = format!("replace it with one from `{}`", role.create_command());
+            error(&dir.join(name), format!("{problem}: {hint}"))
         };
-        let bad_ca = || error(&ca_path, "is not a list of PEM certificates: copy it again".into());
+
         let provider = Arc::new(provider());
-        let roots = parse_authorities(&files[0]).ok_or_else(bad_ca)?;
-        let of_clients =
-            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-        let of_servers =
-            WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build();
-        let (of_clients, of_servers) = of_clients.ok().zip(of_servers.ok()).ok_or_else(bad_ca)?;
+        let verifiers = parse_authorities(&files.authorities, &provider).ok_or_else(|| {
+            error(&dir.join(CA_FILE), "is not a list of PEM certificates: copy it again".into())
+        })?;
 
-        let malformed = || replace(&path, "is not a PEM certificate");
-        let chain = parse_certificates(&files[1]).ok_or_else(malformed)?;
+        let malformed = || must_replace(&certificate_name, "is not a PEM certificate");
+        let chain = parse_certificates(&files.certificate).ok_or_else(malformed)?;
         let expires_at = earliest_expiry(&chain).ok_or_else(malformed)?;
-        check(&chain, role, (&*of_clients, &*of_servers)).map_err(|it| replace(&path, &it))?;
-        let key = PrivateKeyDer::from_pem_slice(&files[2]).ok();
-        let key = key.and_then(|key| CertifiedKey::from_der(chain, key, &provider).ok());
-        let key = key.ok_or_else(|| replace(&key_path, "is not the certificate's PEM key"))?;
-        let own = Arc::new(SingleCertAndKey::from(key));
+        check(&chain, role, &verifiers)
+            .map_err(|problem| must_replace(&certificate_name, &problem))?;
 
-        const HAS_VERSIONS: &str = "ring supports TLS 1.2 and 1.3";
-        let client = ClientConfig::builder_with_provider(provider.clone());
-        let client = client.with_protocol_versions(&[&TLS13]).expect(HAS_VERSIONS);
-        let mut client =
-            client.with_webpki_verifier(of_servers).with_client_cert_resolver(own.clone());
-        let server = || ServerConfig::builder_with_provider(provider.clone());
-        let anonymous = server().with_safe_default_protocol_versions().expect(HAS_VERSIONS);
-        let anonymous_server = anonymous.with_no_client_auth().with_cert_resolver(own.clone());
-        let server = server().with_protocol_versions(&[&TLS13]).expect(HAS_VERSIONS);
-        let mut server = server.with_client_cert_verifier(of_clients).with_cert_resolver(own);
-        // A resumed session would skip the check for expiry.
-        client.resumption = Resumption::disabled();
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
-        let [server, anonymous_server] = [server, anonymous_server].map(Arc::new);
-        Ok(Self { client: Arc::new(client), server, anonymous_server, expires_at, files })
+        let wrong_key = || must_replace(&key_name, "is not the certificate's PEM key");
+        let key = PrivateKeyDer::from_pem_slice(&files.key).map_err(|_| wrong_key())?;
+        let certified_key =
+            CertifiedKey::from_der(chain, key, &provider).map_err(|_| wrong_key())?;
+        let own = Arc::new(SingleCertAndKey::from(certified_key));
+
+        Ok(Self {
+            client: client_config(provider.clone(), verifiers.of_servers, own.clone()),
+            server: server_config(provider.clone(), verifiers.of_clients, own.clone()),
+            anonymous_server: anonymous_server_config(provider, own),
+            expires_at,
+            files,
+        })
     }
+}
+
+/// Returns the settings of an outgoing connection, on which both sides show a certificate.
+fn client_config(
+    provider: Arc<CryptoProvider>,
+    verifier: Arc<WebPkiServerVerifier>,
+    own: Arc<SingleCertAndKey>,
+) -> Arc<ClientConfig> {
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&TLS13])
+        .expect("ring supports TLS 1.3")
+        .with_webpki_verifier(verifier)
+        .with_client_cert_resolver(own);
+
+    // A resumed session would skip the check for expiry.
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}
+
+/// Returns the settings of an incoming connection, on which both sides show a certificate.
+fn server_config(
+    provider: Arc<CryptoProvider>,
+    verifier: Arc<dyn ClientCertVerifier>,
+    own: Arc<SingleCertAndKey>,
+) -> Arc<ServerConfig> {
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&TLS13])
+        .expect("ring supports TLS 1.3")
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(own);
+
+    // A resumed session would skip the check for expiry.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Arc::new(config)
+}
+
+/// Returns the settings for [`Certificates::accept_anonymous`], which also allow TLS 1.2.
+fn anonymous_server_config(
+    provider: Arc<CryptoProvider>,
+    own: Arc<SingleCertAndKey>,
+) -> Arc<ServerConfig> {
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("ring supports TLS 1.2 and 1.3")
+        .with_no_client_auth()
+        .with_cert_resolver(own);
+    Arc::new(config)
 }

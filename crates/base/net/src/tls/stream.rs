@@ -39,6 +39,7 @@ impl SecuredStream {
     ) -> Poll<io::Result<Pin<&mut TlsStream<Connection>>>> {
         if let Self::Handshaking(task) = self {
             let result = ready!(Pin::new(task).poll(cx));
+            // A finished task must not be polled again, even if the next line returns an error.
             *self = Self::Failed;
             *self = result??;
         }
@@ -65,7 +66,8 @@ impl AsyncRead for SecuredStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Poll::Ready(match ready!(ready!(self.poll_open(cx))?.poll_read(cx, buf)) {
+        let stream = ready!(self.poll_open(cx))?;
+        Poll::Ready(match ready!(stream.poll_read(cx, buf)) {
             // A dropped connection sends no `close_notify`. Frames reveal a truncation by their length.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             // In TLS 1.3, a client learns at its first read that its certificate was refused.
@@ -96,6 +98,7 @@ impl AsyncWrite for SecuredStream {
 pub(super) fn explain(error: io::Error) -> io::Error {
     const RENEW: &str = "renew it with `synod cert`, or correct the clock";
     const SAME_CA: &str = "use certificates of the same ca.crt on both sides";
+
     let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref()) else { return error };
     let message = match cause {
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
