@@ -156,10 +156,8 @@ impl AsyncWrite for BrokenStream {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unflushed.is_empty() {
             let Self { stream, unflushed, .. } = &mut *self;
-            match Pin::new(stream).poll_write(cx, unflushed) {
-                Poll::Ready(written) => drop(unflushed.drain(..written?)),
-                Poll::Pending => return Poll::Pending,
-            }
+            let written = std::task::ready!(Pin::new(stream).poll_write(cx, unflushed))?;
+            unflushed.drain(..written);
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }

@@ -76,15 +76,19 @@ impl Fixture {
 #[test]
 fn only_an_urgent_message_gets_past_a_full_pool() {
     let budget = Budget::new(|| 100);
-    let take = |pool, bytes, is_urgent| budget.try_charge(pool, bytes, || is_urgent);
-    let first = take(Pool::Requests, 60, false).unwrap();
-    assert!(take(Pool::Requests, 41, false).is_none());
-    let _second = take(Pool::Requests, 40, false).unwrap();
-    let _reply = take(Pool::Replies, 500, false).expect("an empty pool admits any size");
-    let _urgent = take(Pool::Requests, 100, true).expect("the reserve is free");
-    assert!(take(Pool::Replies, 1, true).is_none(), "the reserve has a limit too");
+    let take = |pool, bytes| budget.try_charge(pool, bytes, || false);
+    let take_urgently = |pool, bytes| budget.try_charge(pool, bytes, || true);
+
+    let first = take(Pool::Requests, 60).unwrap();
+    assert!(take(Pool::Requests, 41).is_none());
+    let _second = take(Pool::Requests, 40).unwrap();
+    let _reply = take(Pool::Replies, 500).expect("an empty pool admits any size");
+
+    let _urgent = take_urgently(Pool::Requests, 100).expect("the reserve is free");
+    assert!(take_urgently(Pool::Replies, 1).is_none(), "the reserve has a limit too");
+
     drop(first);
-    assert!(take(Pool::Requests, 60, false).is_some());
+    assert!(take(Pool::Requests, 60).is_some());
     assert_eq!(budget.refusals(), 2);
 
     let unlimited = Budget::new(|| usize::MAX);

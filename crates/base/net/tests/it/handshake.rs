@@ -18,7 +18,10 @@ async fn start_server(network: &MemoryNetwork) -> net::RunningNode {
         .mount(
             "members",
             echo_service::service(ConnectionLimits::PEER).admit(|hello| {
-                (hello.node == Some(NodeId(3))).then_some(()).ok_or(ConnectionRefusal::NotAMember)
+                if hello.node != Some(NodeId(3)) {
+                    return Err(ConnectionRefusal::NotAMember);
+                }
+                Ok(())
             }),
         );
     echo_service::serve_with(network, &Addr::any(), server).await

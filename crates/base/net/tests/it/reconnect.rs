@@ -70,7 +70,7 @@ async fn short_lived_connections_cause_backoff() {
             accepted += 1;
             if net::handshake::read_hello(&mut stream).await.is_ok() {
                 let cluster = echo_service::hello().cluster;
-                let info = net::handshake::NodeInfo { node: SERVER, cluster, ..<_>::default() };
+                let info = net::handshake::NodeInfo { node: SERVER, cluster, ..Default::default() };
                 let _ = net::handshake::write_reply(&mut stream, Ok(info)).await;
             }
             if accepted == 5 {
@@ -277,7 +277,8 @@ async fn connection_that_has_carried_a_reply_is_reopened_without_backoff() {
 #[tokio::test(start_paused = true)]
 async fn call_from_a_restarted_node_ends_the_backoff_to_it() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
-    let [own, other] = [CLIENT, SERVER].map(|id| Identity::fixed(protocol::ClusterId(CLUSTER), id));
+    let own = Identity::fixed(protocol::ClusterId(CLUSTER), CLIENT);
+    let other = Identity::fixed(protocol::ClusterId(CLUSTER), SERVER);
     let serve = async |identity: &Identity, addr: &Addr| {
         let service = echo_service::service(ConnectionLimits::PEER);
         let server = Server::new(identity.clone()).mount("echo", service);

@@ -81,7 +81,8 @@ impl Core for Register {
             },
             Input::Reply(peer_reply) => {
                 if let Some(responder) = self.relayed.remove(&peer_reply.call()) {
-                    fx.reply(responder, peer_reply.split().1);
+                    let (_, reply) = peer_reply.split();
+                    fx.reply(responder, reply);
                 }
             }
             Input::CallFailed { call, .. } => {

@@ -126,7 +126,8 @@ async fn caller_cannot_choose_the_slow_key_exchange() {
     let server = echo_service::serve(&*tls).await;
     // With its defaults, rustls asks for P-384 first.
     let stream = authority.connect_anonymously(memory.connect(&server.addr).await.unwrap()).await;
-    let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+    let (_, session) = stream.get_ref();
+    let group = session.negotiated_key_exchange_group().unwrap();
     assert_eq!(group.name(), rustls::NamedGroup::X25519);
 }
 
