@@ -23,8 +23,8 @@ use crate::{Storage, StoredRecord};
 /// [`wal::NodeStorage`] and convert it with `into`.
 pub struct FileStorage {
     log: Box<dyn Log + Send>,
-    /// The number of the first recovered record, and the records. `None` after `load`.
-    recovered: Option<(Lsn, Vec<Vec<u8>>)>,
+    /// The records that the log had when it was opened. `None` after `load`.
+    recovered: Option<Vec<StoredRecord>>,
     /// The number of the last record, which is also its LSN.
     last: u64,
     first_needed: u64,
@@ -64,16 +64,18 @@ impl From<wal::NodeStorage> for FileStorage {
     fn from(storage: wal::NodeStorage) -> Self {
         let (first, records) = storage.recovered;
         let last = first.0 + records.len() as u64 - 1;
-        Self { log: storage.log, recovered: Some((first, records)), last, first_needed: first.0 }
+        let recovered =
+            (first.0..).zip(records).map(|(number, data)| StoredRecord { number, data }).collect();
+        Self { log: storage.log, recovered: Some(recovered), last, first_needed: first.0 }
     }
 }
 
 impl Storage for FileStorage {
     fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
-        let Some((first, records)) = self.recovered.take() else {
+        let Some(records) = self.recovered.take() else {
             return Err(io::Error::other("a `FileStorage` loads only once: open it again"));
         };
-        Ok((first.0..).zip(records).map(|(number, data)| StoredRecord { number, data }).collect())
+        Ok(records)
     }
 
     fn write(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()> {
@@ -86,6 +88,7 @@ impl Storage for FileStorage {
             self.log.submit();
             self.wait_until_durable()?;
         }
+
         if first_needed > self.first_needed {
             self.first_needed = first_needed;
             self.log.truncate_prefix(Lsn(first_needed));
@@ -106,6 +109,7 @@ impl fmt::Debug for FileStorage {
     }
 }
 
+/// A waker that resumes a thread which waits for the log.
 struct Unpark(Thread);
 
 impl Wake for Unpark {

@@ -70,12 +70,16 @@ impl<S: Storage> Instances<S> {
         if core.fate(slot) != Fate::Pending || self.started.contains(&slot) {
             return Ok(());
         }
-        if self.started.len() >= core.config.tuning.max_undecided_slots {
+
+        // Decided slots leave `started` only here, when the set has reached its limit.
+        let limit = core.config.tuning.max_undecided_slots;
+        if self.started.len() >= limit {
             self.started.retain(|slot| core.fate(*slot) == Fate::Pending);
-            if self.started.len() >= core.config.tuning.max_undecided_slots {
+            if self.started.len() >= limit {
                 return Err(RequestError::Busy);
             }
         }
+
         self.started.insert(slot);
         self.node.raw.submit(LocalRequest::Start(slot, value.into()));
         Ok(())
@@ -103,9 +107,11 @@ impl<S: Storage> Instances<S> {
     /// Returns the highest slot that this node has seen or forgotten.
     #[must_use]
     pub fn max(&self) -> Option<Slot> {
+        let last_seen = self.node.raw.core().max_slot();
+        let last_started = self.started.last().copied();
         // After a restart, the log no longer holds the forgotten slots.
         let last_forgotten = self.min().0.checked_sub(1).map(Slot);
-        self.node.raw.core().max_slot().max(self.started.last().copied()).max(last_forgotten)
+        [last_seen, last_started, last_forgotten].into_iter().flatten().max()
     }
 
     /// See [`Node::receive`].

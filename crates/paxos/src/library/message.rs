@@ -136,17 +136,17 @@ impl Message {
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         match &self.body {
-            Body::Request(
-                _,
-                Request::Peer(
-                    _,
-                    PeerRequest::Accept(_) | PeerRequest::Fetch(_) | PeerRequest::Forward(_),
-                ),
-            )
-            | Body::Reply(_, Reply::Accepted(_) | Reply::FetchReply(_) | Reply::ForwardReply(_))
-            | Body::Snapshot(_) => false,
-            Body::Reply(_, Reply::Promise(promise)) => promise.votes.is_empty(),
-            Body::Request(..) | Body::Reply(..) => true,
+            Body::Request(_, Request::Peer(_, request)) => !matches!(
+                request,
+                PeerRequest::Accept(_) | PeerRequest::Fetch(_) | PeerRequest::Forward(_)
+            ),
+            Body::Request(..) => true,
+            Body::Reply(_, reply) => match reply {
+                Reply::Accepted(_) | Reply::FetchReply(_) | Reply::ForwardReply(_) => false,
+                Reply::Promise(promise) => promise.votes.is_empty(),
+                _ => true,
+            },
+            Body::Snapshot(_) => false,
         }
     }
 
@@ -190,6 +190,7 @@ impl Message {
         if length > Self::MAX_BYTES {
             return Err(invalid_data(format!("a message of {length} bytes exceeds 2 MiB")));
         }
+
         let mut bytes = vec![0; length];
         stream.read_exact(&mut bytes)?;
         Self::from_bytes(&bytes)

@@ -88,10 +88,13 @@ impl<S: Storage, C> Node<S, C> {
     ///
     /// If `config` is invalid, the storage fails, or it does not fit `config` or `applied`.
     pub fn open(config: Config, mut storage: S, applied: u64) -> Result<Self, Error> {
-        let raw = RawNode::open(config, storage.load()?, applied)?;
-        let opened_at = Instant::now();
-        let suspended = SuspendedTime::default();
-        Ok(Self { raw, storage, opened_at, suspended, check_at: Time::ZERO })
+        Ok(Self {
+            raw: RawNode::open(config, storage.load()?, applied)?,
+            storage,
+            opened_at: Instant::now(),
+            suspended: SuspendedTime::default(),
+            check_at: Time::ZERO,
+        })
     }
 
     /// Passes in a message from a peer. Messages for other nodes or from other groups are ignored.
@@ -205,13 +208,16 @@ impl<S: Storage, C> Node<S, C> {
     ///
     /// If the storage fails, or the group refuses this node or has removed it. All later calls fail too.
     pub fn poll(&mut self) -> Result<Option<Event<C>>, Error> {
+        // A lease must also expire while the machine is suspended, when `Instant` may stand still.
         if self.raw.core().config.leader_lease {
             self.suspended.update();
         }
+
         if self.now() >= self.check_at {
             self.storage.check().map_err(|error| self.fail(error))?;
             self.check_at = self.now().plus(CHECK_INTERVAL);
         }
+
         loop {
             match self.raw.poll(self.now())? {
                 None => return Ok(None),
@@ -241,9 +247,10 @@ impl<S: Storage, C> Node<S, C> {
     /// Promises that the program's state up to `index` survives a crash, so the log may drop those
     /// commands. Until this call the state need not be durable, because the log repeats it.
     ///
-    /// The log keeps the batch of `index` and up to [`trailing_slots`](crate::Tuning::trailing_slots) earlier ones (1,024 by
-    /// default), so a short log does not shrink. Set that option to 0 to test snapshots. While a
-    /// peer downloads a snapshot, compaction [waits](crate::snapshot::Retention).
+    /// The log keeps the batch of `index` and up to
+    /// [`trailing_slots`](crate::Tuning::trailing_slots) earlier ones (1,024 by default), so a
+    /// short log does not shrink. Set that option to 0 to test snapshots. While a peer downloads a
+    /// snapshot, compaction [waits](crate::snapshot::Retention).
     ///
     /// A program that compacts must handle [`Event::SnapshotRequested`] and
     /// [`Event::SnapshotChunk`]. If it opens the node with a lower `applied` again, it needs a peer.

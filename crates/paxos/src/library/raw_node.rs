@@ -122,6 +122,7 @@ impl<C> RawNode<C> {
         let seed = config.seed.unwrap_or_else(|| RandomState::new().hash_one(()));
         let mut rng = Rng::new(seed).fork(me.0.into());
         let (log, records) = Log::recover(rng.next_u64(), records)?;
+
         // A node may get its first commands from its peers before its first membership is durable.
         let could_be_new_member = !records.is_empty() && config.members.len() != 1;
         let slot = if records.is_empty() { Slot(0) } else { slot_of(applied) };
@@ -130,11 +131,16 @@ impl<C> RawNode<C> {
             Err(ConfigError::WrongLog) => return Err(Error::WrongStorage),
             result => result?,
         };
+
+        // A state with commands that this log cannot have delivered shows that the log was lost.
         // Only a member gets commands, and the only voter votes for each of them.
-        let could_have_applied = (core.membership().is_some() || could_be_new_member)
+        let could_be_member = core.membership().is_some() || could_be_new_member;
+        let could_have_applied = could_be_member
             && (!core.is_only_voter()
                 || core.acceptor().vote(slot).is_some()
                 || slot <= core.chosen_log().committed());
+        let has_lost_log = applied > 0 && !could_have_applied;
+
         let addresses = core.config.addresses.clone();
         let mut node = Self {
             paxos: protocol::DurableCore::new(me, core, log.durable),
@@ -156,7 +162,7 @@ impl<C> RawNode<C> {
             turn_start: None,
             is_idle: false,
             last_seq: 0,
-            failure: (applied > 0 && !could_have_applied).then_some(Error::StorageLost),
+            failure: has_lost_log.then_some(Error::StorageLost),
         };
         node.save_mark();
         Ok(node)
@@ -199,11 +205,12 @@ impl<C> RawNode<C> {
         let slot = slot_of(applied);
         let has_slot =
             core.acceptor().vote(slot).is_some() || core.chosen_log().value(slot).is_some();
-        let is_possible = core.can_force() && (applied == 0 || has_slot);
-        if is_possible {
-            self.submit(LocalRequest::ForceMembership);
+        if !core.can_force() || (applied > 0 && !has_slot) {
+            return false;
         }
-        is_possible
+
+        self.submit(LocalRequest::ForceMembership);
+        true
     }
 
     /// See [`Node::address`](crate::Node::address).
@@ -241,8 +248,11 @@ impl<C> RawNode<C> {
             self.is_idle = false;
             return Err(error.duplicate());
         }
-        let event = self.next_event(turn_start);
-        let action = event.map(Work::Event).or_else(|| self.log.next_job().map(Work::Disk));
+
+        let action = match self.next_event(turn_start) {
+            Some(event) => Some(Work::Event(event)),
+            None => self.log.next_job().map(Work::Disk),
+        };
         self.is_idle = action.is_none();
         if self.is_idle {
             self.turn_start = None;
@@ -257,11 +267,15 @@ impl<C> RawNode<C> {
         if !self.is_idle {
             return Time::ZERO;
         }
+
+        let core_deadline = if self.is_started { self.paxos.deadline() } else { None };
+        // A request that times out becomes an event, so its timer waits while events are paused.
+        let request_deadline = if self.are_events_paused { None } else { self.requests.deadline() };
         let timers = [
-            self.paxos.deadline().filter(|_| self.is_started),
+            core_deadline,
             self.sync_monitor.deadline(),
             self.calls.deadline(),
-            self.requests.deadline().filter(|_| !self.are_events_paused),
+            request_deadline,
             self.download.deadline(),
             self.delivery.retention.deadline(),
             self.uploads.values().map(Upload::deadline).min(),
@@ -345,6 +359,7 @@ impl<C> RawNode<C> {
         &self.core().config
     }
 
+    /// Begins a new turn, whose time is that of the next `poll`.
     fn start_turn(&mut self) {
         self.is_idle = false;
         self.turn_start = None;
@@ -358,7 +373,9 @@ impl<C> RawNode<C> {
     fn send(&mut self, to: NodeId, body: Body) {
         let is_probe = matches!(body, Body::Request(_, Request::Peer(_, PeerRequest::Probe(_))));
         let mut message = Message::new(self.config().me, to, self.group(), body);
-        message.reply_to = self.address(message.from()).filter(|_| is_probe).map(str::to_owned);
+        if is_probe {
+            message.reply_to = self.address(message.from()).map(str::to_owned);
+        }
         self.outbox.push_back(message);
     }
 
@@ -366,6 +383,7 @@ impl<C> RawNode<C> {
         self.core().membership().map(|membership| membership.group)
     }
 
+    /// Passes finished writes and the peers' messages to the core.
     fn handle_input(&mut self, now: Time) {
         if self.log.durable > self.paxos.durable_lsn() {
             self.paxos.on_durable(now, self.log.durable);
@@ -374,6 +392,7 @@ impl<C> RawNode<C> {
             self.is_started = true;
             self.paxos.wake(now);
         }
+
         while let Some(message) = self.inbox.pop_front() {
             self.on_message(now, message);
         }
@@ -386,16 +405,23 @@ impl<C> RawNode<C> {
         if message.to() != me || from == me || !self.is_started {
             return;
         }
-        if let Some(address) = message.reply_to.filter(|it| it.len() <= MAX_ADDRESS_BYTES)
+
+        if let Some(address) = message.reply_to
+            && address.len() <= MAX_ADDRESS_BYTES
             && message.group == self.group()
         {
             self.addresses.entry(from).or_insert(address);
         }
+
         match message.body {
             Body::Request(call, request) => self.on_peer_request(now, from, call, request),
             Body::Reply(call, reply) => self.on_peer_reply(now, from, call, reply),
-            _ if message.group.is_none() || message.group != self.group() => {}
-            Body::Snapshot(message) => self.on_transfer(now, from, message),
+            // The core checks the group of a call, but never sees the transfer of a snapshot.
+            Body::Snapshot(transfer) => {
+                if message.group.is_some() && message.group == self.group() {
+                    self.on_transfer(now, from, transfer);
+                }
+            }
         }
     }
 
@@ -404,11 +430,13 @@ impl<C> RawNode<C> {
         if !self.is_started {
             return;
         }
+
         self.tick_calls(now, turn_start);
         loop {
             self.submit_requests(now);
             self.submit_compaction(turn_start);
             self.collect_effects(now);
+
             let saved = self.paxos.saved_lsn();
             let durable = self.paxos.durable_lsn();
             if let Some(request) = self.submitted.pop_front() {
@@ -422,6 +450,7 @@ impl<C> RawNode<C> {
                 break;
             }
         }
+
         self.tick_download(now, turn_start);
         self.tick_uploads(now, turn_start);
     }
@@ -445,8 +474,9 @@ impl<C> RawNode<C> {
             Output::Decided { .. } if self.config().mode == Mode::Explicit => {}
             Output::Decided { .. } | Output::ReadReady { .. } => self.delivery.push(output),
             Output::Failed { responder, error } => {
-                let client = responder.request_id().and_then(|id| self.requests.finish(id));
-                self.events.extend(client.map(|client| Event::Failed { client, error }));
+                if let Some(client) = self.take_client(&responder) {
+                    self.events.push_back(Event::Failed { client, error });
+                }
             }
             Output::NeedSnapshot { from, .. } => self.on_snapshot_needed(from),
             Output::Membership { membership, addresses } => {
@@ -454,7 +484,7 @@ impl<C> RawNode<C> {
                 self.events.push_back(Event::MembershipChanged { membership, client: None });
             }
             Output::Changed { responder, membership } => {
-                let client = responder.request_id().and_then(|id| self.requests.finish(id));
+                let client = self.take_client(&responder);
                 if client.is_some() {
                     self.events.push_back(Event::MembershipChanged { membership, client });
                 }
@@ -471,6 +501,7 @@ impl<C> RawNode<C> {
         }
     }
 
+    /// Returns the most urgent event. Messages come first, so that the peers work in the meantime.
     fn next_event(&mut self, turn_start: Time) -> Option<Event<C>> {
         if let Some(message) = self.outbox.pop_front() {
             return Some(Event::Send(message));
@@ -478,10 +509,12 @@ impl<C> RawNode<C> {
         if self.are_events_paused {
             return None;
         }
+
         if self.leader() != self.reported_leader {
             self.reported_leader = self.leader();
             return Some(Event::LeaderChanged { leader: self.reported_leader });
         }
+
         self.events
             .pop_front()
             .or_else(|| self.next_delivery())

@@ -15,7 +15,8 @@
 //! while let Some(event) = events.recv().await? {
 //! #   assert!(!matches!(event, Event::Failed { .. }), "{event:?}");
 //!     if let Event::Committed { command, client, .. } = event {
-//!         assert_eq!((&command[..], client), (&b"hello"[..], Some("my client")));
+//!         assert_eq!(command, "hello");
+//!         assert_eq!(client, Some("my client"));
 //!         handle.stop();
 //!     }
 //! }
@@ -38,11 +39,12 @@ mod transport;
 use std::{
     fmt,
     io::{self, Read},
+    ops::ControlFlow,
     panic::resume_unwind,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
-        mpsc::{Receiver, Sender, channel},
+        mpsc::{Receiver, SendError, Sender, channel},
     },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -112,15 +114,22 @@ pub async fn start<C: Send + 'static>(
     config.validate().map_err(Error::Config)?;
     let me = config.me;
     let addresses = &config.addresses;
-    if let Some(node) = config.members.iter().chain([&me]).find(|it| !addresses.contains_key(it)) {
-        return Err(StartError::NoAddress(*node));
+    for node in config.members.iter().chain([&me]) {
+        if !addresses.contains_key(node) {
+            return Err(StartError::NoAddress(*node));
+        }
     }
+
     let listen = listen.unwrap_or(&addresses[&me]).to_owned();
     let (inbox, inputs) = channel();
     let peer_inbox = inbox.clone();
-    let deliver = move |incoming, permit| _ = peer_inbox.send(Input::Network(incoming, permit));
+    let deliver = move |incoming, permit| {
+        // A node that has stopped needs no more input.
+        _ = peer_inbox.send(Input::Network(incoming, permit));
+    };
     let (network, outbox) = transport::start(me, &listen.into(), Arc::new(deliver)).await?;
 
+    // Opening waits for the storage, so it must stay off the threads that run the connections.
     let opened = tokio::task::spawn_blocking(move || Node::open(config, storage, applied)).await;
     let node = match opened.unwrap_or_else(|error| resume_unwind(error.into_panic())) {
         Ok(node) => node,
@@ -129,13 +138,24 @@ pub async fn start<C: Send + 'static>(
             return Err(error.into());
         }
     };
+
     let (status_sender, status) = watch::channel(node.status());
     let (events, receiver) = unbounded_channel();
     let unread = Arc::new(AtomicUsize::new(0));
-    let driver =
-        Driver { node, inputs, outbox, status: status_sender, unread: Arc::clone(&unread), events };
-    let thread = thread::Builder::new().name(format!("paxos-{me}")).spawn(|| driver.run());
-    let thread = thread.expect("the system can start a thread");
+    let driver = Driver {
+        node,
+        inputs,
+        outbox,
+        status: status_sender,
+        unread: Arc::clone(&unread),
+        stop_by: None,
+        events,
+    };
+    let thread = thread::Builder::new()
+        .name(format!("paxos-{me}"))
+        .spawn(|| driver.run())
+        .expect("the system can start a thread");
+
     let handle = Handle { inbox: inbox.clone(), budget: Budget::new(), status };
     Ok((handle, Events { receiver, unread, inbox, network: Some(network), thread: Some(thread) }))
 }
@@ -153,7 +173,10 @@ pub enum Refused<C> {
 
 impl<C> fmt::Debug for Refused<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if matches!(self, Self::Busy(_)) { "Busy(..)" } else { "Stopped(..)" })
+        match self {
+            Self::Busy(_) => f.write_str("Busy(..)"),
+            Self::Stopped(_) => f.write_str("Stopped(..)"),
+        }
     }
 }
 
@@ -201,7 +224,7 @@ impl<C> Handle<C> {
         change: MembershipChange,
         client: C,
     ) -> Result<(), Refused<C>> {
-        self.request(Request::Change(expected, change), client)
+        self.request(Request::Change { expected, change }, client)
     }
 
     /// Makes the node `new` at `address` a voter, removes the member `old`, and waits for both.
@@ -222,10 +245,11 @@ impl<C> Handle<C> {
         address: &str,
         timeout: Duration,
     ) -> Result<(), ReplaceError> {
-        let (sender, group) = oneshot::channel();
+        let (sender, reply) = oneshot::channel();
         _ = self.inbox.send(Input::Group(sender));
-        let group = tokio::time::timeout(timeout, group).await;
-        let Ok(Ok(Some(group))) = group else { return Err(ReplaceError::NotAMember) };
+        let Ok(Ok(Some(group))) = tokio::time::timeout(timeout, reply).await else {
+            return Err(ReplaceError::NotAMember);
+        };
         group.replace(old, new, address, timeout).await
     }
 
@@ -236,7 +260,7 @@ impl<C> Handle<C> {
 
     /// Calls [`Node::send_snapshot`]. The node's thread reads `data`.
     pub fn send_snapshot(&self, to: NodeId, index: u64, data: impl Read + Send + 'static) {
-        _ = self.inbox.send(Input::SendSnapshot(to, index, Box::new(data)));
+        _ = self.inbox.send(Input::SendSnapshot { to, index, data: Box::new(data) });
     }
 
     /// Calls [`Node::snapshot_installed`].
@@ -275,8 +299,10 @@ impl<C> Handle<C> {
         let Some(permit) = self.budget.reserve(bytes) else {
             return Err(Refused::Busy(client));
         };
-        self.inbox.send(Input::Request(request, (client, permit))).map_err(|error| match error.0 {
-            Input::Request(_, (client, _)) => Refused::Stopped(client),
+
+        let input = Input::Request(request, Pending { client, _permit: permit });
+        self.inbox.send(input).map_err(|SendError(input)| match input {
+            Input::Request(_, pending) => Refused::Stopped(pending.client),
             _ => unreachable!("`send` returns the input that it was given"),
         })
     }
@@ -305,12 +331,15 @@ impl<C> Events<C> {
     /// If the node panicked, for example in [`Node::compact`].
     pub async fn recv(&mut self) -> Result<Option<Event<C>>, Error> {
         if let Some(event) = self.receiver.recv().await {
+            // The node holds its events back while the channel is full, and must learn of the room.
             let before = self.unread.fetch_sub(weight(&event), SeqCst);
             if before >= MAX_UNREAD_EVENTS && before - weight(&event) < MAX_UNREAD_EVENTS {
                 _ = self.inbox.send(Input::Wake);
             }
             return Ok(Some(release_permit(event)));
         }
+
+        // The channel is closed, so the node has stopped.
         if let Some(network) = self.network.take() {
             _ = network.shutdown().await;
         }
@@ -334,17 +363,18 @@ fn weight<C>(event: &Event<C>) -> usize {
     if matches!(event, Event::SnapshotChunk(_)) { MAX_UNREAD_EVENTS } else { 1 }
 }
 
+/// Returns the event with the program's own client. Its request no longer counts as pending.
 fn release_permit<C>(event: Event<Pending<C>>) -> Event<C> {
     match event {
         Event::Committed { index, command, client } => {
-            Event::Committed { index, command, client: client.map(|(client, _)| client) }
+            Event::Committed { index, command, client: client.map(|pending| pending.client) }
         }
-        Event::ReadReady { client: (client, _) } => Event::ReadReady { client },
-        Event::Failed { client: (client, _), error } => Event::Failed { client, error },
+        Event::ReadReady { client: pending } => Event::ReadReady { client: pending.client },
+        Event::Failed { client: pending, error } => Event::Failed { client: pending.client, error },
         Event::Send(message) => Event::Send(message),
         Event::LeaderChanged { leader } => Event::LeaderChanged { leader },
         Event::MembershipChanged { membership, client } => {
-            Event::MembershipChanged { membership, client: client.map(|(client, _)| client) }
+            Event::MembershipChanged { membership, client: client.map(|pending| pending.client) }
         }
         Event::StateMissing => Event::StateMissing,
         Event::CompactionDue => Event::CompactionDue,
@@ -371,7 +401,10 @@ impl Budget {
 }
 
 /// A client, with its request's share of the [`Budget`].
-type Pending<C> = (C, OwnedSemaphorePermit);
+struct Pending<C> {
+    client: C,
+    _permit: OwnedSemaphorePermit,
+}
 
 /// An input of the node's thread. Budgets limit messages and requests; the other inputs are few and
 /// must not be lost.
@@ -379,7 +412,11 @@ enum Input<C> {
     Network(Incoming, OwnedSemaphorePermit),
     Request(Request, Pending<C>),
     Compact(u64),
-    SendSnapshot(NodeId, u64, Box<dyn Read + Send>),
+    SendSnapshot {
+        to: NodeId,
+        index: u64,
+        data: Box<dyn Read + Send>,
+    },
     SnapshotInstalled(u64),
     TransferLeadership(NodeId),
     Group(oneshot::Sender<Option<Group>>),
@@ -394,7 +431,7 @@ enum Input<C> {
 enum Request {
     Propose(Vec<u8>),
     Read,
-    Change(u64, MembershipChange),
+    Change { expected: u64, change: MembershipChange },
 }
 
 /// The state of the node's thread.
@@ -404,73 +441,104 @@ struct Driver<S, C> {
     outbox: Outbox,
     status: watch::Sender<NodeStatus>,
     unread: Arc<AtomicUsize>,
+    /// While the node hands over its leadership, the time at which it stops even without a successor.
+    stop_by: Option<Instant>,
     /// The last field, so that the channel closes after the storage.
     events: UnboundedSender<Event<Pending<C>>>,
 }
 
 impl<S: Storage, C> Driver<S, C> {
+    /// Runs one turn after another, until the node stops or fails.
     fn run(mut self) -> Result<(), Error> {
-        let mut stop_by = None;
         loop {
-            let first = self.inputs.recv_timeout(self.node.timeout());
-            for input in first.into_iter().chain(self.inputs.try_iter().take(MAX_REQUEST_BATCH)) {
-                match input {
-                    Input::Network(incoming, _permit) => match incoming {
-                        Incoming::Message(message) => self.node.receive(message),
-                        Incoming::Unreachable(peer) => self.node.report_unreachable(peer),
-                        Incoming::Replacement(request, reply) => {
-                            let now = self.node.now();
-                            _ = reply.send(replacement::on_request(
-                                &mut self.node.raw,
-                                now,
-                                request,
-                            ));
-                        }
-                    },
-                    Input::Request(Request::Propose(command), client) => {
-                        self.node.propose(command, client);
-                    }
-                    Input::Request(Request::Read, client) => self.node.read(client),
-                    Input::Request(Request::Change(expected, change), client) => {
-                        self.node.change_membership(expected, change, client);
-                    }
-                    Input::Resign => {
-                        let core = self.node.raw.core();
-                        if !core.is_leader() && stop_by.is_none() || core.is_only_voter() {
-                            return Ok(());
-                        }
-                        let wait = core.config.tuning.election_timeout * HANDOVER_TIMEOUTS;
-                        stop_by.get_or_insert(Instant::now() + wait);
-                        self.node.resign();
-                    }
-                    Input::Compact(index) => self.node.compact(index),
-                    Input::SendSnapshot(to, index, data) => {
-                        self.node.send_snapshot(to, index, data);
-                    }
-                    Input::SnapshotInstalled(index) => self.node.snapshot_installed(index),
-                    Input::TransferLeadership(to) => self.node.transfer_leadership(to),
-                    Input::Group(reply) => _ = reply.send(Group::of(&self.node.raw)),
-                    Input::Wake => {}
-                    Input::Stop => return Ok(()),
-                }
+            if self.handle_inputs().is_break() {
+                return Ok(());
             }
-            while let Some(event) = self.poll()? {
-                if let Event::Send(message) = event {
-                    self.outbox.send(self.node.address(message.to()), message);
-                } else {
-                    self.unread.fetch_add(weight(&event), SeqCst);
-                    _ = self.events.send(event);
-                }
-            }
+            self.handle_events()?;
+
             let status = self.node.status();
-            let has_successor = status.consensus.leader.is_some_and(|it| it != status.consensus.me);
+            let me = status.consensus.me;
+            let has_successor = status.consensus.leader.is_some_and(|leader| leader != me);
             self.status.send_replace(status);
-            if stop_by.is_some_and(|deadline| has_successor || Instant::now() >= deadline) {
+            if self.stop_by.is_some_and(|deadline| has_successor || Instant::now() >= deadline) {
                 return Ok(());
             }
         }
     }
 
+    /// Waits for an input or for the node's timeout. The inputs that have arrived by then join the
+    /// same turn, so that they share one sync. Returns `Break` if the node must stop at once.
+    fn handle_inputs(&mut self) -> ControlFlow<()> {
+        if let Ok(input) = self.inputs.recv_timeout(self.node.timeout()) {
+            self.on_input(input)?;
+        }
+        for _ in 0..MAX_REQUEST_BATCH {
+            let Ok(input) = self.inputs.try_recv() else { break };
+            self.on_input(input)?;
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn on_input(&mut self, input: Input<C>) -> ControlFlow<()> {
+        match input {
+            Input::Network(incoming, _permit) => self.on_incoming(incoming),
+            Input::Request(Request::Propose(command), client) => self.node.propose(command, client),
+            Input::Request(Request::Read, client) => self.node.read(client),
+            Input::Request(Request::Change { expected, change }, client) => {
+                self.node.change_membership(expected, change, client);
+            }
+            Input::Compact(index) => self.node.compact(index),
+            Input::SendSnapshot { to, index, data } => self.node.send_snapshot(to, index, data),
+            Input::SnapshotInstalled(index) => self.node.snapshot_installed(index),
+            Input::TransferLeadership(to) => self.node.transfer_leadership(to),
+            Input::Group(reply) => _ = reply.send(Group::of(&self.node.raw)),
+            Input::Wake => {}
+            Input::Resign => return self.resign(),
+            Input::Stop => return ControlFlow::Break(()),
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn on_incoming(&mut self, incoming: Incoming) {
+        match incoming {
+            Incoming::Message(message) => self.node.receive(message),
+            Incoming::Unreachable(peer) => self.node.report_unreachable(peer),
+            Incoming::Replacement(request, caller) => {
+                let now = self.node.now();
+                let reply = replacement::on_request(&mut self.node.raw, now, request);
+                _ = caller.send(reply);
+            }
+        }
+    }
+
+    /// Begins to hand over the leadership. Returns `Break` if there is no handover to wait for.
+    fn resign(&mut self) -> ControlFlow<()> {
+        let core = self.node.raw.core();
+        let needs_successor = core.is_leader() || self.stop_by.is_some();
+        if !needs_successor || core.is_only_voter() {
+            return ControlFlow::Break(());
+        }
+
+        let wait = core.config.tuning.election_timeout * HANDOVER_TIMEOUTS;
+        self.stop_by.get_or_insert(Instant::now() + wait);
+        self.node.resign();
+        ControlFlow::Continue(())
+    }
+
+    /// Passes the node's messages to the transport, and its other events to the program.
+    fn handle_events(&mut self) -> Result<(), Error> {
+        while let Some(event) = self.poll()? {
+            if let Event::Send(message) = event {
+                self.outbox.send(self.node.address(message.to()), message);
+            } else {
+                self.unread.fetch_add(weight(&event), SeqCst);
+                _ = self.events.send(event);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the next event. While the channel of events is full, that can only be a message.
     fn poll(&mut self) -> Result<Option<Event<Pending<C>>>, Error> {
         self.node.raw.are_events_paused = self.unread.load(SeqCst) >= MAX_UNREAD_EVENTS;
         self.node.poll()

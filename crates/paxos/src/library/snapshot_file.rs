@@ -43,8 +43,15 @@ pub struct SnapshotFile {
     store: SnapshotStore,
     /// The newest snapshot that was verified.
     latest: Option<SnapshotId>,
-    /// The snapshot that a peer is sending, and the bytes received of it.
-    incoming: Option<(SnapshotId, u64, PayloadWriter)>,
+    incoming: Option<Incoming>,
+}
+
+/// The snapshot that a peer is sending.
+struct Incoming {
+    id: SnapshotId,
+    /// The number of bytes received so far.
+    received: u64,
+    writer: PayloadWriter,
 }
 
 impl SnapshotFile {
@@ -60,6 +67,7 @@ impl SnapshotFile {
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let disk = Arc::new(RealDisk::create(dir.as_ref()).map_err(io::Error::other)?);
         wal::directory::check_versions(&*disk).map_err(io::Error::other)?;
+
         let store = SnapshotStore::new(disk.clone());
         let mut snapshots = Self { disk, store, latest: None, incoming: None };
         snapshots.latest = snapshots.recover().map_err(|error| snapshots.failed("open", &error))?;
@@ -83,7 +91,12 @@ impl SnapshotFile {
             serialize(&mut writer)?;
             self.finish(id, writer)
         });
-        written.inspect_err(|_| drop(self.store.discard(&id))).map_err(|e| self.failed("save", &e))
+        if let Err(error) = written {
+            // The first error is the one to report. The next `open` removes a file that is left.
+            _ = self.store.discard(&id);
+            return Err(self.failed("save", &error));
+        }
+        Ok(())
     }
 
     /// Returns the snapshot's index and a buffered reader of its data, or `None` if there is no
@@ -93,8 +106,9 @@ impl SnapshotFile {
     ///
     /// If the disk fails. If the data is corrupt, the reader fails before it returns the last byte.
     pub fn read(&self) -> io::Result<Option<(u64, impl Read + Send + use<>)>> {
-        let open = |id: SnapshotId| Ok((id.index, self.store.open(&id)?));
-        self.latest.map(open).transpose().map_err(|e| self.failed("read", &e))
+        let Some(id) = self.latest else { return Ok(None) };
+        let reader = self.store.open(&id).map_err(|error| self.failed("read", &error))?;
+        Ok(Some((id.index, reader)))
     }
 
     /// Saves a chunk of a peer's snapshot, and returns whether the snapshot is now complete and
@@ -105,7 +119,8 @@ impl SnapshotFile {
     ///
     /// If the disk fails, the program has left out a chunk, or the file has a higher index.
     pub fn receive(&mut self, chunk: SnapshotChunk) -> io::Result<bool> {
-        self.append(&chunk).map(|()| chunk.is_last).map_err(|error| self.failed("receive", &error))
+        self.append(&chunk).map_err(|error| self.failed("receive", &error))?;
+        Ok(chunk.is_last)
     }
 
     fn append(&mut self, chunk: &SnapshotChunk) -> io::Result<()> {
@@ -115,20 +130,25 @@ impl SnapshotFile {
                 self.store.discard_unfinished()?;
                 self.store.create(&id)?
             }
-            Some((incoming, len, writer)) if (incoming, len) == (id, chunk.offset) => writer,
+            Some(incoming) if incoming.id == id && incoming.received == chunk.offset => {
+                incoming.writer
+            }
             _ => {
                 let reason = "a chunk is missing: pass every chunk to `receive`, in order";
                 return Err(io::Error::new(ErrorKind::InvalidInput, reason));
             }
         };
+
         writer.write_all(&chunk.data)?;
         if chunk.is_last {
             return self.finish(id, writer);
         }
-        self.incoming = Some((id, chunk.offset + chunk.data.len() as u64, writer));
+        let received = chunk.offset + chunk.data.len() as u64;
+        self.incoming = Some(Incoming { id, received, writer });
         Ok(())
     }
 
+    /// Makes a written snapshot durable, and removes all others except the initial state.
     fn finish(&mut self, id: SnapshotId, writer: PayloadWriter) -> io::Result<()> {
         // The log may already be compacted up to the current snapshot.
         if let Some(SnapshotId { index, .. }) = self.latest.filter(|latest| *latest > id) {
@@ -138,12 +158,18 @@ impl SnapshotFile {
             );
             return Err(io::Error::new(ErrorKind::InvalidInput, reason));
         }
+
         writer.end()?;
         self.store.finish(&id)?;
         self.latest = Some(id);
+
         // `retain` would shrink the other files, which a peer may still be downloading.
-        let others = self.store.list(STREAM)?.into_iter().filter(|it| *it != id && it.index > 0);
-        others.map(|other| other.file_name()).try_for_each(|name| self.disk.remove(&name))
+        for other in self.store.list(STREAM)? {
+            if other != id && other.index > 0 {
+                self.disk.remove(&other.file_name())?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes unfinished files, and returns the newest intact snapshot.
@@ -151,6 +177,7 @@ impl SnapshotFile {
         self.store.discard_unfinished()?;
         // The previous run may have crashed between a rename and its sync.
         self.disk.sync_dir()?;
+
         for id in self.store.list(STREAM)? {
             match self.store.read(&id, |_, _| ()) {
                 Ok(()) => return Ok(Some(id)),

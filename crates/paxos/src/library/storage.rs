@@ -90,7 +90,8 @@ impl Storage for MemoryStorage {
 
     fn write(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()> {
         self.0.extend_from_slice(records);
-        self.0.drain(..self.0.partition_point(|record| record.number < first_needed));
+        let unneeded = self.0.partition_point(|record| record.number < first_needed);
+        self.0.drain(..unneeded);
         Ok(())
     }
 }

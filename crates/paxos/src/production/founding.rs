@@ -110,16 +110,22 @@ impl Founding {
         answer: Answer,
         fx: &mut Effects<impl Host>,
     ) -> Option<Outcome> {
+        if self.is_refused {
+            return None;
+        }
+
         let outcome = match answer {
-            _ if self.is_refused => None,
             Answer::Roster(other) if other.node == from => self.on_roster(now, *other, fx),
             Answer::Roster(_) => None,
             Answer::Founded(membership) => Some(self.on_founded(from, membership)),
         };
-        self.is_refused |= matches!(outcome, Some(Outcome::Refused(_)));
+        if matches!(outcome, Some(Outcome::Refused(_))) {
+            self.is_refused = true;
+        }
         outcome
     }
 
+    /// Notes the roster of a founder, and takes step 1 or 2 if the answers now allow it.
     fn on_roster(
         &mut self,
         now: Time,
@@ -128,21 +134,32 @@ impl Founding {
     ) -> Option<Outcome> {
         let own = &self.roster;
         let from = other.node;
-        let is_news = self.answers.insert(from, other.clone()).as_ref() != Some(&other);
+        let previous = self.answers.insert(from, other.clone());
+        let is_news = previous.as_ref() != Some(&other);
+
+        // This node's answer to itself shows that its roster is durable, so rounds can go on.
         if other == *own && !own.founders.is_empty() {
             self.ask_at = Some(now.plus(ASK_INTERVAL));
         }
-        if let Some(reason) = own.difference(&other).filter(|_| from != own.node) {
-            return is_news.then_some(Outcome::Differs(from, reason));
+
+        if from != own.node
+            && let Some(reason) = own.difference(&other)
+        {
+            // Each round brings the same answer again, but the host is told only once.
+            return if is_news { Some(Outcome::Differs(from, reason)) } else { None };
         }
         if other.list.get(&own.node).is_some_and(|listed| listed.disk != own.member.disk) {
             return Some(Outcome::Refused(Refusal::ReplacedWhileFounding(from)));
         }
+
+        // A step needs all founders, or only a majority if the disk ids are computed.
         let minority = own.founders.len().saturating_sub(1) / 2;
         let max_missing = if own.has_computed_disk() { minority } else { 0 };
         if own.founders.is_empty() || self.waiting_for().count() > max_missing {
             return None;
         }
+
+        // Step 1: this node has seen all founders, and saves the list of their disks.
         if own.list.is_empty() {
             let listed = |node: &NodeId| (*node, self.answers[node].member.clone());
             self.roster.list = own.founders.iter().map(listed).collect();
@@ -150,6 +167,8 @@ impl Founding {
             self.ask(fx);
             return None;
         }
+
+        // Step 2: the founders have saved the same list, which becomes membership 0.
         Some(Outcome::Founded(Arc::new(Membership::founded(own.list.clone()))))
     }
 
@@ -172,19 +191,25 @@ impl Founding {
 
     /// Returns the founders whose answers do not allow the next step yet.
     pub fn waiting_for(&self) -> impl Iterator<Item = NodeId> {
+        self.roster.founders.iter().copied().filter(|founder| !self.allows_step(*founder))
+    }
+
+    /// Returns whether the latest answer of `founder` allows this node's next step.
+    fn allows_step(&self, founder: NodeId) -> bool {
         let own = &self.roster;
-        let has_answered = |(node, listed): (&NodeId, &Member)| {
-            self.answers.get(node).is_some_and(|answer| answer.member.disk == listed.disk)
-        };
-        let allows_step = move |other: &Roster| match own.list.is_empty() {
-            _ if own.difference(other).is_some() => false,
-            true => other.list.iter().all(has_answered),
-            false => own.has_list_of(other),
-        };
-        own.founders
-            .iter()
-            .copied()
-            .filter(move |node| !self.answers.get(node).is_some_and(allows_step))
+        let Some(other) = self.answers.get(&founder) else { return false };
+        if own.difference(other).is_some() {
+            return false;
+        }
+
+        if own.list.is_empty() {
+            // If the founder has a list already, this node's list must get the same disks.
+            other.list.iter().all(|(node, listed)| {
+                self.answers.get(node).is_some_and(|answer| answer.member.disk == listed.disk)
+            })
+        } else {
+            own.has_list_of(other)
+        }
     }
 
     /// Answers a founder. The request itself changes nothing, so a stray caller cannot disturb a new
@@ -193,6 +218,7 @@ impl Founding {
         let own = &self.roster;
         let from = other.node;
         fx.reply(responder, Answer::Roster(Box::new(own.clone())).into());
+
         let has_news = from != own.node && self.answers.get(&from) != Some(other);
         if has_news && own.founders.contains(&from) && self.deadline().is_some() {
             fx.send(from, own.clone().into());
@@ -202,7 +228,7 @@ impl Founding {
     /// Returns the time at which to call [`tick`](Self::tick).
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
-        self.ask_at.filter(|_| !self.is_refused)
+        if self.is_refused { None } else { self.ask_at }
     }
 
     /// Starts a round if one is due.
@@ -214,9 +240,11 @@ impl Founding {
 
     /// Asks all founders and this node itself, once the roster is durable.
     fn ask(&mut self, fx: &mut Effects<impl Host>) {
-        if !std::mem::replace(&mut self.is_saved, true) {
+        if !self.is_saved {
+            self.is_saved = true;
             fx.save(self.roster.clone().into());
         }
+
         self.ask_at = None;
         for node in BTreeSet::from([self.roster.node]).union(&self.roster.founders) {
             fx.send(*node, self.roster.clone().into());
@@ -228,14 +256,10 @@ impl Founding {
     /// step 1.
     #[must_use]
     pub fn new(saved: Option<Roster>, configured: Roster) -> Self {
-        let mut roster = configured;
-        if let Some(saved) = &saved {
-            let is_fixed = saved.founders.is_empty() || !saved.list.is_empty();
-            let keeps_disk = is_fixed || !roster.has_computed_disk();
-            let disk = if keeps_disk { saved.member.disk } else { roster.member.disk };
-            let member = Member::new(disk, roster.member.address.clone());
-            roster = Roster { member, ..if is_fixed { saved.clone() } else { roster } };
-        }
+        let roster = match &saved {
+            Some(saved) => saved.after_restart(configured),
+            None => configured,
+        };
         let is_saved = saved.as_ref() == Some(&roster);
         Self {
             roster,
@@ -260,6 +284,18 @@ impl Founding {
 }
 
 impl Roster {
+    /// Returns the roster with which a node goes on that has saved this one, and is now `configured`.
+    /// The address always comes from the configuration.
+    fn after_restart(&self, configured: Self) -> Self {
+        let is_fixed = self.founders.is_empty() || !self.list.is_empty();
+        let keeps_disk = is_fixed || !configured.has_computed_disk();
+        let disk = if keeps_disk { self.member.disk } else { configured.member.disk };
+        let member = Member::new(disk, configured.member.address.clone());
+
+        let settings = if is_fixed { self.clone() } else { configured };
+        Self { member, ..settings }
+    }
+
     /// Takes step 1 without seeing any founder, by giving all founders the computed disk id.
     pub(crate) fn compute_list(&mut self, addresses: &BTreeMap<NodeId, String>) {
         let disk = self.computed_disk();
@@ -305,10 +341,12 @@ impl Roster {
 /// Prints the node and its step, to keep traces short.
 impl fmt::Debug for Roster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let step = match (self.founders.is_empty(), self.list.is_empty()) {
-            (true, _) => "joins",
-            (false, true) => "is new",
-            (false, false) => "has the list",
+        let step = if self.founders.is_empty() {
+            "joins"
+        } else if self.list.is_empty() {
+            "is new"
+        } else {
+            "has the list"
         };
         write!(f, "Roster({} {step})", self.node)
     }

@@ -65,24 +65,31 @@ impl Replacement {
         if old.is_none() && !membership.is_retired(self.old) {
             return Err(ChangeError::NoSuchMember(self.old));
         }
-        let promote = MembershipChange::Promote(self.new);
-        let remove = MembershipChange::Remove(self.old);
         let Some(new) = membership.member(self.new) else { return self.add(membership) };
         if self.new == self.old || new.disk != self.member.disk {
             return Err(ChangeError::IdUsed(self.new));
         }
+
+        let promote = MembershipChange::Promote(self.new);
+        let remove = MembershipChange::Remove(self.old);
         if membership.is_voter(self.new) {
             return Ok(if old.is_some() { Step::Change(remove) } else { Step::Done });
         }
         if let Some(wait) = wait_for_learner(self.new, peers) {
             return Ok(wait);
         }
+
         // The only member that is not among the leader's peers is the leader.
         let is_old_dead = peers.iter().any(|peer| peer.node == self.old && !answers(peer));
         let is_full = membership.apply(&promote).is_err();
-        Ok(Step::Change(if old.is_some() && (is_old_dead || is_full) { remove } else { promote }))
+        if old.is_some() && (is_old_dead || is_full) {
+            Ok(Step::Change(remove))
+        } else {
+            Ok(Step::Change(promote))
+        }
     }
 
+    /// Returns the step that adds the new node as a learner, or that first frees its address.
     fn add(&self, membership: &Membership) -> Result<Step, ChangeError> {
         let add = MembershipChange::AddLearner(self.new, self.member.clone());
         match membership.apply(&add) {
@@ -92,7 +99,8 @@ impl Replacement {
                 membership.apply(&remove)?.apply(&add)?;
                 Ok(Step::Change(remove))
             }
-            result => result.map(|_| Step::Change(add)),
+            Err(error) => Err(error),
+            Ok(_) => Ok(Step::Change(add)),
         }
     }
 }
@@ -102,7 +110,8 @@ impl Replacement {
 pub fn wait_for_learner(learner: NodeId, peers: &[PeerHealth]) -> Option<Step> {
     match peers.iter().find(|peer| peer.node == learner && answers(peer)) {
         Some(peer) if has_caught_up(peer) => None,
-        peer => Some(Step::Wait { lag: peer.and_then(|peer| peer.lag) }),
+        Some(peer) => Some(Step::Wait { lag: peer.lag }),
+        None => Some(Step::Wait { lag: None }),
     }
 }
 

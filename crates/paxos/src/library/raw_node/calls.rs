@@ -29,8 +29,8 @@ pub(super) struct Calls {
     outgoing: BTreeMap<CallId, Outgoing>,
     /// An index of `outgoing`.
     deadlines: BTreeSet<(Time, CallId)>,
-    /// The caller and its id for the call, by the request id that the core knows.
-    incoming: BTreeMap<u64, (NodeId, UniqueId)>,
+    /// The peers' calls, by the request id that the core knows.
+    incoming: BTreeMap<u64, Incoming>,
     /// The peers that were reported as unreachable since the last `poll`.
     pub(super) unreachable: BTreeSet<NodeId>,
 }
@@ -43,6 +43,13 @@ struct Outgoing {
     fails_at: Time,
     /// The request, if it may have to be resent.
     accept: Option<(Stamp, Accept)>,
+}
+
+/// A peer's call that waits for this node's reply.
+struct Incoming {
+    from: NodeId,
+    /// The caller's id for the call.
+    id: UniqueId,
 }
 
 impl Calls {
@@ -61,6 +68,7 @@ impl<C> RawNode<C> {
         self.send_call(now, to, call, now.plus(request.timeout()), request);
     }
 
+    /// Sends the request of a call, for the first time or again, and sets the call's timer.
     fn send_call(&mut self, now: Time, to: NodeId, call: CallId, fails_at: Time, request: Request) {
         let mut outgoing = Outgoing { to, deadline: fails_at, fails_at, accept: None };
         if let Request::Peer(stamp, PeerRequest::Accept(accept)) = &request {
@@ -68,6 +76,7 @@ impl<C> RawNode<C> {
             outgoing.accept = Some((stamp.clone(), accept.clone()));
         }
         self.calls.insert(call, outgoing);
+
         let id = UniqueId { incarnation: self.log.incarnation(), seq: call.0 };
         self.send(to, Body::Request(id, request));
     }
@@ -84,6 +93,7 @@ impl<C> RawNode<C> {
         }
     }
 
+    /// Fails the calls to unreachable peers, and handles the calls whose timers have expired.
     pub(super) fn tick_calls(&mut self, now: Time, turn_start: Time) {
         while let Some(peer) = self.calls.unreachable.pop_first() {
             for (call, failed) in self.calls.outgoing.extract_if(.., |_, call| call.to == peer) {
@@ -91,6 +101,7 @@ impl<C> RawNode<C> {
                 self.paxos.on_call_failed(now, peer, call);
             }
         }
+
         while self.calls.deadline().is_some_and(|deadline| deadline <= turn_start)
             && let Some((_, call)) = self.calls.deadlines.pop_first()
             && let Some(Outgoing { to, fails_at, accept, .. }) = self.calls.outgoing.remove(&call)
@@ -103,8 +114,9 @@ impl<C> RawNode<C> {
             {
                 self.send_call(now, to, call, fails_at, Request::Peer(stamp, accept.into()));
             } else {
-                self.calls
-                    .insert(call, Outgoing { to, deadline: fails_at, fails_at, accept: None });
+                // The `Accept` needs no resend any more, but the core still expects a result.
+                let waiting = Outgoing { to, deadline: fails_at, fails_at, accept: None };
+                self.calls.insert(call, waiting);
             }
         }
     }
@@ -119,14 +131,15 @@ impl<C> RawNode<C> {
         if self.calls.incoming.len() >= MAX_INCOMING_CALLS {
             self.calls.incoming.pop_first();
         }
+
         let request_id = self.next_id().seq;
-        self.calls.incoming.insert(request_id, (from, id));
+        self.calls.incoming.insert(request_id, Incoming { from, id });
         self.paxos.on_request(now, request_id, Some(from), request);
     }
 
     pub(super) fn reply(&mut self, request_id: u64, reply: Reply) {
-        if let Some((to, id)) = self.calls.incoming.remove(&request_id) {
-            self.send(to, Body::Reply(id, reply));
+        if let Some(Incoming { from, id }) = self.calls.incoming.remove(&request_id) {
+            self.send(from, Body::Reply(id, reply));
         }
     }
 }

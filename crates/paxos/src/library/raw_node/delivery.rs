@@ -4,14 +4,14 @@
 //! snapshot, the core therefore delivers that whole slot again, and the commands that the state
 //! already holds are skipped. For the same reason, compaction keeps the slot.
 
-use std::{collections::VecDeque, iter};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use protocol::{Responder, Time};
 
 use super::RawNode;
 use crate::{
-    Event, RequestError, Slot,
+    Event, RequestError, Slot, Value,
     config::MAX_BATCH_COMMANDS,
     core::{LocalRequest, Output},
     snapshot::Retention,
@@ -30,8 +30,8 @@ pub(crate) fn slot_of(index: u64) -> Slot {
 pub(super) struct Delivery {
     /// The index of the last command in the program's state.
     pub(super) applied: u64,
-    /// The remaining commands of the current slot, with their indexes.
-    commands: VecDeque<((u64, Bytes), Option<Responder>)>,
+    /// The remaining commands of the current slot.
+    commands: VecDeque<Command>,
     /// The later slots and the reads, in the core's order.
     outputs: VecDeque<Output>,
     /// A compaction that waits until the log has caught up with the state.
@@ -43,6 +43,14 @@ pub(super) struct Delivery {
     last_due: u64,
 }
 
+/// One command of a decided slot.
+struct Command {
+    index: u64,
+    bytes: Bytes,
+    /// The request that proposed the command, if this node got that request.
+    responder: Option<Responder>,
+}
+
 impl Delivery {
     pub(super) fn new(applied: u64) -> Self {
         Self { applied, ..Self::default() }
@@ -50,6 +58,17 @@ impl Delivery {
 
     pub(super) fn push(&mut self, output: Output) {
         self.outputs.push_back(output);
+    }
+
+    /// Splits the batch of a decided slot into its commands.
+    fn unpack(&mut self, slot: Slot, value: &Value, responders: Vec<Responder>) {
+        // Only a faulty leader proposes a malformed batch. All nodes skip it alike.
+        let commands = value.commands().unwrap_or_default();
+        let indexes = ((slot.0 << PLACE_BITS) + 1..).take(MAX_BATCH_COMMANDS);
+        let mut responders = responders.into_iter();
+        for (index, bytes) in indexes.zip(commands) {
+            self.commands.push_back(Command { index, bytes, responder: responders.next() });
+        }
     }
 
     pub(super) fn allow_compaction(&mut self, index: u64) {
@@ -65,25 +84,14 @@ impl<C> RawNode<C> {
         if self.download.installing.is_some() {
             return None;
         }
+
         loop {
-            while let Some(((index, command), responder)) = self.delivery.commands.pop_front() {
-                let client = responder.and_then(|responder| self.take_client(&responder));
-                if index > self.delivery.applied {
-                    self.delivery.applied = index;
-                    return Some(Event::Committed { index, command, client });
-                } else if let Some(client) = client {
-                    // The command is part of a snapshot, so its result is not known here.
-                    return Some(Event::Failed { client, error: RequestError::OutcomeUnknown });
-                }
+            if let Some(event) = self.next_command() {
+                return Some(event);
             }
             match self.delivery.outputs.pop_front() {
                 Some(Output::Decided { slot, value, responders }) => {
-                    // Only a faulty leader proposes a malformed batch. All nodes skip it alike.
-                    let commands = value.commands().unwrap_or_default();
-                    let indexes = ((slot.0 << PLACE_BITS) + 1..).take(MAX_BATCH_COMMANDS);
-                    let responders =
-                        responders.into_iter().map(Some).chain(iter::repeat_with(|| None));
-                    self.delivery.commands.extend(indexes.zip(commands).zip(responders));
+                    self.delivery.unpack(slot, &value, responders);
                 }
                 Some(Output::ReadReady { responder, .. }) => {
                     if let Some(client) = self.take_client(&responder) {
@@ -96,6 +104,25 @@ impl<C> RawNode<C> {
         }
     }
 
+    /// Returns the event for the next command of the current slot. Commands that the program's
+    /// state already holds are skipped.
+    fn next_command(&mut self) -> Option<Event<C>> {
+        while let Some(Command { index, bytes, responder }) = self.delivery.commands.pop_front() {
+            let client = responder.and_then(|responder| self.take_client(&responder));
+            if index > self.delivery.applied {
+                self.delivery.applied = index;
+                return Some(Event::Committed { index, command: bytes, client });
+            }
+            if let Some(client) = client {
+                // The command is part of a snapshot, so its result is not known here.
+                return Some(Event::Failed { client, error: RequestError::OutcomeUnknown });
+            }
+        }
+        None
+    }
+
+    /// Passes the program's `compact` on to the core, once the log has caught up with the state and
+    /// no peer's download holds the log.
     pub(super) fn submit_compaction(&mut self, now: Time) {
         let committed = self.core().delivered().min(self.core().chosen_log().committed());
         if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= committed) {
@@ -118,12 +145,14 @@ impl<C> RawNode<C> {
         if !has_grown && !is_rebuilt {
             return None;
         }
+
         self.log.growth = 0;
         self.delivery.last_due = applied;
         Some(Event::CompactionDue)
     }
 
-    fn take_client(&mut self, responder: &Responder) -> Option<C> {
+    /// Removes the client that waits for `responder`, unless its request has timed out.
+    pub(super) fn take_client(&mut self, responder: &Responder) -> Option<C> {
         self.requests.finish(responder.request_id()?)
     }
 }

@@ -28,14 +28,22 @@ pub(super) struct Download {
     pub(super) installing: Option<u64>,
     last_request_at: Time,
     doublings: u32,
-    /// While the state ends before the log, its end and the time of the last progress or report.
-    missing_since: Option<(Slot, Time)>,
+    missing_state: Option<MissingState>,
+}
+
+/// Notes that the program's state ends before the log begins.
+struct MissingState {
+    /// The slot at which the state ends.
+    end: Slot,
+    /// The time of the last progress or report.
+    since: Time,
 }
 
 impl Download {
     pub(super) fn deadline(&self) -> Option<Time> {
+        let is_waiting = self.receiver.in_flight().next().is_some();
         let timeout = MIN_TIMEOUT * (1 << self.doublings);
-        self.receiver.in_flight().next().map(|_| self.last_request_at.plus(timeout))
+        is_waiting.then(|| self.last_request_at.plus(timeout))
     }
 }
 
@@ -51,17 +59,28 @@ impl<C> RawNode<C> {
         }
     }
 
+    /// Handles a message of a transfer, in which this node is either the sender or the receiver.
     pub(super) fn on_transfer(&mut self, now: Time, from: NodeId, message: Transfer) {
         let Download { receiver, installing, last_request_at, doublings, .. } = &mut self.download;
         match message {
             Transfer::Wanted { beyond } => self.on_snapshot_wanted(now, from, beyond),
             Transfer::Request(id, request) => self.on_chunk_request(now, from, id, request),
+            // The other messages belong to a download, which waits until the program has installed
+            // the previous snapshot.
             _ if installing.is_some() => {}
-            Transfer::Offer(Some(tag)) if receiver.on_offer(now, from, tag) => {}
-            Transfer::Offer(_) => self.paxos.core_mut().fetch_from_next_peer(),
-            Transfer::Gone(tag) if receiver.current() == Some((from, tag)) => receiver.reject(now),
-            Transfer::Gone(_) => {}
+            Transfer::Offer(tag) => {
+                let is_taken = tag.is_some_and(|tag| receiver.on_offer(now, from, tag));
+                if !is_taken {
+                    self.paxos.core_mut().fetch_from_next_peer();
+                }
+            }
+            Transfer::Gone(tag) => {
+                if receiver.current() == Some((from, tag)) {
+                    receiver.reject(now);
+                }
+            }
             Transfer::Chunk(chunk) => {
+                // A quick answer shows that the link is fast enough for a shorter timeout.
                 if now.since(*last_request_at) < MIN_TIMEOUT / 4 {
                     *doublings = doublings.saturating_sub(1);
                 }
@@ -70,15 +89,17 @@ impl<C> RawNode<C> {
         }
     }
 
+    /// Fails the requests for chunks that have timed out, and sends the next ones.
     pub(super) fn tick_download(&mut self, now: Time, turn_start: Time) {
         let download = &mut self.download;
         if download.deadline().is_some_and(|deadline| deadline <= turn_start) {
-            let lost = Vec::from_iter(download.receiver.in_flight());
+            let lost: Vec<_> = download.receiver.in_flight().collect();
             for request in lost {
                 download.receiver.on_failed(request);
             }
             download.doublings = (download.doublings + 1).min(MAX_DOUBLINGS);
         }
+
         while let Some((to, request)) = self.download.receiver.next_request(now) {
             self.download.last_request_at = now;
             let id = self.next_id();
@@ -92,14 +113,19 @@ impl<C> RawNode<C> {
         if delivered >= self.core().chosen_log().floor() || self.config().mode == Mode::Explicit {
             return None;
         }
-        let Download { receiver, installing, missing_since, .. } = &mut self.download;
-        missing_since.take_if(|(end, _)| *end != delivered);
-        let (_, since) = missing_since.get_or_insert((delivered, now));
+
+        let Download { receiver, installing, missing_state, .. } = &mut self.download;
+        // A state that has grown is progress, so the interval starts again.
+        if missing_state.as_ref().is_some_and(|missing| missing.end != delivered) {
+            *missing_state = None;
+        }
+        let missing = missing_state.get_or_insert(MissingState { end: delivered, since: now });
         let is_receiving = !receiver.needs_offer() || installing.is_some();
-        if is_receiving || now.since(*since) < STATE_MISSING_INTERVAL {
+        if is_receiving || now.since(missing.since) < STATE_MISSING_INTERVAL {
             return None;
         }
-        *since = now;
+
+        missing.since = now;
         tracing::error!(
             node = %self.config().me,
             "the state ends before the log begins, and no peer is sending a newer one: start a \
@@ -114,11 +140,13 @@ impl<C> RawNode<C> {
         let receiver = &mut self.download.receiver;
         let Chunk { tag: Tag { index, .. }, offset, bytes: data, .. } = receiver.next_chunk()?;
         receiver.on_written();
+
         // This node may have caught up from another peer's log.
         if slot_of(index) <= delivered {
             receiver.finish();
             return None;
         }
+
         let is_last = receiver.is_complete();
         if is_last {
             receiver.finish();

@@ -55,6 +55,12 @@ impl DiskJob {
     }
 }
 
+/// The number and the size of a record that was loaded.
+struct Loaded {
+    number: u64,
+    size: u64,
+}
+
 /// A node's view of its storage.
 pub(super) struct Log {
     /// A random number that was drawn for the empty storage.
@@ -81,34 +87,42 @@ impl Log {
         random: u64,
         records: Vec<StoredRecord>,
     ) -> Result<(Self, Vec<(Lsn, core::NodeRecord)>), Error> {
-        let mut mark = None;
+        let mut last_mark = None;
         let mut core_records = Vec::new();
         let mut loaded = Vec::new();
         for StoredRecord { number, data } in records {
             let damaged = |error| invalid_data(format!("record {number} is unreadable: {error}"));
             match record::decode(&data).map_err(damaged)? {
                 Content::Core(record) => core_records.push((Lsn(number), record)),
-                Content::Mark { storage, first_needed } => mark = Some((storage, first_needed)),
+                Content::Mark { storage, first_needed } => {
+                    last_mark = Some((storage, first_needed));
+                }
             }
-            loaded.push((number, data.len() as u64));
+            loaded.push(Loaded { number, size: data.len() as u64 });
         }
-        let (storage, first_needed) = match mark {
+
+        // The last mark says where the log begins. Only a new storage has no mark.
+        let (storage, first_needed) = match last_mark {
             None if loaded.is_empty() => (random / 2, 1),
-            Some((storage, first)) if loaded.iter().any(|(number, _)| *number == first) => {
+            Some((storage, first)) if loaded.iter().any(|record| record.number == first) => {
                 (storage, first)
             }
             _ => return Err(invalid_data("the first records of the log are missing").into()),
         };
+
+        // The storage may still have any of the older records. The later ones must have no gap.
         core_records.retain(|(lsn, _)| lsn.0 >= first_needed);
+        let needed = loaded.into_iter().skip_while(|record| record.number < first_needed);
         let mut next = first_needed;
         let mut sizes = VecDeque::new();
-        for (number, size) in loaded.into_iter().skip_while(|(number, _)| *number < first_needed) {
+        for Loaded { number, size } in needed {
             if number != next {
                 return Err(invalid_data(format!("expected record {next}, found {number}")).into());
             }
             next += 1;
             sizes.push_back(size);
         }
+
         let bytes = sizes.iter().sum();
         let log = Self {
             storage,
@@ -138,6 +152,7 @@ impl Log {
     fn append(&mut self, content: &Content) {
         let mut data = Vec::new();
         record::encode(content, &mut data);
+
         let number = self.first_needed + self.sizes.len() as u64;
         let size = data.len() as u64;
         self.sizes.push_back(size);
@@ -148,7 +163,11 @@ impl Log {
 
     /// Returns a job with all unwritten records, unless one is still running.
     pub(super) fn next_job(&mut self) -> Option<DiskJob> {
-        let last = Lsn(self.unwritten.last().filter(|_| !self.is_writing)?.number);
+        if self.is_writing {
+            return None;
+        }
+        let last = Lsn(self.unwritten.last()?.number);
+
         self.is_writing = true;
         Some(DiskJob {
             records: mem::take(&mut self.unwritten),
@@ -175,6 +194,7 @@ impl<C> RawNode<C> {
     }
 
     pub(super) fn save_mark(&mut self) {
+        // The number of a record is also its LSN, so the core must skip the number of the mark.
         self.paxos.reserve_lsn();
         let Log { storage, first_needed, .. } = self.log;
         self.log.append(&Content::Mark { storage, first_needed });

@@ -34,7 +34,8 @@ impl<C> Requests<C> {
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.pending.first_key_value()?.1.deadline
+        let (_, oldest) = self.pending.first_key_value()?;
+        oldest.deadline
     }
 
     /// Fails the oldest request if it has timed out.
@@ -42,11 +43,14 @@ impl<C> Requests<C> {
         if self.deadline()? > now {
             return None;
         }
+
         let (id, Pending { client, is_read, .. }) = self.pending.pop_first()?;
         let is_queued = self.queue.front().is_some_and(|(first, _)| *first == id);
         if is_queued {
             self.dequeue();
         }
+
+        // A read has no effect, and neither has a request that the core has never seen.
         let error = if is_queued || is_read {
             RequestError::NotLeader(None)
         } else {
@@ -75,17 +79,21 @@ impl<C> RawNode<C> {
             || self.requests.queue_bytes + bytes > self.config().tuning.max_queue_bytes;
         if bytes > MAX_COMMAND_BYTES {
             self.events.push_back(Event::Failed { client, error: RequestError::TooLarge });
-        } else if is_full {
-            self.events.push_back(Event::Failed { client, error: RequestError::Busy });
-        } else {
-            let id = self.next_id().seq;
-            let is_read = matches!(request, LocalRequest::ReadIndex(_));
-            self.requests.pending.insert(id, Pending { client, is_read, deadline: None });
-            self.requests.queue.push_back((id, request));
-            self.requests.queue_bytes += bytes;
+            return;
         }
+        if is_full {
+            self.events.push_back(Event::Failed { client, error: RequestError::Busy });
+            return;
+        }
+
+        let id = self.next_id().seq;
+        let is_read = matches!(request, LocalRequest::ReadIndex(_));
+        self.requests.pending.insert(id, Pending { client, is_read, deadline: None });
+        self.requests.queue.push_back((id, request));
+        self.requests.queue_bytes += bytes;
     }
 
+    /// Gives a deadline to each request that was added since the last `poll`.
     pub(super) fn start_request_timers(&mut self, now: Time) {
         let timeout = self.config().request_timeout;
         let newest_first = self.requests.pending.values_mut().rev();

@@ -38,15 +38,20 @@ pub(super) struct Upload {
     expires_at: Time,
 }
 
+/// The snapshot that the program has supplied, and how far it was read.
 struct Source {
     tag: Tag,
     data: Box<dyn Read + Send>,
+    /// The chunks that were read last, oldest first.
     latest: VecDeque<Chunk<Tag>>,
-    /// The offset of the next chunk, and those of its bytes that were read.
+    /// The offset of the next chunk.
     offset: u64,
+    /// The bytes of the next chunk that were read so far.
     partial: Vec<u8>,
-    /// The highest id and the highest offset among the peer's requests.
-    requested: (UniqueId, u64),
+    /// The highest id among the peer's requests.
+    newest_request: UniqueId,
+    /// The highest offset for which the peer has waited. Chunks are read up to there.
+    requested_offset: u64,
     /// The time of the next attempt to read, while the peer waits for a chunk.
     read_at: Option<Time>,
 }
@@ -62,19 +67,45 @@ impl Upload {
 }
 
 impl Source {
+    fn new(tag: Tag, data: Box<dyn Read + Send>) -> Self {
+        Self {
+            tag,
+            data,
+            latest: VecDeque::new(),
+            offset: 0,
+            partial: Vec::new(),
+            newest_request: UniqueId::default(),
+            requested_offset: 0,
+            read_at: None,
+        }
+    }
+
+    /// Returns whether a chunk at `offset` is yet to be read, and lies within the peer's window.
+    fn can_read_ahead_to(&self, offset: u64) -> bool {
+        let window = self.offset..self.offset + (MAX_WINDOW * CHUNK_BYTES) as u64;
+        let has_more = self.latest.back().is_none_or(|chunk| chunk.total == UNKNOWN_SIZE);
+        window.contains(&offset) && has_more
+    }
+
     /// Reads the next chunk, and one more byte to tell whether the chunk is the last.
     fn read_chunk(&mut self) -> io::Result<Chunk<Tag>> {
         let missing = CHUNK_BYTES + 1 - self.partial.len();
         self.data.by_ref().take(missing as u64).read_to_end(&mut self.partial)?;
+
         let rest = self.partial.split_off(self.partial.len().min(CHUNK_BYTES));
         let offset = self.offset;
         let bytes = mem::replace(&mut self.partial, rest);
         self.offset += bytes.len() as u64;
         let total = if self.partial.is_empty() { self.offset } else { UNKNOWN_SIZE };
         let chunk = Chunk { tag: self.tag, offset, total, bytes: bytes.into() };
+
         self.latest.drain(..self.latest.len().saturating_sub(MAX_WINDOW - 1));
         self.latest.push_back(chunk.clone());
-        self.read_at.take_if(|_| total != UNKNOWN_SIZE || self.offset > self.requested.1);
+
+        // Reading pauses until the peer asks for more.
+        if total != UNKNOWN_SIZE || self.offset > self.requested_offset {
+            self.read_at = None;
+        }
         Ok(chunk)
     }
 }
@@ -83,23 +114,33 @@ impl<C> RawNode<C> {
     /// Asks the program for a snapshot, or offers the one that it has supplied.
     pub(super) fn on_snapshot_wanted(&mut self, now: Time, by: NodeId, beyond: Slot) {
         if self.core().lacks_snapshot() {
-            return self.send(by, Body::Snapshot(Transfer::Offer(None)));
+            self.send(by, Body::Snapshot(Transfer::Offer(None)));
+            return;
         }
+
         let expires_at = now.plus(IDLE_TIMEOUT);
         let upload = self.uploads.entry(by).or_insert_with(|| {
             self.events.push_back(Event::SnapshotRequested { by });
             Upload { asked_at: Some(now), source: None, expires_at }
         });
+        let Some(asked_at) = upload.asked_at else {
+            // The last upload has just failed, so the peer should try another node.
+            self.send(by, Body::Snapshot(Transfer::Offer(None)));
+            return;
+        };
+
+        // The upload fails if its snapshot is too old for the peer, or the program supplies none.
         let tag = upload.source.as_ref().map(|source| source.tag);
-        match (upload.asked_at, tag) {
-            (None, _) => return self.send(by, Body::Snapshot(Transfer::Offer(None))),
-            (_, Some(tag)) if slot_of(tag.index) > beyond => upload.expires_at = expires_at,
-            (Some(at), None) if now.since(at) < PROGRAM_TIMEOUT => upload.expires_at = expires_at,
-            _ => {
-                *upload = Upload::failed(now);
-                return;
-            }
+        let can_go_on = match tag {
+            Some(tag) => slot_of(tag.index) > beyond,
+            None => now.since(asked_at) < PROGRAM_TIMEOUT,
+        };
+        if !can_go_on {
+            *upload = Upload::failed(now);
+            return;
         }
+
+        upload.expires_at = expires_at;
         self.delivery.retention.hold(now, MIN_ASSUMED_BYTES);
         if tag.is_some() {
             self.send(by, Body::Snapshot(Transfer::Offer(tag)));
@@ -109,16 +150,16 @@ impl<C> RawNode<C> {
     /// Takes the program's snapshot if the peer still waits for one.
     pub(super) fn start_upload(&mut self, to: NodeId, index: u64, data: Box<dyn Read + Send>) {
         let tag = Tag { index, sender: self.config().me, upload: self.next_id() };
-        if let Some(Upload { asked_at: Some(_), source: source @ None, .. }) =
-            self.uploads.get_mut(&to)
+        if let Some(upload) = self.uploads.get_mut(&to)
+            && upload.asked_at.is_some()
+            && upload.source.is_none()
         {
-            let (latest, partial, requested) = Default::default();
-            *source =
-                Some(Source { tag, data, latest, offset: 0, partial, requested, read_at: None });
+            upload.source = Some(Source::new(tag, data));
             self.send(to, Body::Snapshot(Transfer::Offer(Some(tag))));
         }
     }
 
+    /// Sends a chunk again if it was read lately, or else lets `tick_uploads` read up to the chunk.
     pub(super) fn on_chunk_request(
         &mut self,
         now: Time,
@@ -126,40 +167,45 @@ impl<C> RawNode<C> {
         id: UniqueId,
         ChunkRequest { tag, offset }: ChunkRequest<Tag>,
     ) {
-        let (source, expires_at) = match self.uploads.get_mut(&from) {
-            Some(Upload { source: Some(own), expires_at, .. }) if own.tag == tag => {
-                (own, expires_at)
-            }
-            _ => return self.send(from, Body::Snapshot(Transfer::Gone(tag))),
+        let upload = self.uploads.get_mut(&from);
+        let Some(Upload { source: Some(source), expires_at, .. }) = upload else {
+            self.send(from, Body::Snapshot(Transfer::Gone(tag)));
+            return;
         };
+        if source.tag != tag {
+            self.send(from, Body::Snapshot(Transfer::Gone(tag)));
+            return;
+        }
+
         *expires_at = now.plus(IDLE_TIMEOUT);
         self.delivery.retention.hold(now, source.offset.max(MIN_ASSUMED_BYTES));
-        source.requested.0 = source.requested.0.max(id);
+        source.newest_request = source.newest_request.max(id);
+
         if let Some(chunk) = source.latest.iter().find(|chunk| chunk.offset == offset).cloned() {
             self.send(from, Body::Snapshot(Transfer::Chunk(chunk)));
-        } else if offset < source.offset && id == source.requested.0 {
+        } else if offset < source.offset && id == source.newest_request {
             // The request is not merely late: the peer has started over.
             self.fail_upload(now, from, tag);
-        } else if (source.offset..source.offset + (MAX_WINDOW * CHUNK_BYTES) as u64)
-            .contains(&offset)
-            && source.latest.back().is_none_or(|chunk| chunk.total == UNKNOWN_SIZE)
-        {
-            source.requested.1 = source.requested.1.max(offset);
+        } else if source.can_read_ahead_to(offset) {
+            source.requested_offset = source.requested_offset.max(offset);
             source.read_at = Some(Time::ZERO);
         }
     }
 
+    /// Drops the idle uploads, and reads and sends the chunks for which peers wait.
     pub(super) fn tick_uploads(&mut self, now: Time, turn_start: Time) {
         self.uploads.retain(|_, upload| upload.expires_at > turn_start);
+
         while let Some((&to, Upload { source: Some(source), .. })) =
             self.uploads.iter_mut().find(|(_, upload)| upload.deadline() <= turn_start)
         {
-            match (source.read_chunk(), source.tag) {
-                (Ok(chunk), _) => self.send(to, Body::Snapshot(Transfer::Chunk(chunk))),
-                (Err(error), _) if error.kind() == ErrorKind::WouldBlock => {
+            let tag = source.tag;
+            match source.read_chunk() {
+                Ok(chunk) => self.send(to, Body::Snapshot(Transfer::Chunk(chunk))),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     source.read_at = Some(now.plus(READ_INTERVAL));
                 }
-                (Err(_), tag) => self.fail_upload(now, to, tag),
+                Err(_) => self.fail_upload(now, to, tag),
             }
         }
     }

@@ -64,11 +64,16 @@ impl Group {
     /// Returns the group of `node`, once it has one.
     pub(super) fn of<C>(node: &RawNode<C>) -> Option<Self> {
         let membership = node.core().membership()?;
-        let addr = |(id, _)| Some((id, node.address(id)?.to_owned().into()));
-        let addrs = membership.members().filter_map(addr).collect();
+        let mut addrs = BTreeMap::new();
+        for (id, _) in membership.members() {
+            if let Some(address) = node.address(id) {
+                addrs.insert(id, address.to_owned().into());
+            }
+        }
         Some(Self { identity: membership.group, addrs })
     }
 
+    /// Repeats the calls of a replacement until it is done or refused, or `timeout` has passed.
     pub(super) async fn replace(
         mut self,
         old: NodeId,
@@ -87,6 +92,8 @@ impl Group {
             seed: new.0.into(),
         };
         let peers = Peers::<Request, Reply>::new(Arc::new(TcpNetwork), config);
+
+        // The first node in `nodes` is the guess for the leader. A wrong guess moves to the end.
         let mut request = Request { group: self.identity, replacement: None };
         let mut retries = Retries::new(timeout);
         loop {
@@ -116,6 +123,7 @@ impl Group {
                 }
                 Err(_) => nodes.rotate_left(1),
             }
+
             if !retries.back_off(CALL_INTERVAL).await {
                 return Err(ReplaceError::TimedOut(retries.causes()));
             }
@@ -123,11 +131,13 @@ impl Group {
     }
 }
 
+/// Answers one call of a replacement: the new node tells its disk id, and the leader takes a step.
 pub(super) fn on_request<C>(node: &mut RawNode<C>, now: Time, request: Request) -> Reply {
     let core = node.core();
     if core.membership().is_some_and(|own| own.group != request.group) {
         return Reply::OtherGroup;
     }
+
     match request.replacement {
         None => match core.status().member {
             Some(member) => Reply::Disk(member.disk),
@@ -148,8 +158,11 @@ fn advance<C>(
     replacement: &Replacement,
 ) -> Result<(), ChangeError> {
     let core = leader.core();
-    let membership = core.membership().filter(|_| core.can_start_change());
-    let membership = membership.ok_or(ChangeError::Pending)?;
+    if !core.can_start_change() {
+        return Err(ChangeError::Pending);
+    }
+    let membership = core.membership().ok_or(ChangeError::Pending)?;
+
     match replacement.next_step(membership, &core.status().peers)? {
         Step::Done => Ok(()),
         Step::Wait { lag } => {

@@ -12,11 +12,12 @@ use net::{
 };
 use protocol::codec;
 use tokio::sync::{
-    mpsc::{UnboundedSender, unbounded_channel},
+    OwnedSemaphorePermit,
+    mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
     oneshot,
 };
 
-use super::{Budget, CLUSTER, OwnedSemaphorePermit, StartError, replacement};
+use super::{Budget, CLUSTER, StartError, replacement};
 use crate::{Message, NodeId, RequestError};
 
 /// The service name in the handshake.
@@ -45,11 +46,19 @@ pub(super) struct Outbox {
     peers: PerClassTransport<Message, ()>,
     /// The addresses that `peers` has.
     addresses: BTreeMap<NodeId, String>,
-    /// One budget for each peer and urgency, so that a stuck connection affects no other.
-    budgets: BTreeMap<(NodeId, bool), Budget>,
+    /// One budget for each connection, so that a stuck connection affects no other.
+    budgets: BTreeMap<Connection, Budget>,
+}
+
+/// Each peer has one connection for urgent messages, and one for the others.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Connection {
+    peer: NodeId,
+    is_urgent: bool,
 }
 
 impl Outbox {
+    /// Queues `message` for `address`. Drops it if there is no address, or the queue is full.
     pub(super) fn send(&mut self, address: Option<&str>, message: Message) {
         let Some(address) = address else { return };
         if self.addresses.get(&message.to()).is_none_or(|known| known != address) {
@@ -58,7 +67,8 @@ impl Outbox {
                 pool.set_addr(message.to(), address.to_owned().into());
             }
         }
-        let connection = (message.to(), message.is_urgent());
+
+        let connection = Connection { peer: message.to(), is_urgent: message.is_urgent() };
         let budget = self.budgets.entry(connection).or_insert_with(Budget::new);
         if let Some(permit) = budget.reserve(size(&message)) {
             _ = self.queue.send((message, permit));
@@ -73,50 +83,48 @@ pub(super) async fn start(
     deliver: Deliver,
 ) -> Result<(RunningNode, Outbox), StartError> {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
-    let listener = network.listen(listen).await;
-    let listener = listener.map_err(|error| StartError::Listen(listen.to_string(), error))?;
+    let listener = network
+        .listen(listen)
+        .await
+        .map_err(|error| StartError::Listen(listen.to_string(), error))?;
     let identity = Identity::fixed(CLUSTER, me);
-    let limits = ConnectionLimits::PEER;
-    let budget = Budget::new();
-    let on_message = Arc::clone(&deliver);
-    let service = RpcService::from_fn(limits, move |peer, message: Message| {
-        if peer == Some(message.from())
-            && let Some(permit) = budget.reserve(size(&message))
-        {
-            on_message(Incoming::Message(message), permit);
-        }
-        std::future::ready(Ok(()))
-    });
     let mut running = Server::new(identity.clone())
-        .mount_per_class(SERVICE, service)
+        .mount_per_class(SERVICE, message_service(Arc::clone(&deliver)))
         .mount(replacement::SERVICE, replacement_service(Arc::clone(&deliver)))
         .start(listener);
 
-    let service = SERVICE.to_owned();
-    let addrs = BTreeMap::new();
-    let seed = me.0.into();
-    let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
-    let peers = PerClassTransport::<Message, ()>::new(&network, config, connection_class);
-    let (queue, mut outgoing) = unbounded_channel::<(Message, OwnedSemaphorePermit)>();
-    let outgoing = stream::poll_fn(move |cx| outgoing.poll_recv(cx));
-    let outbox = Outbox {
-        queue,
-        peers: peers.clone(),
-        addresses: BTreeMap::new(),
-        budgets: BTreeMap::new(),
+    // The outbox learns each address with the first message for it.
+    let config = PeersConfig {
+        identity,
+        service: SERVICE.to_owned(),
+        addrs: BTreeMap::new(),
+        limits: ConnectionLimits::PEER,
+        call_timeout,
+        seed: me.0.into(),
     };
-    running.tasks.spawn(outgoing.for_each_concurrent(None, move |(message, permit)| {
-        let to = message.to();
-        let deliver = Arc::clone(&deliver);
-        send(peers.clone(), message).map(move |result| {
-            if let Err(CallError::NotConnected(_) | CallError::ConnectionLost) = result {
-                deliver(Incoming::Unreachable(to), permit);
-            }
-        })
-    }));
+    let peers = PerClassTransport::<Message, ()>::new(&network, config, connection_class);
+    let (queue, outgoing) = unbounded_channel();
+    running.tasks.spawn(send_all(outgoing, peers.clone(), deliver));
+
+    let outbox = Outbox { queue, peers, addresses: BTreeMap::new(), budgets: BTreeMap::new() };
     Ok((running, outbox))
 }
 
+/// Returns the service that takes the peers' messages. It drops a message that names another sender
+/// than its connection does, or that does not fit the node's queue.
+fn message_service(deliver: Deliver) -> RpcService {
+    let budget = Budget::new();
+    RpcService::from_fn(ConnectionLimits::PEER, move |peer, message: Message| {
+        if peer == Some(message.from())
+            && let Some(permit) = budget.reserve(size(&message))
+        {
+            deliver(Incoming::Message(message), permit);
+        }
+        std::future::ready(Ok(()))
+    })
+}
+
+/// Returns the service that takes the calls of a replacement. A call that the node drops gets `Busy`.
 fn replacement_service(deliver: Deliver) -> RpcService {
     let budget = Budget::new();
     RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request: replacement::Request| {
@@ -125,6 +133,24 @@ fn replacement_service(deliver: Deliver) -> RpcService {
             deliver(Incoming::Replacement(request, sender), permit);
         }
         reply.map(|reply| Ok(reply.unwrap_or(replacement::Reply::NotDone(RequestError::Busy))))
+    })
+}
+
+/// Sends all queued messages concurrently, and reports each one that finds its peer unreachable.
+fn send_all(
+    mut queue: UnboundedReceiver<(Message, OwnedSemaphorePermit)>,
+    peers: PerClassTransport<Message, ()>,
+    deliver: Deliver,
+) -> impl Future<Output = ()> {
+    let messages = stream::poll_fn(move |cx| queue.poll_recv(cx));
+    messages.for_each_concurrent(None, move |(message, permit)| {
+        let to = message.to();
+        let deliver = Arc::clone(&deliver);
+        send(peers.clone(), message).map(move |result| {
+            if let Err(CallError::NotConnected(_) | CallError::ConnectionLost) = result {
+                deliver(Incoming::Unreachable(to), permit);
+            }
+        })
     })
 }
 

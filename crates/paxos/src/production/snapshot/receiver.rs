@@ -27,15 +27,22 @@ pub struct Receiver<T> {
     download: Option<Download<T>>,
     /// The number of chunks that were handed over but are not yet written.
     unwritten: usize,
-    /// For each peer, the snapshot to avoid and until when.
-    rejected: BTreeMap<NodeId, (T, Time)>,
+    /// The snapshot to avoid at each peer.
+    rejected: BTreeMap<NodeId, Rejection<T>>,
     /// The source of the last download if it was complete, which keeps its log for this node.
     holder: Option<NodeId>,
     /// For each peer, the slot that this node lacked when it last turned away from that peer.
     passed_over: BTreeMap<NodeId, Slot>,
 }
 
-#[derive(Debug, Default)]
+/// A snapshot whose download has failed.
+#[derive(Debug)]
+struct Rejection<T> {
+    tag: T,
+    until: Time,
+}
+
+#[derive(Debug)]
 struct Download<T> {
     source: NodeId,
     tag: T,
@@ -44,8 +51,8 @@ struct Download<T> {
     chunk_bytes: u64,
     /// The offset after the last chunk that was requested.
     next_offset: u64,
-    /// The chunks that are not yet handed over, by offset, with the time of their first request.
-    parts: BTreeMap<u64, (Part, Time)>,
+    /// The chunks that are requested but not yet handed over, by offset.
+    parts: BTreeMap<u64, Part>,
     /// The current limit on requests in flight.
     window: usize,
     is_paused: bool,
@@ -53,28 +60,80 @@ struct Download<T> {
     pauses: u32,
 }
 
+#[derive(Debug)]
+struct Part {
+    state: PartState,
+    /// The time of the first request for the chunk.
+    requested_at: Time,
+}
+
 #[derive(Debug, PartialEq, Eq)]
-enum Part {
+enum PartState {
     Requested,
     Failed,
     Arrived(Bytes),
+}
+
+impl<T> Download<T> {
+    fn new(source: NodeId, tag: T) -> Self {
+        Self {
+            source,
+            tag,
+            total: UNKNOWN_SIZE,
+            chunk_bytes: 0,
+            next_offset: 0,
+            parts: BTreeMap::new(),
+            window: 1,
+            is_paused: false,
+            pauses: 0,
+        }
+    }
+
+    /// Returns the offsets of the chunks whose requests have neither a reply nor a failure.
+    fn in_flight(&self) -> impl Iterator<Item = u64> {
+        let requested = self.parts.iter().filter(|(_, part)| part.state == PartState::Requested);
+        requested.map(|(offset, _)| *offset)
+    }
+
+    /// Returns whether `chunk` agrees with the earlier chunks on the size of the snapshot, and has
+    /// the size that its offset demands.
+    fn is_valid(&self, chunk: &Chunk<T>) -> bool {
+        let len = chunk.bytes.len();
+        let has_same_total =
+            chunk.total == self.total || chunk.total == UNKNOWN_SIZE || self.total == UNKNOWN_SIZE;
+        // Only an empty snapshot has an empty chunk.
+        let is_in_range = chunk.total == 0
+            || (chunk.offset < chunk.total && (1..=MAX_CHUNK_BYTES).contains(&len));
+        // Only the last chunk is shorter than the first.
+        let rest = chunk.total.checked_sub(chunk.offset);
+        let has_full_size = rest.is_some_and(|rest| len as u64 == rest.min(self.chunk_bytes));
+        has_same_total && is_in_range && has_full_size
+    }
 }
 
 impl<T: Copy + Default + Eq> Receiver<T> {
     /// Returns whether to fetch the slot `needed` elsewhere, instead of taking the snapshot of
     /// `from`. After a download, its source may be the only peer that still has the slot.
     pub fn should_pass_over(&mut self, from: NodeId, needed: Slot) -> bool {
-        self.download.is_none()
-            && self.holder.is_some_and(|holder| holder != from)
-            && self.passed_over.insert(from, needed) != Some(needed)
+        let has_other_holder = self.holder.is_some_and(|holder| holder != from);
+        if self.download.is_some() || !has_other_holder {
+            return false;
+        }
+
+        // Each peer is passed over only once for a slot, in case no other peer has the slot either.
+        let previous = self.passed_over.insert(from, needed);
+        previous != Some(needed)
     }
 
     /// Starts or resumes a download. Returns `false` if this snapshot of this peer is avoided.
     pub fn on_offer(&mut self, now: Time, from: NodeId, tag: T) -> bool {
-        if self.rejected.get(&from).is_some_and(|(avoided, until)| *avoided == tag && now < *until)
+        if let Some(rejection) = self.rejected.get(&from)
+            && rejection.tag == tag
+            && now < rejection.until
         {
             return false;
         }
+
         match &mut self.download {
             Some(download) if !download.is_paused => {}
             Some(download) if download.tag == tag => {
@@ -82,67 +141,76 @@ impl<T: Copy + Default + Eq> Receiver<T> {
                 download.is_paused = false;
             }
             // Another peer offers a different snapshot. Retry the old source before starting over.
-            Some(Download {
-                source, chunk_bytes: 1.., pauses: ..MAX_PAUSES, is_paused, ..
-            }) if *source != from => {
-                *is_paused = false;
+            Some(download)
+                if download.source != from
+                    && download.chunk_bytes > 0
+                    && download.pauses < MAX_PAUSES =>
+            {
+                download.is_paused = false;
             }
-            _ => {
-                let source = from;
-                let total = UNKNOWN_SIZE;
-                let window = 1;
-                self.download =
-                    Some(Download { source, tag, total, window, ..Download::default() });
-            }
+            _ => self.download = Some(Download::new(from, tag)),
         }
         true
     }
 
     /// Returns the next request to send, and its recipient.
     pub fn next_request(&mut self, now: Time) -> Option<(NodeId, ChunkRequest<T>)> {
-        let download = self.download.as_mut().filter(|download| !download.is_paused)?;
-        let Download { parts, next_offset, .. } = download;
-        if parts.values().filter(|(part, _)| *part == Part::Requested).count() >= download.window {
+        let download = self.download.as_mut()?;
+        if download.is_paused || download.in_flight().count() >= download.window {
             return None;
         }
-        let offset = match parts.iter().find(|(_, (part, _))| *part == Part::Failed) {
-            Some((offset, _)) => *offset,
-            None if *next_offset < download.total && parts.len() + self.unwritten < MAX_WINDOW => {
-                std::mem::replace(next_offset, *next_offset + download.chunk_bytes)
-            }
-            None => return None,
+
+        // Failed chunks come first, because no later chunk can be handed over before them.
+        let failed = download.parts.iter().find(|(_, part)| part.state == PartState::Failed);
+        let has_room = download.parts.len() + self.unwritten < MAX_WINDOW;
+        let offset = if let Some((offset, _)) = failed {
+            *offset
+        } else if download.next_offset < download.total && has_room {
+            let offset = download.next_offset;
+            download.next_offset += download.chunk_bytes;
+            offset
+        } else {
+            return None;
         };
-        parts.entry(offset).or_insert((Part::Requested, now)).0 = Part::Requested;
+
+        download
+            .parts
+            .entry(offset)
+            .and_modify(|part| part.state = PartState::Requested)
+            .or_insert(Part { state: PartState::Requested, requested_at: now });
         Some((download.source, ChunkRequest { tag: download.tag, offset }))
     }
 
     /// Takes a chunk, which may be late or a duplicate. An invalid one rejects the download.
     pub fn on_chunk(&mut self, now: Time, chunk: Chunk<T>) {
-        let Chunk { tag, offset, total, bytes } = chunk;
-        let Some(download) = self.download.as_mut().filter(|own| own.tag == tag) else { return };
-        let Some((part @ (Part::Requested | Part::Failed), requested_at)) =
-            download.parts.get_mut(&offset)
-        else {
+        let Some(download) = self.download.as_mut().filter(|own| own.tag == chunk.tag) else {
             return;
         };
-        let len = bytes.len() as u64;
-        if offset == 0 {
-            download.chunk_bytes = len;
-            download.next_offset = len;
+        let requested_at = match download.parts.get(&chunk.offset) {
+            None | Some(Part { state: PartState::Arrived(_), .. }) => return,
+            Some(part) => part.requested_at,
+        };
+
+        // The sender picks the size of the chunks, and the first chunk shows it.
+        if chunk.offset == 0 {
+            download.chunk_bytes = chunk.bytes.len() as u64;
+            download.next_offset = download.chunk_bytes;
         }
-        let is_valid = (total == download.total || total.max(download.total) == UNKNOWN_SIZE)
-            && (offset < total && (1..=MAX_CHUNK_BYTES).contains(&bytes.len()) || total == 0)
-            && total.checked_sub(offset).map(|rest| rest.min(download.chunk_bytes)) == Some(len);
-        if !is_valid {
-            return self.reject(now);
+        if !download.is_valid(&chunk) {
+            self.reject(now);
+            return;
         }
-        let is_fast = now.since(*requested_at) <= TARGET_LATENCY;
+
+        let is_fast = now.since(requested_at) <= TARGET_LATENCY;
         let window = if is_fast { download.window + 1 } else { download.window / 2 };
-        *part = Part::Arrived(bytes);
-        (download.window, download.total) =
-            (window.clamp(1, MAX_WINDOW), total.min(download.total));
+        download.window = window.clamp(1, MAX_WINDOW);
         download.is_paused = false;
         download.pauses = 0;
+
+        let Chunk { offset, total, bytes, .. } = chunk;
+        download.parts.insert(offset, Part { state: PartState::Arrived(bytes), requested_at });
+        download.total = download.total.min(total);
+        // While the size was unknown, chunks beyond the end may have been requested.
         download.parts.retain(|other, _| *other < total || *other == offset);
     }
 
@@ -150,7 +218,9 @@ impl<T: Copy + Default + Eq> Receiver<T> {
     /// snapshot. Call [`on_written`](Self::on_written) once the chunk has left the memory.
     pub fn next_chunk(&mut self) -> Option<Chunk<T>> {
         let Download { tag, total, parts, .. } = self.download.as_mut()?;
-        let (&offset, (Part::Arrived(bytes), _)) = parts.first_key_value()? else { return None };
+        let (&offset, first) = parts.first_key_value()?;
+        let PartState::Arrived(bytes) = &first.state else { return None };
+
         let chunk = Chunk { tag: *tag, offset, total: *total, bytes: bytes.clone() };
         parts.pop_first();
         self.unwritten += 1;
@@ -165,10 +235,13 @@ impl<T: Copy + Default + Eq> Receiver<T> {
     /// Pauses the download if it still waits for `request`, which has failed.
     pub fn on_failed(&mut self, request: ChunkRequest<T>) {
         if let Some(download) = self.download.as_mut().filter(|own| own.tag == request.tag)
-            && let Some((part @ Part::Requested, _)) = download.parts.get_mut(&request.offset)
+            && let Some(part) = download.parts.get_mut(&request.offset)
+            && part.state == PartState::Requested
         {
-            download.pauses += u32::from(!download.is_paused);
-            *part = Part::Failed;
+            part.state = PartState::Failed;
+            if !download.is_paused {
+                download.pauses += 1;
+            }
             download.is_paused = true;
             download.window = 1;
         }
@@ -176,9 +249,8 @@ impl<T: Copy + Default + Eq> Receiver<T> {
 
     /// Returns the requests that have neither a reply nor a failure.
     pub fn in_flight(&self) -> impl Iterator<Item = ChunkRequest<T>> {
-        self.download.iter().flat_map(|Download { tag, parts, .. }| {
-            let requested = parts.iter().filter(|(_, (part, _))| *part == Part::Requested);
-            requested.map(|(&offset, _)| ChunkRequest { tag: *tag, offset })
+        self.download.iter().flat_map(|download| {
+            download.in_flight().map(|offset| ChunkRequest { tag: download.tag, offset })
         })
     }
 
@@ -194,20 +266,23 @@ impl<T: Copy + Default + Eq> Receiver<T> {
 
     /// Returns whether all chunks are written.
     pub fn is_complete(&self) -> bool {
-        let is_taken = |own: &Download<T>| own.next_offset >= own.total && own.parts.is_empty();
-        self.unwritten == 0 && self.download.as_ref().is_some_and(is_taken)
+        let Some(download) = &self.download else { return false };
+        download.next_offset >= download.total && download.parts.is_empty() && self.unwritten == 0
     }
 
     /// Ends the download, because its snapshot is installed or no longer needed.
     pub fn finish(&mut self) {
-        self.holder = self.current().map(|(source, _)| source).filter(|_| self.is_complete());
+        self.holder = match &self.download {
+            Some(download) if self.is_complete() => Some(download.source),
+            _ => None,
+        };
         self.download = None;
     }
 
     /// Ends the download, and avoids that snapshot of that peer for a while.
     pub fn reject(&mut self, now: Time) {
         if let Some(Download { source, tag, .. }) = self.download.take() {
-            self.rejected.insert(source, (tag, now.plus(REJECTION_TIME)));
+            self.rejected.insert(source, Rejection { tag, until: now.plus(REJECTION_TIME) });
         }
     }
 }

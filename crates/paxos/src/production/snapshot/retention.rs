@@ -14,10 +14,17 @@ const MAX_HOLD: Duration = Duration::from_secs(120);
 /// the size of the download. From there on, a new download is cheaper than the log.
 #[derive(Debug, Default)]
 pub struct Retention {
-    /// The end of the hold, and the size of the largest snapshot that it serves.
-    hold: Option<(Time, u64)>,
+    hold: Option<Hold>,
     /// The size of the log when the oldest deferred compaction became possible.
     deferred_at: Option<u64>,
+}
+
+/// The claim of all downloads on the log.
+#[derive(Clone, Copy, Debug, Default)]
+struct Hold {
+    until: Time,
+    /// The size of the largest snapshot that the hold serves.
+    bytes: u64,
 }
 
 impl Retention {
@@ -25,30 +32,39 @@ impl Retention {
     /// second per megabyte to ask again, or to install the snapshot and fetch the later slots.
     pub fn hold(&mut self, now: Time, bytes: u64) {
         let until = now.plus(Duration::from_micros(bytes).min(MAX_HOLD));
-        let (old_until, old_bytes) = self.hold.unwrap_or_default();
-        self.hold = Some((until.max(old_until), bytes.max(old_bytes)));
+        let old = self.hold.unwrap_or_default();
+        self.hold = Some(Hold { until: until.max(old.until), bytes: bytes.max(old.bytes) });
     }
 
     /// Ends the hold early.
     pub fn release(&mut self) {
-        self.hold = self.hold.map(|_| (Time::ZERO, 0));
+        // An expired hold still has a deadline, at which the caller takes the deferred compaction.
+        if let Some(hold) = &mut self.hold {
+            *hold = Hold { until: Time::ZERO, bytes: 0 };
+        }
     }
 
     /// Notes that a new snapshot allows a compaction. `log_bytes` must grow with the log.
     pub fn on_snapshot(&mut self, log_bytes: u64) {
-        let growth = log_bytes.saturating_sub(*self.deferred_at.get_or_insert(log_bytes));
-        self.hold.take_if(|(_, bytes)| growth >= *bytes);
+        let deferred_at = *self.deferred_at.get_or_insert(log_bytes);
+        let growth = log_bytes.saturating_sub(deferred_at);
+        if self.hold.is_some_and(|hold| growth >= hold.bytes) {
+            self.hold = None;
+        }
     }
 
     /// Returns whether to compact now. Call it after `on_snapshot`, and at the deadline.
     pub fn take_compaction(&mut self, now: Time) -> bool {
-        self.hold.take_if(|(until, _)| *until <= now);
-        self.hold.is_none() && self.deferred_at.take().is_some()
+        if self.hold.is_some_and(|hold| now < hold.until) {
+            return false;
+        }
+        self.hold = None;
+        self.deferred_at.take().is_some()
     }
 
     /// Returns the end of the hold, if there is one.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
-        self.hold.map(|(until, _)| until)
+        self.hold.map(|hold| hold.until)
     }
 }
