@@ -1,20 +1,34 @@
 //! Runs your state machine on a simulated group, under crashes and network faults.
 //!
 //! ```
-//! let random_transfer = |rng: &mut paxos::Rng| [3, 3, 100].map(|n| rng.below(n) as u8).to_vec();
-//! let apply = |balances: &mut [i64; 3], transfer: &[u8]| {
-//!     balances[usize::from(transfer[0])] -= i64::from(transfer[2]);
-//!     balances[usize::from(transfer[1])] += i64::from(transfer[2]);
-//! };
-//! let check = |balances: &[i64; 3]| assert_eq!(balances.iter().sum::<i64>(), 0);
+//! use paxos::Rng;
+//!
+//! /// Draws a transfer between two of three accounts.
+//! fn random_transfer(rng: &mut Rng) -> Vec<u8> {
+//!     let from = rng.below(3) as u8;
+//!     let to = rng.below(3) as u8;
+//!     let amount = rng.below(100) as u8;
+//!     vec![from, to, amount]
+//! }
+//!
+//! fn apply(balances: &mut [i64; 3], transfer: &[u8]) {
+//!     let [from, to, amount] = transfer.try_into().expect("three bytes");
+//!     balances[usize::from(from)] -= i64::from(amount);
+//!     balances[usize::from(to)] += i64::from(amount);
+//! }
+//!
+//! fn check(balances: &[i64; 3]) {
+//!     assert_eq!(balances.iter().sum::<i64>(), 0);
+//! }
+//!
 //! paxos::testing::simulate(0..10, random_transfer, apply, check);
 //! ```
 //!
 //! # What a run does
 //!
-//! Each seed runs a group of one to five [`RawNode`](crate::raw_node::RawNode)s on the calling thread, with a
-//! simulated network, disks and clocks. For five simulated seconds, clients send a few hundred
-//! commands and reads under these faults:
+//! Each seed runs a group of one to five [`RawNode`](crate::raw_node::RawNode)s on the calling
+//! thread, with a simulated network, disks and clocks. For five simulated seconds, clients send a
+//! few hundred commands and reads under these faults:
 //!
 //! - Messages are lost, duplicated, reordered and delayed by seconds. The network is partitioned.
 //! - Crashed nodes are reported as unreachable, and sometimes running ones too.
@@ -143,7 +157,7 @@ pub fn simulate<M: Default + Clone + PartialEq + 'static>(
     check: fn(&M),
 ) -> Coverage {
     let new_state = || Box::new(UserState { machine: M::default(), apply, check }) as _;
-    run_seeds(seeds, false, command, &new_state)
+    run_seeds(seeds, Members::Fixed, command, &new_state)
 }
 
 /// Like [`simulate`], while nodes are [replaced, added and removed](self#what-a-run-does). A seed
@@ -160,19 +174,26 @@ pub fn simulate_with_replacements<M: Default + Clone + PartialEq + 'static>(
     check: fn(&M),
 ) -> Coverage {
     let new_state = || Box::new(UserState { machine: M::default(), apply, check }) as _;
-    run_seeds(seeds, true, command, &new_state)
+    run_seeds(seeds, Members::Changing, command, &new_state)
+}
+
+/// Whether an operator replaces, adds and removes nodes during a run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Members {
+    Fixed,
+    Changing,
 }
 
 #[track_caller]
 fn run_seeds(
     seeds: impl IntoIterator<Item = u64>,
-    has_operator: bool,
+    members: Members,
     command: fn(&mut Rng) -> Vec<u8>,
     new_state: &dyn Fn() -> Box<dyn State>,
 ) -> Coverage {
     let mut report = Coverage::default();
     for seed in seeds {
-        let run = || cluster::run(seed, has_operator, command, new_state, &mut report);
+        let run = || cluster::run(seed, members, command, new_state, &mut report);
         if let Err(panic) = panic::catch_unwind(AssertUnwindSafe(run)) {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let reason = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
@@ -194,12 +215,15 @@ pub fn founded(config: &Config) -> impl Iterator<Item = (Lsn, NodeRecord)> + use
         (*node, Member::new(DiskId(node.0.into()), address))
     };
     let list: BTreeMap<_, _> = config.members.iter().map(founder).collect();
-    let records = list.get(&config.me).map(|own| {
+
+    let mut records = Vec::new();
+    if let Some(own) = list.get(&config.me) {
         let roster = Roster { list: list.clone(), ..new_roster(config, own.disk) };
-        let membership = Membership { voters: list.clone(), ..Membership::default() };
-        [roster.into(), NodeRecord::Membership(membership.into())]
-    });
-    records.into_iter().flatten().map(|record| (Lsn(0), record))
+        let membership = Membership { voters: list, ..Membership::default() };
+        records.push((Lsn(0), roster.into()));
+        records.push((Lsn(0), NodeRecord::Membership(membership.into())));
+    }
+    records.into_iter()
 }
 
 /// Returns `request` as a [`founded`] node sends it before the first change of the membership.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use protocol::{NodeId, Rng, Time};
 
 use super::{
-    Coverage, State,
+    Coverage, Members, State,
     history::History,
     operator::{Operator, index},
     replica::{Input, Replica},
@@ -30,18 +30,26 @@ struct Cluster<'a> {
     has_operator: bool,
     fault_phase: Duration,
     command: fn(&mut Rng) -> Vec<u8>,
-    /// Once the faults have ended, the last index and the number of answered reads at that time.
-    progress_at_healing: Option<(u64, u64)>,
+    /// Set once the faults have ended.
+    progress_at_healing: Option<Progress>,
+}
+
+/// How much the group has served.
+#[derive(Clone, Copy)]
+struct Progress {
+    last_index: u64,
+    reads: u64,
 }
 
 /// Runs one seed and adds its counts to `report`. Panics if an invariant is violated.
 pub(super) fn run(
     seed: u64,
-    has_operator: bool,
+    members: Members,
     command: fn(&mut Rng) -> Vec<u8>,
     new_state: &dyn Fn() -> Box<dyn State>,
     report: &mut Coverage,
 ) {
+    let has_operator = members == Members::Changing;
     let mut rng = Rng::new(seed);
     let mut replicas: Vec<_> =
         random_configs(seed, &mut rng).into_iter().map(Replica::new).collect();
@@ -69,6 +77,7 @@ pub(super) fn run(
         steps: Schedule::new(),
         cut_links: BTreeSet::new(),
     };
+
     if replicas[0].config().can_found_with_majority {
         // A minority of the founders starts late.
         let majority = replicas.len() / 2 + 1;
@@ -76,30 +85,33 @@ pub(super) fn run(
             replica.pause_until(world.within(4000), &world);
         }
     }
+
     world.steps.insert(Time::ZERO, Step::SendRequests);
     let first_fault = world.within(1000);
     world.steps.insert(first_fault, Step::InjectFault);
     if has_operator {
         world.steps.insert(Time::ZERO, Step::Operate);
     }
-    let fault_phase = if has_operator { MAX_FAULT_PHASE } else { FAULT_PHASE };
-    let operator = Operator::default();
+
     let mut cluster = Cluster {
         world,
         replicas,
-        operator,
+        operator: Operator::default(),
         has_operator,
-        fault_phase,
+        fault_phase: if has_operator { MAX_FAULT_PHASE } else { FAULT_PHASE },
         command,
         progress_at_healing: None,
     };
     while !cluster.is_quiescent() {
         cluster.step();
     }
+
     let World { report, history, checker, .. } = cluster.world;
     report.commands += history.committed_count();
-    for (slot, _) in checker.decisions().filter(|(_, value)| value.is_membership()) {
-        report.recovered_memberships += u64::from(checker.ballots_of_chosen(slot) > 1);
+    for (slot, value) in checker.decisions() {
+        if value.is_membership() && checker.ballots_of_chosen(slot) > 1 {
+            report.recovered_memberships += 1;
+        }
     }
 }
 
@@ -119,6 +131,8 @@ fn random_configs(seed: u64, rng: &mut Rng) -> Vec<Config> {
     config.tuning.max_queue_commands = pick(rng, &[8, config.tuning.max_queue_commands]);
     config.tuning.max_page_bytes = pick(rng, &[100, config.tuning.max_page_bytes]);
     config.can_found_with_majority = seed % 7 == 6;
+
+    // The members may differ in the remaining options.
     let lease_per_mille = pick(rng, &[0, 700, 1000]);
     let member = |me| Config {
         me,
@@ -142,12 +156,9 @@ impl Cluster<'_> {
             "progress: the group has not recovered {RECOVERY_LIMIT:?} after the last fault\n\
              the unfinished task of the operator: {:?}\n{}",
             self.operator.task,
-            self.running()
-                .map(|i| &self.replicas[i])
-                .map(Replica::describe)
-                .collect::<Vec<_>>()
-                .join("\n"),
+            self.describe_replicas(),
         );
+
         let has_faults = now.since(Time::ZERO) < self.fault_phase;
         match self.world.steps.pop_due(now) {
             Some(Step::Deliver(message)) => self.deliver(message),
@@ -157,15 +168,10 @@ impl Cluster<'_> {
                 self.replicas[index(node)].restore_disk(&mut self.world);
             }
             Some(Step::InjectFault) if has_faults => self.inject_fault(),
-            Some(Step::InjectFault) => {
-                let world = &mut self.world;
-                world.trace(format_args!("the faults end"));
-                world.rates = FaultRates::default();
-                world.cut_links.clear();
-                self.progress_at_healing = Some((world.history.last_index(), world.report.reads));
-            }
+            Some(Step::InjectFault) => self.end_faults(),
             None => {}
         }
+
         for replica in &mut self.replicas {
             if replica.wake_time() <= now {
                 replica.wake(&mut self.world);
@@ -173,20 +179,37 @@ impl Cluster<'_> {
         }
     }
 
+    fn describe_replicas(&self) -> String {
+        let lines: Vec<_> = self.running().map(|i| self.replicas[i].describe()).collect();
+        lines.join("\n")
+    }
+
+    fn end_faults(&mut self) {
+        let world = &mut self.world;
+        world.trace(format_args!("the faults end"));
+        world.rates = FaultRates::default();
+        world.cut_links.clear();
+        self.progress_at_healing =
+            Some(Progress { last_index: world.history.last_index(), reads: world.report.reads });
+    }
+
     /// Passes `message` to its recipient, and may tell its sender that the connection broke.
     fn deliver(&mut self, message: Message) {
         let world = &mut self.world;
         let from = message.from();
         let to = message.to();
-        let (rate, count) = if self.replicas[index(to)].is_running() {
-            (world.rates.false_report, &mut world.report.false_unreachable_reports)
-        } else {
-            (world.rates.true_report, &mut world.report.unreachable_reports)
-        };
+
+        let is_running = self.replicas[index(to)].is_running();
+        let rate = if is_running { world.rates.false_report } else { world.rates.true_report };
         if world.rng.chance(rate) {
-            *count += 1;
+            if is_running {
+                world.report.false_unreachable_reports += 1;
+            } else {
+                world.report.unreachable_reports += 1;
+            }
             self.replicas[index(from)].push(world.now, Input::Unreachable(to));
         }
+
         self.replicas[index(to)].push(world.now, Input::Message(message));
     }
 
@@ -195,6 +218,7 @@ impl Cluster<'_> {
         let next = self.world.within(100);
         let target = self.pick_replica(950);
         self.world.steps.insert(next, Step::Operate);
+
         self.operator.advance(target, &mut self.replicas, &mut self.world);
         if self.operator.replaced_lost_nodes >= REPLACEMENTS {
             self.fault_phase = self.fault_phase.min(self.world.now.since(Time::ZERO));
@@ -206,10 +230,10 @@ impl Cluster<'_> {
     /// Returns whether the group has committed a command and answered a read since the faults ended,
     /// and the operator's last task is done.
     fn has_recovered(&self) -> bool {
+        let Some(at_healing) = self.progress_at_healing else { return false };
         self.operator.is_idle()
-            && self.progress_at_healing.is_some_and(|(index, reads)| {
-                self.world.history.last_index() > index && self.world.report.reads > reads
-            })
+            && self.world.history.last_index() > at_healing.last_index
+            && self.world.report.reads > at_healing.reads
     }
 
     fn is_quiescent(&self) -> bool {
@@ -224,7 +248,7 @@ impl Cluster<'_> {
     /// Returns the position of a random replica. Prefers those that consider themselves the leader,
     /// which includes deposed leaders.
     fn pick_replica(&mut self, leader_per_mille: u64) -> usize {
-        let running = Vec::from_iter(self.running());
+        let running: Vec<_> = self.running().collect();
         let leaders: Vec<_> =
             running.iter().copied().filter(|i| self.replicas[*i].is_leader()).collect();
         let rng = &mut self.world.rng;
@@ -239,6 +263,7 @@ impl Cluster<'_> {
         if self.has_recovered() {
             return;
         }
+
         let target = self.pick_replica(850);
         let world = &mut self.world;
         for _ in 0..world.rng.range(1, 6) {
@@ -254,25 +279,37 @@ impl Cluster<'_> {
         }
     }
 
+    /// Returns whether the group would refuse `replica` on an empty disk.
+    fn can_empty_disk(&self, replica: &Replica) -> bool {
+        // A peer can refuse an empty disk only if the group was founded, and it has its own disk. The
+        // only founder would found a new group, and a node that is not added yet is simply new.
+        let newest = self.world.checker.memberships().newest();
+        self.world.history.last_index() > 0
+            && !replica.config().can_found_with_majority
+            && replica.config().members.len() != 1
+            && newest.is_some_and(|membership| membership.member(replica.id()).is_some())
+            && self.replicas.iter().all(Replica::has_own_disk)
+    }
+
+    /// Returns whether `replica` could get its state back from a peer.
+    fn can_damage_state(&self, replica: &Replica) -> bool {
+        // A state that is at least as new must remain, and an operator might remove its node.
+        let mut peers = self.replicas.iter().filter(|peer| peer.id() != replica.id());
+        !self.has_operator && peers.any(|peer| peer.saved_index() >= replica.saved_index())
+    }
+
+    /// Causes one random fault, or mends the network, and schedules the next fault.
     fn inject_fault(&mut self) {
         let target = self.pick_replica(500);
         let other = self.pick_replica(0);
+        let next = self.world.within(600);
+        self.world.steps.insert(next, Step::InjectFault);
+
         let node = self.replicas[target].id();
         let peer = self.replicas[other].id();
+        let can_empty_disk = self.can_empty_disk(&self.replicas[target]);
+        let can_damage_state = self.can_damage_state(&self.replicas[target]);
         let world = &mut self.world;
-        let next = world.within(600);
-        world.steps.insert(next, Step::InjectFault);
-        // A peer can refuse an empty disk only if the group was founded, and it has its own disk. The
-        // only founder would found a new group, and a node that is not added yet is simply new.
-        let can_empty_disk = world.history.last_index() > 0
-            && !self.replicas[target].config().can_found_with_majority
-            && self.replicas[target].config().members.len() != 1
-            && world.checker.memberships().newest().is_some_and(|it| it.member(node).is_some())
-            && self.replicas.iter().all(Replica::has_own_disk);
-        // A state that is at least as new must remain, and an operator might remove its node.
-        let saved = self.replicas[target].saved_index();
-        let can_damage_state = !self.has_operator
-            && self.replicas.iter().any(|it| it.id() != node && it.saved_index() >= saved);
         match world.rng.below(18) {
             0 => {
                 for replica in &mut self.replicas {
@@ -287,10 +324,17 @@ impl Cluster<'_> {
                 // Either the node alone, or the node and the peer, are cut off from the others.
                 let side = [node, pick(&mut world.rng, &[node, peer])];
                 let others = self.replicas.iter().map(Replica::id).filter(|id| !side.contains(id));
-                let links = others.flat_map(|far| side.map(|near| [(near, far), (far, near)]));
-                world.cut_links = links.flatten().collect();
+                world.cut_links.clear();
+                for far in others {
+                    for near in side {
+                        world.cut_links.extend([(near, far), (far, near)]);
+                    }
+                }
             }
-            10 => world.cut_links.extend([pick(&mut world.rng, &[(node, peer), (peer, node)])]),
+            10 => {
+                let one_way = pick(&mut world.rng, &[(node, peer), (peer, node)]);
+                world.cut_links.insert(one_way);
+            }
             11 | 12 => self.replicas[target].push(world.now, Input::TransferLeadership(peer)),
             _ => world.cut_links.clear(),
         }

@@ -49,12 +49,18 @@ impl<S: Storage> StorageLog<S> {
         if !loaded.is_sorted_by(|a, b| a.number < b.number) {
             return Err(invalid_data("`load` returns records out of order"));
         }
+
         // Records may be deleted in any order, so the log starts after the last gap.
         let kept = loaded.chunk_by(|a, b| a.number + 1 == b.number).last().unwrap_or_default();
         let first = kept.first().map_or(1, |record| record.number);
         let next = first + kept.len() as u64;
-        let unwritten = Vec::new();
-        let log = Self { storage, unwritten, next, first_needed: first, unreported: Ok(None) };
+        let log = Self {
+            storage,
+            unwritten: Vec::new(),
+            next,
+            first_needed: first,
+            unreported: Ok(None),
+        };
         let records = kept.iter().map(|record| record.data.clone()).collect();
         Ok(OpenedLog { log, first_lsn: Lsn(first), records })
     }
@@ -68,7 +74,9 @@ impl<S: Storage> Log for StorageLog<S> {
 
     fn submit(&mut self) {
         let records = std::mem::take(&mut self.unwritten);
-        if let (Some(last), Ok(_)) = (records.last(), &self.unreported) {
+        if let Some(last) = records.last()
+            && self.unreported.is_ok()
+        {
             let written = self.storage.write(&records, self.first_needed);
             self.unreported = written.map(|()| Some(last.number));
         }
@@ -76,7 +84,10 @@ impl<S: Storage> Log for StorageLog<S> {
 
     fn poll_durable(&mut self, _: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         match &mut self.unreported {
-            Ok(last) => last.take().map_or(Poll::Pending, |last| Poll::Ready(Ok(Lsn(last)))),
+            Ok(unreported) => match unreported.take() {
+                Some(last) => Poll::Ready(Ok(Lsn(last))),
+                None => Poll::Pending,
+            },
             Err(error) => Poll::Ready(Err(io::Error::other(error.to_string()))),
         }
     }

@@ -22,6 +22,11 @@ enum Outcome {
     NotApplied,
 }
 
+struct Proposal {
+    command: Vec<u8>,
+    outcome: Outcome,
+}
+
 /// A committed command, and the state of the first replica that applied it.
 struct Entry {
     proposal: ProposalId,
@@ -31,8 +36,9 @@ struct Entry {
 
 #[derive(Default)]
 pub(super) struct History {
-    /// The command and outcome of each proposal, indexed by its id.
-    proposals: Vec<(Vec<u8>, Outcome)>,
+    /// The proposals, indexed by their ids.
+    proposals: Vec<Proposal>,
+    /// The committed commands, by index.
     log: BTreeMap<u64, Entry>,
 }
 
@@ -42,12 +48,12 @@ impl History {
         let id = self.proposals.len() as ProposalId;
         let bytes = [&id.to_le_bytes(), &command[..]].concat();
         assert!(bytes.len() <= MAX_COMMAND_BYTES, "a command is too large: stay well below 1 MiB");
-        self.proposals.push((command, Outcome::Pending));
+        self.proposals.push(Proposal { command, outcome: Outcome::Pending });
         (id, bytes)
     }
 
     pub(super) fn command(&self, id: ProposalId) -> &[u8] {
-        &self.proposals[id as usize].0
+        &self.proposals[id as usize].command
     }
 
     pub(super) fn committed_count(&self) -> u64 {
@@ -73,7 +79,8 @@ impl History {
     pub(super) fn on_committed(
         &mut self,
         node: NodeId,
-        (applied, index): (u64, u64),
+        applied: u64,
+        index: u64,
         bytes: &[u8],
         state: &mut dyn State,
     ) -> ProposalId {
@@ -81,15 +88,19 @@ impl History {
         let proposal = ProposalId::from_le_bytes(*id);
         assert!(command == self.command(proposal), "validity: {node} got an altered command");
         assert!(index > applied, "apply order: {node} got index {index} after {applied}");
+
         let next = self.log.range((Bound::Excluded(applied), Bound::Unbounded)).next();
         let Some((next_index, entry)) = next else {
+            // No replica has got this far before, so this one defines the history.
             self.set_outcome(proposal, Outcome::Committed);
             state.apply_and_check(command);
             self.log.insert(index, Entry { proposal, node, state: state.boxed_clone() });
             return proposal;
         };
+
+        // Another replica was here first. This one must get the same command, and the same state.
         assert!(
-            (index, proposal) == (*next_index, entry.proposal),
+            index == *next_index && proposal == entry.proposal,
             "agreement: after index {applied}, {node} got proposal {proposal} at {index}, but {} \
              got proposal {} at {next_index}",
             entry.node,
@@ -111,7 +122,7 @@ impl History {
     }
 
     fn set_outcome(&mut self, id: ProposalId, outcome: Outcome) {
-        let earlier = std::mem::replace(&mut self.proposals[id as usize].1, outcome);
+        let earlier = std::mem::replace(&mut self.proposals[id as usize].outcome, outcome);
         assert!(
             earlier == Outcome::Pending,
             "one outcome: proposal {id} was {earlier:?} and is now {outcome:?}"

@@ -48,16 +48,23 @@ impl Operator {
     pub(super) fn start_task(&mut self, replicas: &mut Vec<Replica>, world: &mut World) {
         // Until the group has served, a founder may still need each of the others.
         let is_due = self.is_idle() && world.now >= self.next_task_at && world.operations > 0;
-        let Some(membership) = world.checker.memberships().newest().filter(|_| is_due) else {
+        if !is_due {
             return;
-        };
+        }
+        let Some(membership) = world.checker.memberships().newest() else { return };
+
         let voters: Vec<_> = membership.voters.keys().copied().collect();
         let leader = voters.iter().copied().find(|voter| replicas[index(*voter)].is_leader());
-        let follower = pick(&mut world.rng, &voters);
-        let old = leader.filter(|_| world.rng.chance(200)).unwrap_or(follower);
+        let random_voter = pick(&mut world.rng, &voters);
+        let old = match leader {
+            Some(leader) if world.rng.chance(200) => leader,
+            _ => random_voter,
+        };
         let new = NodeId(replicas.len() as u16 + 1);
+
+        // Most tasks replace a lost node. A group of one or two would not survive that loss.
         let has_successor =
-            voters.iter().any(|it| *it != old && replicas[index(*it)].config().can_lead);
+            voters.iter().any(|voter| *voter != old && replicas[index(*voter)].config().can_lead);
         let task = match (world.rng.below(8), voters.len()) {
             (0, _) if !has_successor => Task::Add(new),
             (0, 2..) | (1, MAX_VOTERS..) => Task::Remove(old),
@@ -67,11 +74,14 @@ impl Operator {
         };
         self.task = Some(task);
         world.trace(format_args!("the operator begins {task:?}"));
+
         let mut address = new.to_string();
         match task {
             Task::Remove(_) => return,
             Task::Replace { is_lost: true, .. } => {
-                world.report.lost_leaders += u64::from(leader == Some(old));
+                if leader == Some(old) {
+                    world.report.lost_leaders += 1;
+                }
                 replicas[index(old)].lose_for_good();
                 if world.rng.chance(250) {
                     address = replicas[index(old)].config().addresses[&old].clone();
@@ -79,10 +89,14 @@ impl Operator {
             }
             Task::Replace { .. } | Task::Add(_) => {}
         }
+
+        // The new node has the settings of the old one, but joins the group.
         let mut config =
             Config { me: new, members: vec![], ..replicas[index(old)].config().clone() };
         // At most one voter cannot lead, so that the group survives the loss of any other voter.
-        config.can_lead |= matches!(task, Task::Add(_));
+        if matches!(task, Task::Add(_)) {
+            config.can_lead = true;
+        }
         replicas.push(Replica::new(config.with_addresses([(new, address)])));
     }
 
@@ -91,12 +105,15 @@ impl Operator {
         let Some(task) = self.task else { return };
         let memberships = world.checker.memberships();
         let newest = memberships.newest().expect("tasks begin after founding");
+
         if task.new_node().is_some_and(|new| newest.learners.contains_key(&new)) {
             self.elections_at_learner.get_or_insert(world.elections);
-        } else if let Some(elections) = self.elections_at_learner.take() {
-            world.report.promotions_after_two_elections +=
-                u64::from(world.elections >= elections + 2);
+        } else if let Some(elections) = self.elections_at_learner.take()
+            && world.elections >= elections + 2
+        {
+            world.report.promotions_after_two_elections += 1;
         }
+
         if task.is_done(newest) {
             // The loss of a disk before this could take the only knowledge of the change with it.
             if memberships.is_complete(newest) {
@@ -110,18 +127,23 @@ impl Operator {
         }
     }
 
+    /// Ends a task whose changes are complete, once the group has served enough operations since.
     fn finish(&mut self, task: Task, world: &mut World) {
-        let operations = world.operations - *self.operations_at_end.get_or_insert(world.operations);
-        if operations < OPERATIONS_AFTER_TASK {
+        let operations_at_end = *self.operations_at_end.get_or_insert(world.operations);
+        if world.operations - operations_at_end < OPERATIONS_AFTER_TASK {
             return;
         }
-        *match task {
-            Task::Replace { is_lost: true, .. } => &mut world.report.replaced_lost_nodes,
-            Task::Replace { .. } => &mut world.report.replaced_running_nodes,
-            Task::Add(_) => &mut world.report.added_voters,
-            Task::Remove(_) => &mut world.report.removed_voters,
-        } += 1;
-        self.replaced_lost_nodes += u64::from(matches!(task, Task::Replace { is_lost: true, .. }));
+
+        match task {
+            Task::Replace { is_lost: true, .. } => {
+                world.report.replaced_lost_nodes += 1;
+                self.replaced_lost_nodes += 1;
+            }
+            Task::Replace { .. } => world.report.replaced_running_nodes += 1,
+            Task::Add(_) => world.report.added_voters += 1,
+            Task::Remove(_) => world.report.removed_voters += 1,
+        }
+
         self.task = None;
         self.operations_at_end = None;
         self.next_task_at = world.within(MAX_PAUSE_MILLIS);

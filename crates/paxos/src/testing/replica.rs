@@ -18,8 +18,8 @@ use super::{
     world::{Schedule, Step, World, pick},
 };
 use crate::{
-    Config, Error, Event, Membership, MembershipChange, Message, RequestError, SnapshotChunk,
-    Status, Storage, StoredRecord,
+    Config, Error, Event, MembershipChange, Message, RequestError, SnapshotChunk, Status, Storage,
+    StoredRecord,
     agreement::Ballot,
     core::MAX_CLOCK_DRIFT_PERCENT,
     library::message::{Body, Transfer},
@@ -57,12 +57,15 @@ pub(super) enum Input {
 impl fmt::Display for Input {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Message(it) => match (it.from(), &it.body) {
-                (from, Body::Request(_, request)) => write!(f, "{from}  {request:?}"),
-                (from, Body::Reply(_, reply)) => write!(f, "{from}  {reply:?}"),
-                (from, Body::Snapshot(Transfer::Chunk(_))) => write!(f, "{from}  Chunk"),
-                (from, Body::Snapshot(step)) => write!(f, "{from}  {step:?}"),
-            },
+            Self::Message(message) => {
+                let from = message.from();
+                match &message.body {
+                    Body::Request(_, request) => write!(f, "{from}  {request:?}"),
+                    Body::Reply(_, reply) => write!(f, "{from}  {reply:?}"),
+                    Body::Snapshot(Transfer::Chunk(_)) => write!(f, "{from}  Chunk"),
+                    Body::Snapshot(step) => write!(f, "{from}  {step:?}"),
+                }
+            }
             Self::Propose(_) => write!(f, "Propose"),
             other => write!(f, "{other:?}"),
         }
@@ -75,6 +78,13 @@ enum Request {
     Propose(ProposalId),
     Read { must_see: u64 },
     Change { expected: u64 },
+}
+
+/// A client that the node holds.
+struct Client {
+    request: Request,
+    /// The node's time when it got the request.
+    since: Time,
 }
 
 /// What survives a crash.
@@ -100,12 +110,14 @@ impl Storage for Disk {
         let next = self.records.last().map_or(1, |record| record.number + 1);
         let is_consecutive = records.iter().zip(next..).all(|(record, n)| record.number == n);
         assert!(is_consecutive, "write order: the records do not continue at number {next}");
+
         if let Some(seed) = self.tear.take() {
             let count = Rng::new(seed).below(records.len() as u64 + 1) as usize;
             self.written = records[..count].to_vec();
             self.records.extend_from_slice(&records[..count]);
             return Err(io::Error::other("power loss"));
         }
+
         self.written = records.to_vec();
         self.records.extend_from_slice(records);
         let mut is_left_over = || self.lazy.as_mut().is_some_and(|rng| rng.chance(950));
@@ -139,8 +151,13 @@ pub(super) struct Replica {
 
 impl Replica {
     pub(super) fn new(config: Config) -> Self {
-        let disk = Disk::default();
-        Self { config, disk, removed_disk: None, process: None, resume_at: Time::ZERO }
+        Self {
+            config,
+            disk: Disk::default(),
+            removed_disk: None,
+            process: None,
+            resume_at: Time::ZERO,
+        }
     }
 
     pub(super) fn id(&self) -> NodeId {
@@ -175,13 +192,12 @@ impl Replica {
     /// Returns whether a member has applied the whole log and returned all its clients. A removed
     /// node must stop instead, unless all voters that it knows have left too.
     pub(super) fn is_settled(&self, world: &World) -> bool {
-        let (Some(process), Some(newest)) = (&self.process, world.checker.memberships().newest())
-        else {
-            return false;
-        };
+        let Some(process) = &self.process else { return false };
+        let Some(newest) = world.checker.memberships().newest() else { return false };
+
         if newest.is_retired(self.id()) {
-            let have_left = |own: &Membership| own.voters.keys().all(|it| newest.is_retired(*it));
-            return process.node.core().membership().is_none_or(|own| have_left(own));
+            let Some(own) = process.node.core().membership() else { return true };
+            return own.voters.keys().all(|voter| newest.is_retired(*voter));
         }
         process.applied == world.history.last_index() && process.clients.is_empty()
     }
@@ -205,22 +221,30 @@ impl Replica {
         self.resume_at = self.resume_at.max(end);
     }
 
+    /// Ends the process, and picks the time of its restart.
     pub(super) fn crash(&mut self, world: &mut World) {
         let Some(process) = self.process.take() else { return };
         world.report.crashes += 1;
         world.trace(format_args!("{} crashes", process.id));
+
+        // Any number of the first records of an unfinished write may reach the disk.
         if let Some(job) = process.job {
             let length = self.disk.records.len();
             self.disk.tear = Some(world.rng.next_u64());
             let result = self.disk.run(process.id, job, world);
             assert!(result.is_err(), "write order: a failed write succeeded");
-            world.report.torn_writes += u64::from(self.disk.records.len() > length);
+            if self.disk.records.len() > length {
+                world.report.torn_writes += 1;
+            }
         }
-        for (request, _) in process.clients.into_values() {
-            if let Request::Propose(id) = request {
+
+        // The clients of unfinished proposals do not know the outcome, and will try again.
+        for client in process.clients.into_values() {
+            if let Request::Propose(id) = client.request {
                 world.to_repeat.push(id);
             }
         }
+
         let downtime_millis = pick(&mut world.rng, &[1, 30, 600]);
         self.resume_at = world.within(downtime_millis);
     }
@@ -267,6 +291,7 @@ impl Replica {
         let process =
             self.process.get_or_insert_with(|| Process::start(&self.config, &mut self.disk, world));
         let result = process.turn(&mut self.disk, world);
+
         assert!(
             has_own_disk || process.node.status().consensus.promised == Ballot::NONE,
             "lost storage: {id} votes with an empty disk"
@@ -275,6 +300,7 @@ impl Replica {
             self.config.can_lead || process.node.core().role().ballot().is_none(),
             "{id} campaigns although `can_lead` is off"
         );
+
         match result {
             Ok(()) => {}
             Err(Stop::Crash) => self.crash(world),
@@ -321,8 +347,8 @@ struct Process {
     state: Box<dyn State>,
     applied: u64,
     leader: Option<NodeId>,
-    /// The clients that the node holds, each with the node's time when it got the request.
-    clients: BTreeMap<u64, (Request, Time)>,
+    /// The clients that the node holds, by their numbers.
+    clients: BTreeMap<u64, Client>,
     last_client: u64,
     request_timeout: Duration,
     /// The chunks received of the current snapshot.
@@ -337,19 +363,17 @@ impl Process {
         let applied = disk.saved_index;
         let request_timeout = config.request_timeout;
         let config = Config { seed: Some(world.rng.next_u64()), ..config.clone() };
+
         world.trace(format_args!(
             "{id} starts at index {applied}, with {} records",
             disk.records.len()
         ));
         let node = RawNode::open(config, disk.records.clone(), applied)
             .unwrap_or_else(|error| panic!("progress: {id} cannot restart: {error}"));
-        world.report.restarts_within_batch += u64::from(world.history.is_within_batch(applied));
-        let own = node.core().membership().map_or(0, |membership| membership.number);
-        world.report.restarts_ahead_of_membership += u64::from(own < world.membership_at(applied));
-        let is_state_missing = node.core().delivered() < node.core().chosen_log().floor();
-        world.report.restarts_without_state += u64::from(is_state_missing);
+        Self::count_restart(&node, applied, world);
         world.checker.on_start(id);
-        disk.lazy = world.rng.chance(200).then(|| world.rng.fork(1));
+
+        disk.lazy = if world.rng.chance(200) { Some(world.rng.fork(1)) } else { None };
         Self {
             id,
             node,
@@ -371,9 +395,23 @@ impl Process {
         }
     }
 
+    /// Adds the start of `node`, with a state up to `applied`, to the counts of rare situations.
+    fn count_restart(node: &RawNode<u64>, applied: u64, world: &mut World) {
+        let core = node.core();
+        if world.history.is_within_batch(applied) {
+            world.report.restarts_within_batch += 1;
+        }
+        let own_membership = core.membership().map_or(0, |membership| membership.number);
+        if own_membership < world.membership_at(applied) {
+            world.report.restarts_ahead_of_membership += 1;
+        }
+        if core.delivered() < core.chosen_log().floor() {
+            world.report.restarts_without_state += 1;
+        }
+    }
+
     /// Passes in the input that has arrived, and polls until the node has no action left.
     fn turn(&mut self, disk: &mut Disk, world: &mut World) -> Result<(), Stop> {
-        let id = self.id;
         let now = Time((world.now.0 - self.started_at.0) * self.clock_rate / 100);
         let turn_start = self.turn_start.take().unwrap_or(now);
         loop {
@@ -383,31 +421,23 @@ impl Process {
                 }
                 self.on_input(now, input, disk, world);
             }
+
             let action = self.node.poll(now).map_err(Stop::Error)?;
-            require(world.checker.check_node(id, self.node.core(), &[]));
-            let is_change = matches!(action, Some(Work::Event(Event::MembershipChanged { .. })));
-            let rate = world.rates.crash + if is_change { world.rates.crash_at_change } else { 0 };
-            if action.is_some() && world.rng.chance(rate) {
+            require(world.checker.check_node(self.id, self.node.core(), &[]));
+            let Some(action) = action else { break };
+
+            // The program may crash before it has handled the action.
+            let mut crash_rate = world.rates.crash;
+            if matches!(action, Work::Event(Event::MembershipChanged { .. })) {
+                crash_rate += world.rates.crash_at_change;
+            }
+            if world.rng.chance(crash_rate) {
                 return Err(Stop::Crash);
             }
+
             match action {
-                Some(Work::Event(event)) => self.on_event(event, disk, world),
-                Some(Work::Disk(job)) => {
-                    assert!(self.job.replace(job).is_none(), "write order: {id} runs two jobs");
-                    // A second chance to crash, because only a crash now can tear the write.
-                    if world.rng.chance(world.rates.crash) {
-                        return Err(Stop::Crash);
-                    }
-                    let millis = if world.rng.chance(world.rates.disk_stall) { 2000 } else { 4 };
-                    // A write of a membership may hang until a crash, while the state moves on.
-                    let has_change = std::mem::take(&mut self.has_new_membership);
-                    if has_change && world.rng.chance(world.rates.crash_at_change) {
-                        self.inbox.insert(world.within(800), Input::Crash);
-                    } else {
-                        self.inbox.insert(world.within(millis), Input::FinishWrite);
-                    }
-                }
-                None => break,
+                Work::Event(event) => self.on_event(event, disk, world),
+                Work::Disk(job) => self.start_write(job, world)?,
             }
             if world.rng.chance(30) {
                 // Handling the event took a while, so more input may arrive before the next poll.
@@ -416,15 +446,44 @@ impl Process {
                 return Ok(());
             }
         }
-        if let Some((request, since)) = self.clients.values().next() {
+        self.end_turn(turn_start);
+        Ok(())
+    }
+
+    /// Keeps `job`, and schedules the end of its write.
+    fn start_write(&mut self, job: DiskJob, world: &mut World) -> Result<(), Stop> {
+        assert!(self.job.is_none(), "write order: {} runs two jobs", self.id);
+        self.job = Some(job);
+
+        // A second chance to crash, because only a crash now can tear the write.
+        if world.rng.chance(world.rates.crash) {
+            return Err(Stop::Crash);
+        }
+
+        let millis = if world.rng.chance(world.rates.disk_stall) { 2000 } else { 4 };
+        // A write of a membership may hang until a crash, while the state moves on.
+        let has_change = std::mem::take(&mut self.has_new_membership);
+        if has_change && world.rng.chance(world.rates.crash_at_change) {
+            self.inbox.insert(world.within(800), Input::Crash);
+        } else {
+            self.inbox.insert(world.within(millis), Input::FinishWrite);
+        }
+        Ok(())
+    }
+
+    /// Checks that the node has left no expired timer behind, and notes when to wake it.
+    fn end_turn(&mut self, turn_start: Time) {
+        let id = self.id;
+        if let Some(Client { request, since }) = self.clients.values().next() {
             let is_in_time = turn_start.since(*since) <= self.request_timeout;
             assert!(is_in_time, "one answer: {id} holds {request:?} beyond the request timeout");
         }
         let deadline = self.node.deadline();
         assert!(deadline > turn_start, "progress: {id} has no action, but its deadline has passed");
+
+        // The deadline is a time of the node's clock, which may run fast.
         let uptime_nanos = deadline.0.saturating_mul(100).div_ceil(self.clock_rate);
         self.deadline = self.started_at.plus(Duration::from_nanos(uptime_nanos));
-        Ok(())
     }
 
     fn on_input(&mut self, now: Time, input: Input, disk: &mut Disk, world: &mut World) {
@@ -462,13 +521,15 @@ impl Process {
                 self.node.send_snapshot(to, index, SlowReader { data, rng });
             }
             Input::InstallSnapshot(index) => {
+                world.report.snapshots += 1;
+                if world.membership_at(self.applied) < world.membership_at(index) {
+                    world.report.snapshots_across_changes += 1;
+                }
+
                 self.state = world.history.state_at(index).expect("the sender had this state");
-                let is_across = world.membership_at(self.applied) < world.membership_at(index);
-                world.report.snapshots_across_changes += u64::from(is_across);
                 self.applied = index;
                 disk.saved_index = index;
                 self.is_installing = false;
-                world.report.snapshots += 1;
                 self.node.snapshot_installed(index);
             }
         }
@@ -480,6 +541,7 @@ impl Process {
         if !matches!(event, Event::Send(_) | Event::SnapshotChunk(_)) {
             world.trace(format_args!("  {id} outputs {event:?}"));
         }
+
         match event {
             Event::MembershipChanged { membership, client: Some(client) } => {
                 let request = self.remove_client(client);
@@ -493,20 +555,7 @@ impl Process {
             Event::Send(message) if self.node.address(message.to()).is_none() => {}
             Event::Send(message) => world.send(&message),
             Event::Committed { index, command, client } => {
-                assert!(!self.is_installing, "snapshot order: {id} commits during an installation");
-                let proposal =
-                    world.history.on_committed(id, (applied, index), &command, &mut *self.state);
-                self.applied = index;
-                let request = client.map(|client| self.remove_client(client));
-                world.operations += u64::from(request.is_some());
-                let is_own = request.is_none_or(|request| request == Request::Propose(proposal));
-                assert!(is_own, "one answer: {id} returns another client with index {index}");
-                // A program may save its state after any command, and need not compact then.
-                match world.rng.below(50) {
-                    0 => self.inbox.insert(world.now, Input::Compact),
-                    1..=4 => disk.saved_index = index,
-                    _ => {}
-                }
+                self.on_committed(index, &command, client, disk, world);
             }
             Event::ReadReady { client } => {
                 let request = self.remove_client(client);
@@ -523,7 +572,9 @@ impl Process {
                 (Request::Read { .. } | Request::Change { .. }, _) => {}
             },
             Event::LeaderChanged { leader } => {
-                world.elections += u64::from(leader == Some(id));
+                if leader == Some(id) {
+                    world.elections += 1;
+                }
                 self.leader = leader;
             }
             Event::StateMissing => {}
@@ -536,6 +587,35 @@ impl Process {
         }
     }
 
+    /// Checks a command against the history, applies it, and answers its client.
+    fn on_committed(
+        &mut self,
+        index: u64,
+        command: &[u8],
+        client: Option<u64>,
+        disk: &mut Disk,
+        world: &mut World,
+    ) {
+        let id = self.id;
+        assert!(!self.is_installing, "snapshot order: {id} commits during an installation");
+        let proposal =
+            world.history.on_committed(id, self.applied, index, command, &mut *self.state);
+        self.applied = index;
+
+        if let Some(client) = client {
+            let is_own = self.remove_client(client) == Request::Propose(proposal);
+            assert!(is_own, "one answer: {id} returns another client with index {index}");
+            world.operations += 1;
+        }
+
+        // A program may save its state after any command, and need not compact then.
+        match world.rng.below(50) {
+            0 => self.inbox.insert(world.now, Input::Compact),
+            1..=4 => disk.saved_index = index,
+            _ => {}
+        }
+    }
+
     fn on_chunk(&mut self, chunk: &SnapshotChunk, world: &mut World) {
         let id = self.id;
         if chunk.offset == 0 {
@@ -544,6 +624,7 @@ impl Process {
         let is_next = chunk.offset == self.download.len() as u64 && !self.is_installing;
         assert!(is_next, "snapshot order: {id} gets an unexpected chunk at {}", chunk.offset);
         self.download.extend_from_slice(&chunk.data);
+
         if chunk.is_last {
             let is_intact = self.download == snapshot_bytes(chunk.index);
             assert!(is_intact, "snapshot order: {id} gets a damaged snapshot");
@@ -560,17 +641,19 @@ impl Process {
 
     fn add_client(&mut self, now: Time, request: Request) -> u64 {
         self.last_client += 1;
-        self.clients.insert(self.last_client, (request, now));
+        self.clients.insert(self.last_client, Client { request, since: now });
         self.last_client
     }
 
     fn remove_client(&mut self, client: u64) -> Request {
-        self.clients.remove(&client).expect("one answer: a client came back twice").0
+        self.clients.remove(&client).expect("one answer: a client came back twice").request
     }
 }
 
 fn require(invariant: Result<(), String>) {
-    invariant.unwrap_or_else(|violation| panic!("{violation}"));
+    if let Err(violation) = invariant {
+        panic!("{violation}");
+    }
 }
 
 /// Returns the bytes that stand for the state at `index` in a transfer.

@@ -38,7 +38,10 @@ impl<T> Schedule<T> {
     }
 
     pub(super) fn pop_due(&mut self, now: Time) -> Option<T> {
-        self.items.first_entry().filter(|entry| entry.key().0 <= now).map(|entry| entry.remove())
+        if self.next_time()? > now {
+            return None;
+        }
+        self.items.pop_first().map(|(_, item)| item)
     }
 }
 
@@ -58,6 +61,7 @@ pub(super) struct FaultRates {
     pub(super) crash_at_change: u64,
 }
 
+/// Something that the world does at a scheduled time.
 pub(super) enum Step {
     Deliver(Message),
     SendRequests,
@@ -102,17 +106,23 @@ impl World<'_> {
 
     /// Returns the number of the membership that follows from the commands up to `index`.
     pub(super) fn membership_at(&self, index: u64) -> u64 {
-        self.checker.memberships().at(slot_of_index(index)).map_or(0, |it| it.number)
+        let membership = self.checker.memberships().at(slot_of_index(index));
+        membership.map_or(0, |membership| membership.number)
     }
 
+    /// Schedules the delivery of `message`, which may be lost, duplicated or late.
     pub(super) fn send(&mut self, message: &Message) {
         self.report.messages += 1;
         let is_cut = self.cut_links.contains(&(message.from(), message.to()));
         if is_cut || self.rng.chance(self.rates.loss) {
-            return self.trace(format_args!("  a message to {} is lost", message.to()));
+            self.trace(format_args!("  a message to {} is lost", message.to()));
+            return;
         }
+
+        // Each copy is decoded from bytes, so that the run also tests the encoding.
         let bytes = message.to_bytes();
-        for _ in 0..=u8::from(self.rng.chance(self.rates.duplication)) {
+        let copies = if self.rng.chance(self.rates.duplication) { 2 } else { 1 };
+        for _ in 0..copies {
             let is_late = self.rng.chance(self.rates.long_delay);
             let at = self.within(if is_late { MAX_DELAY_MILLIS } else { self.latency_millis });
             let message = Message::from_bytes(&bytes).expect("a node's message can be decoded");
