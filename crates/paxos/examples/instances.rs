@@ -23,10 +23,13 @@ fn run_until(nodes: &mut [Peer], condition: impl Fn(&Peer) -> bool) -> Result<()
         if started.elapsed() > TIMEOUT {
             return Err(format!("the nodes did not agree within {TIMEOUT:?}").into());
         }
-        std::thread::sleep(nodes.iter().map(Peer::timeout).min().unwrap_or_default());
+
+        let next_timer = nodes.iter().map(Peer::timeout).min().unwrap_or_default();
+        std::thread::sleep(next_timer);
         for sender in 0..nodes.len() {
             while let Some(message) = nodes[sender].poll()? {
-                nodes[usize::from(message.to().0) - 1].receive(message);
+                let recipient = usize::from(message.to().0) - 1;
+                nodes[recipient].receive(message);
             }
         }
     }
@@ -43,12 +46,14 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
         node.start(slot, value)?;
         nodes.push(node);
     }
+
     run_until(&mut nodes, |node| node.status(slot) != Fate::Pending)?;
     for (id, node) in ids.iter().zip(&nodes) {
         println!("{id}: {:?}", node.status(slot));
         assert_eq!(node.status(slot), nodes[0].status(slot));
     }
 
+    // A slot is forgotten only once every node is done with it.
     for node in &mut nodes {
         node.done(slot);
     }

@@ -21,7 +21,7 @@ use std::{
     io,
     net::SocketAddr,
     process::ExitCode,
-    sync::mpsc::{SyncSender, sync_channel},
+    sync::mpsc::{Receiver, SyncSender, sync_channel},
     time::Duration,
 };
 
@@ -49,6 +49,7 @@ const USAGE: &str = "usage: instances_tarpc IP:PORT,IP:PORT,IP:PORT ID \
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 type Node = Instances<FileStorage>;
+/// A call to the node, which runs on the node's thread.
 type Job = Box<dyn FnOnce(&mut Node) + Send>;
 
 /// The methods of [`Instances`]. Peers call the first, and clients the others.
@@ -72,13 +73,14 @@ impl Inbox {
         _ = self.0.try_send(Box::new(job));
     }
 
+    /// Runs `job` on the node's thread, and returns its result. A full queue gives `Busy`.
     async fn call<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut Node) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         let (sender, result) = oneshot::channel();
         self.push(|node| _ = sender.send(job(node)));
-        result.await.or(Err(RequestError::Busy))
+        result.await.map_err(|_| RequestError::Busy)
     }
 }
 
@@ -111,31 +113,50 @@ impl Paxos for Inbox {
 /// Runs the node `id` until it fails.
 async fn serve(addrs: BTreeMap<NodeId, SocketAddr>, id: NodeId, dir: &str) -> Result<(), Error> {
     let config = Config::explicit(id, addrs.keys().copied());
-    let mut node = Instances::open(config, FileStorage::open(dir, id)?)?;
-    let (inbox, jobs) = sync_channel(QUEUE_CAPACITY);
-    tokio::spawn(listen(TcpListener::bind(addrs[&id]).await?, Inbox(inbox.clone())));
+    let node = Instances::open(config, FileStorage::open(dir, id)?)?;
+
+    let (job_sender, jobs) = sync_channel(QUEUE_CAPACITY);
+    let inbox = Inbox(job_sender);
+    let listener = TcpListener::bind(addrs[&id]).await?;
+    tokio::spawn(listen(listener, inbox.clone()));
+
     let mut peers = BTreeMap::new();
-    for (peer, addr) in addrs.into_iter().filter(|(peer, _)| *peer != id) {
-        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(send_all(addr, queue, Inbox(inbox.clone())));
-        peers.insert(peer, sender);
+    for (peer, addr) in addrs {
+        if peer != id {
+            let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
+            tokio::spawn(send_all(addr, queue, inbox.clone()));
+            peers.insert(peer, sender);
+        }
     }
-    // `poll` waits for the disk, so this loop stays off the thread that runs the connections.
-    let run_node = move || loop {
+
+    // `poll` waits for the disk, so the node stays off the thread that runs the connections.
+    spawn_blocking(move || run_node(node, &jobs, &peers)).await?
+}
+
+/// Runs the jobs on `node`, and passes its messages to the queues of the `peers`.
+fn run_node(
+    mut node: Node,
+    jobs: &Receiver<Job>,
+    peers: &BTreeMap<NodeId, mpsc::Sender<Message>>,
+) -> Result<(), Error> {
+    loop {
+        // Wait for one job or for the node's next timer. All that has arrived by then shares one
+        // sync.
         let first = jobs.recv_timeout(node.timeout());
         for job in first.into_iter().chain(jobs.try_iter().take(QUEUE_CAPACITY)) {
             job(&mut node);
         }
+
         while let Some(message) = node.poll()? {
             // Never wait for a peer here. The node repeats what is lost.
             if let Some(queue) = peers.get(&message.to()) {
                 _ = queue.try_send(message);
             }
         }
-    };
-    spawn_blocking(run_node).await?
+    }
 }
 
+/// Serves the calls of each connection in a task of its own.
 async fn listen(listener: TcpListener, inbox: Inbox) {
     loop {
         let Ok((stream, _)) = listener.accept().await else { continue };
@@ -154,6 +175,8 @@ async fn send_all(addr: SocketAddr, mut queue: mpsc::Receiver<Message>, inbox: I
                 message = next;
             }
         }
+
+        // The connection has failed. Drop what has queued up, and connect for the next message.
         while queue.try_recv().is_ok() {}
         inbox.push(move |node| node.report_unreachable(peer));
     }
@@ -178,32 +201,64 @@ fn transport<Out: Serialize, In: DeserializeOwned>(
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(args: &[&str]) -> Result<String, Error> {
     let [addrs, id, command @ ..] = args else { return Err(USAGE.into()) };
-    let addrs: Result<Vec<SocketAddr>, _> = addrs.split(',').map(str::parse).collect();
-    let addrs: BTreeMap<_, _> = (1..).map(NodeId).zip(addrs.or(Err(USAGE))?).collect();
-    let id = NodeId(id.parse().or(Err(USAGE))?);
+    let listed: Vec<SocketAddr> =
+        addrs.split(',').map(str::parse).collect::<Result<_, _>>().map_err(|_| USAGE)?;
+    let addrs: BTreeMap<_, _> = (1..).map(NodeId).zip(listed).collect();
+    let id = NodeId(id.parse().map_err(|_| USAGE)?);
     let addr = *addrs.get(&id).ok_or(USAGE)?;
-    let ok = |()| "ok".to_owned();
+
     if let ["serve", dir] = command {
-        return serve(addrs, id, dir).await.map(ok);
+        serve(addrs, id, dir).await?;
+        return Ok("ok".to_owned());
     }
+    call(addr, command).await
+}
+
+/// Sends a client's command to the node at `addr`, and returns its output.
+async fn call(addr: SocketAddr, command: &[&str]) -> Result<String, Error> {
     let node = connect(addr).await.map_err(|error| format!("cannot reach {addr}: {error}"))?;
     let context = context::current();
-    let slot = |n: &str| n.parse().map(Slot).or(Err(USAGE));
-    Ok(match *command {
-        ["start", n, value] => node.start(context, slot(n)?, value.to_owned()).await?.map(ok)?,
-        ["status", n] => format!("{:?}", node.status(context, slot(n)?).await??),
-        ["done", n] => node.done(context, slot(n)?).await?.map(ok)?,
-        ["min"] => node.min(context).await??.to_string(),
-        ["max"] => node.max(context).await??.map_or("none".to_owned(), |max| max.to_string()),
-        _ => return Err(USAGE.into()),
-    })
+
+    // The first `?` of each call is for the connection, and the second for the node's answer.
+    match *command {
+        ["start", slot, value] => {
+            node.start(context, parse_slot(slot)?, value.to_owned()).await??;
+            Ok("ok".to_owned())
+        }
+        ["status", slot] => {
+            let fate = node.status(context, parse_slot(slot)?).await??;
+            Ok(format!("{fate:?}"))
+        }
+        ["done", slot] => {
+            node.done(context, parse_slot(slot)?).await??;
+            Ok("ok".to_owned())
+        }
+        ["min"] => Ok(node.min(context).await??.to_string()),
+        ["max"] => match node.max(context).await?? {
+            Some(max) => Ok(max.to_string()),
+            None => Ok("none".to_owned()),
+        },
+        _ => Err(USAGE.into()),
+    }
+}
+
+fn parse_slot(text: &str) -> Result<Slot, Error> {
+    let number = text.parse().map_err(|_| USAGE)?;
+    Ok(Slot(number))
 }
 
 #[cfg_attr(test, allow(dead_code, reason = "the test calls `run`"))]
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    run(&args.iter().map(String::as_str).collect::<Vec<_>>())
-        .map(|output| println!("{output}"))
-        .inspect_err(|error| eprintln!("{error}"))
-        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    match run(&args) {
+        Ok(output) => {
+            println!("{output}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
 }

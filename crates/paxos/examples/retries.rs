@@ -9,7 +9,10 @@
 
 use std::{collections::BTreeMap, error::Error, thread};
 
-use paxos::{Config, Event, MemoryStorage, Node, NodeId, RequestError};
+use paxos::{Config, Event, MemoryStorage, Message, Node, NodeId, RequestError};
+
+/// The new total, or the reason why a node cannot report it.
+type Reply = Result<u64, RequestError>;
 
 /// A request to add `amount`. A client waits for the reply before it uses its next `sequence`.
 #[derive(Clone, Copy)]
@@ -24,29 +27,67 @@ struct Add {
 #[derive(Default)]
 struct Counter {
     total: u64,
-    /// The last sequence number of each client, and its reply. To bound this table, drop idle clients
-    /// by a command, so that all nodes drop the same ones, and refuse their later requests.
-    sessions: BTreeMap<u8, (u8, u64)>,
+    /// The session of each client. To bound this table, drop idle clients by a command, so that all
+    /// nodes drop the same ones, and refuse their later requests.
+    sessions: BTreeMap<u8, Session>,
+}
+
+/// A client's last request, and the reply that it got.
+struct Session {
+    sequence: u8,
+    reply: u64,
 }
 
 impl Counter {
     /// Returns the reply. That of an older request is gone, but its client no longer waits for it.
     fn apply(&mut self, add: Add) -> Option<u64> {
         match self.sessions.get(&add.client) {
-            Some(&(last, _)) if add.sequence < last => None,
-            Some(&(last, reply)) if add.sequence == last => Some(reply),
+            Some(last) if add.sequence < last.sequence => None,
+            Some(last) if add.sequence == last.sequence => Some(last.reply),
             _ => {
                 self.total += u64::from(add.amount);
-                self.sessions.insert(add.client, (add.sequence, self.total));
+                let session = Session { sequence: add.sequence, reply: self.total };
+                self.sessions.insert(add.client, session);
                 Some(self.total)
             }
         }
     }
 }
 
+/// A node and its copy of the state. Only one request waits at a time, so `()` can be its client.
+struct Replica {
+    id: NodeId,
+    node: Node<MemoryStorage, ()>,
+    counter: Counter,
+}
+
+impl Replica {
+    /// Handles all events, and adds the node's messages to `outbox`. Returns the reply to the
+    /// waiting request, if this node has one.
+    fn poll(&mut self, outbox: &mut Vec<Message>) -> Result<Option<Reply>, Box<dyn Error>> {
+        let mut reply = None;
+        while let Some(event) = self.node.poll()? {
+            match event {
+                Event::Send(message) => outbox.push(message),
+                Event::Committed { command, client: waiting, .. } => {
+                    let [client, sequence, amount] = command[..].try_into()?;
+                    let total = self.counter.apply(Add { client, sequence, amount });
+                    println!("{} got request {sequence}, and has {}", self.id, self.counter.total);
+                    if waiting.is_some() {
+                        reply = total.map(Ok);
+                    }
+                }
+                Event::Failed { error, .. } => reply = Some(Err(error)),
+                _ => {}
+            }
+        }
+        Ok(reply)
+    }
+}
+
 /// Three nodes on one thread, with a network that can fail.
 struct Group {
-    nodes: BTreeMap<NodeId, (Node<MemoryStorage, ()>, Counter)>,
+    replicas: BTreeMap<NodeId, Replica>,
     /// The node that gets no messages, although its own arrive.
     unreachable: Option<NodeId>,
 }
@@ -67,25 +108,17 @@ impl Group {
         }
     }
 
-    fn run_until_reply(&mut self) -> Result<Result<u64, RequestError>, Box<dyn Error>> {
+    /// Runs all nodes and carries their messages, until the waiting request has its reply.
+    fn run_until_reply(&mut self) -> Result<Reply, Box<dyn Error>> {
         loop {
             let mut messages = Vec::new();
             let mut reply = None;
-            for (id, (node, counter)) in &mut self.nodes {
-                while let Some(event) = node.poll()? {
-                    match event {
-                        Event::Send(message) => messages.push(message),
-                        Event::Committed { command, client: waiting, .. } => {
-                            let [client, sequence, amount] = command[..].try_into()?;
-                            let total = counter.apply(Add { client, sequence, amount });
-                            println!("{id} got request {sequence}, and has {}", counter.total);
-                            reply = reply.or(waiting.and(total).map(Ok));
-                        }
-                        Event::Failed { error, .. } => reply = Some(Err(error)),
-                        _ => {}
-                    }
+            for replica in self.replicas.values_mut() {
+                if let Some(own_reply) = replica.poll(&mut messages)? {
+                    reply = Some(own_reply);
                 }
             }
+
             for message in messages {
                 if Some(message.to()) != self.unreachable {
                     self.node(message.to()).receive(message);
@@ -94,23 +127,25 @@ impl Group {
             if let Some(reply) = reply {
                 return Ok(reply);
             }
-            let timeouts = self.nodes.values().map(|(node, _)| node.timeout());
+
+            let timeouts = self.replicas.values().map(|replica| replica.node.timeout());
             thread::sleep(timeouts.min().unwrap_or_default());
         }
     }
 
     fn node(&mut self, id: NodeId) -> &mut Node<MemoryStorage, ()> {
-        &mut self.nodes.get_mut(&id).expect("a member").0
+        &mut self.replicas.get_mut(&id).expect("a member").node
     }
 }
 
 pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     let ids = [1, 2, 3].map(NodeId);
-    let mut group = Group { nodes: BTreeMap::new(), unreachable: None };
+    let mut group = Group { replicas: BTreeMap::new(), unreachable: None };
     for id in ids {
         let node = Node::open(Config::new(id, ids), MemoryStorage::default(), 0)?;
-        group.nodes.insert(id, (node, Counter::default()));
+        group.replicas.insert(id, Replica { id, node, counter: Counter::default() });
     }
+
     let (leader, total) = group.call(ids[0], Add { client: 1, sequence: 1, amount: 5 })?;
     println!("added 5: the total is {total}");
 

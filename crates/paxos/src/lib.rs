@@ -14,29 +14,41 @@
 //!
 //! use paxos::{Config, Error, Event, MemoryStorage, Message, Node, NodeId, RequestError};
 //!
+//! /// The channel on which a client waits for the new total.
+//! type Client = Sender<Result<u64, RequestError>>;
+//!
 //! enum Input {
 //!     Peer(Message),
-//!     Add(u64, Sender<Result<u64, RequestError>>),
+//!     Add(u64, Client),
 //! }
 //!
+//! /// Runs the node `id`. `nodes` has the senders to the inboxes of the nodes 1, 2 and 3.
 //! fn run(id: NodeId, inbox: &Receiver<Input>, nodes: &[Sender<Input>]) -> Result<(), Error> {
-//!     let mut node = Node::open(Config::new(id, (1..=3).map(NodeId)), MemoryStorage::default(), 0)?;
-//!     let inbox_of = |id: NodeId| &nodes[usize::from(id.0) - 1];
+//!     let config = Config::new(id, [1, 2, 3].map(NodeId));
+//!     let mut node = Node::open(config, MemoryStorage::default(), 0)?;
 //!     let mut total = 0;
 //!     loop {
+//!         // Wait for one input or for the node's next timer, then take what else has arrived.
 //!         let first = inbox.recv_timeout(node.timeout());
 //!         for input in first.into_iter().chain(inbox.try_iter().take(1000)) {
 //!             match input {
 //!                 Input::Peer(message) => node.receive(message),
-//!                 Input::Add(n, client) => node.propose(n.to_le_bytes(), client),
+//!                 Input::Add(amount, client) => node.propose(amount.to_le_bytes(), client),
 //!             }
 //!         }
+//!
 //!         while let Some(event) = node.poll()? {
 //!             match event {
-//!                 Event::Send(message) => _ = inbox_of(message.to()).send(Input::Peer(message)),
+//!                 Event::Send(message) => {
+//!                     let peer = &nodes[usize::from(message.to().0) - 1];
+//!                     _ = peer.send(Input::Peer(message));
+//!                 }
+//!                 // Every node applies the command, but only the proposing node has its client.
 //!                 Event::Committed { command, client, .. } => {
 //!                     total += u64::from_le_bytes(command[..].try_into().expect("eight bytes"));
-//!                     client.map(|client| client.send(Ok(total)));
+//!                     if let Some(client) = client {
+//!                         _ = client.send(Ok(total));
+//!                     }
 //!                 }
 //!                 Event::Failed { client, error } => _ = client.send(Err(error)),
 //!                 _ => {} // For reads and snapshots, see `counter_tcp`.
@@ -51,14 +63,19 @@
 //!         let nodes = nodes.clone();
 //!         std::thread::spawn(move || run(NodeId(id), &inbox, &nodes).expect("the node runs"));
 //!     }
+//!
+//!     // Only the leader takes commands, so try the nodes in turn.
 //!     let (client, replies) = channel();
 //!     for node in nodes.iter().cycle() {
 //!         node.send(Input::Add(5, client.clone()))?;
 //!         match replies.recv()? {
-//!             Err(RequestError::NotLeader(Some(_))) => continue,
-//!             total => println!("the total is {}", total?),
+//!             Ok(total) => {
+//!                 println!("the total is {total}");
+//!                 break;
+//!             }
+//!             Err(RequestError::NotLeader(Some(_))) => {}
+//!             Err(error) => return Err(error.into()),
 //!         }
-//!         break;
 //!     }
 //!     Ok(())
 //! }
@@ -207,9 +224,16 @@
 //! # let dir = tempfile::tempdir()?;
 //! # let (old_path, new_path) = (dir.path().join("old"), dir.path().join("new"));
 //! # SnapshotFile::open(&old_path)?.write(700, |file| file.write_all(b"state"))?;
-//! let (index, mut state) = SnapshotFile::open(old_path)?.read()?.expect("an intact snapshot");
+//! let old_snapshots = SnapshotFile::open(old_path)?;
+//! let (index, mut state) = old_snapshots.read()?.expect("an intact snapshot");
 //! assert!(index > 0, "only the initial state is intact: take another member's snapshot");
-//! SnapshotFile::open(&new_path)?.write(0, |file| std::io::copy(&mut state, file).map(drop))?;
+//!
+//! let mut new_snapshots = SnapshotFile::open(&new_path)?;
+//! new_snapshots.write(0, |file| {
+//!     std::io::copy(&mut state, file)?;
+//!     Ok(())
+//! })?;
+//! # drop(new_snapshots);
 //! # assert_eq!(SnapshotFile::open(new_path)?.read()?.map(|(index, _)| index), Some(0));
 //! # Ok::<(), std::io::Error>(())
 //! ```

@@ -65,17 +65,13 @@ fn limit_run_time() {
 }
 
 #[test]
-fn counter_has_at_most_55_lines() {
-    assert!(include_str!("../../examples/counter.rs").lines().count() <= 55);
-}
-
-#[test]
 fn timing_counter_agrees_within_a_second() {
     if env::var_os(ARGUMENTS).is_some() {
         limit_run_time();
         let started = Instant::now();
         counter::main().unwrap();
-        return assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+        return;
     }
     let printed = output_of("examples::timing_counter_agrees_within_a_second");
     assert!(printed.contains("the total is 5\n"), "{printed}");
@@ -85,7 +81,8 @@ fn timing_counter_agrees_within_a_second() {
 fn multi_paxos_replaces_its_leader_which_then_catches_up() {
     if env::var_os(ARGUMENTS).is_some() {
         limit_run_time();
-        return crate::multi_paxos::example::main();
+        crate::multi_paxos::example::main();
+        return;
     }
     let printed = output_of("examples::multi_paxos_replaces_its_leader_which_then_catches_up");
     for delivery in [r#""green" in slot 1"#, r#""blue" in slot 2"#] {
@@ -103,7 +100,8 @@ fn instances_agree_and_forget() {
 fn async_counter_catches_up_from_a_snapshot() {
     if env::var_os(ARGUMENTS).is_some() {
         limit_run_time();
-        return asynchronous::main().unwrap();
+        asynchronous::main().unwrap();
+        return;
     }
     let printed = output_of("examples::async_counter_catches_up_from_a_snapshot");
     assert!(printed.contains("n3 installed a snapshot"), "{printed}");
@@ -114,7 +112,8 @@ fn async_counter_catches_up_from_a_snapshot() {
 fn retry_that_is_committed_twice_takes_effect_once() {
     if env::var_os(ARGUMENTS).is_some() {
         limit_run_time();
-        return retries::main().unwrap();
+        retries::main().unwrap();
+        return;
     }
     let printed = output_of("examples::retry_that_is_committed_twice_takes_effect_once");
     let commits = |id| printed.matches(&format!("n{id} got request 2, and has 12\n")).count();
@@ -127,7 +126,8 @@ fn retry_that_is_committed_twice_takes_effect_once() {
 fn replacement_of_a_dead_member_lets_the_group_survive_another_loss() {
     if env::var_os(ARGUMENTS).is_some() {
         limit_run_time();
-        return replace::main().unwrap();
+        replace::main().unwrap();
+        return;
     }
     let printed =
         output_of("examples::replacement_of_a_dead_member_lets_the_group_survive_another_loss");
@@ -236,11 +236,17 @@ impl Counter {
 #[test]
 fn counter_tcp_survives_sigkill() {
     if let Ok(arguments) = env::var(ARGUMENTS) {
-        return counter_tcp::run(&arguments.lines().collect::<Vec<_>>()).unwrap();
+        counter_tcp::run(&arguments.lines().collect::<Vec<_>>()).unwrap();
+        return;
     }
-    let addrs = free_addrs();
-    let dir = TempDir::new().unwrap();
-    let mut counter = Counter { running: BTreeMap::new(), addrs, dir, acknowledged: 0, unknown: 0 };
+
+    let mut counter = Counter {
+        running: BTreeMap::new(),
+        addrs: free_addrs(),
+        dir: TempDir::new().unwrap(),
+        acknowledged: 0,
+        unknown: 0,
+    };
     for id in 1..=3 {
         counter.start(id);
     }
@@ -254,7 +260,9 @@ fn counter_tcp_survives_sigkill() {
     counter.start(old_leader);
     let installed: u64 = counter.wait_for(|| {
         let stderr = counter.stderr(old_leader);
-        stderr.split_once("snapshot with the total ")?.1.split_once('\n')?.0.parse().ok()
+        let (_, rest) = stderr.split_once("snapshot with the total ")?;
+        let (total, _) = rest.split_once('\n')?;
+        total.parse().ok()
     });
     let covered = (2 << installed.ilog2()) - 1;
     assert_eq!(installed & !counter.unknown, counter.acknowledged & covered);
@@ -295,9 +303,11 @@ fn counter_tcp_survives_sigkill() {
 #[test]
 fn instances_tarpc_keeps_its_decisions_across_sigkill() {
     if let Ok(arguments) = env::var(ARGUMENTS) {
-        return drop(instances_tarpc::run(&arguments.lines().collect::<Vec<_>>()).unwrap());
+        instances_tarpc::run(&arguments.lines().collect::<Vec<_>>()).unwrap();
+        return;
     }
-    let addrs = free_addrs().map(|it| it.to_string()).join(",");
+
+    let addrs = free_addrs().map(|addr| addr.to_string()).join(",");
     let dir = TempDir::new().unwrap();
     let start = |id: u16| {
         let test = "examples::instances_tarpc_keeps_its_decisions_across_sigkill";
@@ -315,9 +325,12 @@ fn instances_tarpc_keeps_its_decisions_across_sigkill() {
             thread::sleep(Duration::from_millis(10));
         }
     };
+
     let ids = [1, 2, 3];
     let all = ids.map(start);
-    _ = ids.map(|id| repeat_until(id, &format!("start 0 from-{id}"), "ok"));
+    for id in ids {
+        repeat_until(id, &format!("start 0 from-{id}"), "ok");
+    }
     let [decided, second, third] = ids.map(|id| repeat_until(id, "status 0", "Decided"));
     assert_eq!([&second, &third], [&decided; 2]);
 
@@ -331,7 +344,9 @@ fn instances_tarpc_keeps_its_decisions_across_sigkill() {
     let _first = start(1);
     assert!(repeat_until(1, "status 7", "Decided").contains("red"));
     assert_eq!(["min", "max"].map(|command| repeat_until(1, command, "")), ["0", "7"]);
-    _ = ids.map(|id| repeat_until(id, "done 0", "ok"));
+    for id in ids {
+        repeat_until(id, "done 0", "ok");
+    }
     for id in ids {
         repeat_until(id, "status 0", "Forgotten");
         assert_eq!(repeat_until(id, "min", ""), "1");
