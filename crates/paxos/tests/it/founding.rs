@@ -29,24 +29,30 @@ fn answer(record: &NodeRecord) -> Answer {
     }
 }
 
-/// Starts a node on `records`, and gives it `answers`. Returns its next record, and whether it was
-/// refused.
-fn run(
-    disk: usize,
-    records: &[NodeRecord],
-    answers: &[(NodeId, Answer)],
-) -> (Option<NodeRecord>, bool) {
+/// What a node does after some answers.
+#[derive(PartialEq)]
+struct Outcome {
+    next_record: Option<NodeRecord>,
+    is_refused: bool,
+}
+
+/// Starts a node on `records`, and gives it `answers`.
+fn run(disk: usize, records: &[NodeRecord], answers: &[(NodeId, Answer)]) -> Outcome {
     let config = Config::new(node(disk), (0..FOUNDERS).map(node));
     let core = Paxos::recover(config, disk as u64, Slot(0), (1..).map(Lsn).zip(records.to_vec()));
     let saved = Lsn(records.len() as u64);
     let mut driver = Driver::new(DurableCore::new(node(disk), core.unwrap(), saved));
+
     driver.durable_core.wake(Time::ZERO);
     for (from, answer) in answers {
         driver.durable_core.on_reply(Time::ZERO, *from, CallId(0), answer.clone().into());
     }
     driver.sync();
-    let is_refused = driver.outputs.iter().any(|output| matches!(output, Output::Refused(_)));
-    (driver.records.first().cloned(), is_refused)
+
+    Outcome {
+        next_record: driver.records.first().cloned(),
+        is_refused: driver.outputs.iter().any(|output| matches!(output, Output::Refused(_))),
+    }
 }
 
 impl Disks {
@@ -73,12 +79,14 @@ impl Disks {
             None if node(voter) == node(other) => !is_member,
             None => {
                 let outcome = run(other, &self.0[other], &[(node(voter), answer(record))]);
-                outcome == (is_member.then(|| record.clone()), !is_member)
+                let next_record = is_member.then(|| record.clone());
+                outcome == Outcome { next_record, is_refused: !is_member }
             }
         };
-        is_right
-            .then_some(())
-            .ok_or(format!("one disk: disk {voter} wrongly accepts or refuses disk {other}"))
+        if !is_right {
+            return Err(format!("one disk: disk {voter} wrongly accepts or refuses disk {other}"));
+        }
+        Ok(())
     }
 }
 
@@ -94,11 +102,17 @@ impl Model for Disks {
                     records.iter().map(move |record| (node(other), answer(record)))
                 })
                 .collect();
-            for first in &answers {
-                for second in answers.iter().filter(|second| second.0 > first.0 || *second == first)
-                {
-                    let step = run(disk, &self.0[disk], &[first.clone(), second.clone()]).0;
-                    steps.extend(step.map(|record| (disk, record)));
+
+            // The node gets either one answer twice, or the answers of two different nodes.
+            for first @ (first_node, _) in &answers {
+                for second @ (second_node, _) in &answers {
+                    if second_node <= first_node && second != first {
+                        continue;
+                    }
+                    let outcome = run(disk, &self.0[disk], &[first.clone(), second.clone()]);
+                    if let Some(record) = outcome.next_record {
+                        steps.push((disk, record));
+                    }
                 }
             }
         }
@@ -124,11 +138,18 @@ impl Model for Disks {
 fn no_order_of_events_lets_two_disks_share_an_id() {
     // Disks 3 and above are second disks for the node ids 0, 1 and 2.
     let disks = if simulator::is_soak() { 6 } else { 5 };
-    let start = Disks((0..disks).map(|disk| Vec::from_iter(run(disk, &[], &[]).0)).collect());
+    let first_records = |disk| run(disk, &[], &[]).next_record.into_iter().collect();
+    let start = Disks((0..disks).map(first_records).collect());
+
     let mut most_founded = 0;
     explore(start, 2 * disks, |state| {
         most_founded = most_founded.max((0..disks).filter_map(|disk| state.founded(disk)).count());
-        (0..disks).try_for_each(|voter| (0..disks).try_for_each(|other| state.check(voter, other)))
+        for voter in 0..disks {
+            for other in 0..disks {
+                state.check(voter, other)?;
+            }
+        }
+        Ok(())
     });
     assert_eq!(most_founded, disks / FOUNDERS * FOUNDERS, "each group needs disks of its own");
 }

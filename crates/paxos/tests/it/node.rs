@@ -43,6 +43,14 @@ struct Member {
     writes: usize,
 }
 
+/// The content of an [`Event::Committed`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Committed {
+    index: u64,
+    command: Bytes,
+    client: Option<u32>,
+}
+
 fn id(member: usize) -> NodeId {
     NodeId(member as u16 + 1)
 }
@@ -53,16 +61,18 @@ fn config(member: usize) -> Config {
 }
 
 impl Member {
-    fn committed(&self) -> Vec<(u64, Bytes, Option<u32>)> {
-        let command = |event: &Event<u32>| match event {
-            Event::Committed { index, command, client } => Some((*index, command.clone(), *client)),
+    fn committed(&self) -> Vec<Committed> {
+        let command = |event: &Event<u32>| match *event {
+            Event::Committed { index, ref command, client } => {
+                Some(Committed { index, command: command.clone(), client })
+            }
             _ => None,
         };
         self.events.iter().filter_map(command).collect()
     }
 
     fn commands(&self) -> Vec<Bytes> {
-        self.committed().into_iter().map(|(_, command, _)| command).collect()
+        self.committed().into_iter().map(|committed| committed.command).collect()
     }
 
     fn failed(&self) -> Vec<(u32, RequestError)> {
@@ -87,7 +97,9 @@ impl Member {
         let mut polls = 0..1_000_000;
         while self.error.is_none() {
             assert!(polls.next().is_some(), "progress: a turn of a node does not end");
-            if let Some(job) = self.job.take_if(|_| !self.is_disk_stalled) {
+            if !self.is_disk_stalled
+                && let Some(job) = self.job.take()
+            {
                 self.node.disk_done(job.run(&mut self.storage).unwrap());
                 self.writes += 1;
             }
@@ -101,6 +113,7 @@ impl Member {
                 Err(error) => self.error = Some(error),
             }
         }
+
         assert!(
             self.deadline() > now,
             "progress: a node has no action, but its deadline has passed"
@@ -195,7 +208,8 @@ impl Group {
         for command in commands {
             self.node(leader).propose(*command, 0);
             self.run(10);
-            let is_last = self.members[leader].commands().last().is_some_and(|it| it == command);
+            let is_last =
+                self.members[leader].commands().last().is_some_and(|last| last == command);
             assert!(is_last, "the leader has not committed {command:?}");
         }
         self.node(leader).status().applied

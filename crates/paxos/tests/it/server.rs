@@ -191,7 +191,7 @@ fn timing_dead_leader_is_replaced_before_the_election_timeout() {
         let dead = leader.id;
         let died_at = Instant::now();
         drop(leader);
-        wait_until(&|| second.handle.leader().is_some_and(|it| it != dead)).await;
+        wait_until(&|| second.handle.leader().is_some_and(|leader| leader != dead)).await;
         assert!(died_at.elapsed() < ELECTION_TIMEOUT / 2, "{:?}", died_at.elapsed());
     });
 }
@@ -386,6 +386,7 @@ fn two_of_three_founders_serve_and_the_third_catches_up() {
             let (handle, events) = server::start(config, None, memory(id), 0).await.unwrap();
             Server { id, handle, events }
         };
+
         let mut leader = start(ids[0]).await;
         let _follower = start(ids[1]).await;
         leader.handle.propose("a", 1).unwrap();

@@ -158,22 +158,27 @@ fn snapshot_is_replaced_only_by_a_whole_newer_one() {
 fn snapshot_is_assembled_from_consecutive_chunks() {
     let (_dir, path) = temporary_path();
     let mut snapshots = SnapshotFile::open(&path).unwrap();
-    let chunk = |index, offset, data: &'static str, is_last| SnapshotChunk {
+    let chunk = |index, offset, data: &'static str| SnapshotChunk {
         index,
         offset,
         data: data.into(),
-        is_last,
+        is_last: false,
     };
+    let last_chunk =
+        |index, offset, data| SnapshotChunk { is_last: true, ..chunk(index, offset, data) };
+
     for (index, offset) in [(8, 3), (9, 2)] {
-        assert!(!snapshots.receive(chunk(8, 0, "ei", false)).unwrap());
-        assert!(snapshots.receive(chunk(index, offset, "ht", true)).is_err());
+        assert!(!snapshots.receive(chunk(8, 0, "ei")).unwrap());
+        assert!(snapshots.receive(last_chunk(index, offset, "ht")).is_err());
     }
-    assert!(!snapshots.receive(chunk(8, 0, "abandoned", false)).unwrap());
-    assert!(!snapshots.receive(chunk(9, 0, "ni", false)).unwrap());
+
+    assert!(!snapshots.receive(chunk(8, 0, "abandoned")).unwrap());
+    assert!(!snapshots.receive(chunk(9, 0, "ni")).unwrap());
     write(&mut snapshots, 2, "local");
     assert_eq!(latest(&snapshots), Some((2, "local".into())));
-    assert!(snapshots.receive(chunk(9, 2, "ne", true)).unwrap());
-    assert!(snapshots.receive(chunk(8, 0, "older", true)).is_err());
+
+    assert!(snapshots.receive(last_chunk(9, 2, "ne")).unwrap());
+    assert!(snapshots.receive(last_chunk(8, 0, "older")).is_err());
     assert_eq!(restored(snapshots, &path), Some((9, "nine".into())));
     only_file(&path);
 }
@@ -190,17 +195,23 @@ fn corrupt_snapshot_is_never_read_to_its_end() {
         fs::remove_file(&file).unwrap(); // Overwriting a file makes some file systems sync it.
         fs::write(&file, bytes).unwrap();
     };
+
     let snapshots = SnapshotFile::open(&path).unwrap();
     for bytes in damaged(&intact) {
         replace(&bytes);
-        let read = snapshots.read().and_then(|found| found.unwrap().1.read_exact(&mut [0; 4]));
+        let read = snapshots.read().and_then(|found| {
+            let (_, mut file) = found.unwrap();
+            file.read_exact(&mut [0; 4])
+        });
         assert_eq!(read.unwrap_err().kind(), ErrorKind::InvalidData);
     }
+
     drop(snapshots);
     for bytes in damaged(&intact) {
         replace(&bytes);
         assert!(SnapshotFile::open(&path).unwrap().read().unwrap().is_none());
     }
+
     // A peer's snapshot may be older than the damaged one.
     let mut snapshots = SnapshotFile::open(&path).unwrap();
     assert_eq!(only_file(&path), file);

@@ -87,16 +87,16 @@ fn node_keeps_its_guarantees_under_random_faults() {
 fn node_keeps_its_guarantees_while_members_are_replaced() {
     let reports = simulator::seeds(SEEDS_WITH_REPLACEMENTS, run_with_replacements);
     let situations: [(usize, &str, Occurs); 10] = [
-        (25, "a running node replaced", |it| it.replaced_running_nodes > 0),
-        (25, "a voter added", |it| it.added_voters > 0),
-        (25, "a voter removed", |it| it.removed_voters > 0),
-        (25, "a leader lost for good", |it| it.lost_leaders > 0),
-        (25, "a removed node that stopped", |it| it.stopped_nodes > 0),
-        (25, "a recovered membership", |it| it.recovered_memberships > 0),
-        (25, "a snapshot across a change", |it| it.snapshots_across_changes > 0),
-        (5, "a promotion after two elections", |it| it.promotions_after_two_elections > 0),
-        (5, "a restart ahead of the membership", |it| it.restarts_ahead_of_membership > 0),
-        (50, "three lost nodes replaced", |it| it.replaced_lost_nodes >= 3),
+        (25, "a running node replaced", |report| report.replaced_running_nodes > 0),
+        (25, "a voter added", |report| report.added_voters > 0),
+        (25, "a voter removed", |report| report.removed_voters > 0),
+        (25, "a leader lost for good", |report| report.lost_leaders > 0),
+        (25, "a removed node that stopped", |report| report.stopped_nodes > 0),
+        (25, "a recovered membership", |report| report.recovered_memberships > 0),
+        (25, "a snapshot across a change", |report| report.snapshots_across_changes > 0),
+        (5, "a promotion after two elections", |report| report.promotions_after_two_elections > 0),
+        (5, "a restart ahead of the membership", |report| report.restarts_ahead_of_membership > 0),
+        (50, "three lost nodes replaced", |report| report.replaced_lost_nodes >= 3),
     ];
     for (percent, situation, occurs) in situations {
         assert_share(&reports, percent, situation, occurs);
@@ -134,7 +134,9 @@ fn broken_invariant_is_found_and_its_seed_repeats_it() {
 fn dependence_on_hash_order_is_found() {
     let apply = |cache: &mut std::collections::HashSet<u64>, command: &[u8]| {
         cache.insert(number(command));
-        if let Some(victim) = cache.iter().next().copied().filter(|_| cache.len() > 8) {
+        if cache.len() > 8
+            && let Some(&victim) = cache.iter().next()
+        {
             cache.remove(&victim);
         }
     };

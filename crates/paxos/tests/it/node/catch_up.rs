@@ -27,10 +27,16 @@ struct Load {
     /// The index of each program's saved state.
     saved: [u64; 3],
     /// The messages on their way to the lagging node, except urgent ones.
-    link: VecDeque<(usize, Message)>,
+    link: VecDeque<InTransit>,
     /// The steps until the lagging node takes messages again.
     absent_for: usize,
     installed: usize,
+}
+
+struct InTransit {
+    message: Message,
+    /// The bytes that the link has yet to carry.
+    bytes_left: usize,
 }
 
 impl Load {
@@ -41,23 +47,28 @@ impl Load {
         for member in 0..3 {
             self.handle_events(member);
         }
+
         self.absent_for = self.absent_for.saturating_sub(1);
         for message in mem::take(&mut self.group.held) {
-            match message.to() == id(self.lagging) {
-                true if self.absent_for > 0 => {}
-                true if !message.is_urgent() => {
-                    self.link.push_back((message.to_bytes().len(), message));
-                }
-                _ => self.group.deliver([message]),
+            let is_for_lagging = message.to() == id(self.lagging);
+            if is_for_lagging && self.absent_for > 0 {
+                continue;
+            }
+            if is_for_lagging && !message.is_urgent() {
+                self.link.push_back(InTransit { bytes_left: message.to_bytes().len(), message });
+            } else {
+                self.group.deliver([message]);
             }
         }
-        while let Some((_, message)) = self.link.pop_front_if(|(left, _)| {
-            let carried = link_bytes.min(*left);
-            *left = *left - carried;
-            link_bytes = link_bytes - carried;
-            *left == 0
-        }) {
-            self.group.deliver([message]);
+
+        while let Some(mut first) = self.link.pop_front() {
+            if first.bytes_left > link_bytes {
+                first.bytes_left -= link_bytes;
+                self.link.push_front(first);
+                break;
+            }
+            link_bytes -= first.bytes_left;
+            self.group.deliver([first.message]);
         }
         self.group.delivered.clear();
     }
@@ -87,28 +98,39 @@ impl Load {
 
     /// Returns the slots by which the lagging node is behind the leader.
     fn lag(&mut self) -> u64 {
-        let [leader, lagging] = [self.leader, self.lagging].map(|i| self.group.node(i).status());
+        let leader = self.group.node(self.leader).status();
+        let lagging = self.group.node(self.lagging).status();
         (leader.applied >> 16).saturating_sub(lagging.applied >> 16)
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Outcome {
+    snapshots: usize,
+    has_caught_up: bool,
+}
+
+const CAUGHT_UP_WITH_ONE_SNAPSHOT: Outcome = Outcome { snapshots: 1, has_caught_up: true };
+
 /// Returns how many snapshots of `state_mib` a node installs, and whether it catches up within
 /// `seconds`. The log must be compacted after each quarter of that size.
-fn catch_up(
-    configure: fn(&mut Config),
-    state_mib: u64,
-    link_mb: usize,
-    seconds: usize,
-) -> (usize, bool) {
+fn catch_up(configure: fn(&mut Config), state_mib: u64, link_mb: usize, seconds: usize) -> Outcome {
     let (mut group, [leader, _, lagging]) = Group::elect(configure);
     group.hold = Box::new(|_| true);
     let state_bytes = state_mib << 20;
     // The node returns shortly before the second compaction.
     let absent_for = state_bytes as usize * 15 / 32 / COMMAND_BYTES;
-    let saved = [0; 3];
-    let link = VecDeque::new();
-    let mut load =
-        Load { group, leader, lagging, state_bytes, saved, link, absent_for, installed: 0 };
+    let mut load = Load {
+        group,
+        leader,
+        lagging,
+        state_bytes,
+        saved: [0; 3],
+        link: VecDeque::new(),
+        absent_for,
+        installed: 0,
+    };
+
     let link_bytes = link_mb * 1_000_000 / STEPS_PER_SECOND;
     for _ in 0..absent_for {
         load.step(link_bytes);
@@ -117,9 +139,10 @@ fn catch_up(
         load.step(link_bytes);
         load.lag() < 10
     });
+
     let millis = steps.map(|steps| steps as u64 * STEP_MILLIS);
     println!("{state_mib} MiB at {link_mb} MB/s: caught up after {millis:?} ms");
-    (load.installed, steps.is_some())
+    Outcome { snapshots: load.installed, has_caught_up: steps.is_some() }
 }
 
 #[test]
@@ -129,11 +152,15 @@ fn lagging_node_catches_up_under_load_with_one_snapshot() {
         config.tuning.trailing_bytes = 4 << 20;
     };
     // On the slower link, the sender's program compacts twice before the node has caught up.
-    assert_eq!([1000, 30].map(|link_mb| catch_up(scaled_down, 64, link_mb, 30)), [(1, true); 2]);
+    for link_mb in [1000, 30] {
+        assert_eq!(catch_up(scaled_down, 64, link_mb, 30), CAUGHT_UP_WITH_ONE_SNAPSHOT);
+    }
 }
 
 #[test]
 #[ignore = "it moves gigabytes"]
 fn lagging_node_catches_up_with_256_mib_and_the_default_options() {
-    assert_eq!([1000, 30].map(|link_mb| catch_up(|_| {}, 256, link_mb, 180)), [(1, true); 2]);
+    for link_mb in [1000, 30] {
+        assert_eq!(catch_up(|_| {}, 256, link_mb, 180), CAUGHT_UP_WITH_ONE_SNAPSHOT);
+    }
 }

@@ -22,7 +22,7 @@ fn read_index(group: &mut Group, leader: usize) -> Option<u64> {
 /// Step 3: returns the earliest answer that `replica` may give. Its state is its last command.
 fn answer(replica: &Member, read_index: u64) -> Option<Bytes> {
     let mut states = replica.committed().into_iter();
-    states.find(|(applied, ..)| *applied >= read_index).map(|(_, state, _)| state)
+    states.find(|state| state.index >= read_index).map(|state| state.command)
 }
 
 #[test]

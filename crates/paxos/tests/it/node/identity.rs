@@ -122,7 +122,9 @@ fn compacted_storage_opens_only_with_its_configuration_and_records() {
     let other_founders = Config::new(id(leader), (0..5).map(id));
     assert!(open_error(other_founders, &records, applied).is_none(), "the log has the members");
     let damages: [fn(&mut Vec<StoredRecord>, usize); 3] = [
-        |records, i| drop(records.remove(i)),
+        |records, i| {
+            records.remove(i);
+        },
         |records, i| records.swap(i, i + 1),
         |records, i| records[i].data.truncate(2),
     ];

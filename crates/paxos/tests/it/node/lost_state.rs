@@ -34,7 +34,7 @@ fn node_without_state_votes_and_delivers_only_after_a_snapshot() {
     group.node(damaged).snapshot_installed(index);
     group.run(10_000);
     assert_eq!(group.members[damaged].commands(), ["d"]);
-    assert_eq!(count(&group, damaged, |it| matches!(it, Event::StateMissing)), 0);
+    assert_eq!(count(&group, damaged, |event| matches!(event, Event::StateMissing)), 0);
 }
 
 #[test]
@@ -49,13 +49,13 @@ fn group_without_any_state_says_so_and_serves_nothing_until_one_is_restored() {
         group.run(100);
     }
     for member in 0..3 {
-        assert_eq!(count(&group, member, |it| matches!(it, Event::StateMissing)), 2);
-        assert_eq!(count(&group, member, |it| matches!(it, Event::ReadReady { .. })), 0);
+        assert_eq!(count(&group, member, |event| matches!(event, Event::StateMissing)), 2);
+        assert_eq!(count(&group, member, |event| matches!(event, Event::ReadReady { .. })), 0);
         assert!(group.members[member].commands().is_empty());
     }
     group.restart(0, index);
     group.run(3000);
-    assert_eq!(count(&group, 0, |it| matches!(it, Event::SnapshotRequested { .. })), 2);
+    assert_eq!(count(&group, 0, |event| matches!(event, Event::SnapshotRequested { .. })), 2);
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn state_that_is_rebuilt_from_a_peers_log_is_due_to_be_saved() {
     group.run(1000);
     group.commit(leader, &["d"]);
     assert_eq!(group.members[damaged].commands(), ["a", "b", "c", "d"]);
-    assert_eq!(count(&group, damaged, |it| matches!(it, Event::CompactionDue)), 1);
+    assert_eq!(count(&group, damaged, |event| matches!(event, Event::CompactionDue)), 1);
 }
 
 #[test]

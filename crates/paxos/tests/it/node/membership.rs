@@ -203,7 +203,8 @@ fn newer_of_the_configured_and_the_moved_address_counts() {
     let (new, add) = group.join();
     group.change(leader, add).unwrap();
     assert_eq!(group.node(new).address(id(leader)), Some("moved"), "nor on a new node");
-    group.configure = |config| config.addresses = (0..3).map(|it| (id(it), "new".into())).collect();
+    group.configure =
+        |config| config.addresses = (0..3).map(|member| (id(member), "new".into())).collect();
     assert_eq!(address(&mut group), "new");
     group.configure = |_| {};
     assert_eq!(address(&mut group), "new", "the address is noted");

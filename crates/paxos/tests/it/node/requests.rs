@@ -5,7 +5,7 @@ use paxos::{
     RequestError::{Busy, NotLeader, OutcomeUnknown, TooLarge},
 };
 
-use super::{Group, id};
+use super::{Committed, Group, id};
 
 #[test]
 fn restart_continues_in_the_middle_of_a_batch() {
@@ -15,13 +15,18 @@ fn restart_continues_in_the_middle_of_a_batch() {
     }
     group.run(10);
     group.commit(leader, &["d"]);
+
     let log = [(1, "a", 1), (2, "", 2), (3, "c", 3), ((1 << 16) + 1, "d", 0)];
-    let with_clients = log.map(|(index, command, client)| (index, command.into(), Some(client)));
-    let without = log.map(|(index, command, _)| (index, command.into(), None));
+    let with_clients = log.map(|(index, command, client)| Committed {
+        index,
+        command: command.into(),
+        client: Some(client),
+    });
+    let without = with_clients.clone().map(|committed| Committed { client: None, ..committed });
     assert_eq!(group.members[leader].committed(), with_clients);
     assert_eq!(group.members[follower].committed(), without);
 
-    for (skipped, applied) in [0, 1, 2, 3, log[3].0].into_iter().enumerate() {
+    for (skipped, applied) in [0, 1, 2, 3, without[3].index].into_iter().enumerate() {
         group.restart(leader, applied);
         group.run(2000);
         assert_eq!(group.members[leader].committed(), without[skipped..]);
@@ -41,7 +46,8 @@ fn requests_wait_for_the_first_leader_and_followers_name_it() {
     for (i, member) in group.members.iter().enumerate() {
         assert!(matches!(member.events[0], Event::MembershipChanged { client: None, .. }));
         assert!(matches!(member.events[1], Event::LeaderChanged { leader } if leader == hint));
-        assert_eq!(member.committed(), [(1, "a".into(), (i == leader).then_some(1))]);
+        let client = (i == leader).then_some(1);
+        assert_eq!(member.committed(), [Committed { index: 1, command: "a".into(), client }]);
         let refusals = [(1, NotLeader(hint)), (2, NotLeader(hint))];
         assert_eq!(member.failed(), refusals[..if i == leader { 0 } else { 2 }]);
     }
@@ -90,7 +96,8 @@ fn command_that_timed_out_is_committed_without_its_client() {
     assert_eq!(group.members[leader].committed(), []);
     group.members[first].is_disk_stalled = false;
     group.run(3000);
-    assert_eq!(group.members[leader].committed(), [(1, "a".into(), None)]);
+    let without_client = Committed { index: 1, command: "a".into(), client: None };
+    assert_eq!(group.members[leader].committed(), [without_client]);
 }
 
 #[test]

@@ -19,18 +19,21 @@ fn chunks_of(letters: &str) -> Vec<u8> {
 }
 
 /// A snapshot for whose chunks the test supplies letters. It ends when the sender is dropped.
-struct Parts(Receiver<io::Result<&'static str>>, VecDeque<u8>);
+struct Parts {
+    letters: Receiver<io::Result<&'static str>>,
+    unread: VecDeque<u8>,
+}
 
 impl Read for Parts {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.1.is_empty() {
-            match self.0.try_recv() {
-                Ok(letters) => self.1 = chunks_of(letters?).into(),
+        if self.unread.is_empty() {
+            match self.letters.try_recv() {
+                Ok(letters) => self.unread = chunks_of(letters?).into(),
                 Err(TryRecvError::Empty) => return Err(ErrorKind::WouldBlock.into()),
                 Err(TryRecvError::Disconnected) => {}
             }
         }
-        self.1.read(buffer)
+        self.unread.read(buffer)
     }
 }
 
@@ -102,7 +105,7 @@ impl Transfer {
     fn send_first_part(&mut self, part: &'static str) -> Sender<io::Result<&'static str>> {
         let (sender, receiver) = channel();
         sender.send(Ok(part)).unwrap();
-        self.send(self.leader, Parts(receiver, VecDeque::new()));
+        self.send(self.leader, Parts { letters: receiver, unread: VecDeque::new() });
         sender
     }
 }

@@ -10,13 +10,13 @@ use super::*;
 const TIE_BREAKER: usize = 0;
 
 /// Returns a running group with its leader and the other node that can lead.
-fn elect() -> (Group, usize, usize) {
+fn elect() -> (Group, [usize; 2]) {
     let (group, [leader, ..]) = Group::elect(|config| {
         config.can_lead = config.me != id(TIE_BREAKER);
         config.tuning.trailing_slots = 0;
     });
     assert_ne!(leader, TIE_BREAKER);
-    (group, leader, 3 - leader)
+    (group, [leader, 3 - leader])
 }
 
 #[track_caller]
@@ -28,13 +28,15 @@ fn assert_leads(group: &mut Group, leader: usize) {
 
 #[test]
 fn other_voter_takes_over_after_a_timeout_or_a_broken_connection() {
-    let (mut group, mut leader, mut other) = elect();
+    let (mut group, [mut leader, mut other]) = elect();
     for is_reported in [false, false, true, true] {
         group.isolate(leader);
-        for _ in 0..if is_reported { 45 } else { 150 } {
+        let steps = if is_reported { 45 } else { 150 };
+        for _ in 0..steps {
             group.run(10);
-            for member in [TIE_BREAKER, other].into_iter().filter(|_| is_reported) {
-                group.node(member).report_unreachable(id(leader));
+            if is_reported {
+                group.node(TIE_BREAKER).report_unreachable(id(leader));
+                group.node(other).report_unreachable(id(leader));
             }
         }
         assert_leads(&mut group, other);
@@ -46,7 +48,7 @@ fn other_voter_takes_over_after_a_timeout_or_a_broken_connection() {
 
 #[test]
 fn other_voter_takes_over_although_it_needs_a_slow_snapshot_from_the_tie_breaker() {
-    let (mut group, leader, other) = elect();
+    let (mut group, [leader, other]) = elect();
     group.isolate(other);
     let index = group.commit(leader, &["a", "b", "c"]);
     group.commit(leader, &["d"]);
@@ -63,7 +65,7 @@ fn other_voter_takes_over_although_it_needs_a_slow_snapshot_from_the_tie_breaker
 
 #[test]
 fn other_voter_takes_over_although_the_tie_breaker_has_a_newer_membership() {
-    let (mut group, leader, other) = elect();
+    let (mut group, [leader, other]) = elect();
     group.configure = |config| config.can_lead = false;
     group.isolate(other);
     let (new, add) = group.join();
@@ -78,7 +80,7 @@ fn other_voter_takes_over_although_the_tie_breaker_has_a_newer_membership() {
 
 #[test]
 fn transfer_to_the_tie_breaker_delays_neither_commands_nor_a_resignation() {
-    let (mut group, leader, other) = elect();
+    let (mut group, [leader, other]) = elect();
     group.node(leader).transfer_leadership(id(TIE_BREAKER));
     group.run(100);
     assert_leads(&mut group, leader);
@@ -89,7 +91,7 @@ fn transfer_to_the_tie_breaker_delays_neither_commands_nor_a_resignation() {
 
 #[test]
 fn leader_is_removed_only_if_another_voter_can_lead() {
-    let (mut group, leader, other) = elect();
+    let (mut group, [leader, other]) = elect();
     assert_eq!(group.change(leader, Remove(id(leader))), Err(RequestError::NotLeader(None)));
     assert_eq!(group.change(other, Remove(id(leader))), Ok(1));
     assert_eq!(group.change(other, Remove(id(other))), Err(RequestError::NotLeader(None)));
@@ -104,7 +106,7 @@ fn tie_breaker_is_never_the_only_voter() {
     };
     assert!(is_refused(Config::new(id(0), [id(0)]), Vec::new()));
 
-    let (mut group, _, other) = elect();
+    let (mut group, [_, other]) = elect();
     assert!(!group.node(TIE_BREAKER).force_membership());
     assert!(group.node(other).force_membership());
     group.run(500);

@@ -91,6 +91,7 @@ fn node_stays_failed_after_a_failed_write() {
             Err(io::ErrorKind::StorageFull.into())
         }
     }
+
     let mut node = Node::open(Config::new(id(0), [id(0)]), FullDisk { writes: 0 }, 0).unwrap();
     let _: &dyn Send = &node;
     for client in 0..3_u32 {

@@ -28,7 +28,8 @@ fn unreachable_leader_is_replaced_before_the_election_timeout() {
 fn reports_of_one_follower_do_not_depose_the_leader() {
     let (mut group, [leader, follower, _]) = Group::elect(|_| {});
     let ballot = group.node(leader).status().consensus.ballot;
-    group.hold = Box::new(move |it| (it.from(), it.to()) == (id(follower), id(leader)));
+    group.hold =
+        Box::new(move |message| message.from() == id(follower) && message.to() == id(leader));
     run_with_reports(&mut group, 300);
     assert_eq!(group.node(follower).leader(), None);
     run_with_reports(&mut group, 2000);
@@ -39,8 +40,9 @@ fn reports_of_one_follower_do_not_depose_the_leader() {
 #[test]
 fn leader_whose_last_probe_as_a_follower_failed_can_step_down() {
     let (mut group, [old, new, _]) = Group::elect(|_| {});
-    group.hold =
-        Box::new(move |it| it.from() == id(new) && format!("{it:?}").contains("Probe(Probe"));
+    group.hold = Box::new(move |message| {
+        message.from() == id(new) && format!("{message:?}").contains("Probe(Probe")
+    });
     assert!((0..100).any(|_| {
         group.run(1);
         !group.held.is_empty()
