@@ -73,8 +73,14 @@ impl StateMachine for Zeros {
     }
 }
 
-fn request(is_command: bool, ask: &Ask) -> ClientRequest {
-    ClientRequest { is_command, bytes: ask.to_bytes(), membership: None }
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Command,
+    Query,
+}
+
+fn request(kind: Kind, ask: &Ask) -> ClientRequest {
+    ClientRequest { is_command: kind == Kind::Command, bytes: ask.to_bytes(), membership: None }
 }
 
 fn asking(reply_bytes: usize) -> Ask {
@@ -115,9 +121,9 @@ impl Fixture {
     }
 
     /// Makes one attempt, and returns the size of its result.
-    async fn call(&self, to: NodeId, is_command: bool, ask: &Ask) -> Result<usize, RequestError> {
+    async fn call(&self, to: NodeId, kind: Kind, ask: &Ask) -> Result<usize, RequestError> {
         let retries = &mut Retries::new(Duration::from_secs(10));
-        match self.connections.attempt(to, request(is_command, ask), retries).await {
+        match self.connections.attempt(to, request(kind, ask), retries).await {
             AttemptResult::Done(bytes, _) => Ok(bytes.len()),
             AttemptResult::Error(error) => Err(error),
             other => panic!("{other:?}"),
@@ -137,14 +143,14 @@ async fn full_budget_refuses_requests_but_neither_urgent_commands_nor_consensus(
     for full in [group.leader, group.follower, NodeId(group.follower.0 % 3 + 1)] {
         held.push(group.fill(full, Pool::Requests).unwrap());
         for to in [group.leader, group.follower] {
-            assert_eq!(group.call(to, true, &asking(0)).await, BUSY);
-            assert_eq!(group.call(to, false, &urgent).await, BUSY);
-            assert_eq!(group.call(to, true, &urgent).await, Ok(0));
+            assert_eq!(group.call(to, Kind::Command, &asking(0)).await, BUSY);
+            assert_eq!(group.call(to, Kind::Query, &urgent).await, BUSY);
+            assert_eq!(group.call(to, Kind::Command, &urgent).await, Ok(0));
         }
     }
     assert_eq!(group.commands().await, 6);
     drop(held);
-    assert_eq!(group.call(group.follower, true, &asking(0)).await, Ok(0));
+    assert_eq!(group.call(group.follower, Kind::Command, &asking(0)).await, Ok(0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,12 +160,15 @@ async fn dropped_reply_tells_the_client_whether_its_request_may_have_been_applie
     for (full, to) in [(leader, leader), (leader, follower), (follower, follower)] {
         let held = group.fill(full, Pool::Replies).unwrap();
         let before = group.commands().await;
-        assert_eq!(group.call(to, false, &asking(2000)).await, BUSY);
-        assert_eq!(group.call(to, true, &asking(2000)).await, Err(RequestError::OutcomeUnknown));
+        assert_eq!(group.call(to, Kind::Query, &asking(2000)).await, BUSY);
+        assert_eq!(
+            group.call(to, Kind::Command, &asking(2000)).await,
+            Err(RequestError::OutcomeUnknown)
+        );
         assert_eq!(group.commands().await, before + 1);
-        assert_eq!(group.call(to, false, &asking(1000)).await, Ok(1000));
+        assert_eq!(group.call(to, Kind::Query, &asking(1000)).await, Ok(1000));
         drop(held);
-        assert_eq!(group.call(to, false, &asking(2 * MIB)).await, Ok(2 * MIB));
+        assert_eq!(group.call(to, Kind::Query, &asking(2 * MIB)).await, Ok(2 * MIB));
     }
 }
 
@@ -172,7 +181,8 @@ async fn large_request_counts_while_the_replica_holds_it_for_a_client_that_has_g
         MOMENT * 10,
     );
     let large = Ask { padding: vec![0; 10_000].into(), ..Ask::default() };
-    let call = tokio::time::timeout(MOMENT, group.call(group.follower, true, &large)).await;
+    let call =
+        tokio::time::timeout(MOMENT, group.call(group.follower, Kind::Command, &large)).await;
     assert!(call.is_err(), "{call:?}");
     sleep(MOMENT).await;
     assert!(group.fill(group.follower, Pool::Requests).is_none());
@@ -192,7 +202,8 @@ async fn refusals_of_large_messages_are_spread_out_but_arrive_before_the_timeout
     ] {
         let _held = group.fill(group.leader, pool).unwrap();
         let start = Instant::now();
-        let results = join_all((0..count).map(|_| group.call(group.leader, false, &ask))).await;
+        let results =
+            join_all((0..count).map(|_| group.call(group.leader, Kind::Query, &ask))).await;
         assert_eq!(results, vec![BUSY; count]);
         let millis = start.elapsed().as_millis();
         assert!((longest_millis..longest_millis + 50).contains(&millis), "{millis} ms");
@@ -210,7 +221,10 @@ fn large_responses_are_spread_over_time() {
     node.run_until(Time::ZERO.plus(Duration::from_secs(5)));
     for (is_retry, expected) in [(false, 16), (true, 4)] {
         for _ in 0..16 {
-            node.submit(None, Request::Client(request(true, &Ask { is_retry, ..asking(MIB) })));
+            node.submit(
+                None,
+                Request::Client(request(Kind::Command, &Ask { is_retry, ..asking(MIB) })),
+            );
         }
         let mut answered = Vec::new();
         for _ in 0..20 {
@@ -228,6 +242,7 @@ fn pools_shrink_once_less_than_a_quarter_of_the_memory_is_free() {
         let resident_bytes = Arc::new(move || resident_mib << 20);
         let budget = MemoryLimit { bytes: Arc::new(|| 256 << 20), resident_bytes }.budget();
         let charges = std::iter::from_fn(|| budget.try_charge(Pool::Replies, MIB, || false));
-        assert_eq!(Vec::from_iter(charges).len(), pool_mib, "with {resident_mib} MiB resident");
+        let charges: Vec<_> = charges.collect();
+        assert_eq!(charges.len(), pool_mib, "with {resident_mib} MiB resident");
     }
 }

@@ -31,7 +31,8 @@ async fn linearizable_read_outlasts_an_election_and_only_a_stale_one_needs_no_ma
     let (_, last) = servers.pop_first().unwrap();
     let local = last.local();
     assert_eq!(local.query(()).await, Ok(1));
-    servers.pop_first().unwrap().1.crash().await.unwrap();
+    let (_, other) = servers.pop_first().unwrap();
+    other.crash().await.unwrap();
     assert_eq!(local.query(()).await, Err(ReadError::NoLeader));
     assert_eq!(local.query_stale(()).await, Ok(1));
     last.crash().await.unwrap();
@@ -79,7 +80,9 @@ async fn task_runs_on_each_leader_until_that_stops_leading() {
     sleep(Duration::from_secs(3)).await;
     assert!(runner.try_lock().is_ok(), "the task runs without a majority");
     drop(servers);
-    join_all(tasks).await.into_iter().for_each(Result::unwrap);
+    for result in join_all(tasks).await {
+        result.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]

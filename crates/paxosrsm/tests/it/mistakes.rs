@@ -19,7 +19,11 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// Keeps the last command, and responds with an `R`.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Last<C, R = ()>(Option<C>, #[serde(skip)] R);
+struct Last<C, R = ()> {
+    command: Option<C>,
+    #[serde(skip)]
+    response: R,
+}
 
 impl<C, R> Service for Last<C, R>
 where
@@ -32,12 +36,12 @@ where
     type QueryResult = R;
 
     fn apply(&mut self, command: C) -> R {
-        self.0 = Some(command);
-        self.1.clone()
+        self.command = Some(command);
+        self.response.clone()
     }
 
     fn query(&self, (): ()) -> R {
-        self.1.clone()
+        self.response.clone()
     }
 }
 
@@ -119,7 +123,7 @@ async fn type_that_bincode_cannot_read_is_named() {
 
 #[tokio::test(start_paused = true)]
 async fn oversized_reply_is_not_asked_for_again() {
-    let initial = Last(None::<()>, "x".repeat(net::limits::MAX_CLIENT_FRAME));
+    let initial = Last { command: None::<()>, response: "x".repeat(net::limits::MAX_CLIENT_FRAME) };
     let builder = Server::builder(NodeId(1), members([1])).network(Arc::new(MemoryNetwork::new()));
     let server = builder.in_memory().start(initial).await.unwrap();
     assert_eq!(server.client().query(()).await, Err(Error::ReplyTooLarge));
@@ -139,8 +143,10 @@ fn via_str<'a, D: serde::Deserializer<'a>>(input: D) -> Result<String, D::Error>
 fn snapshot_that_could_not_be_read_is_not_written() {
     use paxosrsm::StateMachine;
     let write = |snapshot: LazySnapshot| snapshot.into_payload()(&mut Vec::new());
-    assert_names(write(Last(Some(Untagged::Only), ()).snapshot()), "mistakes::Last<");
-    assert_names(write(Last(Some(Borrowing("a".into())), ()).snapshot()), "mistakes::Last<");
+    let untagged = Last { command: Some(Untagged::Only), response: () };
+    assert_names(write(untagged.snapshot()), "mistakes::Last<");
+    let borrowing = Last { command: Some(Borrowing("a".into())), response: () };
+    assert_names(write(borrowing.snapshot()), "mistakes::Last<");
     let mut sessions = Sessions::new(Last::<(), Untagged>::default());
     sessions.apply(Command::Register { nonce: 0 });
     sessions.apply(Command::Execute { client: ClientId::lowest(1), seq: SeqNum(1), command: () });

@@ -16,14 +16,20 @@ use protocol::{DurableCore, Lsn, NodeId, Time};
 
 use super::backlog::SlowCalls;
 
+/// The action with which the scheduler releases a query.
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
+enum Release {
+    Evaluate,
+    EvaluateNow,
+}
+
 /// Counts its commands. A query returns the count, and 1 MiB of padding.
 struct Counter(u64);
 
 impl StateMachine for Counter {
     type Command = ();
     type Response = ();
-    /// Whether the query is released with `EvaluateNow`.
-    type Query = bool;
+    type Query = Release;
     type QueryResult = (u64, Bytes);
     type Scheduler = UntilFirstCommand;
 
@@ -31,7 +37,7 @@ impl StateMachine for Counter {
         self.0 += 1;
     }
 
-    fn query(&self, _: bool) -> (u64, Bytes) {
+    fn query(&self, _: Release) -> (u64, Bytes) {
         (self.0, vec![0; 1 << 20].into())
     }
 
@@ -53,8 +59,8 @@ impl Scheduler<Counter> for UntilFirstCommand {
         match event {
             Event::Evaluated(query, (0, _)) => self.0.push(query),
             Event::Applied(..) => {
-                out.extend(self.0.drain(..).map(|query| match bool::decode(&query.bytes) {
-                    Some(true) => Action::EvaluateNow(query),
+                out.extend(self.0.drain(..).map(|query| match Release::decode(&query.bytes) {
+                    Some(Release::EvaluateNow) => Action::EvaluateNow(query),
                     _ => Action::Evaluate(query),
                 }));
                 event.proceed(out);
@@ -70,7 +76,7 @@ impl Scheduler<Counter> for UntilFirstCommand {
 
 /// Lets the first of an entry's two commands release six queries. Each call of the state machine uses up a
 /// time slice. Returns the counts that the queries have seen, grouped by the time of their replies.
-fn counts_by_slice(evaluate_now: bool) -> Vec<Vec<u64>> {
+fn counts_by_slice(release: Release) -> Vec<Vec<u64>> {
     let me = NodeId(1);
     let config = paxos::Config::new(me, [me]);
     let paxos = Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config));
@@ -78,7 +84,7 @@ fn counts_by_slice(evaluate_now: bool) -> Vec<Vec<u64>> {
     let mut node =
         simulator::Driver::new(DurableCore::new(me, replica.with_stopwatch(SlowCalls), Lsn(0)));
     node.run_until(Time::ZERO.plus(Duration::from_secs(5)));
-    let queries = [(); 6].map(|()| node.submit(None, Request::query(evaluate_now.to_bytes())));
+    let queries = [(); 6].map(|()| node.submit(None, Request::query(release.to_bytes())));
     node.run_until(node.now.plus(Duration::from_secs(1)));
     node.submit(None, Request::command(Bytes::new()));
     node.submit(None, Request::command(Bytes::new()));
@@ -99,10 +105,10 @@ fn counts_by_slice(evaluate_now: bool) -> Vec<Vec<u64>> {
 
 #[test]
 fn evaluate_waits_for_the_whole_entry_and_counts_toward_the_time_slice() {
-    assert_eq!(counts_by_slice(false), [[2]; 6]);
+    assert_eq!(counts_by_slice(Release::Evaluate), [[2]; 6]);
 }
 
 #[test]
 fn evaluate_now_comes_before_the_next_command_for_4_mib_of_results() {
-    assert_eq!(counts_by_slice(true), [vec![1; 4], vec![2], vec![2]]);
+    assert_eq!(counts_by_slice(Release::EvaluateNow), [vec![1; 4], vec![2], vec![2]]);
 }

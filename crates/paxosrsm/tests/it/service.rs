@@ -102,7 +102,7 @@ async fn concurrent_commands_count_once_and_survive_a_restart_from_snapshots() {
         tokio::spawn(async move { client.submit(number).await.unwrap() })
     };
     let totals = join_all((0..1000).map(submit)).await.into_iter().flatten();
-    assert_eq!(BTreeSet::from_iter(totals), (1..=1000).collect::<BTreeSet<_>>());
+    assert_eq!(totals.collect::<BTreeSet<_>>(), (1..=1000).collect::<BTreeSet<_>>());
     sleep(Duration::from_secs(3)).await;
     for status in statuses(&client).await {
         simulator::assert_choice(

@@ -20,17 +20,23 @@ fn work(duration: Duration) {
     advance(duration).now_or_never();
 }
 
-/// Counts its commands, and takes 10 ms for a request. A command says whether it is idempotent.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+enum Increment {
+    InSession,
+    Idempotent,
+}
+
+/// Counts its commands, and takes 10 ms for a request.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Slow(u32);
 
 impl Service for Slow {
-    type Command = bool;
+    type Command = Increment;
     type Response = u32;
     type Query = ();
     type QueryResult = u32;
 
-    fn apply(&mut self, _: bool) -> u32 {
+    fn apply(&mut self, _: Increment) -> u32 {
         // The three replicas share a thread, so their times add up.
         work(Duration::from_millis(10) / 3);
         self.0 += 1;
@@ -42,8 +48,8 @@ impl Service for Slow {
         self.0
     }
 
-    fn is_idempotent(is_idempotent: &bool) -> bool {
-        *is_idempotent
+    fn is_idempotent(command: &Increment) -> bool {
+        *command == Increment::Idempotent
     }
 }
 
@@ -54,6 +60,7 @@ async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Sl
     let clients: Vec<_> = (0..clients).map(|_| group.client::<Slow>()).collect();
     clients[0].query(()).await.unwrap();
     let term = leader(&clients[0]).await.consensus.term;
+
     let start = Instant::now();
     CALLS.set(0);
     let requests = Cell::new(0);
@@ -65,6 +72,7 @@ async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Sl
     };
     join_all(clients.iter().cycle().take(128).map(repeat)).await;
     let rate = requests.get() / start.elapsed().as_secs();
+
     sleep(Duration::from_secs(3)).await;
     assert_eq!(leader(&clients[0]).await.consensus.term, term, "there was an election");
     assert_eq!(CALLS.get(), requests.get() * calls, "a request was executed again");
@@ -73,8 +81,8 @@ async fn check_load(clients: usize, calls: u64, request: impl AsyncFn(&Client<Sl
 
 #[tokio::test(start_paused = true)]
 async fn slow_commands_keep_the_leader_and_run_once() {
-    for is_idempotent in [false, true] {
-        check_load(2, 3, async |client| client.submit(is_idempotent).await.unwrap()).await;
+    for command in [Increment::InSession, Increment::Idempotent] {
+        check_load(2, 3, async |client| client.submit(command).await.unwrap()).await;
     }
 }
 
@@ -94,22 +102,25 @@ async fn follower_votes_while_it_catches_up_but_answers_only_stale_reads() {
     let client = servers[0].client();
     client.query(()).await.unwrap();
     let before = leader(&client).await;
+
     servers.rotate_left(before.me.0.into());
     let lagging = servers.remove(0);
     let other = servers.remove(0);
     lagging.shutdown().await.unwrap();
     for _ in 0..30 {
-        join_all((0..64).map(|_| client.submit(false).map(Result::unwrap))).await;
+        join_all((0..64).map(|_| client.submit(Increment::InSession).map(Result::unwrap))).await;
     }
+
     let id = before.me.0 % 3 + 1;
     let lagging = start(id).await;
     sleep(Duration::from_secs(1)).await;
     other.shutdown().await.unwrap();
     sleep(Duration::from_secs(2)).await;
-    client.submit(false).await.unwrap();
+    client.submit(Increment::InSession).await.unwrap();
     let follower = client.status().await.remove(&NodeId(id)).unwrap().unwrap();
     assert!((1..30 * 64).contains(&follower.commands), "it has {} commands", follower.commands);
     assert_eq!(leader(&client).await.consensus.term, before.consensus.term);
+
     let mut local = lagging.local();
     local.timeout = Duration::from_secs(1);
     assert_eq!(local.query(()).await, Err(ReadError::TimedOut));
@@ -126,8 +137,9 @@ async fn replica_that_applies_its_log_again_does_not_become_the_next_leader() {
     let mut servers = BTreeMap::from([start(1).await, start(2).await, start(3).await]);
     let client = servers[&1].client();
     for _ in 0..30 {
-        join_all((0..64).map(|_| client.submit(false).map(Result::unwrap))).await;
+        join_all((0..64).map(|_| client.submit(Increment::InSession).map(Result::unwrap))).await;
     }
+
     for round in 0..8 {
         sleep(Duration::from_secs(15)).await;
         let NodeId(old) = servers[&1].local().leader().borrow().unwrap();
@@ -136,9 +148,10 @@ async fn replica_that_applies_its_log_again_does_not_become_the_next_leader() {
         servers.remove(&restarted).unwrap().crash().await.unwrap();
         servers.extend([start(restarted).await]);
         sleep(Duration::from_secs(1)).await;
+
         let server = servers.remove(&old).unwrap();
         if round < 4 { server.crash().await } else { server.shutdown().await }.unwrap();
-        client.submit(false).await.unwrap();
+        client.submit(Increment::InSession).await.unwrap();
         assert_eq!(*servers[&current].local().leader().borrow(), Some(NodeId(current)));
         servers.extend([start(old).await]);
     }
@@ -151,12 +164,12 @@ async fn subscription_continues_exactly_where_its_query_has_ended() {
     let client = servers[&1].client();
     client.query(()).await.unwrap();
     let write = async |_| loop {
-        client.submit(false).await.unwrap();
+        client.submit(Increment::InSession).await.unwrap();
     };
     let follow = async {
         for server in servers.values().cycle().take(12) {
             let (count, mut subscription) = server.local().subscribe(()).await.unwrap();
-            assert_eq!(subscription.next().await, Ok((false, count + 1)));
+            assert_eq!(subscription.next().await, Ok((Increment::InSession, count + 1)));
         }
     };
     tokio::select! {
