@@ -14,11 +14,14 @@
 
 use std::collections::VecDeque;
 
-use paxosrsm::{Client, Server, Service};
+use paxosrsm::{Builder, Client, Server, Service};
 use serde::{Deserialize, Serialize};
 
+/// The replicated state.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Queue(VecDeque<String>);
+pub(crate) struct Queue {
+    jobs: VecDeque<String>,
+}
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Command {
@@ -34,14 +37,16 @@ impl Service for Queue {
 
     fn apply(&mut self, command: Command) -> Option<String> {
         match command {
-            Command::Push(job) => self.0.push_back(job),
-            Command::Pop => return self.0.pop_front(),
+            Command::Push(job) => {
+                self.jobs.push_back(job);
+                None
+            }
+            Command::Pop => self.jobs.pop_front(),
         }
-        None
     }
 
     fn query(&self, (): ()) -> VecDeque<String> {
-        self.0.clone()
+        self.jobs.clone()
     }
 }
 
@@ -50,15 +55,31 @@ const USAGE: &str = "usage: queue MEMBERS \
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
-    let [members, args @ ..] = args else { anyhow::bail!(USAGE) };
-    let client = || members.parse().map(Client::<Queue>::new);
     match *args {
-        [mode @ ("serve" | "join"), id, dir] => {
-            tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+        [members, mode @ ("serve" | "join"), id, dir] => {
             let builder = Server::builder(id.parse()?, members.parse()?);
-            builder.data(dir).join(mode == "join").start(Queue::default()).await?.run().await?;
+            serve(builder.data(dir).join(mode == "join")).await
         }
-        ["push", job] => _ = client()?.submit(Command::Push(job.into())).await?,
+        [members, ref request @ ..] => call(members, request).await,
+        [] => anyhow::bail!(USAGE),
+    }
+}
+
+/// Runs a replica until Ctrl-C, or until its group removes it.
+async fn serve(builder: Builder) -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let server = builder.start(Queue::default()).await?;
+    server.run().await?;
+    Ok(())
+}
+
+/// Sends one request to the group. The client finds the leader, and retries.
+async fn call(members: &str, request: &[&str]) -> anyhow::Result<()> {
+    let client = || members.parse().map(Client::<Queue>::new);
+    match *request {
+        ["push", job] => {
+            client()?.submit(Command::Push(job.into())).await?;
+        }
         ["pop"] => println!("{:?}", client()?.submit(Command::Pop).await?),
         ["list"] => println!("{:?}", client()?.query(()).await?),
         ["replace", old, new, addr] => client()?.replace(old.parse()?, new.parse()?, addr).await?,
@@ -68,6 +89,7 @@ pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
 }
 
 fn main() -> anyhow::Result<()> {
-    let args: Vec<_> = std::env::args().skip(1).collect();
-    run(&args.iter().map(String::as_str).collect::<Vec<_>>())
+    let owned_args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<&str> = owned_args.iter().map(String::as_str).collect();
+    run(&args)
 }

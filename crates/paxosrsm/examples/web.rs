@@ -28,6 +28,7 @@ use futures_util::{StreamExt, stream};
 use paxosrsm::{Client, Error, Local, NodeAddrs, Server, Service};
 use serde::{Deserialize, Serialize};
 
+/// The replicated state: the seats that are held or booked, by number.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Seats(BTreeMap<u16, Seat>);
 
@@ -56,22 +57,19 @@ impl Service for Seats {
     type QueryResult = Self;
 
     fn apply(&mut self, command: Command) -> Changes {
-        let owner = |number| self.0.get(&number).map(|seat| &seat.guest);
-        let (number, seat) = match command {
-            Command::Hold { number, guest, expires } if owner(number).is_none() => {
-                (number, Seat { guest, expires })
+        match command {
+            Command::Hold { number, guest, expires } if self.owner(number).is_none() => {
+                self.assign(number, Seat { guest, expires })
             }
-            Command::Book { number, guest } if owner(number) == Some(&guest) => {
-                (number, Seat { guest, expires: u64::MAX })
+            Command::Book { number, guest } if self.owner(number) == Some(&guest) => {
+                self.assign(number, Seat { guest, expires: u64::MAX })
             }
-            Command::Hold { .. } | Command::Book { .. } => return Changes::new(),
+            Command::Hold { .. } | Command::Book { .. } => Changes::new(),
             Command::Expire { now } => {
                 let expired = self.0.extract_if(.., |_, seat| seat.expires <= now);
-                return expired.map(|(number, _)| (number, None)).collect();
+                expired.map(|(number, _)| (number, None)).collect()
             }
-        };
-        self.0.insert(number, seat.clone());
-        Changes::from([(number, Some(seat))])
+        }
     }
 
     fn query(&self, (): ()) -> Self {
@@ -79,6 +77,18 @@ impl Service for Seats {
     }
 }
 
+impl Seats {
+    fn owner(&self, number: u16) -> Option<&String> {
+        self.0.get(&number).map(|seat| &seat.guest)
+    }
+
+    fn assign(&mut self, number: u16, seat: Seat) -> Changes {
+        self.0.insert(number, seat.clone());
+        Changes::from([(number, Some(seat))])
+    }
+}
+
+/// What the HTTP handlers share. They write through `client`, and read this process's replica.
 #[derive(Clone)]
 struct App {
     client: Client<Seats>,
@@ -115,6 +125,16 @@ async fn book(app: State<App>, Path((number, guest)): Path<(u16, String)>) -> Re
     submit(&app, Command::Book { number, guest }).await
 }
 
+/// Returns the seats, with every change that was acknowledged before this request.
+async fn seats(app: State<App>) -> Reply<Json<Seats>> {
+    app.local.query(()).await.map(Json).map_err(unavailable)
+}
+
+/// Returns the seats as this replica has them, which may be out of date.
+async fn stale_seats(app: State<App>) -> Reply<Json<Seats>> {
+    app.local.query_stale(()).await.map(Json).map_err(unavailable)
+}
+
 /// Streams all seats, and then each change. Ends if the reader lags; a browser then reconnects.
 async fn changes(app: State<App>) -> Reply<impl IntoResponse> {
     let (seats, commands) = app.local.subscribe(()).await.map_err(unavailable)?;
@@ -130,9 +150,11 @@ async fn changes(app: State<App>) -> Reply<impl IntoResponse> {
 async fn expire_holds(app: &App) {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
+
+        // A look at the local replica keeps needless commands out of the log.
         let now = now();
-        if let Ok(Seats(seats)) = app.local.query_stale(()).await
-            && seats.values().any(|seat| seat.expires <= now)
+        let Ok(Seats(seats)) = app.local.query_stale(()).await else { continue };
+        if seats.values().any(|seat| seat.expires <= now)
             && let Err(error) = app.client.submit(Command::Expire { now }).await
         {
             eprintln!("cannot expire holds: {error}");
@@ -149,6 +171,7 @@ pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
     let id = id.parse()?;
     let members: NodeAddrs = members.parse()?;
     let is_joining = members.0.len() > 1;
+
     let listener = tokio::net::TcpListener::bind(http).await?;
     let builder = Server::builder(id, members).data(dir).join(is_joining);
     let server = builder.start(Seats::default()).await?;
@@ -156,16 +179,15 @@ pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
     println!("http {} replica {addr}", listener.local_addr()?);
 
     let app = App { client: server.client(), local: server.local() };
-    let seats = async |app: State<App>| app.local.query(()).await.map(Json).map_err(unavailable);
-    let stale =
-        async |app: State<App>| app.local.query_stale(()).await.map(Json).map_err(unavailable);
     let router = Router::new()
         .route("/hold/{number}/{guest}", post(hold))
         .route("/book/{number}/{guest}", post(book))
         .route("/seats", get(seats))
-        .route("/seats/stale", get(stale))
+        .route("/seats/stale", get(stale_seats))
         .route("/changes", get(changes))
         .with_state(app.clone());
+
+    // While the node serves, it joins the group, and expires holds whenever it leads.
     let work = async {
         let mut client = app.client.clone();
         client.timeout = Duration::MAX; // Wait for a majority.
@@ -182,6 +204,7 @@ pub(crate) async fn run(args: &[&str]) -> anyhow::Result<()> {
 }
 
 fn main() -> anyhow::Result<()> {
-    let args: Vec<_> = std::env::args().skip(1).collect();
-    run(&args.iter().map(String::as_str).collect::<Vec<_>>())
+    let owned_args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<&str> = owned_args.iter().map(String::as_str).collect();
+    run(&args)
 }

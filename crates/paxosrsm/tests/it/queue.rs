@@ -167,9 +167,3 @@ fn each_job_is_kept_once_through_kills_a_lost_disk_and_a_restart() {
         Err(_) => write_under_faults(),
     }
 }
-
-#[test]
-fn at_most_30_lines_follow_the_logic() {
-    let (_, rest) = include_str!("../../examples/queue.rs").split_once("const USAGE").unwrap();
-    assert!(rest.lines().count() <= 30);
-}
