@@ -219,8 +219,7 @@ impl Clerk {
         self.seq.0 += 1;
         // Without a session the id is a placeholder, which `rewrite_header` replaces.
         let client = self.client.unwrap_or_default();
-        let seq = self.seq;
-        let header = Command::Execute { client, seq, command: () };
+        let header = Command::Execute { client, seq: self.seq, command: () };
         self.start(RequestKind::Session, encode(&header, command))
     }
 
@@ -256,19 +255,23 @@ impl Clerk {
         self.attempt(Duration::ZERO)
     }
 
+    /// Returns whether the current command must wait until the clerk has a session.
     fn is_registering(&self) -> bool {
         self.kind == RequestKind::Session && self.client.is_none()
     }
 
+    /// Returns the next attempt: the current request, or the registration that must precede it.
     fn attempt(&self, delay: Duration) -> Attempt {
         let bytes = if self.is_registering() {
             Command::<Raw>::Register { nonce: self.nonce }.to_bytes()
         } else {
             self.bytes.clone()
         };
-        let is_command = self.kind != RequestKind::Query;
-        let membership = Some(self.membership);
-        let request = ClientRequest { is_command, bytes, membership };
+        let request = ClientRequest {
+            is_command: self.kind != RequestKind::Query,
+            bytes,
+            membership: Some(self.membership),
+        };
         Attempt { to: self.leader_hint(), delay, request }
     }
 
@@ -276,8 +279,7 @@ impl Clerk {
     fn rewrite_header(&mut self) {
         if let Some(Command::Execute { command, .. }) = Command::<Raw>::decode(&self.bytes) {
             let client = self.client.unwrap_or_default();
-            let seq = self.seq;
-            self.bytes = Command::Execute { client, seq, command }.to_bytes();
+            self.bytes = Command::Execute { client, seq: self.seq, command }.to_bytes();
         }
     }
 
@@ -288,9 +290,12 @@ impl Clerk {
         match result {
             AttemptResult::Done(_, leader) => {
                 self.hints.on_reply(self.leader_hint());
-                let leader = self.hints.filter(leader);
-                self.server_index =
-                    leader.and_then(|id| self.index_of(id)).unwrap_or(self.server_index);
+                // A follower that has forwarded the request names the leader, which saves a hop next time.
+                if let Some(leader) = self.hints.filter(leader)
+                    && let Some(index) = self.index_of(leader)
+                {
+                    self.server_index = index;
+                }
             }
             AttemptResult::NoReply | AttemptResult::Unreachable => {
                 self.hints.on_unreachable(self.leader_hint());
@@ -317,14 +322,15 @@ impl Clerk {
         match result {
             AttemptResult::Done(bytes, _) => self.on_done(bytes),
             AttemptResult::Error(RequestError::NotLeader(leader)) => {
-                let index = leader.and_then(|leader| self.index_of(leader));
-                match index.filter(|index| *index != self.server_index) {
-                    Some(index) => {
-                        self.server_index = index;
-                        let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
-                        NextStep::Retry(self.attempt(jitter))
-                    }
-                    None => self.try_next_server(),
+                if let Some(leader) = leader
+                    && let Some(index) = self.index_of(leader)
+                    && index != self.server_index
+                {
+                    self.server_index = index;
+                    let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
+                    NextStep::Retry(self.attempt(jitter))
+                } else {
+                    self.try_next_server()
                 }
             }
             AttemptResult::Error(RequestError::Busy) => {
@@ -338,7 +344,9 @@ impl Clerk {
                 NextStep::Retry(self.attempt(Duration::ZERO))
             }
             AttemptResult::Error(RequestError::OutcomeUnknown) | AttemptResult::NoReply => {
-                self.may_have_applied |= is_command;
+                if is_command {
+                    self.may_have_applied = true;
+                }
                 self.try_next_server()
             }
             AttemptResult::Unreachable => self.try_next_server(),
@@ -353,7 +361,7 @@ impl Clerk {
     /// Adopts `members` if they are newer, and then returns an attempt that replaces the one that
     /// was to be sent next. Do not call it while an attempt is in flight.
     pub fn on_members(&mut self, members: &Members) -> Option<Attempt> {
-        members.is_newer_than(self.membership).then(|| self.set_members(members))?
+        if members.is_newer_than(self.membership) { self.set_members(members) } else { None }
     }
 
     /// Like [`on_members`](Self::on_members), but also adopts members with a lower or equal number.
@@ -361,6 +369,8 @@ impl Clerk {
         if members.number == self.membership && members.addrs.keys().eq(&self.servers) {
             return None;
         }
+
+        // The clerk stays with its server if that is still a member.
         let current = self.leader_hint();
         self.servers = members.addrs.keys().copied().collect();
         self.membership = members.number;
@@ -385,6 +395,7 @@ impl Clerk {
             RequestKind::Query | RequestKind::WithoutSession => Some(Response::Done(Raw(bytes))),
             RequestKind::Session | RequestKind::Idempotent => Response::decode(&bytes),
         };
+
         match response {
             Some(Response::Done(Raw(response))) => self.finish(NextStep::Done(response)),
             Some(Response::Registered(client)) if self.is_registering() => {
@@ -406,11 +417,11 @@ impl Clerk {
 
     /// Ends the request. An error covers one attempt only; an earlier one may have been applied.
     fn fail(&mut self, error: RequestError) -> NextStep {
-        self.finish(if self.may_have_applied {
-            NextStep::OutcomeUnknown
+        if self.may_have_applied {
+            self.finish(NextStep::OutcomeUnknown)
         } else {
-            NextStep::Error(error)
-        })
+            self.finish(NextStep::Error(error))
+        }
     }
 
     /// Ends the request, whatever its outcome.

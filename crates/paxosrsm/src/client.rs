@@ -72,8 +72,10 @@ impl RetryingClient {
 impl Connections<()> {
     /// Lets an attempt wait as long as its replica answers and has a leader; see [`Peers::with_keepalive`].
     pub(crate) fn with_keepalive(self) -> Self {
-        let has_leader =
-            |reply| matches!(reply, Reply::Status(it) if it.replica.consensus.leader.is_some());
+        let has_leader = |reply| match reply {
+            Reply::Status(status) => status.replica.consensus.leader.is_some(),
+            _ => false,
+        };
         Self {
             peers: self.peers.with_keepalive(|| (Gid::NONE, Request::Status), has_leader),
             ..self
@@ -93,14 +95,19 @@ impl Connections<()> {
                 break;
             }
             is_retry = true;
+
             match &self.directory {
+                // The directory may have heard of other members since the clerk chose this attempt.
                 Some(directory) => {
                     attempt = clerk.set_members(&directory.newest.borrow()).unwrap_or(attempt);
                 }
+                // The caller follows the membership, so the replica need not check it.
                 None => attempt.request.membership = None,
             }
+
             let result = self.attempt(attempt.to, attempt.request, &mut retries).await;
             match clerk.on_result(result) {
+                // A retry would get the same oversized reply.
                 NextStep::Retry(_) if retries.is_reply_too_large => {
                     if !clerk.may_have_applied() {
                         return Err(ClientError::ReplyTooLarge);
@@ -120,6 +127,7 @@ impl Connections<()> {
                 NextStep::Error(_) => return Err(retries.refusal()),
             }
         }
+
         let error = retries.give_up(clerk.may_have_applied());
         clerk.abandon();
         Err(error)
@@ -157,10 +165,13 @@ pub struct Connections<V> {
 
 impl<V> Clone for Connections<V> {
     fn clone(&self) -> Self {
-        let peers = self.peers.clone();
-        let servers = self.servers.clone();
-        let directory = self.directory.clone();
-        Self { peers, group: self.group, servers, directory, service: PhantomData }
+        Self {
+            peers: self.peers.clone(),
+            group: self.group,
+            servers: self.servers.clone(),
+            directory: self.directory.clone(),
+            service: PhantomData,
+        }
     }
 }
 
@@ -182,12 +193,18 @@ impl<V: StateMachine> Connections<V> {
     ) -> Self {
         let servers = addrs.keys().copied().collect();
         let given = addrs.clone();
-        let service = V::SERVICE.to_owned();
-        let call_timeout = |_: &ServiceRequest| ATTEMPT_TIMEOUT;
-        let config =
-            PeersConfig { identity, service, addrs, limits: V::LIMITS, call_timeout, seed };
+        let config = PeersConfig {
+            identity,
+            service: V::SERVICE.to_owned(),
+            addrs,
+            limits: V::LIMITS,
+            call_timeout: |_: &ServiceRequest| ATTEMPT_TIMEOUT,
+            seed,
+        };
         let peers = Peers::new(network, config);
-        let directory = (!given.is_empty()).then(|| Directory::new(peers.clone(), given, None));
+
+        let directory =
+            if given.is_empty() { None } else { Some(Directory::new(peers.clone(), given, None)) };
         Self { peers, group: Gid::NONE, servers, directory, service: PhantomData }
     }
 
@@ -237,7 +254,8 @@ impl<V> Connections<V> {
     /// go on with its result. Has no effect on those from [`to_group`](Self::to_group).
     #[must_use]
     pub fn with_lookup(self, lookup: Lookup) -> Self {
-        let directory = self.directory.map(|it| it.reopen(self.peers.clone(), Some(lookup)));
+        let directory =
+            self.directory.map(|directory| directory.reopen(self.peers.clone(), Some(lookup)));
         Self { directory, ..self }
     }
 
@@ -280,6 +298,7 @@ impl<V> Connections<V> {
         self.request(server, Request::Members, extract).await
     }
 
+    /// Makes one call. `extract` returns the contents of the expected kind of reply.
     pub(crate) async fn request<T>(
         &self,
         server: NodeId,
@@ -331,17 +350,11 @@ impl<V> Connections<V> {
         let bytes = request.bytes.len();
         let request = (self.group, Request::Client(request));
         let result = self.peers.attempt(to, request, bytes, retries).await;
-        match (&self.directory, &result) {
-            (Some(directory), Ok(Reply::Members(members))) => directory.learn(members),
-            (Some(directory), Ok(Reply::Error(RequestError::NotLeader(_)))) => {
-                directory.failures.notify_one();
-            }
-            (Some(directory), Err(error)) => {
-                directory.on_error(to, error);
-                directory.failures.notify_one();
-            }
-            _ => {}
+
+        if let Some(directory) = &self.directory {
+            directory.on_attempt(to, &result);
         }
+
         match result {
             Ok(Reply::Error(error @ RequestError::NotLeader(None))) => {
                 retries.set_cause(to, format!("{to} cannot reach a leader"));

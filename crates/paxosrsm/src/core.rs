@@ -99,8 +99,10 @@ pub struct Replica<C> {
     /// The leader in the latest [`Output::Leader`].
     reported_leader: Option<NodeId>,
     has_subscriber: bool,
-    /// The latest leader, and how many there have been.
-    leaders_seen: (Option<NodeId>, u64),
+    /// The latest leader that this replica has known. It stays while there is no leader.
+    latest_leader: Option<NodeId>,
+    /// How often `latest_leader` has changed.
+    leader_changes: u64,
     /// The output of the scheduler's latest step. The buffer is reused.
     actions: Vec<Action>,
     scheduled: scheduling::Scheduled,
@@ -113,35 +115,61 @@ impl<C: Consensus> Replica<C> {
         &mut self,
         now: Time,
         responder: Responder,
-        (caller, mut request): (Option<Caller>, ClientRequest),
+        caller: Option<Caller>,
+        mut request: ClientRequest,
         fx: &mut Effects<Self>,
     ) {
         let decoded = match self.application.decode(caller, &request) {
             Ok(decoded) => decoded,
-            Err(invalid) => return fx.reply_immediately(responder, invalid),
+            Err(invalid) => {
+                fx.reply_immediately(responder, invalid);
+                return;
+            }
         };
+
+        // Any replica can answer three kinds of request without the leader: that of a client with
+        // outdated members, the retry of an applied command, and a query that may be stale.
         if let (Some(known), Some(members)) = (request.membership.take(), &self.members)
             && members.is_newer_than(known)
         {
-            return fx.reply_immediately(responder, members.clone());
+            fx.reply_immediately(responder, members.clone());
+            return;
         }
         if let Some(response) = decoded.cached_response {
-            return self.reply_cached(responder, response, fx);
+            self.reply_cached(responder, response, fx);
+            return;
         }
         if decoded.allows_stale_read {
-            return match self.is_overloaded(now) {
+            if self.is_overloaded(now) {
                 // This error makes the client try another replica.
-                true => fx.reply_immediately(responder, RequestError::NotLeader(None)),
-                false => self.on_read_ready(now, responder, request.bytes, fx),
-            };
+                fx.reply_immediately(responder, RequestError::NotLeader(None));
+            } else {
+                self.on_read_ready(now, responder, request.bytes, fx);
+            }
+            return;
         }
+
+        if self.is_leader() {
+            self.admit(now, responder, request, decoded, fx);
+        } else {
+            self.forward_or_redirect(responder, request, fx);
+        }
+    }
+
+    /// Forwards a request to the leader if possible, and otherwise tells the client to go elsewhere.
+    fn forward_or_redirect(
+        &mut self,
+        responder: Responder,
+        request: ClientRequest,
+        fx: &mut Effects<Self>,
+    ) {
         match self.consensus.leader() {
-            _ if self.is_leader() => self.admit(now, responder, (request, decoded), fx),
             Some(leader) if leader != self.config.me && responder.peer().is_none() => {
                 // A forwarded command that gets no reply has an unknown outcome. The last replica of a
                 // group still knows its dead leader, and would make the outcome of every command unknown.
                 if request.is_command && self.consensus.reachable_leader().is_none() {
-                    return fx.reply_immediately(responder, RequestError::NotLeader(None));
+                    fx.reply_immediately(responder, RequestError::NotLeader(None));
+                    return;
                 }
                 self.forward(leader, responder, request, fx);
             }
@@ -157,24 +185,29 @@ impl<C: Consensus> Replica<C> {
         &mut self,
         now: Time,
         responder: Responder,
-        (request, decoded): (ClientRequest, Decoded),
+        request: ClientRequest,
+        decoded: Decoded,
         fx: &mut Effects<Self>,
     ) {
         if self.is_overloaded(now) {
-            return fx.reply_immediately(responder, RequestError::Busy);
+            fx.reply_immediately(responder, RequestError::Busy);
+            return;
         }
         if request.is_command
             && let Err(error) = self.check_space(request.bytes.len(), &decoded)
         {
-            return fx.reply_immediately(responder, error);
+            fx.reply_immediately(responder, error);
+            return;
         }
+
         self.application.admit(Pending::new(responder, request.bytes), decoded, &mut self.actions);
         self.run_actions(fx);
     }
 
     fn propose(&mut self, now: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>) {
         if command.len() > MAX_COMMAND_BYTES {
-            return fx.reply_immediately(responder, RequestError::TooLarge);
+            fx.reply_immediately(responder, RequestError::TooLarge);
+            return;
         }
         self.space.proposed_bytes += command.len();
         self.with_consensus(now, fx, |core, fx| core.propose(now, command, responder, fx));
@@ -201,6 +234,7 @@ impl<C: Consensus> Replica<C> {
             record: |record| record,
             output: |_| unreachable!("a consensus core must use `output_immediately`"),
         };
+
         for output in fx.nest(map, |fx| call(&mut self.consensus, fx)) {
             if !self.has_missed_command
                 && let Ok(output) = output.try_into()
@@ -213,9 +247,10 @@ impl<C: Consensus> Replica<C> {
     fn on_output(&mut self, now: Time, output: consensus::Output, fx: &mut Effects<Self>) {
         match output {
             consensus::Output::Committed { index, commands, responders } => {
-                self.on_committed(now, (index, commands), responders, fx);
+                self.on_committed(now, index, commands, responders, fx);
             }
             consensus::Output::ReadReady { responder, query } => {
+                // A replica's request for a read index is confirmed like a query, but has no query.
                 if self.local_reads.end_confirmation(&responder) {
                     fx.reply_immediately(responder, ReadIndex(self.delivered));
                 } else {
@@ -249,31 +284,38 @@ impl<C: Consensus> Replica<C> {
     fn apply(&mut self, fx: &mut Effects<Self>) {
         let index = self.applied;
         let entry = &mut self.backlog.entries[0];
+
+        // An entry that consensus needs for itself has no commands.
         if let Some(command) = entry.commands.get(entry.position) {
             // `applied_hash` belongs to the index `applied`, so it changes only at the end of the entry.
             let hash = entry.hash.get_or_insert(self.applied_hash);
             *hash = fingerprint(*hash, command);
+
             let responder = entry.responders.next();
             let out = &mut self.actions;
-            match self.application.apply(responder, command, hash, self.has_subscriber, out) {
-                Ok(None) => {}
-                Ok(Some(response)) => {
-                    let command = command.clone();
-                    fx.output_immediately(Output::Executed { index, command, response });
-                }
+            let result = self.application.apply(responder, command, hash, self.has_subscriber, out);
+            let Ok(for_subscriber) = result else {
                 // A newer program applies the command, so skipping it would let the replicas diverge.
-                Err(_) => return self.stop(Stop::Undecodable(index), fx),
+                self.stop(Stop::Undecodable(index), fx);
+                return;
+            };
+            if let Some(response) = for_subscriber {
+                let command = command.clone();
+                fx.output_immediately(Output::Executed { index, command, response });
             }
             entry.position += 1;
+
+            // The reply to the client is among the scheduler's actions.
             self.run_actions(fx);
         }
-        if let Some(entry) =
-            self.backlog.entries.pop_front_if(|it| it.position == it.commands.len())
-        {
+
+        let is_complete = |entry: &mut Entry| entry.position == entry.commands.len();
+        if let Some(entry) = self.backlog.entries.pop_front_if(is_complete) {
             self.on_entry_applied(entry, fx);
         }
     }
 
+    /// Moves on to the next index, and starts the work that needs the state at the end of an entry.
     fn on_entry_applied(&mut self, entry: Entry, fx: &mut Effects<Self>) {
         let index = self.applied;
         let Entry { commands, hash, bytes, .. } = entry;
@@ -282,8 +324,10 @@ impl<C: Consensus> Replica<C> {
         self.applied_hash = hash.unwrap_or(self.applied_hash);
         self.applied_entries += 1;
         self.applied_commands += commands.len() as u64;
+
         self.application.on_entry_applied(&mut self.actions);
         fx.output_immediately(Output::Applied { index, commands, applied_hash: self.applied_hash });
+
         self.record_hashes();
         self.cancel_obsolete_download(fx);
         self.maybe_snapshot(bytes as u64, fx);
@@ -324,7 +368,6 @@ impl<C: Consensus> Replica<C> {
     ) -> Self {
         let Restored { machine: application, applied, applied_hash, size } = restored;
         let consensus::Status { floor, committed, .. } = consensus.status();
-        let snapshots = SnapshotState::new(applied, size, floor);
         Self {
             config,
             members: None,
@@ -336,7 +379,7 @@ impl<C: Consensus> Replica<C> {
             applied_hash,
             applied_entries: 0,
             applied_commands: 0,
-            snapshots,
+            snapshots: SnapshotState::new(applied, size, floor),
             downloader: Downloader::default(),
             comparison: Comparison::new(applied_hash),
             forwarded: BTreeMap::new(),
@@ -352,7 +395,8 @@ impl<C: Consensus> Replica<C> {
             was_leader: false,
             reported_leader: None,
             has_subscriber: false,
-            leaders_seen: (None, 0),
+            latest_leader: None,
+            leader_changes: 0,
             actions: Vec::new(),
             scheduled: scheduling::Scheduled::default(),
         }
@@ -401,16 +445,16 @@ impl<C: Consensus> Replica<C> {
             Request::Consensus(request) => {
                 self.step_consensus(now, Input::Request { responder, request }, fx);
             }
-            Request::Client(request) => self.on_client_request(now, responder, (None, request), fx),
+            Request::Client(request) => self.on_client_request(now, responder, None, request, fx),
             Request::Unvalidated(caller, request) => {
-                self.on_client_request(now, responder, (Some(caller), request), fx);
+                self.on_client_request(now, responder, Some(caller), request, fx);
             }
             Request::LocalRead(query, consistency) => {
-                self.on_local_read(now, responder, (query, consistency), fx);
+                self.on_local_read(now, responder, query, consistency, fx);
             }
             Request::GetReadIndex(_) => self.on_get_read_index(now, responder, fx),
             Request::ChangeMembership { expected, change } => {
-                self.change_membership(now, responder, (expected, change), fx);
+                self.change_membership(now, responder, expected, change, fx);
             }
             Request::Chunk(request) => self.on_chunk_request(responder, request, fx),
             Request::SnapshotDamaged(upto) => {
@@ -444,56 +488,86 @@ impl<C: Consensus> Replica<C> {
     ) {
         match (request, peer) {
             (Request::Headroom(disk, memory), _) => self.on_headroom(now, disk, memory, fx),
-            (Request::WallClock(unix), _) => self.on_clock(now, (self.config.me, unix), fx),
+            (Request::WallClock(unix), _) => self.on_clock(now, self.config.me, unix, fx),
             (Request::SendHashes, _) => self.send_hashes(fx),
             (Request::TransferLeadership(to), _) => self.consensus.transfer_leadership(now, to),
             (Request::Resign, _) => self.consensus.resign(now),
             (Request::JobDone(result), _) => self.on_job_done(now, result, fx),
             (Request::Subscribe, _) => self.has_subscriber = true,
             (Request::PeerHeadroom(headroom), Some(peer)) => self.on_peer_headroom(peer, headroom),
-            (Request::PeerClock(reading), Some(peer)) => self.on_clock(now, (peer, reading.0), fx),
+            (Request::PeerClock(reading), Some(peer)) => self.on_clock(now, peer, reading.0, fx),
             (Request::PeerHashes(hashes), Some(peer)) => self.on_peer_hashes(peer, &hashes, fx),
             // A client has sent what only a peer can report.
             _ => {}
         }
     }
 
+    /// Passes a peer's reply to the part of the replica that has made the call.
     fn on_reply(
         &mut self,
         now: Time,
         peer_reply: protocol::PeerReply<Reply<C::Reply>>,
         fx: &mut Effects<Self>,
     ) {
-        if let Some(Forwarded { responder, .. }) = self.take_forwarded(peer_reply.call()) {
-            let (sender, reply) = peer_reply.split();
-            return match reply {
-                Reply::Done(ClientReply { bytes, .. }) => {
-                    fx.reply_immediately(
-                        responder,
-                        ClientReply { bytes, leader_hint: Some(sender.from()) },
-                    );
-                }
-                Reply::Membership(membership) => fx.reply(responder, membership.into()),
-                Reply::Error(error) => fx.reply_immediately(responder, error),
-                _ => fx.reply_immediately(responder, RequestError::OutcomeUnknown),
-            };
+        let (sender, reply) = peer_reply.split();
+        let call = sender.call();
+
+        if let Some(forwarded) = self.take_forwarded(call) {
+            Self::relay_reply(forwarded.responder, sender.from(), reply, fx);
+            return;
         }
-        match peer_reply.split() {
-            (sender, reply) if self.local_reads.is_asking(sender.call()) => {
-                let index = if let Reply::ReadIndex(index) = reply { Some(index) } else { None };
-                self.on_read_index(now, index, fx);
-            }
-            (sender, Reply::Consensus(reply)) => {
+        if self.local_reads.is_asking(call) {
+            let index = if let Reply::ReadIndex(index) = reply { Some(index) } else { None };
+            self.on_read_index(now, index, fx);
+            return;
+        }
+
+        match reply {
+            Reply::Consensus(reply) => {
                 self.step_consensus(now, Input::Reply(sender.map(|()| reply)), fx);
             }
-            (sender, Reply::Chunk(chunk)) => self.on_chunk(now, sender.call(), chunk, fx),
+            Reply::Chunk(chunk) => self.on_chunk(now, call, chunk, fx),
             // The peer is busy but still has the snapshot, so the download only pauses.
-            (sender, Reply::Error(_)) => {
-                self.downloader.on_call_failed(sender.call());
+            Reply::Error(_) => {
+                self.downloader.on_call_failed(call);
             }
             // A late or duplicate reply to a forwarded request that is already complete.
             _ => {}
         }
+    }
+
+    /// Reports a call without a reply to the part of the replica that has made the call.
+    fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId, fx: &mut Effects<Self>) {
+        if let Some(Forwarded { responder, query, .. }) = self.take_forwarded(call) {
+            // The leader may have applied a command. A query is always safe to retry.
+            let error = if query.is_none() {
+                RequestError::OutcomeUnknown
+            } else {
+                RequestError::NotLeader(None)
+            };
+            fx.reply_immediately(responder, error);
+        } else if self.local_reads.is_asking(call) {
+            self.on_read_index(now, None, fx);
+        } else if !self.downloader.on_call_failed(call) {
+            self.step_consensus(now, Input::CallFailed { to, call }, fx);
+        }
+    }
+
+    /// Does the work whose deadline has passed.
+    fn on_wake(&mut self, now: Time, fx: &mut Effects<Self>) {
+        self.snapshots.paused_until.take_if(|until| *until <= now);
+        self.compact_if_due(now, fx);
+
+        if self.forwards_due.take_if(|due| *due <= now).is_some() {
+            self.abandon_old_forwards(now, fx);
+        }
+
+        // Release requests first, so that they join the batch that this wake-up proposes.
+        self.run_scheduled(now, fx);
+        self.step_consensus(now, Input::Wake, fx);
+
+        self.backlog.paused_until.take_if(|until| *until <= now);
+        self.run_backlog(now, fx);
     }
 }
 
@@ -507,51 +581,37 @@ impl<C: Consensus> Core for Replica<C> {
         if self.has_missed_command {
             return;
         }
+
         self.backlog.on_step(now);
         self.consensus.set_behind(self.is_behind(now));
         self.wake_scheduler(now, fx);
+
+        let is_wake = matches!(input, Input::Wake);
         match input {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
             Input::Reply(peer_reply) => self.on_reply(now, peer_reply, fx),
-            Input::CallFailed { to, call } => {
-                if let Some(Forwarded { responder, query, .. }) = self.take_forwarded(call) {
-                    // The leader may have applied a command. A query is always safe to retry.
-                    let error = if query.is_none() {
-                        RequestError::OutcomeUnknown
-                    } else {
-                        RequestError::NotLeader(None)
-                    };
-                    fx.reply_immediately(responder, error);
-                } else if self.local_reads.is_asking(call) {
-                    self.on_read_index(now, None, fx);
-                } else if !self.downloader.on_call_failed(call) {
-                    self.step_consensus(now, Input::CallFailed { to, call }, fx);
-                }
-            }
+            Input::CallFailed { to, call } => self.on_call_failed(now, to, call, fx),
             Input::DiskHealthy(healthy) => {
                 self.is_disk_stalled = !healthy;
                 self.step_consensus(now, Input::DiskHealthy(healthy), fx);
             }
-            Input::Wake => {
-                self.snapshots.paused_until.take_if(|until| *until <= now);
-                self.compact_if_due(now, fx);
-                if self.forwards_due.take_if(|due| *due <= now).is_some() {
-                    self.abandon_old_forwards(now, fx);
-                }
-                // Release requests first, so that they join the batch that this wake-up proposes.
-                self.run_scheduled(now, fx);
-                self.step_consensus(now, Input::Wake, fx);
-                self.backlog.paused_until.take_if(|until| *until <= now);
-                self.run_backlog(now, fx);
-                self.ask_for_read_index(fx);
-                return self.defer_scheduled(now, fx);
-            }
+            Input::Wake => self.on_wake(now, fx),
         }
+
+        // Any input may have brought a local read, or have made the scheduler release requests.
         self.ask_for_read_index(fx);
-        self.run_scheduled(now, fx);
+        if is_wake {
+            self.defer_scheduled(now, fx);
+        } else {
+            self.run_scheduled(now, fx);
+        }
     }
 
     fn deadline(&self) -> Option<Time> {
+        if self.has_missed_command {
+            return None;
+        }
+
         let deadlines = [
             self.consensus.deadline(),
             self.backlog.paused_until,
@@ -560,6 +620,6 @@ impl<C: Consensus> Core for Replica<C> {
             self.forwards_due,
             self.snapshots.deadline(),
         ];
-        deadlines.into_iter().flatten().min().filter(|_| !self.has_missed_command)
+        deadlines.into_iter().flatten().min()
     }
 }

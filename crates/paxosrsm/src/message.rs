@@ -143,9 +143,14 @@ impl Immediate for ReadIndex {
     const SAFE_BECAUSE: &'static str = "committed entries are already durable on a quorum";
 }
 
-/// The encoded result of a query, and the index of the first entry that the query has not seen.
+/// The result of a [`Request::LocalRead`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocalResult(pub Bytes, pub Slot);
+pub struct LocalResult {
+    /// The encoded result of the query.
+    pub bytes: Bytes,
+    /// The index of the first entry that the query has not seen.
+    pub applied: Slot,
+}
 impl Immediate for LocalResult {
     const SAFE_BECAUSE: &'static str = "committed entries are already durable on a quorum";
 }
@@ -321,9 +326,11 @@ impl ReplicaStatus {
     /// Returns an index at which this replica differs from another one of its group, if one is known.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Option<Slot> {
+        if let Some(index) = self.differences.get(&other.me) {
+            return Some(*index);
+        }
         let differs_now = self.applied == other.applied && self.applied_hash != other.applied_hash;
-        let latest = differs_now.then_some(Slot(self.applied.0.saturating_sub(1)));
-        self.differences.get(&other.me).copied().or(latest)
+        differs_now.then_some(Slot(self.applied.0.saturating_sub(1)))
     }
 }
 

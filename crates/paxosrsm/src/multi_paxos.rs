@@ -136,6 +136,7 @@ impl TryFrom<core::Output> for Output {
     }
 }
 
+/// Returns the line for the operator's log about a change of this node's role.
 fn describe_role(ballot: Ballot, reason: RoleChangeReason) -> Output {
     let text = match reason {
         RoleChangeReason::Elected => format!("became the leader with ballot {ballot}"),

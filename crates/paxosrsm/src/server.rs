@@ -33,10 +33,15 @@ use wal::{
 };
 
 use crate::{
-    consensus::{Consensus, Level, RequestError, Slot, Stop, UndecodableCommand},
+    consensus::{Consensus, Level, Membership, RequestError, Slot, Stop, UndecodableCommand},
     core::{Application, Config, Replica, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
-    production::{budget::ClientBudget, handover, notice::log_notice, space_monitor},
+    production::{
+        budget::{ClientBudget, Origin},
+        handover,
+        notice::log_notice,
+        space_monitor::{self, MonitoredReplica},
+    },
     snapshot::Restored,
     state_machine::StateMachine,
 };
@@ -48,7 +53,7 @@ pub use engine::{ConsensusEngine, RecoveredRecords};
 pub use members::MembershipWatch;
 use members::{AddressBook, StartingReplica, Startup};
 use publisher::{Cause, Publications, Publisher};
-use snapshot_worker::SnapshotWorker;
+use snapshot_worker::{SnapshotQueue, SnapshotWorker};
 
 /// The capacity of a replica's notification channel.
 const MAX_PENDING_NOTIFICATIONS: usize = 256;
@@ -166,10 +171,13 @@ pub async fn open<E: ConsensusEngine, M: StateMachine>(
     initial: impl Fn(Gid) -> M,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let (mut options, groups) = builder.finish().await?;
-    options.clock = options.clock.filter(|_| M::NEEDS_GROUP_TIME);
+    if !M::NEEDS_GROUP_TIME {
+        options.clock = None;
+    }
     let budget = ClientBudget::new::<M>(options.budget.clone());
     let interface = ClientInterface::of::<M>();
     let mut setup = NodeSetup { groups: Vec::new(), options, budget, interface };
+
     for (engine, storage) in groups {
         if storage.cluster.is_removed(storage.group) {
             continue;
@@ -180,6 +188,7 @@ pub async fn open<E: ConsensusEngine, M: StateMachine>(
         let restored = restored.map(TypedApplication::boxed);
         setup.groups.push(GroupSetup { engine, storage, restored });
     }
+
     E::start(setup).await
 }
 
@@ -206,63 +215,51 @@ pub(crate) async fn start<E: ConsensusEngine>(
     NodeSetup { groups, options, budget, interface }: NodeSetup<E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let Options { config, members, network, listen, peer_service, mut parent, clock, .. } = options;
-    let GroupSetup { engine, storage: first, .. } = groups.first().ok_or(OpenError::Removed)?;
     let me = config.me;
     let mut addrs = members.0;
-    let seed = first.seed;
-    let log = first.wal.clone();
-    let file = Arc::clone(&first.cluster);
-    if parent.is_none() && file.id().is_none() && engine.is_joining() {
-        let others = addrs.clone().into_iter().filter(|(node, _)| *node != me);
-        parent = Some(Parent { service: INFO_SERVICE, addrs: others.collect() });
+
+    // The first group supplies what belongs to the whole node.
+    let first = groups.first().ok_or(OpenError::Removed)?;
+    let seed = first.storage.seed;
+    let log = first.storage.wal.clone();
+    let file = Arc::clone(&first.storage.cluster);
+
+    // A new node learns its cluster id from its parent, or from the group that it joins. Any other
+    // new node founds a cluster.
+    if parent.is_none() && file.id().is_none() && first.engine.is_joining() {
+        let mut others = addrs.clone();
+        others.remove(&me);
+        parent = Some(Parent { service: INFO_SERVICE, addrs: others.into_iter().collect() });
     }
     let identity = match (file.id(), &parent) {
         (None, None) => Identity::founder(me),
         (cluster, _) => Identity::server(cluster, me),
     };
+
+    // With port 0, the node's address is known only once the node listens.
     let own = addrs.get_mut(&me).expect("the builder has checked the members");
     let listen = listen.unwrap_or_else(|| own.clone());
     let listener = network.listen(&listen).await.map_err(OpenError::listen(&listen))?;
     if own.as_str().ends_with(":0") {
         *own = listener.addr();
     }
-    let peers = PeersConfig {
-        identity: identity.clone(),
-        service: peer_service.to_owned(),
-        addrs: addrs.clone(),
-        limits: ConnectionLimits::PEER,
-        call_timeout: |(_, request): &GroupRequest<E>| call_timeout::<E>(request),
-        seed,
-    };
-    let connections = PerClassTransport::new(&network, peers, connection_class::<E>);
+
+    let connections = connect_peers::<E>(&network, &identity, peer_service, &addrs, seed);
     let members = groups.iter().map(|group| (group.storage.group, addrs.clone())).collect();
     let book = Arc::new(AddressBook::new(identity.clone(), connections.pools(), members));
     let (running, mut all_stopped) = mpsc::channel(1);
     let host = Host::<E> { me, config, network, addrs, connections, book, running };
 
-    let mut replicas = Vec::new();
-    let mut tasks = Vec::new();
-    let mut monitored = Vec::new();
-    let mut starting = Vec::new();
-    for GroupSetup { engine, storage, restored } in groups {
-        let wal = storage.wal.clone();
-        let quota_bytes = storage.quota_bytes;
-        let is_joining = engine.is_joining();
-        let RecoveredReplica { replica, is_member, driver, worker } =
-            host.recover(engine, storage, restored)?;
-        let handle = replica.handle.clone();
-        let membership = replica.membership.clone();
-        monitored.extend(wal.map(|wal| (handle.clone(), wal, quota_bytes)));
-        starting.push(StartingReplica { handle, membership, is_member, is_joining });
-        tasks.push((driver, worker));
-        replicas.push(replica);
-    }
+    // All replicas recover before any task starts, so that an error leaves nothing running.
+    let Recovered { replicas, tasks, monitored, starting } = host.recover_all(groups)?;
 
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
-    let server = Server::new(identity).budget(budget.budget.clone());
-    let server = server.mount_per_class(peer_service, serve_peers::<E>(&handles, budget.clone()));
+    let server = Server::new(identity)
+        .budget(budget.budget.clone())
+        .mount_per_class(peer_service, serve_peers::<E>(&handles, budget.clone()));
     let mut node = clients::mount::<E>(server, interface, &handles, log, budget).start(listener);
+
     for handle in handles.values() {
         spawn_timers::<E>(&mut node, handle, clock.clone());
     }
@@ -270,8 +267,13 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let Host { network, book, .. } = host;
     let startup = Startup { network, book, file, parent, replicas: starting };
     node.tasks.spawn_fallible(Box::pin(startup.run()));
-    node.tasks.spawn_main(Box::pin(async move { all_stopped.recv().await.map_or(Ok(()), Ok) }));
-    for (driver, worker) in tasks {
+
+    // The node runs until the drivers of all its replicas have ended.
+    node.tasks.spawn_main(Box::pin(async move {
+        all_stopped.recv().await;
+        Ok(())
+    }));
+    for ReplicaTasks { driver, worker } in tasks {
         node.tasks.spawn_fallible(driver);
         // Shutdown waits for the worker, which uses the data directory until its write ends.
         node.tasks.spawn_uncancelled(worker);
@@ -281,6 +283,25 @@ pub(crate) async fn start<E: ConsensusEngine>(
         node.tasks.spawn_fallible(Box::pin(monitor));
     }
     Ok((node, replicas))
+}
+
+/// Creates the connections to the peers, each of which is established on first use.
+fn connect_peers<E: ConsensusEngine>(
+    network: &Arc<dyn Network>,
+    identity: &Identity,
+    service: &str,
+    addrs: &BTreeMap<NodeId, Addr>,
+    seed: u64,
+) -> PeerConnections<E> {
+    let config = PeersConfig {
+        identity: identity.clone(),
+        service: service.to_owned(),
+        addrs: addrs.clone(),
+        limits: ConnectionLimits::PEER,
+        call_timeout: |(_, request): &GroupRequest<E>| call_timeout::<E>(request),
+        seed,
+    };
+    PerClassTransport::new(network, config, connection_class::<E>)
 }
 
 /// What the replicas of a node share.
@@ -300,11 +321,55 @@ struct RecoveredReplica<E: ConsensusEngine> {
     replica: RunningReplica<E>,
     /// Whether the log holds a membership.
     is_member: bool,
+    tasks: ReplicaTasks,
+}
+
+/// The two tasks of a replica.
+struct ReplicaTasks {
+    /// Steps the core, and carries out its effects.
     driver: BoxFuture<'static, io::Result<()>>,
+    /// Writes and reads snapshots.
     worker: BoxFuture<'static, io::Result<()>>,
 }
 
+/// All replicas of a node, in the forms in which its caller and its tasks need them.
+struct Recovered<E: ConsensusEngine> {
+    replicas: Vec<RunningReplica<E>>,
+    tasks: Vec<ReplicaTasks>,
+    /// Only the replicas with the built-in log, which can tell how much space is left.
+    monitored: Vec<MonitoredReplica<ConsensusRequest<E>, ConsensusReply<E>>>,
+    starting: Vec<StartingReplica<ConsensusRequest<E>, ConsensusReply<E>>>,
+}
+
 impl<E: ConsensusEngine> Host<E> {
+    /// Recovers the replica of each group.
+    fn recover_all(&self, groups: Vec<GroupSetup<E>>) -> Result<Recovered<E>, OpenError> {
+        let mut all = Recovered {
+            replicas: Vec::new(),
+            tasks: Vec::new(),
+            monitored: Vec::new(),
+            starting: Vec::new(),
+        };
+        for GroupSetup { engine, storage, restored } in groups {
+            let wal = storage.wal.clone();
+            let quota_bytes = storage.quota_bytes;
+            let is_joining = engine.is_joining();
+            let RecoveredReplica { replica, is_member, tasks } =
+                self.recover(engine, storage, restored)?;
+
+            let handle = replica.handle.clone();
+            if let Some(wal) = wal {
+                all.monitored.push(MonitoredReplica { handle: handle.clone(), wal, quota_bytes });
+            }
+            let membership = replica.membership.clone();
+            all.starting.push(StartingReplica { handle, membership, is_member, is_joining });
+            all.tasks.push(tasks);
+            all.replicas.push(replica);
+        }
+        Ok(all)
+    }
+
+    /// Rebuilds a replica from its log and its restored state, and prepares its tasks.
     fn recover(
         &self,
         mut engine: E,
@@ -312,82 +377,139 @@ impl<E: ConsensusEngine> Host<E> {
         restored: Restored<Box<dyn Application>>,
     ) -> Result<RecoveredReplica<E>, OpenError> {
         let NodeStorage { group, log, recovered, snapshots, cluster, seed, wal, .. } = storage;
+        let me = self.me;
+
         let (records, saved) = record::replay(recovered, |records| records.collect())?;
-        engine.prepare(self.addrs.iter().map(|(id, at)| (*id, at.to_string())).collect());
+        engine.prepare(self.addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect());
         let consensus =
             engine.recover(seed, restored.applied, records).map_err(OpenError::Recovery)?;
         let is_member = consensus.membership().is_some();
         let decoder = restored.machine.decoder();
-        let executor = storage.snapshot_executor;
-        let has_threads = matches!(executor, SnapshotExecutor::Thread);
         let core = Replica::with_application(self.config.clone(), consensus, restored)
             .with_stopwatch(Instant::now());
+
+        // The snapshot worker gets its jobs from the replica's outputs, and reports to its inbox.
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
-        let stream = StreamId(group.0);
-        let store = Arc::clone(&snapshots);
-        let me = self.me;
         let (membership_tx, membership) = watch::channel(None);
-        let worker = SnapshotWorker { stream, snapshots, executor, decoder, me, membership };
-        let membership = membership_tx.subscribe();
-        let (jobs, worker) = worker.start(handle.clone());
+        let has_threads = matches!(storage.snapshot_executor, SnapshotExecutor::Thread);
+        let snapshot_worker = SnapshotWorker {
+            stream: StreamId(group.0),
+            snapshots: Arc::clone(&snapshots),
+            executor: storage.snapshot_executor,
+            decoder,
+            me,
+            membership: membership.clone(),
+        };
+        let (jobs, run_jobs) = snapshot_worker.start(handle.clone());
+
         let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
-        let (stop_tx, mut stop_rx) = mpsc::channel(1);
-        let book = Arc::clone(&self.book);
+        let (stop_tx, stop_rx) = mpsc::channel(1);
         let publisher = Publisher::default();
         let publications = publisher.publications();
-        let on_output = move |output: Output| match output {
-            // Dropping is safe: the scheduler repeats its notifications.
-            Output::Notification(notification) => drop(notification_tx.try_send(notification)),
-            Output::Notice(level, text) => log_notice(group, level, &text),
-            Output::Membership { membership, addresses } => {
-                book.update(group, &membership, &addresses);
-                membership_tx.send_replace(Some(membership));
-            }
-            Output::Stopped(stop) => drop(stop_tx.try_send(stop)),
-            Output::Job(job) => jobs.submit(job),
-            Output::Leader(leader) => _ = publisher.leader.send_replace(leader),
-            Output::Executed { index, command, response } => {
-                publisher.publish(index, Cause::Command { command, response });
-            }
-            Output::SnapshotInstalled(upto) => publisher.publish(Slot(upto.0 - 1), Cause::Snapshot),
-            Output::Applied { .. } => {}
+        let router = OutputRouter {
+            notification_tx,
+            group,
+            book: Arc::clone(&self.book),
+            membership_tx,
+            stop_tx,
+            jobs,
+            publisher,
         };
+        let on_output = move |output| router.route(output);
         let transport = ReplicaTransport::<E> { group, connections: self.connections.clone() };
-        let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
+        let run_core = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
+        let driver = self.until_stopped(run_core, stop_rx, group, cluster.clone());
+
+        // The files of a removed replica can go only once the worker has finished its last job.
+        let worker = Box::pin(async move {
+            run_jobs.await?;
+            let Some(wal) = wal else { return Ok(()) };
+            if !cluster.is_removed(group) {
+                return Ok(());
+            }
+            let discard = move || discard_if_removed(group, &cluster, &wal, &snapshots);
+            if has_threads { tokio::task::spawn_blocking(discard).await? } else { discard() }
+        });
+
+        let replica = RunningReplica {
+            group,
+            handle,
+            notifications,
+            membership,
+            identity: self.book.identity.clone(),
+            network: Arc::clone(&self.network),
+            seed,
+            publications,
+        };
+        Ok(RecoveredReplica { replica, is_member, tasks: ReplicaTasks { driver, worker } })
+    }
+
+    /// Returns a task that runs `driver` until it ends, or until the core says that it has stopped.
+    fn until_stopped(
+        &self,
+        driver: impl Future<Output = io::Result<()>> + Send + 'static,
+        mut stop_rx: mpsc::Receiver<Stop>,
+        group: Gid,
+        file: Arc<ClusterFile>,
+    ) -> BoxFuture<'static, io::Result<()>> {
         let book = self.book.clone();
-        let file = cluster.clone();
         let running = self.running.clone();
-        let driver = Box::pin(async move {
+        Box::pin(async move {
             let _running = running;
             let result = tokio::select! {
                 biased;
                 Some(stop) = stop_rx.recv() => on_stop(stop, group, &book, &file),
                 result = driver => result,
             };
+
             // The program may not be waiting for the node.
-            result.inspect_err(|error| {
+            if let Err(error) = &result {
                 log_notice(group, Level::ERROR, &format!("has stopped: {error}"));
-            })
-        });
-        let worker = Box::pin(async move {
-            worker.await?;
-            let Some(wal) = wal.filter(|_| cluster.is_removed(group)) else { return Ok(()) };
-            let discard = move || discard_if_removed(group, &cluster, &wal, &store);
-            if has_threads { tokio::task::spawn_blocking(discard).await? } else { discard() }
-        });
-        let identity = self.book.identity.clone();
-        let network = Arc::clone(&self.network);
-        let replica = RunningReplica {
-            group,
-            handle,
-            notifications,
-            membership,
-            identity,
-            network,
-            seed,
-            publications,
-        };
-        Ok(RecoveredReplica { replica, is_member, driver, worker })
+            }
+            result
+        })
+    }
+}
+
+/// Passes each output of a replica to the part of the node that handles it, and never waits.
+struct OutputRouter {
+    notification_tx: mpsc::Sender<Bytes>,
+    group: Gid,
+    book: Arc<AddressBook>,
+    membership_tx: watch::Sender<Option<Arc<Membership>>>,
+    stop_tx: mpsc::Sender<Stop>,
+    jobs: SnapshotQueue,
+    publisher: Publisher,
+}
+
+impl OutputRouter {
+    fn route(&self, output: Output) {
+        match output {
+            Output::Notification(notification) => {
+                // Dropping is safe: the scheduler repeats its notifications.
+                let _ = self.notification_tx.try_send(notification);
+            }
+            Output::Notice(level, text) => log_notice(self.group, level, &text),
+            Output::Membership { membership, addresses } => {
+                self.book.update(self.group, &membership, &addresses);
+                self.membership_tx.send_replace(Some(membership));
+            }
+            Output::Stopped(stop) => {
+                // The first reason ends the driver, so a second one may be dropped.
+                let _ = self.stop_tx.try_send(stop);
+            }
+            Output::Job(job) => self.jobs.submit(job),
+            Output::Leader(leader) => {
+                self.publisher.leader.send_replace(leader);
+            }
+            Output::Executed { index, command, response } => {
+                self.publisher.publish(index, Cause::Command { command, response });
+            }
+            Output::SnapshotInstalled(upto) => {
+                self.publisher.publish(Slot(upto.0 - 1), Cause::Snapshot);
+            }
+            Output::Applied { .. } => {}
+        }
     }
 }
 
@@ -435,14 +557,12 @@ fn restore<M: StateMachine>(
 ) -> Result<Restored<M>, OpenError> {
     let newest = snapshots.newest(stream, Restored::read).map_err(OpenError::Snapshots)?;
     for corruption in &newest.skipped {
-        log_notice(
-            Gid(stream.0),
-            Level::ERROR,
-            &format!("skipping a corrupt snapshot: {corruption}"),
-        );
+        let text = format!("skipping a corrupt snapshot: {corruption}");
+        log_notice(Gid(stream.0), Level::ERROR, &text);
     }
     let Some((id, restored)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
     let restored = restored.ok_or(OpenError::ForeignSnapshot)?;
+
     // A crash can leave a third snapshot, in the space that is reserved for writing the next one.
     let newest_first = snapshots.list(stream).map_err(OpenError::Snapshots)?;
     if let Some(surplus) = newest_first.iter().filter(|older| older.index < id.index).nth(1) {
@@ -451,6 +571,7 @@ fn restore<M: StateMachine>(
     Ok(restored)
 }
 
+/// Returns the RPC service that passes each request of a peer to the replica of its group.
 fn serve_peers<E: ConsensusEngine>(
     handles: &ReplicaHandles<E>,
     budget: Arc<ClientBudget>,
@@ -459,8 +580,12 @@ fn serve_peers<E: ConsensusEngine>(
     RpcService::from_fn(ConnectionLimits::PEER, move |peer, (group, request): GroupRequest<E>| {
         let handle = handles.get(&group).cloned();
         // Only a forwarded request counts toward the budget, as that of a client.
-        let admitted = matches!(request, Request::Client(_)).then(|| budget.admit(&request, false));
-        let admitted = admitted.transpose().map(|it| (it, request));
+        let admitted = if matches!(request, Request::Client(_)) {
+            budget.admit(&request, Origin::Client).map(|admitted| (Some(admitted), request))
+        } else {
+            Ok((None, request))
+        };
+
         async move {
             // A stopped replica must not let calls time out: that closes the shared connection.
             let handle = handle.ok_or_else(net::no_such_group)?;

@@ -127,10 +127,13 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
     fn snapshot(&self) -> LazySnapshot {
         let state = self.clone();
         LazySnapshot::new(move |output| {
-            let bytes = codec::encode(&(FORMAT_VERSION, state), u64::MAX).ok();
-            let bytes = bytes.filter(|bytes| read_all(bytes, Self::read_snapshot).is_some());
-            output
-                .write_all(&bytes.ok_or_else(|| io::Error::other(CodecError(type_name::<Self>())))?)
+            let unreadable = || io::Error::other(CodecError(type_name::<Self>()));
+            let bytes =
+                codec::encode(&(FORMAT_VERSION, state), u64::MAX).map_err(|_| unreadable())?;
+            if read_all(&bytes, Self::read_snapshot).is_none() {
+                return Err(unreadable());
+            }
+            output.write_all(&bytes)
         })
     }
 

@@ -157,6 +157,7 @@ impl<S: Service> Sessions<S> {
         if seq < session.seq {
             return Response::Stale;
         }
+
         session.seq = seq;
         let response = self.service.apply(command);
         session.response = Some(response.clone());
@@ -242,6 +243,7 @@ impl<S: Service> StateMachine for Sessions<S> {
     fn apply(&mut self, command: Self::Command) -> Self::Response {
         match command {
             Command::Register { nonce } => {
+                // A full table is about to evict its first session, whose response then counts no more.
                 if self.sessions.len() == self.sessions.capacity()
                     && let Some((_, evicted)) = self.sessions.iter().next()
                 {
@@ -264,7 +266,10 @@ impl<S: Service> StateMachine for Sessions<S> {
     /// also lag behind the log, so a missing session proves nothing.
     fn cached_response(&self, command: &Self::Command) -> Option<Self::Response> {
         let Command::Execute { client, seq, .. } = *command else { return None };
-        let session = self.sessions.peek(&client).filter(|session| session.is_duplicate(seq))?;
+        let session = self.sessions.peek(&client)?;
+        if !session.is_duplicate(seq) {
+            return None;
+        }
         session.response.clone().map(Response::Done)
     }
 
@@ -326,10 +331,10 @@ impl<S: Service> StateMachine for Sessions<S> {
     /// eviction order, and finally the service.
     fn snapshot(&self) -> LazySnapshot {
         let mut table = Vec::new();
-        for number in [self.next_client_id, self.sessions.capacity() as u64] {
-            table.extend_from_slice(&number.to_le_bytes());
-        }
+        table.extend_from_slice(&self.next_client_id.to_le_bytes());
+        table.extend_from_slice(&(self.sessions.capacity() as u64).to_le_bytes());
         table.extend_from_slice(&(self.sessions.len() as u64).to_le_bytes());
+
         let mut response = Vec::new();
         for (client, session) in &self.sessions {
             client.write(&mut table);
@@ -340,18 +345,21 @@ impl<S: Service> StateMachine for Sessions<S> {
             }
             put_bytes(&mut table, &response);
         }
+
         let table = Bytes::from(table);
         let write = move |output: &mut dyn io::Write| {
             // The log must not be truncated for a snapshot whose responses cannot be read.
-            let unreadable = || io::Error::other(CodecError(type_name::<S::Response>()));
-            read_table::<S::Response>(&table).ok_or_else(unreadable)?;
+            if read_table::<S::Response>(&table).is_none() {
+                return Err(io::Error::other(CodecError(type_name::<S::Response>())));
+            }
             codec::write(&(FORMAT_VERSION, table), output)
         };
         LazySnapshot::new(write).chain(self.service.snapshot())
     }
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
-        let (sessions, next_client_id) = read_table(&read_serde(FORMAT_VERSION, input)?)?;
+        let table = read_serde(FORMAT_VERSION, input)?;
+        let (sessions, next_client_id) = read_table(&table)?;
         let response_bytes = sessions.iter().map(|(_, session)| session.response_bytes).sum();
         Some(Self { service: S::read_snapshot(input)?, sessions, next_client_id, response_bytes })
     }
@@ -366,6 +374,7 @@ fn read_table<R: Codec>(table: &Bytes) -> Option<(LruCache<ClientId, Session<R>>
     if count > limit as u64 || next_client_id > MAX_CLIENT_ID {
         return None;
     }
+
     let mut sessions = LruCache::new(limit);
     for _ in 0..count {
         let client = ClientId::read(&mut reader)?;
@@ -376,6 +385,7 @@ fn read_table<R: Codec>(table: &Bytes) -> Option<(LruCache<ClientId, Session<R>>
             SeqNum(0) => None,
             _ => Some(R::decode(&cached)?),
         };
+
         let is_issued = (1..next_client_id).contains(&client.number);
         let session = Session { seq, response, response_bytes: cached.len() };
         if !is_issued || sessions.insert(client, session).is_some() {
@@ -385,9 +395,16 @@ fn read_table<R: Codec>(table: &Bytes) -> Option<(LruCache<ClientId, Session<R>>
     reader.finish((sessions, next_client_id))
 }
 
+// The first byte of an encoded `Command`.
 const REGISTER: u8 = 0;
 const EXECUTE: u8 = 1;
 const IDEMPOTENT: u8 = 2;
+
+// The first byte of an encoded `Response`.
+const REGISTERED: u8 = 0;
+const DONE: u8 = 1;
+const EXPIRED: u8 = 2;
+const STALE: u8 = 3;
 
 impl<C: Codec> Codec for Command<C> {
     fn encode(&self, buf: &mut Vec<u8>) {
@@ -431,28 +448,28 @@ impl<R: Codec> Codec for Response<R> {
     fn encode(&self, buf: &mut Vec<u8>) {
         match self {
             Self::Registered(client) => {
-                buf.push(0);
+                buf.push(REGISTERED);
                 client.write(buf);
             }
             Self::Done(response) => {
-                buf.push(1);
+                buf.push(DONE);
                 response.encode(buf);
             }
-            Self::Expired => buf.push(2),
-            Self::Stale => buf.push(3),
+            Self::Expired => buf.push(EXPIRED),
+            Self::Stale => buf.push(STALE),
         }
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         match reader.u8()? {
-            0 => {
+            REGISTERED => {
                 let client = ClientId::read(&mut reader)?;
                 reader.finish(Self::Registered(client))
             }
-            1 => Some(Self::Done(R::decode(&reader.remaining())?)),
-            2 => reader.finish(Self::Expired),
-            3 => reader.finish(Self::Stale),
+            DONE => Some(Self::Done(R::decode(&reader.remaining())?)),
+            EXPIRED => reader.finish(Self::Expired),
+            STALE => reader.finish(Self::Stale),
             _ => None,
         }
     }

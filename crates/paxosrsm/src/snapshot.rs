@@ -84,7 +84,9 @@ impl<M: StateMachine> Restored<M> {
     /// Verifies and decodes a snapshot file in memory.
     #[must_use]
     pub fn from_snapshot(file: &Bytes) -> Option<Self> {
-        SnapshotHeader::read(&mut &file[..], file.len() as u64, Self::read).ok()?.1
+        let (_, restored) =
+            SnapshotHeader::read(&mut &file[..], file.len() as u64, Self::read).ok()?;
+        restored
     }
 
     /// Erases the type of the state machine.
@@ -154,12 +156,29 @@ pub enum JobResult {
     Damaged(Slot),
     /// The snapshot with this index could not be saved or verified.
     Failed(Slot),
-    /// The id from the job and, unless the read failed, the size of the snapshot and the chunk.
-    ChunkLoaded(u64, Option<(u64, Bytes)>),
-    /// A chunk was written (`true`), or the write failed.
-    ChunkWritten(bool),
+    /// A chunk was read, or the read has failed.
+    ChunkLoaded {
+        /// The id from the job.
+        load_id: u64,
+        /// `None` if the read has failed.
+        chunk: Option<LoadedChunk>,
+    },
+    /// A chunk was written, or the write has failed.
+    ChunkWritten {
+        /// Whether the write has succeeded.
+        is_ok: bool,
+    },
     /// The hash of the state.
     Hashed(Digest),
+}
+
+/// A chunk that the snapshot worker has read from a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoadedChunk {
+    /// The size of the whole file, in bytes.
+    pub total: u64,
+    /// The contents of the chunk.
+    pub bytes: Bytes,
 }
 
 /// A function that hands a decoded state to the replica. Requests must implement `Clone` and state

@@ -250,7 +250,8 @@ pub(crate) fn read_all<T>(
 ) -> Option<T> {
     let bytes: &mut dyn io::Read = &mut &snapshot[..];
     let mut input = io::Read::take(bytes, snapshot.len() as u64);
-    read(&mut input).filter(|_| input.limit() == 0)
+    let value = read(&mut input)?;
+    (input.limit() == 0).then_some(value)
 }
 
 /// A point-in-time view of a state whose serialization is deferred to the snapshot worker.
@@ -272,7 +273,10 @@ impl LazySnapshot {
     /// Returns a snapshot that consists of this one and then `next`.
     #[must_use]
     pub fn chain(self, next: Self) -> Self {
-        Self::new(|output| (self.0)(output).and_then(|()| (next.0)(output)))
+        Self::new(|output| {
+            (self.0)(output)?;
+            (next.0)(output)
+        })
     }
 
     /// Returns the function that serializes the snapshot.
@@ -294,16 +298,20 @@ impl LazySnapshot {
     pub fn into_hash(self) -> u64 {
         let mut hash = HashWriter(0);
         // The error of a state that cannot be written is reported when a snapshot is due.
-        _ = (self.0)(&mut hash);
+        let _ = (self.0)(&mut hash);
         hash.0
     }
 }
 
 /// Reverses [`LazySnapshot::from_serde`]. Returns `None` for another format or invalid input.
 pub fn read_serde<T: DeserializeOwned>(format: u8, input: &mut SnapshotReader<'_>) -> Option<T> {
-    (read::<u8>(input)? == format).then(|| read(input))?
+    if read::<u8>(input)? != format {
+        return None;
+    }
+    read(input)
 }
 
+/// Chains the hashes of all that is written to it.
 struct HashWriter(u64);
 
 impl io::Write for HashWriter {
@@ -321,12 +329,14 @@ impl io::Write for HashWriter {
 /// does not depend on the order of a `HashMap`, and so misses values that have only changed places.
 pub(crate) fn checksum(state: &impl Serialize) -> Option<u64> {
     let mut writer = SumWriter { sum: 0, room: MAX_CHECKSUM_BYTES };
-    codec::write(state, &mut writer).ok().map(|()| writer.sum)
+    codec::write(state, &mut writer).ok()?;
+    Some(writer.sum)
 }
 
 /// The size of the largest state that has a checksum.
 const MAX_CHECKSUM_BYTES: usize = 256 << 10;
 
+/// Adds up the hashes of all that is written to it, and fails after `room` bytes.
 struct SumWriter {
     sum: u64,
     room: usize,
@@ -356,6 +366,7 @@ pub fn fingerprint(previous: u64, bytes: &[u8]) -> u64 {
     const MIX: u64 = 0x9E37_79B9_7F4A_7C15;
     let word = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().unwrap_or_default());
     let mix = |hash: u64, word: u64| (hash.rotate_left(29) ^ word).wrapping_mul(MIX);
+
     // Every replica hashes every command. Four independent lanes let the CPU overlap the
     // multiplications.
     let seed = (previous ^ bytes.len() as u64).wrapping_mul(MIX);
@@ -366,6 +377,7 @@ pub fn fingerprint(previous: u64, bytes: &[u8]) -> u64 {
             *lane = mix(*lane, word(part));
         }
     }
+
     let mut hash = lanes.into_iter().fold(seed, mix);
     for byte in blocks.remainder() {
         hash = mix(hash, u64::from(*byte));

@@ -27,6 +27,7 @@ use tokio::{
 use super::{ServiceReply, ServiceRequest, call};
 use crate::{
     Members,
+    consensus::RequestError,
     message::{Reply, Request},
 };
 
@@ -48,7 +49,7 @@ pub(super) struct Directory {
     given: Mutex<BTreeMap<NodeId, Addr>>,
     lookup: Option<Lookup>,
     /// Notified when a request has found no server or no leader.
-    pub(super) failures: Arc<Notify>,
+    failures: Arc<Notify>,
     /// Starts with the given addresses, as membership 0.
     pub(super) newest: watch::Sender<Members>,
     poller: Option<AbortHandle>,
@@ -65,11 +66,13 @@ impl Directory {
         let failures = Arc::new(Notify::new());
         let is_node = peers.identity().node().is_some();
         let interval = if is_node { NODE_POLL_INTERVAL } else { CLIENT_POLL_INTERVAL };
+
         Arc::new_cyclic(|directory| {
-            let lookups = look_up(directory.clone(), Arc::clone(&failures));
-            let spawn =
-                |runtime: Handle| runtime.spawn(join(poll(directory.clone(), interval), lookups));
-            let poller = Handle::try_current().ok().map(|runtime| spawn(runtime).abort_handle());
+            let poller = Handle::try_current().ok().map(|runtime| {
+                let polls = poll(directory.clone(), interval);
+                let lookups = look_up(directory.clone(), Arc::clone(&failures));
+                runtime.spawn(join(polls, lookups)).abort_handle()
+            });
             Self { peers, given: given.into(), lookup, failures, newest, poller }
         })
     }
@@ -94,13 +97,25 @@ impl Directory {
     /// they came from a node that does not know of its removal.
     fn nodes(&self) -> Vec<NodeId> {
         let newest = self.newest.borrow();
-        Vec::from_iter(
-            newest.addrs.keys().chain(self.given().keys()).copied().collect::<BTreeSet<_>>(),
-        )
+        let nodes: BTreeSet<_> = newest.addrs.keys().chain(self.given().keys()).copied().collect();
+        nodes.into_iter().collect()
+    }
+
+    /// Learns what the result of a request to `node` says about the members and their addresses.
+    pub(super) fn on_attempt(&self, node: NodeId, result: &Result<ServiceReply, CallError>) {
+        match result {
+            Ok(Reply::Members(members)) => self.learn(members),
+            Ok(Reply::Error(RequestError::NotLeader(_))) => self.failures.notify_one(),
+            Ok(_) => {}
+            Err(error) => {
+                self.on_error(node, error);
+                self.failures.notify_one();
+            }
+        }
     }
 
     /// Adopts `members` if they are newer, or if they are the founders and only some were given.
-    pub(super) fn learn(&self, members: &Members) {
+    fn learn(&self, members: &Members) {
         self.newest.send_if_modified(|known| {
             let has_more_founders = known.number == 0
                 && known.addrs.len() < members.addrs.len()
@@ -108,6 +123,8 @@ impl Directory {
             if !members.is_newer_than(known.number) && !has_more_founders {
                 return false;
             }
+
+            // New and moved members get their own address, unless the caller has given one.
             let given = self.given();
             for (node, addr) in &members.addrs {
                 let is_given = |old: &String| given.get(node) == Some(&old.as_str().into());
@@ -115,11 +132,12 @@ impl Directory {
                     self.peers.set_addr(*node, addr.as_str().into());
                 }
             }
-            for node in known.addrs.keys().filter(|node| !given.contains_key(node)) {
-                if !members.addrs.contains_key(node) {
+            for node in known.addrs.keys() {
+                if !given.contains_key(node) && !members.addrs.contains_key(node) {
                     self.peers.remove(*node);
                 }
             }
+
             known.clone_from(members);
             true
         });
@@ -143,24 +161,29 @@ impl Directory {
     }
 
     /// Switches between the given and the learned address of `node` if one of them has failed.
-    pub(super) fn on_error(&self, node: NodeId, error: &CallError) {
+    fn on_error(&self, node: NodeId, error: &CallError) {
         let known = self.newest.borrow();
         let given = self.given();
         let (Some(given), Some(learned)) = (given.get(&node), known.addrs.get(&node)) else {
             return;
         };
         let CallError::NotConnected(Some(failed)) = error else { return };
-        match (failed.addr == *given, failed.addr.as_str() == learned) {
-            (true, false) => self.peers.set_addr(node, learned.as_str().into()),
-            (false, true) => self.peers.set_addr(node, given.clone()),
-            _ => {}
+
+        let has_given_failed = failed.addr == *given;
+        let has_learned_failed = failed.addr.as_str() == learned;
+        if has_given_failed && !has_learned_failed {
+            self.peers.set_addr(node, learned.as_str().into());
+        } else if has_learned_failed && !has_given_failed {
+            self.peers.set_addr(node, given.clone());
         }
     }
 }
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        self.poller.iter().for_each(AbortHandle::abort);
+        if let Some(poller) = &self.poller {
+            poller.abort();
+        }
     }
 }
 
@@ -171,6 +194,7 @@ fn unnumbered(addrs: &BTreeMap<NodeId, Addr>) -> Members {
 }
 
 /// Calls the directory's lookup, if it has one, after each failure.
+/// Returns `None` once the directory is dropped.
 async fn look_up(directory: Weak<Directory>, failures: Arc<Notify>) -> Option<()> {
     loop {
         failures.notified().await;
@@ -183,12 +207,15 @@ async fn look_up(directory: Weak<Directory>, failures: Arc<Notify>) -> Option<()
 }
 
 /// Asks one member in each interval. They take turns, because one that is cut off knows no change.
+/// Returns `None` once the directory is dropped.
 async fn poll(directory: Weak<Directory>, interval: Duration) -> Option<()> {
     let mut last = None;
     loop {
         sleep(interval).await;
+
+        // The turn begins after the node that was asked last.
         let mut nodes = directory.upgrade()?.nodes();
-        nodes.sort_by_key(|node| Some(*node) <= last);
+        nodes.sort_by_key(|node| last.is_some_and(|last| *node <= last));
         for node in nodes {
             last = Some(node);
             let reply = call(&directory.upgrade()?.peers, node, (Gid::NONE, Request::Members));

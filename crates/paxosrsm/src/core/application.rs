@@ -42,17 +42,29 @@ pub(crate) fn decode<M: StateMachine>(
     if request.is_command {
         // Once committed, a command that cannot be decoded would stop every replica.
         let command = M::Command::decode(&request.bytes).ok_or(RequestError::Malformed)?;
-        caller.map_or(Ok(()), |caller| M::validate_command(caller, &command))?;
-        let cached = machine.and_then(|it| it.cached_response(&command));
-        let cached_response = cached.map(|response| response.to_bytes());
-        let value = Box::new(command);
-        Ok(Decoded { value, is_command: true, cached_response, allows_stale_read: false })
+        if let Some(caller) = caller {
+            M::validate_command(caller, &command)?;
+        }
+
+        let cached = machine.and_then(|machine| machine.cached_response(&command));
+        Ok(Decoded {
+            value: Box::new(command),
+            is_command: true,
+            cached_response: cached.map(|response| response.to_bytes()),
+            allows_stale_read: false,
+        })
     } else {
         let query = M::Query::decode(&request.bytes).ok_or(RequestError::Malformed)?;
-        caller.map_or(Ok(()), |caller| M::validate_query(caller, &query))?;
-        let allows_stale_read = M::allows_stale_read(&query);
-        let value = Box::new(query);
-        Ok(Decoded { value, is_command: false, cached_response: None, allows_stale_read })
+        if let Some(caller) = caller {
+            M::validate_query(caller, &query)?;
+        }
+
+        Ok(Decoded {
+            allows_stale_read: M::allows_stale_read(&query),
+            value: Box::new(query),
+            is_command: false,
+            cached_response: None,
+        })
     }
 }
 
@@ -159,9 +171,11 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         // A retry has a cached response, and subscribers have seen its first attempt.
         let should_report = has_subscriber && machine.cached_response(&decoded).is_none();
         let response = machine.apply(decoded);
+
         self.response.clear();
         response.encode(&mut self.response);
         *hash = fingerprint(*hash, &self.response);
+
         if let Some(responder) = responder {
             self.step(Event::Applied(Pending::new(responder, command.clone()), response), out);
         }
@@ -238,6 +252,7 @@ impl<M: StateMachine> Application for TypedApplication<M> {
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.machine.as_ref().and(self.scheduler.deadline())
+        // Without a state the scheduler gets no `Wake`, so its deadline would stay in the past.
+        if self.machine.is_some() { self.scheduler.deadline() } else { None }
     }
 }

@@ -84,8 +84,10 @@ impl Backlog {
         Self { recovered, ..Self::default() }
     }
 
+    /// Starts the count of `result_bytes` anew if the time has moved on.
     pub(super) fn on_step(&mut self, now: Time) {
-        if std::mem::replace(&mut self.latest_step, now) != now {
+        if self.latest_step != now {
+            self.latest_step = now;
             self.result_bytes = 0;
         }
     }
@@ -101,19 +103,27 @@ impl<C: Consensus> Replica<C> {
     pub(super) fn on_committed(
         &mut self,
         now: Time,
-        (index, commands): (Slot, Vec<Bytes>),
+        index: Slot,
+        commands: Vec<Bytes>,
         responders: Vec<Responder>,
         fx: &mut Effects<Self>,
     ) {
         let next = self.delivered;
         assert!(index == next, "order: consensus output entry {index}, but {next} is next");
         self.delivered = index.next();
+
         let bytes = commands.iter().map(|command| command.len() + COMMAND_OVERHEAD_BYTES).sum();
         self.space.proposed_bytes = self.space.proposed_bytes.saturating_sub(bytes);
-        let responders = responders.into_iter();
-        let entry = Entry { commands, responders, position: 0, hash: None, bytes, arrived_at: now };
         self.backlog.bytes += bytes;
-        self.backlog.entries.push_back(entry);
+        self.backlog.entries.push_back(Entry {
+            commands,
+            responders: responders.into_iter(),
+            position: 0,
+            hash: None,
+            bytes,
+            arrived_at: now,
+        });
+
         self.run_backlog(now, fx);
     }
 
@@ -140,14 +150,20 @@ impl<C: Consensus> Replica<C> {
         fx: &mut Effects<Self>,
         call: impl FnOnce(&mut Self, &mut Effects<Self>),
     ) {
-        if self.backlog.slice_start.replace(now) != Some(now)
-            && let Some(stopwatch) = &mut self.backlog.stopwatch
-        {
-            stopwatch.restart();
+        if self.backlog.slice_start != Some(now) {
+            self.backlog.slice_start = Some(now);
+            if let Some(stopwatch) = &mut self.backlog.stopwatch {
+                stopwatch.restart();
+            }
         }
+
         call(self, fx);
         self.run_actions(fx);
-        let elapsed = self.backlog.stopwatch.as_mut().map_or(Duration::ZERO, |it| it.elapsed());
+
+        let elapsed = match &mut self.backlog.stopwatch {
+            Some(stopwatch) => stopwatch.elapsed(),
+            None => Duration::ZERO,
+        };
         if elapsed >= TIME_SLICE || self.backlog.result_bytes >= MAX_RESULT_BYTES {
             self.backlog.paused_until = Some(now.plus(elapsed + PAUSE));
         }
@@ -162,7 +178,8 @@ impl<C: Consensus> Replica<C> {
         fx: &mut Effects<Self>,
     ) {
         if self.backlog.result_bytes >= MAX_RESULT_BYTES {
-            return fx.reply_immediately(responder, RequestError::Busy);
+            fx.reply_immediately(responder, RequestError::Busy);
+            return;
         }
         self.backlog.result_bytes += response.len();
         fx.reply_immediately(responder, ClientReply::local(response));

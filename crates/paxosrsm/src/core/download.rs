@@ -51,7 +51,9 @@ impl Downloader {
 
     /// Returns whether the failed call was a chunk request. If so, pauses the download.
     pub(super) fn on_call_failed(&mut self, call: CallId) -> bool {
-        self.calls.remove(&call).map(|request| self.receiver.on_failed(request)).is_some()
+        let Some(request) = self.calls.remove(&call) else { return false };
+        self.receiver.on_failed(request);
+        true
     }
 
     fn finish(&mut self) {
@@ -75,7 +77,8 @@ impl<C: Consensus> Replica<C> {
             || self.downloader.receiver.should_pass_over(from, self.delivered)
             || !self.downloader.receiver.on_offer(now, from, upto)
         {
-            return self.consensus.on_snapshot_rejected();
+            self.consensus.on_snapshot_rejected();
+            return;
         }
         self.continue_download(now, fx);
     }
@@ -84,23 +87,29 @@ impl<C: Consensus> Replica<C> {
     fn continue_download(&mut self, now: Time, fx: &mut Effects<Self>) {
         self.discard_abandoned_file(fx);
         let Downloader { receiver, calls, file, phase } = &mut self.downloader;
+
         while let Some(SnapshotFileChunk { tag, offset, bytes, .. }) = receiver.next_chunk() {
             *file = Some(tag);
-            fx.output_immediately(Output::Job(Job::WriteChunk(
-                ChunkRequest { tag, offset },
-                bytes,
-            )));
+            let job = Job::WriteChunk(ChunkRequest { tag, offset }, bytes);
+            fx.output_immediately(Output::Job(job));
         }
+
         while let Some((source, request)) = receiver.next_request(now) {
-            calls.insert(fx.send_immediately(source, request), request);
+            let call = fx.send_immediately(source, request);
+            calls.insert(call, request);
         }
-        if let Some(upto) = file.filter(|_| *phase == Phase::Receiving && receiver.is_complete()) {
+
+        if let Some(upto) = *file
+            && *phase == Phase::Receiving
+            && receiver.is_complete()
+        {
             *phase = Phase::Verifying;
             let keep = self.snapshots.choose_previous();
             fx.output_immediately(Output::Job(Job::Verify { upto, keep }));
         }
     }
 
+    /// Removes the unfinished file if the receiver has given up its snapshot.
     fn discard_abandoned_file(&mut self, fx: &mut Effects<Self>) {
         let current = self.downloader.receiver.current().map(|(_, upto)| upto);
         if let Some(upto) = self.downloader.file.take_if(|upto| Some(*upto) != current) {
@@ -128,7 +137,11 @@ impl<C: Consensus> Replica<C> {
 
     pub(super) fn on_chunk_written(&mut self, now: Time, is_ok: bool, fx: &mut Effects<Self>) {
         self.downloader.receiver.on_written();
-        if is_ok { self.continue_download(now, fx) } else { self.on_download_failed(now, fx) }
+        if is_ok {
+            self.continue_download(now, fx);
+        } else {
+            self.on_download_failed(now, fx);
+        }
     }
 
     /// Handles a download that could not be written or verified.
@@ -171,8 +184,10 @@ impl<C: Consensus> Replica<C> {
         if upto <= self.delivered {
             self.downloader.finish();
             self.snapshots.on_durable(upto, size);
-            return self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
+            self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
+            return;
         }
+
         self.discard_backlog(fx);
         self.downloader.phase = Phase::Decoding;
         // A leader's scheduler must stop while there still is a state.
@@ -187,6 +202,7 @@ impl<C: Consensus> Replica<C> {
         let upto = restored.applied;
         self.downloader.finish();
         self.snapshots.on_durable(upto, restored.size);
+
         self.application.set_machine(restored.machine);
         self.delivered = upto;
         self.applied = upto;
@@ -194,10 +210,12 @@ impl<C: Consensus> Replica<C> {
         self.comparison = Comparison::new(restored.applied_hash);
         self.space.on_snapshot_installed();
         fx.output_immediately(Output::SnapshotInstalled(upto));
+
         // A leader's scheduler must be running before `install` releases entries and reads.
         self.wake_scheduler(now, fx);
         self.check_leadership(now, fx);
         self.with_consensus(now, fx, |core, fx| core.install(upto, fx));
+
         self.start_digest(fx);
         self.run_backlog(now, fx);
     }

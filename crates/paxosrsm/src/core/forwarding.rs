@@ -9,7 +9,7 @@ use protocol::{CallId, Effects, NodeId, Responder, Time};
 use super::Replica;
 use crate::{
     consensus::{Consensus, RequestError},
-    message::ClientRequest,
+    message::{ClientReply, ClientRequest, Reply},
 };
 
 /// The maximum number of forwarded requests that wait for the leader's reply.
@@ -30,6 +30,7 @@ pub(super) struct Forwarded {
 }
 
 impl<C: Consensus> Replica<C> {
+    /// Sends a client's request to the leader, unless too many requests wait for the leader already.
     pub(super) fn forward(
         &mut self,
         leader: NodeId,
@@ -37,25 +38,48 @@ impl<C: Consensus> Replica<C> {
         request: ClientRequest,
         fx: &mut Effects<Self>,
     ) {
-        let query = (!request.is_command).then(|| request.clone());
         let bytes = request.bytes.len();
         let is_full = self.forwarded.len() >= MAX_FORWARDED
             || self.forwarded_bytes + bytes > MAX_FORWARDED_BYTES;
         if is_full {
-            return fx.reply_immediately(responder, RequestError::Busy);
+            fx.reply_immediately(responder, RequestError::Busy);
+            return;
         }
+
+        let query = if request.is_command { None } else { Some(request.clone()) };
         self.forwarded_bytes += bytes;
         let call = fx.send_immediately(leader, request);
         self.forwarded.insert(call, Forwarded { responder, to: leader, query, bytes });
     }
 
+    /// Passes the leader's reply to a forwarded request on to the client.
+    pub(super) fn relay_reply(
+        responder: Responder,
+        leader: NodeId,
+        reply: Reply<C::Reply>,
+        fx: &mut Effects<Self>,
+    ) {
+        match reply {
+            Reply::Done(ClientReply { bytes, .. }) => {
+                fx.reply_immediately(responder, ClientReply { bytes, leader_hint: Some(leader) });
+            }
+            Reply::Membership(membership) => fx.reply(responder, membership.into()),
+            Reply::Error(error) => fx.reply_immediately(responder, error),
+            _ => fx.reply_immediately(responder, RequestError::OutcomeUnknown),
+        }
+    }
+
     /// Ends the wait for former leaders. Only its client may repeat a command, which may have been applied.
     pub(super) fn abandon_old_forwards(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let old = self.forwarded.extract_if(.., |_, it| Some(it.to) != self.leaders_seen.0);
-        for (_, Forwarded { responder, query, bytes, .. }) in Vec::from_iter(old) {
+        let abandoned: Vec<_> = self
+            .forwarded
+            .extract_if(.., |_, forwarded| Some(forwarded.to) != self.latest_leader)
+            .collect();
+
+        for (_, Forwarded { responder, query, bytes, .. }) in abandoned {
             self.forwarded_bytes -= bytes;
             match query {
-                Some(query) => self.on_client_request(now, responder, (None, query), fx),
+                Some(query) => self.on_client_request(now, responder, None, query, fx),
                 None => fx.reply_immediately(responder, RequestError::OutcomeUnknown),
             }
         }

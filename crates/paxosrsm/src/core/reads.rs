@@ -16,17 +16,26 @@ use crate::{
 pub(super) const MAX_QUEUED_READS: usize = 16_384;
 pub(super) const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
 
+/// A query in the [`ReadQueue`].
+#[derive(Debug)]
+struct QueuedRead {
+    /// The query must see all entries below this index.
+    index: Slot,
+    arrived_at: Time,
+    read: Pending,
+}
+
 /// The queries that wait for entries, or for a later step.
 #[derive(Debug, Default)]
 pub(super) struct ReadQueue {
-    /// Each read with its index and its time of arrival, ordered by index.
-    waiting: VecDeque<(Slot, Time, Pending)>,
+    /// Ordered by index.
+    waiting: VecDeque<QueuedRead>,
     waiting_bytes: usize,
 }
 
 impl ReadQueue {
     pub(super) fn first_arrival(&self) -> Option<Time> {
-        self.waiting.front().map(|(_, arrived_at, _)| *arrived_at)
+        self.waiting.front().map(|queued| queued.arrived_at)
     }
 }
 
@@ -50,27 +59,31 @@ impl<C: Consensus> Replica<C> {
         read: Pending,
         fx: &mut Effects<Self>,
     ) {
-        let position = self.read_queue.waiting.partition_point(|(other, ..)| *other <= index);
+        // A read does not overtake the queued reads with the same or a lower index.
+        let position = self.read_queue.waiting.partition_point(|queued| queued.index <= index);
         if position == 0 && self.can_read(index) {
-            return self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
+            self.in_slice(now, fx, |replica, fx| replica.run_query(read, fx));
+            return;
         }
+
         let queue = &mut self.read_queue;
         let is_full = queue.waiting.len() >= MAX_QUEUED_READS
             || queue.waiting_bytes + read.bytes.len() > MAX_QUEUED_READ_BYTES;
         if is_full {
-            return fx.reply_immediately(read.responder, RequestError::Busy);
+            fx.reply_immediately(read.responder, RequestError::Busy);
+            return;
         }
         queue.waiting_bytes += read.bytes.len();
-        queue.waiting.insert(position, (index, now, read));
+        queue.waiting.insert(position, QueuedRead { index, arrived_at: now, read });
     }
 
     /// Removes the first queued read, if it can be evaluated now.
     pub(super) fn take_ready_read(&mut self) -> Option<Pending> {
-        let &(index, ..) = self.read_queue.waiting.front()?;
+        let index = self.read_queue.waiting.front()?.index;
         if !self.can_read(index) {
             return None;
         }
-        let (.., read) = self.read_queue.waiting.pop_front()?;
+        let read = self.read_queue.waiting.pop_front()?.read;
         self.read_queue.waiting_bytes -= read.bytes.len();
         Some(read)
     }
@@ -85,7 +98,8 @@ impl<C: Consensus> Replica<C> {
     /// Evaluates a query on the current state. The reply is among the actions that the caller must run.
     pub(super) fn run_query(&mut self, read: Pending, fx: &mut Effects<Self>) {
         if self.downloader.is_decoding() {
-            return fx.reply_immediately(read.responder, RequestError::NotLeader(None));
+            fx.reply_immediately(read.responder, RequestError::NotLeader(None));
+            return;
         }
         if let Err(responder) = self.application.query(read, &mut self.actions) {
             fx.reply_immediately(responder, RequestError::Malformed);

@@ -38,6 +38,8 @@ impl<C: Consensus> Replica<C> {
                 self.run_action(action, fx);
             }
             self.actions = actions;
+
+            // Evaluating a query is a step of the scheduler, which may produce further actions.
             let Some(query) = self.scheduled.urgent.pop_front() else { return };
             if self.backlog.result_bytes < max_result_bytes {
                 self.run_query(query, fx);
@@ -56,14 +58,20 @@ impl<C: Consensus> Replica<C> {
             Action::Reply(Pending { responder, is_local, .. }, result) => {
                 self.backlog.result_bytes += result.len();
                 if is_local {
-                    fx.reply_immediately(responder, LocalResult(result, self.applied));
+                    fx.reply_immediately(
+                        responder,
+                        LocalResult { bytes: result, applied: self.applied },
+                    );
                 } else {
                     fx.reply_immediately(responder, ClientReply::local(result));
                 }
             }
             Action::Reject(request) => {
-                let redirect = RequestError::NotLeader(self.consensus.leader());
-                let error = if self.is_leader() { RequestError::Busy } else { redirect };
+                let error = if self.is_leader() {
+                    RequestError::Busy
+                } else {
+                    RequestError::NotLeader(self.consensus.leader())
+                };
                 fx.reply_immediately(request.responder, error);
             }
             Action::Notify(message) => fx.output_immediately(Output::Notification(message)),
@@ -84,23 +92,28 @@ impl<C: Consensus> Replica<C> {
 
     /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
     pub(super) fn check_leadership(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let leader = self.consensus.leader();
         let reachable = self.consensus.reachable_leader();
-        if mem::replace(&mut self.reported_leader, reachable) != reachable {
+        if reachable != self.reported_leader {
+            self.reported_leader = reachable;
             fx.output_immediately(Output::Leader(reachable));
         }
-        if let Some(leader) = leader
-            && self.leaders_seen.0.replace(leader) != Some(leader)
+
+        // The requests that were forwarded to the former leader may never get a reply.
+        if let Some(leader) = self.consensus.leader()
+            && self.latest_leader != Some(leader)
         {
-            self.leaders_seen.1 += 1;
-            self.forwards_due = (!self.forwarded.is_empty()).then(|| now.plus(OLD_LEADER_GRACE));
+            self.latest_leader = Some(leader);
+            self.leader_changes += 1;
+            self.forwards_due =
+                if self.forwarded.is_empty() { None } else { Some(now.plus(OLD_LEADER_GRACE)) };
         }
-        if self.is_leader() == self.was_leader {
-            return;
+
+        let is_leader = self.is_leader();
+        if is_leader != self.was_leader {
+            self.was_leader = is_leader;
+            self.application.set_leading(is_leader, &mut self.actions);
+            self.run_actions(fx);
         }
-        self.was_leader = !self.was_leader;
-        self.application.set_leading(self.was_leader, &mut self.actions);
-        self.run_actions(fx);
     }
 
     /// Runs the actions that have waited for the end of the step. They can cause further ones.

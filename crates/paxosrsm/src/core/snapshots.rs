@@ -12,7 +12,7 @@ use super::Replica;
 use crate::{
     consensus::{Consensus, RequestError, Slot},
     message::{Output, SnapshotFileChunk, SnapshotReply},
-    snapshot::{self, ChunkRequest, Job, JobResult},
+    snapshot::{self, ChunkRequest, Digest, Job, JobResult, LoadedChunk},
 };
 
 /// The maximum number of concurrent chunk reads from disk.
@@ -31,6 +31,13 @@ const INSTALLED_BYTES_PER_SECOND: u64 = 64 << 20;
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The longest such pause.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
+
+/// A request for a chunk that the snapshot worker is reading.
+#[derive(Debug)]
+struct ChunkLoad {
+    responder: Responder,
+    request: ChunkRequest,
+}
 
 /// The snapshots that a replica has, is writing, or is serving.
 #[derive(Debug, Default)]
@@ -56,7 +63,7 @@ pub(super) struct SnapshotState {
     /// Bytes freed since the latest snapshot started, which that snapshot may still contain.
     freed_bytes: u64,
     /// The chunk requests that wait for a disk read, by load id.
-    loads: BTreeMap<u64, (Responder, ChunkRequest)>,
+    loads: BTreeMap<u64, ChunkLoad>,
     last_load_id: u64,
     /// The index of the snapshot that a peer has asked for last, and when.
     served: Slot,
@@ -103,17 +110,18 @@ impl SnapshotState {
 
     /// Starts a pause, because each attempt may write the whole state and logs an error.
     pub(super) fn on_failed(&mut self, now: Time) {
-        self.paused_until = Some(now.plus(self.next_pause)).filter(|until| *until > now);
+        let until = now.plus(self.next_pause);
+        self.paused_until = if until > now { Some(until) } else { None };
         self.next_pause = (2 * self.next_pause).clamp(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE);
     }
 
     /// Returns about how many bytes of log are kept for a peer that downloads.
     pub(super) fn held_bytes(&self) -> u64 {
-        self.retention.deadline().map_or(0, |_| self.log_bytes - self.compacted_bytes)
+        if self.retention.deadline().is_some() { self.log_bytes - self.compacted_bytes } else { 0 }
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.retention.deadline().into_iter().chain(self.paused_until).min()
+        [self.retention.deadline(), self.paused_until].into_iter().flatten().min()
     }
 }
 
@@ -126,6 +134,7 @@ impl<C: Consensus> Replica<C> {
         self.snapshots.freed_bytes += freed;
         self.snapshots.log_bytes += bytes;
         self.snapshots.changed_bytes += bytes + freed;
+
         if self.snapshots.changed_bytes >= self.snapshot_threshold() {
             // A pause must not let the log grow by more than the usual interval.
             self.snapshots.paused_until = None;
@@ -141,11 +150,13 @@ impl<C: Consensus> Replica<C> {
         self.snapshots.durable < floor && floor <= self.applied
     }
 
+    /// Returns the bytes that commands must change before the next snapshot starts.
     fn snapshot_threshold(&self) -> u64 {
         // A node without peers keeps its log back to the previous snapshot, so it takes snapshots
         // twice as often.
-        let size = self.snapshots.size / if self.has_peers() { 1 } else { 2 };
+        let size = if self.has_peers() { self.snapshots.size } else { self.snapshots.size / 2 };
         let threshold = size.min(LARGE_LOG_BYTES).max(size / 4).max(self.config.snapshot_bytes);
+
         // All replicas apply the same bytes, and would write their snapshots at the same time. Each
         // therefore raises its threshold by up to 3/8, depending on its node id.
         let stagger = u64::from(self.config.me.0.wrapping_sub(1) % 4);
@@ -161,7 +172,8 @@ impl<C: Consensus> Replica<C> {
         fx: &mut Effects<Self>,
     ) {
         if covering <= self.snapshots.durable && !self.snapshots.is_damaged {
-            return fx.reply_immediately(responder, SnapshotReply(Some(self.snapshots.durable)));
+            fx.reply_immediately(responder, SnapshotReply(Some(self.snapshots.durable)));
+            return;
         }
         if covering <= self.applied {
             self.start_snapshot(fx);
@@ -180,15 +192,18 @@ impl<C: Consensus> Replica<C> {
         {
             return;
         }
+
         self.snapshots.is_postponed = self.backlog.is_within_entry();
         if self.snapshots.is_postponed {
             return;
         }
+
         let upto = self.applied;
         self.snapshots.changed_bytes = 0;
         self.snapshots.freed_bytes = 0;
         self.snapshots.writing = Some(upto);
         self.space.on_snapshot_started(upto, self.snapshots.durable);
+
         let payload = snapshot::payload(self.applied_hash, self.application.snapshot());
         let keep = self.snapshots.choose_previous();
         fx.output_immediately(Output::Job(Job::Save { upto, keep, payload }));
@@ -202,30 +217,21 @@ impl<C: Consensus> Replica<C> {
             }
             JobResult::Saved(..) => {}
             JobResult::Failed(upto) if self.snapshots.writing == Some(upto) => {
-                self.snapshots.writing = None;
-                self.snapshots.on_failed(now);
-                // The log has not shrunk, so first try again after an eighth of the usual interval.
-                if self.snapshots.paused_until.is_none() {
-                    let nearly_due = self.snapshot_threshold() / 8 * 7;
-                    self.snapshots.changed_bytes = self.snapshots.changed_bytes.max(nearly_due);
-                }
+                self.on_snapshot_failed(now);
             }
             JobResult::Failed(_) => self.on_download_failed(now, fx),
             JobResult::Damaged(_) => self.on_download_damaged(now, fx),
             JobResult::Verified(upto, size) => self.on_download_verified(now, upto, size, fx),
             JobResult::Restored(_, state) => self.install(now, &state, fx),
-            JobResult::ChunkLoaded(id, chunk) => self.on_chunk_loaded(now, id, chunk, fx),
-            JobResult::ChunkWritten(is_ok) => self.on_chunk_written(now, is_ok, fx),
-            JobResult::Hashed(digest) => {
-                self.snapshots.is_hashing = false;
-                let requests = self.snapshots.digest_requests.drain(..);
-                for request in requests {
-                    fx.reply_immediately(request, digest);
-                }
+            JobResult::ChunkLoaded { load_id, chunk } => {
+                self.on_chunk_loaded(now, load_id, chunk, fx);
             }
+            JobResult::ChunkWritten { is_ok } => self.on_chunk_written(now, is_ok, fx),
+            JobResult::Hashed(digest) => self.on_hashed(digest, fx),
         }
     }
 
+    /// Notes that a snapshot is durable, so that the log may now be truncated.
     fn on_snapshot_saved(&mut self, now: Time, upto: Slot, size: u64, fx: &mut Effects<Self>) {
         self.snapshots.writing = None;
         let freed = self.snapshots.freed_bytes;
@@ -234,6 +240,7 @@ impl<C: Consensus> Replica<C> {
             // Check again now: the group may get no further command.
             self.maybe_snapshot(0, fx);
         }
+
         self.snapshots.retention.on_snapshot(self.snapshots.log_bytes);
         // A peer cannot hold the log for a snapshot that is gone, or on a full disk. Where the held log
         // fills the memory, writes wait instead: each new download would meet the same end.
@@ -241,7 +248,20 @@ impl<C: Consensus> Replica<C> {
         if self.snapshots.served < self.snapshots.previous || is_disk_full {
             self.snapshots.retention.release();
         }
+
         self.compact_if_due(now, fx);
+    }
+
+    /// Plans the next attempt after a snapshot could not be written.
+    fn on_snapshot_failed(&mut self, now: Time) {
+        self.snapshots.writing = None;
+        self.snapshots.on_failed(now);
+
+        // The log has not shrunk, so first try again after an eighth of the usual interval.
+        if self.snapshots.paused_until.is_none() {
+            let nearly_due = self.snapshot_threshold() / 8 * 7;
+            self.snapshots.changed_bytes = self.snapshots.changed_bytes.max(nearly_due);
+        }
     }
 
     /// Truncates the log after a new snapshot, unless a downloading peer still needs it.
@@ -249,6 +269,7 @@ impl<C: Consensus> Replica<C> {
         if !self.snapshots.retention.take_compaction(now) {
             return;
         }
+
         self.snapshots.compacted_bytes = self.snapshots.log_bytes;
         // If its latest snapshot is damaged, a node without peers must recover from the previous
         // snapshot and the log since then.
@@ -289,14 +310,17 @@ impl<C: Consensus> Replica<C> {
             if upto == durable {
                 self.start_snapshot(fx);
             }
-            return fx.reply_immediately(responder, unavailable(request));
+            fx.reply_immediately(responder, unavailable(request));
+            return;
         }
+
         if self.snapshots.loads.len() >= MAX_CHUNK_LOADS {
-            return fx.reply_immediately(responder, RequestError::Busy);
+            fx.reply_immediately(responder, RequestError::Busy);
+            return;
         }
         self.snapshots.last_load_id += 1;
         let load_id = self.snapshots.last_load_id;
-        self.snapshots.loads.insert(load_id, (responder, request));
+        self.snapshots.loads.insert(load_id, ChunkLoad { responder, request });
         fx.output_immediately(Output::Job(Job::LoadChunk(load_id, request)));
     }
 
@@ -305,15 +329,20 @@ impl<C: Consensus> Replica<C> {
         &mut self,
         now: Time,
         load_id: u64,
-        chunk: Option<(u64, Bytes)>,
+        chunk: Option<LoadedChunk>,
         fx: &mut Effects<Self>,
     ) {
-        let Some((responder, request)) = self.snapshots.loads.remove(&load_id) else { return };
-        let ChunkRequest { tag, offset } = request;
-        let Some((total, bytes)) = chunk.filter(|(total, _)| *total > 0) else {
-            self.on_snapshot_damaged(tag, fx);
-            return fx.reply_immediately(responder, unavailable(request));
+        let Some(ChunkLoad { responder, request }) = self.snapshots.loads.remove(&load_id) else {
+            return;
         };
+        let ChunkRequest { tag, offset } = request;
+        let Some(LoadedChunk { total, bytes }) = chunk.filter(|chunk| chunk.total > 0) else {
+            self.on_snapshot_damaged(tag, fx);
+            fx.reply_immediately(responder, unavailable(request));
+            return;
+        };
+
+        // A peer that downloads this snapshot will need the entries after it, so the log is kept.
         if responder.peer().is_some() {
             self.snapshots.served = tag;
             self.snapshots.served_at = now;
@@ -327,7 +356,8 @@ impl<C: Consensus> Replica<C> {
         if self.snapshots.digest_requests.len() >= MAX_DIGEST_REQUESTS
             || self.downloader.is_decoding()
         {
-            return fx.reply_immediately(responder, RequestError::Busy);
+            fx.reply_immediately(responder, RequestError::Busy);
+            return;
         }
         self.snapshots.digest_requests.push(responder);
         self.start_digest(fx);
@@ -342,8 +372,17 @@ impl<C: Consensus> Replica<C> {
             fx.output_immediately(Output::Job(job));
         }
     }
+
+    /// Answers all requests that wait for a hash of the state.
+    fn on_hashed(&mut self, digest: Digest, fx: &mut Effects<Self>) {
+        self.snapshots.is_hashing = false;
+        for responder in self.snapshots.digest_requests.drain(..) {
+            fx.reply_immediately(responder, digest);
+        }
+    }
 }
 
+/// Returns the chunk which says that this replica does not have the requested snapshot.
 fn unavailable(request: ChunkRequest) -> SnapshotFileChunk {
     SnapshotFileChunk { tag: request.tag, offset: request.offset, total: 0, bytes: Bytes::new() }
 }

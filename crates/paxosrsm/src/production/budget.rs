@@ -39,6 +39,13 @@ const MAX_CANCELLABLE_BYTES: usize = 4 << 10;
 /// The rate at which the clients of refused large messages are told to retry, in bytes per second.
 const RETRY_BYTES_PER_SECOND: f64 = (64 << 20) as f64;
 
+/// Who has sent a request. The requests of nodes may use the reserve.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Client,
+    Node,
+}
+
 /// A budget, and the state machine's rule for its reserve.
 pub(crate) struct ClientBudget {
     pub(crate) budget: Budget,
@@ -63,7 +70,7 @@ impl ClientBudget {
     pub(crate) fn new<M: StateMachine>(budget: Budget) -> Arc<Self> {
         let is_urgent = |request: &ClientRequest| {
             request.is_command
-                && M::Command::decode(&request.bytes).is_some_and(|it| M::is_urgent(&it))
+                && M::Command::decode(&request.bytes).is_some_and(|command| M::is_urgent(&command))
         };
         Arc::new(Self { budget, is_urgent, last_retry: Instant::now().into() })
     }
@@ -73,18 +80,21 @@ impl ClientBudget {
     pub(crate) fn admit<Q>(
         self: &Arc<Self>,
         request: &Request<Q>,
-        is_from_node: bool,
+        origin: Origin,
     ) -> Result<Admitted, Refused> {
+        let is_from_node = origin == Origin::Node;
         let client = if let Request::Client(client) = request { Some(client) } else { None };
-        let (bytes, is_command) = client.map_or((0, false), |it| (it.bytes.len(), it.is_command));
+        let bytes = client.map_or(0, |client| client.bytes.len());
+        let is_command = client.is_some_and(|client| client.is_command);
+
         let is_urgent = || is_from_node || client.is_none_or(self.is_urgent);
-        match self.budget.try_charge(Pool::Requests, bytes + OVERHEAD_BYTES, is_urgent) {
-            // The other nodes would take a replica for dead that does not tell its status.
-            None if client.is_some() || !is_from_node => Err(self.refuse(bytes, bytes)),
-            charge => {
-                Ok(Admitted { budget: Arc::clone(self), charge, bytes, is_command, is_from_node })
-            }
+        let charge = self.budget.try_charge(Pool::Requests, bytes + OVERHEAD_BYTES, is_urgent);
+        // The other nodes would take a replica for dead that does not tell its status.
+        let is_exempt = is_from_node && client.is_none();
+        if charge.is_none() && !is_exempt {
+            return Err(self.refuse(bytes, bytes));
         }
+        Ok(Admitted { budget: Arc::clone(self), charge, bytes, is_command, is_from_node })
     }
 
     /// Chooses when to report that a message of `dropped_bytes` was dropped. The delay takes at most half
@@ -93,6 +103,9 @@ impl ClientBudget {
         if dropped_bytes <= LARGE_FRAME {
             return Refused(Duration::ZERO);
         }
+
+        // Each refusal is sent after the previous one, later by the time that its bytes take at the
+        // rate for retries.
         let mut last = self.last_retry.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         let gap = Duration::from_secs_f64(dropped_bytes as f64 / RETRY_BYTES_PER_SECOND);
@@ -125,6 +138,7 @@ impl Admitted {
         if self.bytes <= MAX_CANCELLABLE_BYTES {
             return replica.request(peer, request).await;
         }
+
         // The server drops this handler when the client gives up, but the request stays in the replica's
         // queues. A client that retries after each timeout could otherwise fill all of them.
         let replica = replica.clone();
@@ -150,6 +164,7 @@ impl Admitted {
         if bytes <= OVERHEAD_BYTES {
             return Ok(Charged(reply, self.charge));
         }
+
         match self.budget.budget.try_charge(Pool::Replies, bytes, || self.is_from_node) {
             // This is not delayed, because a state machine may keep a large response only briefly.
             None if self.is_command => {

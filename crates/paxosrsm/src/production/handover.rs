@@ -26,6 +26,7 @@ async fn resign<Q, R>(handle: &Inbox<Request<Q>, Reply<R>>) -> Option<()> {
         Ok(Reply::Status(status)) => Some(status.replica),
         _ => None,
     };
+
     // The first status may miss an election that is just won, and the second a quick transfer.
     let role_before = status().await?.consensus.role;
     handle.request(None, Request::Resign).await.ok()?;
@@ -33,12 +34,14 @@ async fn resign<Q, R>(handle: &Inbox<Request<Q>, Reply<R>>) -> Option<()> {
     if was_follower && status().await?.consensus.role == Role::Follower {
         return Some(());
     }
+
     // Stepping down is not enough: the successor may need this replica's promise.
     loop {
         let replica = status().await?;
         let consensus = replica.consensus;
         let has_successor = consensus.leader.is_some_and(|leader| leader != replica.me);
-        if has_successor || consensus.role == Role::Leader && !can_be_replaced(&consensus) {
+        let is_irreplaceable = consensus.role == Role::Leader && !can_be_replaced(&consensus);
+        if has_successor || is_irreplaceable {
             return Some(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

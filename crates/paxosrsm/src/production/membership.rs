@@ -105,6 +105,7 @@ impl<S: Service> Client<S> {
         self.change(new, Some(addr.into()), Goal::VoterInsteadOf(old)).await
     }
 
+    /// Takes steps until `node` has reached `goal`. Each step that succeeds starts the timeout anew.
     async fn change(
         &self,
         node: NodeId,
@@ -112,10 +113,12 @@ impl<S: Service> Client<S> {
         goal: Goal,
     ) -> Result<(), MembershipError> {
         // A wrong id or address must not misdirect the calls to the members.
-        let [group, to_node] = [(); 2].map(|()| self.connections().reopen());
+        let group = self.connections().reopen();
+        let to_node = self.connections().reopen();
         if let Some(addr) = addr {
             to_node.set_addr(node, addr);
         }
+
         let mut deadline = deadline_after(self.timeout);
         loop {
             match take_step(&group, &to_node, node, goal).await {
@@ -136,59 +139,91 @@ async fn take_step(
     node: NodeId,
     goal: Goal,
 ) -> Result<Step, MembershipError> {
-    use MembershipError::Stalled;
     let Some((leader, Status { membership: Some(membership), peers, .. })) = leader(group).await
     else {
-        let causes: String = group.connect_errors().iter().map(|it| format!("; {it}")).collect();
-        return Err(Stalled(format!("no leader answers, so start a majority{causes}")));
+        let causes: String =
+            group.connect_errors().iter().map(|cause| format!("; {cause}")).collect();
+        let reason = format!("no leader answers, so start a majority{causes}");
+        return Err(MembershipError::Stalled(reason));
     };
-    let member = async {
-        let not_joining =
-            |error| Stalled(format!("start {node} with `join`, or correct its address ({error})"));
-        let member = to_node.status(node).await.map_err(not_joining)?.replica.consensus.member;
-        member.ok_or_else(|| Stalled(format!("{node} waits for its disk")))
-    };
+
     let step = match goal {
         Goal::Removed if membership.is_retired(node) => Step::Done,
         Goal::Removed => Step::Change(MembershipChange::Remove(node)),
         _ if membership.is_retired(node) => return Err(ChangeError::IdUsed(node).into()),
         Goal::VoterInsteadOf(old) => {
-            Replacement { old, new: node, member: member.await? }.next_step(&membership, &peers)?
+            let member = ask_for_member(to_node, node).await?;
+            Replacement { old, new: node, member }.next_step(&membership, &peers)?
         }
         Goal::Learner | Goal::Voter => {
-            plan_addition((node, member.await?), goal, &membership, &peers)?
+            let member = ask_for_member(to_node, node).await?;
+            plan_addition(node, member, goal, &membership, &peers)?
         }
     };
-    match step.clone() {
-        Step::Wait { lag: None } => Err(Stalled(format!("{node} does not answer the leader"))),
+
+    match &step {
+        Step::Wait { lag: None } => {
+            Err(MembershipError::Stalled(format!("{node} does not answer the leader")))
+        }
         Step::Wait { .. } | Step::Done => Ok(step),
         Step::Change(change) => {
-            // Waiting does not help a change that contradicts the membership.
-            membership.apply(&change)?;
-            let is_removing_leader = change == MembershipChange::Remove(leader);
-            match group.change_membership(leader, membership.number, change).await {
-                Ok(Ok(_)) if matches!(goal, Goal::Removed) => Ok(Step::Done),
-                Ok(Ok(_)) => Ok(step),
-                Ok(Err(RequestError::Refused(error @ ChangeError::Unsupported))) => {
-                    Err(error.into())
-                }
-                Err(CallError::Denied(denied)) => Err(MembershipError::Denied(denied)),
-                Ok(Err(
-                    RequestError::NotLeader(_) | RequestError::Refused(ChangeError::Pending),
-                )) if is_removing_leader => {
-                    let hint = "another voter must have caught up, and have `can_lead` on";
-                    Err(Stalled(format!("the leader {leader} finds no successor; {hint}")))
-                }
-                Ok(Err(error)) => Err(Stalled(error.to_string())),
-                Err(error) => Err(Stalled(format!("the leader {leader} has failed ({error})"))),
-            }
+            request_change(group, leader, &membership, change.clone()).await?;
+            // A removal takes only one change.
+            if matches!(goal, Goal::Removed) { Ok(Step::Done) } else { Ok(step) }
         }
+    }
+}
+
+/// Asks a new node for its disk and address, which the group needs to add it.
+async fn ask_for_member(
+    to_node: &Connections<()>,
+    node: NodeId,
+) -> Result<Member, MembershipError> {
+    let status = to_node.status(node).await.map_err(|error| {
+        let reason = format!("start {node} with `join`, or correct its address ({error})");
+        MembershipError::Stalled(reason)
+    })?;
+    let member = status.replica.consensus.member;
+    member.ok_or_else(|| MembershipError::Stalled(format!("{node} waits for its disk")))
+}
+
+/// Asks the leader for one change of `membership`. A failure that a retry may cure is `Stalled`.
+async fn request_change(
+    group: &Connections<()>,
+    leader: NodeId,
+    membership: &Membership,
+    change: MembershipChange,
+) -> Result<(), MembershipError> {
+    // Waiting does not help a change that contradicts the membership.
+    membership.apply(&change)?;
+
+    let is_removing_leader = change == MembershipChange::Remove(leader);
+    let reply = match group.change_membership(leader, membership.number, change).await {
+        Ok(reply) => reply,
+        Err(CallError::Denied(denied)) => return Err(MembershipError::Denied(denied)),
+        Err(error) => {
+            let reason = format!("the leader {leader} has failed ({error})");
+            return Err(MembershipError::Stalled(reason));
+        }
+    };
+
+    match reply {
+        Ok(_) => Ok(()),
+        Err(RequestError::Refused(error @ ChangeError::Unsupported)) => Err(error.into()),
+        Err(RequestError::NotLeader(_) | RequestError::Refused(ChangeError::Pending))
+            if is_removing_leader =>
+        {
+            let hint = "another voter must have caught up, and have `can_lead` on";
+            Err(MembershipError::Stalled(format!("the leader {leader} finds no successor; {hint}")))
+        }
+        Err(error) => Err(MembershipError::Stalled(error.to_string())),
     }
 }
 
 /// Returns the next step that makes `new` a learner that has caught up and then, if asked for, a voter.
 fn plan_addition(
-    (new, member): (NodeId, Member),
+    new: NodeId,
+    member: Member,
     goal: Goal,
     membership: &Membership,
     peers: &[PeerHealth],
@@ -213,10 +248,12 @@ async fn leader(group: &Connections<()>) -> Option<(NodeId, Status)> {
                 group.set_addr(node, member.address.as_str().into());
             }
         }
+
         let leader = status.leader?;
         let status = group.status(leader).await.ok()?.replica.consensus;
         (status.role == Role::Leader).then_some((leader, status))
     };
+
     // All are asked at once, so that a silent member costs no time.
     let mut answers: FuturesUnordered<_> = group.known_members().into_iter().map(ask).collect();
     loop {

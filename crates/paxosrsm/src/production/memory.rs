@@ -185,6 +185,7 @@ impl MemoryUse {
     /// Returns the bytes that commands of this priority may still take.
     pub(crate) fn reserve_headroom(self, priority: Priority) -> u64 {
         let share = self.reserve_bytes() / Priority::ALL.len() as u64 * (priority as u64 + 1);
+
         // The data alone is beyond the limit after that was lowered. Deletes must then still pass.
         let excess = self.data_bytes.saturating_sub(self.data_limit_bytes);
         let used = excess.min(self.overhead.total_bytes());

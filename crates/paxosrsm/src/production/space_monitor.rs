@@ -13,8 +13,12 @@ use crate::{
     message::{Reply, Request},
 };
 
-/// A replica's handle, its log, and its quota in bytes.
-pub(crate) type MonitoredReplica<Q, R> = (Inbox<Request<Q>, Reply<R>>, Arc<Wal>, u64);
+/// A replica whose space is measured.
+pub(crate) struct MonitoredReplica<Q, R> {
+    pub(crate) handle: Inbox<Request<Q>, Reply<R>>,
+    pub(crate) wal: Arc<Wal>,
+    pub(crate) quota_bytes: u64,
+}
 
 /// See [`Builder::overfill_while`](crate::Builder::overfill_while).
 pub(crate) type MayOverfill = Box<dyn Fn() -> bool + Send + Sync>;
@@ -38,13 +42,15 @@ pub(crate) async fn run<Q, R>(
     let mut full_intervals = 0_u8;
     while !replicas.is_empty() {
         let limit = report(&mut replicas, memory.as_ref(), may_overfill()).await;
+
         if limit.is_none() && full_intervals >= GRACE_INTERVALS {
             tracing::info!("this node has space again");
         }
-        full_intervals = limit.map_or(0, |_| full_intervals.saturating_add(1));
+        full_intervals = if limit.is_some() { full_intervals.saturating_add(1) } else { 0 };
         if full_intervals == GRACE_INTERVALS {
             tracing::warn!(limit, "this node is out of space: delete data, or add space");
         }
+
         tokio::time::sleep(SPACE_INTERVAL).await;
     }
     Ok(())
@@ -61,7 +67,7 @@ async fn report<Q, R>(
     let mut data_bytes = 0;
     let mut overhead = Overhead::default();
     for replica in std::mem::take(replicas) {
-        if let Ok(Reply::Status(status)) = replica.0.request(None, Request::Status).await {
+        if let Ok(Reply::Status(status)) = replica.handle.request(None, Request::Status).await {
             sizes.push(status.replica.state_bytes);
             data_bytes += status.replica.state_memory_bytes;
             overhead = overhead + status.replica.state_overhead;
@@ -74,15 +80,20 @@ async fn report<Q, R>(
     if may_overfill && let Some(memory) = &mut memory {
         memory.data_limit_bytes = memory.resident_limit_bytes();
     }
-    let mut limit = memory.filter(|it| it.headroom() == 0).map(|_| "memory");
-    for ((handle, wal, quota_bytes), state_bytes) in replicas.iter().zip(sizes) {
-        let on_disk = disk_headroom(wal.space(), total_bytes).div_ceil(replicas.len() as u64);
-        let quota_bytes = if may_overfill { u64::MAX } else { *quota_bytes };
+    let is_memory_full = memory.is_some_and(|memory| memory.headroom() == 0);
+    let mut limit = is_memory_full.then_some("memory");
+
+    // Each replica gets an equal share of the disk, as far as its own quota allows.
+    for (replica, state_bytes) in replicas.iter().zip(sizes) {
+        let on_disk =
+            disk_headroom(replica.wal.space(), total_bytes).div_ceil(replicas.len() as u64);
+        let quota_bytes = if may_overfill { u64::MAX } else { replica.quota_bytes };
         let headroom = on_disk.min(quota_bytes.saturating_sub(state_bytes));
         if headroom == 0 {
             limit = Some(if on_disk == 0 { "disk" } else { "quota" });
         }
-        drop(handle.request(None, Request::Headroom(headroom, memory)).await);
+        // The next report forgets a replica that has stopped.
+        let _ = replica.handle.request(None, Request::Headroom(headroom, memory)).await;
     }
     limit
 }

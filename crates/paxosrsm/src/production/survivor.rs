@@ -42,6 +42,8 @@ pub struct Survivor<M> {
     /// The end of all slots that the log mentions.
     log_end: Slot,
     last_record: Lsn,
+    /// Whether the replica is still a member, as far as its own log knows.
+    is_member: bool,
 }
 
 /// The reason why a group cannot go on from a replica.
@@ -75,30 +77,23 @@ impl<M: StateMachine> Survivor<M> {
     /// A mere vote counts, because it may have been acknowledged. Values beyond a gap do not: they
     /// may build on the missing one.
     pub fn read(node: NodeId, storage: NodeStorage, initial: M) -> Result<Self, SurvivorError> {
-        let (survivor, is_member) = Self::read_any(node, storage, initial)?;
-        is_member.then_some(survivor).ok_or(SurvivorError::NoMember)
+        let survivor = Self::read_any(node, storage, initial)?;
+        if !survivor.is_member {
+            return Err(SurvivorError::NoMember);
+        }
+        Ok(survivor)
     }
 
     /// Like [`read`](Self::read), but returns only the state, also of a replica that was removed.
     pub fn read_state(node: NodeId, storage: NodeStorage, initial: M) -> Result<M, SurvivorError> {
-        Ok(Self::read_any(node, storage, initial)?.0.state.machine)
+        Ok(Self::read_any(node, storage, initial)?.state.machine)
     }
 
-    /// Also returns whether the replica is still a member.
-    fn read_any(
-        node: NodeId,
-        mut storage: NodeStorage,
-        initial: M,
-    ) -> Result<(Self, bool), SurvivorError> {
-        let newest = storage.snapshots.newest(StreamId(storage.group.0), Restored::read);
-        let newest = newest.map_err(OpenError::Snapshots)?;
-        for error in &newest.skipped {
-            tracing::warn!("skipped a snapshot: {error}");
-        }
-        let mut state = match newest.snapshot {
-            Some((_, state)) => state.ok_or(OpenError::ForeignSnapshot)?,
-            None => Restored::initial(initial),
-        };
+    /// Reads a replica, whether or not it is still a member.
+    fn read_any(node: NodeId, mut storage: NodeStorage, initial: M) -> Result<Self, SurvivorError> {
+        let mut state = Self::read_newest_snapshot(&storage, initial)?;
+
+        // Paxos replays its own records. Of each other kind of record, the latest one counts.
         let mut membership = None;
         let mut addresses = BTreeMap::new();
         let mut is_older_copy = false;
@@ -116,11 +111,14 @@ impl<M: StateMachine> Survivor<M> {
             }))
         });
         let ((acceptor, chosen_log), last_record) = replayed.map_err(OpenError::from)?;
+
         let membership = membership.ok_or(SurvivorError::NoMember)?;
         let is_member = membership.member(node).is_some() && !is_older_copy;
         if state.applied < chosen_log.floor() {
             return Err(SurvivorError::SnapshotLost);
         }
+
+        // The commands after the snapshot are applied, whether they are chosen or only voted for.
         let vote = |slot| acceptor.vote(slot).map(|vote| &vote.value);
         while let Some(value) = chosen_log.value(state.applied).or(vote(state.applied)) {
             let undecodable = UndecodableCommand(state.applied);
@@ -129,15 +127,39 @@ impl<M: StateMachine> Survivor<M> {
             }
             state.applied.0 += 1;
         }
+
+        // The log may go on beyond a gap. `save` must put its snapshot after all of these slots.
         let votes = acceptor.votes(state.applied..Slot::END).map(|vote| vote.slot);
         let slots = votes.chain(chosen_log.values_from(state.applied).map(|(slot, _)| slot));
         let log_end =
             slots.map(Slot::next).fold(state.applied.max(chosen_log.committed()), Slot::max);
-        let promised = acceptor.promised();
-        Ok((
-            Self { node, storage, state, membership, addresses, promised, log_end, last_record },
+
+        Ok(Self {
+            node,
+            storage,
+            state,
+            membership,
+            addresses,
+            promised: acceptor.promised(),
+            log_end,
+            last_record,
             is_member,
-        ))
+        })
+    }
+
+    /// Returns the state in the newest intact snapshot, or `initial` if there is none.
+    fn read_newest_snapshot(storage: &NodeStorage, initial: M) -> Result<Restored<M>, OpenError> {
+        let stream = StreamId(storage.group.0);
+        let newest =
+            storage.snapshots.newest(stream, Restored::read).map_err(OpenError::Snapshots)?;
+        for error in &newest.skipped {
+            tracing::warn!("skipped a snapshot: {error}");
+        }
+
+        match newest.snapshot {
+            Some((_, state)) => state.ok_or(OpenError::ForeignSnapshot),
+            None => Ok(Restored::initial(initial)),
+        }
     }
 
     /// Returns the first slot that the state lacks. Of several survivors, the highest loses least.
@@ -174,22 +196,27 @@ impl<M: StateMachine> Survivor<M> {
         self.state.applied_hash =
             fingerprint(self.state.applied_hash, &forced.number.to_le_bytes());
         self.append(&NodeRecord::Membership(Arc::new(forced)))?;
+
         let stream = StreamId(self.storage.group.0);
         let floor = self.log_end.next();
         let id = SnapshotId { stream, index: floor.0 };
         self.storage.snapshots.save(&id, self.state.to_payload().into_payload())?;
+
+        // The checkpoint truncates the log, so it must follow the snapshot.
         let checkpoint = Record::Checkpoint { promised: self.promised, floor, committed: floor };
         self.append(&checkpoint.into())?;
         self.storage.snapshots.retain(stream, &|index| index == floor.0)
     }
 
+    /// Appends a record to the log, and waits until it is durable.
     fn append(&mut self, record: &NodeRecord) -> io::Result<()> {
         let mut bytes = Vec::new();
         record::encode(record, &mut bytes);
         self.storage.log.append(&bytes);
         self.storage.log.submit();
         self.last_record.0 += 1;
-        wal::await_durable(&mut self.storage.log, self.last_record).map(drop)
+        wal::await_durable(&mut self.storage.log, self.last_record)?;
+        Ok(())
     }
 }
 
@@ -216,7 +243,7 @@ pub async fn check_others_are_down(
             _ => Ok(()),
         }
     };
-    try_join_all(others.iter().map(|(node, addr)| check_is_down(*node, addr.clone())))
-        .await
-        .map(drop)
+
+    try_join_all(others.iter().map(|(node, addr)| check_is_down(*node, addr.clone()))).await?;
+    Ok(())
 }

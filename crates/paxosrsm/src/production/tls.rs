@@ -28,8 +28,8 @@ use net::{
 /// ```no_run
 /// use paxosrsm::{NodeId, Server, net::Role};
 ///
-/// let builder = Server::builder(NodeId(1), "1=10.0.0.1:7001".parse()?);
-/// let builder = builder.network(paxosrsm::tls("certs", Role::Node)?);
+/// let network = paxosrsm::tls("certs", Role::Node)?;
+/// let builder = Server::builder(NodeId(1), "1=10.0.0.1:7001".parse()?).network(network);
 /// # anyhow::Ok(())
 /// ```
 ///
@@ -37,5 +37,6 @@ use net::{
 ///
 /// If a file is missing, or the certificate has expired or does not fit the role, key or authority.
 pub fn tls(dir: impl AsRef<Path>, role: Role) -> Result<Arc<dyn Network>, CertificateError> {
-    Ok(Arc::new(Tls::new(Arc::new(TcpNetwork), Certificates::load(dir.as_ref(), role)?)))
+    let certificates = Certificates::load(dir.as_ref(), role)?;
+    Ok(Arc::new(Tls::new(Arc::new(TcpNetwork), certificates)))
 }

@@ -81,14 +81,18 @@ impl Builder {
         self,
         initial: S,
     ) -> Result<Survivor<Sessions<S>>, SurvivorError> {
-        if let Some(dir) = self.dir.as_ref().filter(|dir| !dir.exists()) {
+        if let Some(dir) = &self.dir
+            && !dir.exists()
+        {
             let text = format!("{} does not exist: name the survivor's directory", dir.display());
             return Err(OpenError::Config(text).into());
         }
+
         let (Options { config, network, .. }, mut groups) = self.finish().await?;
         let (_, storage) = groups.remove(0);
         let cluster = storage.cluster.id();
         let survivor = Survivor::read(config.me, storage, Sessions::new(initial))?;
+
         let others = survivor.others().map(|(node, addr)| (node, addr.into())).collect();
         check_others_are_down(&*network, cluster, &others).await?;
         Ok(survivor)
@@ -181,11 +185,13 @@ impl<E> Builder<E> {
     /// `new_engine` gets the node's id and the founders, of which a joining node has none.
     ///
     /// ```
+    /// use std::time::Duration;
+    ///
     /// use paxosrsm::{MultiPaxos, NodeId, Server, paxos::Tuning};
     ///
-    /// let builder = Server::builder(NodeId(1), "1=127.0.0.1:7001".parse().unwrap());
-    /// let tuning = Tuning { election_timeout: std::time::Duration::from_secs(2), ..Tuning::default() };
-    /// let builder = builder.consensus(move |me, founders| MultiPaxos::new(me, founders).tuning(tuning));
+    /// let tuning = Tuning { election_timeout: Duration::from_secs(2), ..Tuning::default() };
+    /// let builder = Server::builder(NodeId(1), "1=127.0.0.1:7001".parse().unwrap())
+    ///     .consensus(move |me, founders| MultiPaxos::new(me, founders).tuning(tuning));
     /// ```
     pub fn consensus<F>(
         self,
@@ -226,8 +232,9 @@ impl<E> Builder<E> {
             let opened = tokio::task::spawn_blocking(move || open_dir(&dir, me)).await;
             self.storages.push(opened.expect("opening a directory does not panic")?);
         }
+
         let founders: Vec<_> =
-            self.members().0.keys().copied().filter(|_| !self.is_joining).collect();
+            if self.is_joining { Vec::new() } else { self.members().0.keys().copied().collect() };
         let with_engine = |storage| ((self.new_engine)(me, &founders), storage);
         Ok((self.options, self.storages.into_iter().map(with_engine).collect()))
     }
@@ -241,14 +248,19 @@ impl<E> Builder<E> {
         if self.is_joining && members.len() == 1 {
             return Err("there is no group to join: list its members too".to_owned());
         }
+
+        // A node has either a directory, or one storage for each group.
         let groups: BTreeSet<_> = self.storages.iter().map(|storage| storage.group).collect();
-        if self.dir.is_some() != groups.is_empty() || groups.len() < self.storages.len() {
+        let has_storage = !groups.is_empty();
+        let has_group_twice = groups.len() < self.storages.len();
+        if self.dir.is_some() == has_storage || has_group_twice {
             return Err("call exactly one of `data`, `in_memory` and `storage`".to_owned());
         }
         Ok(())
     }
 }
 
+/// Opens the log and the snapshots in `dir`, and initializes a directory that is new.
 fn open_dir(dir: &Path, me: NodeId) -> Result<NodeStorage, OpenError> {
     let disk = RealDisk::create(dir)?;
     let config = wal::Config::default();

@@ -9,6 +9,7 @@ use std::{
 };
 
 use net::{Caller, ConnectionLimits, Counters, Role, RpcService, Server};
+use protocol::Gid;
 
 use crate::{
     ConsensusEngine, StateMachine,
@@ -16,8 +17,8 @@ use crate::{
     core::decode,
     message::{ClientRequest, NodeStatus, ReplicaStatus, Reply, Request},
     production::{
-        budget::{Admitted, ClientBudget},
-        meter::{self, Meter},
+        budget::{Admitted, ClientBudget, Origin},
+        meter::Meter,
     },
     server::{ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles},
     state_machine::InvalidRequest,
@@ -49,6 +50,7 @@ impl ClientInterface {
     }
 }
 
+/// Returns the role that a caller needs to send this request.
 fn role_for<E: ConsensusEngine>((_, request): &GroupRequest<E>) -> Role {
     match request {
         // The replica decodes the command or query, and may then require a higher role.
@@ -69,51 +71,68 @@ pub(super) fn mount<E: ConsensusEngine>(
     budget: Arc<ClientBudget>,
 ) -> Server {
     let ClientInterface { service: name, limits, validate } = interface;
-    let counters = server.counters();
-    let service = ClientService { validate, log, counters, invalid_requests: AtomicU64::new(0) };
-    let replicas = handles.iter().map(|(group, it)| (*group, (it.clone(), Meter::new())));
-    let shared = Arc::new((BTreeMap::from_iter(replicas), service));
+    let mut replicas = BTreeMap::new();
+    for (group, handle) in handles {
+        replicas.insert(*group, MeteredReplica { handle: handle.clone(), meter: Meter::new() });
+    }
+    let service = Arc::new(ClientService::<E> {
+        replicas,
+        validate,
+        log,
+        counters: server.counters(),
+        invalid_requests: AtomicU64::new(0),
+    });
+
     let rpc = RpcService::with_roles(limits, role_for::<E>, move |caller, (group, request)| {
-        let shared = Arc::clone(&shared);
-        let admitted = budget.admit(&request, caller.node.is_some()).map(|it| (it, request));
+        let service = Arc::clone(&service);
+        let origin = if caller.node.is_some() { Origin::Node } else { Origin::Client };
+        // A refused request is dropped here, before the future first runs.
+        let admitted = budget.admit(&request, origin).map(|admitted| (admitted, request));
+
         async move {
             let (mut admitted, request) = match admitted {
                 Ok(admitted) => admitted,
                 Err(refused) => return Ok(refused.reply().await),
             };
-            let (handles, service) = &*shared;
-            let replica = handles.get(&group);
-            let reply = service.on_request::<E>(caller, replica, &mut admitted, request).await;
+
+            let reply = service.on_request(caller, group, &mut admitted, request).await;
             if let Reply::Error(RequestError::Malformed | RequestError::TooLarge) = reply {
                 service.invalid_requests.fetch_add(1, Relaxed);
             }
             if let Reply::Denied(denied) = reply {
-                Err(denied.into())
-            } else {
-                Ok(admitted.finish(reply).await)
+                return Err(denied.into());
             }
+            Ok(admitted.finish(reply).await)
         }
     });
     server.mount(name, rpc)
 }
 
-/// The check of large requests, and the node-wide statistics that the service adds to a replica's status.
-struct ClientService {
+/// A replica's inbox, and the statistics of the requests that clients send to it.
+struct MeteredReplica<E: ConsensusEngine> {
+    handle: ReplicaHandle<E>,
+    meter: Meter,
+}
+
+/// The replicas of a node, the check of large requests, and the node-wide statistics that the service
+/// adds to a replica's status.
+struct ClientService<E: ConsensusEngine> {
+    replicas: BTreeMap<Gid, MeteredReplica<E>>,
     validate: Validate,
     log: Option<Arc<Wal>>,
     counters: Arc<Counters>,
     invalid_requests: AtomicU64,
 }
 
-impl ClientService {
+impl<E: ConsensusEngine> ClientService<E> {
     /// Passes a request to the replica of its group.
     ///
     /// The reply is never [`Reply::Consensus`], so clients can decode it without knowing the
     /// consensus protocol.
-    async fn on_request<E: ConsensusEngine>(
+    async fn on_request(
         &self,
         caller: Caller,
-        replica: Option<&(ReplicaHandle<E>, Meter)>,
+        group: Gid,
         admitted: &mut Admitted,
         request: Request<ConsensusRequest<E>>,
     ) -> Reply<ConsensusReply<E>> {
@@ -124,21 +143,27 @@ impl ClientService {
             return invalid.into();
         }
         // `NotLeader(None)` makes the client try another server.
-        let Some((handle, meter)) = replica else {
+        let Some(MeteredReplica { handle, meter }) = self.replicas.get(&group) else {
             return Reply::Error(RequestError::NotLeader(None));
         };
+
         let is_command = matches!(&request, Request::Client(request) if request.is_command);
         let has_effect = is_command || matches!(request, Request::ChangeMembership { .. });
-        let measurement = caller.node.is_none().then(|| meter.begin(is_command));
+        let measurement = if caller.node.is_none() { Some(meter.begin(is_command)) } else { None };
         let request = match request {
             Request::Client(request) => Request::Unvalidated(caller, request),
             Request::Consensus(_) => return Reply::Error(RequestError::Malformed),
             request => request,
         };
+
         match admitted.send(handle, None, request).await {
-            Ok(Reply::Status(it)) => Reply::Status(Box::new(self.status(it.replica, meter))),
+            Ok(Reply::Status(status)) => {
+                Reply::Status(Box::new(self.status(status.replica, meter)))
+            }
             Ok(reply @ Reply::Done(_)) => {
-                measurement.into_iter().for_each(meter::Measurement::succeed);
+                if let Some(measurement) = measurement {
+                    measurement.succeed();
+                }
                 reply
             }
             Ok(reply) => reply,
@@ -152,7 +177,11 @@ impl ClientService {
         let log = self.log.as_deref().map(Wal::stats);
         let accepted = self.counters.accepted.load(Relaxed);
         let invalid_requests = self.invalid_requests.load(Relaxed);
-        let requests = meter.read();
-        NodeStatus { replica, log, connections: (accepted, invalid_requests), requests }
+        NodeStatus {
+            replica,
+            log,
+            connections: (accepted, invalid_requests),
+            requests: meter.read(),
+        }
     }
 }

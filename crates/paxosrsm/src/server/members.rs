@@ -53,13 +53,14 @@ impl AddressBook {
     pub(super) fn update(&self, group: Gid, new: &Membership, addrs: &BTreeMap<NodeId, String>) {
         let mut groups = self.groups();
         let old = groups.remove(&group).unwrap_or_default();
+
         let mut members = Addresses::new();
         for (node, _) in new.members() {
-            let addr = addrs.get(&node).filter(|addr| !addr.is_empty());
-            let Some(addr) = addr.map(|addr| addr.as_str().into()).or(old.get(&node).cloned())
-            else {
-                continue;
+            let addr = match addrs.get(&node) {
+                Some(reported) if !reported.is_empty() => Some(reported.as_str().into()),
+                _ => old.get(&node).cloned(),
             };
+            let Some(addr) = addr else { continue };
             if old.get(&node) != Some(&addr) {
                 for pool in &self.pools {
                     pool.set_addr(node, addr.clone());
@@ -67,6 +68,7 @@ impl AddressBook {
             }
             members.insert(node, addr);
         }
+
         groups.insert(group, members);
         self.publish(&groups);
     }
@@ -82,6 +84,7 @@ impl AddressBook {
         self.groups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Tells the node's identity the members of all groups, and their addresses.
     fn publish(&self, groups: &BTreeMap<Gid, Addresses>) {
         let members = groups.values().flat_map(BTreeMap::keys);
         let addrs: Addresses = members.map(|node| (*node, self.addr(*node))).collect();
@@ -89,7 +92,10 @@ impl AddressBook {
     }
 
     fn addr(&self, node: NodeId) -> Addr {
-        self.pools[0].peer(node).map_or_else(|| node.to_string().into(), |(addr, _)| addr)
+        match self.pools[0].peer(node) {
+            Some((addr, _)) => addr,
+            None => node.to_string().into(),
+        }
     }
 
     /// Explains a refusal with the address of the node that it came from.
@@ -106,7 +112,10 @@ impl AddressBook {
 
     /// Says why the founding waits for `node`.
     fn describe_founder(&self, node: NodeId) -> String {
-        let error = self.pools.iter().find_map(|pool| pool.peer(node)?.1);
+        let error = self.pools.iter().find_map(|pool| {
+            let (_, error) = pool.peer(node)?;
+            error
+        });
         let cause = error.map_or("it is not ready".to_owned(), |error| error.cause.to_string());
         format!("{} ({cause})", self.addr(node))
     }
@@ -122,6 +131,7 @@ pub(super) struct Startup<Q, R> {
     pub(super) replicas: Vec<StartingReplica<Q, R>>,
 }
 
+/// What [`Startup`] needs to know of one replica.
 pub(super) struct StartingReplica<Q, R> {
     pub(super) handle: Inbox<Request<Q>, Reply<R>>,
     pub(super) membership: MembershipWatch,
@@ -139,33 +149,46 @@ impl<Q, R> StartingReplica<Q, R> {
 
 impl<Q, R> Startup<Q, R> {
     pub(super) async fn run(self) -> io::Result<()> {
-        let network = &*self.network;
         let identity = &self.book.identity;
         let is_new = identity.cluster().is_none();
         if is_new && let Some(parent) = &self.parent {
-            self.set_cluster(net::learn_cluster(network, identity, parent).await)?;
+            self.set_cluster(net::learn_cluster(&*self.network, identity, parent).await)?;
         }
+
         let check = async {
             if identity.cluster().is_none() {
-                let first = self.replicas[0].first_membership().await;
-                return first.map_or(Ok(()), |founded| self.set_cluster(cluster_id(&founded)));
+                self.take_founded_cluster().await
+            } else if is_new {
+                Ok(())
+            } else {
+                self.check_addresses().await
             }
-            if is_new {
-                return Ok(());
-            }
-            // A configured address may be that of a former member, and belong to anyone by now.
-            for replica in &self.replicas {
-                if replica.is_member {
-                    replica.first_membership().await;
-                }
-            }
-            net::check_addresses(network, identity, self.parent.clone()).await
         };
-        try_join(check, self.report_waiting()).await.map(drop)
+        try_join(check, self.report_waiting()).await?;
+        Ok(())
+    }
+
+    /// Waits until the first group is founded, and takes the cluster id from its membership.
+    async fn take_founded_cluster(&self) -> io::Result<()> {
+        let Some(founded) = self.replicas[0].first_membership().await else { return Ok(()) };
+        self.set_cluster(cluster_id(&founded))
+    }
+
+    /// Checks the addresses of a restarted node, once its replicas have reported their members.
+    async fn check_addresses(&self) -> io::Result<()> {
+        // A configured address may be that of a former member, and belong to anyone by now.
+        for replica in &self.replicas {
+            if replica.is_member {
+                replica.first_membership().await;
+            }
+        }
+        net::check_addresses(&*self.network, &self.book.identity, self.parent.clone()).await
     }
 
     fn set_cluster(&self, id: ClusterId) -> io::Result<()> {
-        self.file.save_id(id).map(|()| self.book.identity.set_cluster(id))
+        self.file.save_id(id)?;
+        self.book.identity.set_cluster(id);
+        Ok(())
     }
 
     /// Reports whom the node is waiting for, until each replica has a membership.
@@ -173,6 +196,7 @@ impl<Q, R> Startup<Q, R> {
         let start = Instant::now();
         loop {
             sleep(REPORT_INTERVAL).await;
+
             let mut missing = Vec::new();
             for replica in &self.replicas {
                 if replica.membership.borrow().is_none()
@@ -182,10 +206,14 @@ impl<Q, R> Startup<Q, R> {
                 {
                     let founders = status.replica.consensus.waiting_for;
                     missing.extend(founders.iter().map(|node| self.book.describe_founder(*node)));
-                    let other = if replica.is_joining { "the group to add it" } else { "its disk" };
-                    missing.extend(founders.is_empty().then(|| other.to_owned()));
+                    if founders.is_empty() {
+                        let other =
+                            if replica.is_joining { "the group to add it" } else { "its disk" };
+                        missing.push(other.to_owned());
+                    }
                 }
             }
+
             if missing.is_empty() {
                 return Ok(());
             }

@@ -11,8 +11,13 @@ use crate::consensus::Slot;
 /// The number of changes by which a subscriber may be behind. It loses older ones.
 const MAX_UNREAD_CHANGES: usize = 4096;
 
-/// A change of the state, with the index of the last entry that it belongs to.
-pub(crate) type Change = (Slot, Cause);
+/// A change of the state.
+#[derive(Clone)]
+pub(crate) struct Change {
+    /// The index of the last entry that the change belongs to.
+    pub(crate) index: Slot,
+    pub(crate) cause: Cause,
+}
 
 #[derive(Clone)]
 pub(crate) enum Cause {
@@ -43,7 +48,7 @@ impl Publisher {
     pub(super) fn publish(&self, index: Slot, cause: Cause) {
         if let Some(changes) = self.changes.get() {
             // All subscribers may have left.
-            _ = changes.send((index, cause));
+            let _ = changes.send(Change { index, cause });
         }
     }
 }

@@ -18,7 +18,8 @@ use crate::{
     consensus::{Level, Slot},
     message::{MAX_CHUNK_BYTES, Request},
     production::notice::log_notice,
-    snapshot::{ChunkRequest, Decoder, Digest, Job, JobResult, RestoredState},
+    snapshot::{ChunkRequest, Decoder, Digest, Job, JobResult, LoadedChunk, RestoredState},
+    state_machine::LazySnapshot,
 };
 
 /// The rate at which a learner downloads a snapshot, in bytes per second. A faster copy can halve the
@@ -37,10 +38,11 @@ impl SnapshotQueue {
     pub(super) fn submit(&self, job: Job) {
         let queue = if matches!(job, Job::LoadChunk(..)) { &self.reads } else { &self.others };
         // Fails only if the worker has stopped.
-        drop(queue.send(job));
+        let _ = queue.send(job);
     }
 }
 
+/// What the jobs of one replica need.
 #[derive(Clone)]
 pub(super) struct SnapshotWorker {
     pub(super) stream: StreamId,
@@ -64,6 +66,7 @@ impl SnapshotWorker {
         (SnapshotQueue { reads, others }, Box::pin(async { both.await.map(drop) }))
     }
 
+    /// Runs the jobs of one queue in order.
     async fn serve<Q, R>(
         self,
         mut jobs: mpsc::UnboundedReceiver<Job>,
@@ -71,7 +74,7 @@ impl SnapshotWorker {
     ) -> io::Result<()> {
         while let Some(job) = jobs.recv().await {
             if let Job::WriteChunk(_, bytes) = &job
-                && self.membership.borrow().as_ref().is_some_and(|it| !it.is_voter(self.me))
+                && self.is_learner()
             {
                 let seconds = bytes.len() as f64 / f64::from(LEARNER_BYTES_PER_SECOND);
                 tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
@@ -83,6 +86,11 @@ impl SnapshotWorker {
         Ok(())
     }
 
+    fn is_learner(&self) -> bool {
+        self.membership.borrow().as_ref().is_some_and(|members| !members.is_voter(self.me))
+    }
+
+    /// Runs a job on a thread that may block, unless the storage asks for it to run in this task.
     async fn execute(&self, job: Job) -> io::Result<Option<JobResult>> {
         let SnapshotExecutor::Task(wait_for_disk) = &self.executor else {
             let worker = self.clone();
@@ -93,65 +101,115 @@ impl SnapshotWorker {
         result
     }
 
+    /// Does the work of a job. An error stops the node.
     fn run(&self, job: Job) -> io::Result<Option<JobResult>> {
-        let store = &self.snapshots;
-        let group = self.stream.0;
-        let id = |upto: Slot| SnapshotId { stream: self.stream, index: upto.0 };
-        let log = |action: &'static str, upto: Slot| {
-            move |error: &io::Error| {
-                let text = format!("failed to {action} a snapshot at index {}: {error}", upto.0);
-                log_notice(Gid(group), Level::ERROR, &text);
+        let result = match job {
+            Job::Save { upto, keep, payload } => self.save(upto, keep, payload),
+            Job::LoadChunk(load_id, request) => {
+                JobResult::ChunkLoaded { load_id, chunk: self.load_chunk(request) }
             }
-        };
-        let finish = |event: &str, upto: Slot, keep: Slot, bytes: u64| {
-            tracing::info!(group, upto = upto.0, bytes, "{event} a snapshot");
-            let removed = store.retain(self.stream, &|index| index >= upto.0 || index == keep.0);
-            drop(removed.inspect_err(log("clean up after", upto)));
-        };
-        Ok(Some(match job {
-            Job::Save { upto, keep, payload } => store
-                .save(&id(upto), payload.into_payload())
-                .inspect(|size| finish("wrote", upto, keep, *size))
-                .inspect_err(log("write", upto))
-                .map_or(JobResult::Failed(upto), |size| JobResult::Saved(upto, size)),
-            Job::LoadChunk(load_id, ChunkRequest { tag: upto, offset }) => {
-                let chunk = store.read_chunk(&id(upto), offset, MAX_CHUNK_BYTES);
-                let chunk = chunk.map(|(total, bytes)| (total, Bytes::from(bytes)));
-                JobResult::ChunkLoaded(load_id, chunk.inspect_err(log("read", upto)).ok())
-            }
-            Job::WriteChunk(ChunkRequest { tag: upto, offset }, bytes) => {
-                if offset == 0 {
-                    tracing::info!(group, upto = upto.0, "downloading a snapshot");
-                }
-                let written = store.write_chunk(&id(upto), offset, &bytes);
-                JobResult::ChunkWritten(written.inspect_err(log("download", upto)).is_ok())
-            }
-            Job::Verify { upto, keep } => {
-                match store.finish(&id(upto)).inspect_err(log("install", upto)) {
-                    Ok(size) => {
-                        finish("downloaded", upto, keep, size);
-                        JobResult::Verified(upto, size)
-                    }
-                    Err(e) if e.kind() == io::ErrorKind::InvalidData => JobResult::Damaged(upto),
-                    Err(_) => JobResult::Failed(upto),
-                }
-            }
+            Job::WriteChunk(request, bytes) => self.write_chunk(request, &bytes),
+            Job::Verify { upto, keep } => self.verify(upto, keep),
             Job::Hash(applied, state) => {
                 JobResult::Hashed(Digest { applied, state_hash: state.into_hash() })
             }
             Job::Discard(upto) => {
-                drop(store.discard(&id(upto)).inspect_err(log("discard", upto)));
+                if let Err(error) = self.snapshots.discard(&self.id(upto)) {
+                    self.log_failure("discard", upto, &error);
+                }
                 return Ok(None);
             }
             Job::Decode(upto, old_machine) => {
+                // The old state goes first, so that the node needs memory for only one state.
                 drop(old_machine);
-                let state =
-                    store.read(&id(upto), self.decoder).inspect_err(log("install", upto))?;
-                let reason = "cannot decode a peer's snapshot: run the same version on all nodes";
-                let state = state.ok_or_else(|| io::Error::other(reason))?;
-                tracing::info!(group, upto = upto.0, bytes = state.size, "installed a snapshot");
-                JobResult::Restored(upto, RestoredState::once(state))
+                self.decode(upto)?
             }
-        }))
+        };
+        Ok(Some(result))
+    }
+
+    fn save(&self, upto: Slot, keep: Slot, payload: LazySnapshot) -> JobResult {
+        match self.snapshots.save(&self.id(upto), payload.into_payload()) {
+            Ok(size) => {
+                self.on_durable("wrote", upto, keep, size);
+                JobResult::Saved(upto, size)
+            }
+            Err(error) => {
+                self.log_failure("write", upto, &error);
+                JobResult::Failed(upto)
+            }
+        }
+    }
+
+    fn load_chunk(&self, request: ChunkRequest) -> Option<LoadedChunk> {
+        let ChunkRequest { tag: upto, offset } = request;
+        match self.snapshots.read_chunk(&self.id(upto), offset, MAX_CHUNK_BYTES) {
+            Ok((total, bytes)) => Some(LoadedChunk { total, bytes: Bytes::from(bytes) }),
+            Err(error) => {
+                self.log_failure("read", upto, &error);
+                None
+            }
+        }
+    }
+
+    fn write_chunk(&self, request: ChunkRequest, bytes: &Bytes) -> JobResult {
+        let ChunkRequest { tag: upto, offset } = request;
+        if offset == 0 {
+            tracing::info!(group = self.stream.0, upto = upto.0, "downloading a snapshot");
+        }
+
+        let written = self.snapshots.write_chunk(&self.id(upto), offset, bytes);
+        if let Err(error) = &written {
+            self.log_failure("download", upto, error);
+        }
+        JobResult::ChunkWritten { is_ok: written.is_ok() }
+    }
+
+    fn verify(&self, upto: Slot, keep: Slot) -> JobResult {
+        match self.snapshots.finish(&self.id(upto)) {
+            Ok(size) => {
+                self.on_durable("downloaded", upto, keep, size);
+                JobResult::Verified(upto, size)
+            }
+            Err(error) => {
+                self.log_failure("install", upto, &error);
+                if error.kind() == io::ErrorKind::InvalidData {
+                    JobResult::Damaged(upto)
+                } else {
+                    JobResult::Failed(upto)
+                }
+            }
+        }
+    }
+
+    fn decode(&self, upto: Slot) -> io::Result<JobResult> {
+        let read = self.snapshots.read(&self.id(upto), self.decoder);
+        let Some(state) = read.inspect_err(|error| self.log_failure("install", upto, error))?
+        else {
+            let reason = "cannot decode a peer's snapshot: run the same version on all nodes";
+            return Err(io::Error::other(reason));
+        };
+
+        let group = self.stream.0;
+        tracing::info!(group, upto = upto.0, bytes = state.size, "installed a snapshot");
+        Ok(JobResult::Restored(upto, RestoredState::once(state)))
+    }
+
+    /// Logs that the snapshot `upto` is durable, and removes all older snapshots except `keep`.
+    fn on_durable(&self, event: &str, upto: Slot, keep: Slot, bytes: u64) {
+        tracing::info!(group = self.stream.0, upto = upto.0, bytes, "{event} a snapshot");
+        let is_needed = |index| index >= upto.0 || index == keep.0;
+        if let Err(error) = self.snapshots.retain(self.stream, &is_needed) {
+            self.log_failure("clean up after", upto, &error);
+        }
+    }
+
+    fn id(&self, upto: Slot) -> SnapshotId {
+        SnapshotId { stream: self.stream, index: upto.0 }
+    }
+
+    fn log_failure(&self, action: &str, upto: Slot, error: &io::Error) {
+        let text = format!("failed to {action} a snapshot at index {}: {error}", upto.0);
+        log_notice(Gid(self.stream.0), Level::ERROR, &text);
     }
 }

@@ -17,8 +17,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::MAX_REQUESTS;
-use super::Service;
+use super::{MAX_REQUESTS, Service};
 use crate::{
     clerk::{Attempt, Clerk},
     client::Connections,
@@ -48,10 +47,17 @@ pub struct Client<S> {
     pub timeout: Duration,
 }
 
-/// The clerks that have no request, and the seed of the next new one. Each request moves a clerk out
-/// and back, so they are boxed.
-type Idle = (Vec<Box<Clerk>>, u64);
+/// The clerks that have no request.
+struct Idle {
+    clerks: Vec<BoxedClerk>,
+    /// The seed of the next new clerk.
+    next_seed: u64,
+}
 
+/// Each request moves a clerk out of [`Idle`] and back, so clerks are boxed.
+type BoxedClerk = Box<Clerk>;
+
+/// What the clones of a client share.
 struct Shared {
     connections: Connections<()>,
     permits: Semaphore,
@@ -91,9 +97,11 @@ impl<S: Service> Client<S> {
     }
 
     fn from_untyped(connections: Connections<()>, seed: u64) -> Self {
-        let permits = Semaphore::new(MAX_REQUESTS);
-        let idle = Mutex::new((Vec::new(), seed));
-        let shared = Arc::new(Shared { connections: connections.with_keepalive(), permits, idle });
+        let shared = Arc::new(Shared {
+            connections: connections.with_keepalive(),
+            permits: Semaphore::new(MAX_REQUESTS),
+            idle: Mutex::new(Idle { clerks: Vec::new(), next_seed: seed }),
+        });
         Self { shared, service: PhantomData, timeout: TIMEOUT }
     }
 
@@ -107,6 +115,7 @@ impl<S: Service> Client<S> {
     /// came in time. Another call could apply it a second time. After any other error it is not applied.
     pub async fn submit(&self, command: S::Command) -> Result<S::Response, Error> {
         S::validate_command(self.connections().node(), &command).map_err(refusal)?;
+
         let start = |clerk: &mut Clerk| {
             if S::is_idempotent(&command) {
                 clerk.submit_idempotent(&command)
@@ -115,6 +124,7 @@ impl<S: Service> Client<S> {
             }
         };
         let response = self.run(start).await.map_err(|error| explain(error, &command))?;
+
         S::Response::decode(&response).ok_or_else(|| {
             let cause = CodecError(type_name::<S::Response>());
             let text = format!("a command was applied, but its response is lost: {cause}");
@@ -147,17 +157,20 @@ impl<S: Service> Client<S> {
         &self.shared.connections
     }
 
+    /// Runs a request with a clerk of its own. `start` gives the request to that clerk.
     async fn run(&self, start: impl FnOnce(&mut Clerk) -> Attempt) -> Result<Bytes, ClientError> {
         let shared = &*self.shared;
         let retries = Retries::new(self.timeout);
         if shared.connections.servers().is_empty() {
             return Err(ClientError::Unreachable(": the list of members is empty".to_owned()));
         }
+
         // Most requests need no timer.
         let _permit = match shared.permits.try_acquire() {
             Ok(permit) => permit,
             Err(_) => Box::pin(shared.wait_for_permit(retries.deadline())).await?,
         };
+
         let mut guard = ClerkGuard { shared, clerk: None };
         let clerk = guard.clerk.insert(shared.take_clerk());
         let first = start(clerk);
@@ -175,7 +188,8 @@ impl Shared {
     async fn status(&self) -> BTreeMap<NodeId, Result<ReplicaStatus, CallError>> {
         let connections = &self.connections;
         let ask = async |node| (node, connections.status(node).await.map(|status| status.replica));
-        join_all(connections.known_members().into_iter().map(ask)).await.into_iter().collect()
+        let statuses = join_all(connections.known_members().into_iter().map(ask)).await;
+        statuses.into_iter().collect()
     }
 
     fn idle(&self) -> MutexGuard<'_, Idle> {
@@ -183,30 +197,37 @@ impl Shared {
     }
 
     async fn wait_for_permit(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
-        let permit = timeout_at(deadline, self.permits.acquire()).await.ok().and_then(Result::ok);
-        let cause = || format!(": this client has {MAX_REQUESTS} unanswered requests");
-        permit.ok_or_else(|| ClientError::Unreachable(cause()))
+        let Ok(Ok(permit)) = timeout_at(deadline, self.permits.acquire()).await else {
+            let cause = format!(": this client has {MAX_REQUESTS} unanswered requests");
+            return Err(ClientError::Unreachable(cause));
+        };
+        Ok(permit)
     }
 
     /// Takes the clerk that was used last, so that requests which follow each other share a session.
-    fn take_clerk(&self) -> Box<Clerk> {
-        let (clerks, next_seed) = &mut *self.idle();
-        clerks.pop().unwrap_or_else(|| {
-            let seed = std::mem::replace(next_seed, next_seed.wrapping_add(1));
-            Clerk::new(self.connections.servers().to_vec(), seed, net::random_nonce()).into()
-        })
+    fn take_clerk(&self) -> BoxedClerk {
+        let mut idle = self.idle();
+        if let Some(clerk) = idle.clerks.pop() {
+            return clerk;
+        }
+
+        let seed = idle.next_seed;
+        idle.next_seed = seed.wrapping_add(1);
+        Box::new(Clerk::new(self.connections.servers().to_vec(), seed, net::random_nonce()))
     }
 }
 
 /// Puts a clerk back when its request ends, also if the caller has dropped the request.
 struct ClerkGuard<'a> {
     shared: &'a Shared,
-    clerk: Option<Box<Clerk>>,
+    clerk: Option<BoxedClerk>,
 }
 
 impl Drop for ClerkGuard<'_> {
     fn drop(&mut self) {
-        self.shared.idle().0.extend(self.clerk.take());
+        if let Some(clerk) = self.clerk.take() {
+            self.shared.idle().clerks.push(clerk);
+        }
     }
 }
 

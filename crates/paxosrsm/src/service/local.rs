@@ -82,7 +82,8 @@ impl<S: Service, E: ConsensusEngine> Local<S, E> {
     ///
     /// If the node has not joined, reached a leader and caught up within the [`timeout`](Self::timeout).
     pub async fn query(&self, query: S::Query) -> Result<S::QueryResult, ReadError> {
-        Ok(self.read(query, Consistency::Linearizable).await?.0)
+        let (result, _) = self.read(query, Consistency::Linearizable).await?;
+        Ok(result)
     }
 
     /// Runs a query on this replica's present state, without the network, and so also without a majority.
@@ -94,7 +95,8 @@ impl<S: Service, E: ConsensusEngine> Local<S, E> {
     ///
     /// [`NotJoined`](ReadError::NotJoined), at once, until the group is founded or has added this node.
     pub async fn query_stale(&self, query: S::Query) -> Result<S::QueryResult, ReadError> {
-        Ok(self.read(query, Consistency::Stale).await?.0)
+        let (result, _) = self.read(query, Consistency::Stale).await?;
+        Ok(result)
     }
 
     /// Runs `query` as [`query_stale`](Self::query_stale) does, and follows the commands from there. Each
@@ -133,7 +135,10 @@ impl<S: Service, E: ConsensusEngine> Local<S, E> {
             tokio::select! {
                 biased;
                 _ = leader.changed() => {}
-                () = task() => drop(leader.changed().await),
+                () = task() => {
+                    // A task that has finished starts again only after a change of the leader.
+                    let _ = leader.changed().await;
+                }
             }
         }
     }
@@ -147,6 +152,9 @@ impl<S: Service, E: ConsensusEngine> Local<S, E> {
         S::validate_query(&query).map_err(ReadError::Invalid)?;
         let query = query.to_bytes();
         let is_stale = consistency == Consistency::Stale;
+
+        // The read is repeated until it has a result. `has_joined` keeps what the latest refusal has
+        // said, to explain a timeout.
         let mut has_joined = true;
         let attempts = async {
             loop {
@@ -166,7 +174,8 @@ impl<S: Service, E: ConsensusEngine> Local<S, E> {
             }
         };
         let reply = timeout_at(deadline_after(self.timeout), attempts).await;
-        let LocalResult(result, end) = match reply {
+
+        let LocalResult { bytes, applied } = match reply {
             Ok(reply) => reply?,
             Err(_) if is_stale || self.leader().borrow().is_some() => {
                 return Err(ReadError::TimedOut);
@@ -174,7 +183,8 @@ impl<S: Service, E: ConsensusEngine> Local<S, E> {
             Err(_) if has_joined => return Err(ReadError::NoLeader),
             Err(_) => return Err(ReadError::NotJoined),
         };
-        Ok((Codec::decode(&result).ok_or(CodecError(type_name::<S::QueryResult>()))?, end))
+        let result = Codec::decode(&bytes).ok_or(CodecError(type_name::<S::QueryResult>()))?;
+        Ok((result, applied))
     }
 }
 
@@ -221,19 +231,27 @@ impl<S: Service> Subscription<S> {
     /// go on from the present state.
     pub async fn next(&mut self) -> Result<(S::Command, S::Response), SubscriptionError> {
         let next = self.receive().await;
-        next.inspect_err(|error| self.changes = Err(*error))
+        if let Err(error) = next {
+            self.changes = Err(error);
+        }
+        next
     }
 
     async fn receive(&mut self) -> Result<(S::Command, S::Response), SubscriptionError> {
         let changes = self.changes.as_mut().map_err(|error| *error)?;
         loop {
-            let (command, response) = match changes.recv().await {
-                Ok((index, _)) if index < self.start => continue,
-                Ok((_, Cause::Command { command, response })) => (command, response),
-                Ok((_, Cause::Snapshot)) => return Err(SubscriptionError::StateReplaced),
+            let Change { index, cause } = match changes.recv().await {
+                Ok(change) => change,
                 Err(RecvError::Lagged(_)) => return Err(SubscriptionError::Lagged),
                 Err(RecvError::Closed) => return Err(SubscriptionError::Stopped),
             };
+            if index < self.start {
+                continue;
+            }
+            let Cause::Command { command, response } = cause else {
+                return Err(SubscriptionError::StateReplaced);
+            };
+
             // Registrations, and commands that their session has refused, never reach the service.
             let response =
                 Response::decode(&response).ok_or(CodecError(type_name::<S::Response>()))?;

@@ -56,16 +56,17 @@ impl<E: ConsensusEngine> Builder<E> {
         let me = self.me();
         let mut members = self.members().clone();
         let (node, mut replicas) = open(self, move |_| Sessions::new(initial.clone())).await?;
+
+        // With port 0, the server's client needs the port that the system has chosen.
         if members.0[&me].as_str().ends_with(":0") {
             members.0.insert(me, node.addr.clone());
         }
+
         let replica = replicas.remove(0);
         let local = Local::new(me, replica.handle.clone(), replica.publications);
-        let node = node.with_handle(replica.handle);
-        let network = replica.network;
         Ok(Server {
-            node,
-            network,
+            node: node.with_handle(replica.handle),
+            network: replica.network,
             identity: replica.identity,
             members,
             client: OnceLock::new(),
@@ -84,10 +85,8 @@ impl<S: Service, E: ConsensusEngine> Server<S, E> {
             let identity = self.identity.to_client();
             let addrs = self.members.0.clone();
             let seed = net::random_nonce();
-            Client::with_connections(
-                Connections::with_identity(network, identity, addrs, seed),
-                seed,
-            )
+            let connections = Connections::with_identity(network, identity, addrs, seed);
+            Client::with_connections(connections, seed)
         };
         self.client.get_or_init(connect).clone()
     }
@@ -160,6 +159,7 @@ impl<S: Service, E: ConsensusEngine> Server<S, E> {
     }
 }
 
+/// Adds to an error about the node's identity what the operator should do.
 fn add_next_step(error: io::Error) -> io::Error {
     let step = match error.get_ref().and_then(|error| error.downcast_ref()) {
         None => return error,

@@ -18,7 +18,10 @@
 //! This scheduler collects commands for 10 ms, and then proposes them together.
 //!
 //! ```
-//! use paxosrsm::{StateMachine, paxos::Time, scheduler::{Action, Event, Now, Pending, Scheduler}};
+//! use std::time::Duration;
+//!
+//! use paxosrsm::scheduler::{Action, Event, Now, Pending, Scheduler};
+//! use paxosrsm::{StateMachine, paxos::Time};
 //!
 //! #[derive(Debug, Default)]
 //! struct Collector {
@@ -31,7 +34,7 @@
 //!         match event {
 //!             Event::Command(request, _) if self.held.len() < 100 => {
 //!                 self.held.push(request);
-//!                 self.due.get_or_insert(now.local.plus(std::time::Duration::from_millis(10)));
+//!                 self.due.get_or_insert(now.local.plus(Duration::from_millis(10)));
 //!             }
 //!             Event::Wake if self.due.is_some_and(|due| due <= now.local) => {
 //!                 self.due = None;
@@ -185,14 +188,15 @@ pub enum Action {
 impl<M: StateMachine> Event<M> {
     /// Takes the usual action, so that the event's request goes on as if there were no scheduler.
     pub fn proceed(self, out: &mut Vec<Action>) {
-        out.push(match self {
+        let action = match self {
             Self::Command(request, _) => Action::Propose(request),
             Self::Query(request, _) => Action::Read(request),
             Self::Applied(request, response) => Action::Reply(request, response.to_bytes()),
             Self::Evaluated(request, result) => Action::Reply(request, result.to_bytes()),
             Self::Skipped(request) => Action::Reject(request),
             Self::EntryApplied | Self::Leading(_) | Self::Wake => return,
-        });
+        };
+        out.push(action);
     }
 
     /// Passes the event to the scheduler of the state machine `inner`, which `M` wraps. A request or reply
@@ -215,19 +219,31 @@ impl<M: StateMachine> Event<M> {
         let event = match self {
             Self::Command(request, command) => match command.try_into() {
                 Ok(command) => Event::Command(request, command),
-                Err(_) => return out.push(Action::Propose(request)),
+                Err(_) => {
+                    out.push(Action::Propose(request));
+                    return;
+                }
             },
             Self::Query(request, query) => match query.try_into() {
                 Ok(query) => Event::Query(request, query),
-                Err(_) => return out.push(Action::Read(request)),
+                Err(_) => {
+                    out.push(Action::Read(request));
+                    return;
+                }
             },
             Self::Applied(request, response) => match response.try_into() {
                 Ok(response) => Event::Applied(request, response),
-                Err(own) => return out.push(Action::Reply(request, own.to_bytes())),
+                Err(own) => {
+                    out.push(Action::Reply(request, own.to_bytes()));
+                    return;
+                }
             },
             Self::Evaluated(request, result) => match result.try_into() {
                 Ok(result) => Event::Evaluated(request, result),
-                Err(own) => return out.push(Action::Reply(request, own.to_bytes())),
+                Err(own) => {
+                    out.push(Action::Reply(request, own.to_bytes()));
+                    return;
+                }
             },
             Self::Skipped(request) => Event::Skipped(request),
             Self::EntryApplied => Event::EntryApplied,

@@ -43,10 +43,13 @@ pub fn state_machine<M: StateMachine>(
     queries: &[M::Query],
 ) {
     let commands = &commands.iter().map(Codec::to_bytes).collect::<Vec<_>>();
-    commands.iter().for_each(assert_canonical_encoding::<M::Command>);
+    for command in commands {
+        assert_canonical_encoding::<M::Command>(command);
+    }
     for query in queries {
         assert_canonical_encoding::<M::Query>(&query.to_bytes());
     }
+
     equal_commands_give_equal_snapshots(&initial, commands);
     restored_machine_behaves_like_original(&initial, commands, queries);
     queries_do_not_change_state(&initial, commands, queries);
@@ -68,10 +71,14 @@ fn snapshot<M: StateMachine>(machine: &M) -> Bytes {
 fn assert_same_snapshot(found: &[u8], expected: &[u8], message: &str) {
     if found != expected {
         let at = found.iter().zip(expected).take_while(|(a, b)| a == b).count();
-        let [found, expected] = [found, expected]
-            .map(|bytes| bytes[at.saturating_sub(32)..bytes.len().min(at + 32)].escape_ascii());
+        let found = bytes_around(found, at).escape_ascii();
+        let expected = bytes_around(expected, at).escape_ascii();
         panic!("{message}, first at byte {at}\n   found: {found}\nexpected: {expected}");
     }
+}
+
+fn bytes_around(bytes: &[u8], at: usize) -> &[u8] {
+    &bytes[at.saturating_sub(32)..bytes.len().min(at + 32)]
 }
 
 /// Returns the encoded result of each query.
@@ -96,6 +103,7 @@ fn equal_commands_give_equal_snapshots<M: StateMachine>(
         assert_eq!(expected, actual, "equal states gave different responses");
         assert_canonical_encoding::<M::Response>(&expected[0]);
     }
+
     assert_same_snapshot(
         &snapshot(&first),
         &snapshot(&second),
@@ -115,18 +123,23 @@ fn restored_machine_behaves_like_original<M: StateMachine>(
         let bytes = snapshot(&original);
         let mut restored =
             crate::state_machine::restore::<M>(&bytes).expect("the snapshot is valid");
+
         assert_same_snapshot(
             &snapshot(&restored),
             &bytes,
             &format!("restored after {cut} commands: snapshots differ"),
         );
+
         let expected = query_all(&original, queries);
         assert_eq!(
             query_all(&restored, queries),
             expected,
             "restored after {cut} commands: query results differ"
         );
-        expected.iter().for_each(assert_canonical_encoding::<M::QueryResult>);
+        for result in &expected {
+            assert_canonical_encoding::<M::QueryResult>(result);
+        }
+
         assert_eq!(
             apply_all(&mut restored, after),
             apply_all(&mut original, after),
@@ -156,6 +169,7 @@ fn queries_do_not_change_state<M: StateMachine>(
             "a query changed the state"
         );
     }
+
     assert_same_snapshot(&snapshot(&queried), &snapshot(&control), "a query changed the state");
 }
 
@@ -166,6 +180,7 @@ fn snapshot_ignores_later_commands<M: StateMachine>(initial: &impl Fn() -> M, co
     let eager = machine.snapshot();
     let lazy = machine.snapshot();
     let eager = eager.into_bytes();
+
     apply_all(&mut machine, after);
     assert_same_snapshot(&lazy.into_bytes(), &eager, "later commands changed a snapshot");
 }
@@ -177,6 +192,7 @@ fn truncated_snapshot_is_not_taken_as_complete<M: StateMachine>(
     let mut machine = initial();
     apply_all(&mut machine, commands);
     let complete = snapshot(&machine);
+
     for cut in 0..complete.len() {
         // A prefix may be a valid snapshot of another state, but not of the same state.
         if let Some(truncated) = crate::state_machine::restore::<M>(&complete.slice(..cut)) {

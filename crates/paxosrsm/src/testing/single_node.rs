@@ -3,7 +3,10 @@
 //! The node logs a command and replies to itself. `DurableCore` holds that reply until the record is
 //! durable, so its arrival means that the command is committed.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
@@ -23,7 +26,7 @@ pub struct SingleNode {
     /// The membership, which has only this node.
     membership: Arc<Membership>,
     /// Commands that are logged but not yet output. The first has the index `committed`.
-    pending: VecDeque<(Bytes, Option<Responder>)>,
+    pending: VecDeque<PendingCommand>,
     /// The first index that is not yet committed.
     committed: Slot,
     /// The index that the next proposal receives.
@@ -31,9 +34,23 @@ pub struct SingleNode {
     /// The first index that has not been truncated.
     floor: Slot,
     /// The LSN of each command from `floor` on.
-    records: VecDeque<(Slot, Lsn)>,
+    records: VecDeque<LoggedCommand>,
     /// Whether the first wake-up has output the commands recovered from the log.
     has_started: bool,
+}
+
+#[derive(Debug)]
+struct PendingCommand {
+    command: Bytes,
+    /// `None` for a command that was recovered from the log.
+    responder: Option<Responder>,
+}
+
+/// Where the log has the command with this index.
+#[derive(Debug)]
+struct LoggedCommand {
+    index: Slot,
+    lsn: Lsn,
 }
 
 /// A log record of a [`SingleNode`].
@@ -66,10 +83,11 @@ impl SingleNode {
             records: VecDeque::new(),
             has_started: false,
         };
+
         for (lsn, record) in records {
             match record {
                 SingleNodeRecord::Command(index, command) => {
-                    node.records.push_back((index, lsn));
+                    node.records.push_back(LoggedCommand { index, lsn });
                     if index < applied {
                         continue;
                     }
@@ -81,11 +99,12 @@ impl SingleNode {
                         ));
                     }
                     node.next.0 += 1;
-                    node.pending.push_back((command, None));
+                    node.pending.push_back(PendingCommand { command, responder: None });
                 }
                 SingleNodeRecord::Floor(floor) => node.advance_floor(floor),
             }
         }
+
         if node.floor > applied {
             let floor = node.floor.0;
             let applied = applied.0;
@@ -99,21 +118,20 @@ impl SingleNode {
 
     fn advance_floor(&mut self, floor: Slot) {
         self.floor = self.floor.max(floor);
-        while self.records.front().is_some_and(|(index, _)| *index < self.floor) {
+        while self.records.front().is_some_and(|logged| logged.index < self.floor) {
             self.records.pop_front();
         }
     }
 
+    /// Outputs the pending commands below `upto`, which are durable.
     fn commit(&mut self, upto: Slot, fx: &mut Effects<Self>) {
         while self.committed < upto
-            && let Some((command, responder)) = self.pending.pop_front()
+            && let Some(PendingCommand { command, responder }) = self.pending.pop_front()
         {
-            let commands = vec![command];
-            let responders = Vec::from_iter(responder);
             fx.output_immediately(Output::Committed {
                 index: self.committed,
-                commands,
-                responders,
+                commands: vec![command],
+                responders: responder.into_iter().collect(),
             });
             self.committed.0 += 1;
         }
@@ -123,9 +141,9 @@ impl SingleNode {
 impl Consensus for SingleNode {
     fn propose(&mut self, _: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>) {
         let lsn = fx.save(SingleNodeRecord::Command(self.next, command.clone()));
-        self.records.push_back((self.next, lsn));
+        self.records.push_back(LoggedCommand { index: self.next, lsn });
         self.next.0 += 1;
-        self.pending.push_back((command, Some(responder)));
+        self.pending.push_back(PendingCommand { command, responder: Some(responder) });
         fx.reply_to_self(self.next);
     }
 
@@ -137,7 +155,7 @@ impl Consensus for SingleNode {
     fn compact(&mut self, upto: Slot, fx: &mut Effects<Self>) {
         self.advance_floor(upto);
         let lsn = fx.save(SingleNodeRecord::Floor(self.floor));
-        fx.truncate_log(self.records.front().map_or(lsn, |(_, first)| *first));
+        fx.truncate_log(self.records.front().map_or(lsn, |first| first.lsn));
     }
 
     fn pause(&mut self) {
@@ -153,11 +171,14 @@ impl Consensus for SingleNode {
     }
 
     fn status(&self) -> Status {
-        let Self { me, committed, floor, .. } = *self;
-        let role = Role::Leader;
-        let leader = Some(me);
-        let membership = self.membership().cloned();
-        Status { role, leader, membership, committed, floor, ..Status::default() }
+        Status {
+            role: Role::Leader,
+            leader: Some(self.me),
+            membership: self.membership().cloned(),
+            committed: self.committed,
+            floor: self.floor,
+            ..Status::default()
+        }
     }
 
     fn membership(&self) -> Option<&Arc<Membership>> {
@@ -177,9 +198,10 @@ impl Core for SingleNode {
             Input::Reply(durable) => self.commit(*durable.reply(), fx),
             Input::Wake if !self.has_started => {
                 self.has_started = true;
-                let membership = Arc::clone(&self.membership);
-                let addresses = Default::default();
-                fx.output_immediately(Output::Membership { membership, addresses });
+                fx.output_immediately(Output::Membership {
+                    membership: Arc::clone(&self.membership),
+                    addresses: BTreeMap::new(),
+                });
                 self.commit(self.next, fx);
             }
             _ => {}

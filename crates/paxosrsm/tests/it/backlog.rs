@@ -119,7 +119,7 @@ fn stale_read_waits_for_one_entry_and_not_for_the_whole_backlog() {
     node.submit(None, Request::command("later".into()));
     run_for(&mut node, 0);
     let read = node.submit(None, Request::LocalRead(Bytes::new(), Consistency::Stale));
-    let expected = LocalResult(6_u64.to_bytes(), node.core().applied().next());
+    let expected = LocalResult { bytes: 6_u64.to_bytes(), applied: node.core().applied().next() };
     run_for(&mut node, 10);
     assert_eq!(node.take_reply(read), Some(expected.into()));
 }

@@ -29,7 +29,7 @@ fn read(
     };
     let now = Time::ZERO.plus(Duration::from_secs(second));
     let unix = Duration::from_secs((EPOCH_SECONDS + error) as u64 + second);
-    let epoch = clock.on_reading(now, (NodeId(node), unix), &membership)?;
+    let epoch = clock.on_reading(now, NodeId(node), unix, &membership)?;
     Some(epoch.as_secs() as i64 - EPOCH_SECONDS)
 }
 

@@ -85,7 +85,7 @@ fn follower_reads_only_with_an_index_that_it_has_asked_for_after_the_read() {
     for (read, entries) in [(first, 1_u64), (second, 2)] {
         assert_eq!(
             node.0.take_reply(read),
-            Some(LocalResult(entries.to_bytes(), Slot(entries)).into())
+            Some(LocalResult { bytes: entries.to_bytes(), applied: Slot(entries) }.into())
         );
     }
 }

@@ -11,7 +11,7 @@ use paxosrsm::{
     message::{Never, Output, Reply, Request, SnapshotReply},
     sessions::{Command, Sessions},
     single_node::{SingleNode, SingleNodeRecord},
-    snapshot::{ChunkRequest, Job, JobResult, Restored, to_file},
+    snapshot::{ChunkRequest, Job, JobResult, LoadedChunk, Restored, to_file},
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
 use simulator::Driver;
@@ -117,7 +117,8 @@ fn undecodable_committed_command_stops_replica() {
 pub(super) fn sample_snapshot() -> Bytes {
     let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
     submit(&mut node, "a");
-    take_pending_snapshot(&mut node).expect("the threshold is one byte").1
+    let (_, file) = take_pending_snapshot(&mut node).expect("the threshold is one byte");
+    file
 }
 
 #[test]
@@ -307,10 +308,11 @@ fn concurrent_chunk_loads_are_bounded() {
     let Some(Output::Job(Job::LoadChunk(load_id, _))) = node.outputs.pop() else {
         panic!("expected a chunk load")
     };
-    call(&mut node, Request::JobDone(JobResult::ChunkLoaded(load_id, Some((1, "x".into())))));
+    let chunk = Some(LoadedChunk { total: 1, bytes: "x".into() });
+    call(&mut node, Request::JobDone(JobResult::ChunkLoaded { load_id, chunk }));
     assert_eq!(call(&mut node, request), None, "a finished load frees capacity");
     // An unknown load id is ignored.
-    call(&mut node, Request::JobDone(JobResult::ChunkLoaded(99, None)));
+    call(&mut node, Request::JobDone(JobResult::ChunkLoaded { load_id: 99, chunk: None }));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use paxosrsm::{
     core::{Config, Replica},
     memory::MemoryUse,
     message::{Output, Reply, Request, SnapshotFileChunk},
-    snapshot::{ChunkRequest, Job, JobResult, Restored, RestoredState},
+    snapshot::{ChunkRequest, Job, JobResult, LoadedChunk, Restored, RestoredState},
 };
 use protocol::{CallId, DurableCore, Lsn, NodeId, Time};
 use simulator::Driver;
@@ -29,7 +29,13 @@ const TOTAL: u64 = 100;
 /// The size of each entry's only command.
 const COMMAND_BYTES: usize = 20_000;
 
-type ChunkCall = (NodeId, CallId, u64);
+/// A request for a chunk that the replica has sent.
+#[derive(Debug, PartialEq)]
+struct ChunkCall {
+    peer: NodeId,
+    call: CallId,
+    offset: u64,
+}
 
 pub(super) struct Follower(pub(super) Driver<Replica<Paxos>>);
 
@@ -112,7 +118,7 @@ impl Follower {
         let mut calls = Vec::new();
         self.0.sent.retain(|(peer, call, request)| {
             let Request::Chunk(chunk) = request else { return true };
-            calls.push((*peer, *call, chunk.offset));
+            calls.push(ChunkCall { peer: *peer, call: *call, offset: chunk.offset });
             false
         });
         calls
@@ -121,7 +127,7 @@ impl Follower {
     /// Answers the chunk requests in flight in reverse order, and returns their number.
     fn send_chunks(&mut self) -> usize {
         let calls = self.take_chunk_calls();
-        for &(peer, call, offset) in calls.iter().rev() {
+        for &ChunkCall { peer, call, offset } in calls.iter().rev() {
             let chunk = SnapshotFileChunk { tag: UPTO, offset, total: TOTAL, bytes: "x".into() };
             self.reply(peer, call, chunk.into());
         }
@@ -132,7 +138,7 @@ impl Follower {
     fn round_trip(&mut self) -> usize {
         let count = self.send_chunks();
         for _ in 0..count {
-            self.report(JobResult::ChunkWritten(true));
+            self.report(JobResult::ChunkWritten { is_ok: true });
         }
         count
     }
@@ -185,7 +191,8 @@ impl Follower {
     fn serve_chunk_of(&mut self, index: u64, total: u64) {
         self.0.call(Some(OTHER), ChunkRequest { tag: Slot(index), offset: 0 }.into());
         let Some(Job::LoadChunk(id, _)) = self.take_last_job() else { panic!("no chunk is read") };
-        self.report(JobResult::ChunkLoaded(id, Some((total, Bytes::from("x")))));
+        let chunk = Some(LoadedChunk { total, bytes: Bytes::from("x") });
+        self.report(JobResult::ChunkLoaded { load_id: id, chunk });
     }
 }
 
@@ -210,7 +217,7 @@ fn busy_peer_only_pauses_download() {
     let mut node = Follower::new();
     node.offer_snapshot();
     let mut chunks = node.round_trip() + node.round_trip();
-    for (peer, call, _) in node.take_chunk_calls() {
+    for ChunkCall { peer, call, .. } in node.take_chunk_calls() {
         node.reply(peer, call, RequestError::Busy.into());
     }
     assert_eq!(node.round_trip(), 0);
@@ -229,7 +236,11 @@ fn damaged_snapshot_is_avoided() {
     let report = node.0.sent.last().cloned();
     node.offer_snapshot();
     node.offer_snapshot();
-    assert!(matches!(node.take_chunk_calls()[..], [(OTHER, _, 0)]), "another peer is asked");
+    let calls = node.take_chunk_calls();
+    assert!(
+        matches!(calls[..], [ChunkCall { peer: OTHER, offset: 0, .. }]),
+        "another peer is asked"
+    );
     assert!(matches!(report, Some((LEADER, _, Request::SnapshotDamaged(UPTO)))));
 }
 
@@ -241,7 +252,7 @@ fn download_that_keeps_failing_is_retried_with_growing_pauses() {
         assert!(node.0.now.since(Time::ZERO).as_secs() < 300, "no retry after {attempts:?}");
         node.offer_snapshot();
         if node.send_chunks() > 0 {
-            node.report(JobResult::ChunkWritten(false));
+            node.report(JobResult::ChunkWritten { is_ok: false });
             node.take_chunk_calls(); // They belong to the cancelled download.
             attempts.push(node.0.now);
         }
@@ -357,7 +368,11 @@ fn source_of_a_snapshot_is_asked_for_its_log_before_another_download_starts() {
         node.take_chunk_calls()
     };
     assert_eq!(miss_the_source(), []);
-    assert!(matches!(miss_the_source()[..], [(OTHER, _, 0)]), "the source stays silent");
+    let calls = miss_the_source();
+    assert!(
+        matches!(calls[..], [ChunkCall { peer: OTHER, offset: 0, .. }]),
+        "the source stays silent"
+    );
 }
 
 /// A download of a large state can take longer than two intervals between snapshots.

@@ -25,7 +25,13 @@ const GROWTH_PER_BYTE: usize = 4;
 const MAX_SMALL_GROWTH_BYTES: u64 = 128 << 10;
 
 /// The bytes that a space has left in the group, and the replica that has the fewest.
-pub(super) type Headroom = (u64, NodeId);
+///
+/// The order compares the bytes first, so the minimum of several is the tightest limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Headroom {
+    pub(super) bytes: u64,
+    pub(super) node: NodeId,
+}
 
 /// The budget of one space.
 #[derive(Debug, Default)]
@@ -39,13 +45,14 @@ struct Budget {
 
 impl Budget {
     /// Starts an interval. `unapplied_bytes` were admitted earlier, and are in no measurement yet.
-    fn refill(&mut self, (headroom, node): Headroom, unapplied_bytes: u64) {
-        self.headroom = Some(headroom);
-        self.limiting_node = node;
-        self.bytes.refill(headroom);
+    fn refill(&mut self, headroom: Headroom, unapplied_bytes: u64) {
+        self.headroom = Some(headroom.bytes);
+        self.limiting_node = headroom.node;
+        self.bytes.refill(headroom.bytes);
+
         // These commands wait for a slow disk or network. Admitting more in each interval would take the
         // state far beyond its limit.
-        if unapplied_bytes > headroom {
+        if unapplied_bytes > headroom.bytes {
             self.bytes.spend_all();
         }
     }
@@ -58,7 +65,10 @@ impl Budget {
         if !self.has_room_for(growth) {
             return Err(RequestError::NoSpace(self.limiting_node));
         }
-        if self.bytes.try_spend(charge) { Ok(()) } else { Err(self.refusal()) }
+        if !self.bytes.try_spend(charge) {
+            return Err(self.refusal());
+        }
+        Ok(())
     }
 
     fn refusal(&self) -> RequestError {
@@ -102,7 +112,10 @@ impl Admission {
         // Growth takes only memory. The headroom may be that of a disk, so it cannot tell what fits.
         let memory = &self.reserves[Priority::Read as usize];
         let fits = memory.has_room_for(growth);
-        if !(fits && self.headroom.bytes.try_spend(charge)) {
+
+        // Every command tries the headroom first. Only without headroom does its kind matter.
+        let is_paid = fits && self.headroom.bytes.try_spend(charge);
+        if !is_paid {
             match needed_space() {
                 Space::None => {}
                 Space::Reserve(priority)
@@ -131,13 +144,14 @@ impl Admission {
         if self.in_this_interval.command_bytes > 0 {
             self.in_last_interval = std::mem::take(&mut self.in_this_interval);
         }
+
         // Only the sizes of these commands are known. They probably cost as much as the latest ones.
         let Admitted { command_bytes, charged_bytes } = self.in_last_interval;
         let scaled =
             (unapplied_bytes as u64).saturating_mul(charged_bytes).checked_div(command_bytes);
         let unapplied_bytes = scaled.unwrap_or(unapplied_bytes as u64);
 
-        let (for_overwrites, _) = &mut reserves[Priority::Overwrite as usize];
+        let for_overwrites = &mut reserves[Priority::Overwrite as usize].bytes;
         *for_overwrites = (*for_overwrites).min(MAX_OVERWRITE_BYTES as u64 * HEADROOM_PER_BYTE);
 
         self.headroom.refill(headroom, unapplied_bytes);

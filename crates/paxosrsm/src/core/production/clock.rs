@@ -25,11 +25,18 @@ const MAX_READING_AGE: Duration = Duration::from_secs(1);
 /// [`MAX_CLOCK_OFFSET`]. No single reading counts for that long.
 const STEP_AFTER: Duration = MAX_READING_AGE.saturating_mul(2);
 
+/// The latest reading of one member's clock.
+#[derive(Debug)]
+struct Reading {
+    /// The Unix time that the reading implies for [`Time::ZERO`].
+    epoch: Duration,
+    arrived_at: Time,
+}
+
 /// The readings of a group's clocks, and the time that follows from them.
 #[derive(Debug, Default)]
 pub struct GroupClock {
-    /// The Unix time that each reading implies for [`Time::ZERO`], and when it arrived.
-    readings: BTreeMap<NodeId, (Duration, Time)>,
+    readings: BTreeMap<NodeId, Reading>,
     /// The group's Unix time at [`Time::ZERO`]. It stays while the readings have no median.
     epoch: Option<Duration>,
     /// The voter whose clock alone has set `epoch`.
@@ -47,22 +54,26 @@ impl GroupClock {
     pub fn on_reading(
         &mut self,
         now: Time,
-        (node, unix): (NodeId, Duration),
+        node: NodeId,
+        unix: Duration,
         membership: &Membership,
     ) -> Option<Duration> {
-        self.readings.insert(node, (unix.saturating_sub(now.since(Time::ZERO)), now));
-        self.readings.retain(|node, (_, arrival)| {
-            membership.member(*node).is_some() && now.since(*arrival) <= MAX_READING_AGE
+        let epoch = unix.saturating_sub(now.since(Time::ZERO));
+        self.readings.insert(node, Reading { epoch, arrived_at: now });
+        self.readings.retain(|node, reading| {
+            membership.member(*node).is_some() && now.since(reading.arrived_at) <= MAX_READING_AGE
         });
+
         let Membership { voters, learners, .. } = membership;
         let is_alone = voters.len() == 1 && learners.len() <= 1;
-        let lone_voter = voters.keys().next().copied().filter(|_| is_alone);
         // A group that grows must not keep the time of its first voter.
-        if std::mem::replace(&mut self.lone_voter, lone_voter).is_some_and(|_| !is_alone) {
+        if self.lone_voter.is_some() && !is_alone {
             self.epoch = None;
         }
-        let median = match lone_voter {
-            Some(voter) => self.readings.get(&voter).map(|(epoch, _)| *epoch),
+        self.lone_voter = if is_alone { voters.keys().next().copied() } else { None };
+
+        let median = match self.lone_voter {
+            Some(voter) => self.readings.get(&voter).map(|reading| reading.epoch),
             None => self.median((voters.len() / 2 + 1).max(2)),
         };
         let (Some(epoch), Some(median)) = (self.epoch, median) else {
@@ -70,15 +81,28 @@ impl GroupClock {
             self.differs_since = None;
             return self.epoch;
         };
+        self.follow_median(now, epoch, median);
+
+        // A deadline that counted from the old time could pass with the coming step ahead.
+        self.epoch.filter(|epoch| median.saturating_sub(*epoch) <= MAX_CLOCK_OFFSET)
+    }
+
+    /// Moves the group's time from `epoch` to `median`. A small step ahead happens at once, and a
+    /// small step back never. A large step in either direction waits for [`STEP_AFTER`].
+    fn follow_median(&mut self, now: Time, epoch: Duration, median: Duration) {
         let is_far = epoch.saturating_sub(median) > MAX_READING_DELAY
             || median.saturating_sub(epoch) > MAX_CLOCK_OFFSET;
-        self.differs_since = is_far.then(|| self.differs_since.unwrap_or(now));
-        if self.differs_since.map_or(epoch < median, |since| now.since(since) >= STEP_AFTER) {
+        if !is_far {
+            self.epoch = Some(epoch.max(median));
+            self.differs_since = None;
+            return;
+        }
+
+        let since = *self.differs_since.get_or_insert(now);
+        if now.since(since) >= STEP_AFTER {
             self.epoch = Some(median);
             self.differs_since = None;
         }
-        // A deadline that counted from the old time could pass with the coming step ahead.
-        self.epoch.filter(|epoch| median.saturating_sub(*epoch) <= MAX_CLOCK_OFFSET)
     }
 
     /// Returns the lower median, unless there are too few readings or two halves of them disagree.
@@ -86,7 +110,8 @@ impl GroupClock {
         if self.readings.len() < min_readings {
             return None;
         }
-        let mut ascending: Vec<_> = self.readings.values().map(|(epoch, _)| *epoch).collect();
+
+        let mut ascending: Vec<_> = self.readings.values().map(|reading| reading.epoch).collect();
         ascending.sort_unstable();
         let median = ascending[(ascending.len() - 1) / 2];
         let is_agreed = ascending[ascending.len() / 2] - median <= MAX_CLOCK_OFFSET;
@@ -95,11 +120,14 @@ impl GroupClock {
 
     /// Returns what the replica `me` knows of the clocks, or `None` if it has not read its own.
     pub(in crate::core) fn status(&self, me: NodeId) -> Option<ClockStatus> {
-        let (own, _) = self.readings.get(&me)?;
-        let base = self.epoch.unwrap_or(*own).as_millis() as i64;
-        let offset = |epoch: Duration| (epoch.as_millis() as i64).saturating_sub(base);
-        let offsets = self.readings.iter().map(|(node, (epoch, _))| (*node, offset(*epoch)));
-        Some(ClockStatus { has_time: self.epoch.is_some(), offset_millis: offsets.collect() })
+        let own = self.readings.get(&me)?;
+        let base = self.epoch.unwrap_or(own.epoch).as_millis() as i64;
+
+        let mut offset_millis = BTreeMap::new();
+        for (node, reading) in &self.readings {
+            offset_millis.insert(*node, (reading.epoch.as_millis() as i64).saturating_sub(base));
+        }
+        Some(ClockStatus { has_time: self.epoch.is_some(), offset_millis })
     }
 }
 
@@ -108,7 +136,8 @@ impl<C: Consensus> Replica<C> {
     pub(in crate::core) fn on_clock(
         &mut self,
         now: Time,
-        (node, unix): (NodeId, Duration),
+        node: NodeId,
+        unix: Duration,
         fx: &mut Effects<Self>,
     ) {
         let Some(membership) = self.consensus.membership() else { return };
@@ -118,7 +147,8 @@ impl<C: Consensus> Replica<C> {
                 fx.send_immediately(*peer, PeerClock(unix));
             }
         }
-        self.group_epoch = self.clock.on_reading(now, (node, unix), membership);
+
+        self.group_epoch = self.clock.on_reading(now, node, unix, membership);
         self.wake_scheduler(now, fx);
     }
 }

@@ -26,6 +26,13 @@ enum Subject {
 }
 
 impl Subject {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Responses => "responses",
+            Self::States => "states",
+        }
+    }
+
     /// Returns `None` if one side has no such hash.
     fn is_equal(self, own: &EntryHashes, other: &EntryHashes) -> Option<bool> {
         match self {
@@ -35,6 +42,15 @@ impl Subject {
     }
 }
 
+/// The result of comparing one [`Subject`] with a peer.
+enum Finding {
+    /// The replicas have no index at which both have a hash.
+    NothingInCommon,
+    Equal,
+    /// This is the lowest index at which the hashes differ.
+    DiffersAt(Slot),
+}
+
 /// The hashes of a replica's latest entries, and the differences that it has found.
 #[derive(Debug, Default)]
 pub(in crate::core) struct Comparison {
@@ -42,6 +58,7 @@ pub(in crate::core) struct Comparison {
     recent: VecDeque<EntryHashes>,
     /// The value of `applied` at the last two reports, the older first.
     reported: [Slot; 2],
+    /// The index at which each difference was first seen.
     differences: BTreeMap<(NodeId, Subject), Slot>,
 }
 
@@ -60,6 +77,29 @@ impl Comparison {
         }
         lowest
     }
+
+    /// Compares a peer's hashes with those of this replica, whose next index to apply is `applied`.
+    fn compare(&self, subject: Subject, applied: Slot, peer: &PeerHashes) -> Finding {
+        let mut finding = Finding::NothingInCommon;
+        // The latest entry comes first, so the last difference has the lowest index.
+        for (index, other) in (0..peer.applied.0).rev().zip(&peer.recent) {
+            let Some(own) = self.hashes_at(index, applied) else { continue };
+            match subject.is_equal(own, other) {
+                Some(false) => finding = Finding::DiffersAt(Slot(index)),
+                Some(true) if matches!(finding, Finding::NothingInCommon) => {
+                    finding = Finding::Equal;
+                }
+                _ => {}
+            }
+        }
+        finding
+    }
+
+    /// Returns the hashes of the entry `index`, if this replica has applied that entry recently.
+    fn hashes_at(&self, index: u64, applied: Slot) -> Option<&EntryHashes> {
+        let age = applied.0.checked_sub(index + 1)?;
+        self.recent.get(usize::try_from(age).ok()?)
+    }
 }
 
 impl<C: Consensus> Replica<C> {
@@ -73,17 +113,17 @@ impl<C: Consensus> Replica<C> {
         if self.consensus.membership().is_none_or(|members| members.member(peer).is_none()) {
             return;
         }
-        let Comparison { recent, differences, .. } = &mut self.comparison;
-        for (subject, name) in [(Subject::Responses, "responses"), (Subject::States, "states")] {
-            let compare = |(index, other): (u64, &EntryHashes)| {
-                let own = recent.get(self.applied.0.checked_sub(index + 1)?.try_into().ok()?)?;
-                Some((subject.is_equal(own, other)?, index))
-            };
-            // `false` sorts first, so the minimum is the earliest difference, if there is one.
-            match (0..hashes.applied.0).rev().zip(&hashes.recent).filter_map(compare).min() {
-                Some((true, _)) => _ = differences.remove(&(peer, subject)),
-                Some((false, index)) if !differences.contains_key(&(peer, subject)) => {
+
+        for subject in [Subject::Responses, Subject::States] {
+            let finding = self.comparison.compare(subject, self.applied, hashes);
+            let differences = &mut self.comparison.differences;
+            match finding {
+                Finding::Equal => {
+                    differences.remove(&(peer, subject));
+                }
+                Finding::DiffersAt(Slot(index)) if !differences.contains_key(&(peer, subject)) => {
                     differences.insert((peer, subject), Slot(index));
+                    let name = subject.name();
                     let text = format!(
                         "{} and {peer} have different {name}, first seen at index {index}: check that \
                          `apply` is deterministic, and that they have the same program and initial state",
@@ -91,7 +131,7 @@ impl<C: Consensus> Replica<C> {
                     );
                     fx.output_immediately(Output::Notice(Level::ERROR, text));
                 }
-                _ => {}
+                Finding::DiffersAt(_) | Finding::NothingInCommon => {}
             }
         }
     }
@@ -99,7 +139,7 @@ impl<C: Consensus> Replica<C> {
     /// Notes the hashes of the entry that was just applied.
     pub(in crate::core) fn record_hashes(&mut self) {
         let is_due = self.applied.0.is_multiple_of(CHECKSUM_INTERVAL_SLOTS);
-        let state = is_due.then(|| self.application.checksum()).flatten();
+        let state = if is_due { self.application.checksum() } else { None };
         self.comparison.recent.truncate(MAX_ENTRIES - 1);
         self.comparison.recent.push_front(EntryHashes { responses: self.applied_hash, state });
     }
@@ -110,6 +150,7 @@ impl<C: Consensus> Replica<C> {
         let Some(membership) = self.consensus.membership() else { return };
         let Comparison { recent, reported, differences } = &mut self.comparison;
         differences.retain(|(peer, _), _| membership.member(*peer).is_some());
+
         let [before_last, last] = *reported;
         let applied = self.applied;
         *reported = [last, applied];
@@ -117,6 +158,7 @@ impl<C: Consensus> Replica<C> {
             // The replicas of a quiet group are at the same index.
             recent[0].state = self.application.checksum();
         }
+
         let count = (applied.0 - before_last.0).clamp(1, MAX_ENTRIES as u64) as usize;
         for (peer, _) in membership.members().filter(|(peer, _)| *peer != self.config.me) {
             let recent = recent.iter().take(count).copied().collect();

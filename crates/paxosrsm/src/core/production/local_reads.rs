@@ -28,42 +28,68 @@ use crate::{
     scheduler::Pending,
 };
 
+/// A request for a read index that has no reply yet.
+#[derive(Debug)]
+struct IndexRequest {
+    leader: NodeId,
+    call: CallId,
+    /// The reads that had arrived before the request was sent.
+    reads: Vec<Pending>,
+}
+
+/// Identifies a request for a read index at the leader.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RequestKey {
+    peer: Option<NodeId>,
+    request_id: Option<u64>,
+}
+
+impl RequestKey {
+    fn of(responder: &Responder) -> Self {
+        Self { peer: responder.peer(), request_id: responder.request_id() }
+    }
+}
+
 /// The linearizable reads that have no read index yet.
 #[derive(Debug, Default)]
 pub(in crate::core) struct LocalReads {
     /// The reads that wait for the next request, and the size of their queries.
     arrived: Vec<Pending>,
     arrived_bytes: usize,
-    /// The request in flight: the leader that was asked, the call, and its reads.
-    asking: Option<(NodeId, CallId, Vec<Pending>)>,
+    /// The request in flight.
+    asking: Option<IndexRequest>,
     /// At the leader: the requests for an index that the consensus core holds among the queries.
-    confirming: BTreeSet<(Option<NodeId>, Option<u64>)>,
+    confirming: BTreeSet<RequestKey>,
 }
 
 impl LocalReads {
     pub(in crate::core) fn is_asking(&self, call: CallId) -> bool {
-        self.asking.as_ref().is_some_and(|(_, asked, _)| *asked == call)
+        self.asking.as_ref().is_some_and(|request| request.call == call)
     }
 
     /// Notes that the consensus core has returned `responder`. Returns whether it asked for an index.
     pub(in crate::core) fn end_confirmation(&mut self, responder: &Responder) -> bool {
-        self.confirming.remove(&(responder.peer(), responder.request_id()))
+        self.confirming.remove(&RequestKey::of(responder))
     }
 }
 
 impl<C: Consensus> Replica<C> {
+    /// Handles a read of this process. A linearizable read waits for the next request for an index.
     pub(in crate::core) fn on_local_read(
         &mut self,
         now: Time,
         responder: Responder,
-        (query, consistency): (Bytes, Consistency),
+        query: Bytes,
+        consistency: Consistency,
         fx: &mut Effects<Self>,
     ) {
         let me = self.config.me;
         if self.members.as_ref().is_none_or(|members| !members.addrs.contains_key(&me)) {
             let error = RequestError::Refused(ChangeError::NoSuchMember(me));
-            return fx.reply_immediately(responder, error);
+            fx.reply_immediately(responder, error);
+            return;
         }
+
         let read = Pending { is_local: true, ..Pending::new(responder, query) };
         let reads = &mut self.local_reads;
         let is_full = reads.arrived.len() >= MAX_QUEUED_READS
@@ -84,17 +110,22 @@ impl<C: Consensus> Replica<C> {
     pub(in crate::core) fn ask_for_read_index(&mut self, fx: &mut Effects<Self>) {
         let reads = &mut self.local_reads;
         let leader = self.consensus.leader();
+
         // A former leader may never reply.
-        if let Some((.., unanswered)) = reads.asking.take_if(|(asked, ..)| Some(*asked) != leader) {
-            Self::fail_reads(unanswered, RequestError::NotLeader(leader), fx);
+        if let Some(unanswered) = reads.asking.take_if(|request| Some(request.leader) != leader) {
+            Self::fail_reads(unanswered.reads, RequestError::NotLeader(leader), fx);
         }
         if reads.asking.is_some() || reads.arrived.is_empty() {
             return;
         }
+
         reads.arrived_bytes = 0;
         let arrived = mem::take(&mut reads.arrived);
         match leader {
-            Some(to) => reads.asking = Some((to, fx.send_immediately(to, GetReadIndex), arrived)),
+            Some(leader) => {
+                let call = fx.send_immediately(leader, GetReadIndex);
+                reads.asking = Some(IndexRequest { leader, call, reads: arrived });
+            }
             None => Self::fail_reads(arrived, RequestError::NotLeader(None), fx),
         }
     }
@@ -107,7 +138,7 @@ impl<C: Consensus> Replica<C> {
         fx: &mut Effects<Self>,
     ) {
         // Requests of this replica to itself have no id, so only one of them can be told from a query.
-        if self.local_reads.confirming.insert((responder.peer(), responder.request_id())) {
+        if self.local_reads.confirming.insert(RequestKey::of(&responder)) {
             self.read(now, Bytes::new(), responder, fx);
         } else {
             fx.reply_immediately(responder, RequestError::Busy);
@@ -121,9 +152,10 @@ impl<C: Consensus> Replica<C> {
         reply: Option<ReadIndex>,
         fx: &mut Effects<Self>,
     ) {
-        let (.., reads) = self.local_reads.asking.take().expect("the caller has checked the call");
+        let reads = self.local_reads.asking.take().expect("the caller has checked the call").reads;
         let Some(ReadIndex(index)) = reply else {
-            return Self::fail_reads(reads, RequestError::NotLeader(None), fx);
+            Self::fail_reads(reads, RequestError::NotLeader(None), fx);
+            return;
         };
         for read in reads {
             self.read_at(now, index.max(self.end_of_next_entry()), read, fx);

@@ -17,28 +17,27 @@ impl<C: Consensus> Replica<C> {
         &mut self,
         now: Time,
         responder: Responder,
-        (expected, change): (u64, MembershipChange),
+        expected: u64,
+        change: MembershipChange,
         fx: &mut Effects<Self>,
     ) {
         let can_forward = responder.peer().is_none() && self.forwarded.len() < MAX_FORWARDED;
-        match self.consensus.leader().filter(|leader| *leader != self.config.me && can_forward) {
-            Some(leader) => {
-                let call = fx.send(leader, Request::ChangeMembership { expected, change });
-                self.forwarded
-                    .insert(call, Forwarded { responder, to: leader, query: None, bytes: 0 });
-            }
-            None => {
-                let mut unsupported = None;
-                self.with_consensus(now, fx, |core, fx| {
-                    unsupported = core.change_membership(now, expected, &change, responder, fx);
-                });
-                if let Some(responder) = unsupported {
-                    fx.reply_immediately(
-                        responder,
-                        RequestError::Refused(ChangeError::Unsupported),
-                    );
-                }
-            }
+        if let Some(leader) = self.consensus.leader()
+            && leader != self.config.me
+            && can_forward
+        {
+            let call = fx.send(leader, Request::ChangeMembership { expected, change });
+            self.forwarded.insert(call, Forwarded { responder, to: leader, query: None, bytes: 0 });
+            return;
+        }
+
+        // A consensus core with fixed members gives the responder back.
+        let mut unsupported = None;
+        self.with_consensus(now, fx, |core, fx| {
+            unsupported = core.change_membership(now, expected, &change, responder, fx);
+        });
+        if let Some(responder) = unsupported {
+            fx.reply_immediately(responder, RequestError::Refused(ChangeError::Unsupported));
         }
     }
 

@@ -38,8 +38,21 @@ const FULL_SNAPSHOT_INTERVALS: u64 = 100;
 /// this. So a full store keeps some, and an empty one does not stay full.
 const SHRINKABLE_DIVISOR: u64 = 16;
 
-/// A follower's leader, its next index to apply, and whether it has no headroom.
-type Situation = (NodeId, Slot, bool);
+/// A follower reports its headroom at once when any of this changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Situation {
+    leader: NodeId,
+    applied: Slot,
+    is_out_of_space: bool,
+}
+
+/// A follower's latest report, as its leader keeps it.
+#[derive(Debug)]
+struct Report {
+    headroom: PeerHeadroom,
+    /// The number of intervals until the report expires.
+    intervals_left: u8,
+}
 
 /// The space that a replica uses and has left.
 #[derive(Debug, Default)]
@@ -50,10 +63,11 @@ pub(in crate::core) struct SpaceState {
     pub(in crate::core) memory: Option<MemoryUse>,
     /// The number of consecutive intervals in which this replica had no headroom.
     full_intervals: u8,
-    /// The headroom that each follower has reported, and the intervals until the report expires.
-    peers: BTreeMap<NodeId, (PeerHeadroom, u8)>,
-    /// This follower's situation at its latest report, and the intervals since.
-    reported: (Situation, u8),
+    /// The headroom that each follower has reported.
+    peers: BTreeMap<NodeId, Report>,
+    /// This follower's situation at its latest report.
+    reported: Situation,
+    intervals_since_report: u8,
     /// The number of consecutive intervals in which this leader lacked the report of a voter.
     unreported_intervals: u8,
     /// Bytes of the commands that this leader has proposed, and that are not yet committed. A failed request
@@ -63,9 +77,10 @@ pub(in crate::core) struct SpaceState {
     applied_bytes: u64,
     /// Bytes that these commands have freed.
     freed_bytes: u64,
-    /// The index of the latest snapshot that was started, and the bytes of commands between the
-    /// durable snapshot and that one.
-    started: (Slot, u64),
+    /// The index of the latest snapshot that was started.
+    started_snapshot: Slot,
+    /// The bytes of commands between the durable snapshot and `started_snapshot`.
+    started_snapshot_bytes: u64,
     /// The consecutive measurements that found no headroom, and changes that are in no snapshot.
     stuck_intervals: u64,
 }
@@ -78,10 +93,22 @@ impl SpaceState {
 
     /// Counts an interval of a follower, which reports less often while nothing changes.
     fn is_report_due(&mut self, situation: Situation) -> bool {
-        let (last, intervals) = self.reported;
-        let intervals = if situation == last { (intervals + 1) % IDLE_REPORT_INTERVALS } else { 0 };
-        self.reported = (situation, intervals);
-        intervals == 0
+        if situation == self.reported {
+            self.intervals_since_report = (self.intervals_since_report + 1) % IDLE_REPORT_INTERVALS;
+        } else {
+            self.reported = situation;
+            self.intervals_since_report = 0;
+        }
+        self.intervals_since_report == 0
+    }
+
+    /// Counts an interval in which this replica had `headroom` bytes left, and drops expired reports.
+    fn count_interval(&mut self, headroom: u64) {
+        self.full_intervals = if headroom > 0 { 0 } else { self.full_intervals.saturating_add(1) };
+        self.peers.retain(|_, report| {
+            report.intervals_left -= 1;
+            report.intervals_left > 0
+        });
     }
 
     pub(in crate::core) fn on_applied(&mut self, bytes: u64, freed: u64) {
@@ -90,7 +117,8 @@ impl SpaceState {
     }
 
     pub(in crate::core) fn on_snapshot_started(&mut self, upto: Slot, durable: Slot) {
-        self.started = (upto, self.bytes_after(durable));
+        self.started_snapshot_bytes = self.bytes_after(durable);
+        self.started_snapshot = upto;
         self.applied_bytes = 0;
         self.freed_bytes = 0;
         self.stuck_intervals = 0;
@@ -104,8 +132,11 @@ impl SpaceState {
 
     /// Returns the bytes of the commands that the durable snapshot lacks.
     fn bytes_after(&self, durable: Slot) -> u64 {
-        let (upto, bytes) = self.started;
-        self.applied_bytes + if durable < upto { bytes } else { 0 }
+        if durable < self.started_snapshot {
+            self.applied_bytes + self.started_snapshot_bytes
+        } else {
+            self.applied_bytes
+        }
     }
 }
 
@@ -137,56 +168,72 @@ impl<C: Consensus> Replica<C> {
     ) {
         self.space.is_disk_full = disk == 0;
         self.space.memory = memory;
-        let memory = memory.map(|it| self.with_margins(it));
+        let memory = memory.map(|memory| self.with_margins(memory));
         let own = PeerHeadroom {
             disk,
             memory: memory.map_or(u64::MAX, MemoryUse::headroom),
-            reserve: Priority::ALL
-                .map(|priority| memory.map_or(u64::MAX, |it| it.reserve_headroom(priority))),
+            reserve: Priority::ALL.map(|priority| {
+                memory.map_or(u64::MAX, |memory| memory.reserve_headroom(priority))
+            }),
         };
         let headroom = own.disk.min(own.memory);
-        let SpaceState { peers, full_intervals, .. } = &mut self.space;
-        *full_intervals = if headroom > 0 { 0 } else { full_intervals.saturating_add(1) };
-        peers.retain(|_, (_, intervals)| {
-            *intervals -= 1;
-            *intervals > 0
-        });
+        self.space.count_interval(headroom);
 
+        // The headroom of the whole group decides which commands the leader admits.
         let of_group = self.group_headroom(own);
         let reserves = Priority::ALL.map(|priority| self.group_reserve(own, priority));
         self.refill_budgets(of_group, reserves);
-        self.shrink(now, of_group.0, reserves[Priority::Read as usize].0, fx);
+        self.shrink(now, of_group.bytes, reserves[Priority::Read as usize].bytes, fx);
+        self.report_to_leader(own, fx);
 
-        // A replica with a hung disk must not count toward the majority.
-        if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me)
-            && !self.is_disk_stalled
-            && self.space.is_report_due((leader, self.applied, headroom == 0))
-        {
-            fx.send_immediately(leader, own);
-        }
+        // The replica's own headroom decides whether it frees its log early.
         if memory.is_some_and(MemoryUse::is_short) {
             self.release_idle_hold(now, fx);
         }
+        self.snapshot_if_short(headroom, fx);
+    }
+
+    /// Sends a follower's headroom to its leader, if a report is due.
+    fn report_to_leader(&mut self, own: PeerHeadroom, fx: &mut Effects<Self>) {
+        let Some(leader) = self.consensus.leader() else { return };
+        // A replica with a hung disk must not count toward the majority.
+        if leader == self.config.me || self.is_disk_stalled {
+            return;
+        }
+
+        let is_out_of_space = own.disk == 0 || own.memory == 0;
+        if self.space.is_report_due(Situation { leader, applied: self.applied, is_out_of_space }) {
+            fx.send_immediately(leader, own);
+        }
+    }
+
+    /// Starts a snapshot before its usual time if this replica has little `headroom`.
+    fn snapshot_if_short(&mut self, headroom: u64, fx: &mut Effects<Self>) {
         // A snapshot truncates the log, and corrects the estimate of the state's size.
         let changed_bytes = self.space.applied_bytes + self.space.freed_bytes;
         let is_due = changed_bytes > headroom.max(self.state_bytes() / MAX_WRITE_AMPLIFICATION);
+
         // While writes are refused, that threshold may never be reached, so time counts too.
         let is_stuck = headroom == 0 && self.space.bytes_after(self.snapshots.durable()) > 0;
         self.space.stuck_intervals = if is_stuck { self.space.stuck_intervals + 1 } else { 0 };
         let max_intervals = FULL_SNAPSHOT_INTERVALS + (self.state_bytes() >> 20);
+
         if is_due || self.space.stuck_intervals >= max_intervals {
             self.start_snapshot(fx);
         }
     }
 
+    /// Starts the next interval of the budgets from which the leader admits commands.
     fn refill_budgets(&mut self, headroom: Headroom, reserves: [Headroom; Priority::ALL.len()]) {
         if self.is_leader() {
             let unapplied_bytes = self.space.proposed_bytes + self.backlog.bytes;
-            return self.space.admission.refill(headroom, reserves, unapplied_bytes);
+            self.space.admission.refill(headroom, reserves, unapplied_bytes);
+            return;
         }
+
         // A follower's budget never counts as full. If elected, the replica then delays writes
         // until the reports of the others arrive, instead of refusing them.
-        let never_full = |(bytes, node): Headroom| (bytes.max(1), node);
+        let never_full = |headroom: Headroom| Headroom { bytes: headroom.bytes.max(1), ..headroom };
         self.space.admission.refill(never_full(headroom), reserves.map(never_full), 0);
     }
 
@@ -207,16 +254,16 @@ impl<C: Consensus> Replica<C> {
     /// requires. It waits briefly for missing reports, which may show that a majority has space.
     /// `reserve` is what the lowest priority has left.
     fn shrink(&mut self, now: Time, headroom: u64, reserve: u64, fx: &mut Effects<Self>) {
-        let mut voters = self.consensus.membership().into_iter().flat_map(|it| it.voters.keys());
-        let lacks_report = self.is_leader()
-            && voters.any(|node| *node != self.config.me && !self.space.peers.contains_key(node));
+        let lacks_report = self.is_leader() && self.lacks_report_of_voter();
         let waited =
             if lacks_report { self.space.unreported_intervals.saturating_add(1) } else { 0 };
         self.space.unreported_intervals = waited;
+
         // Deletes in a full store make such data grow, and it must not use up the reserve. With twice of
         // what is left, an untouched reserve allows as much as the divisor does.
         let when_full = (self.state_bytes() / SHRINKABLE_DIVISOR).min(reserve.saturating_mul(2));
         let max_bytes = headroom.max(when_full);
+
         if self.is_leader()
             && (!lacks_report || waited >= GRACE_INTERVALS)
             && let Some(command) = self.application.shrink_command(max_bytes)
@@ -225,30 +272,57 @@ impl<C: Consensus> Replica<C> {
         }
     }
 
+    fn lacks_report_of_voter(&self) -> bool {
+        let Some(membership) = self.consensus.membership() else { return false };
+        let mut voters = membership.voters.keys();
+        voters.any(|node| *node != self.config.me && !self.space.peers.contains_key(node))
+    }
+
     /// Returns the headroom by which the leader admits commands, and the replica that has it.
     fn group_headroom(&self, own: PeerHeadroom) -> Headroom {
-        let voters = self.consensus.membership().map(|membership| &membership.voters);
+        let mut smallest = self.group_disk_headroom(own.disk);
+
+        // Unlike a disk, the memory of every replica counts.
+        smallest = smallest.min(Headroom { bytes: own.memory, node: self.config.me });
+        for (&node, report) in &self.space.peers {
+            smallest = smallest.min(Headroom { bytes: report.headroom.memory, node });
+        }
+        smallest
+    }
+
+    /// Returns the disk headroom that a majority has, if that is ample, and otherwise the smallest
+    /// of any voter or of this replica.
+    fn group_disk_headroom(&self, own_bytes: u64) -> Headroom {
         let me = self.config.me;
-        let all = self.space.peers.iter().map(|(node, (it, _))| (*it, *node)).chain([(own, me)]);
-        let mut ascending: Vec<_> = all.clone().map(|(it, node)| (it.disk, node)).collect();
-        ascending.retain(|(_, node)| *node == me || voters.is_some_and(|it| it.contains_key(node)));
+        let voters = self.consensus.membership().map(|membership| &membership.voters);
+        let mut ascending = vec![Headroom { bytes: own_bytes, node: me }];
+        for (&node, report) in &self.space.peers {
+            if node == me || voters.is_some_and(|voters| voters.contains_key(&node)) {
+                ascending.push(Headroom { bytes: report.headroom.disk, node });
+            }
+        }
         ascending.sort_unstable();
+
         let majority = voters.map_or(0, BTreeMap::len) / 2 + 1;
         let ample_bytes = self.state_bytes().min(AMPLE_HEADROOM_BYTES);
-        let of_majority = ascending.iter().nth_back(majority - 1);
-        let disk = of_majority.filter(|(bytes, _)| *bytes > ample_bytes).unwrap_or(&ascending[0]);
-        all.map(|(it, node)| (it.memory, node)).fold(*disk, Ord::min)
+        match ascending.iter().nth_back(majority - 1) {
+            Some(of_majority) if of_majority.bytes > ample_bytes => *of_majority,
+            _ => ascending[0],
+        }
     }
 
     /// Returns the smallest reserve that any replica has left for `priority`, and that replica.
     fn group_reserve(&self, own: PeerHeadroom, priority: Priority) -> Headroom {
         let index = priority as usize;
-        let peers = self.space.peers.iter().map(|(node, (peer, _))| (peer.reserve[index], *node));
-        peers.fold((own.reserve[index], self.config.me), Ord::min)
+        let mut smallest = Headroom { bytes: own.reserve[index], node: self.config.me };
+        for (&node, report) in &self.space.peers {
+            smallest = smallest.min(Headroom { bytes: report.headroom.reserve[index], node });
+        }
+        smallest
     }
 
     /// Notes a follower's headroom.
     pub(in crate::core) fn on_peer_headroom(&mut self, peer: NodeId, headroom: PeerHeadroom) {
-        self.space.peers.insert(peer, (headroom, REPORT_INTERVALS));
+        self.space.peers.insert(peer, Report { headroom, intervals_left: REPORT_INTERVALS });
     }
 }

@@ -19,7 +19,7 @@ impl<C: Consensus> Replica<C> {
             memory: self.space.memory,
             is_disk_stalled: self.is_disk_stalled,
             is_full: self.space.is_full(),
-            leader_changes: self.leaders_seen.1,
+            leader_changes: self.leader_changes,
             clocks: self.clock.status(self.config.me),
         }
     }

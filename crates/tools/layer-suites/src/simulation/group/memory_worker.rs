@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use paxosrsm::{
     Slot, StateMachine,
-    snapshot::{Digest, Job, JobResult, Restored, RestoredState, to_file},
+    snapshot::{Digest, Job, JobResult, LoadedChunk, Restored, RestoredState, to_file},
 };
 
 /// Runs the jobs of one replica on files in memory.
@@ -42,9 +42,10 @@ impl MemoryWorker {
             Job::LoadChunk(load_id, request) => {
                 let chunk = self.files.get(&request.tag).map(|file| {
                     let start = file.len().min(request.offset as usize);
-                    (file.len() as u64, file.slice(start..file.len().min(start + chunk_bytes)))
+                    let bytes = file.slice(start..file.len().min(start + chunk_bytes));
+                    LoadedChunk { total: file.len() as u64, bytes }
                 });
-                JobResult::ChunkLoaded(load_id, chunk)
+                JobResult::ChunkLoaded { load_id, chunk }
             }
             Job::WriteChunk(request, bytes) => {
                 let range = request.offset as usize..request.offset as usize + bytes.len();
@@ -52,7 +53,7 @@ impl MemoryWorker {
                 let kept = if range.start == 0 { 0 } else { self.download.len() };
                 self.download.resize(kept.max(range.end), 0);
                 self.download[range].copy_from_slice(&bytes);
-                JobResult::ChunkWritten(true)
+                JobResult::ChunkWritten { is_ok: true }
             }
             Job::Hash(applied, state) => {
                 JobResult::Hashed(Digest { applied, state_hash: state.into_hash() })

@@ -94,7 +94,7 @@ impl<C: Consensus> Clerk<Node<C>> for LocalReader {
         probes: &mut CodeProbes,
     ) -> Step<Node<C>> {
         match (action, result) {
-            (_, RpcResult::Reply(Reply::LocalResult(LocalResult(bytes, _)))) => {
+            (_, RpcResult::Reply(Reply::LocalResult(LocalResult { bytes, .. }))) => {
                 probes.hit("read answered locally");
                 Step::End(decode(action, &bytes))
             }
