@@ -17,15 +17,15 @@ use crate::{
         watch,
     },
     config,
-    error::{CliError, Exit},
+    error::CliError,
     flags::ClientFlags,
-    logging, output, security, signals, supervisor,
+    logging, output, parent, security, signals, supervisor,
 };
 
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    process_cluster::exit_with_parent(Exit::HungUp as i32);
+    parent::exit_with_parent();
     let result = supervisor::run_if_supervisor().unwrap_or_else(|| run().map(|()| 0));
     let result = result.inspect_err(CliError::report);
     logging::flush();

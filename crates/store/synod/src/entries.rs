@@ -5,6 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use datastore::{Entry, Projection, Timestamp, Version};
@@ -65,10 +66,30 @@ pub(crate) fn describe_entry(
     format!("{key}{value}  (version {}{expiry})", version.0)
 }
 
+/// Encodes a key or value as a string if it is UTF-8, and otherwise as `{"b64":"..."}`.
+pub(crate) fn bytes_to_json(bytes: &[u8]) -> Value {
+    match str::from_utf8(bytes) {
+        Ok(text) => json!(text),
+        Err(_) => json!({ "b64": STANDARD.encode(bytes) }),
+    }
+}
+
+/// Decodes the output of [`bytes_to_json`]. Returns `None` for any other JSON value.
+pub(crate) fn bytes_from_json(value: &Value) -> Option<Bytes> {
+    let bytes = match value {
+        Value::String(text) => text.clone().into_bytes(),
+        Value::Object(fields) if fields.len() == 1 => {
+            STANDARD.decode(fields.get("b64")?.as_str()?).ok()?
+        }
+        _ => return None,
+    };
+    Some(bytes.into())
+}
+
 pub(crate) fn entry_to_json(key: &[u8], value: Option<&Bytes>, version: Option<Version>) -> Value {
-    let mut object = json!({"key": history_checker::bytes_to_json(key)});
+    let mut object = json!({"key": bytes_to_json(key)});
     if let Some(value) = value {
-        object["value"] = history_checker::bytes_to_json(value);
+        object["value"] = bytes_to_json(value);
     }
     if let Some(version) = version {
         // A string, because many JSON parsers round 64-bit integers.

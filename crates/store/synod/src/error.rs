@@ -5,7 +5,6 @@ use std::fmt;
 use datastore::{BackupError, MAX_KEY, MAX_VALUE, WatchError, watch::WatchEnded};
 use kvpaxos::MAX_KEYS_PER_CALL;
 use net::ClientError;
-use process_cluster::ErrorKind;
 
 use crate::color::{Color, colorize};
 
@@ -236,31 +235,6 @@ impl From<cluster::AdminError> for CliError {
 pub(crate) fn placed_by_cluster(hint: &str) -> CliError {
     let reason = "a cluster of `synod start` places its replicas and groups by itself";
     CliError::new(Exit::Refused, format!("not applied: {reason}: {hint}"))
-}
-
-impl From<process_cluster::Error> for CliError {
-    fn from(process_cluster::Error { kind, message }: process_cluster::Error) -> Self {
-        let exit = match kind {
-            ErrorKind::CheckFailed => Exit::CheckFailed,
-            ErrorKind::Refused => Exit::Refused,
-            ErrorKind::OutcomeUnknown => Exit::Unknown,
-            ErrorKind::Environment => Exit::Environment,
-        };
-        Self { exit, message }
-    }
-}
-
-/// Lets `bench` count the errors of its requests.
-impl From<CliError> for process_cluster::Error {
-    fn from(CliError { exit, message }: CliError) -> Self {
-        let kind = match exit {
-            Exit::CheckFailed => ErrorKind::CheckFailed,
-            Exit::Unknown => ErrorKind::OutcomeUnknown,
-            Exit::Environment => ErrorKind::Environment,
-            _ => ErrorKind::Refused,
-        };
-        Self { kind, message }
-    }
 }
 
 /// All other errors come from the environment: files, threads or sockets.

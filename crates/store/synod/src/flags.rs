@@ -1,12 +1,12 @@
 //! Flags that several commands share, and the parsers of durations and sizes.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use bytesize::ByteSize;
-use clap::{Args, ValueEnum, value_parser};
+use clap::{Args, ValueEnum};
 use protocol::ClusterId;
 
-use crate::{endpoints::Endpoints, history_page::HtmlFlag};
+use crate::endpoints::Endpoints;
 
 /// The longest duration in a flag: a century, which can be added to any point in time.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -20,17 +20,6 @@ pub enum Format {
     Json,
     /// Print only the values, for scripts.
     Plain,
-}
-
-/// The kind of store that `demo`, `chaos` or `bench` starts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum StoreKind {
-    /// Start a single Paxos group.
-    Kv,
-    /// Start a primary and a backup.
-    Pb,
-    /// Start a sharded store.
-    Shard,
 }
 
 /// The variable in which `synod shell` gives its child processes its cluster id and its `--addr`,
@@ -82,29 +71,4 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
 pub(crate) fn parse_size(text: &str) -> Result<u64, &'static str> {
     let size = text.parse::<ByteSize>().ok().filter(|_| text.ends_with(char::is_alphabetic));
     size.map(|size| size.0).ok_or("a size is a number with a unit, such as 256B, 64MiB or 8GiB")
-}
-
-/// The flags that `demo` and `chaos` share.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct TestbedFlags {
-    /// Run this many single-key clients. A sharded store also gets half as many transaction
-    /// clients.
-    #[arg(long, default_value_t = 16)]
-    #[arg(value_parser = value_parser!(u16).range(1..))]
-    pub(crate) clients: u16,
-    /// Use this seed for all random choices.
-    #[arg(long)]
-    pub(crate) seed: Option<u64>,
-    /// Allow a key to be unavailable for this long while its group has a majority.
-    #[arg(long, default_value = "5s")]
-    #[arg(value_name = "DURATION", value_parser = parse_duration)]
-    pub(crate) max_outage: Duration,
-    /// Keep the nodes' data and logs here. By default they are kept only after a failure.
-    #[arg(long)]
-    pub(crate) dir: Option<PathBuf>,
-    /// Write every request and reply to this file, for `synod check history`.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) history: Option<PathBuf>,
-    #[command(flatten)]
-    pub(crate) html: HtmlFlag,
 }

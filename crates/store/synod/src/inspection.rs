@@ -6,7 +6,6 @@ use bytes::Bytes;
 use cluster::{health::Report, inspect};
 use gateway::monitor::json;
 use paxosrsm::Codec;
-use process_cluster::Connections;
 use protocol::ClusterId;
 
 use crate::{
@@ -14,7 +13,7 @@ use crate::{
     error::{CliError, Exit},
     pair::{self, Pair, pair_health},
     security,
-    store::{Need, StoreAddr},
+    store::{Connections, Need, StoreAddr},
 };
 
 /// An arbitrary seed for the retries of the clients.

@@ -45,6 +45,7 @@ mod cli;
 mod color;
 mod commands;
 mod config;
+mod conversions;
 mod data_dir;
 mod dispatch;
 mod endpoints;
@@ -65,12 +66,14 @@ mod monitor;
 mod output;
 mod output_file;
 mod pair;
+mod parent;
 mod progress;
 mod security;
 mod service;
 mod signals;
 mod store;
 mod supervisor;
+mod testbed_flags;
 
 pub use self::gateway::MonitorFlags;
 pub use cli::command;
@@ -81,7 +84,7 @@ pub use error::{CliError, Exit};
 pub use flags::Format;
 pub use local_cluster::supervise;
 pub use pair::pair_health;
-pub use store::Client;
+pub use store::{Client, Connections};
 
 /// Compiles the README's Rust example as a doctest.
 #[cfg(doctest)]

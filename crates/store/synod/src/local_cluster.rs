@@ -14,10 +14,11 @@ use crate::{
     color::{Color, colorize},
     data_dir,
     error::{CliError, Exit},
-    flags::{Format, StoreKind, TestbedFlags},
+    flags::Format,
     history_page::{self, CHECK_TIMEOUT},
     output,
     output_file::OutputFile,
+    testbed_flags::{StoreKind, TestbedFlags},
 };
 
 /// Runs `work` in a `LocalSet` with a directory for its nodes, until it ends or a signal arrives.

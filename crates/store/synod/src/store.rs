@@ -8,7 +8,6 @@ use datastore::{Entry, Expect, Expiry, KeyRange, Projection, Scan, Version};
 use futures_util::future::try_join_all;
 use net::{Addr, Identity, NodeAddrs};
 use paxosrsm::Codec;
-use process_cluster::Connections;
 use protocol::NodeId;
 use txn2pc::{MiniTransaction, Op, OpResult};
 
@@ -289,6 +288,17 @@ pub(crate) async fn delete_prefix(
         let Some(next) = next else { return Ok(deleted) };
         range.start = next;
     }
+}
+
+/// The connections to a store, which several clients can share.
+#[derive(Clone)]
+pub enum Connections {
+    /// Connections to a single Paxos group.
+    Kv(kvpaxos::Connections),
+    /// Connections to a primary/backup store.
+    Pb(pbservice::Connections),
+    /// Connections to a sharded store.
+    Shard(txn2pc::Connections),
 }
 
 /// A client of a store, with one request in flight at a time.

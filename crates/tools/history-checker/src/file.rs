@@ -234,8 +234,7 @@ enum JsonOutcome {
 }
 
 /// Encodes bytes as in a history file: a string if they are UTF-8, otherwise `{"b64":"..."}`.
-#[must_use]
-pub fn bytes_to_json(bytes: &[u8]) -> Value {
+fn bytes_to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
         Err(_) => json!({ "b64": STANDARD.encode(bytes) }),
@@ -243,8 +242,7 @@ pub fn bytes_to_json(bytes: &[u8]) -> Value {
 }
 
 /// Decodes the output of [`bytes_to_json`]. Returns `None` for any other JSON value.
-#[must_use]
-pub fn bytes_from_json(value: &Value) -> Option<ByteString> {
+fn bytes_from_json(value: &Value) -> Option<ByteString> {
     match value {
         Value::String(text) => Some(text.clone().into_bytes()),
         Value::Object(fields) if fields.len() == 1 => {

@@ -57,8 +57,7 @@ mod timeline;
 
 pub use exactly_once::check_appends;
 pub use file::{
-    Error, FORMAT_VERSION, History, HistoryHeader, MAX_LINE_LEN, Mark, MarkKind, Writer,
-    bytes_from_json, bytes_to_json, read,
+    Error, FORMAT_VERSION, History, HistoryHeader, MAX_LINE_LEN, Mark, MarkKind, Writer, read,
 };
 pub use history::{ByteString, Completion, Invocation, Operation, ReturnValue, StepKind, TxnStep};
 pub use linearizable::{CheckReport, Counterexample, Counts, LimitExceeded, Verdict, check};

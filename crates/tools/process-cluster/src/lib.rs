@@ -38,7 +38,7 @@ pub use bank::Bank;
 pub use error::{Error, ErrorKind, check_failed};
 pub use measure::{Latencies, measure};
 pub use net::NodeAddrs;
-pub use processes::{Processes, REPLICAS, Topology, exit_with_parent};
+pub use processes::{Processes, REPLICAS, Topology};
 pub use proxy::Partition;
 pub use recorder::{Recorder, RecordingClient};
 pub use run::{RunOptions, RunReport, Testbed};

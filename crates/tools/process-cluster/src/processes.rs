@@ -28,7 +28,7 @@ const NODE_ID_STRIDE: u16 = 10;
 /// The id of the first node that waits for an id from the registry.
 const FIRST_PROVISIONAL_ID: u16 = 1001;
 /// The environment variable that makes a child exit when its standard input, a pipe from the
-/// parent, closes.
+/// parent, closes. The binary reads the variable in its `parent.rs`.
 const EXIT_WITH_PARENT_VAR: &str = "SYNOD_EXIT_WITH_PARENT";
 const LOG_VAR: &str = "SYNOD_LOG";
 
@@ -408,16 +408,5 @@ impl Drop for Processes {
         for node in self.running() {
             let _ = self.kill(node);
         }
-    }
-}
-
-/// If [`Processes`] started this process, makes it exit when its parent dies, even by SIGKILL.
-pub fn exit_with_parent(exit_code: i32) {
-    if std::env::var_os(EXIT_WITH_PARENT_VAR).is_some() {
-        std::thread::spawn(move || {
-            // The parent writes nothing, so this returns when the pipe closes.
-            let _ = io::stdin().read_line(&mut String::new());
-            std::process::exit(exit_code);
-        });
     }
 }

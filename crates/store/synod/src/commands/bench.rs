@@ -6,7 +6,7 @@ mod workload;
 use std::{num::NonZeroU64, path::Path, rc::Rc, time::Duration};
 
 use lockmgr::{LockMode, LockSpec, Name, OwnerOptions, Session};
-use process_cluster::{Connections, Processes, REPLICAS, Topology, check_failed, cluster, measure};
+use process_cluster::{Processes, REPLICAS, Topology, check_failed, cluster, measure};
 use protocol::Rng;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -14,11 +14,12 @@ use tokio::task::JoinSet;
 use crate::{
     error::{CliError, Exit},
     features::{Feature, unsupported},
-    flags::{ClientFlags, Format, StoreKind, value_name},
+    flags::{ClientFlags, Format, value_name},
     local_cluster::{pass_or_fail, supervise},
     output,
     service::Service,
-    store::{self, Client, Need, StoreAddr},
+    store::{self, Client, Connections, Need, StoreAddr},
+    testbed_flags::StoreKind,
 };
 pub(crate) use flags::BenchFlags;
 use flags::{CommitProtocol, ReadMode, WorkloadKind};
@@ -206,7 +207,9 @@ async fn run_workload(
     }
     let connect = |seed| match &running {
         Some(store) => store.connect(seed),
-        None => Ok(Connections::new(&nodes.topology, endpoints.clone(), seed)),
+        None => {
+            Ok(process_cluster::Connections::new(&nodes.topology, endpoints.clone(), seed).into())
+        }
     };
     let connections = seeds.map(connect).collect::<Result<Vec<_>, _>>()?;
     let map = match &connections[0] {

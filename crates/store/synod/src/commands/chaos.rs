@@ -13,8 +13,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     error::CliError,
-    flags::{Format, StoreKind, TestbedFlags, parse_duration, value_name},
+    flags::{Format, parse_duration, value_name},
     local_cluster::{Reporter, new_testbed, supervise},
+    testbed_flags::{StoreKind, TestbedFlags},
 };
 
 /// The number of groups of the sharded store.

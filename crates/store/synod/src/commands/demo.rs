@@ -23,9 +23,10 @@ use crate::{
     commands::shell::{self, ShellFlags},
     endpoints::Endpoints,
     error::CliError,
-    flags::{Format, StoreKind, TestbedFlags, parse_duration, value_name},
+    flags::{Format, parse_duration, value_name},
     local_cluster::{Reporter, new_testbed, supervise},
     monitor,
+    testbed_flags::{StoreKind, TestbedFlags},
 };
 
 /// The number of accounts in the bank workload.

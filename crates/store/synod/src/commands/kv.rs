@@ -12,7 +12,7 @@ use crate::{
         expiry::{self, ExpireFlags, TtlFlag},
         scan::{self, ScanFlags},
     },
-    entries::{entry_to_json, format_entry, not_found, raw_bytes},
+    entries::{bytes_from_json, bytes_to_json, entry_to_json, format_entry, not_found, raw_bytes},
     error::{CliError, Exit},
     features::Feature,
     flags::{ClientFlags, Format},
@@ -222,7 +222,7 @@ fn decode_key(argument: &Bytes, is_base64: bool) -> Result<Bytes, CliError> {
         return Ok(argument.clone());
     }
     let text = output::lossy_text(argument);
-    let key = history_checker::bytes_from_json(&json!({"b64": text})).map(Bytes::from);
+    let key = bytes_from_json(&json!({"b64": text}));
     key.ok_or_else(|| CliError::usage(format!("{text:?} is not base64: omit --base64")))
 }
 
@@ -279,7 +279,7 @@ async fn mget(client: &mut Client, keys: Vec<Bytes>, format: Format) -> Result<(
             let entry = Entry { value, version, deadline: None };
             output::print_data(&format_entry(&key, &entry, Projection::Values, format))?;
         } else {
-            let object = json!({"key": history_checker::bytes_to_json(&key), "value": null});
+            let object = json!({"key": bytes_to_json(&key), "value": null});
             output::print_if_json(format, &object)?;
             missing.push(key);
         }

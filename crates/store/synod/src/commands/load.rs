@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::JoinSet};
 
 use crate::{
+    entries::bytes_from_json,
     error::{CliError, Exit},
     features::Feature,
     flags::{ClientFlags, Format},
@@ -303,7 +304,7 @@ fn parse_line(
 
 fn parse_json(line: &[u8]) -> Result<Put, &'static str> {
     let object: Value = serde_json::from_slice(line).unwrap_or_default();
-    let field = |name: &str| history_checker::bytes_from_json(object.get(name)?).map(Bytes::from);
+    let field = |name: &str| bytes_from_json(object.get(name)?);
     let pair = field("key").zip(field("value"));
     let (key, value) = pair.ok_or("expected an object with a key and a value")?;
     let deadline = object.get("expires_at").filter(|time| !time.is_null()).map(|time| {

@@ -16,6 +16,7 @@ use txn2pc::{
 
 use crate::{
     commands::expiry::parse_ttl,
+    entries::bytes_to_json,
     error::{CliError, Exit},
     features::Feature,
     flags::{ClientFlags, Format},
@@ -211,13 +212,10 @@ fn print_results(
 }
 
 fn result_to_json(key: &Bytes, result: &OpResult) -> Value {
-    let mut object = json!({"key": history_checker::bytes_to_json(key)});
+    let mut object = json!({"key": bytes_to_json(key)});
     match result {
         OpResult::Read(read) => {
-            object["value"] = read
-                .value
-                .as_ref()
-                .map_or(Value::Null, |value| history_checker::bytes_to_json(value));
+            object["value"] = read.value.as_ref().map_or(Value::Null, |value| bytes_to_json(value));
         }
         OpResult::Discarded => object["discarded"] = json!(true),
         OpResult::Written(_) => object["written"] = json!(true),

@@ -12,7 +12,6 @@ use std::{
 
 use clap::{Args, Subcommand};
 use cluster::storage::{NodeFile, directory_name};
-use history_checker::bytes_to_json;
 use paxos::{Value, agreement::Record, core::NodeRecord};
 use paxosrsm::{Codec, sessions::Command};
 use protocol::record::{decode, replay};
@@ -27,6 +26,7 @@ use wal::{
 use crate::{
     commands::start::node_error,
     data_dir,
+    entries::bytes_to_json,
     error::{CliError, Exit},
     flags::Format,
     output,

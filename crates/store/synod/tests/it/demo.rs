@@ -349,7 +349,7 @@ async fn unrecorded_write_fails_checks() {
         workload.stop().await
     };
     tokio::task::LocalSet::new().run_until(load).await;
-    let mut unrecorded = Client::new(&connections, SEED + 1, cluster::TIMEOUT);
+    let mut unrecorded = Client::new(&connections.clone().into(), SEED + 1, cluster::TIMEOUT);
     for (key, expected_failures) in
         [("unused", ""), ("shared/07", "linearizable"), ("client/002/0", "linearizable durable")]
     {
@@ -372,7 +372,7 @@ async fn partition_stalls_clients_until_it_heals() {
         Processes::new(dir.path(), 1).expect("a port").with_program(Path::new(synod_path()));
     nodes.use_proxy(Duration::ZERO, None).expect("a proxy");
     cluster::start(&mut nodes, 1, None).await.expect("a store");
-    let mut client = Client::new(&cluster::connect(&nodes, SEED), SEED, cluster::TIMEOUT);
+    let mut client = Client::new(&cluster::connect(&nodes, SEED).into(), SEED, cluster::TIMEOUT);
     client.get("key".into()).await.expect("connected");
     nodes.partition(Partition::FromClients(NodeId(1)));
     let mut get = std::pin::pin!(client.get("key".into()));

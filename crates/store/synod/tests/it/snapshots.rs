@@ -44,7 +44,7 @@ impl Operator {
             }
             Connections::Pb(_) => unreachable!(),
         };
-        let client = Client::new(&all, 1, TIMEOUT);
+        let client = Client::new(&all.into(), 1, TIMEOUT);
         Self { runtime, connections, client }
     }
 

@@ -66,7 +66,7 @@ fn main() -> Result<()> {
 }
 
 fn client(testbed: &Testbed, seed: u64) -> Client {
-    Client::new(&testbed.connections, seed, cluster::TIMEOUT)
+    Client::new(&testbed.connections.clone().into(), seed, cluster::TIMEOUT)
 }
 
 async fn fill(testbed: &Testbed, keys: &[Bytes]) -> Result<()> {

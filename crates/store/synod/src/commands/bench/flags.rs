@@ -7,7 +7,8 @@ use process_cluster::TxnMix;
 
 use crate::{
     endpoints::Endpoints,
-    flags::{StoreKind, parse_duration, parse_size},
+    flags::{parse_duration, parse_size},
+    testbed_flags::StoreKind,
 };
 
 /// The default of `--zipf` for the workload `contended`, as in YCSB.
