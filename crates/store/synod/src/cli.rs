@@ -9,11 +9,7 @@ use serde_json::json;
 use crate::{
     commands::{
         backup::{self, BackupFlags},
-        bench::{self, BenchFlags},
         cert::{self, CertCommand},
-        chaos::{self, ChaosFlags},
-        check::{self, CheckFlags},
-        demo::{self, DemoFlags},
         kv::KvCommand,
         load::{self, LoadFlags},
         lock::{self, LockFlags},
@@ -24,6 +20,12 @@ use crate::{
         shell::{self, ShellFlags},
         start::{self, StartFlags},
         status::{self, StatusFlags},
+        testing::{
+            bench::{self, BenchFlags},
+            chaos::{self, ChaosFlags},
+            check::{self, CheckFlags},
+            demo::{self, DemoFlags},
+        },
         txn::TxnFlags,
         user::UserCommand,
         wal::WalFlags,

@@ -1,11 +1,7 @@
 //! One module per command or family of commands, with its flags, implementation and help text.
 
 pub(crate) mod backup;
-pub(crate) mod bench;
 pub(crate) mod cert;
-pub(crate) mod chaos;
-pub(crate) mod check;
-pub(crate) mod demo;
 pub(crate) mod expiry;
 pub(crate) mod kv;
 pub(crate) mod load;
@@ -18,6 +14,7 @@ pub(crate) mod shard;
 pub(crate) mod shell;
 pub(crate) mod start;
 pub(crate) mod status;
+pub(crate) mod testing;
 pub(crate) mod txn;
 pub(crate) mod user;
 pub(crate) mod wal;

@@ -11,10 +11,13 @@ use tokio::runtime::{Builder, Runtime};
 use crate::{
     cli::{self, Cli, CliCommand},
     commands::{
-        backup, bench, cert, chaos,
-        check::{self, CheckCommand},
-        demo, kv, load, lock, node, restore, serve, shard, shell, start, status, txn, user, wal,
-        watch,
+        backup, cert, kv, load, lock, node, restore, serve, shard, shell, start, status,
+        testing::{
+            bench, chaos,
+            check::{self, CheckCommand},
+            demo,
+        },
+        txn, user, wal, watch,
     },
     config,
     error::CliError,

@@ -30,8 +30,10 @@
 //! `cli.rs` lists the commands, and `dispatch.rs` calls their modules in `commands/`.
 //! `commands/start.rs` runs a node of the whole store, and `commands/serve.rs` one of a single layer.
 //! `store.rs` finds what runs at `--addr` and is its client.
-//! The crate [`process_cluster`] runs the local clusters of `demo`, `chaos` and `bench`. This crate
-//! contains no protocol logic.
+//! This crate contains no protocol logic.
+//!
+//! `commands/testing/` has `demo`, `chaos`, `bench` and `check`. Only these commands use a test
+//! tool: [`process_cluster`] runs their local clusters, and [`history_checker`] checks histories.
 
 /// Replaces `std::eprintln!`, which panics if standard error is closed, and blocks if nothing
 /// reads standard error.
@@ -45,7 +47,6 @@ mod cli;
 mod color;
 mod commands;
 mod config;
-mod conversions;
 mod data_dir;
 mod dispatch;
 mod endpoints;
@@ -55,11 +56,9 @@ mod features;
 mod flags;
 mod gateway;
 mod help;
-mod history_page;
 mod inspection;
 mod line_editor;
 mod loading;
-mod local_cluster;
 mod logging;
 mod memory;
 mod monitor;
@@ -73,16 +72,15 @@ mod service;
 mod signals;
 mod store;
 mod supervisor;
-mod testbed_flags;
 
 pub use self::gateway::MonitorFlags;
 pub use cli::command;
 pub use commands::serve::NodeFlags;
+pub use commands::testing::local_cluster::supervise;
 pub use dispatch::main;
 pub use endpoints::Endpoints;
 pub use error::{CliError, Exit};
 pub use flags::Format;
-pub use local_cluster::supervise;
 pub use pair::pair_health;
 pub use store::{Client, Connections};
 

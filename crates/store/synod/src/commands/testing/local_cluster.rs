@@ -10,15 +10,17 @@ use process_cluster::{
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::{
+    flags::{StoreKind, TestbedFlags},
+    history_page::{self, CHECK_TIMEOUT},
+};
 use crate::{
     color::{Color, colorize},
     data_dir,
     error::{CliError, Exit},
     flags::Format,
-    history_page::{self, CHECK_TIMEOUT},
     output,
     output_file::OutputFile,
-    testbed_flags::{StoreKind, TestbedFlags},
 };
 
 /// Runs `work` in a `LocalSet` with a directory for its nodes, until it ends or a signal arrives.

@@ -4,7 +4,8 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, ValueEnum, value_parser};
 
-use crate::{flags::parse_duration, history_page::HtmlFlag};
+use super::history_page::HtmlFlag;
+use crate::flags::parse_duration;
 
 /// The kind of store that `demo`, `chaos` or `bench` starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

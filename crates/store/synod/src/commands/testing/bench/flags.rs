@@ -6,9 +6,9 @@ use clap::{Args, ValueEnum, value_parser};
 use process_cluster::TxnMix;
 
 use crate::{
+    commands::testing::flags::StoreKind,
     endpoints::Endpoints,
     flags::{parse_duration, parse_size},
-    testbed_flags::StoreKind,
 };
 
 /// The default of `--zipf` for the workload `contended`, as in YCSB.

@@ -10,11 +10,11 @@ use clap::{Args, Subcommand};
 use history_checker::{TxnVerdict, Verdict};
 use serde_json::json;
 
+use super::history_page::{self, CHECK_TIMEOUT, HtmlFlag};
 use crate::{
     commands::restore,
     error::{CliError, Exit},
     flags::Format,
-    history_page::{self, CHECK_TIMEOUT, HtmlFlag},
     output,
 };
 

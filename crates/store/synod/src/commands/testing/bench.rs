@@ -11,15 +11,17 @@ use protocol::Rng;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
+use super::{
+    flags::StoreKind,
+    local_cluster::{pass_or_fail, supervise},
+};
 use crate::{
     error::{CliError, Exit},
     features::{Feature, unsupported},
     flags::{ClientFlags, Format, value_name},
-    local_cluster::{pass_or_fail, supervise},
     output,
     service::Service,
     store::{self, Client, Connections, Need, StoreAddr},
-    testbed_flags::StoreKind,
 };
 pub(crate) use flags::BenchFlags;
 use flags::{CommitProtocol, ReadMode, WorkloadKind};

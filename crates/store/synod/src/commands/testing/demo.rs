@@ -19,14 +19,16 @@ use protocol::Gid;
 use shardmaster::Change;
 use viewservice::SERVICE_NODE;
 
+use super::{
+    flags::{StoreKind, TestbedFlags},
+    local_cluster::{Reporter, new_testbed, supervise},
+};
 use crate::{
     commands::shell::{self, ShellFlags},
     endpoints::Endpoints,
     error::CliError,
     flags::{Format, parse_duration, value_name},
-    local_cluster::{Reporter, new_testbed, supervise},
     monitor,
-    testbed_flags::{StoreKind, TestbedFlags},
 };
 
 /// The number of accounts in the bank workload.

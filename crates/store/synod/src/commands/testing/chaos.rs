@@ -11,11 +11,13 @@ use shardkv::{Gid, ShardId};
 use shardmaster::Change;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::{
+    flags::{StoreKind, TestbedFlags},
+    local_cluster::{Reporter, new_testbed, supervise},
+};
 use crate::{
     error::CliError,
     flags::{Format, parse_duration, value_name},
-    local_cluster::{Reporter, new_testbed, supervise},
-    testbed_flags::{StoreKind, TestbedFlags},
 };
 
 /// The number of groups of the sharded store.
