@@ -60,6 +60,8 @@ pub fn run_recovery(
         let client = Client::wrap(context.client.clone(), limits, 0);
         let client = client.with_timeout(limits.recovery_timeout);
         let mut runner = client.runner(RecoveryManager::new(context.gid, limits));
+
+        // The scheduler's reports of stuck transactions arrive as notifications.
         loop {
             runner.task.is_leader = context.is_leader();
             tokio::select! {
@@ -72,6 +74,7 @@ pub fn run_recovery(
                     }
                 }
             }
+
             if let Some(event) = runner.task.event.take() {
                 context.client.environment().trace(event);
             }

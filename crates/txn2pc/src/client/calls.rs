@@ -35,7 +35,7 @@ impl Client {
         self.request_alone(request).await
     }
 
-    /// Boxed, so that it is compiled only in this crate.
+    /// Sends `request` outside of any batch. Boxed, so that it is compiled only in this crate.
     #[inline(never)]
     pub(super) fn request_alone(
         &self,
@@ -94,6 +94,7 @@ impl Client {
         if attempts.may_have_applied {
             return result.map_or(RequestResult::Timeout, RequestResult::Reply);
         }
+
         match result {
             Ok(reply) => RequestResult::OnlyReply(reply),
             Err(Error::Unreachable(_)) if attempts.was_turned_away => RequestResult::Busy,
@@ -119,6 +120,7 @@ impl Client {
     ) -> Result<Result<Vec<OpResult>, AbortReason>, Error> {
         let compares = compares.into_iter().map(|compare| (key.clone(), compare)).collect();
         let ops = ops.into_iter().map(|op| (key.clone(), op)).collect();
+
         self.store.renew_id_if_due().await;
         let request = ShardRequest::one_key(MiniTransaction { compares, ops }, self.txn_start());
         let ShardReply::Response(Response::Outcome(outcome)) = self.request_alone(request).await?
@@ -157,9 +159,9 @@ fn to_request_result(result: Result<ShardReply, Error>) -> RequestResult {
 /// What has happened to the attempts of one request, apart from the reply.
 #[derive(Default)]
 struct Attempts {
-    /// Whether one has ended without saying if it was applied.
+    /// Whether an attempt has ended without saying if it was applied.
     may_have_applied: bool,
-    /// Whether a leader has told one to come back later.
+    /// Whether a leader has told an attempt to come back later.
     was_turned_away: bool,
 }
 
@@ -180,7 +182,9 @@ impl Request for OwnRequest<'_> {
         {
             self.client.correct_clock(time);
         }
-        self.attempts.was_turned_away |= verdict == Verdict::Retry;
+        if verdict == Verdict::Retry {
+            self.attempts.was_turned_away = true;
+        }
         Some((verdict, reply))
     }
 

@@ -39,6 +39,8 @@ impl Correction {
         Self { offset_micros: leader.0.saturating_sub(client.0), measured_at: now }
     }
 
+    /// Adds the offset to a timestamp that no leader has checked yet, unless this correction is too
+    /// old. Leaders do not check the corrected timestamp.
     fn apply(self, start: TxnStart, now: Time) -> TxnStart {
         if !start.should_check || now.since(self.measured_at) >= CORRECTION_LIFETIME {
             return start;
@@ -64,8 +66,10 @@ impl Client {
 
     /// Corrects `start` if a leader has recently refused a timestamp of this client.
     pub(crate) fn corrected(&self, start: TxnStart) -> TxnStart {
-        lock(&self.shared.correction)
-            .map_or(start, |correction| correction.apply(start, self.now()))
+        match *lock(&self.shared.correction) {
+            Some(correction) => correction.apply(start, self.now()),
+            None => start,
+        }
     }
 
     /// Notes the time of a leader that has refused a timestamp.

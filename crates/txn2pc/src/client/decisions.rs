@@ -24,8 +24,14 @@ pub(super) type Batches = Mutex<Map<Gid, Batch>>;
 #[derive(Default)]
 pub(super) struct Batch {
     decisions: Vec<Decision>,
-    /// The callers, each with its number of decisions.
-    callers: Vec<(usize, oneshot::Sender<Statuses>)>,
+    /// The callers, in the order of their decisions.
+    callers: Vec<Caller>,
+}
+
+/// A coordinator that waits for the statuses of its decisions in a batch.
+struct Caller {
+    decision_count: usize,
+    sender: oneshot::Sender<Statuses>,
 }
 
 impl Client {
@@ -35,6 +41,7 @@ impl Client {
             return Ok(None);
         };
         let gid = map.owner(first.shard);
+
         let (sender, statuses) = oneshot::channel();
         {
             let mut batches = lock(&self.shared.batches);
@@ -42,33 +49,44 @@ impl Client {
             if batch.decisions.len() + decisions.len() > MAX_DECISIONS {
                 return Ok(None);
             }
+            // The first caller of a batch starts the task that sends the batch.
             if batch.callers.is_empty() {
                 self.environment().spawn(Box::pin(self.clone().send_batch(gid)));
             }
             batch.decisions.extend_from_slice(decisions);
-            batch.callers.push((decisions.len(), sender));
+            batch.callers.push(Caller { decision_count: decisions.len(), sender });
         }
+
         statuses.await.unwrap_or(Ok(None))
     }
 
+    /// Sends the batch of `gid`, and gives each caller its part of the reply.
     async fn send_batch(self, gid: Gid) {
         // The other coordinators that have their votes run first.
         tokio::task::yield_now().await;
         let batch = lock(&self.shared.batches).swap_remove(&gid);
         let Batch { decisions, callers } = batch.unwrap_or_default();
+
         let shards = decisions.iter().map(|decision| decision.shard).collect();
         let decide = Command::Decide { decisions, can_wait: true };
         let request = ShardRequest::Command(shards, decide);
-        let mut statuses = self.request_alone(request).await.map(|reply| match reply {
-            ShardReply::Response(Response::TxnStatus(statuses)) => statuses.into_iter(),
-            _ => Vec::new().into_iter(),
-        });
-        for (count, caller) in callers {
-            let own = statuses.as_mut().map(|statuses| statuses.take(count).collect::<Vec<_>>());
+        let mut statuses = match self.request_alone(request).await {
+            Ok(ShardReply::Response(Response::TxnStatus(statuses))) => statuses.into_iter(),
+            Ok(_) => Vec::new().into_iter(),
+            Err(error) => {
+                for caller in callers {
+                    let _ = caller.sender.send(Err(error.clone()));
+                }
+                return;
+            }
+        };
+
+        for Caller { decision_count, sender } in callers {
+            let own: Vec<TxnStatus> = statuses.by_ref().take(decision_count).collect();
             // If a shard has moved, the caller's clerk must learn that from a reply of its own.
-            let is_served =
-                |own: &Vec<_>| own.len() == count && !own.contains(&TxnStatus::WrongGroup);
-            let _ = caller.send(own.map(|own| Some(own).filter(is_served)).map_err(|e| e.clone()));
+            let is_served = own.len() == decision_count && !own.contains(&TxnStatus::WrongGroup);
+            let reply = if is_served { Some(own) } else { None };
+            let _ = sender.send(Ok(reply));
         }
     }
 }

@@ -83,6 +83,7 @@ impl Client {
         if count < self.shared.limits.max_unfinished {
             return Ok(());
         }
+
         // This query never waits for a lock, and only the group that serves the shard answers it.
         let ask = |&shard| {
             let query = Query::TxnStatus(TxnId::NONE, shard);
@@ -92,6 +93,7 @@ impl Client {
         if let Some(Ok(_)) = self.environment().timeout_at(deadline, replies).await {
             return Ok(());
         }
+
         self.environment().trace("limit of unfinished transactions reached");
         let cause = format!(
             ": a group of this transaction does not answer, and {count} earlier transactions are \
@@ -111,12 +113,14 @@ impl Client {
         let txn = id.id();
         let (caller, outcome) = oneshot::channel();
         let attempt = Attempt::new(id.into_open(), coordinator, deadline, self.shared.limits);
+
         self.shared.unfinished.coordinators.send_modify(|count| *count += 1);
         self.environment()
             .spawn(Box::pin(self.clone().run_attempt(txn, attempt, deadline, caller)));
         outcome
     }
 
+    /// Runs `attempt`, gives `caller` the outcome, and goes on until the decision is delivered.
     async fn run_attempt(
         self,
         id: TxnId,
@@ -128,21 +132,29 @@ impl Client {
         let mut runner = Runner::new(&self.store, attempt, |request| {
             Box::pin(self.send_for_coordinator(request, deadline))
         });
+
         while runner.task.is_caller_waiting() {
             runner.step().await;
         }
+
+        // From here on the transaction counts as unfinished, until `on_finished`.
         let is_unknown = runner.task.outcome().is_none();
         unfinished.count.fetch_add(1, Relaxed);
         let _ = caller.send(runner.task.outcome().cloned());
+
+        // Deliver the decision. The attempt gives its id back only if every shard has confirmed it.
         runner.finish().await;
         let ended = runner.task.into_id();
         if is_unknown || ended.is_err() {
             // The id stays open for long, so the shards discard this client's later records only when a
             // session is full. A new client id saves that memory, but nothing depends on getting one.
             let store = self.store.clone();
-            let renewal = async move { _ = store.replace_id(id.client).await };
+            let renewal = async move {
+                let _ = store.replace_id(id.client).await;
+            };
             self.environment().spawn(Box::pin(renewal));
         }
+
         match ended {
             Ok(open) => self.on_finished(open, is_unknown),
             Err(attempt) => self.environment().spawn(self.finish_later(attempt, is_unknown)),
@@ -155,19 +167,26 @@ impl Client {
     /// The groups' recovery managers release the transaction's locks. This only serves to close its id.
     fn finish_later(&self, mut attempt: Box<Attempt>, is_unknown: bool) -> BoxFuture<'static, ()> {
         self.environment().trace("coordinator gave up");
-        let mut store = self.store.clone();
+
+        // The task holds the client only weakly between its turns, so that the client can be dropped.
         let shared = Arc::downgrade(&self.shared);
+        let mut store = self.store.clone();
         store.timeout = self.shared.limits.recovery_timeout;
         let turn = Arc::clone(&self.shared.unfinished.turn);
+
         Box::pin(async move {
             loop {
                 let _turn = turn.lock().await;
                 let Some(shared) = shared.upgrade() else { return };
                 let client = Self::from_parts(store.clone(), shared);
+
                 let mut runner = client.runner(*attempt);
                 runner.finish().await;
                 match runner.task.into_id() {
-                    Ok(open) => return client.on_finished(open, is_unknown),
+                    Ok(open) => {
+                        client.on_finished(open, is_unknown);
+                        return;
+                    }
                     Err(next) => attempt = next,
                 }
                 store.environment().sleep(RETRY_DELAY).await;
@@ -179,8 +198,11 @@ impl Client {
     fn on_finished(&self, open: OpenRequest, is_unknown: bool) {
         self.shared.unfinished.count.fetch_sub(1, Relaxed);
         if !is_unknown {
-            return self.store.close_request(open);
+            self.store.close_request(open);
+            return;
         }
+
+        // While the id is open, the shards keep the outcome.
         let mut unknown = lock(&self.shared.unfinished.unknown);
         unknown.insert(open.id(), open);
         if unknown.len() > self.shared.limits.max_unknown
@@ -196,7 +218,9 @@ impl Client {
     /// that no locks are left for recovery to release, and no results for the shards to keep.
     pub async fn drain(&self) {
         let mut coordinators = self.shared.unfinished.coordinators.subscribe();
-        let ended = async { _ = coordinators.wait_for(|count| *count == 0).await };
+        let ended = async {
+            let _ = coordinators.wait_for(|count| *count == 0).await;
+        };
         // After the timeout, the groups' recovery managers resolve what is left.
         self.environment().timeout(DRAIN_TIMEOUT, ended).await;
         self.store.close_finished().await;
