@@ -2,6 +2,21 @@
 //!
 //! The large futures are boxed, so that their code is generated here and not in each calling crate.
 //! Time, tasks and the network come only from the [`Environment`], so a simulation runs all of this.
+//!
+//! # What is where
+//!
+//! [`Client`] has methods in six files. Read the first three in this order:
+//!
+//! | file | its methods |
+//! |---|---|
+//! | this one | `txn` and its retries, `get_many`, and the queries `status` and `resolve` |
+//! | `client/unfinished.rs` | run the coordinator of an attempt in the background, and close its id |
+//! | `client/interactive.rs` | `begin` and `run`, which read first and commit later |
+//! | `client/calls.rs` | send one request to one group |
+//! | `client/clock.rs` | choose start timestamps, and correct a slow clock |
+//! | `client/decisions.rs` | send the decisions of several transactions in one batch |
+//!
+//! `client/snapshot_read.rs` is the protocol behind `get_many`, without its I/O.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -31,7 +46,7 @@ use crate::{
         coordinator::Coordinator,
         driver::{AckAt, ClientExpired, GlobalTxnStatus, TxnHandle},
         records::Outcome,
-        recovery::Resolver,
+        recovery::{OnMissingVote, Resolver},
     },
     limits::Limits,
     request::{ShardReply, ShardRequest},
@@ -150,6 +165,7 @@ pub struct Client {
     has_locks: bool,
 }
 
+/// The state that all clones of a client share.
 struct Shared {
     rng: Mutex<Rng>,
     batches: Arc<decisions::Batches>,
@@ -160,9 +176,13 @@ struct Shared {
 
 impl Shared {
     fn new(batches: Arc<decisions::Batches>, limits: Limits, seed: u64) -> Arc<Self> {
-        let rng = Mutex::new(Rng::new(seed ^ 0x7C0));
-        let correction = Mutex::default();
-        Arc::new(Self { rng, batches, correction, limits, unfinished: Unfinished::default() })
+        Arc::new(Self {
+            rng: Mutex::new(Rng::new(seed ^ 0x7C0)),
+            batches,
+            correction: Mutex::default(),
+            limits,
+            unfinished: Unfinished::default(),
+        })
     }
 }
 
@@ -263,6 +283,7 @@ impl Client {
         if self.now().plus(*backoff) >= deadline {
             return Err(Error::Contended);
         }
+
         let delay = lock(&self.shared.rng).between(Duration::ZERO, *backoff);
         *backoff = (*backoff * 2).min(MAX_BACKOFF);
         self.environment().sleep(delay).await;
@@ -270,6 +291,9 @@ impl Client {
     }
 
     /// Runs one attempt, under `id` if given and under a new id otherwise.
+    ///
+    /// The attempt begins again, under a new id, if it was aborted only because a leader has refused
+    /// its timestamp or because the client id has expired.
     async fn attempt(
         &self,
         body: MiniTransaction,
@@ -282,15 +306,24 @@ impl Client {
         if !(1..=MAX_OPERATIONS).contains(&count) || bytes > MAX_BYTES {
             return Err(Error::TooLarge);
         }
+
         // A leader would mistake the transfer time of a large transaction for a slow clock, and the
         // client would have to send all of it again.
-        start.should_check &= bytes <= MAX_CLOCK_CHECKED_BYTES;
+        if bytes > MAX_CLOCK_CHECKED_BYTES {
+            start.should_check = false;
+        }
+
         let map = self.map().await?;
         loop {
-            let unused = match id.take().filter(|_| !self.store.is_stale()) {
+            // The given id is of no use if its client id may have expired since it was opened.
+            if id.is_some() && self.store.is_stale() {
+                id = None;
+            }
+            let unused = match id.take() {
                 Some(unused) => unused,
                 None => UnusedId::open(&self.store).await?,
             };
+
             let txn_id = unused.id();
             let coordinator = Coordinator::new(txn_id, start, body.clone(), &map, self.ack_at);
             let participants = coordinator.participants().to_vec();
@@ -298,45 +331,48 @@ impl Client {
                 return Err(Error::TooLarge);
             }
             self.admit(&participants, deadline).await?;
+
             let handle = TxnHandle { id: txn_id, participants };
             let ended = self.start_attempt(unused, coordinator, deadline).await;
             let Ok(Some(result)) = ended else { return Err(Error::OutcomeUnknown(handle)) };
-            return match result {
-                Ok(Outcome::Committed(results)) => Ok(results),
-                Ok(Outcome::Aborted(AbortReason::TooLarge)) => Err(Error::TooLarge),
-                Ok(Outcome::Aborted(AbortReason::NoSpace(node))) => {
-                    Err(shardkv::Error::NoSpace(node).into())
-                }
-                Ok(Outcome::Aborted(AbortReason::Unreachable(shard))) => {
-                    Err(self.unreachable(shard))
-                }
+
+            match result {
+                Ok(Outcome::Committed(results)) => return Ok(results),
                 // A leader refused the timestamp. Begin again, and send the corrected timestamp to
                 // all groups.
                 Ok(Outcome::Aborted(AbortReason::Preempted))
                     if self.corrected(start) != start && self.now() < deadline =>
                 {
                     start = self.corrected(start);
-                    continue;
                 }
-                Ok(Outcome::Aborted(reason)) => Err(Error::Aborted(reason)),
+                Ok(Outcome::Aborted(reason)) => return Err(self.abort_error(reason)),
+                // The transaction may have committed, so it must not run again.
                 Err(ClientExpired { is_forgotten: true }) => {
                     let _ = self.store.replace_id(txn_id.client).await; // Best effort.
-                    Err(Error::Forgotten(handle))
+                    return Err(Error::Forgotten(handle));
                 }
+                // The transaction was not applied. Begin again under a new client id.
                 Err(ClientExpired { is_forgotten: false }) => {
                     self.environment().trace("client expired");
                     self.store.replace_id(txn_id.client).await?;
-                    continue;
                 }
-            };
+            }
         }
     }
 
-    /// Returns the error of a transaction that was aborted because the group of `shard` did not answer.
-    fn unreachable(&self, shard: ShardId) -> Error {
-        let owner = self.store.map().map(|map| map.owner(shard)).unwrap_or_default();
-        let cause = format!(": {owner}, the owner of {shard}, did not answer; try again later");
-        shardkv::Error::Unreachable(cause).into()
+    /// Returns the error that tells the caller why its transaction was aborted.
+    fn abort_error(&self, reason: AbortReason) -> Error {
+        match reason {
+            AbortReason::TooLarge => Error::TooLarge,
+            AbortReason::NoSpace(node) => shardkv::Error::NoSpace(node).into(),
+            AbortReason::Unreachable(shard) => {
+                let owner = self.store.map().map(|map| map.owner(shard)).unwrap_or_default();
+                let cause =
+                    format!(": {owner}, the owner of {shard}, did not answer; try again later");
+                shardkv::Error::Unreachable(cause).into()
+            }
+            reason => Error::Aborted(reason),
+        }
     }
 
     async fn map(&self) -> Result<Arc<ShardMap>, Error> {
@@ -364,11 +400,12 @@ impl Client {
                 return Ok(Vec::new());
             }
             check_read_size(keys.iter())?;
+
             let start = self.txn_start();
             let deadline = self.deadline();
             let mut backoff = MIN_BACKOFF;
             let mut fits_in_txn = self.fits_in_txn(&keys).await?;
-            let results = loop {
+            loop {
                 let map = self.map().await?;
                 match self.read_snapshot(SnapshotRead::new(keys.clone(), &map)).await {
                     SnapshotReadResult::Values(values) => return Ok(values),
@@ -378,21 +415,26 @@ impl Client {
                     SnapshotReadResult::Timeout => {
                         return Err(shardkv::Error::Unreachable(String::new()).into());
                     }
+                    // A transaction queues with the writers, so the writers cannot starve it.
                     SnapshotReadResult::Contended if fits_in_txn => {
                         let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
                         let body = MiniTransaction { compares: Vec::new(), ops };
                         match self.txn_started_at(start, body).await {
                             Err(Error::TooLarge) => fits_in_txn = false,
+                            // A reply was lost, and the shard no longer has the values.
                             Ok(results) if results.contains(&OpResult::Discarded) => {
                                 self.back_off(&mut backoff, deadline).await?;
                             }
-                            results => break results?,
+                            Ok(results) => {
+                                let reads = results.into_iter().filter_map(OpResult::into_read);
+                                return Ok(reads.collect());
+                            }
+                            Err(error) => return Err(error),
                         }
                     }
                     SnapshotReadResult::Contended => self.back_off(&mut backoff, deadline).await?,
                 }
-            };
-            Ok(results.into_iter().filter_map(OpResult::into_read).collect())
+            }
         })
     }
 
@@ -438,6 +480,7 @@ impl Client {
         self.run_resolver(handle, Fencing::IfKnown).await
     }
 
+    /// Finds the participants of a transaction, and runs a resolver on them until the timeout.
     fn run_resolver<'a>(
         &'a self,
         handle: &'a TxnHandle,
@@ -453,8 +496,7 @@ impl Client {
                 };
                 Error::StatusUnavailable(handle.clone(), cause)
             };
-            // Prefer the recorded participants: the caller's list may be wrong.
-            let given = Some(&handle.participants).filter(|given| !given.is_empty()).cloned();
+
             let found = self.find_participants(handle.id).await;
             let is_known = matches!(found, Ok(Some(_))) || self.store.is_open(handle.id);
             let should_fence = match fencing {
@@ -466,18 +508,24 @@ impl Client {
                     is_valid.map_err(|error| unavailable(error.into()))?
                 }
             };
+
+            // Prefer the recorded participants: the caller's list may be wrong.
             let participants = match found {
-                Ok(found) => found.or(given),
-                Err(error) => Some(given.ok_or_else(|| unavailable(error))?),
+                Ok(Some(recorded)) => recorded,
+                _ if !handle.participants.is_empty() => handle.participants.clone(),
+                Ok(None) => return Ok(None),
+                Err(error) => return Err(unavailable(error)),
             };
-            let Some(participants) = participants else { return Ok(None) };
             let shard_count = self.map().await.map_err(unavailable)?.assignments.len();
             if participants.iter().any(|shard| usize::from(shard.0) >= shard_count) {
                 return Ok(None);
             }
-            let mut runner = self.runner(Resolver::new(handle.id, participants, should_fence));
+
+            let on_missing_vote = OnMissingVote::fence_if(should_fence);
+            let mut runner = self.runner(Resolver::new(handle.id, participants, on_missing_vote));
             // The status may be known even if delivering it times out.
             self.environment().timeout(self.timeout, runner.finish()).await;
+
             let resolver = runner.task;
             match resolver.status().unwrap_or(GlobalTxnStatus::Undecided) {
                 GlobalTxnStatus::Undecided if !resolver.has_all_statuses() => {
@@ -498,6 +546,7 @@ impl Client {
             (Err(error), Some(map)) => (map.groups.keys().copied().collect(), Some(error)),
             (Err(error), None) => return Err(error.into()),
         };
+
         let query = |gid| self.request(ShardRequest::GroupQuery(gid, Query::Participants(id)));
         let mut replies: FuturesUnordered<_> = groups.into_iter().map(query).collect();
         while let Some(reply) = replies.next().await {
@@ -509,7 +558,12 @@ impl Client {
                 Err(error) => last_error = Some(error),
             }
         }
-        last_error.map_or(Ok(None), |error| Err(error.into()))
+
+        // A group that did not answer may have a record.
+        match last_error {
+            Some(error) => Err(error.into()),
+            None => Ok(None),
+        }
     }
 }
 
@@ -517,14 +571,18 @@ impl Client {
 #[derive(Clone, Copy)]
 enum Fencing {
     Never,
+    /// Only if a shard has a record of the transaction, or this client has begun it.
     IfKnown,
+    /// Also if this store has issued the transaction's client id.
     IfOfThisStore,
 }
 
 /// Fails if one request could not name all of `keys`.
 fn check_read_size<'a>(keys: impl ExactSizeIterator<Item = &'a Bytes>) -> Result<(), Error> {
-    let fits = keys.len() <= MAX_OPERATIONS && keys.map(Bytes::len).sum::<usize>() <= MAX_BYTES;
-    if fits { Ok(()) } else { Err(Error::TooLarge) }
+    if keys.len() > MAX_OPERATIONS || keys.map(Bytes::len).sum::<usize>() > MAX_BYTES {
+        return Err(Error::TooLarge);
+    }
+    Ok(())
 }
 
 /// Returns the total size of the keys and values in `body`.

@@ -13,7 +13,7 @@ use table::{Timestamp, Version};
 
 use crate::{
     commit::{
-        records::Outcome,
+        records::{DecisionKind, Outcome},
         votes::{TxnStatus, Vote},
     },
     txn::{MAX_PARTICIPANTS, MiniTransaction, ReadResult, TxnId},
@@ -100,6 +100,14 @@ pub struct Decision {
     pub participants: Vec<ShardId>,
 }
 
+impl Decision {
+    /// Returns whether this is a commit or an abort.
+    #[must_use]
+    pub fn kind(&self) -> DecisionKind {
+        if self.commit { DecisionKind::Commit } else { DecisionKind::Abort }
+    }
+}
+
 /// A transaction's start timestamp, as sent to a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnStart {
@@ -153,6 +161,7 @@ impl Command {
         let is_valid_body = |body: &MiniTransaction, leader_time: &Option<_>| {
             body.is_within_limits() && leader_time.is_some() == body.time_placeholder().is_some()
         };
+
         match self {
             Self::Exec { leader_time, id, first_incomplete, body, .. } => {
                 id.is_valid() && *first_incomplete <= id.seq && is_valid_body(body, leader_time)
@@ -226,9 +235,16 @@ pub enum Query {
     /// The locks are not replicated, and the leader does not confirm its leadership first. The
     /// values may therefore be outdated, and the transaction must validate them. A value that is
     /// committed but not yet applied [has no version](ReadResult::lacks_version).
-    ReadForUpdate(TxnId, TxnStart, Vec<Bytes>),
-    /// Checks that each `(key, exists, version)` is still current.
-    Validate(Vec<(Bytes, bool, Version)>),
+    ReadForUpdate {
+        /// The transaction that gets the locks.
+        id: TxnId,
+        /// The transaction's start timestamp, for wound-wait.
+        start: TxnStart,
+        /// The keys to lock and read.
+        keys: Vec<Bytes>,
+    },
+    /// Checks that each of these reads is still current.
+    Validate(Vec<EarlierRead>),
     /// Returns a transaction's participants, if any shard of this group has a record of it.
     Participants(TxnId),
     /// Lists decided transactions of expired clients whose records are still stored, starting after
@@ -244,6 +260,17 @@ pub enum Query {
     /// A read of one key, or a query about shards.
     #[serde(skip)]
     Shardkv(shardkv::Query),
+}
+
+/// What a client has read under one key, for [`Query::Validate`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlierRead {
+    /// The key.
+    pub key: Bytes,
+    /// Whether the key had a value.
+    pub exists: bool,
+    /// The [version](ReadResult::version) that the read returned.
+    pub version: Version,
 }
 
 /// The result of a [`Query`].
@@ -271,8 +298,8 @@ pub enum QueryResult {
     PreparedTxns(Vec<PreparedTxn>),
     /// No key was locked. See [`Response::ClockBehind`].
     ClockBehind(StartTimestamp),
-    /// The transaction, its shards, and for how long it has been prepared under this leader.
-    OldestPrepared(Option<(TxnId, Vec<ShardId>, Duration)>),
+    /// The transaction that has been prepared longest, if the replica knows of any.
+    OldestPrepared(Option<OldestTxn>),
     /// The group's time, if it has one. The leader's scheduler fills it in.
     Time(Option<Timestamp>),
     /// The result of a query of `shardkv`.
@@ -297,13 +324,24 @@ pub struct PreparedTxn {
     pub waiters: Vec<TxnId>,
 }
 
+/// The transaction that has been prepared longest in a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OldestTxn {
+    /// The transaction.
+    pub id: TxnId,
+    /// All shards of the transaction.
+    pub participants: Vec<ShardId>,
+    /// For how long it has been prepared under this leader.
+    pub age: Duration,
+}
+
 impl Query {
     /// Returns the keys that the query reads.
     #[must_use]
     pub fn keys(&self) -> Vec<&Bytes> {
         match self {
-            Self::Read(keys) | Self::ReadForUpdate(_, _, keys) => keys.iter().collect(),
-            Self::Validate(expected) => expected.iter().map(|(key, ..)| key).collect(),
+            Self::Read(keys) | Self::ReadForUpdate { keys, .. } => keys.iter().collect(),
+            Self::Validate(reads) => reads.iter().map(|read| &read.key).collect(),
             Self::Shardkv(shardkv::Query::Get(key)) => vec![key],
             _ => Vec::new(),
         }

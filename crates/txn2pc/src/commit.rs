@@ -44,6 +44,6 @@ pub(crate) mod votes;
 
 pub use coordinator::Coordinator;
 pub use driver::{Call, ClientExpired, RequestResult};
-pub use records::{TxnRecord, TxnRecords};
-pub use recovery::{RecoveryManager, Resolver};
+pub use records::{DecisionKind, TxnRecord, TxnRecords};
+pub use recovery::{OnMissingVote, RecoveryManager, Resolver};
 pub use votes::Vote;

@@ -67,7 +67,9 @@ pub use client::{
     Client, Connections, Error, MAX_BYTES,
     interactive::{OpenTxn, Txn},
 };
-pub use command::{Command, Decision, PreparedTxn, Query, QueryResult, Response, StuckTxn};
+pub use command::{
+    Command, Decision, EarlierRead, OldestTxn, PreparedTxn, Query, QueryResult, Response, StuckTxn,
+};
 pub use commit::{
     driver::{AckAt, GlobalTxnStatus, TxnHandle},
     participant::Participant,

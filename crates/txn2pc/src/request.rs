@@ -49,11 +49,15 @@ impl ShardRequest {
     pub fn one_key(body: MiniTransaction, start: impl Into<TxnStart>) -> Self {
         let key = body.keys().next().cloned().unwrap_or_default();
         assert!(body.keys().all(|other| *other == key), "the transaction has several keys");
-        let leader_time = body.time_placeholder();
-        let start = start.into();
-        let id = TxnId::NONE;
-        let first_incomplete = SeqNum(0);
-        Self::OneKey(key, Command::Exec { leader_time, id, first_incomplete, body, start })
+
+        let exec = Command::Exec {
+            leader_time: body.time_placeholder(),
+            id: TxnId::NONE,
+            first_incomplete: SeqNum(0),
+            body,
+            start: start.into(),
+        };
+        Self::OneKey(key, exec)
     }
 }
 
@@ -84,7 +88,10 @@ impl Request for ShardRequest {
                 {
                     *first_incomplete = open.first_incomplete(*id);
                 }
-                command.is_within_limits().then(|| command.to_bytes())
+                if !command.is_within_limits() {
+                    return None;
+                }
+                Some(command.to_bytes())
             }
             Self::Query(_, query) | Self::GroupQuery(_, query) => Some(query.to_bytes()),
         }
@@ -120,15 +127,17 @@ impl Request for ShardRequest {
             Self::Command(_, Command::Exec { .. } | Command::Prepare { .. })
             | Self::Query(_, Query::Read(_) | Query::Validate(_))
             | Self::OneKey(..) => true,
-            Self::Query(_, Query::ReadForUpdate(.., keys)) => !keys.is_empty(),
+            // A read without keys only releases locks.
+            Self::Query(_, Query::ReadForUpdate { keys, .. }) => !keys.is_empty(),
             _ => false,
         }
     }
 
-    /// The request has waited in the leader's queue, so an old timestamp does not show a slow clock.
+    /// Turns the check of the client's clock off. The request has waited in the leader's queue, so its
+    /// timestamp is old even if that clock is right.
     fn on_busy(&mut self) {
         if let Self::Command(_, Command::Exec { start, .. } | Command::Prepare { start, .. })
-        | Self::Query(_, Query::ReadForUpdate(_, start, _))
+        | Self::Query(_, Query::ReadForUpdate { start, .. })
         | Self::OneKey(_, Command::Exec { start, .. }) = self
         {
             start.should_check = false;
@@ -136,6 +145,7 @@ impl Request for ShardRequest {
     }
 }
 
+/// Tells the clerk what to do after `response`, and corrects the timestamp of a refused `Exec`.
 fn on_response(command: &mut Command, response: &Response) -> Verdict {
     match (response, command) {
         (Response::WrongGroup(hints), _) => Verdict::WrongGroup(*hints),

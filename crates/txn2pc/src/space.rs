@@ -44,7 +44,9 @@ impl Participant {
             }
             // Only an abort in a shard that has not voted adds a record. A decision frees more than it adds.
             Command::Decide { decisions, .. } => {
-                let adds_record = |it: &Decision| !it.commit && self.is_absent(it.id, it.shard);
+                let adds_record = |decision: &Decision| {
+                    !decision.commit && self.is_absent(decision.id, decision.shard)
+                };
                 finish_if(decisions.iter().any(adds_record))
             }
             Command::Fence { id, shard, .. } => finish_if(self.is_absent(*id, *shard)),
@@ -61,8 +63,12 @@ impl Participant {
             return Space::None;
         }
 
+        // The transaction needs the space of its most demanding operation.
         let mut lowest = None;
-        for (key, op) in body.ops.iter().filter(|(key, _)| is_new(key)) {
+        for (key, op) in &body.ops {
+            if !is_new(key) {
+                continue;
+            }
             let Some(shard) = self.group.shard_for_key(key) else { continue };
             match op.needed_space(shard.table(), key) {
                 Space::Headroom => return Space::Headroom,
@@ -110,9 +116,15 @@ impl Participant {
     /// Returns the size of the stored values that the intent of `body` may hold. It holds those that it
     /// reads, and those that it appends to while it also sets their deadline.
     fn stored_bytes_in_intent(&self, body: &MiniTransaction) -> usize {
-        let holders = body.ops.iter().filter(|(_, op)| matches!(op, Op::Get | Op::Expire(_)));
-        let values = holders.filter_map(|(key, _)| self.stored(key).value);
-        values.map(|value| value.len()).sum::<usize>().min(MAX_VALUE)
+        let mut bytes = 0;
+        for (key, op) in &body.ops {
+            if matches!(op, Op::Get | Op::Expire(_))
+                && let Some(value) = self.stored(key).value
+            {
+                bytes += value.len();
+            }
+        }
+        bytes.min(MAX_VALUE)
     }
 
     /// Keeps the bulky results within [`max_result_bytes`](crate::Limits::max_result_bytes).
@@ -120,6 +132,7 @@ impl Participant {
         if self.result_growth <= self.max_result_bytes / CHECKS_PER_LIMIT {
             return;
         }
+
         self.result_growth = 0;
         if self.has_more_results_than(self.max_result_bytes as u64) {
             // The results of vanished clients must leave room. Otherwise each new result would exceed the
@@ -138,7 +151,8 @@ impl Participant {
         let Some(cap) = self.cap(result_bytes, max_bytes) else { return };
         let served: Vec<ShardId> = self.group.served_shards().map(|(shard, _)| shard).collect();
         for shard in served {
-            let freed = self.update_served(shard, |it| it.attachment.records.trim_results(cap));
+            let freed =
+                self.update_served(shard, |state| state.attachment.records.trim_results(cap));
             self.freed_bytes += freed as u64;
         }
     }

@@ -25,7 +25,7 @@ use crate::{
     command::{Command, LAYER, Query, QueryResult, Response},
     commit::{participant::Participant, votes::ShardTxns},
     limits::Limits,
-    txn::{MAX_OPERATIONS, TxnId},
+    txn::{Access, MAX_OPERATIONS},
     waiting::TxnScheduler,
 };
 
@@ -36,21 +36,26 @@ impl Participant {
     /// Applies a plain write, unless a prepared transaction has read or written its key.
     fn write(&mut self, request: WriteRequest) -> Response {
         let mut blocker = None;
-        // The closure says whether the key may be written. `NONE` stands for a writer that owns no lock.
+        // The closure says whether the key may be written.
         let response = self.group.write(request, |txns, key| {
-            blocker = txns.locks.conflicting_txn(key, true, TxnId::NONE);
+            blocker = txns.locks.conflicting_txn(key, Access::Write, None);
             blocker.is_none()
         });
-        blocker.map_or(response.into(), Response::Blocked)
+
+        match blocker {
+            Some(blocker) => Response::Blocked(blocker),
+            None => response.into(),
+        }
     }
 
     /// Reads a key, unless a prepared transaction writes it: that one may be acknowledged already.
     fn get(&self, key: Bytes) -> QueryResult {
-        let locks = self.group.shard_for_key(&key).map(|shard| &shard.attachment.locks);
-        match locks.and_then(|locks| locks.conflicting_txn(&key, false, TxnId::NONE)) {
-            Some(blocker) => QueryResult::Blocked(blocker),
-            None => self.group.query(shardkv::Query::Get(key)).into(),
+        if let Some(shard) = self.group.shard_for_key(&key)
+            && let Some(blocker) = shard.attachment.locks.conflicting_txn(&key, Access::Read, None)
+        {
+            return QueryResult::Blocked(blocker);
         }
+        self.group.query(shardkv::Query::Get(key)).into()
     }
 }
 
@@ -90,24 +95,25 @@ impl StateMachine for Participant {
                 command @ (shardkv::Command::Migrator(_) | shardkv::Command::Close(_)),
             ) => self.group.apply(command).into(),
         };
+
         self.limit_results();
         response
     }
 
     fn query(&self, query: Query) -> QueryResult {
         match query {
-            Query::Read(keys) => self.read(&keys, TxnId::NONE),
-            Query::ReadForUpdate(id, _, keys) => self.read(&keys, id),
-            Query::Validate(expected) => self.validate(&expected),
+            Query::Read(keys) => self.read(&keys, None),
+            Query::ReadForUpdate { id, keys, .. } => self.read(&keys, Some(id)),
+            Query::Validate(reads) => self.validate(&reads),
             Query::TxnStatus(id, shard) => self.txn_status(id, shard),
             Query::Participants(id) => QueryResult::Participants(self.participants(id)),
             Query::OrphanedTxns(after) => QueryResult::OrphanedTxns(self.orphaned_txns(after)),
             Query::PreparedTxns => QueryResult::PreparedTxns(self.prepared_txns()),
             // The replicated state has no clock, so the leader's scheduler fills these two in.
-            Query::Time(shard) => self
-                .group
-                .wrong_group(&[shard])
-                .map_or(QueryResult::Time(None), QueryResult::WrongGroup),
+            Query::Time(shard) => match self.group.wrong_group(&[shard]) {
+                Some(hints) => QueryResult::WrongGroup(hints),
+                None => QueryResult::Time(None),
+            },
             Query::OldestPrepared => QueryResult::OldestPrepared(None),
             Query::Shardkv(shardkv::Query::Get(key)) => self.get(key),
             Query::Shardkv(query) => self.group.query(query).into(),
@@ -120,13 +126,18 @@ impl StateMachine for Participant {
             Command::Exec { .. } | Command::Prepare { .. } => {}
             Command::Decide { .. } | Command::Fence { .. } => {}
             Command::Forget(_) => caller.require(Role::Node)?,
+            // The leader proposes this command by itself, so nobody may send it.
             Command::Shrink(_) => {
                 caller.require(Role::Node)?;
                 return Err(Malformed.into());
             }
             Command::Shardkv(command) => Group::<ShardTxns>::validate_command(caller, command)?,
         }
-        if command.is_within_limits() { Ok(()) } else { Err(TooLarge.into()) }
+
+        if !command.is_within_limits() {
+            return Err(TooLarge.into());
+        }
+        Ok(())
     }
 
     fn validate_query(caller: Caller, query: &Query) -> Result<(), InvalidRequest> {
@@ -171,8 +182,10 @@ impl StateMachine for Participant {
     }
 
     fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
-        let own = self.has_more_results_than(max_bytes).then_some(Command::Shrink(max_bytes));
-        own.or_else(|| self.group.shrink_command(max_bytes).map(Command::Shardkv))
+        if self.has_more_results_than(max_bytes) {
+            return Some(Command::Shrink(max_bytes));
+        }
+        self.group.shrink_command(max_bytes).map(Command::Shardkv)
     }
 
     fn checksum(&self) -> Option<u64> {
@@ -239,7 +252,7 @@ impl Participant {
     ///
     /// A wrapper can change a key in no other way, apart from commands.
     pub fn delete_if_unlocked(&mut self, key: &[u8]) {
-        _ = self.group.update_if_serving(self.group.map().shard_of(key), |shard| {
+        let _ = self.group.update_if_serving(self.group.map().shard_of(key), |shard| {
             if !shard.attachment.locks.is_locked(key) {
                 shard.write(key, &Write::Delete);
             }
@@ -263,10 +276,14 @@ impl Participant {
     }
 
     /// Returns the `size` to which each served shard must be cut, if all together exceed `max_bytes`.
+    ///
+    /// Small shards keep what they have, and the others share the rest equally. With the sizes 10, 50
+    /// and 90 and a limit of 70, the result is 30.
     pub fn cap(&self, size: fn(&Shard<ShardTxns>) -> usize, max_bytes: u64) -> Option<usize> {
         let mut sizes: Vec<_> =
             self.group.served_shards().map(|(_, shard)| size(shard) as u64).collect();
         sizes.sort_unstable();
+
         let mut rest = max_bytes;
         for (index, bytes) in sizes.iter().enumerate() {
             let share = rest / (sizes.len() - index) as u64;

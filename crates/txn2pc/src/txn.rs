@@ -58,6 +58,15 @@ pub enum Op {
     Expire(Expiry),
 }
 
+/// How a request uses a key, which determines the lock that it needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// The key is read or compared. This conflicts with writes.
+    Read,
+    /// The key is written. This conflicts with every other access.
+    Write,
+}
+
 impl Op {
     /// Returns whether the operation never writes.
     #[must_use]
@@ -78,6 +87,7 @@ impl Op {
                 Space::Headroom
             }
         };
+
         match self {
             Self::Get => Space::Reserve(Priority::Read),
             // These free nothing, so their records must leave room for the deletes that do.
@@ -89,7 +99,8 @@ impl Op {
             Self::Delete | Self::Expire(Expiry::Never) => Space::Reserve(Priority::Delete),
             Self::Add { delta, .. } => {
                 let number = parse_number(table.get(key).map(|entry| entry.value).as_ref());
-                overwrite_with(number.unwrap_or_default().saturating_add(*delta).to_string().len())
+                let sum = number.unwrap_or_default().saturating_add(*delta);
+                overwrite_with(sum.to_string().len())
             }
             Self::Token(Token(token)) => overwrite_with(token.to_string().len()),
             // A first deadline takes as much memory as a small key.
@@ -147,10 +158,14 @@ impl MiniTransaction {
         compares.chain(self.ops.iter().map(|(key, _)| key))
     }
 
-    /// Like [`keys`](Self::keys), but pairs each key with whether it is written.
-    pub(crate) fn accesses(&self) -> impl Iterator<Item = (&Bytes, bool)> {
-        let compares = self.compares.iter().map(|(key, _)| (key, false));
-        compares.chain(self.ops.iter().map(|(key, op)| (key, !op.is_read_only())))
+    /// Like [`keys`](Self::keys), but pairs each key with the way in which it is used.
+    pub(crate) fn accesses(&self) -> impl Iterator<Item = (&Bytes, Access)> {
+        let compares = self.compares.iter().map(|(key, _)| (key, Access::Read));
+        let ops = self.ops.iter().map(|(key, op)| {
+            let access = if op.is_read_only() { Access::Read } else { Access::Write };
+            (key, access)
+        });
+        compares.chain(ops)
     }
 
     /// Returns whether the transaction only reads and compares.
@@ -162,8 +177,11 @@ impl MiniTransaction {
     /// sets a deadline, and otherwise `None`.
     #[must_use]
     pub fn time_placeholder(&self) -> Option<Timestamp> {
-        let sets_deadline = |op: &Op| matches!(op, Op::Expire(expiry) if *expiry != Expiry::Never);
-        self.ops.iter().any(|(_, op)| sets_deadline(op)).then(Timestamp::default)
+        let sets_deadline = self
+            .ops
+            .iter()
+            .any(|(_, op)| matches!(op, Op::Expire(expiry) if *expiry != Expiry::Never));
+        if sets_deadline { Some(Timestamp(0)) } else { None }
     }
 
     /// Returns whether the transaction is non-empty and within all size limits.
@@ -320,6 +338,7 @@ pub fn plan(
     now: Timestamp,
     lookup: impl Fn(&Bytes) -> ReadResult,
 ) -> Result<Plan, AbortReason> {
+    // The compares see the stored values, and none of the transaction's own writes.
     for (key, compare) in &body.compares {
         let ReadResult { value, version, .. } = lookup(key);
         let holds = match compare {
@@ -329,19 +348,24 @@ pub fn plan(
             Compare::Absent => value.is_none(),
         };
         if !holds {
-            return Err(AbortReason::CompareFailed(key.clone(), value.map(|_| version)));
+            let version = if value.is_some() { Some(version) } else { None };
+            return Err(AbortReason::CompareFailed(key.clone(), version));
         }
     }
+
+    // Each operation sees the writes of the operations before it.
     let mut builder = PlanBuilder { now, ..PlanBuilder::default() };
     for (key, op) in &body.ops {
         // A put does not depend on the stored value, so it needs no lookup.
         let stored = if matches!(op, Op::Put(_)) { ReadResult::default() } else { lookup(key) };
         let result = builder.evaluate(key, op, &stored)?;
-        builder.count_bytes(match result {
+
+        let result_bytes = match result {
             // The version is filled in later.
             OpResult::Written(_) => MAX_OVERHEAD_BYTES,
             _ => codec::size(&result) as usize,
-        })?;
+        };
+        builder.count_bytes(result_bytes)?;
         builder.plan.results.push(result);
     }
     Ok(builder.plan)
@@ -354,27 +378,34 @@ struct PlanBuilder {
     now: Timestamp,
     /// The index of each key in `plan.writes`.
     write_index: BTreeMap<Bytes, usize>,
+    /// The total of [`count_bytes`](Self::count_bytes).
     counted_bytes: usize,
 }
 
 impl PlanBuilder {
+    /// Returns the combined effect of the earlier operations on `key`, if any has written it.
     fn pending_write(&self, key: &Bytes) -> Option<&Write> {
-        self.write_index.get(key).map(|index| &self.plan.writes[*index].1)
+        let (_, write) = &self.plan.writes[*self.write_index.get(key)?];
+        Some(write)
+    }
+
+    fn pending_write_mut(&mut self, key: &Bytes) -> Option<&mut Write> {
+        let (_, write) = &mut self.plan.writes[*self.write_index.get(key)?];
+        Some(write)
     }
 
     /// Takes the key's pending write, leaving a placeholder that the caller must overwrite.
     fn take_write(&mut self, key: &Bytes) -> Option<Write> {
-        let index = *self.write_index.get(key)?;
-        Some(std::mem::replace(&mut self.plan.writes[index].1, Write::Delete))
+        Some(std::mem::replace(self.pending_write_mut(key)?, Write::Delete))
     }
 
+    /// Sets the key's pending write, in place of any earlier one.
     fn write(&mut self, key: &Bytes, write: Write) {
-        match self.write_index.get(key) {
-            Some(index) => self.plan.writes[*index].1 = write,
-            None => {
-                self.write_index.insert(key.clone(), self.plan.writes.len());
-                self.plan.writes.push((key.clone(), write));
-            }
+        if let Some(pending) = self.pending_write_mut(key) {
+            *pending = write;
+        } else {
+            self.write_index.insert(key.clone(), self.plan.writes.len());
+            self.plan.writes.push((key.clone(), write));
         }
     }
 
@@ -405,9 +436,19 @@ impl PlanBuilder {
     /// Counts a result or a stored value that the plan will hold, and fails if there are too many.
     fn count_bytes(&mut self, bytes: usize) -> Result<(), AbortReason> {
         self.counted_bytes += bytes;
-        if self.counted_bytes > MAX_RESULT_BYTES { Err(AbortReason::TooLarge) } else { Ok(()) }
+        if self.counted_bytes > MAX_RESULT_BYTES {
+            return Err(AbortReason::TooLarge);
+        }
+        Ok(())
     }
 
+    /// Returns the key's value as an integer, including this transaction's earlier writes.
+    fn number(&self, key: &Bytes, stored: Option<&Bytes>) -> Result<i64, AbortReason> {
+        let value = self.value(key, stored);
+        parse_number(value.as_ref()).ok_or_else(|| AbortReason::NotANumber(key.clone()))
+    }
+
+    /// Adds the write of one operation to the plan, and returns the operation's result.
     fn evaluate(
         &mut self,
         key: &Bytes,
@@ -438,17 +479,15 @@ impl PlanBuilder {
                 OpResult::Deleted(existed)
             }
             Op::Add { delta, min, max } => {
-                let sum = parse_number(self.value(key, old).as_ref())
-                    .ok_or_else(|| AbortReason::NotANumber(key.clone()))?
-                    .checked_add(*delta)
-                    .filter(|sum| (min..=max).contains(&sum))
-                    .ok_or_else(|| AbortReason::OutOfBounds(key.clone()))?;
+                let sum = match self.number(key, old)?.checked_add(*delta) {
+                    Some(sum) if (*min..=*max).contains(&sum) => sum,
+                    _ => return Err(AbortReason::OutOfBounds(key.clone())),
+                };
                 self.replace_value(key, sum.to_string(), stored);
                 OpResult::Sum(sum)
             }
             Op::Token(Token(token)) => {
-                let highest = parse_number(self.value(key, old).as_ref())
-                    .ok_or_else(|| AbortReason::NotANumber(key.clone()))?;
+                let highest = self.number(key, old)?;
                 if u64::try_from(highest).is_ok_and(|highest| highest > *token) {
                     return Err(AbortReason::StaleToken(key.clone()));
                 }
@@ -459,6 +498,7 @@ impl PlanBuilder {
         })
     }
 
+    /// Merges an append with the key's pending write, because a plan has only one write for each key.
     fn append(
         &mut self,
         key: &Bytes,
@@ -470,12 +510,18 @@ impl PlanBuilder {
             None | Some(Write::Delete) => Write::Set(tail.clone(), None),
             Some(Write::Set(value, deadline)) => Write::Set(append(value, tail), deadline),
             Some(Write::Append(before)) => Write::Append(append(before, tail)),
+            // No write both appends and sets a deadline, so the plan must hold the whole value.
             Some(Write::Deadline(deadline)) => {
                 self.count_bytes(stored.map_or(0, Bytes::len))?;
                 Write::Set(append(stored.cloned().unwrap_or_default(), tail), deadline)
             }
         };
-        let kept = stored.filter(|_| matches!(write, Write::Append(_))).map_or(0, Bytes::len);
+
+        // An `Append` holds only the tail, but the limit is on the whole value.
+        let kept = match (&write, stored) {
+            (Write::Append(_), Some(stored)) => stored.len(),
+            _ => 0,
+        };
         if kept + write.size() > MAX_VALUE {
             return Err(AbortReason::TooLarge);
         }
@@ -494,11 +540,13 @@ impl PlanBuilder {
         if expiry != Expiry::Never && self.now == Timestamp(0) {
             return Err(AbortReason::NoTime);
         }
+
         let deadline = expiry.deadline(self.now);
         let write = match self.pending_write(key) {
             _ if deadline.is_some_and(|deadline| deadline <= self.now) => Write::Delete,
             None | Some(Write::Deadline(_)) => Write::Deadline(deadline),
             Some(Write::Set(..) | Write::Delete) => Write::Set(value, deadline),
+            // No write both appends and sets a deadline, so the plan must hold the whole value.
             Some(Write::Append(_)) => {
                 self.count_bytes(stored.map_or(0, Bytes::len))?;
                 Write::Set(value, deadline)
@@ -514,5 +562,5 @@ impl PlanBuilder {
 fn parse_number(value: Option<&Bytes>) -> Option<i64> {
     let Some(value) = value else { return Some(0) };
     let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
-    (number.to_string() == *value).then_some(number)
+    if number.to_string() == *value { Some(number) } else { None }
 }

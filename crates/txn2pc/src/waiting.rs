@@ -43,7 +43,7 @@ use paxosrsm::{
     scheduler::{Action, Event, Now, Pending, Scheduler},
 };
 use protocol::Time;
-use shardkv::{Group, ShardId};
+use shardkv::{Group, ShardId, WriteRequest};
 
 use crate::{
     command::{Command, Decision, Query, QueryResult, Response},
@@ -72,8 +72,11 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The [`Scheduler`] of a [`Participant`]. It queues conflicting requests by key, oldest first.
 #[derive(Debug, Default)]
 pub struct TxnScheduler {
+    /// The copy of the locks, and the commands that wait for them.
     queue: LockQueue,
+    /// The reads that wait for a decision.
     reads: BlockedReads,
+    /// The transactions that are prepared here, or whose prepare is proposed.
     stuck: StuckDetector,
     // The next four fields belong to `production/`.
     /// `None` unless this replica is the leader.
@@ -88,7 +91,9 @@ pub struct TxnScheduler {
 /// The arguments of one step, apart from its event.
 pub(crate) struct Context<'a> {
     now: Now,
+    /// The replicated state. It lacks the commands that are proposed but not yet applied.
     participant: &'a Participant,
+    /// What the replica is to do. Commands enter the log in the order of these actions.
     out: &'a mut Vec<Action>,
 }
 
@@ -101,6 +106,7 @@ impl Scheduler<Participant> for TxnScheduler {
         out: &mut Vec<Action>,
     ) {
         let cx = &mut Context { now, participant, out };
+
         // These events concern every layer, so they also go on to the next `match`.
         match &event {
             Event::Wake => self.on_wake(cx),
@@ -109,30 +115,40 @@ impl Scheduler<Participant> for TxnScheduler {
             Event::Skipped(request) => self.wake_locking_reads(cx, request),
             _ => {}
         }
+
         match event {
             Event::Command(request, command) => self.on_command(cx, request, command),
             Event::Applied(request, response) => self.on_applied(cx, request, response),
-            Event::Query(request, Query::ReadForUpdate(id, start, keys)) => {
+            Event::Query(request, Query::ReadForUpdate { id, start, keys }) => {
                 self.on_locking_read(cx, request, id, start, &keys);
             }
             Event::Evaluated(request, result) => self.on_evaluated(cx, request, result),
             event => self.pass_down(cx, event),
         }
+
         // Any event may have requested or released locks.
         while let Some(waiter) = self.queue.next_granted(cx) {
+            // A prepare keeps its locks until the decision, so from now on it can be stuck.
             if let Kind::Prepare(participants) = &waiter.kind {
                 self.stuck.track(now, waiter.id, participants, waiter.start.timestamp);
             }
             self.start(cx, waiter);
         }
+
         // Delayed decisions go in front of whatever this step has proposed.
         self.decisions.propose_if_due(cx);
     }
 
     fn deadline(&self) -> Option<Time> {
-        let parts = [self.queue.deadline(), self.reads.deadline(), self.stuck.deadline()];
-        let lower = Scheduler::<Group<ShardTxns>>::deadline(&self.lower);
-        parts.into_iter().chain([self.next_sweep, self.decisions.deadline(), lower]).flatten().min()
+        let deadlines = [
+            self.queue.deadline(),
+            self.reads.deadline(),
+            self.stuck.deadline(),
+            self.next_sweep,
+            self.decisions.deadline(),
+            Scheduler::<Group<ShardTxns>>::deadline(&self.lower),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 }
 
@@ -147,29 +163,25 @@ impl TxnScheduler {
         | Command::Prepare { leader_time: Some(time), .. } = &mut command
         {
             if self.timestamps.is_expecting_time(cx.now) {
-                return cx.out.push(Action::Reject(request));
+                cx.out.push(Action::Reject(request));
+                return;
             }
             *time = timestamps::leader_time(cx);
             request.bytes = command.to_bytes();
         }
+
         let participant = cx.participant;
-        let is_idle = self.queue.is_idle();
         match command {
             Command::Shardkv(shardkv::Command::Write(write)) => {
-                let needs_no_lock =
-                    is_idle || participant.group.recorded_response(&write).is_some();
-                let mut waiter = Waiter::plain_write(request, write);
-                if needs_no_lock {
-                    return self.start(cx, waiter);
-                }
-                let latest = self.queue.latest_start;
-                waiter.start = self.timestamps.start_of_plain_write(cx.now, waiter.id, latest);
-                self.request_locks(cx, waiter);
+                self.on_plain_write(cx, request, write);
             }
             Command::Exec { id, body, start, .. } => {
                 let waiter = Waiter::new(request, Kind::Exec, id, start, body.accesses());
-                let needs_no_lock = is_idle || participant.has_record(id, &body);
-                if needs_no_lock { self.start(cx, waiter) } else { self.request_locks(cx, waiter) }
+                if self.queue.is_idle() || participant.has_record(id, &body) {
+                    self.start(cx, waiter);
+                } else {
+                    self.request_locks(cx, waiter);
+                }
             }
             // A prepare enters even an idle queue, because it keeps its locks.
             Command::Prepare { id, body, participants, start, .. }
@@ -178,6 +190,7 @@ impl TxnScheduler {
                 let kind = Kind::Prepare(participants);
                 self.request_locks(cx, Waiter::new(request, kind, id, start, body.accesses()));
             }
+            // A decision never waits for a lock, because it is what releases the locks.
             Command::Decide { decisions, can_wait } => {
                 self.decisions.propose_soon(cx.now, request);
                 self.on_decisions_arrived(cx, &decisions, can_wait);
@@ -191,24 +204,50 @@ impl TxnScheduler {
         }
     }
 
+    /// Lets a put, or another write of `shardkv`, ask for the lock of its key if it needs that lock.
+    fn on_plain_write(&mut self, cx: &mut Context<'_>, request: Pending, write: WriteRequest) {
+        let needs_no_lock =
+            self.queue.is_idle() || cx.participant.group.recorded_response(&write).is_some();
+        let mut waiter = Waiter::plain_write(request, write);
+        if needs_no_lock {
+            self.start(cx, waiter);
+            return;
+        }
+
+        // The queue serves the oldest request first, so the write needs a start timestamp.
+        let latest = self.queue.latest_start;
+        waiter.start = self.timestamps.start_of_plain_write(cx.now, waiter.id, latest);
+        self.request_locks(cx, waiter);
+    }
+
     /// Puts a request into the queue. `step` starts the request once it has its locks, which may be at once.
     fn request_locks(&mut self, cx: &mut Context<'_>, waiter: Waiter) {
         if self.stuck.is_tracked(waiter.id) {
             // The transaction's prepare is proposed already, so this is a retry or another part of it.
-            return self.start(cx, waiter);
+            self.start(cx, waiter);
+            return;
         }
+
+        // Refuse a timestamp from a slow clock, which would win every conflict. If the transaction is
+        // waiting already, the age of its timestamp says nothing about the clock.
         if !self.queue.is_waiting(waiter.id)
             && let Some(refusal) = timestamps::check_start(cx.now, &waiter)
         {
-            return cx.out.push(Action::Reply(waiter.request, refusal));
+            cx.out.push(Action::Reply(waiter.request, refusal));
+            return;
         }
+
         if let Some(without_locks) = self.queue.enter(cx, waiter) {
             self.start(cx, without_locks);
         }
     }
 
     /// Sends a request on its way, because it has its locks or goes without them.
-    fn start(&mut self, cx: &mut Context<'_>, Waiter { request, kind, id, locks, .. }: Waiter) {
+    ///
+    /// A plain write or an `Exec` has no locks any more when it is proposed. So its keys are noted in
+    /// `proposed`, and a locking read that gets those keys next waits until the write is applied.
+    fn start(&mut self, cx: &mut Context<'_>, waiter: Waiter) {
+        let Waiter { request, kind, id, locks, .. } = waiter;
         match kind {
             Kind::PlainWrite(write) => {
                 self.timestamps.forget(id);
@@ -232,13 +271,19 @@ impl TxnScheduler {
         for of_txn in decisions.chunk_by(|previous, next| previous.id == next.id) {
             let Decision { id, ref participants, commit, .. } = of_txn[0];
             let is_decided = |shard| of_txn.iter().any(|decision| decision.shard == shard);
-            let stays_prepared = |&it| !is_decided(it) && cx.participant.is_prepared_in(id, it);
+            let stays_prepared =
+                |&shard| !is_decided(shard) && cx.participant.is_prepared_in(id, shard);
             if !participants.iter().any(stays_prepared) {
                 self.decisions.set_in_flight(cx.now, id, commit);
                 self.release(cx, id);
             }
         }
-        if !can_wait || self.reads.blockers().any(|id| self.decisions.is_in_flight(cx.now, id)) {
+
+        // A decision may wait for another command to share its log entry, but not if a client is
+        // waiting for the decision to be applied.
+        let is_read_waiting =
+            self.reads.blockers().any(|id| self.decisions.is_in_flight(cx.now, id));
+        if !can_wait || is_read_waiting {
             self.decisions.end_delay();
         }
     }
@@ -260,20 +305,25 @@ impl TxnScheduler {
             Response::Blocked(blocker) => {
                 self.wake_locking_reads(cx, &request);
                 self.on_blocked_by(cx, *blocker);
-                return self.pass_down(cx, Event::Skipped(request));
+                self.pass_down(cx, Event::Skipped(request));
+                return;
             }
+            // The command may be a write for which a locking read is waiting.
             _ => self.wake_locking_reads(cx, &request),
         }
+
         self.pass_down(cx, Event::Applied(request, response));
     }
 
     /// Releases the locks of a prepare for which no shard of this group has voted yes.
     fn on_votes(&mut self, cx: &mut Context<'_>, prepare: &Pending, votes: &[(ShardId, Vote)]) {
-        if !votes.iter().any(|(_, vote)| matches!(vote, Vote::Yes(_)))
-            && let Some(Command::Prepare { id, .. }) = Command::decode(&prepare.bytes)
-        {
+        // Without a yes vote, the state machine has taken no lock.
+        let is_prepared = votes.iter().any(|(_, vote)| matches!(vote, Vote::Yes(_)));
+        if !is_prepared && let Some(Command::Prepare { id, .. }) = Command::decode(&prepare.bytes) {
             self.release(cx, id);
         }
+
+        // A conflict shows a prepared transaction whose locks the queue may not know.
         for (_, vote) in votes {
             if let Vote::No(AbortReason::Conflict(blocker)) = vote {
                 self.on_blocked_by(cx, *blocker);
@@ -284,31 +334,43 @@ impl TxnScheduler {
     /// Wakes the reads that wait for a transaction, and releases its locks if it still has them.
     fn on_decision_applied(&mut self, cx: &mut Context<'_>, id: TxnId) {
         self.decisions.forget(id);
+
+        // Usually the locks were released when the decision arrived. They are still held if the
+        // transaction had another prepared shard here at that time, or was adopted again since.
         if self.stuck.is_tracked(id) && cx.participant.intents(id).next().is_none() {
             self.release(cx, id);
         }
+
         self.reads.wake(cx, id);
     }
 
     /// Holds a read that has found a key locked, and passes any other result on.
     fn on_evaluated(&mut self, cx: &mut Context<'_>, request: Pending, mut result: QueryResult) {
         match result {
-            QueryResult::Blocked(blocker) => match self.committed_value(cx, &request, blocker) {
-                Some(value) => result = value,
-                None => {
+            QueryResult::Blocked(blocker) => {
+                // A locking read need not wait if the blocker's new value is known already.
+                let Some(value) = self.committed_value(cx, &request, blocker) else {
                     self.on_blocked_by(cx, blocker);
-                    return self.hold_read(cx, request, blocker);
-                }
-            },
-            QueryResult::Time(_) if self.timestamps.is_expecting_time(cx.now) => {
-                return cx.out.push(Action::Reject(request));
+                    self.hold_read(cx, request, blocker);
+                    return;
+                };
+                result = value;
             }
-            QueryResult::Time(_) => result = QueryResult::Time(timestamps::group_time(cx.now)),
+            // The state machine has no clock, so the leader fills the time in.
+            QueryResult::Time(_) => {
+                if self.timestamps.is_expecting_time(cx.now) {
+                    cx.out.push(Action::Reject(request));
+                    return;
+                }
+                result = QueryResult::Time(timestamps::group_time(cx.now));
+            }
             _ => self.complete_report(cx, &mut result),
         }
+
         self.pass_down(cx, Event::Evaluated(request, result));
     }
 
+    /// Holds a read until the decision or the write of `blocker` is applied.
     fn hold_read(&mut self, cx: &mut Context<'_>, request: Pending, blocker: TxnId) {
         // The blocker's decision may be among the delayed ones.
         self.decisions.end_delay();
@@ -317,12 +379,15 @@ impl TxnScheduler {
 
     /// Fires the timers of all parts.
     fn on_wake(&mut self, cx: &mut Context<'_>) {
+        // If the group loses its time, the wait for a new time counts from this moment.
         if cx.now.group.is_some() {
             self.timestamps.expect_time(cx.now);
         }
         if self.next_sweep.is_some_and(|due| due <= cx.now.local) {
             self.sweep(cx);
         }
+
+        // Check each prepared transaction whose timer has expired.
         while let Some((id, age)) = self.stuck.next_due(cx.now) {
             if age >= PROPOSAL_TIMEOUT && cx.participant.intents(id).next().is_none() {
                 // The prepare was lost, or its shard has migrated away.
@@ -333,10 +398,13 @@ impl TxnScheduler {
                 self.stuck.check(cx, id, waiter, self.reads.waits_for(id));
             }
         }
+
+        // End the waits that have lasted too long.
         self.queue.expire(cx);
         self.reads.expire(cx);
     }
 
+    /// Rebuilds the copy of the locks, because transactions may be prepared under an earlier leader.
     fn on_leader_start(&mut self, cx: &mut Context<'_>) {
         self.timestamps.expect_time(cx.now);
         self.sweep(cx);
@@ -346,8 +414,11 @@ impl TxnScheduler {
     fn on_leader_stop(&mut self, cx: &mut Context<'_>) {
         let Self { queue, reads, decisions, lower, .. } = mem::take(self);
         self.lower = lower;
+
         let held = queue.into_requests().chain(reads.into_requests()).chain(decisions.delayed);
-        cx.out.extend(held.map(Action::Reject));
+        for request in held {
+            cx.out.push(Action::Reject(request));
+        }
     }
 
     /// Releases the transaction's locks in the queue, and stops checking whether it is stuck.

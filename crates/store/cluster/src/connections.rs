@@ -139,9 +139,11 @@ impl Connections {
             let leader = view.leader(group)?.node;
             let result = self.group(&view.registry, group).query_once(leader, query).await.ok()?;
             match Codec::decode(&result)? {
-                txn2pc::QueryResult::OldestPrepared(Some((id, participants, age))) => {
-                    Some((gid, TxnHandle { id, participants }, age))
-                }
+                txn2pc::QueryResult::OldestPrepared(Some(txn2pc::OldestTxn {
+                    id,
+                    participants,
+                    age,
+                })) => Some((gid, TxnHandle { id, participants }, age)),
                 _ => None,
             }
         };

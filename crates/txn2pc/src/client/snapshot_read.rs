@@ -23,7 +23,7 @@ use shardkv::{
 };
 
 use crate::{
-    command::{Query, QueryResult},
+    command::{EarlierRead, Query, QueryResult},
     commit::driver::{Call, RequestResult},
     request::{ShardReply, ShardRequest},
     txn::ReadResult,
@@ -55,13 +55,21 @@ pub struct SnapshotRead {
     round: u32,
     /// Whether a key has changed in this round.
     has_changed: bool,
-    /// The round of each request, and the indexes of its keys.
-    pending: PendingCalls<(u32, Vec<usize>)>,
+    pending: PendingCalls<PendingQuery>,
     result: Option<SnapshotReadResult>,
     /// Whether to fail on a changed key instead of continuing with its new value.
     is_validation_only: bool,
     /// Whether to query each shard separately, because a migration has split a group's shards.
     is_per_shard: bool,
+}
+
+/// The context needed to handle the result of a query.
+#[derive(Debug)]
+struct PendingQuery {
+    /// The round in which the query was sent. Replies of earlier rounds are ignored.
+    round: u32,
+    /// The indexes of its keys in [`SnapshotRead::keys`].
+    indexes: Vec<usize>,
 }
 
 impl SnapshotRead {
@@ -103,6 +111,7 @@ impl SnapshotRead {
             return self.finish(SnapshotReadResult::Contended);
         }
         self.has_changed = false;
+
         let mut shards = self.key_shards.clone();
         shards.sort();
         shards.dedup();
@@ -111,35 +120,38 @@ impl SnapshotRead {
         } else {
             by_owner(&shards)
         };
-        let send = |group_shards: Vec<ShardId>| {
+
+        let mut requests = Vec::new();
+        for group_shards in shards_by_group {
             let is_in_group =
                 |index: &usize| group_shards.binary_search(&self.key_shards[*index]).is_ok();
             let indexes: Vec<usize> = (0..self.keys.len()).filter(is_in_group).collect();
-            let key = |index: &usize| self.keys[*index].clone();
-            let expected = |index| {
-                (key(index), self.values[index].value.is_some(), self.values[index].version)
-            };
-            let query = if self.is_validating() {
-                Query::Validate(indexes.iter().map(expected).collect())
-            } else {
-                Query::Read(indexes.iter().map(key).collect())
-            };
-            self.pending.issue(
-                (self.round, indexes),
-                Duration::ZERO,
-                ShardRequest::Query(group_shards, query),
-            )
-        };
-        shards_by_group.into_iter().map(send).collect()
+            let request = ShardRequest::Query(group_shards, self.query_for(&indexes));
+            let query = PendingQuery { round: self.round, indexes };
+            requests.push(self.pending.issue(query, Duration::ZERO, request));
+        }
+        requests
     }
 
+    /// Returns the query that reads or validates the keys with these indexes.
+    fn query_for(&self, indexes: &[usize]) -> Query {
+        if !self.is_validating() {
+            return Query::Read(indexes.iter().map(|index| self.keys[*index].clone()).collect());
+        }
+        let earlier_reads = indexes.iter().map(|index| EarlierRead {
+            key: self.keys[*index].clone(),
+            exists: self.values[index].value.is_some(),
+            version: self.values[index].version,
+        });
+        Query::Validate(earlier_reads.collect())
+    }
+
+    /// Discards all values, and begins a new round that reads every key.
     fn read_again(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.values.clear();
         self.start(by_owner)
     }
-}
 
-impl SnapshotRead {
     /// Begins the next round.
     pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.round += 1;
@@ -153,11 +165,13 @@ impl SnapshotRead {
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<Call> {
-        let current = self
-            .pending
-            .take(request_id)
-            .filter(|(sent_in, _)| *sent_in == self.round && !self.is_finished());
-        let Some((round, indexes)) = current else { return Vec::new() };
+        let Some(PendingQuery { round, indexes }) = self.pending.take(request_id) else {
+            return Vec::new();
+        };
+        if round != self.round || self.is_finished() {
+            return Vec::new();
+        }
+
         let is_validating = self.is_validating();
         let is_single_group = indexes.len() == self.keys.len();
         match result {
@@ -167,7 +181,10 @@ impl SnapshotRead {
                 if reads.len() == indexes.len() =>
             {
                 self.values.extend(indexes.into_iter().zip(reads));
-                self.has_changed |= is_validating;
+                // A validation returns values only if it has failed.
+                if is_validating {
+                    self.has_changed = true;
+                }
             }
             // Validation failed, and the new values do not fit into the reply.
             RequestResult::Reply(ShardReply::QueryResult(QueryResult::TooLarge))
@@ -187,16 +204,21 @@ impl SnapshotRead {
             }
             _ => return self.finish(SnapshotReadResult::Timeout),
         }
-        if self.pending.any(|(sent_in, _)| *sent_in == round) {
-            Vec::new()
-        } else if self.has_changed {
-            self.start(by_owner)
-        } else if is_validating || is_single_group {
-            let values = std::mem::take(&mut self.values);
-            self.finish(SnapshotReadResult::Values(values.into_values().collect()))
-        } else {
-            self.send_queries(by_owner)
+
+        // The next step needs the replies of all groups.
+        if self.pending.any(|query| query.round == round) {
+            return Vec::new();
         }
+        if self.has_changed {
+            return self.start(by_owner);
+        }
+        // One group reads all its keys at one moment, so its values need no validation.
+        if is_validating || is_single_group {
+            let values = std::mem::take(&mut self.values);
+            return self.finish(SnapshotReadResult::Values(values.into_values().collect()));
+        }
+        // Every key has been read, so these queries validate.
+        self.send_queries(by_owner)
     }
 }
 

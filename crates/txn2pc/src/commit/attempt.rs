@@ -22,8 +22,8 @@ use shardkv::{
 use super::{
     coordinator::Coordinator,
     driver::{Call, ClientExpired, GlobalTxnStatus, RequestResult},
-    records::Outcome,
-    recovery::{RETRY_DELAY, Resolver},
+    records::{DecisionKind, Outcome},
+    recovery::{OnMissingVote, RETRY_DELAY, Resolver},
 };
 use crate::{limits::Limits, request::ShardRequest};
 
@@ -38,12 +38,14 @@ pub(crate) struct Attempt {
     limits: Limits,
 }
 
+/// The task that sends the attempt's requests.
 enum Driver {
     Coordinator(Box<Coordinator>),
     /// Replaces a coordinator that has given up. It holds no keys or values.
     Resolver(Resolver),
 }
 
+/// How far an attempt has got. The module documentation has the diagram.
 #[derive(Clone, Copy, PartialEq)]
 enum Stage {
     New,
@@ -76,14 +78,13 @@ impl Attempt {
         if self.is_decided_everywhere() {
             return Ok(self.open);
         }
+
         let id = self.open.id();
         let participants = self.participants.clone();
-        let should_fence = true;
-        let log_first = false;
         // The shard whose vote has decided may be the one that is down, so a known decision is kept.
-        let resolver = match self.is_committed() {
-            Some(commit) => Resolver::decided(id, participants, commit, log_first),
-            None => Resolver::new(id, participants, should_fence),
+        let resolver = match self.known_decision() {
+            Some(decision) => Resolver::decided(id, participants, decision),
+            None => Resolver::new(id, participants, OnMissingVote::Fence),
         };
         Err(Box::new(Self { driver: Driver::Resolver(resolver), stage: Stage::New, ..self }))
     }
@@ -98,15 +99,16 @@ impl Attempt {
     }
 
     /// Returns the decision, if it is known.
-    fn is_committed(&self) -> Option<bool> {
+    fn known_decision(&self) -> Option<DecisionKind> {
         match &self.driver {
             Driver::Coordinator(coordinator) => match coordinator.outcome()? {
-                Ok(outcome) => Some(outcome.is_committed()),
-                Err(expired) => (!expired.is_forgotten).then_some(false),
+                Ok(outcome) => Some(outcome.decision()),
+                Err(ClientExpired { is_forgotten: false }) => Some(DecisionKind::Abort),
+                Err(ClientExpired { is_forgotten: true }) => None,
             },
             Driver::Resolver(resolver) => match resolver.status()? {
-                GlobalTxnStatus::Committed => Some(true),
-                GlobalTxnStatus::Aborted => Some(false),
+                GlobalTxnStatus::Committed => Some(DecisionKind::Commit),
+                GlobalTxnStatus::Aborted => Some(DecisionKind::Abort),
                 GlobalTxnStatus::Undecided | GlobalTxnStatus::Forgotten => None,
             },
         }
@@ -125,25 +127,34 @@ impl Attempt {
         }
     }
 
+    /// Starts the attempt, or goes on to the next stage because the time of this stage is over.
     fn on_wake(&mut self, now: Time, by_owner: GroupByOwner<'_>) -> Vec<Call> {
-        let finishing = |from: Time| Stage::Finishing(from.plus(self.limits.finish_timeout));
-        // The grace counts from now, because the process may have been stopped for longer than that.
-        let aborting = Stage::Aborting(now.plus(self.limits.abort_grace));
-        let (stage, requests) = match (self.stage, &mut self.driver) {
-            // A request without any time for its reply would only make the outcome unknown.
-            (Stage::New, Driver::Coordinator(it)) if now >= self.deadline => {
-                (aborting, it.on_deadline(by_owner))
+        match (self.stage, &mut self.driver) {
+            // A request without any time for its reply would only make the outcome unknown. So a
+            // coordinator whose deadline has passed does not start, and takes the next arm.
+            (Stage::New, Driver::Coordinator(coordinator)) if now < self.deadline => {
+                self.stage = Stage::Voting;
+                coordinator.start(by_owner)
             }
-            (Stage::New, Driver::Coordinator(it)) => (Stage::Voting, it.start(by_owner)),
-            (Stage::New, Driver::Resolver(it)) => (finishing(now), it.start(by_owner)),
-            (Stage::Voting, Driver::Coordinator(it)) => (aborting, it.on_deadline(by_owner)),
-            (Stage::Aborting(_), Driver::Coordinator(it)) => {
-                (finishing(self.deadline), it.abandon_if_read_only(by_owner))
+            (Stage::New | Stage::Voting, Driver::Coordinator(coordinator)) => {
+                // The grace counts from now, because the process may have been stopped for longer
+                // than the grace lasts.
+                self.stage = Stage::Aborting(now.plus(self.limits.abort_grace));
+                coordinator.on_deadline(by_owner)
             }
-            _ => (Stage::GivenUp, Vec::new()),
-        };
-        self.stage = stage;
-        requests
+            (Stage::Aborting(_), Driver::Coordinator(coordinator)) => {
+                self.stage = Stage::Finishing(self.deadline.plus(self.limits.finish_timeout));
+                coordinator.abandon_if_read_only(by_owner)
+            }
+            (Stage::New, Driver::Resolver(resolver)) => {
+                self.stage = Stage::Finishing(now.plus(self.limits.finish_timeout));
+                resolver.start(by_owner)
+            }
+            _ => {
+                self.stage = Stage::GivenUp;
+                Vec::new()
+            }
+        }
     }
 
     fn on_result(
@@ -157,6 +168,7 @@ impl Attempt {
             Driver::Coordinator(coordinator) => coordinator.on_result(id, result, by_owner),
             Driver::Resolver(resolver) => resolver.on_result(id, result, by_owner),
         };
+
         // A request can also fail at once, and repeating it without a pause would then occupy the thread.
         if has_failed {
             for request in &mut requests {
@@ -181,6 +193,7 @@ impl Task for Attempt {
             Input::Wake => self.on_wake(now, by_owner),
             Input::Reply(id, result) => self.on_result(id, result, by_owner),
         };
+
         if self.is_caller_waiting() && self.outcome().is_some() {
             self.stage = Stage::Finishing(now.plus(self.limits.finish_timeout));
         }
@@ -196,8 +209,10 @@ impl Task for Attempt {
     }
 
     fn is_finished(&self) -> bool {
+        if self.stage == Stage::GivenUp {
+            return true;
+        }
         match &self.driver {
-            _ if self.stage == Stage::GivenUp => true,
             Driver::Coordinator(coordinator) => coordinator.is_finished(),
             Driver::Resolver(resolver) => resolver.is_finished(),
         }

@@ -30,7 +30,7 @@ use super::{
     driver::{AckAt, Call, ClientExpired, GlobalTxnStatus, RequestResult},
     reach::Reach,
     records::Outcome,
-    recovery::Resolver,
+    recovery::{OnMissingVote, Resolver},
     votes::Vote,
 };
 use crate::{
@@ -44,8 +44,11 @@ use crate::{
 enum Purpose {
     Exec,
     Prepare(Vec<ShardId>),
-    /// Carries the resolver's generation and the id that the resolver gave the request.
-    Resolve(u32, CallId),
+    /// A request of the resolver with this generation, under the id that the resolver gave it.
+    Resolve {
+        generation: u32,
+        request_id: CallId,
+    },
 }
 
 /// Drives one attempt at a transaction to commit or abort.
@@ -60,6 +63,7 @@ pub struct Coordinator {
     participants: Vec<ShardId>,
     /// The results from each shard that voted yes.
     votes: BTreeMap<ShardId, Vec<OpResult>>,
+    /// Which shards may have got an `Exec` or a `Prepare`.
     reach: Reach,
     pending: PendingCalls<Purpose>,
     /// Counts the resolvers started, so that late replies to an earlier one are ignored.
@@ -90,6 +94,7 @@ impl Coordinator {
         let mut participants = key_shards.clone();
         participants.sort();
         participants.dedup();
+
         Self {
             id,
             start: start.into(),
@@ -112,6 +117,7 @@ impl Coordinator {
     /// Phase 1: asks `shards` for their votes, in one request for each group.
     fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.reach.on_request(shards);
+
         let mut requests = Vec::new();
         for group_shards in by_owner(shards) {
             let body = self.body_for(&group_shards);
@@ -125,11 +131,8 @@ impl Coordinator {
                 start: self.start,
             };
             let purpose = Purpose::Prepare(group_shards.clone());
-            requests.push(self.pending.issue(
-                purpose,
-                Duration::ZERO,
-                ShardRequest::Command(group_shards, command),
-            ));
+            let request = ShardRequest::Command(group_shards, command);
+            requests.push(self.pending.issue(purpose, Duration::ZERO, request));
         }
         requests
     }
@@ -151,6 +154,8 @@ impl Coordinator {
             RequestResult::Reply(ShardReply::Split) => return self.prepare(&shards, by_owner),
             _ => return self.resolve(by_owner),
         };
+
+        // A shard that the reply omits is asked again, like a shard that has moved.
         let has_replied = |shard: &ShardId| votes.iter().any(|(voter, _)| voter == shard);
         let mut moved: Vec<ShardId> =
             shards.into_iter().filter(|shard| !has_replied(shard)).collect();
@@ -165,12 +170,14 @@ impl Coordinator {
                 Vote::ClientExpired | Vote::Closed => is_vote_lost = true,
             }
         }
+
         if is_vote_lost {
             return self.resolve(by_owner);
         }
         if !moved.is_empty() {
             return self.prepare(&moved, by_owner);
         }
+
         let has_all_votes = self.votes.len() == self.participants.len();
         if has_all_votes {
             return self.decide(Outcome::Committed(self.results()), by_owner);
@@ -180,10 +187,17 @@ impl Coordinator {
 
     /// Notes the shards' reasons for not voting, which decide what the caller is told in the end.
     fn note_refusals(&mut self, result: &RequestResult) {
-        if let RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) = result {
-            for (_, vote) in votes {
-                self.is_client_expired |= *vote == Vote::ClientExpired;
-                self.is_forgotten |= matches!(vote, Vote::ClientExpired | Vote::Closed);
+        let RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) = result else {
+            return;
+        };
+        for (_, vote) in votes {
+            match vote {
+                Vote::ClientExpired => {
+                    self.is_client_expired = true;
+                    self.is_forgotten = true;
+                }
+                Vote::Closed => self.is_forgotten = true,
+                _ => {}
             }
         }
     }
@@ -220,11 +234,14 @@ impl Coordinator {
 
     /// Records the outcome and starts phase 2.
     fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<Call> {
-        let commit = outcome.is_committed();
+        let mut resolver =
+            Resolver::decided(self.id, self.participants.clone(), outcome.decision());
+        // Only a commit needs to be logged first. An abort is already logged as a no vote.
+        if outcome.is_committed() && self.ack_at == AckAt::DecisionLogged {
+            resolver = resolver.logging_first();
+        }
+
         self.outcome = Some(Ok(outcome));
-        // An abort is already logged as a no vote.
-        let log_first = commit && self.ack_at == AckAt::DecisionLogged;
-        let resolver = Resolver::decided(self.id, self.participants.clone(), commit, log_first);
         self.start_resolver(resolver.skipping(self.reach.unreached()), by_owner)
     }
 
@@ -246,6 +263,7 @@ impl Coordinator {
         if self.outcome().is_some() || !self.body.is_read_only() {
             return Vec::new();
         }
+
         let without_vote = self.participants.iter().find(|shard| !self.votes.contains_key(shard));
         let silent = *without_vote.unwrap_or(&self.participants[0]);
         self.decide(Outcome::Aborted(AbortReason::Unreachable(silent)), by_owner)
@@ -256,11 +274,11 @@ impl Coordinator {
         if !self.reach.unreached().is_empty() {
             return self.abort_without_vote(by_owner);
         }
+
         // From now on a prepare is sent only to fetch the results of a commit, so no leader should
         // refuse its timestamp.
         self.start.should_check = false;
-        let should_fence = true;
-        let resolver = Resolver::new(self.id, self.participants.clone(), should_fence);
+        let resolver = Resolver::new(self.id, self.participants.clone(), OnMissingVote::Fence);
         self.start_resolver(resolver, by_owner)
     }
 
@@ -285,11 +303,14 @@ impl Coordinator {
     /// Returns the outcome once it may be reported to the client.
     #[must_use]
     pub fn outcome(&self) -> Option<&Result<Outcome, ClientExpired>> {
-        self.outcome
-            .as_ref()
-            .filter(|_| !self.resolver.as_ref().is_some_and(Resolver::is_logging_decision))
+        // With `AckAt::DecisionLogged`, the client must wait until a participant has logged the commit.
+        if self.resolver.as_ref().is_some_and(Resolver::is_logging_decision) {
+            return None;
+        }
+        self.outcome.as_ref()
     }
 
+    /// Returns whether votes still count, because neither a decision nor a resolver has ended phase 1.
     fn is_voting(&self) -> bool {
         self.resolver.is_none() && self.outcome.is_none()
     }
@@ -298,15 +319,22 @@ impl Coordinator {
     fn body_for(&self, shards: &[ShardId]) -> MiniTransaction {
         let (compare_shards, op_shards) = self.key_shards.split_at(self.body.compares.len());
         let is_included = |shard: &ShardId| shards.binary_search(shard).is_ok();
-        let compares =
-            self.body.compares.iter().zip(compare_shards).filter(|(_, shard)| is_included(shard));
-        let ops = self.body.ops.iter().zip(op_shards).filter(|(_, shard)| is_included(shard));
-        MiniTransaction {
-            compares: compares.map(|(compare, _)| compare.clone()).collect(),
-            ops: ops.map(|(op, _)| op.clone()).collect(),
+
+        let mut body = MiniTransaction::default();
+        for (compare, shard) in self.body.compares.iter().zip(compare_shards) {
+            if is_included(shard) {
+                body.compares.push(compare.clone());
+            }
         }
+        for (op, shard) in self.body.ops.iter().zip(op_shards) {
+            if is_included(shard) {
+                body.ops.push(op.clone());
+            }
+        }
+        body
     }
 
+    /// Takes the outcome from the reply to an `Exec`, which needs no second phase.
     fn on_exec_result(&mut self, result: RequestResult, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.outcome = Some(match result {
             RequestResult::Reply(ShardReply::Response(Response::Outcome(outcome))) => Ok(outcome),
@@ -327,20 +355,36 @@ impl Coordinator {
     fn results(&self) -> Vec<OpResult> {
         let mut by_shard: BTreeMap<_, _> =
             self.votes.iter().map(|(shard, results)| (*shard, results.iter())).collect();
-        let key_shards = &self.key_shards[self.body.compares.len()..];
-        let next = |shard| by_shard.get_mut(shard).and_then(Iterator::next).cloned();
-        key_shards.iter().map(next).map(|result| result.unwrap_or(OpResult::Discarded)).collect()
+        let op_shards = &self.key_shards[self.body.compares.len()..];
+
+        let mut results = Vec::with_capacity(op_shards.len());
+        for shard in op_shards {
+            // A shard that repeats its vote after the commit may have discarded its last results.
+            let result = by_shard.get_mut(shard).and_then(Iterator::next);
+            results.push(result.cloned().unwrap_or(OpResult::Discarded));
+        }
+        results
     }
 
+    /// Starts `resolver` in place of any earlier one.
     fn start_resolver(&mut self, resolver: Resolver, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         self.resolver_generation += 1;
-        let requests = self.resolver.insert(resolver).start(by_owner);
+        let resolver = self.resolver.insert(resolver);
+        let requests = resolver.start(by_owner);
         // A decision that concerns no shard is delivered already.
-        self.resolver.take_if(|resolver| resolver.is_finished());
-        self.pending
-            .nest(requests, |request_id| Purpose::Resolve(self.resolver_generation, request_id))
+        if resolver.is_finished() {
+            self.resolver = None;
+        }
+        self.send_for_resolver(requests)
     }
 
+    /// Makes the resolver's requests the coordinator's own, so that their results find the way back.
+    fn send_for_resolver(&mut self, requests: Vec<Call>) -> Vec<Call> {
+        let generation = self.resolver_generation;
+        self.pending.nest(requests, |request_id| Purpose::Resolve { generation, request_id })
+    }
+
+    /// Passes a result to the resolver, and goes on from what the resolver has found.
     fn on_resolver_result(
         &mut self,
         request_id: CallId,
@@ -351,58 +395,66 @@ impl Coordinator {
         let requests = resolver.on_result(request_id, result, by_owner);
         let status = resolver.status();
         let is_finished = resolver.is_finished();
-        if self.outcome.is_none() {
-            self.outcome = match status {
-                Some(GlobalTxnStatus::Committed) if self.votes.len() == self.participants.len() => {
-                    Some(Ok(Outcome::Committed(self.results())))
-                }
-                Some(GlobalTxnStatus::Committed) if is_finished && self.is_forgotten => {
-                    Some(Err(ClientExpired { is_forgotten: true }))
-                }
-                Some(GlobalTxnStatus::Aborted) if self.is_client_expired => {
-                    Some(Err(ClientExpired { is_forgotten: false }))
-                }
-                Some(GlobalTxnStatus::Aborted) => {
-                    Some(Ok(Outcome::Aborted(self.abort_reason.clone())))
-                }
-                Some(GlobalTxnStatus::Forgotten) => Some(Err(ClientExpired { is_forgotten: true })),
-                _ => None,
-            };
+
+        // The caller can have the outcome while the resolver is still delivering the decision.
+        if self.outcome.is_none()
+            && let Some(status) = status
+        {
+            self.outcome = self.outcome_from(status, is_finished);
         }
         if !is_finished {
-            return self.pending.nest(requests, |request_id| {
-                Purpose::Resolve(self.resolver_generation, request_id)
-            });
+            return self.send_for_resolver(requests);
         }
+
         self.resolver = None;
-        match status {
-            _ if self.outcome.is_some() => Vec::new(),
+        if self.outcome.is_some() {
+            return Vec::new();
+        }
+        if status == Some(GlobalTxnStatus::Committed) {
             // Committed, but some results were lost. A repeated prepare returns the recorded ones.
-            Some(GlobalTxnStatus::Committed) => {
-                let mut missing = self.participants.clone();
-                missing.retain(|shard| !self.votes.contains_key(shard));
-                self.prepare(&missing, by_owner)
+            let mut missing = self.participants.clone();
+            missing.retain(|shard| !self.votes.contains_key(shard));
+            return self.prepare(&missing, by_owner);
+        }
+        // A participant still does not answer.
+        self.resolve(by_owner)
+    }
+
+    /// Returns what the caller is told when the resolver has found `status`, or `None` if the caller
+    /// must wait. A commit is reported only with the results of all shards.
+    fn outcome_from(
+        &self,
+        status: GlobalTxnStatus,
+        is_resolver_finished: bool,
+    ) -> Option<Result<Outcome, ClientExpired>> {
+        match status {
+            GlobalTxnStatus::Committed if self.votes.len() == self.participants.len() => {
+                Some(Ok(Outcome::Committed(self.results())))
             }
-            // A participant still does not answer.
-            _ => self.resolve(by_owner),
+            // Results are missing, and a shard may have discarded them.
+            GlobalTxnStatus::Committed if is_resolver_finished && self.is_forgotten => {
+                Some(Err(ClientExpired { is_forgotten: true }))
+            }
+            GlobalTxnStatus::Aborted if self.is_client_expired => {
+                Some(Err(ClientExpired { is_forgotten: false }))
+            }
+            GlobalTxnStatus::Aborted => Some(Ok(Outcome::Aborted(self.abort_reason.clone()))),
+            GlobalTxnStatus::Forgotten => Some(Err(ClientExpired { is_forgotten: true })),
+            GlobalTxnStatus::Committed | GlobalTxnStatus::Undecided => None,
         }
     }
-}
 
-impl Coordinator {
     /// Sends the prepares, or a single `Exec` if one group serves all shards.
     pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         if by_owner(&self.participants).len() > 1 {
             return self.prepare(&self.participants.clone(), by_owner);
         }
-        let id = self.id;
-        let first_incomplete = self.id.seq;
-        let body = self.body.clone();
+
         let exec = Command::Exec {
-            leader_time: body.time_placeholder(),
-            id,
-            first_incomplete,
-            body,
+            leader_time: self.body.time_placeholder(),
+            id: self.id,
+            first_incomplete: self.id.seq,
+            body: self.body.clone(),
             start: self.start,
         };
         self.reach.on_request(&self.participants);
@@ -433,12 +485,12 @@ impl Coordinator {
                 self.note_refusals(&result);
                 self.on_prepare_result(shards, result, by_owner)
             }
-            Some(Purpose::Resolve(generation, request_id))
+            Some(Purpose::Resolve { generation, request_id })
                 if generation == self.resolver_generation =>
             {
                 self.on_resolver_result(request_id, result, by_owner)
             }
-            Some(Purpose::Resolve(..)) | None => Vec::new(),
+            Some(Purpose::Resolve { .. }) | None => Vec::new(),
         }
     }
 

@@ -46,7 +46,8 @@ impl fmt::Display for TxnHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.id)?;
         for (index, shard) in self.participants.iter().enumerate() {
-            write!(f, "{}{}", if index == 0 { '@' } else { ',' }, shard.0)?;
+            let separator = if index == 0 { '@' } else { ',' };
+            write!(f, "{separator}{}", shard.0)?;
         }
         Ok(())
     }
@@ -56,29 +57,39 @@ impl FromStr for TxnHandle {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (id, shards) = text.split_once('@').map_or((text, None), |(id, list)| (id, Some(list)));
-        let number = |text: &str| text.parse::<u64>().ok().filter(|number| *number > 0);
-        let id = id.split_once('.').and_then(|(client, seq)| {
-            let (client, nonce) = client.split_once('-').unwrap_or((client, "0"));
-            let nonce = u64::from_str_radix(nonce, 16).ok()?;
-            let client = ClientId { number: number(client)?, nonce };
-            Some(TxnId { client, seq: SeqNum(number(seq)?) })
-        });
-        let shards = shards.into_iter().flat_map(|list| list.split(','));
-        let participants: Result<Vec<_>, _> =
-            shards.map(|shard| shard.parse().map(ShardId)).collect();
-        match (id, participants) {
-            (Some(id), Ok(mut participants)) => {
-                participants.sort();
-                participants.dedup();
-                Ok(Self { id, participants })
-            }
-            _ => Err(format!(
+        parse_handle(text).ok_or_else(|| {
+            format!(
                 "`{text}` is not a transaction handle; expected a form like \
                  17-5c0e93d1a47b2f68.4@3,77"
-            )),
-        }
+            )
+        })
     }
+}
+
+/// Parses `ID@SHARD,SHARD`, or `ID` alone.
+fn parse_handle(text: &str) -> Option<TxnHandle> {
+    let Some((id, shards)) = text.split_once('@') else {
+        return Some(TxnHandle { id: parse_id(text)?, participants: Vec::new() });
+    };
+
+    let mut participants = Vec::new();
+    for shard in shards.split(',') {
+        participants.push(ShardId(shard.parse().ok()?));
+    }
+    participants.sort();
+    participants.dedup();
+    Some(TxnHandle { id: parse_id(id)?, participants })
+}
+
+/// Parses `CLIENT-NONCE.SEQ`. The nonce is hexadecimal, and 0 if it is omitted.
+fn parse_id(text: &str) -> Option<TxnId> {
+    let (client, seq) = text.split_once('.')?;
+    let (number, nonce) = client.split_once('-').unwrap_or((client, "0"));
+
+    let client =
+        ClientId { number: number.parse().ok()?, nonce: u64::from_str_radix(nonce, 16).ok()? };
+    let id = TxnId { client, seq: SeqNum(seq.parse().ok()?) };
+    if id.is_valid() { Some(id) } else { None }
 }
 
 /// A transaction's overall status, derived from its status in each participant.

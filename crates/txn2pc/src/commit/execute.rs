@@ -32,6 +32,8 @@ impl Participant {
         if self.group.is_expired(id.client) {
             return Response::ClientExpired;
         }
+
+        // A retry gets the recorded response, even if its keys are locked by now.
         if let Some(response) = self.recorded_response(id, body, &shards) {
             return response;
         }
@@ -41,11 +43,15 @@ impl Participant {
         if let Some(blocker) = self.conflict(id, body, &shards) {
             return Response::Blocked(blocker);
         }
+
+        // Nothing is written unless every compare and every operation succeeds.
         let planned = plan(body, now, |key| self.stored(key));
         let outcome = match planned {
             Ok(plan) => Outcome::Committed(self.apply_plan(body, plan)),
             Err(reason) => Outcome::Aborted(reason),
         };
+
+        // Each shard keeps its own record, because the shards may migrate to different groups.
         for (shard, outcome) in shards.iter().zip(self.split_outcome(&outcome, body, &shards)) {
             self.update_served(*shard, |shard| {
                 shard.count_operation();
@@ -63,12 +69,14 @@ impl Participant {
         if protocol::codec::size(body) <= net::limits::LARGE_FRAME as u64 {
             return None;
         }
+
         let shards = self.group.map().shards_of_keys(body.keys());
         if self.group.wrong_group(&shards).is_some() || self.group.is_expired(id.client) {
             return None;
         }
+
         let response = self.recorded_response(id, body, &shards)?;
-        matches!(response, Response::Outcome(_)).then_some(response)
+        if matches!(response, Response::Outcome(_)) { Some(response) } else { None }
     }
 
     /// Returns the part of an outcome that each of `shards` records: the results of its own operations.
@@ -119,26 +127,27 @@ impl Participant {
                     results_by_shard.insert(*shard, results.iter());
                 }
                 Some(TxnRecord::Finished { outcome, .. }) => aborted = Some(outcome.clone()),
-                None => is_closed |= records.is_closed(id),
+                None if records.is_closed(id) => is_closed = true,
+                None => {}
             }
         }
+
         if let Some(outcome) = aborted {
             return Some(Response::Outcome(outcome));
         }
         if results_by_shard.is_empty() {
-            return is_closed.then_some(Response::Closed);
+            return if is_closed { Some(Response::Closed) } else { None };
         }
+
         // Merge the per-shard results back into operation order.
-        let results = body.ops.iter().map(|(key, _)| {
-            let of_shard = results_by_shard.get_mut(&self.group.map().shard_of(key))?;
-            Some(of_shard.next().cloned().unwrap_or(OpResult::Discarded))
-        });
-        let merged: Option<Vec<OpResult>> = results.collect();
-        Some(
-            merged.map_or(Response::Undecided, |results| {
-                Response::Outcome(Outcome::Committed(results))
-            }),
-        )
+        let mut results = Vec::with_capacity(body.ops.len());
+        for (key, _) in &body.ops {
+            let Some(of_shard) = results_by_shard.get_mut(&self.group.map().shard_of(key)) else {
+                return Some(Response::Undecided);
+            };
+            results.push(of_shard.next().cloned().unwrap_or(OpResult::Discarded));
+        }
+        Some(Response::Outcome(Outcome::Committed(results)))
     }
 
     /// Applies the planned writes, and returns the results with the keys' new versions filled in.
@@ -147,6 +156,7 @@ impl Participant {
         for (key, write) in &writes {
             self.update_served(self.group.map().shard_of(key), |shard| shard.write(key, write));
         }
+
         for (result, (key, _)) in results.iter_mut().zip(&body.ops) {
             if let OpResult::Written(version) = result {
                 *version = self.stored(key).version;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 use table::{KeyRange, Write};
 
-use crate::txn::{OpResult, TxnId};
+use crate::txn::{Access, OpResult, TxnId};
 
 /// The memory of an [`Intent`] in bytes, without its lists.
 const INTENT_BYTES: usize = 256;
@@ -64,13 +64,21 @@ pub struct KeyLocks {
 }
 
 impl KeyLocks {
-    /// Returns a transaction other than `id` whose lock conflicts with this access to `key`.
-    pub(crate) fn conflicting_txn(&self, key: &[u8], is_write: bool, id: TxnId) -> Option<TxnId> {
-        match self.by_key.get(key)? {
-            KeyLock::Exclusive(holder) => Some(*holder).filter(|holder| *holder != id),
-            KeyLock::Shared(holders) => {
-                holders.iter().copied().find(|holder| is_write && *holder != id)
-            }
+    /// Returns a transaction whose lock conflicts with this access to `key`.
+    ///
+    /// `requester` is the transaction that wants the access, and its own locks are no conflict. A plain
+    /// get or put belongs to no transaction.
+    pub(crate) fn conflicting_txn(
+        &self,
+        key: &[u8],
+        access: Access,
+        requester: Option<TxnId>,
+    ) -> Option<TxnId> {
+        let is_other = |holder: &TxnId| Some(*holder) != requester;
+        match (self.by_key.get(key)?, access) {
+            (KeyLock::Exclusive(holder), _) if is_other(holder) => Some(*holder),
+            (KeyLock::Shared(holders), Access::Write) => holders.iter().copied().find(is_other),
+            (KeyLock::Exclusive(_), _) | (KeyLock::Shared(_), Access::Read) => None,
         }
     }
 
@@ -101,15 +109,21 @@ impl KeyLocks {
     /// Locks the keys of `intent`. The caller has checked that no other transaction conflicts.
     pub(crate) fn acquire(&mut self, id: TxnId, intent: &Intent) {
         self.bytes += intent.memory_bytes();
+
         for (key, _) in &intent.writes {
             self.by_key.insert(key.clone(), KeyLock::Exclusive(id));
         }
+
         for key in &intent.reads {
             match self.by_key.get_mut(key) {
-                Some(KeyLock::Shared(holders)) => drop(holders.insert(id)),
+                Some(KeyLock::Shared(holders)) => {
+                    holders.insert(id);
+                }
                 // The transaction's own write lock covers the read.
                 Some(KeyLock::Exclusive(_)) => {}
-                None => drop(self.by_key.insert(key.clone(), KeyLock::Shared([id].into()))),
+                None => {
+                    self.by_key.insert(key.clone(), KeyLock::Shared(BTreeSet::from([id])));
+                }
             }
         }
     }
@@ -117,7 +131,9 @@ impl KeyLocks {
     /// Releases the locks that transaction `id` holds on the keys of `intent`.
     pub(crate) fn release(&mut self, id: TxnId, intent: &Intent) {
         self.bytes -= intent.memory_bytes();
-        for key in intent.writes.iter().map(|(key, _)| key).chain(&intent.reads) {
+
+        let written = intent.writes.iter().map(|(key, _)| key);
+        for key in written.chain(&intent.reads) {
             let is_unlocked = match self.by_key.get_mut(key) {
                 Some(KeyLock::Exclusive(holder)) => *holder == id,
                 Some(KeyLock::Shared(holders)) => {

@@ -24,6 +24,7 @@ impl Attachment for ShardTxns {
     type Item = ShardTxnsItem;
 
     fn items(&self, skip: usize) -> impl Iterator<Item = ShardTxnsItem> {
+        // The intents come first, so the sessions skip only what the intents have left of `skip`.
         let intents = self.intents.iter().skip(skip);
         let sessions = self.records.sessions().items(skip.saturating_sub(self.intents.len()));
         intents

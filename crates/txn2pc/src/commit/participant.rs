@@ -57,6 +57,8 @@ impl Participant {
         if let Some(refusal) = self.refuse_prepare(id, first_incomplete, &shards, participants) {
             return refusal;
         }
+
+        // A shard that has voted before repeats its vote.
         let is_expired = self.group.is_expired(id.client);
         let mut votes = Vec::with_capacity(shards.len());
         let mut yet_to_vote = Vec::new();
@@ -70,16 +72,21 @@ impl Participant {
                 None => yet_to_vote.push(shard),
             }
         }
+
+        // The remaining shards are evaluated together, so all of them vote the same way. If a shard has
+        // voted no before, the transaction cannot commit, and they take no locks for it.
         let any_voted_no = votes.iter().any(|(_, vote)| matches!(vote, Vote::No(_)));
         let planned = if any_voted_no {
             Err(AbortReason::Preempted)
         } else {
             self.plan_part(id, body, &yet_to_vote, now)
         };
-        let mut intents = planned.and_then(|(body, plan)| {
-            self.build_intents(&yet_to_vote, &body, &plan, participants, start_ts)
-                .map(Vec::into_iter)
-        });
+        let mut intents = planned
+            .and_then(|(body, plan)| {
+                self.build_intents(&yet_to_vote, &body, &plan, participants, start_ts)
+            })
+            .map(Vec::into_iter);
+
         for shard in yet_to_vote {
             let vote = self.update_served(shard, |state| {
                 state.count_operation();
@@ -90,7 +97,9 @@ impl Participant {
                     Err(reason) => voter.vote_no(id, reason.clone(), participants),
                 }
             });
-            votes.insert(votes.partition_point(|(voter, _)| *voter < shard), (shard, vote));
+            // The reply lists the votes in the order of the shards.
+            let position = votes.partition_point(|(voter, _)| *voter < shard);
+            votes.insert(position, (shard, vote));
         }
         Response::Votes(votes)
     }
@@ -104,21 +113,27 @@ impl Participant {
         if let Some(hints) = self.group.wrong_group_for_all(&shards) {
             return Response::WrongGroup(hints);
         }
-        let decide = |Decision { id, shard, commit, participants }| {
-            if !self.group.is_serving(shard) {
-                return TxnStatus::WrongGroup;
+
+        let statuses = decisions.iter().map(|decision| self.apply_decision(decision)).collect();
+        Response::TxnStatus(statuses)
+    }
+
+    /// Applies a decision to its shard, and returns the transaction's status there.
+    fn apply_decision(&mut self, decision: &Decision) -> TxnStatus {
+        if !self.group.is_serving(decision.shard) {
+            return TxnStatus::WrongGroup;
+        }
+
+        let Decision { id, participants, .. } = decision;
+        let is_expired = self.group.is_expired(id.client);
+        self.update_served(decision.shard, |shard| {
+            let (status, writes) =
+                shard.attachment.decide(*id, decision.kind(), participants, is_expired);
+            for (key, write) in &writes {
+                shard.write(key, write);
             }
-            let is_expired = self.group.is_expired(id.client);
-            self.update_served(shard, |shard| {
-                let (status, writes) =
-                    shard.attachment.decide(id, commit, &participants, is_expired);
-                for (key, write) in &writes {
-                    shard.write(key, write);
-                }
-                status
-            })
-        };
-        Response::TxnStatus(decisions.into_iter().map(decide).collect())
+            status
+        })
     }
 
     /// Makes the shard vote no, unless it has voted.
@@ -137,6 +152,7 @@ impl Participant {
         if is_from_own_client && self.lacks_room(shard, id, first_incomplete) {
             return Response::SessionFull;
         }
+
         let is_expired = self.group.is_expired(id.client);
         let fence = |shard: &mut Shard<ShardTxns>| {
             // A group that is out of space logs no prepares, so nothing else would discard these records.
@@ -155,7 +171,7 @@ impl Participant {
     pub(crate) fn forget(&mut self, txns: Vec<(TxnId, ShardId)>) -> Response {
         for (id, shard) in txns {
             let is_expired = self.group.is_expired(id.client);
-            _ = self
+            let _ = self
                 .group
                 .update_if_serving(shard, |shard| shard.attachment.forget(id, is_expired));
         }
@@ -174,21 +190,25 @@ impl Participant {
         if let Some(hints) = self.group.wrong_group_for_all(shards) {
             return Some(Response::WrongGroup(hints));
         }
+
         // A nonexistent participant could never vote, so the transaction could not be resolved.
         let all_exist =
             participants.iter().all(|shard| self.group.map().assignment(*shard).is_some());
         if !all_exist || !shards.iter().all(|shard| participants.binary_search(shard).is_ok()) {
             return Some(Response::Refused);
         }
-        let lacks_room = |shard: &ShardId| self.lacks_room(*shard, id, first_incomplete);
-        shards.iter().any(lacks_room).then_some(Response::SessionFull)
+
+        if shards.iter().any(|shard| self.lacks_room(*shard, id, first_incomplete)) {
+            return Some(Response::SessionFull);
+        }
+        None
     }
 
     /// Returns whether `shard` would need a new record for `id`, and the client's session there is full.
     pub(super) fn lacks_room(&self, shard: ShardId, id: TxnId, first_incomplete: SeqNum) -> bool {
         let Some(Shard { attachment: txns, .. }) = self.group.serving(shard) else { return false };
-        let session = txns.records.sessions().get(id.client);
-        session.is_some_and(|it| it.is_full(id.seq, first_incomplete, self.group.max_records()))
+        let Some(session) = txns.records.sessions().get(id.client) else { return false };
+        session.is_full(id.seq, first_incomplete, self.group.max_records())
             && txns.status(id, self.group.is_expired(id.client)) == TxnStatus::Absent
     }
 
@@ -204,6 +224,7 @@ impl Participant {
         let compares = body.compares.iter().filter(|(key, _)| is_local(key)).cloned().collect();
         let ops = body.ops.iter().filter(|(key, _)| is_local(key)).cloned().collect();
         let body = MiniTransaction { compares, ops };
+
         if let Some(blocker) = self.conflict(id, &body, shards) {
             return Err(AbortReason::Conflict(blocker));
         }
@@ -220,22 +241,35 @@ impl Participant {
         participants: &[ShardId],
         start_ts: StartTimestamp,
     ) -> Result<Vec<Intent>, AbortReason> {
-        let (writes, reads, results) = Default::default();
-        let empty =
-            Intent { participants: participants.to_vec(), start_ts, writes, reads, results };
+        let empty = Intent {
+            participants: participants.to_vec(),
+            start_ts,
+            writes: Vec::new(),
+            reads: Vec::new(),
+            results: Vec::new(),
+        };
         let mut intents = vec![empty; shards.len()];
+
         for (key, write) in &plan.writes {
             intents[self.shard_index(shards, key)].writes.push((key.clone(), write.clone()));
         }
+
+        // Every key that is not written was read or compared, and needs a shared lock.
         let written: BTreeSet<_> = plan.writes.iter().map(|(key, _)| key).collect();
-        for key in body.keys().filter(|key| !written.contains(key)) {
-            intents[self.shard_index(shards, key)].reads.push(key.clone());
+        for key in body.keys() {
+            if !written.contains(key) {
+                intents[self.shard_index(shards, key)].reads.push(key.clone());
+            }
         }
+
         for ((key, _), result) in body.ops.iter().zip(&plan.results) {
             intents[self.shard_index(shards, key)].results.push(result.clone());
         }
-        let is_within_limit = intents.iter().all(|intent| codec::size(intent) <= MAX_INTENT_BYTES);
-        if is_within_limit { Ok(intents) } else { Err(AbortReason::TooLarge) }
+
+        if intents.iter().any(|intent| codec::size(intent) > MAX_INTENT_BYTES) {
+            return Err(AbortReason::TooLarge);
+        }
+        Ok(intents)
     }
 
     /// Returns the position of the key's shard in the sorted `shards`.
@@ -251,14 +285,17 @@ impl Participant {
         body: &MiniTransaction,
         shards: &[ShardId],
     ) -> Option<TxnId> {
+        // Without a prepared transaction there is no lock, so no key needs to be looked up.
         if shards.iter().all(|shard| self.shard(*shard).attachment.intents.is_empty()) {
             return None;
         }
-        body.accesses().find_map(|(key, is_write)| {
-            self.group.shard_for_key(key)?.attachment.locks.conflicting_txn(key, is_write, id)
+
+        body.accesses().find_map(|(key, access)| {
+            self.group.shard_for_key(key)?.attachment.locks.conflicting_txn(key, access, Some(id))
         })
     }
 
+    /// Returns what is stored under `key`, ignoring locks.
     pub(crate) fn stored(&self, key: &Bytes) -> ReadResult {
         self.group
             .shard_for_key(key)
@@ -271,7 +308,7 @@ impl Participant {
         self.group.serving(shard).expect("the shard is served")
     }
 
-    /// Changes a shard that the caller has found to be served.
+    /// Changes a shard that the caller has found to be served, and counts the growth of its bulky results.
     pub(crate) fn update_served<T>(
         &mut self,
         shard: ShardId,

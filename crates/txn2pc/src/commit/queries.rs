@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use shardkv::{ClientId, ShardId};
-use table::Version;
 
 use super::{locks::Intent, participant::Participant, records::TxnRecord};
 use crate::{
-    command::{Decision, PreparedTxn, QueryResult},
-    txn::{MAX_OPERATIONS, ReadResult, TxnId},
+    command::{Decision, EarlierRead, PreparedTxn, QueryResult},
+    txn::{Access, MAX_OPERATIONS, ReadResult, TxnId},
 };
 
 /// The maximum total size of the values in one read result. A single value always fits.
@@ -24,8 +23,8 @@ const MAX_LISTED_KEY_BYTES: usize = 2 << 20;
 const LISTED_KEY_OVERHEAD_BYTES: usize = 16;
 
 impl Participant {
-    /// Reads `keys`, ignoring the locks held by transaction `id`.
-    pub(crate) fn read(&self, keys: &[Bytes], id: TxnId) -> QueryResult {
+    /// Reads `keys`, ignoring the locks that the transaction `reader` holds.
+    pub(crate) fn read(&self, keys: &[Bytes], reader: Option<TxnId>) -> QueryResult {
         if keys.len() > MAX_OPERATIONS {
             return QueryResult::TooLarge;
         }
@@ -33,21 +32,24 @@ impl Participant {
         if let Some(wrong_group) = self.group.wrong_group(&shards) {
             return QueryResult::WrongGroup(wrong_group);
         }
+
         let mut found = Vec::with_capacity(keys.len());
         let mut bytes_left = MAX_RESULT_BYTES;
         for key in keys {
             let shard = self.shard(self.group.map().shard_of(key));
             shard.count_operation();
             // Shared locks do not block reads.
-            if let Some(blocker) = shard.attachment.locks.conflicting_txn(key, false, id) {
+            if let Some(blocker) = shard.attachment.locks.conflicting_txn(key, Access::Read, reader)
+            {
                 return QueryResult::Blocked(blocker);
             }
+
             let read = ReadResult::of(shard.table(), key);
             let size = read.value.as_ref().map_or(0, Bytes::len);
-            let Some(remaining) = bytes_left.checked_sub(size) else {
+            if size > bytes_left {
                 return QueryResult::TooLarge;
-            };
-            bytes_left = remaining;
+            }
+            bytes_left -= size;
             found.push(read);
         }
         QueryResult::Read(found)
@@ -55,29 +57,33 @@ impl Participant {
 
     /// Checks that the keys are unchanged and not write-locked. Returns the current values if any
     /// has changed.
-    pub(crate) fn validate(&self, expected: &[(Bytes, bool, Version)]) -> QueryResult {
-        if let Some(wrong_group) = self
-            .group
-            .wrong_group(&self.group.map().shards_of_keys(expected.iter().map(|(key, ..)| key)))
-        {
+    pub(crate) fn validate(&self, reads: &[EarlierRead]) -> QueryResult {
+        let shards = self.group.map().shards_of_keys(reads.iter().map(|read| &read.key));
+        if let Some(wrong_group) = self.group.wrong_group(&shards) {
             return QueryResult::WrongGroup(wrong_group);
         }
-        let mut is_unchanged = true;
-        for (key, existed, version) in expected {
+
+        let mut has_changed = false;
+        for EarlierRead { key, exists, version } in reads {
             let shard = self.shard(self.group.map().shard_of(key));
-            if let Some(blocker) = shard.attachment.locks.conflicting_txn(key, false, TxnId::NONE) {
+            // The holder of a write lock may be committed, so the stored value may be outdated.
+            if let Some(blocker) = shard.attachment.locks.conflicting_txn(key, Access::Read, None) {
                 return QueryResult::Blocked(blocker);
             }
-            let ReadResult { value, version: current, .. } = ReadResult::of(shard.table(), key);
-            is_unchanged &= (value.is_some(), current) == (*existed, *version);
+            let current = ReadResult::of(shard.table(), key);
+            if current.value.is_some() != *exists || current.version != *version {
+                has_changed = true;
+            }
         }
-        if is_unchanged {
+        if !has_changed {
             return QueryResult::Unchanged;
         }
-        let keys: Vec<Bytes> = expected.iter().map(|(key, ..)| key.clone()).collect();
-        self.read(&keys, TxnId::NONE)
+
+        let keys: Vec<Bytes> = reads.iter().map(|read| read.key.clone()).collect();
+        self.read(&keys, None)
     }
 
+    /// Answers a resolver's question for the status of transaction `id` in `shard`.
     pub(crate) fn txn_status(&self, id: TxnId, shard: ShardId) -> QueryResult {
         match self.group.wrong_group(&[shard]) {
             Some(wrong_group) => QueryResult::WrongGroup(wrong_group),
@@ -88,12 +94,14 @@ impl Participant {
         }
     }
 
+    /// Returns the shards of transaction `id`, if a served shard has a record of it.
     pub(crate) fn participants(&self, id: TxnId) -> Option<Vec<ShardId>> {
         self.group.served_shards().find_map(|(shard_id, shard)| {
             match shard.attachment.records.record(id)? {
                 TxnRecord::Prepared => {
                     Some(shard.attachment.intents.get(&id)?.participants.clone())
                 }
+                // The record of an `Exec` lists no shards.
                 TxnRecord::Finished { participants, .. } if participants.is_empty() => {
                     Some(vec![shard_id])
                 }
@@ -104,51 +112,62 @@ impl Participant {
 
     /// Returns the decisions still stored for expired clients. They can be discarded once every
     /// participant has applied them.
+    ///
+    /// The list is one page, which begins behind the record `after`.
     pub(crate) fn orphaned_txns(&self, after: Option<(ShardId, TxnId)>) -> Vec<Decision> {
         let is_expired = |client: ClientId| self.group.is_expired(client);
-        let shards = self
-            .group
-            .served_shards()
-            .skip_while(|(id, _)| after.is_some_and(|(first, _)| *id < first));
-        let orphaned = shards.flat_map(|(shard_id, shard)| {
-            let clients = shard.attachment.records.sessions().select(is_expired);
-            clients.flat_map(move |(client, session)| {
-                session.records().iter().filter_map(move |(seq, record)| match record {
-                    TxnRecord::Finished { outcome, participants, .. }
-                        if !participants.is_empty() =>
-                    {
-                        let id = TxnId { client, seq: *seq };
-                        let commit = outcome.is_committed();
-                        let participants = participants.clone();
-                        Some(Decision { id, shard: shard_id, commit, participants })
+        let mut orphans = Vec::new();
+        for (shard, state) in self.group.served_shards() {
+            if after.is_some_and(|(first_shard, _)| shard < first_shard) {
+                continue;
+            }
+
+            for (client, session) in state.attachment.records.sessions().select(is_expired) {
+                for (seq, record) in session.records() {
+                    let TxnRecord::Finished { outcome, participants, .. } = record else {
+                        continue;
+                    };
+                    let id = TxnId { client, seq: *seq };
+                    let is_of_exec = participants.is_empty();
+                    let is_on_earlier_page = after.is_some_and(|after| (shard, id) <= after);
+                    if is_of_exec || is_on_earlier_page {
+                        continue;
                     }
-                    _ => None,
-                })
-            })
-        });
-        orphaned
-            .filter(|decision| Some((decision.shard, decision.id)) > after)
-            .take(MAX_LISTED)
-            .collect()
+
+                    let commit = outcome.is_committed();
+                    orphans.push(Decision {
+                        id,
+                        shard,
+                        commit,
+                        participants: participants.clone(),
+                    });
+                    if orphans.len() == MAX_LISTED {
+                        return orphans;
+                    }
+                }
+            }
+        }
+        orphans
     }
 
     /// Lists the prepared transactions with their locked keys. A client learns from the keys which
     /// of its requests would wait for a group that is down.
     pub(crate) fn prepared_txns(&self) -> Vec<PreparedTxn> {
+        // All transactions share one budget. Once it is used up, they are listed without keys.
         let mut bytes = 0;
         let mut fits = |key: &Bytes| {
             bytes += key.len() + LISTED_KEY_OVERHEAD_BYTES;
             bytes <= MAX_LISTED_KEY_BYTES
         };
 
-        let ids = self.prepared().into_iter().take(MAX_LISTED_TXNS);
-        let pending = ids.filter_map(|id| {
+        let mut txns = Vec::new();
+        for id in self.prepared().into_iter().take(MAX_LISTED_TXNS) {
             let intents: Vec<&Intent> = self.intents(id).collect();
-            let first = intents.first()?;
+            let Some(first) = intents.first() else { continue };
             let writes =
                 intents.iter().flat_map(|intent| intent.writes.iter().map(|(key, _)| key.clone()));
             let reads = intents.iter().flat_map(|intent| intent.reads.iter().cloned());
-            Some(PreparedTxn {
+            txns.push(PreparedTxn {
                 id,
                 start_ts: first.start_ts,
                 participants: first.participants.clone(),
@@ -156,9 +175,9 @@ impl Participant {
                 reads: reads.take_while(&mut fits).collect(),
                 // The queues are not replicated. The `TxnScheduler` fills this in.
                 waiters: Vec::new(),
-            })
-        });
-        pending.collect()
+            });
+        }
+        txns
     }
 
     /// Returns the transaction's intents (pending writes and locks) in the served shards.

@@ -8,17 +8,18 @@
 //! Only proof counts. A request that has timed out may have been applied, and so may one that is still in
 //! flight. A shard takes its vote along when it moves, so the requests to all its owners count.
 
+use std::collections::BTreeMap;
+
 use shardkv::ShardId;
 
 /// For each participant, the number of `Exec`s and `Prepare`s that may have reached it, or still may.
 #[derive(Clone, Debug)]
 pub(super) struct Reach {
-    /// Sorted by shard.
-    requests: Vec<(ShardId, u32)>,
+    requests: BTreeMap<ShardId, u32>,
 }
 
 impl Reach {
-    /// Starts with no request to any of the sorted `participants`.
+    /// Starts with no request to any of the `participants`.
     pub(super) fn new(participants: &[ShardId]) -> Self {
         Self { requests: participants.iter().map(|shard| (*shard, 0)).collect() }
     }
@@ -39,12 +40,11 @@ impl Reach {
 
     /// Returns the shards that cannot vote yes, unless they are sent a further request.
     pub(super) fn unreached(&self) -> Vec<ShardId> {
-        let unreached = self.requests.iter().filter(|(_, count)| *count == 0);
+        let unreached = self.requests.iter().filter(|&(_, count)| *count == 0);
         unreached.map(|(shard, _)| *shard).collect()
     }
 
     fn requests_to(&mut self, shard: ShardId) -> &mut u32 {
-        let found = self.requests.binary_search_by_key(&shard, |(participant, _)| *participant);
-        &mut self.requests[found.expect("the shard is a participant")].1
+        self.requests.get_mut(&shard).expect("the shard is a participant")
     }
 }

@@ -30,6 +30,15 @@ const INDEX_ENTRY_BYTES: usize = 64;
 /// its key, all of which would stay in memory.
 const MAX_COPIED_VALUE_BYTES: usize = 1 << 10;
 
+/// Which of the two decisions ends a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DecisionKind {
+    /// Apply the writes.
+    Commit,
+    /// Discard the writes.
+    Abort,
+}
+
 /// The final outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
@@ -44,6 +53,14 @@ impl Outcome {
     #[must_use]
     pub fn is_committed(&self) -> bool {
         matches!(self, Self::Committed(_))
+    }
+
+    /// Returns the decision that leads to this outcome.
+    pub(crate) fn decision(&self) -> DecisionKind {
+        match self {
+            Self::Committed(_) => DecisionKind::Commit,
+            Self::Aborted(_) => DecisionKind::Abort,
+        }
     }
 }
 
@@ -80,7 +97,10 @@ impl TxnRecord {
         let further_results = results.len().saturating_sub(MAX_SMALL_RESULTS);
         let values: usize = results.iter().map(OpResult::value_bytes).sum();
         let bytes = further_results * size_of::<OpResult>() + values;
-        (bytes > 0).then_some((*result_order, INDEX_ENTRY_BYTES + bytes))
+        if bytes == 0 {
+            return None;
+        }
+        Some((*result_order, INDEX_ENTRY_BYTES + bytes))
     }
 
     /// Returns the memory that the record points to, without the bulky results.
@@ -112,8 +132,10 @@ impl TxnRecord {
         let Self::Finished { outcome: Outcome::Committed(results), .. } = self else { return };
         results.truncate(MAX_SMALL_RESULTS);
         results.shrink_to_fit();
-        for result in results.iter_mut().filter(|result| result.value_bytes() > 0) {
-            *result = OpResult::Discarded;
+        for result in results {
+            if result.value_bytes() > 0 {
+                *result = OpResult::Discarded;
+            }
         }
     }
 }
@@ -123,6 +145,7 @@ impl TxnRecord {
 struct Contents {
     outcome_bytes: usize,
     result_bytes: usize,
+    /// The `result_order` and the id of each record that has bulky results.
     by_result_order: BTreeSet<(u64, TxnId)>,
 }
 
@@ -171,6 +194,7 @@ impl TxnRecords {
     /// Discards the records of closed requests. Prepared transactions are kept until they are decided.
     pub fn close(&mut self, client: ClientId, closed: &ClosedRequests) {
         self.sessions.update(client, |session| {
+            // The closure says whether the record stays.
             session.close(closed, |seq, record| {
                 self.contents.remove(TxnId { client, seq }, record);
                 *record == TxnRecord::Prepared
@@ -213,6 +237,7 @@ impl TxnRecords {
 
     /// Discards the outcomes of expired clients' `Exec`s.
     pub(crate) fn expire(&mut self, expired: ExpiredClients) {
+        // The closure says whether the record stays. Another shard may still ask for a vote or a decision.
         self.sessions.expire(expired, |id, record| {
             let TxnRecord::Finished { participants, .. } = record else { return true };
             let is_of_exec = participants.is_empty();

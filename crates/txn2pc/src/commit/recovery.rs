@@ -31,6 +31,7 @@ use shardkv::{
 
 use super::{
     driver::{Call, GlobalTxnStatus, RequestResult},
+    records::DecisionKind,
     votes::TxnStatus,
 };
 use crate::{
@@ -55,6 +56,21 @@ enum Purpose {
     Forget(Vec<ShardId>),
 }
 
+/// What a [`Resolver`] does about a shard that has not voted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnMissingVote {
+    /// Fence the shard. That aborts the transaction, unless the shard votes yes first.
+    Fence,
+    /// Leave the transaction undecided, so that its coordinator can still commit it.
+    LeaveUndecided,
+}
+
+impl OnMissingVote {
+    pub(crate) fn fence_if(should_fence: bool) -> Self {
+        if should_fence { Self::Fence } else { Self::LeaveUndecided }
+    }
+}
+
 /// Determines one transaction's decision from its participants and delivers it to all of them.
 #[derive(Clone, Debug)]
 pub struct Resolver {
@@ -64,11 +80,13 @@ pub struct Resolver {
     skipped: Vec<ShardId>,
     /// Whether shards that have not voted are fenced. That aborts the transaction, unless they vote first.
     should_fence: bool,
+    /// The latest status of each shard that has answered.
     statuses: BTreeMap<ShardId, TxnStatus>,
     /// Whether the prepared shards were queried a second time. See the module documentation.
     has_rechecked: bool,
     /// Whether to discard the records after the decision is delivered.
     should_forget: bool,
+    /// The conclusion from the `statuses`, or the decision that was known from the start.
     status: Option<GlobalTxnStatus>,
     /// While set, only the first participant is sent the decision.
     is_logging_decision: bool,
@@ -78,15 +96,14 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    /// Creates a resolver for transaction `id`. Without `should_fence`, a transaction with missing
-    /// votes stays undecided.
+    /// Creates a resolver for transaction `id`.
     #[must_use]
-    pub fn new(id: TxnId, participants: Vec<ShardId>, should_fence: bool) -> Self {
+    pub fn new(id: TxnId, participants: Vec<ShardId>, on_missing_vote: OnMissingVote) -> Self {
         Self {
             id,
             participants,
             skipped: Vec::new(),
-            should_fence,
+            should_fence: on_missing_vote == OnMissingVote::Fence,
             statuses: BTreeMap::new(),
             has_rechecked: false,
             should_forget: false,
@@ -101,23 +118,26 @@ impl Resolver {
     /// the participants to forget it.
     #[must_use]
     pub fn for_expired_client(decision: Decision) -> Self {
+        let kind = decision.kind();
+        Self { should_forget: true, ..Self::decided(decision.id, decision.participants, kind) }
+    }
+
+    /// Creates a resolver that only distributes a known decision.
+    pub(crate) fn decided(id: TxnId, participants: Vec<ShardId>, decision: DecisionKind) -> Self {
+        let status = match decision {
+            DecisionKind::Commit => GlobalTxnStatus::Committed,
+            DecisionKind::Abort => GlobalTxnStatus::Aborted,
+        };
         Self {
-            should_forget: true,
-            ..Self::decided(decision.id, decision.participants, decision.commit, false)
+            status: Some(status),
+            was_decided: true,
+            ..Self::new(id, participants, OnMissingVote::LeaveUndecided)
         }
     }
 
-    /// Creates a resolver that only distributes a known decision. With `log_first`, the first
-    /// participant logs it before the others receive it.
-    pub(crate) fn decided(id: TxnId, shards: Vec<ShardId>, commit: bool, log_first: bool) -> Self {
-        let status =
-            Some(if commit { GlobalTxnStatus::Committed } else { GlobalTxnStatus::Aborted });
-        Self {
-            status,
-            is_logging_decision: log_first,
-            was_decided: true,
-            ..Self::new(id, shards, false)
-        }
+    /// Returns a resolver that lets the first participant log the decision before the others get it.
+    pub(crate) fn logging_first(self) -> Self {
+        Self { is_logging_decision: true, ..self }
     }
 
     /// Returns a resolver that sends no decision to the `skipped` shards.
@@ -156,28 +176,33 @@ impl Resolver {
 
     /// Asks `shards` for their statuses. Their earlier replies no longer count.
     fn query_statuses(&mut self, shards: &[ShardId]) -> Vec<Call> {
-        let query = |shard: &ShardId| {
-            self.statuses.remove(shard);
-            let request = ShardRequest::Query(vec![*shard], Query::TxnStatus(self.id, *shard));
-            self.pending.issue(Purpose::Status(*shard), Duration::ZERO, request)
-        };
-        shards.iter().map(query).collect()
+        let mut requests = Vec::new();
+        for &shard in shards {
+            self.statuses.remove(&shard);
+            let request = ShardRequest::Query(vec![shard], Query::TxnStatus(self.id, shard));
+            requests.push(self.pending.issue(Purpose::Status(shard), Duration::ZERO, request));
+        }
+        requests
     }
 
     /// Asks `shards` to record a no vote unless they have voted meanwhile.
     fn fence(&mut self, shards: &[ShardId]) -> Vec<Call> {
-        let send = |shard: &ShardId| {
-            self.statuses.remove(shard);
-            let id = self.id;
-            let participants = self.participants.clone();
-            let command =
-                Command::Fence { id, first_incomplete: SeqNum(0), shard: *shard, participants };
-            let request = ShardRequest::Command(vec![*shard], command);
-            self.pending.issue(Purpose::Status(*shard), Duration::ZERO, request)
-        };
-        shards.iter().map(send).collect()
+        let mut requests = Vec::new();
+        for &shard in shards {
+            self.statuses.remove(&shard);
+            let command = Command::Fence {
+                id: self.id,
+                first_incomplete: SeqNum(0),
+                shard,
+                participants: self.participants.clone(),
+            };
+            let request = ShardRequest::Command(vec![shard], command);
+            requests.push(self.pending.issue(Purpose::Status(shard), Duration::ZERO, request));
+        }
+        requests
     }
 
+    /// Notes a shard's reply to a query or a fence, and applies the rules unless they have concluded.
     fn on_status(
         &mut self,
         shard: ShardId,
@@ -193,9 +218,13 @@ impl Resolver {
             }
             _ => None,
         };
-        if let Some(status) = status.filter(|status| *status != TxnStatus::WrongGroup) {
+        // `WrongGroup` says nothing about the transaction, so it counts as a missing reply.
+        if let Some(status) = status
+            && status != TxnStatus::WrongGroup
+        {
             self.statuses.insert(shard, status);
         }
+
         if self.status.is_some() {
             return Vec::new();
         }
@@ -219,9 +248,12 @@ impl Resolver {
         if any_is(TxnStatus::Aborted) {
             return self.conclude(GlobalTxnStatus::Aborted, by_owner);
         }
+
         if self.pending.any(|purpose| matches!(purpose, Purpose::Status(_))) {
             return Vec::new();
         }
+
+        // A shard without a vote may still get its prepare, so `Absent` is not a no.
         let absent = self.shards_where(|status| status == TxnStatus::Absent);
         if !absent.is_empty() && self.should_fence {
             return self.fence(&absent);
@@ -229,6 +261,7 @@ impl Resolver {
         if !absent.is_empty() || !self.has_all_statuses() {
             return self.conclude(GlobalTxnStatus::Undecided, by_owner);
         }
+
         let prepared = self.shards_where(|status| status == TxnStatus::Prepared);
         if prepared.len() == self.participants.len() {
             return self.conclude(GlobalTxnStatus::Committed, by_owner);
@@ -236,6 +269,9 @@ impl Resolver {
         if prepared.is_empty() {
             return self.conclude(GlobalTxnStatus::Forgotten, by_owner);
         }
+
+        // Some shards are prepared, and the others have no record and refuse a prepare. Those may have
+        // forgotten a commit after the first shards answered, so the first shards are asked again.
         if !self.has_rechecked {
             self.has_rechecked = true;
             return self.query_statuses(&prepared);
@@ -249,6 +285,7 @@ impl Resolver {
         if matches!(status, GlobalTxnStatus::Undecided | GlobalTxnStatus::Forgotten) {
             return Vec::new();
         }
+
         let mut shards = self.participants.clone();
         shards.retain(|shard| !self.skipped.contains(shard));
         if self.is_logging_decision {
@@ -267,20 +304,24 @@ impl Resolver {
         let id = self.id;
         let commit = self.status == Some(GlobalTxnStatus::Committed);
         let can_wait = self.was_decided && !self.is_logging_decision;
-        let send = |group_shards: Vec<ShardId>| {
-            let decision =
-                |&shard| Decision { id, shard, commit, participants: self.participants.clone() };
-            let command = Command::Decide {
-                decisions: group_shards.iter().map(decision).collect(),
-                can_wait,
-            };
-            self.pending.issue(
-                Purpose::Decide(group_shards.clone()),
-                delay,
-                ShardRequest::Command(group_shards, command),
-            )
-        };
-        by_owner(shards).into_iter().map(send).collect()
+
+        let mut requests = Vec::new();
+        for group_shards in by_owner(shards) {
+            let decisions = group_shards
+                .iter()
+                .map(|&shard| Decision {
+                    id,
+                    shard,
+                    commit,
+                    participants: self.participants.clone(),
+                })
+                .collect();
+            let purpose = Purpose::Decide(group_shards.clone());
+            let request =
+                ShardRequest::Command(group_shards, Command::Decide { decisions, can_wait });
+            requests.push(self.pending.issue(purpose, delay, request));
+        }
+        requests
     }
 
     /// Sends the decision again to each of `shards` that has not confirmed it.
@@ -290,7 +331,6 @@ impl Resolver {
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<Call> {
-        use TxnStatus::{Aborted, Absent, ClientExpired, Closed, Committed};
         let delay = if matches!(result, RequestResult::Reply(ShardReply::Split)) {
             Duration::ZERO
         } else {
@@ -299,38 +339,40 @@ impl Resolver {
         if let RequestResult::Reply(ShardReply::Response(Response::TxnStatus(statuses))) = result {
             // The reply has one status per shard, in order. Keep the unconfirmed shards.
             let mut statuses = statuses.into_iter();
-            // `Absent` confirms a commit too: the shard has lost its yes vote with its group's disks.
-            shards.retain(|_| {
-                !matches!(
-                    statuses.next(),
-                    Some(Committed | Aborted | ClientExpired | Closed | Absent)
-                )
-            });
+            shards.retain(|_| !statuses.next().is_some_and(confirms_decision));
         }
         if !shards.is_empty() {
             return self.send_decision(&shards, delay, by_owner);
         }
-        if std::mem::take(&mut self.is_logging_decision) {
+
+        // The first participant has logged the decision, so the others may now get it.
+        if self.is_logging_decision {
+            self.is_logging_decision = false;
             let others = self.participants[1..].to_vec();
             return self.send_decision(&others, Duration::ZERO, by_owner);
         }
-        if !self.should_forget || !self.is_finished() {
-            return Vec::new();
-        }
-        // A group that has not learned of the expiry keeps its record until a later orphan scan.
-        let forget = |group_shards: Vec<ShardId>| {
-            let txns = group_shards.iter().map(|shard| (self.id, *shard)).collect();
-            self.pending.issue(
-                Purpose::Forget(group_shards.clone()),
-                Duration::ZERO,
-                ShardRequest::Command(group_shards, Command::Forget(txns)),
-            )
-        };
-        by_owner(&self.participants).into_iter().map(forget).collect()
-    }
-}
 
-impl Resolver {
+        // No shard may forget the decision before all shards have confirmed it.
+        if self.should_forget && self.is_finished() {
+            return self.send_forget(by_owner);
+        }
+        Vec::new()
+    }
+
+    /// Tells all participants to discard their records.
+    ///
+    /// A group that has not learned of the client's expiry keeps its record until a later orphan scan.
+    fn send_forget(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        let mut requests = Vec::new();
+        for group_shards in by_owner(&self.participants) {
+            let txns = group_shards.iter().map(|shard| (self.id, *shard)).collect();
+            let purpose = Purpose::Forget(group_shards.clone());
+            let request = ShardRequest::Command(group_shards, Command::Forget(txns));
+            requests.push(self.pending.issue(purpose, Duration::ZERO, request));
+        }
+        requests
+    }
+
     /// Returns the first requests to send.
     pub fn start(&mut self, by_owner: GroupByOwner<'_>) -> Vec<Call> {
         match self.status {
@@ -354,6 +396,17 @@ impl Resolver {
     }
 }
 
+/// Returns whether a shard that answers a decision with `status` needs that decision no more.
+fn confirms_decision(status: TxnStatus) -> bool {
+    match status {
+        TxnStatus::Committed | TxnStatus::Aborted => true,
+        TxnStatus::ClientExpired | TxnStatus::Closed => true,
+        // `Absent` confirms a commit too: the shard has lost its yes vote with its group's disks.
+        TxnStatus::Absent => true,
+        TxnStatus::Prepared | TxnStatus::WrongGroup => false,
+    }
+}
+
 impl Task for Resolver {
     type Request = ShardRequest;
     type Reply = RequestResult;
@@ -371,17 +424,31 @@ impl Task for Resolver {
     }
 
     fn is_finished(&self) -> bool {
-        self.status.is_some() && !self.pending.any(|purpose| !matches!(purpose, Purpose::Status(_)))
+        // Once the status is known, an unanswered query or fence no longer matters.
+        let is_delivering =
+            self.pending.any(|purpose| matches!(purpose, Purpose::Decide(_) | Purpose::Forget(_)));
+        self.status.is_some() && !is_delivering
     }
 }
 
 /// The context needed to handle the result of a recovery manager's request.
 #[derive(Debug)]
 enum ManagerPurpose {
-    /// Carries the transaction, the resolver's generation, and the resolver's own id for the
-    /// request.
-    Resolve(TxnId, u64, CallId),
+    /// A request of the resolver of transaction `id`, under the id that the resolver gave it.
+    Resolve {
+        id: TxnId,
+        generation: u64,
+        request_id: CallId,
+    },
     OrphanScan,
+}
+
+/// A resolver that a recovery manager runs.
+#[derive(Debug)]
+struct Running {
+    /// Tells this resolver from earlier ones of its transaction, whose late replies are ignored.
+    generation: u64,
+    resolver: Resolver,
 }
 
 /// Runs resolvers for the stuck and orphaned transactions of one replica.
@@ -393,8 +460,7 @@ pub struct RecoveryManager {
     pub is_leader: bool,
     /// The stuck transactions that were reported since the last step.
     reported: Vec<StuckTxn>,
-    /// Each resolver has a generation, so that late replies to an earlier one are ignored.
-    resolvers: BTreeMap<TxnId, (u64, Resolver)>,
+    resolvers: BTreeMap<TxnId, Running>,
     last_generation: u64,
     pending: PendingCalls<ManagerPurpose>,
     next_scan: Time,
@@ -421,8 +487,9 @@ impl Task for RecoveryManager {
             Input::Wake => self.scan_if_due(now),
             Input::Reply(id, result) => self.on_result(id, result, by_owner),
         };
+
         for StuckTxn { id, participants, should_fence } in std::mem::take(&mut self.reported) {
-            let resolver = Resolver::new(id, participants, should_fence);
+            let resolver = Resolver::new(id, participants, OnMissingVote::fence_if(should_fence));
             requests.extend(self.start_resolver(resolver, by_owner));
         }
         requests
@@ -467,11 +534,12 @@ impl RecoveryManager {
             return Vec::new();
         }
         self.next_scan = now.plus(ORPHAN_SCAN_INTERVAL);
-        if !self.is_leader
-            || self.pending.any(|purpose| matches!(purpose, ManagerPurpose::OrphanScan))
-        {
+
+        let is_scanning = self.pending.any(|purpose| matches!(purpose, ManagerPurpose::OrphanScan));
+        if !self.is_leader || is_scanning {
             return Vec::new();
         }
+
         let request = ShardRequest::GroupQuery(self.gid, Query::OrphanedTxns(self.last_orphan));
         vec![self.pending.issue(ManagerPurpose::OrphanScan, Duration::ZERO, request)]
     }
@@ -483,22 +551,30 @@ impl RecoveryManager {
         if self.resolvers.contains_key(&id) {
             return Vec::new();
         }
+
         // While a group is down, the resolvers that wait for its shards can use up the limit. They must
         // not keep out a transaction on other shards. Each shard adds at most one such exception.
+        let waits_for_same_shard =
+            |running: &Running| running.resolver.waits_for_any(&resolver.participants);
         if self.resolvers.len() >= self.max_resolvers
-            && self.resolvers.values().any(|(_, it)| it.waits_for_any(&resolver.participants))
+            && self.resolvers.values().any(waits_for_same_shard)
         {
             self.event = Some("limit of resolvers reached");
             return Vec::new();
         }
+
         let requests = resolver.start(by_owner);
         self.last_generation += 1;
-        self.resolvers.insert(id, (self.last_generation, resolver));
-        self.pending.nest(requests, |request_id| {
-            ManagerPurpose::Resolve(id, self.last_generation, request_id)
+        let generation = self.last_generation;
+        self.resolvers.insert(id, Running { generation, resolver });
+        self.pending.nest(requests, |request_id| ManagerPurpose::Resolve {
+            id,
+            generation,
+            request_id,
         })
     }
 
+    /// Passes a result to its resolver, and removes the resolver if it has ended.
     fn on_resolver_result(
         &mut self,
         id: TxnId,
@@ -507,28 +583,47 @@ impl RecoveryManager {
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<Call> {
-        let entry = self.resolvers.get_mut(&id).filter(|(current, _)| *current == generation);
-        let Some((_, resolver)) = entry else { return Vec::new() };
-        // A group that is unreachable or has no space must not tie up a resolver. When that group is
-        // back, its own recovery manager determines the decision.
+        let resolver = match self.resolvers.get_mut(&id) {
+            Some(running) if running.generation == generation => &mut running.resolver,
+            _ => return Vec::new(),
+        };
         let timed_out = matches!(result, RequestResult::Timeout | RequestResult::NoSpace(_));
         let requests = resolver.on_result(request_id, result, by_owner);
-        let is_finished = resolver.is_finished();
-        let has_status = resolver.status().is_some();
-        if is_finished || (timed_out && has_status) {
-            self.resolvers.remove(&id);
-            self.event = Some(if timed_out {
-                "recovery timed out"
-            } else {
-                "transaction resolved by recovery"
-            });
-            if self.resolvers.is_empty() && std::mem::take(&mut self.has_more_orphans) {
-                self.next_scan = Time::ZERO;
-            }
-            return Vec::new();
+
+        // A group that is unreachable or has no space must not tie up a resolver. When that group is
+        // back, its own recovery manager determines the decision.
+        let has_ended = resolver.is_finished() || (timed_out && resolver.status().is_some());
+        if !has_ended {
+            let purpose = |request_id| ManagerPurpose::Resolve { id, generation, request_id };
+            return self.pending.nest(requests, purpose);
         }
-        self.pending
-            .nest(requests, |request_id| ManagerPurpose::Resolve(id, generation, request_id))
+
+        self.resolvers.remove(&id);
+        let event =
+            if timed_out { "recovery timed out" } else { "transaction resolved by recovery" };
+        self.event = Some(event);
+
+        // A scan lists only one page of orphans. Ask for the next page when this one is done.
+        if self.resolvers.is_empty() && self.has_more_orphans {
+            self.has_more_orphans = false;
+            self.next_scan = Time::ZERO;
+        }
+        Vec::new()
+    }
+
+    /// Starts a resolver for each orphan that a scan has found.
+    fn on_orphans(&mut self, orphans: Vec<Decision>, by_owner: GroupByOwner<'_>) -> Vec<Call> {
+        if !orphans.is_empty() {
+            self.has_more_orphans = true;
+        }
+        self.last_orphan = orphans.last().map(|decision| (decision.shard, decision.id));
+
+        let mut requests = Vec::new();
+        for decision in orphans {
+            let resolver = Resolver::for_expired_client(decision);
+            requests.extend(self.start_resolver(resolver, by_owner));
+        }
+        requests
     }
 
     /// Handles the result of a request, and returns the next requests to send.
@@ -539,22 +634,13 @@ impl RecoveryManager {
         by_owner: GroupByOwner<'_>,
     ) -> Vec<Call> {
         match (self.pending.take(request_id), result) {
-            (Some(ManagerPurpose::Resolve(id, generation, request_id)), result) => {
+            (Some(ManagerPurpose::Resolve { id, generation, request_id }), result) => {
                 self.on_resolver_result(id, generation, request_id, result, by_owner)
             }
             (
                 Some(ManagerPurpose::OrphanScan),
                 RequestResult::Reply(ShardReply::QueryResult(QueryResult::OrphanedTxns(orphans))),
-            ) => {
-                let mut requests = Vec::new();
-                self.has_more_orphans |= !orphans.is_empty();
-                self.last_orphan = orphans.last().map(|decision| (decision.shard, decision.id));
-                for decision in orphans {
-                    let resolver = Resolver::for_expired_client(decision);
-                    requests.extend(self.start_resolver(resolver, by_owner));
-                }
-                requests
-            }
+            ) => self.on_orphans(orphans, by_owner),
             _ => Vec::new(),
         }
     }

@@ -25,7 +25,7 @@ use table::Write;
 
 use super::{
     locks::{Intent, KeyLocks},
-    records::{Outcome, TxnRecord, TxnRecords},
+    records::{DecisionKind, Outcome, TxnRecord, TxnRecords},
 };
 use crate::txn::{AbortReason, OpResult, TxnId};
 
@@ -141,25 +141,34 @@ impl ShardTxns {
     pub fn decide(
         &mut self,
         id: TxnId,
-        commit: bool,
+        decision: DecisionKind,
         participants: &[ShardId],
         is_expired: bool,
     ) -> (TxnStatus, Vec<(Bytes, Write)>) {
-        let intent = match self.intents.get(&id) {
-            Some(intent) if intent.participants != participants => {
-                return (TxnStatus::Prepared, Vec::new());
-            }
-            Some(_) => self.intents.remove(&id).expect("it was just found"),
-            None if commit => return (self.status(id, is_expired), Vec::new()),
-            None => return (self.fence(id, participants, is_expired), Vec::new()),
+        let Some(intent) = self.intents.get(&id) else {
+            let status = match decision {
+                DecisionKind::Commit => self.status(id, is_expired),
+                // The abort may have overtaken the prepare, which must then get a no.
+                DecisionKind::Abort => self.fence(id, participants, is_expired),
+            };
+            return (status, Vec::new());
         };
+        if intent.participants != participants {
+            return (TxnStatus::Prepared, Vec::new());
+        }
+
+        let intent = self.intents.remove(&id).expect("it was just found");
         self.locks.release(id, &intent);
-        if commit {
-            self.finish(id, Outcome::Committed(intent.results), participants);
-            (TxnStatus::Committed, intent.writes)
-        } else {
-            self.finish(id, Outcome::Aborted(AbortReason::Preempted), participants);
-            (TxnStatus::Aborted, Vec::new())
+
+        match decision {
+            DecisionKind::Commit => {
+                self.finish(id, Outcome::Committed(intent.results), participants);
+                (TxnStatus::Committed, intent.writes)
+            }
+            DecisionKind::Abort => {
+                self.finish(id, Outcome::Aborted(AbortReason::Preempted), participants);
+                (TxnStatus::Aborted, Vec::new())
+            }
         }
     }
 

@@ -41,12 +41,14 @@ const MAX_AWAITED_DECISIONS: u32 = 4;
 pub(super) struct BlockedReads {
     /// Sorted by deadline.
     reads: VecDeque<BlockedRead>,
+    /// The total size of the queries in `reads`.
     bytes: usize,
 }
 
 #[derive(Debug)]
 struct BlockedRead {
     request: Pending,
+    /// The transaction whose decision the read awaits, or the write that a locking read awaits.
     blocker: TxnId,
     deadline: Time,
 }
@@ -59,11 +61,16 @@ impl BlockedReads {
         let is_starving = request.evaluations > MAX_AWAITED_DECISIONS
             && Query::decode(&request.bytes).is_some_and(|query| query.can_starve());
         if is_starving || deadline <= cx.now.local {
-            return cx.out.push(give_up(request, blocker));
+            cx.out.push(give_up(request, blocker));
+            return;
         }
+
         if self.reads.len() >= MAX_READS || self.bytes + request.bytes.len() > MAX_QUERY_BYTES {
-            return cx.out.push(Action::Reject(request));
+            cx.out.push(Action::Reject(request));
+            return;
         }
+
+        // A read that has waited before can have an earlier deadline than the last one in the list.
         self.bytes += request.bytes.len();
         let position = self.reads.partition_point(|read| read.deadline <= deadline);
         self.reads.insert(position, BlockedRead { request, blocker, deadline });
@@ -74,6 +81,8 @@ impl BlockedReads {
         if !self.waits_for(id) {
             return;
         }
+
+        // `EvaluateNow` runs the read before the next command is applied, which could lock the key again.
         for read in mem::take(&mut self.reads) {
             if read.blocker == id {
                 self.bytes -= read.request.bytes.len();

@@ -30,7 +30,10 @@ use protocol::Time;
 use shardkv::{SeqNum, ShardId, WriteRequest, layer::Map};
 
 use super::{Context, QUEUE_TIMEOUT};
-use crate::{command::TxnStart, txn::TxnId};
+use crate::{
+    command::TxnStart,
+    txn::{Access, TxnId},
+};
 
 /// How long an idle client keeps the locks of its locking reads.
 const LOCK_LEASE: Duration = Duration::from_secs(3);
@@ -46,10 +49,13 @@ const QUEUED_LOCK_BYTES: usize = 512;
 /// A request that needs locks.
 #[derive(Debug)]
 pub(super) struct Waiter {
+    /// The encoded request, with the way back to its client.
     pub(super) request: Pending,
     pub(super) kind: Kind,
+    /// The transaction, or the id of a plain write.
     pub(super) id: TxnId,
     pub(super) start: TxnStart,
+    /// One lock for each access to a key. [`LockQueue::enter`] merges the locks of the same key.
     pub(super) locks: Vec<LockSpec>,
 }
 
@@ -66,16 +72,26 @@ pub(super) enum Kind {
     LockingRead,
 }
 
+/// A request that has entered the queue.
+#[derive(Debug)]
+struct Queued {
+    /// The number under which the table knows the request.
+    seq: SeqNum,
+    waiter: Waiter,
+}
+
 /// The leader's copy of the locks, and the requests that wait for them.
 #[derive(Debug)]
 pub(super) struct LockQueue {
+    /// Decides who holds and who awaits each lock. It knows a request only by its owner and number.
     table: Table,
     /// The grants and refusals of the table that `next_granted` has yet to handle.
     events: VecDeque<LockEvent>,
-    /// At most one request of each transaction, with the number under which the table knows it.
-    waiters: Map<Owner, (SeqNum, Waiter)>,
+    /// At most one request of each transaction.
+    waiters: Map<Owner, Queued>,
     /// The total [size](Waiter::size) of `waiters`.
     bytes: usize,
+    /// The number of the latest request for locks.
     last_seq: SeqNum,
     /// The start timestamp of the latest request for locks.
     pub(super) latest_start: StartTimestamp,
@@ -90,31 +106,36 @@ impl LockQueue {
         let id = waiter.id;
         let owner = lock_owner(waiter.id);
         merge_locks(&mut waiter.locks);
-        if let Some(&(seq, ref earlier)) = self.waiters.get(&owner) {
-            if mem::discriminant(&earlier.kind) == mem::discriminant(&waiter.kind) {
-                if earlier.locks != waiter.locks {
-                    // This is another part of the transaction, sent while its shards were in different
-                    // groups. The table takes only one request of each transaction.
-                    return Some(waiter);
-                }
+
+        // The table takes only one request of each transaction, so an earlier one must be dealt with.
+        if let Some(Queued { seq, waiter: earlier }) = self.waiters.get(&owner) {
+            let is_same_kind = mem::discriminant(&earlier.kind) == mem::discriminant(&waiter.kind);
+            if is_same_kind && earlier.locks != waiter.locks {
+                // This is another part of the transaction, sent while its shards were in different
+                // groups.
+                return Some(waiter);
+            }
+            if is_same_kind {
                 // This is a retry, for example after a lost connection. The earlier attempt keeps its place,
                 // because younger requests would pass if it were cancelled. A later retry gets the result.
                 cx.out.push(Action::Reject(waiter.request));
                 return None;
             }
             // The client has given up on its earlier request, and gone on to the next one.
-            let request_id = LockRequestId { owner, seq };
-            cx.out.extend(self.remove(request_id).map(|earlier| Action::Reject(earlier.request)));
-            self.apply(cx, LockCommand::Cancel { request_id, reason: CancelReason::TimedOut });
+            self.cancel(cx, LockRequestId { owner, seq: *seq });
         }
+
         let mut reply = self.acquire(cx, id, waiter.start.timestamp, &waiter.locks);
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
             // An older transaction has taken the locks of this one's locking reads away, so start over.
             self.release(cx, id);
             reply = self.acquire(cx, id, self.start_after_wound(&waiter), &waiter.locks);
         }
+
         let seq = self.last_seq;
         match reply {
+            // The table has no event for a grant at once. This event lets the request leave through
+            // `next_granted`, like a request that has waited.
             Reply::Granted(grants) => {
                 self.events.push_front(LockEvent::Granted(LockRequestId { owner, seq }, grants));
             }
@@ -127,37 +148,64 @@ impl LockQueue {
                 return Some(waiter);
             }
         }
+
         self.bytes += waiter.size();
-        self.waiters.insert(owner, (seq, waiter));
+        self.waiters.insert(owner, Queued { seq, waiter });
         None
+    }
+
+    /// Rejects a waiting request, and withdraws it from the table. Its transaction keeps any other locks.
+    fn cancel(&mut self, cx: &mut Context<'_>, request_id: LockRequestId) {
+        if let Some(waiter) = self.remove(request_id) {
+            cx.out.push(Action::Reject(waiter.request));
+        }
+        self.apply(cx, LockCommand::Cancel { request_id, reason: CancelReason::TimedOut });
     }
 
     /// Removes the next request that has got its locks. On the way, rejects those that the table has refused.
     pub(super) fn next_granted(&mut self, cx: &mut Context<'_>) -> Option<Waiter> {
-        loop {
-            let (request_id, mut is_granted) = match self.events.pop_front()? {
-                LockEvent::Granted(request_id, _) => (request_id, true),
-                LockEvent::Refused(request_id, _) => (request_id, false),
-                // A transaction that has lost its locks can still commit, if what it has read is unchanged.
-                LockEvent::LocksLost(..) => continue,
-            };
-            let Some(waiter) = self.remove(request_id) else { continue };
-            match waiter.kind {
-                // This may grant the next request, which the caller then proposes after this one.
-                Kind::PlainWrite(_) | Kind::Exec => self.release(cx, waiter.id),
-                // From now on the locks have no lease, and no older request can take them away.
-                Kind::Prepare(_) if is_granted => {
-                    let reply = self.apply(cx, LockCommand::Prepare(request_id.owner));
-                    // An older request of this same step may have taken the locks already.
-                    is_granted = !matches!(reply, Reply::Refused(Refusal::Wounded { .. }));
+        while let Some(event) = self.events.pop_front() {
+            match event {
+                LockEvent::Granted(request_id, _) => {
+                    let Some(waiter) = self.remove(request_id) else { continue };
+                    if self.take_grant(cx, &waiter) {
+                        return Some(waiter);
+                    }
+                    cx.out.push(Action::Reject(waiter.request));
                 }
-                // The locks of locking reads stay until their lease ends, even after a refused prepare.
-                Kind::Prepare(_) | Kind::LockingRead => {}
+                LockEvent::Refused(request_id, _) => {
+                    let Some(waiter) = self.remove(request_id) else { continue };
+                    match waiter.kind {
+                        Kind::PlainWrite(_) | Kind::Exec => self.release(cx, waiter.id),
+                        // The locks of earlier locking reads stay until their lease ends.
+                        Kind::Prepare(_) | Kind::LockingRead => {}
+                    }
+                    cx.out.push(Action::Reject(waiter.request));
+                }
+                // A transaction that has lost its locks can still commit, if what it has read is unchanged.
+                LockEvent::LocksLost(..) => {}
             }
-            if is_granted {
-                return Some(waiter);
+        }
+        None
+    }
+
+    /// Gives up or keeps the locks that a request has just got, as its [`Kind`] says. Returns whether
+    /// the request may go on.
+    fn take_grant(&mut self, cx: &Context<'_>, waiter: &Waiter) -> bool {
+        match waiter.kind {
+            // The release may grant the next request, which the caller then proposes after this one.
+            Kind::PlainWrite(_) | Kind::Exec => {
+                self.release(cx, waiter.id);
+                true
             }
-            cx.out.push(Action::Reject(waiter.request));
+            // From now on the locks have no lease, and no older request can take them away.
+            Kind::Prepare(_) => {
+                let reply = self.apply(cx, LockCommand::Prepare(lock_owner(waiter.id)));
+                // An older request of this same step may have taken the locks already.
+                !matches!(reply, Reply::Refused(Refusal::Wounded { .. }))
+            }
+            // The locks stay under their lease.
+            Kind::LockingRead => true,
         }
     }
 
@@ -182,6 +230,7 @@ impl LockQueue {
         self.table.state().entry_count() == 0
     }
 
+    /// Returns whether a request of transaction `id` is in the queue.
     pub(super) fn is_waiting(&self, id: TxnId) -> bool {
         self.waiters.contains_key(&lock_owner(id))
     }
@@ -193,20 +242,23 @@ impl LockQueue {
     /// Returns the priority of the oldest request that waits for a lock of transaction `id`.
     pub(super) fn oldest_waiter_behind(&self, id: TxnId) -> Option<Priority> {
         // After an outage there can be thousands of holders, whose locks need not be searched.
-        self.waiters.first()?;
+        if self.waiters.is_empty() {
+            return None;
+        }
         self.table.state().oldest_waiter_behind(lock_owner(id))
     }
 
     /// Returns each waiting request, with the holders of the locks for which it waits.
     pub(super) fn waiters(&self) -> impl Iterator<Item = (TxnId, Vec<Owner>)> {
-        self.waiters.iter().map(|(&owner, &(seq, ref waiter))| {
-            let edges = self.table.state().edges_of(LockRequestId { owner, seq });
-            (waiter.id, edges.iter().filter(|it| it.is_holder).map(|it| it.blocker).collect())
+        self.waiters.iter().map(|(&owner, Queued { seq, waiter })| {
+            let edges = self.table.state().edges_of(LockRequestId { owner, seq: *seq });
+            let holders = edges.iter().filter(|edge| edge.is_holder).map(|edge| edge.blocker);
+            (waiter.id, holders.collect())
         })
     }
 
     pub(super) fn into_requests(self) -> impl Iterator<Item = Pending> {
-        self.waiters.into_values().map(|(_, waiter)| waiter.request)
+        self.waiters.into_values().map(|queued| queued.waiter.request)
     }
 
     /// Enters the locks of a transaction that was prepared without this queue, unless another request
@@ -219,9 +271,11 @@ impl LockQueue {
         mut locks: Vec<LockSpec>,
     ) {
         merge_locks(&mut locks);
-        match self.acquire(cx, id, start, &locks) {
-            Reply::Granted(_) => _ = self.apply(cx, LockCommand::Prepare(lock_owner(id))),
-            _ => self.release(cx, id),
+        if let Reply::Granted(_) = self.acquire(cx, id, start, &locks) {
+            self.apply(cx, LockCommand::Prepare(lock_owner(id)));
+        } else {
+            // No entry of `waiters` stands for this request, so it must not stay in the table.
+            self.release(cx, id);
         }
     }
 
@@ -231,11 +285,16 @@ impl LockQueue {
     /// counts as younger than the present holders. If it wounded them, their commits would fail too and
     /// wound the next holders, without end. An `Exec` has no locks in other groups, so its waiting cannot
     /// cause a deadlock.
-    fn start_after_wound(&self, Waiter { kind, start, locks, .. }: &Waiter) -> StartTimestamp {
-        let Kind::Exec = kind else { return start.timestamp };
-        let holders = locks.iter().filter_map(|it| self.table.state().youngest_holder(&it.name));
-        let behind = holders.map(|holder| StartTimestamp(holder.start_ts.0.saturating_add(1)));
-        behind.fold(start.timestamp, Ord::max)
+    fn start_after_wound(&self, waiter: &Waiter) -> StartTimestamp {
+        let mut start = waiter.start.timestamp;
+        if let Kind::Exec = waiter.kind {
+            for lock in &waiter.locks {
+                if let Some(holder) = self.table.state().youngest_holder(&lock.name) {
+                    start = start.max(StartTimestamp(holder.start_ts.0.saturating_add(1)));
+                }
+            }
+        }
+        start
     }
 
     /// Registers the transaction with the table, and requests its locks under a new `last_seq`.
@@ -246,21 +305,30 @@ impl LockQueue {
         start_ts: StartTimestamp,
         locks: &[LockSpec],
     ) -> Reply {
-        (self.latest_start, self.last_seq) = (start_ts, SeqNum(self.last_seq.0 + 1));
+        self.latest_start = start_ts;
+        self.last_seq = SeqNum(self.last_seq.0 + 1);
         if self.table.state().memory_bytes() >= MAX_TABLE_BYTES {
             return Reply::Refused(Refusal::TableFull(TableLimit::Entries));
         }
+
+        // The lease frees the locks of a client that vanishes between its locking reads and its commit.
         let owner = lock_owner(id);
-        let discipline = Discipline::TwoPhase;
-        let lease = Some(LOCK_LEASE);
-        let options = OwnerOptions { discipline, lease, lock_delay: Duration::ZERO };
+        let options = OwnerOptions {
+            discipline: Discipline::TwoPhase,
+            lease: Some(LOCK_LEASE),
+            lock_delay: Duration::ZERO,
+        };
         self.apply(cx, LockCommand::Register { owner, start_ts, options });
-        let request_id = LockRequestId { owner, seq: self.last_seq };
-        let specs = locks.to_vec();
-        let wait_policy = WaitPolicy::Timeout(QUEUE_TIMEOUT);
-        self.apply(cx, LockCommand::Acquire(Acquire { request_id, specs, wait_policy }))
+
+        let acquire = Acquire {
+            request_id: LockRequestId { owner, seq: self.last_seq },
+            specs: locks.to_vec(),
+            wait_policy: WaitPolicy::Timeout(QUEUE_TIMEOUT),
+        };
+        self.apply(cx, LockCommand::Acquire(acquire))
     }
 
+    /// Applies a command to the table, and keeps the resulting grants and refusals for `next_granted`.
     fn apply(&mut self, cx: &Context<'_>, command: LockCommand) -> Reply {
         let mut events = Vec::new();
         let reply = self.table.apply(cx.now.local, command, &mut events);
@@ -270,8 +338,10 @@ impl LockQueue {
 
     /// Removes a request, unless it is gone or a later request of its transaction has replaced it.
     fn remove(&mut self, LockRequestId { owner, seq }: LockRequestId) -> Option<Waiter> {
-        self.waiters.get(&owner).filter(|(waiting, _)| *waiting == seq)?;
-        let (_, waiter) = self.waiters.swap_remove(&owner)?;
+        if self.waiters.get(&owner)?.seq != seq {
+            return None;
+        }
+        let waiter = self.waiters.swap_remove(&owner)?.waiter;
         self.bytes -= waiter.size();
         Some(waiter)
     }
@@ -279,30 +349,37 @@ impl LockQueue {
 
 impl Default for LockQueue {
     fn default() -> Self {
-        let table = Table::without_tokens(Policy::WoundWait);
-        let latest_start = StartTimestamp(0);
-        let (events, waiters) = Default::default();
-        Self { table, events, waiters, bytes: 0, last_seq: SeqNum(0), latest_start }
+        Self {
+            table: Table::without_tokens(Policy::WoundWait),
+            events: VecDeque::new(),
+            waiters: Map::default(),
+            bytes: 0,
+            last_seq: SeqNum(0),
+            latest_start: StartTimestamp(0),
+        }
     }
 }
 
 impl Waiter {
-    /// `accesses` has each key of the request, and whether the key is written.
+    /// Creates a request that needs one lock for each of its `accesses`.
     pub(super) fn new<'a>(
         request: Pending,
         kind: Kind,
         id: TxnId,
         start: TxnStart,
-        accesses: impl Iterator<Item = (&'a Bytes, bool)>,
+        accesses: impl Iterator<Item = (&'a Bytes, Access)>,
     ) -> Self {
-        let locks = accesses.map(|(key, is_write)| lock(key, is_write)).collect();
+        let locks = accesses.map(|(key, access)| lock(key, access)).collect();
         Self { request, kind, id, start, locks }
     }
 
     /// A plain write carries no start timestamp. The caller sets one if the write must queue.
     pub(super) fn plain_write(request: Pending, write: WriteRequest) -> Self {
         let id = write.id;
-        let locks = write.op.key().map(|key| lock(key, true)).into_iter().collect::<Vec<_>>();
+        let locks = match write.op.key() {
+            Some(key) => vec![lock(key, Access::Write)],
+            None => Vec::new(),
+        };
         Self { request, kind: Kind::PlainWrite(write), id, start: StartTimestamp(0).into(), locks }
     }
 
@@ -318,10 +395,14 @@ pub(super) fn lock_owner(id: TxnId) -> Owner {
 }
 
 /// Returns the lock for one access to a key: exclusive for a write, and shared for a read.
-pub(super) fn lock(key: &Bytes, is_write: bool) -> LockSpec {
+pub(super) fn lock(key: &Bytes, access: Access) -> LockSpec {
     // The table does not allow empty names.
-    let name = Name(if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() });
-    LockSpec { name, mode: if is_write { LockMode::X } else { LockMode::S } }
+    let name = if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() };
+    let mode = match access {
+        Access::Read => LockMode::S,
+        Access::Write => LockMode::X,
+    };
+    LockSpec { name: Name(name), mode }
 }
 
 /// Sorts the locks by name, and keeps only the strongest one for each key.

@@ -57,6 +57,7 @@ pub(super) struct StuckDetector {
     checks: BTreeSet<(Time, TxnId)>,
 }
 
+/// What the leader knows of one prepared transaction.
 #[derive(Debug)]
 pub(super) struct Tracked {
     pub(super) participants: Vec<ShardId>,
@@ -65,6 +66,7 @@ pub(super) struct Tracked {
     start: StartTimestamp,
     /// The time after `since` at which the transaction seems abandoned, even if it blocks no request.
     abandon_timeout: Duration,
+    /// The time between two checks. It doubles with each report.
     interval: Duration,
     next_check: Time,
 }
@@ -81,9 +83,11 @@ impl StuckDetector {
         blocks_read: bool,
     ) {
         let txn = &mut self.tracked[&id];
+
         // Wound-wait. The older transaction has the lower `Priority`, and the id breaks a tie.
         let priority = Priority { start_ts: txn.start, owner: lock_owner(id) };
         let blocks_older = waiter.is_some_and(|waiter| waiter < priority);
+
         // A transaction for which clients wait gets less time, and is checked more often.
         let is_blocking = waiter.is_some() || blocks_read;
         let (timeout, max_interval) = if is_blocking {
@@ -91,6 +95,7 @@ impl StuckDetector {
         } else {
             (txn.abandon_timeout, MAX_IDLE_CHECK_INTERVAL)
         };
+
         let seems_abandoned = cx.now.local.since(txn.since) >= timeout;
         if is_blocking || seems_abandoned {
             let should_fence = blocks_older || seems_abandoned;
@@ -99,6 +104,7 @@ impl StuckDetector {
             // A report can be dropped, and another group can be down, so reports repeat with a backoff.
             txn.interval = (txn.interval * 2).min(max_interval);
         }
+
         let mut delay = txn.interval;
         if delay > MAX_CHECK_INTERVAL {
             // The recovery manager runs a limited number of resolvers and ignores further reports,
@@ -115,12 +121,16 @@ impl StuckDetector {
         // every attempt. A retry keeps its start timestamp, so this timeout grows with each attempt.
         let abandon_timeout =
             (2 * timestamps::age(now, start)).clamp(ABANDON_TIMEOUT, MAX_ABANDON_TIMEOUT);
-        let participants = shards.to_vec();
-        let since = now.local;
-        let interval = MIN_CHECK_INTERVAL;
-        let next_check = since.plus(interval);
-        let new = Tracked { participants, since, start, abandon_timeout, interval, next_check };
-        self.checks.insert((self.tracked.entry(id).or_insert(new).next_check, id));
+
+        let txn = self.tracked.entry(id).or_insert_with(|| Tracked {
+            participants: shards.to_vec(),
+            since: now.local,
+            start,
+            abandon_timeout,
+            interval: MIN_CHECK_INTERVAL,
+            next_check: now.local.plus(MIN_CHECK_INTERVAL),
+        });
+        self.checks.insert((txn.next_check, id));
     }
 
     pub(super) fn is_tracked(&self, id: TxnId) -> bool {
@@ -146,7 +156,9 @@ impl StuckDetector {
 
     /// Brings the next check of a transaction forward, if its checks have become rare while it blocked nobody.
     pub(super) fn check_soon(&mut self, now: Now, id: TxnId) {
-        if let Some(txn) = self.tracked.get_mut(&id).filter(|it| it.interval > MAX_CHECK_INTERVAL) {
+        if let Some(txn) = self.tracked.get_mut(&id)
+            && txn.interval > MAX_CHECK_INTERVAL
+        {
             txn.interval = MAX_CHECK_INTERVAL;
             self.move_check(id, now.local.plus(MIN_CHECK_INTERVAL));
         }

@@ -5,7 +5,7 @@ use layer_suites::b;
 use shardkv::task::Task;
 use txn2pc::{
     AckAt, Command, Compare, Decision, MiniTransaction, Op, ShardId, StartTimestamp,
-    commit::{Call, Coordinator},
+    commit::{Call, Coordinator, OnMissingVote, Resolver},
     layer::{Outcome, ShardRequest},
 };
 
@@ -146,12 +146,14 @@ fn commit_is_finished_although_a_participant_has_lost_its_vote() {
     let old_copy = harness.group(2).clone();
     attempt(&mut harness, 1, append("x"), &[]);
     *harness.group(2) = old_copy;
-    let mut resolver = txn2pc::commit::Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], true);
+    let mut resolver = Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], OnMissingVote::Fence);
     let mut requests = resolver.start(&|shards| harness.group_by_owner(shards));
     for _ in 0..10 {
         let Some(Call { id: request_id, request, .. }) = requests.pop() else { break };
         let result = harness.route(request);
-        requests.extend(resolver.on_result(request_id, result, &|it| harness.group_by_owner(it)));
+        requests.extend(
+            resolver.on_result(request_id, result, &|shards| harness.group_by_owner(shards)),
+        );
     }
     assert!(resolver.is_finished());
 }

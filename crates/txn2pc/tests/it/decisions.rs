@@ -6,7 +6,11 @@ use shardkv::task::{Input, Task};
 use txn2pc::{
     AbortReason, AckAt, GlobalTxnStatus, Op, OpResult, QueryResult, Response, ShardId,
     StartTimestamp,
-    commit::{Call, Coordinator, RequestResult, Resolver, Vote},
+    commit::{
+        Call, Coordinator,
+        OnMissingVote::{self, Fence, LeaveUndecided},
+        RequestResult, Resolver, Vote,
+    },
     layer::{
         Outcome, ShardReply,
         TxnStatus::{self, Aborted, Absent, ClientExpired, Closed, Committed, Prepared},
@@ -76,16 +80,22 @@ fn coordinator() -> Coordinator {
 #[track_caller]
 fn coordinate(mut results: [&[RequestResult]; 2]) -> (Option<Outcome>, Vec<&'static str>) {
     let mut coordinator = coordinator();
-    let answer =
-        |name: &str, shard: usize| (name == "prepare").then(|| next(&mut results[shard]))?;
+    let answer = |name: &str, shard: usize| match name {
+        "prepare" => next(&mut results[shard]),
+        _ => None,
+    };
     let unanswered = run(&mut coordinator, 1, answer);
-    (coordinator.outcome().cloned().map(|it| it.expect("a commit or an abort")), unanswered)
+    let outcome = coordinator.outcome().cloned();
+    (outcome.map(|outcome| outcome.expect("a commit or an abort")), unanswered)
 }
 
 /// Lets each shard report its `statuses` in turn. Only a fence ends `Absent`.
 #[track_caller]
-fn resolve(should_fence: bool, mut statuses: [&[TxnStatus]; 2]) -> Option<GlobalTxnStatus> {
-    let mut resolver = Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], should_fence);
+fn resolve(
+    on_missing_vote: OnMissingVote,
+    mut statuses: [&[TxnStatus]; 2],
+) -> Option<GlobalTxnStatus> {
+    let mut resolver = Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], on_missing_vote);
     run(&mut resolver, 1, |name, shard| {
         let status = match (name, statuses[shard]) {
             ("status", [Absent, ..]) => Absent,
@@ -107,7 +117,9 @@ fn resolve(should_fence: bool, mut statuses: [&[TxnStatus]; 2]) -> Option<Global
 
 #[test]
 fn coordinator_commits_exactly_when_all_shards_have_voted_yes() {
-    assert_eq!(coordinate([&[yes(0)], &[]]).0, None);
+    let (outcome, _) = coordinate([&[yes(0)], &[]]);
+    assert_eq!(outcome, None);
+
     let committed = (Some(Outcome::Committed(vec![RESULT; 2])), vec!["commit"; 2]);
     assert_eq!(coordinate([&[yes(0)], &[yes(1)]]), committed);
     // A resolver has delivered the decision to shard 0 already.
@@ -145,7 +157,8 @@ fn coordinator_counts_every_vote_of_a_reply() {
 
 #[test]
 fn coordinator_resolves_the_transaction_after_a_timeout_or_refusal() {
-    let [expired, closed] = [Vote::ClientExpired, Vote::Closed].map(|it| vote(1, it));
+    let expired = vote(1, Vote::ClientExpired);
+    let closed = vote(1, Vote::Closed);
     for result in [RequestResult::Timeout, reply(Response::SessionFull), expired, closed] {
         let (outcome, unanswered) = coordinate([&[yes(0)], &[result]]);
         assert_eq!(outcome, None, "another copy of the prepare may have got a yes");
@@ -155,36 +168,39 @@ fn coordinator_resolves_the_transaction_after_a_timeout_or_refusal() {
 
 #[test]
 fn resolver_follows_a_decided_shard_without_waiting_for_the_others() {
-    assert_eq!(resolve(true, [&[], &[Committed]]), Some(GlobalTxnStatus::Committed));
-    assert_eq!(resolve(true, [&[], &[Aborted]]), Some(GlobalTxnStatus::Aborted));
+    assert_eq!(resolve(Fence, [&[], &[Committed]]), Some(GlobalTxnStatus::Committed));
+    assert_eq!(resolve(Fence, [&[], &[Aborted]]), Some(GlobalTxnStatus::Aborted));
 }
 
 #[test]
 fn resolver_needs_every_reply_to_decide_a_prepared_transaction() {
-    assert_eq!(resolve(true, [&[Prepared], &[]]), None);
-    assert_eq!(resolve(true, [&[Prepared], &[TIMEOUT]]), Some(GlobalTxnStatus::Undecided));
-    assert_eq!(resolve(true, [&[Prepared], &[Prepared]]), Some(GlobalTxnStatus::Committed));
+    assert_eq!(resolve(Fence, [&[Prepared], &[]]), None);
+    assert_eq!(resolve(Fence, [&[Prepared], &[TIMEOUT]]), Some(GlobalTxnStatus::Undecided));
+    assert_eq!(resolve(Fence, [&[Prepared], &[Prepared]]), Some(GlobalTxnStatus::Committed));
 }
 
 #[test]
 fn resolver_fences_a_shard_that_has_not_voted_and_follows_its_reply() {
     // The prepare arrives just before the fence.
-    assert_eq!(resolve(true, [&[Prepared], &[Absent, Prepared]]), Some(GlobalTxnStatus::Committed));
-    assert_eq!(resolve(true, [&[Prepared], &[Absent, Aborted]]), Some(GlobalTxnStatus::Aborted));
-    assert_eq!(resolve(true, [&[TIMEOUT], &[Absent, Aborted]]), Some(GlobalTxnStatus::Aborted));
+    assert_eq!(
+        resolve(Fence, [&[Prepared], &[Absent, Prepared]]),
+        Some(GlobalTxnStatus::Committed)
+    );
+    assert_eq!(resolve(Fence, [&[Prepared], &[Absent, Aborted]]), Some(GlobalTxnStatus::Aborted));
+    assert_eq!(resolve(Fence, [&[TIMEOUT], &[Absent, Aborted]]), Some(GlobalTxnStatus::Aborted));
 }
 
 #[test]
 fn resolver_that_may_not_fence_leaves_a_missing_vote_undecided() {
-    assert_eq!(resolve(false, [&[Prepared], &[Absent]]), Some(GlobalTxnStatus::Undecided));
-    assert_eq!(resolve(false, [&[Absent], &[]]), None, "shard 1 may yet report an abort");
+    assert_eq!(resolve(LeaveUndecided, [&[Prepared], &[Absent]]), Some(GlobalTxnStatus::Undecided));
+    assert_eq!(resolve(LeaveUndecided, [&[Absent], &[]]), None, "shard 1 may yet report an abort");
 }
 
 /// Between the first two replies, both shards may commit, and shard 1 may forget that.
 #[test]
 fn resolver_asks_the_prepared_shards_again_if_another_refuses_the_client() {
     for refusal in [ClientExpired, Closed] {
-        let after_recheck = |status| resolve(true, [&[Prepared, status], &[refusal]]);
+        let after_recheck = |status| resolve(Fence, [&[Prepared, status], &[refusal]]);
         assert_eq!(after_recheck(Committed), Some(GlobalTxnStatus::Committed));
         assert_eq!(after_recheck(Prepared), Some(GlobalTxnStatus::Aborted));
         assert_eq!(after_recheck(TIMEOUT), Some(GlobalTxnStatus::Undecided));

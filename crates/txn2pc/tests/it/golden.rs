@@ -14,8 +14,9 @@ use shardkv::{
 use simulator::Golden;
 use table::{Timestamp, Write};
 use txn2pc::{
-    AbortReason, Command, Compare, Decision, Expiry, MiniTransaction, Op, OpResult, Participant,
-    PreparedTxn, Query, QueryResult, ReadResult, Response, ShardId, StartTimestamp, Token, Version,
+    AbortReason, Command, Compare, Decision, EarlierRead, Expiry, MiniTransaction, OldestTxn, Op,
+    OpResult, Participant, PreparedTxn, Query, QueryResult, ReadResult, Response, ShardId,
+    StartTimestamp, Token, Version,
     commit::{TxnRecord, Vote},
     internals::ShardTxnsItem,
     layer::{Intent, Outcome, TxnStatus},
@@ -181,8 +182,12 @@ fn all_queries() -> Vec<Query> {
     vec![
         Query::Read(vec![b("k"), b("")]),
         Query::TxnStatus(id(300, 5), shard),
-        Query::ReadForUpdate(id(300, 5), StartTimestamp(300).into(), vec![b("k")]),
-        Query::Validate(vec![(b("k"), true, Version(300))]),
+        Query::ReadForUpdate {
+            id: id(300, 5),
+            start: StartTimestamp(300).into(),
+            keys: vec![b("k")],
+        },
+        Query::Validate(vec![EarlierRead { key: b("k"), exists: true, version: Version(300) }]),
         Query::Participants(id(300, 5)),
         Query::OrphanedTxns(Some((shard, id(300, 5)))),
         Query::PreparedTxns,
@@ -201,7 +206,8 @@ fn query_results() -> Vec<QueryResult> {
     let writes = vec![b("k")];
     let reads = vec![b("r")];
     let waiters = vec![id];
-    let oldest = (id, participants.clone(), Duration::from_secs(300));
+    let oldest =
+        OldestTxn { id, participants: participants.clone(), age: Duration::from_secs(300) };
     let pending = PreparedTxn { id, start_ts, participants, writes, reads, waiters };
     vec![
         QueryResult::Read(read_results()),
@@ -257,7 +263,7 @@ fn check_queries(golden: &mut Golden) {
     let variants = simulator::variants!(Query:
         "query read" => Query::Read(_),
         "query txn status" => Query::TxnStatus(..),
-        "query read for update" => Query::ReadForUpdate(..),
+        "query read for update" => Query::ReadForUpdate { .. },
         "query validate" => Query::Validate(_),
         "query participants" => Query::Participants(_),
         "query orphaned txns" => Query::OrphanedTxns(_),

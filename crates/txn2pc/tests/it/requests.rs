@@ -143,7 +143,8 @@ async fn refused_transaction_is_not_closed_while_its_coordinator_runs() {
     let id = TxnId { seq: SeqNum(previous.id().seq.0 + 1), ..previous.id() };
     client.shardkv().close_request(previous);
     let map = client.shardkv().map().expect("a map");
-    let far = (0..).map(|key: u32| key.to_string()).find(|it| map.shard_of(it.as_ref()) == stopped);
+    let far =
+        (0..).map(|key: u32| key.to_string()).find(|key| map.shard_of(key.as_ref()) == stopped);
     // The status query to the stopped group times out long before the transaction does.
     let mut writer = client.clone().with_timeout(Duration::from_secs(2));
     writer.timeout = Duration::from_secs(30);

@@ -14,7 +14,7 @@ use shardkv::Gid;
 use shardmaster::Change;
 use txn2pc::{
     AckAt, Command, MiniTransaction, Op, ShardId, StartTimestamp, TxnId,
-    commit::{Call, Coordinator, Resolver},
+    commit::{Call, Coordinator, OnMissingVote, Resolver},
     layer::{Outcome, ShardRequest},
 };
 
@@ -22,25 +22,41 @@ use crate::fixture::{Harness, expire, id};
 
 type BoxError = Box<dyn Error>;
 
-enum Actor {
-    /// A coordinator, and whether its outcome has been printed.
-    Coordinator(Box<Coordinator>, bool),
+enum Driver {
+    Coordinator { coordinator: Box<Coordinator>, is_outcome_printed: bool },
     Resolver(Box<Resolver>),
 }
 
+/// A coordinator or a resolver, with its requests that are not yet delivered.
+struct Actor {
+    driver: Driver,
+    requests: Vec<Call>,
+}
+
+/// A transaction that the script has begun.
+#[derive(Clone)]
+struct BegunTxn {
+    id: TxnId,
+    shards: Vec<ShardId>,
+    first_request: ShardRequest,
+}
+
+/// Actors and transactions are stored under their names in the script.
 struct ScriptRunner {
     harness: Harness,
-    actors: BTreeMap<String, (Actor, Vec<Call>)>,
-    /// Each transaction's id, participants and first request, by its name in the script.
-    txns: BTreeMap<String, (TxnId, Vec<ShardId>, ShardRequest)>,
+    actors: BTreeMap<String, Actor>,
+    txns: BTreeMap<String, BegunTxn>,
     output: String,
 }
 
 impl ScriptRunner {
     fn new() -> Self {
-        let actors = BTreeMap::new();
-        let txns = BTreeMap::new();
-        Self { harness: Harness::new(4, &[1, 2]), actors, txns, output: String::new() }
+        Self {
+            harness: Harness::new(4, &[1, 2]),
+            actors: BTreeMap::new(),
+            txns: BTreeMap::new(),
+            output: String::new(),
+        }
     }
 
     fn print(&mut self, line: &str) {
@@ -67,42 +83,49 @@ impl ScriptRunner {
                 other => return Err(format!("unknown operation {other}").into()),
             });
         }
+
         let body = MiniTransaction { compares: Vec::new(), ops };
         let map = self.harness.master.latest().clone();
         let mut coordinator =
             Coordinator::new(id, StartTimestamp(number), body, &map, AckAt::Votes);
         let requests = coordinator.start(&|shards| self.harness.group_by_owner(shards));
+
         let shards = coordinator.participants().to_vec();
-        let first = requests[0].request.clone();
-        self.txns.insert(name.into(), (id, shards, first));
-        self.actors
-            .insert(name.into(), (Actor::Coordinator(Box::new(coordinator), false), requests));
+        let first_request = requests[0].request.clone();
+        self.txns.insert(name.into(), BegunTxn { id, shards, first_request });
+        let driver =
+            Driver::Coordinator { coordinator: Box::new(coordinator), is_outcome_printed: false };
+        self.actors.insert(name.into(), Actor { driver, requests });
         Ok(())
     }
 
     /// Delivers the next request of `name`. Returns whether there was one.
     fn deliver_next(&mut self, name: &str) -> Result<bool, BoxError> {
-        let (actor, requests) =
+        let Actor { driver, requests } =
             self.actors.get_mut(name).ok_or("no such coordinator or resolver")?;
         if requests.is_empty() {
             return Ok(false);
         }
+
         let Call { id: request_id, request, .. } = requests.remove(0);
         assert!(request_id.0 < 100, "{name} never stops sending requests");
         let owner = self.harness.master.latest().owner(shards_of(&request)[0]);
         let prefix = format!("{name} to {owner}: {}", describe_request(&request));
         let result = self.harness.route(request);
         let reply = describe_result(&result);
+
         let by_owner = |shards: &[ShardId]| self.harness.group_by_owner(shards);
         let mut acknowledgment = None;
-        let next_requests = match actor {
-            Actor::Coordinator(driver, is_acknowledged) => {
-                let next_requests = driver.on_result(request_id, result, &by_owner);
-                acknowledgment =
-                    driver.outcome().filter(|_| !std::mem::replace(is_acknowledged, true));
+        let next_requests = match driver {
+            Driver::Coordinator { coordinator, is_outcome_printed } => {
+                let next_requests = coordinator.on_result(request_id, result, &by_owner);
+                if !*is_outcome_printed {
+                    acknowledgment = coordinator.outcome();
+                    *is_outcome_printed = acknowledgment.is_some();
+                }
                 next_requests
             }
-            Actor::Resolver(driver) => driver.on_result(request_id, result, &by_owner),
+            Driver::Resolver(resolver) => resolver.on_result(request_id, result, &by_owner),
         };
         let acknowledgment = acknowledgment.map(|outcome| match outcome {
             Ok(Outcome::Committed(results)) => format!("{name} outcome: committed {results:?}"),
@@ -111,8 +134,9 @@ impl ScriptRunner {
             Err(_) => format!("{name} outcome: ClientExpired"),
         });
         requests.extend(next_requests);
+
         self.print(&format!("{prefix}: {reply}"));
-        for acknowledgment in acknowledgment {
+        if let Some(acknowledgment) = acknowledgment {
             self.print(&acknowledgment);
         }
         Ok(true)
@@ -135,28 +159,34 @@ impl Runner for ScriptRunner {
                 }
             }
             "run" => while self.deliver_next(&name)? {},
-            "crash" => drop(self.actors.remove(&name)),
+            "crash" => {
+                self.actors.remove(&name);
+            }
             "resolve" => {
                 let txn = args.next_pos().ok_or("missing transaction")?;
-                let (id, shards, _) = self.txns.get(txn).ok_or("no such transaction")?.clone();
-                let mut resolver = Resolver::new(id, shards, true);
+                let BegunTxn { id, shards, .. } =
+                    self.txns.get(txn).ok_or("no such transaction")?.clone();
+                let mut resolver = Resolver::new(id, shards, OnMissingVote::Fence);
                 let requests = resolver.start(&|shards| self.harness.group_by_owner(shards));
-                self.actors.insert(name, (Actor::Resolver(Box::new(resolver)), requests));
+                let driver = Driver::Resolver(Box::new(resolver));
+                self.actors.insert(name, Actor { driver, requests });
             }
             "replay" => {
-                let (.., first) = self.txns.get(&name).ok_or("no such transaction")?.clone();
+                let first =
+                    self.txns.get(&name).ok_or("no such transaction")?.first_request.clone();
                 let prefix = format!("{name} replayed: {}", describe_request(&first));
                 let result = self.harness.route(first);
                 self.print(&format!("{prefix}: {}", describe_result(&result)));
             }
             "expire" => {
-                let client = self.txns[&name].0.client;
+                let client = self.txns[&name].id.client;
                 for group in self.harness.groups.values_mut() {
                     expire(group, client);
                 }
             }
             "forget" => {
-                let (id, shards, _) = self.txns.get(&name).ok_or("no such transaction")?.clone();
+                let BegunTxn { id, shards, .. } =
+                    self.txns.get(&name).ok_or("no such transaction")?.clone();
                 let forget = Command::Forget(shards.into_iter().map(|shard| (id, shard)).collect());
                 for group in self.harness.groups.values_mut() {
                     group.apply(forget.clone());

@@ -16,7 +16,10 @@ use table::{MAX_KEY, MAX_VALUE};
 use txn2pc::{
     AbortReason, Command, Compare, Decision, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op,
     OpResult, Participant, Query, QueryResult, ReadResult, Response, ShardId, TxnId, Version,
-    commit::Vote,
+    commit::{
+        DecisionKind::{self, Abort, Commit},
+        Vote,
+    },
     layer::{Outcome, TxnStatus},
 };
 
@@ -52,12 +55,12 @@ fn votes(by_shard: &[(u16, Vote)]) -> Response {
 }
 
 #[track_caller]
-fn decide(group: &mut Participant, id: TxnId, shard: u16, commit: bool) -> TxnStatus {
+fn decide(group: &mut Participant, id: TxnId, shard: u16, kind: DecisionKind) -> TxnStatus {
     let participants = match group.query(Query::Participants(id)) {
         QueryResult::Participants(Some(participants)) => participants,
         _ => vec![ShardId(0), ShardId(2)],
     };
-    let decision = Decision { id, shard: ShardId(shard), commit, participants };
+    let decision = Decision { id, shard: ShardId(shard), commit: kind == Commit, participants };
     match group.apply(Command::Decide { decisions: vec![decision], can_wait: false }) {
         Response::TxnStatus(status) if status.len() == 1 => status[0],
         Response::WrongGroup(_) => TxnStatus::WrongGroup,
@@ -310,8 +313,8 @@ fn each_served_shard_votes_once() {
     let prepared = TxnStatus::Prepared;
     let wrong_group = TxnStatus::WrongGroup;
     assert_eq!(statuses, [prepared, wrong_group, prepared, wrong_group]);
-    assert_eq!(decide(&mut group, id(1, 1), 1, true), wrong_group);
-    assert_eq!(decide(&mut group, id(1, 1), 0, true), TxnStatus::Committed);
+    assert_eq!(decide(&mut group, id(1, 1), 1, Commit), wrong_group);
+    assert_eq!(decide(&mut group, id(1, 1), 0, Commit), TxnStatus::Committed);
     assert_eq!(txn_status(&group, id(1, 1), 2), prepared, "decisions are per shard");
     assert_eq!(value(&group, "0a"), Some(b("x")));
 }
@@ -342,7 +345,7 @@ fn prepared_transaction_holds_locks_until_decided() {
         Response::Undecided,
         "the id is already prepared"
     );
-    assert_eq!(decide(&mut group, holder, 0, true), TxnStatus::Committed);
+    assert_eq!(decide(&mut group, holder, 0, Commit), TxnStatus::Committed);
     assert_eq!(value(&group, "0w"), Some(b("new")));
     // The blocked request was not recorded, so its retry is executed.
     assert_eq!(
@@ -361,7 +364,7 @@ fn plain_write_is_blocked_by_any_lock_unless_it_is_a_duplicate() {
         prepare(&mut group, holder, &[("0k", op)], &[0]);
         assert_eq!(group.apply(write(2)), Response::Blocked(holder));
         assert_eq!(group.apply(write(1)), write_done(1));
-        decide(&mut group, holder, 0, false);
+        decide(&mut group, holder, 0, Abort);
         assert_eq!(value(&group, "0k"), Some(b("a")));
         assert_eq!(group.apply(write(2)), write_done(2));
     }
@@ -375,10 +378,10 @@ fn shard_keeps_voting_no_after_conflict_ends() {
     let no = votes(&[(0, Vote::No(AbortReason::Conflict(id(1, 1))))]);
     assert_eq!(prepare(&mut group, id(1, 1), &put, &[0]), yes);
     assert_eq!(prepare(&mut group, id(2, 1), &put, &[0]), no);
-    assert_eq!(decide(&mut group, id(1, 1), 0, false), TxnStatus::Aborted);
+    assert_eq!(decide(&mut group, id(1, 1), 0, Abort), TxnStatus::Aborted);
     assert_eq!(value(&group, "0w"), None);
     assert_eq!(prepare(&mut group, id(2, 1), &put, &[0]), no);
-    assert_eq!(decide(&mut group, id(2, 1), 0, true), TxnStatus::Aborted, "the shard voted no");
+    assert_eq!(decide(&mut group, id(2, 1), 0, Commit), TxnStatus::Aborted, "the shard voted no");
     assert_eq!(prepare(&mut group, id(2, 2), &put, &[0]), yes);
 }
 
@@ -386,7 +389,7 @@ fn shard_keeps_voting_no_after_conflict_ends() {
 fn fence_blocks_prepare_and_is_kept_until_expiry() {
     let mut group = group_with_all_shards(4);
     let txn = id(1, 1);
-    assert_eq!(decide(&mut group, txn, 0, true), TxnStatus::Absent, "the shard has not voted");
+    assert_eq!(decide(&mut group, txn, 0, Commit), TxnStatus::Absent, "the shard has not voted");
     let participants = vec![ShardId(0), ShardId(2)];
     let fence = Command::Fence {
         id: txn,
@@ -469,7 +472,7 @@ fn retries_need_no_space_and_deletes_only_the_reserve() {
     let delete = prepare_command(id(1, 2), body(&[("0k", Op::Delete)]), &[0, 1]);
     assert_eq!(group.needed_space(&delete), Space::Reserve(Priority::Delete));
     group.apply(delete);
-    decide(&mut group, id(1, 2), 0, true);
+    decide(&mut group, id(1, 2), 0, Commit);
     assert_eq!(group.take_freed_bytes(), 7);
 }
 

@@ -54,6 +54,7 @@ impl Writers {
         let serving =
             harness.groups.values_mut().find(|group| group.group().shard_for_key(&key).is_some());
         let Some(group) = serving else { return };
+
         let client = self.rng.below(3) as usize;
         self.seqs[client] += 1;
         let seq = self.seqs[client];
@@ -61,6 +62,7 @@ impl Writers {
         let first_incomplete = SeqNum(seq - self.rng.below(seq.min(4)));
         let body = MiniTransaction::single(key.clone(), self.op());
         let participants = vec![ShardId(0)];
+
         let is_prepare = self.rng.chance(200);
         simulator::event!(
             "{id} is {} on key {key:?}",
@@ -81,6 +83,7 @@ impl Writers {
         } else {
             group.apply(exec_command(id, first_incomplete.0, body));
         }
+
         if self.rng.chance(250)
             && let Some(id) = self.prepared.pop()
         {
@@ -93,9 +96,16 @@ impl Writers {
     }
 }
 
-fn random_migration(seed: u64, snapshots: bool) -> impl PartialEq + std::fmt::Debug {
+#[derive(Clone, Copy, PartialEq)]
+enum Snapshots {
+    Restored,
+    Never,
+}
+
+fn random_migration(seed: u64, snapshots: Snapshots) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
-    layer_suites::direct::random_migration(seed, snapshots, move |harness| writers.write(harness))
+    let restores = snapshots == Snapshots::Restored;
+    layer_suites::direct::random_migration(seed, restores, move |harness| writers.write(harness))
 }
 
 #[test]
@@ -191,13 +201,16 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
 
 #[test]
 fn shard_arrives_intact_despite_writes_and_reordering() {
-    simulator::seeds(25, |seed| drop(random_migration(seed, false)));
+    simulator::seeds(25, |seed| {
+        random_migration(seed, Snapshots::Never);
+    });
 }
 
 #[test]
 fn restoring_snapshot_during_migration_changes_nothing() {
     simulator::seeds(3, |seed| {
-        let [found, expected] = [true, false].map(|snapshots| random_migration(seed, snapshots));
+        let found = random_migration(seed, Snapshots::Restored);
+        let expected = random_migration(seed, Snapshots::Never);
         simulator::assert_same!(
             found,
             expected,

@@ -15,8 +15,11 @@ use protocol::{DurableCore, Lsn, NodeId};
 use simulator::Driver;
 use table::MAX_VALUE;
 use txn2pc::{
-    Command, Decision, Op, Participant, Query, QueryResult, ReadResult, Response, ShardId,
-    StartTimestamp, StuckTxn, Version, internals::QUEUE_TIMEOUT,
+    Command, Decision, OldestTxn, Op, Participant, Query, QueryResult, ReadResult, Response,
+    ShardId, StartTimestamp, StuckTxn, Version,
+    commit::DecisionKind::{self, Abort, Commit},
+    internals::QUEUE_TIMEOUT,
+    layer::TxnStart,
 };
 
 use crate::fixture::{
@@ -52,14 +55,22 @@ impl Leader {
         self.send(&prepare_command(id(1, txn), append(key, "x"), &[0]));
     }
 
-    fn decide(&mut self, txn: u64, commit: bool, can_wait: bool) {
+    fn decision(txn: u64, kind: DecisionKind) -> Decision {
         let shard = ShardId(0);
-        let decisions = vec![Decision { id: id(1, txn), shard, commit, participants: vec![shard] }];
-        self.send(&Command::Decide { decisions, can_wait });
+        Decision { id: id(1, txn), shard, commit: kind == Commit, participants: vec![shard] }
     }
 
+    /// Sends a decision that the leader may delay.
+    fn decide(&mut self, txn: u64, kind: DecisionKind) {
+        self.send(&Command::Decide { decisions: vec![Self::decision(txn, kind)], can_wait: true });
+    }
+
+    /// Sends a commit that the leader proposes at once.
     fn commit(&mut self, txn: u64) {
-        self.decide(txn, true, false);
+        self.send(&Command::Decide {
+            decisions: vec![Self::decision(txn, Commit)],
+            can_wait: false,
+        });
     }
 
     fn is_prepared(&self, txn: u64) -> bool {
@@ -87,7 +98,11 @@ impl Leader {
 
     /// Starts a locking read by the transaction with this number and start timestamp.
     fn lock(&mut self, txn: u64, key: &str) -> u64 {
-        let read = Query::ReadForUpdate(id(1, txn), StartTimestamp(txn).into(), vec![b(key)]);
+        let read = Query::ReadForUpdate {
+            id: id(1, txn),
+            start: StartTimestamp(txn).into(),
+            keys: vec![b(key)],
+        };
         self.0.submit(None, Request::query(encoded(&read)))
     }
 
@@ -181,7 +196,11 @@ fn retry_of_a_waiting_request_lets_no_younger_request_pass() {
 #[test]
 fn prepare_is_not_proposed_if_it_is_wounded_in_the_step_of_its_grant() {
     let mut leader = Leader::new();
-    let read = Query::ReadForUpdate(id(1, 2), StartTimestamp(2).into(), vec![b("0a"), b("0b")]);
+    let read = Query::ReadForUpdate {
+        id: id(1, 2),
+        start: StartTimestamp(2).into(),
+        keys: vec![b("0a"), b("0b")],
+    };
     leader.0.submit(None, Request::query(encoded(&read)));
     leader.prepare(3, "0b");
     leader.send(&prepare_of_two_keys());
@@ -212,18 +231,25 @@ fn slow_clock_does_not_win_conflict() {
     const NOW: u64 = 60_000_000;
     let mut leader = Leader::new();
     leader.0.call(None, Request::WallClock(Duration::from_micros(NOW)));
-    let mut send = |timestamp, should_check, tail| {
-        let mut command = exec_command(id(2, timestamp), 1, append("0a", tail));
+    let first_attempt = |micros| TxnStart { timestamp: StartTimestamp(micros), should_check: true };
+    let retry = |micros| TxnStart { timestamp: StartTimestamp(micros), should_check: false };
+    let mut send = |sent: TxnStart, tail| {
+        let mut command = exec_command(id(2, sent.timestamp.0), 1, append("0a", tail));
         let Command::Exec { start, .. } = &mut command else { unreachable!() };
-        start.should_check = should_check;
+        start.should_check = sent.should_check;
         match leader.0.call(None, Request::command(encoded(&command)))? {
             Reply::Done(done) => Response::decode(&done.bytes),
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(send(NOW - 1000, true, " punctual"), None);
-    assert_eq!(send(NOW / 2, true, " slow"), Some(Response::ClockBehind(StartTimestamp(NOW))));
-    assert_eq!(send(NOW / 3, false, " retry"), None);
+
+    assert_eq!(send(first_attempt(NOW - 1000), " punctual"), None);
+    assert_eq!(
+        send(first_attempt(NOW / 2), " slow"),
+        Some(Response::ClockBehind(StartTimestamp(NOW)))
+    );
+    assert_eq!(send(retry(NOW / 3), " retry"), None);
+
     leader.commit(1);
     assert_eq!(value(leader.0.core().machine().unwrap(), "0a"), Some(b("x retry punctual")));
 }
@@ -254,7 +280,9 @@ fn age_of_a_prepared_transaction_does_not_depend_on_its_start_timestamp() {
         leader.prepare(txn, key);
     }
     let query = leader.0.submit(None, Request::query(encoded(&Query::OldestPrepared)));
-    let Some(QueryResult::OldestPrepared(Some((txn, _, age)))) = leader.take_result(query) else {
+    let Some(QueryResult::OldestPrepared(Some(OldestTxn { id: txn, age, .. }))) =
+        leader.take_result(query)
+    else {
         panic!("no transaction is prepared")
     };
     assert_eq!((txn, age.as_secs()), (id(1, 3), minute.as_secs()));
@@ -313,7 +341,11 @@ fn leader_without_lock_of_prepared_transaction() -> Leader {
     leader.0.now = leader.0.now.plus(Duration::from_millis(200));
     leader.0.durable_core.wake(leader.0.now);
     let lock = |keys| {
-        Request::query(encoded(&Query::ReadForUpdate(id(2, 1), StartTimestamp(1).into(), keys)))
+        Request::query(encoded(&Query::ReadForUpdate {
+            id: id(2, 1),
+            start: StartTimestamp(1).into(),
+            keys,
+        }))
     };
     leader.0.call(None, lock(vec![b("0a")]));
     leader.0.run_until(leader.0.now.plus(Duration::from_secs(1)));
@@ -386,13 +418,13 @@ fn locking_read_waits_for_the_first_65_536_proposed_keys() {
 
 #[test]
 fn only_committed_value_is_passed_on_with_its_lock() {
-    for (commit, expected) in [(true, found("new", 0)), (false, found("x", 1))] {
+    for (kind, expected) in [(Commit, found("new", 0)), (Abort, found("x", 1))] {
         let mut leader = Leader::new();
         leader.commit(1);
         leader.send(&prepare_command(id(1, 2), body(&[("0a", Op::Put(b("new")))]), &[0]));
         let read = leader.lock(3, "0a");
         assert_eq!(leader.take_result(read), None);
-        leader.decide(2, commit, true);
+        leader.decide(2, kind);
         assert_eq!(leader.take_result(read), expected);
     }
 }
@@ -407,7 +439,7 @@ fn decision_is_delayed_until_next_command_or_read_of_its_key_or_one_millisecond(
     ];
     for (index, trigger) in triggers.into_iter().enumerate() {
         let mut leader = Leader::new();
-        leader.decide(1, true, true);
+        leader.decide(1, Commit);
         leader.read(&["0b"]);
         leader.0.sync();
         assert!(leader.is_prepared(1));
@@ -422,7 +454,7 @@ fn decision_is_delayed_until_next_command_or_read_of_its_key_or_one_millisecond(
 fn command_follows_the_delayed_decision_that_released_its_key() {
     // The delay is over, but the leader has not been woken yet.
     let mut leader = Leader::new();
-    leader.decide(1, true, true);
+    leader.decide(1, Commit);
     leader.0.now = leader.0.now.plus(Duration::from_millis(2));
     leader.prepare(2, "0a");
     assert!(leader.is_prepared(2));
@@ -432,7 +464,7 @@ fn command_follows_the_delayed_decision_that_released_its_key() {
     leader.commit(1);
     leader.send(&prepare_command(id(1, 2), body(&[("0a", Op::Put(b("new")))]), &[0]));
     let [_, next] = [3, 4].map(|txn| leader.lock(txn, "0a"));
-    leader.decide(2, true, true);
+    leader.decide(2, Commit);
     leader.send(&exec_command(id(1, 3), 1, append("0a", "er")));
     assert_eq!(leader.take_result(next), found("newer", 3));
     simulator::assert_choice(leader.0.core().applied().0 == 5, "no command is proposed twice");
@@ -445,7 +477,8 @@ fn abandoned_locking_read_does_not_take_its_lock_again() {
     let write = exec_command(id(2, 9), 1, append("0b", "y"));
     leader.0.submit(None, Request::command(encoded(&write)));
     leader.lock(2, "0b");
-    let release = Query::ReadForUpdate(id(1, 2), StartTimestamp(2).into(), Vec::new());
+    let release =
+        Query::ReadForUpdate { id: id(1, 2), start: StartTimestamp(2).into(), keys: Vec::new() };
     leader.0.call(None, Request::query(encoded(&release)));
     let next = leader.lock(3, "0b");
     assert_eq!(leader.take_result(next), found("y", 2));
@@ -569,7 +602,7 @@ fn reads_for_update_take_no_locks_once_the_table_of_the_leader_is_full() {
     let mut leader = Leader::new();
     let lock_many = |leader: &mut Leader, txn: u64| {
         let keys = (0..1000).map(|number| b(&format!("0 {txn} {number:900}"))).collect();
-        let read = Query::ReadForUpdate(id(1, txn), StartTimestamp(txn).into(), keys);
+        let read = Query::ReadForUpdate { id: id(1, txn), start: StartTimestamp(txn).into(), keys };
         leader.0.call(None, Request::query(read.to_bytes()));
         let write = leader.write(txn, &format!("0 {txn} {:900}", 0));
         leader.take_response(write).is_none()

@@ -5,7 +5,10 @@ use shardkv::SeqNum;
 use table::Write;
 use txn2pc::{
     AbortReason, OpResult, ShardId, StartTimestamp, TxnId,
-    commit::Vote,
+    commit::{
+        DecisionKind::{Abort, Commit},
+        Vote,
+    },
     layer::{Intent, ShardTxns, TxnStatus},
 };
 
@@ -13,8 +16,6 @@ use crate::fixture::id;
 
 const TXN: TxnId = id(1, 1);
 const SHARDS: &[ShardId] = &[ShardId(0), ShardId(1)];
-const COMMIT: bool = true;
-const ABORT: bool = false;
 // The state of the client's id.
 const EXPIRED: bool = true;
 const LIVE: bool = false;
@@ -66,14 +67,14 @@ fn expired_or_closed_transaction_keeps_its_vote_but_gets_no_new_one() {
 #[test]
 fn decision_is_final_and_unlocks_and_only_a_commit_writes() {
     for (decision, status, writes, vote) in [
-        (COMMIT, TxnStatus::Committed, intent().writes, Vote::Committed(intent().results)),
-        (ABORT, TxnStatus::Aborted, vec![], Vote::No(AbortReason::Preempted)),
+        (Commit, TxnStatus::Committed, intent().writes, Vote::Committed(intent().results)),
+        (Abort, TxnStatus::Aborted, vec![], Vote::No(AbortReason::Preempted)),
     ] {
         let mut votes = prepared();
         assert_eq!(votes.decide(TXN, decision, SHARDS, LIVE), (status, writes));
         assert!(!votes.locks.is_locked(b"k"), "{status:?}, but the key is still locked");
         assert!(votes.intents.is_empty(), "{status:?}, but the intent is still there");
-        for again in [COMMIT, ABORT] {
+        for again in [Commit, Abort] {
             assert_eq!(votes.decide(TXN, again, SHARDS, LIVE), (status, vec![]));
         }
         assert_eq!(votes.existing_vote(TXN, LIVE), Some(vote));
@@ -83,7 +84,7 @@ fn decision_is_final_and_unlocks_and_only_a_commit_writes() {
 #[test]
 fn decision_with_wrong_participants_is_ignored() {
     let mut votes = prepared();
-    assert_eq!(votes.decide(TXN, COMMIT, &SHARDS[..1], LIVE), (TxnStatus::Prepared, vec![]));
+    assert_eq!(votes.decide(TXN, Commit, &SHARDS[..1], LIVE), (TxnStatus::Prepared, vec![]));
     simulator::assert_same!(votes, prepared(), "the record, the intent or the lock has changed");
 }
 
@@ -107,7 +108,7 @@ fn fence_succeeds_however_many_records_the_client_has() {
 #[test]
 fn shard_that_has_not_voted_ignores_a_commit_and_records_an_abort() {
     let mut votes = ShardTxns::default();
-    assert_eq!(votes.decide(TXN, COMMIT, SHARDS, LIVE), (TxnStatus::Absent, vec![]));
-    assert_eq!(votes.decide(TXN, ABORT, SHARDS, LIVE), (TxnStatus::Aborted, vec![]));
+    assert_eq!(votes.decide(TXN, Commit, SHARDS, LIVE), (TxnStatus::Absent, vec![]));
+    assert_eq!(votes.decide(TXN, Abort, SHARDS, LIVE), (TxnStatus::Aborted, vec![]));
     assert_eq!(votes.existing_vote(TXN, LIVE), Some(Vote::No(AbortReason::Preempted)));
 }

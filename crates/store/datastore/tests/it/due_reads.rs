@@ -15,7 +15,7 @@ use protocol::Time;
 use shardkv::ShardId;
 use table::{KeyRange, Scan};
 use txn2pc::{
-    Op,
+    EarlierRead, Op,
     Query::{Read, ReadForUpdate, Validate},
     StartTimestamp,
 };
@@ -67,8 +67,8 @@ fn read_waits_until_the_log_has_deleted_its_due_key() {
         get("0last"),
         scan("0la"),
         Read(keys.clone()).into(),
-        ReadForUpdate(id(3), StartTimestamp(1).into(), keys).into(),
-        Validate(vec![(b("0last"), true, version)]).into(),
+        ReadForUpdate { id: id(3), start: StartTimestamp(1).into(), keys }.into(),
+        Validate(vec![EarlierRead { key: b("0last"), exists: true, version }]).into(),
     ] {
         let (result, after) = ask(&group, &query);
         assert_eq!(value(&after, "0last"), None, "{query:?}");

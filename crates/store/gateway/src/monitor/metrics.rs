@@ -59,7 +59,7 @@ pub(super) async fn add_node(
             add_shards(samples, &replica.group, stats);
         }
         if let Some(txn2pc::QueryResult::OldestPrepared(oldest)) = oldest {
-            let seconds = oldest.map_or(0.0, |(.., age)| age.as_secs_f64());
+            let seconds = oldest.map_or(0.0, |txn| txn.age.as_secs_f64());
             let help = "How long the oldest transaction has been prepared under this leader, or 0.";
             samples.gauge("synod_oldest_prepared_transaction_seconds", help, labels, seconds);
         }

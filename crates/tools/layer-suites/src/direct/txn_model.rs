@@ -17,7 +17,7 @@ use simulator::{Model, event};
 use txn2pc::{
     AckAt, Command, Compare, GlobalTxnStatus, MiniTransaction, Op, Query, QueryResult, Response,
     ShardId, StartTimestamp, TxnId,
-    commit::{Call, ClientExpired, Coordinator, RequestResult, Resolver},
+    commit::{Call, ClientExpired, Coordinator, OnMissingVote, RequestResult, Resolver},
     layer::{Outcome, ShardReply, ShardRequest, TxnStatus},
 };
 
@@ -325,7 +325,8 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
                 actions.extend(refusals.map(|response| Action::Refuse(index, response)));
             }
         }
-        let mut candidates = vec![Resolver::new(ID, vec![ShardId(0), ShardId(1)], true)];
+        let mut candidates =
+            vec![Resolver::new(ID, vec![ShardId(0), ShardId(1)], OnMissingVote::Fence)];
         for (index, group) in self.groups.iter().enumerate() {
             actions.extend((crashes > 0).then_some(Action::Crash(index)));
             actions.extend(expiry.then_some(Action::Expire(index)));

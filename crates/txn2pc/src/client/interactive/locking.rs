@@ -53,7 +53,7 @@ impl Txn {
             state.id().ok_or(PREEMPTED)?
         };
         let read = || {
-            let query = Query::ReadForUpdate(id, inner.start(), keys.to_vec());
+            let query = Query::ReadForUpdate { id, start: inner.start(), keys: keys.to_vec() };
             inner.request(ShardRequest::Query(shards.to_vec(), query))
         };
         let clock_check = inner.clock_check.lock().await;
@@ -85,7 +85,7 @@ impl Inner {
             let groups = self.keys_by_group(&keys).await?;
             let sent_at = self.client.now();
             let relock_in_group = async |(shards, keys): (Vec<ShardId>, Vec<Bytes>)| {
-                let query = Query::ReadForUpdate(id, self.start(), keys.clone());
+                let query = Query::ReadForUpdate { id, start: self.start(), keys: keys.clone() };
                 match self.request(ShardRequest::Query(shards, query)).await {
                     Ok(ShardReply::QueryResult(QueryResult::Read(reads))) => {
                         keys.into_iter().zip(reads).collect::<Vec<_>>()
@@ -119,7 +119,7 @@ impl Inner {
             // An empty key list releases the locks in the whole group. If that fails, they expire with
             // their lease.
             let release = |shards: Vec<ShardId>| {
-                let query = Query::ReadForUpdate(id, start, Vec::new());
+                let query = Query::ReadForUpdate { id, start, keys: Vec::new() };
                 client.request(ShardRequest::Query(vec![shards[0]], query))
             };
             // All groups are asked at once, so that a silent group delays no other.

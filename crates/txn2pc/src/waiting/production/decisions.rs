@@ -32,6 +32,7 @@ pub(crate) struct Decisions {
     in_flight: Map<TxnId, InFlight>,
 }
 
+/// A decision that has released its transaction's locks in the queue, but is not yet applied.
 #[derive(Debug)]
 struct InFlight {
     is_commit: bool,
@@ -57,7 +58,8 @@ impl Decisions {
     /// They go first, because that command may have got the locks that they have released.
     pub(crate) fn propose_if_due(&mut self, cx: &mut Context<'_>) {
         let Some(due) = self.due else { return };
-        if due <= cx.now.local || cx.out.iter().any(|it| matches!(it, Action::Propose(_))) {
+        let is_proposing = cx.out.iter().any(|action| matches!(action, Action::Propose(_)));
+        if due <= cx.now.local || is_proposing {
             self.due = None;
             cx.out.splice(..0, self.delayed.drain(..).map(Action::Propose));
         }
@@ -65,17 +67,21 @@ impl Decisions {
 
     /// Makes the delayed decisions due in this step.
     pub(crate) fn end_delay(&mut self) {
-        self.due = self.due.and(Some(Time::ZERO));
+        if self.due.is_some() {
+            self.due = Some(Time::ZERO);
+        }
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.due
     }
 
+    /// Returns whether the transaction's decision is on the way into the log, and not considered lost.
     pub(crate) fn is_in_flight(&self, now: Now, id: TxnId) -> bool {
         self.in_flight.get(&id).is_some_and(|decision| decision.lost_at > now.local)
     }
 
+    /// Returns whether a commit of the transaction has arrived, and is not yet applied.
     pub(super) fn is_committing(&self, id: TxnId) -> bool {
         self.in_flight.get(&id).is_some_and(|decision| decision.is_commit)
     }

@@ -30,7 +30,7 @@ use table::{Version, Write};
 
 use crate::{
     command::{Query, QueryResult, TxnStart},
-    txn::{ReadResult, TxnId},
+    txn::{Access, ReadResult, TxnId},
     waiting::{
         Context, PROPOSAL_TIMEOUT, TxnScheduler,
         lock_queue::{Kind, Waiter},
@@ -67,7 +67,9 @@ impl ProposedWrites {
         let command = fingerprint(0, &write.bytes);
         let lost_at = now.plus(PROPOSAL_TIMEOUT);
         let room = MAX_PROPOSED_KEYS - self.writes.len();
-        for key in locks.iter().filter(|lock| lock.mode == LockMode::X).map(key_hash).take(room) {
+        let written = locks.iter().filter(|lock| lock.mode == LockMode::X);
+        for lock in written.take(room) {
+            let key = key_hash(lock);
             self.writes.push_back(ProposedWrite { command, key, id, is_awaited: false, lost_at });
         }
     }
@@ -91,9 +93,12 @@ impl TxnScheduler {
             if !self.stuck.is_tracked(id) {
                 self.release(cx, id);
             }
-            return cx.out.push(Action::Read(request));
+            cx.out.push(Action::Read(request));
+            return;
         }
-        let accesses = keys.iter().map(|key| (key, true));
+
+        // The locks are exclusive, because the transaction intends to write these keys.
+        let accesses = keys.iter().map(|key| (key, Access::Write));
         self.request_locks(cx, Waiter::new(request, Kind::LockingRead, id, start, accesses));
     }
 
@@ -106,7 +111,12 @@ impl TxnScheduler {
     ) {
         let keys: BTreeSet<_> = locks.iter().map(key_hash).collect();
         let last = self.proposed.writes.iter_mut().rfind(|write| keys.contains(&write.key));
-        let Some(write) = last else { return cx.out.push(Action::Evaluate(read)) };
+        let Some(write) = last else {
+            cx.out.push(Action::Evaluate(read));
+            return;
+        };
+
+        // Commands are applied in order, so the last write is the only one to wait for.
         write.is_awaited = true;
         let writer = write.id;
         self.hold_read(cx, read, writer);
@@ -117,17 +127,20 @@ impl TxnScheduler {
     pub(crate) fn wake_locking_reads(&mut self, cx: &mut Context<'_>, command: &Pending) {
         let command = fingerprint(0, &command.bytes);
         let writes = &self.proposed.writes;
-        if let Some(lost) = writes.iter().position(|write| write.command == command) {
-            let applied = writes.range(lost..).take_while(|write| write.command == command).count();
-            self.forget_oldest_writes(cx, lost + applied);
-        }
+        let Some(lost) = writes.iter().position(|write| write.command == command) else { return };
+
+        // The command has one entry for each key that it writes.
+        let applied = writes.range(lost..).take_while(|write| write.command == command).count();
+        self.forget_oldest_writes(cx, lost + applied);
     }
 
+    /// Wakes the locking reads that wait for a write whose proposal seems to have failed.
     pub(crate) fn forget_lost_writes(&mut self, cx: &mut Context<'_>) {
         let count = self.proposed.writes.partition_point(|write| write.lost_at <= cx.now.local);
         self.forget_oldest_writes(cx, count);
     }
 
+    /// Forgets the first `count` proposed writes, and wakes the reads that wait for them.
     fn forget_oldest_writes(&mut self, cx: &mut Context<'_>, count: usize) {
         for write in self.proposed.writes.drain(..count) {
             if write.is_awaited {
@@ -147,16 +160,20 @@ impl TxnScheduler {
         if !self.decisions.is_committing(blocker) {
             return None;
         }
-        let Query::ReadForUpdate(_, _, keys) = Query::decode(&read.bytes)? else { return None };
+        let Query::ReadForUpdate { keys, .. } = Query::decode(&read.bytes)? else { return None };
         let [key] = &keys[..] else { return None };
+
+        // Only a `Set` holds the whole new value. After any other write, the read waits for the log.
         let intent = cx.participant.group.shard_for_key(key)?.attachment.intents.get(&blocker)?;
-        match intent.writes.iter().find(|(written, _)| written == key)? {
-            (_, Write::Set(value, deadline)) if value.len() <= MAX_PASSED_VALUE_BYTES => {
-                let value = Some(value.clone());
-                let deadline = *deadline;
-                Some(QueryResult::Read(vec![ReadResult { value, version: Version(0), deadline }]))
-            }
-            _ => None,
+        let (_, write) = intent.writes.iter().find(|(written, _)| written == key)?;
+        let Write::Set(value, deadline) = write else { return None };
+        if value.len() > MAX_PASSED_VALUE_BYTES {
+            return None;
         }
+
+        // The value gets its version only when the write is applied.
+        let result =
+            ReadResult { value: Some(value.clone()), version: Version(0), deadline: *deadline };
+        Some(QueryResult::Read(vec![result]))
     }
 }

@@ -3,7 +3,7 @@
 //! For example, the state machine lists T1 as prepared. The leader adds that T2 and a read wait for it.
 
 use crate::{
-    command::QueryResult,
+    command::{OldestTxn, PreparedTxn, QueryResult},
     txn::TxnId,
     waiting::{Context, TxnScheduler, lock_queue::lock_owner},
 };
@@ -12,26 +12,39 @@ use crate::{
 const MAX_LISTED_WAITERS: usize = 64;
 
 impl TxnScheduler {
+    /// Fills in the leader's part of a report. Any other result stays as it is.
     pub(crate) fn complete_report(&self, cx: &Context<'_>, result: &mut QueryResult) {
         match result {
-            QueryResult::PreparedTxns(txns) => {
-                let mut waiters: Vec<_> = self.queue.waiters().take(MAX_LISTED_WAITERS).collect();
-                let reads = self.reads.blockers().map(|id| (TxnId::NONE, vec![lock_owner(id)]));
-                waiters.extend(reads.take(MAX_LISTED_WAITERS));
-                for txn in txns {
-                    let holder = lock_owner(txn.id);
-                    let behind = waiters.iter().filter(|(_, holders)| holders.contains(&holder));
-                    txn.waiters = behind.map(|(waiter, _)| *waiter).collect();
-                }
-            }
-            QueryResult::OldestPrepared(oldest) => {
-                let prepared = cx.participant.prepared().into_iter();
-                let tracked = prepared.filter_map(|id| self.stuck.tracked.get_key_value(&id));
-                *oldest = tracked.min_by_key(|(_, txn)| txn.since).map(|(id, txn)| {
-                    (*id, txn.participants.clone(), cx.now.local.since(txn.since))
-                });
-            }
+            QueryResult::PreparedTxns(txns) => self.list_waiters(txns),
+            QueryResult::OldestPrepared(oldest) => *oldest = self.oldest_prepared(cx),
             _ => {}
         }
+    }
+
+    /// Adds to each prepared transaction the requests that wait for it.
+    fn list_waiters(&self, txns: &mut [PreparedTxn]) {
+        let mut waiters: Vec<_> = self.queue.waiters().take(MAX_LISTED_WAITERS).collect();
+        // A read has no id, and waits for one transaction at a time.
+        for blocker in self.reads.blockers().take(MAX_LISTED_WAITERS) {
+            waiters.push((TxnId::NONE, vec![lock_owner(blocker)]));
+        }
+
+        for txn in txns {
+            let holder = lock_owner(txn.id);
+            let behind = waiters.iter().filter(|(_, holders)| holders.contains(&holder));
+            txn.waiters = behind.map(|(waiter, _)| *waiter).collect();
+        }
+    }
+
+    /// Returns the prepared transaction that this leader has known for the longest time.
+    fn oldest_prepared(&self, cx: &Context<'_>) -> Option<OldestTxn> {
+        let prepared = cx.participant.prepared();
+        let tracked = prepared.iter().filter_map(|id| self.stuck.tracked.get_key_value(id));
+        let (id, txn) = tracked.min_by_key(|(_, txn)| txn.since)?;
+        Some(OldestTxn {
+            id: *id,
+            participants: txn.participants.clone(),
+            age: cx.now.local.since(txn.since),
+        })
     }
 }

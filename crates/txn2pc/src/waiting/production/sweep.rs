@@ -9,26 +9,32 @@
 use std::time::Duration;
 
 use crate::{
-    txn::TxnId,
+    txn::{Access, TxnId},
     waiting::{Context, TxnScheduler, lock_queue::lock},
 };
 
+/// The time between two searches for prepared transactions that the queue does not know.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
 impl TxnScheduler {
     /// Adopts all prepared transactions, and lets each part discard its outdated notes.
     pub(crate) fn sweep(&mut self, cx: &mut Context<'_>) {
         self.next_sweep = Some(cx.now.local.plus(SWEEP_INTERVAL));
+
         self.timestamps.forget_old(cx.now);
         self.decisions.forget_lost(cx.now);
         self.forget_lost_writes(cx);
+
         let prepared = cx.participant.prepared();
-        for id in self.stuck.tracked.keys().copied().collect::<Vec<_>>() {
-            // A request has begun to wait for the transaction, or its shard has migrated away.
+        let tracked: Vec<TxnId> = self.stuck.tracked.keys().copied().collect();
+        for id in tracked {
+            // The checks of a transaction become rare while it blocks nobody. The next check is urgent
+            // if a request has begun to wait for the transaction, or its shard has migrated away.
             if self.queue.oldest_waiter_behind(id).is_some() || !prepared.contains(&id) {
                 self.stuck.check_soon(cx.now, id);
             }
         }
+
         for id in prepared {
             self.adopt(cx, id);
         }
@@ -44,16 +50,21 @@ impl TxnScheduler {
     ///
     /// If another request holds one of the transaction's locks in the queue, the next call tries again.
     fn adopt(&mut self, cx: &Context<'_>, id: TxnId) {
+        // A transaction whose decision is on the way into the log has given its locks up on purpose.
         let is_known = self.stuck.is_tracked(id) && self.queue.has_locks(id);
         if is_known || self.decisions.is_in_flight(cx.now, id) {
             return;
         }
+
+        // The transaction has one intent in each served shard in which it is prepared.
         let Some(first) = cx.participant.intents(id).next() else { return };
-        let locks = cx.participant.intents(id).flat_map(|intent| {
-            let writes = intent.writes.iter().map(|(key, _)| lock(key, true));
-            writes.chain(intent.reads.iter().map(|key| lock(key, false)))
-        });
-        self.queue.adopt(cx, id, first.start_ts, locks.collect());
+        let mut locks = Vec::new();
+        for intent in cx.participant.intents(id) {
+            locks.extend(intent.writes.iter().map(|(key, _)| lock(key, Access::Write)));
+            locks.extend(intent.reads.iter().map(|key| lock(key, Access::Read)));
+        }
+
+        self.queue.adopt(cx, id, first.start_ts, locks);
         self.stuck.track(cx.now, id, &first.participants, first.start_ts);
     }
 }

@@ -38,14 +38,24 @@ const MAX_TIME_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Timestamps {
-    /// The start of each plain write that has to wait, and the time until which a retry keeps it.
-    starts: Map<TxnId, (StartTimestamp, Time)>,
+    /// The start of each plain write that has to wait.
+    starts: Map<TxnId, KeptStart>,
     /// The end of [`MAX_TIME_WAIT`].
     time_wait_end: Time,
 }
 
+/// The start timestamp that the leader has given to a plain write.
+#[derive(Debug)]
+struct KeptStart {
+    start: StartTimestamp,
+    /// The time until which a retry of the write gets the same start.
+    until: Time,
+}
+
 impl Timestamps {
-    /// Use 1. Without a group's time, the write goes just behind `latest`, the start of the latest request.
+    /// Returns the start of a plain write: the time at which its first attempt arrived (use 1).
+    ///
+    /// Without a group's time, the write goes just behind `latest`, the start of the latest request.
     pub(crate) fn start_of_plain_write(
         &mut self,
         now: Now,
@@ -56,10 +66,15 @@ impl Timestamps {
             Some(_) => timestamp(now),
             None => StartTimestamp(latest.0.saturating_add(1)),
         };
-        // The first start may have come from a clock that is ahead.
-        let start = self.starts.swap_remove(&id).map_or(arrival, |(first, _)| arrival.min(first));
+
+        let start = match self.starts.swap_remove(&id) {
+            // The first start may have come from a clock that is ahead.
+            Some(kept) => arrival.min(kept.start),
+            None => arrival,
+        };
+
         if self.starts.len() < MAX_KEPT_STARTS {
-            self.starts.insert(id, (start, now.local.plus(START_LIFETIME)));
+            self.starts.insert(id, KeptStart { start, until: now.local.plus(START_LIFETIME) });
         }
         start.into()
     }
@@ -69,8 +84,9 @@ impl Timestamps {
         self.starts.swap_remove(&id);
     }
 
+    /// Forgets the starts of the writes that were not retried within [`START_LIFETIME`].
     pub(crate) fn forget_old(&mut self, now: Now) {
-        self.starts.retain(|_, (_, until)| *until > now.local);
+        self.starts.retain(|_, kept| kept.until > now.local);
     }
 
     /// Starts [`MAX_TIME_WAIT`] anew, because the leader is new or the group still has a time.
@@ -84,23 +100,30 @@ impl Timestamps {
     }
 }
 
-/// Use 2. Returns the encoded refusal of a new transaction whose timestamp is too old.
-pub(crate) fn check_start(now: Now, Waiter { start, kind, .. }: &Waiter) -> Option<Bytes> {
-    let is_behind = start.should_check && age(now, start.timestamp) > MAX_CLOCK_LAG;
-    is_behind.then(|| match kind {
+/// Returns the encoded refusal of a new transaction whose timestamp is too old (use 2).
+pub(crate) fn check_start(now: Now, waiter: &Waiter) -> Option<Bytes> {
+    if !waiter.start.should_check || age(now, waiter.start.timestamp) <= MAX_CLOCK_LAG {
+        return None;
+    }
+    // A locking read is a query, and the other requests are commands.
+    Some(match waiter.kind {
         Kind::LockingRead => QueryResult::ClockBehind(timestamp(now)).to_bytes(),
         _ => Response::ClockBehind(timestamp(now)).to_bytes(),
     })
 }
 
-/// Use 3. Returns the time for a command that sets a deadline. With the time 0, the command is logged and
-/// aborts, unless an earlier attempt was applied.
+/// Returns the time for a command that sets a deadline (use 3). With the time 0, the command is logged
+/// and aborts, unless an earlier attempt was applied.
 pub(crate) fn leader_time(cx: &Context<'_>) -> Timestamp {
     // This layer only stores deadlines. With no layer above it, the key would never expire.
     let can_expire = cx.participant.group.top_layer() > LAYER;
-    group_time(cx.now).filter(|_| can_expire).unwrap_or_default()
+    match group_time(cx.now) {
+        Some(time) if can_expire => time,
+        _ => Timestamp(0),
+    }
 }
 
+/// Returns the group's time, if enough of the group's clocks agree.
 pub(crate) fn group_time(now: Now) -> Option<Timestamp> {
     now.group.map(|since_1970| Timestamp(0).plus(since_1970))
 }
@@ -110,6 +133,8 @@ pub(crate) fn age(now: Now, start: StartTimestamp) -> Duration {
     Duration::from_micros(timestamp(now).0.saturating_sub(start.0))
 }
 
+/// Returns the start timestamp of a request that begins now.
+///
 /// A leader without the group's time counts as if it had started in 1970, so no transaction seems old.
 fn timestamp(now: Now) -> StartTimestamp {
     StartTimestamp(now.group.unwrap_or(now.local.since(Time::ZERO)).as_micros() as u64)

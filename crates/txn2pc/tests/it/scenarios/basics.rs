@@ -227,9 +227,10 @@ fn transactions_use_minimal_log_entries() {
         assert_choice(two_keys <= one_key, "a second key in the same group costs no message");
         let entries = |cluster: &mut ShardedCluster, txn| -> Vec<u64> {
             let before = applied(cluster);
-            match txn {
-                Some(txn) => drop(cluster.commit(client, &txn)),
-                None => drop(cluster.snapshot_read(client, &[group1_keys[0], group2_key])),
+            if let Some(txn) = txn {
+                cluster.commit(client, &txn);
+            } else {
+                cluster.snapshot_read(client, &[group1_keys[0], group2_key]);
             }
             cluster.run_for(Duration::from_millis(50));
             applied(cluster).iter().zip(before).map(|(new, old)| new - old).collect()
@@ -258,8 +259,14 @@ struct PendingTxn<'a> {
     read_keys: Vec<&'a str>,
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Shards {
+    Stay,
+    Move,
+}
+
 /// Runs five clients on random keys, and checks atomicity and latency.
-fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
+fn run_random_transactions(seed: u64, loss: u64, shards: Shards) {
     let mut cluster = ShardedCluster::with_joined_groups(Layer::Txn2pc, 3, seed, loss);
     let clients = cluster.add_txn_clients(5);
     let mut rng = Rng::new(seed);
@@ -270,6 +277,7 @@ fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
     let mut txns = Vec::new();
     let mut last_move = start;
     let duration = Duration::from_secs(if simulator::is_shallow() { 10 } else { 50 });
+
     while cluster.world.now().since(start) < duration {
         for client in &clients {
             if pending.iter().any(|txn| txn.client == *client) {
@@ -285,6 +293,7 @@ fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
             };
             pending.push(PendingTxn { client: *client, id, started_at, read_keys });
         }
+
         cluster.run_for(Duration::from_millis(20));
         let now = cluster.world.now();
         for PendingTxn { id, started_at, .. } in &pending {
@@ -295,19 +304,21 @@ fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
         for txn in pending.extract_if(.., |txn| cluster.has_outcome(txn.id)) {
             max_latency = max_latency.max(now.since(txn.started_at));
             // Each check covers thousands of transactions, so check only a sample of the reads.
-            let values = cluster
-                .values_read(txn.id)
-                .filter(|_| !txn.read_keys.is_empty() && rng.chance(100));
-            if let Some(values) = values {
+            if let Some(values) = cluster.values_read(txn.id)
+                && !txn.read_keys.is_empty()
+                && rng.chance(100)
+            {
                 cluster.assert_atomic(&txn.read_keys, &values, &txns);
             }
         }
-        if has_moves && now.since(last_move) >= Duration::from_secs(4) {
+
+        if shards == Shards::Move && now.since(last_move) >= Duration::from_secs(4) {
             last_move = now;
             let to = 1 + rng.below(3) as u32;
             cluster.move_shard(rng.below(10) as u16, to);
         }
     }
+
     let pending: Vec<u64> = pending.into_iter().map(|txn| txn.id).collect();
     max_latency = max_latency.max(cluster.wait_for_outcomes(&pending, Duration::from_secs(4)));
     assert!(max_latency < Duration::from_secs(4), "a client waited {max_latency:?}");
@@ -318,12 +329,12 @@ fn run_random_transactions(seed: u64, loss: u64, has_moves: bool) {
 
 #[test]
 fn random_transactions_have_bounded_latency() {
-    scenario(2, |seed| run_random_transactions(seed, 200 * (seed % 2), false));
+    scenario(2, |seed| run_random_transactions(seed, 200 * (seed % 2), Shards::Stay));
 }
 
 #[test]
 fn random_transactions_have_bounded_latency_during_migration() {
-    scenario(2, |seed| run_random_transactions(seed, 200, true));
+    scenario(2, |seed| run_random_transactions(seed, 200, Shards::Move));
 }
 
 /// Migration does not wait for prepared transactions to finish.

@@ -68,7 +68,7 @@ pub fn status(
     handle: &TxnHandle,
 ) -> Option<GlobalTxnStatus> {
     let handle = handle.clone();
-    let status = cluster.run_async(client, async move |it| it.status(&handle).await);
+    let status = cluster.run_async(client, async move |client| client.status(&handle).await);
     status.expect("all groups of the transaction answer")
 }
 
@@ -123,7 +123,7 @@ fn transaction_is_found_by_its_id_without_the_shardmaster() {
         cluster.start_group(3);
         cluster.run_for(Duration::from_secs(3));
         let only_id = TxnHandle { participants: Vec::new(), ..handle };
-        let status = cluster.run_async(other, async move |it| it.status(&only_id).await);
+        let status = cluster.run_async(other, async move |client| client.status(&only_id).await);
         assert_eq!(status, Ok(Some(GlobalTxnStatus::Aborted)));
     });
 }
@@ -148,7 +148,8 @@ fn at_the_limit_of_unfinished_transactions_only_those_of_the_silent_group_are_re
             cluster.start_group(3);
             cluster.run_for(Duration::from_secs(3));
             for handle in handles {
-                let status = cluster.run_async(client, async move |it| it.status(&handle).await);
+                let status =
+                    cluster.run_async(client, async move |client| client.status(&handle).await);
                 assert_eq!(status, Ok(Some(GlobalTxnStatus::Aborted)));
             }
         }
@@ -161,7 +162,7 @@ fn client_with_a_map_from_before_the_first_group_waits_for_the_shardmaster() {
         let params = Params { layer: Layer::Txn2pc, ..Params::new(3, 3, 10) };
         let mut cluster = ShardedCluster::with_params(params, seed);
         let client = cluster.add_txn_clients(1)[0];
-        cluster.run_async(client, async |it| it.shardkv().latest_map().await).unwrap();
+        cluster.run_async(client, async |client| client.shardkv().latest_map().await).unwrap();
         cluster.join(&[1]);
         cluster.stop_group(0);
         let txn = cluster.submit_txn(client, on_each_key(&["2"], Op::Put(b("new"))));
@@ -262,13 +263,14 @@ fn transaction_without_any_time_left_is_not_sent() {
 fn only_a_transaction_under_an_id_of_this_store_is_resolved_as_aborted() {
     scenario(1, |seed| {
         let (mut cluster, [client, operator]) = start(seed, Limits::DEFAULT);
-        let unsent = cluster.run_async(client, async |it| it.shardkv().open_request().await);
+        let unsent =
+            cluster.run_async(client, async |client| client.shardkv().open_request().await);
         let own = unsent.expect("the client has an id").id();
         let foreign =
             TxnId { client: ClientId { nonce: 77, ..own.client }, seq: SeqNum(own.seq.0 + 1) };
         let statuses = [foreign, own].map(|id| {
             let handle = TxnHandle { id, participants: vec![ShardId(0)] };
-            cluster.run_async(operator, async move |it| it.resolve(&handle).await)
+            cluster.run_async(operator, async move |client| client.resolve(&handle).await)
         });
         assert_eq!(statuses, [Ok(None), Ok(Some(GlobalTxnStatus::Aborted))]);
     });
@@ -298,7 +300,7 @@ fn unknown_outcome_can_be_queried_after_the_client_has_taken_a_new_id() {
         let handle = write_without_outcome(&mut cluster, client, &["2", "4"]);
         cluster.start_group(3);
         cluster.run_for(Duration::from_secs(5));
-        let next = cluster.run_async(client, async |it| it.shardkv().open_request().await);
+        let next = cluster.run_async(client, async |client| client.shardkv().open_request().await);
         assert_ne!(next.expect("an id").id().client, handle.id.client);
         assert_eq!(write(&mut cluster, client, &["2", "4"]), Ok(()));
         assert_eq!(status(&mut cluster, client, &handle), Some(GlobalTxnStatus::Aborted));
