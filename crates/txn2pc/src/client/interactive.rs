@@ -32,6 +32,7 @@ use crate::{
         TxnId, plan,
     },
 };
+use locking::Relocked;
 use read_set::ReadKind;
 
 /// The number of failed attempts after which [`Client::run`] locks every key that it reads.
@@ -53,15 +54,17 @@ impl std::ops::Deref for OpenTxn {
     }
 }
 
+/// The part of a transaction that all its [`Txn`] handles share.
 struct Inner {
     client: Client,
     start: Mutex<TxnStart>,
     /// Makes locking reads run one at a time until a leader has checked the start timestamp. The
     /// check may change the timestamp, and all groups must see the same one.
     clock_check: tokio::sync::Mutex<()>,
+    /// The deadline of [`Client::run`]. A transaction from [`Client::begin`] has none.
     deadline: Option<Time>,
-    /// Whether every read locks its key.
-    is_pessimistic: bool,
+    /// How a read that is not for update reads its key: `Plain`, or `Locking` after failed attempts.
+    read_kind: ReadKind,
     state: Mutex<TxnState>,
 }
 
@@ -96,21 +99,34 @@ struct TxnState {
 /// The error for a transaction that has outdated reads or has already finished.
 const PREEMPTED: Error = Error::Aborted(AbortReason::Preempted);
 
+/// How one attempt of [`Client::run`] has ended.
+enum AttemptEnd<T> {
+    /// The caller gets this result.
+    Finished(Result<T, Error>),
+    /// A locked key has changed, so no commit was sent. The next attempt begins with this state,
+    /// which has the locks and the new values.
+    KeptLocks(Box<TxnState>),
+    /// The attempt has lost a conflict, and has given up any locks.
+    Conflict { had_locks: bool },
+}
+
 impl Client {
     /// Begins an interactive transaction. The client's timeout starts at the commit.
     #[must_use]
     pub fn begin(&self) -> OpenTxn {
-        self.begin_with(self.txn_start(), None, false)
+        self.begin_with(self.txn_start(), None, ReadKind::Plain)
     }
 
-    fn begin_with(&self, start: TxnStart, deadline: Option<Time>, is_pessimistic: bool) -> OpenTxn {
-        let client = self.clone();
-        let state = Mutex::default();
-        let start = Mutex::new(start);
-        let clock_check = tokio::sync::Mutex::default();
-        OpenTxn(Txn {
-            inner: Arc::new(Inner { client, start, clock_check, deadline, is_pessimistic, state }),
-        })
+    fn begin_with(&self, start: TxnStart, deadline: Option<Time>, read_kind: ReadKind) -> OpenTxn {
+        let inner = Inner {
+            client: self.clone(),
+            start: Mutex::new(start),
+            clock_check: tokio::sync::Mutex::default(),
+            deadline,
+            read_kind,
+            state: Mutex::default(),
+        };
+        OpenTxn(Txn { inner: Arc::new(inner) })
     }
 
     /// Runs `body` in a transaction and commits it, running it again after a conflict.
@@ -128,50 +144,40 @@ impl Client {
     {
         let mut start = self.txn_start();
         let deadline = self.deadline();
-        let mut attempts = 0;
+        let mut failed_attempts = 0;
         let mut backoff = MIN_BACKOFF;
         let mut kept_locks = TxnState::default();
+
         loop {
-            let txn = self.begin_with(start, Some(deadline), attempts >= OPTIMISTIC_ATTEMPTS);
+            let is_optimistic = failed_attempts < OPTIMISTIC_ATTEMPTS;
+            let read_kind = if is_optimistic { ReadKind::Plain } else { ReadKind::Locking };
+            let txn = self.begin_with(start, Some(deadline), read_kind);
             *txn.state() = std::mem::take(&mut kept_locks);
+
             let body_result = body(Txn { inner: Arc::clone(&txn.inner) }).await;
+            // A leader may have checked or refused the timestamp during a locking read.
             start = txn.inner.start();
-            // A commit that must fail would keep the keys locked for a round of consensus.
-            if body_result.is_ok() && self.now() < deadline && txn.inner.relock().await? {
-                kept_locks = txn.inner.finish().into_locks();
-                attempts += 1;
-                continue;
-            }
-            // As the oldest, its retry would wound the next holder, whose retry would do the same.
-            let should_queue_anew = attempts == 0 && !txn.state().locked_keys.is_empty();
-            let result = match body_result {
-                Ok(value) => txn.commit().await.map(|_| value),
-                Err(_) if txn.state().is_stale => {
-                    txn.abort();
-                    Err(PREEMPTED)
-                }
-                // `body` may have failed because its reads were inconsistent. If they were, retry.
-                Err(error @ Error::Aborted(_)) => match txn.validate_reads().await {
-                    Ok(()) => return Err(error),
-                    Err(Error::Aborted(_)) => Err(PREEMPTED),
-                    Err(store_error) => return Err(store_error),
-                },
-                Err(error) => return Err(error),
-            };
-            match result {
-                Err(Error::Aborted(
-                    AbortReason::Conflict(_)
-                    | AbortReason::Preempted
-                    | AbortReason::CompareFailed(..),
-                )) => {
-                    attempts += 1;
-                    start =
-                        if should_queue_anew { self.txn_start() } else { self.corrected(start) };
+
+            match txn.end_attempt(body_result, deadline).await {
+                AttemptEnd::Finished(result) => return result,
+                AttemptEnd::KeptLocks(locks) => kept_locks = *locks,
+                AttemptEnd::Conflict { had_locks } => {
+                    start = self.start_of_retry(start, failed_attempts, had_locks);
                     self.back_off(&mut backoff, deadline).await?;
                 }
-                result => return result,
             }
+            failed_attempts += 1;
         }
+    }
+
+    /// Returns the start timestamp for the attempt after a conflict.
+    ///
+    /// A retry keeps its age, apart from the correction of a slow clock, so that it cannot lose every
+    /// conflict. The exception is a first attempt that had locks. Its retry would be older than the
+    /// next holder of those locks and would wound that holder, whose retry would do the same. So this
+    /// retry takes a new timestamp, and goes to the end of the queue.
+    fn start_of_retry(&self, start: TxnStart, earlier_failures: u32, had_locks: bool) -> TxnStart {
+        if earlier_failures == 0 && had_locks { self.txn_start() } else { self.corrected(start) }
     }
 }
 
@@ -182,7 +188,7 @@ impl Txn {
     ///
     /// If the key's group does not answer in time.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
-        self.read(key.into(), self.inner.is_pessimistic).await
+        self.read(key.into(), self.inner.read_kind).await
     }
 
     /// Returns the stored value and version of `key`, ignoring this transaction's buffered writes.
@@ -193,11 +199,10 @@ impl Txn {
     pub async fn get_stored(&self, key: impl Into<Bytes>) -> Result<ReadResult, Error> {
         let key = key.into();
         self.state().version_seen_keys.insert(key.clone());
-        Ok(self.get_many_stored(vec![key], false).await?.remove(0))
+        Ok(self.get_many_stored(vec![key]).await?.remove(0))
     }
 
-    /// Returns what is stored under each of `keys`, ignoring this transaction's buffered writes. With
-    /// `for_update`, it locks them like [`get_for_update`](Self::get_for_update).
+    /// Returns what is stored under each of `keys`, ignoring this transaction's buffered writes.
     ///
     /// The commit validates an existing key by its version, which covers its deadline, and a missing
     /// key only by its absence.
@@ -206,32 +211,50 @@ impl Txn {
     ///
     /// If a group does not answer in time, a conflict calls for a new attempt, or the transaction has
     /// read more than 8 MiB or [`MAX_OPERATIONS`](crate::MAX_OPERATIONS) keys.
-    pub async fn get_many_stored(
+    pub async fn get_many_stored(&self, keys: Vec<Bytes>) -> Result<Vec<ReadResult>, Error> {
+        self.read_stored(keys, self.inner.read_kind).await
+    }
+
+    /// Reads `keys` with their versions, ignoring the buffered writes.
+    async fn read_stored(
         &self,
         keys: Vec<Bytes>,
-        for_update: bool,
+        kind: ReadKind,
     ) -> Result<Vec<ReadResult>, Error> {
-        let reads = self.read_cached(&keys, for_update || self.inner.is_pessimistic).await?;
-        let unversioned = keys.iter().zip(reads).filter(|(_, read)| read.lacks_version());
-        let unversioned: Vec<_> = unversioned.map(|(key, _)| key.clone()).collect();
+        let reads = self.read_cached(&keys, kind).await?;
+
+        // A locking read can return a value whose write is not applied yet, and so has no version.
+        let mut unversioned = Vec::new();
+        for (key, read) in keys.iter().zip(reads) {
+            if read.lacks_version() {
+                unversioned.push(key.clone());
+            }
+        }
         self.fetch(&unversioned, ReadKind::Repeated).await?;
+
         self.state().cached(&keys)
     }
 
-    async fn read(&self, key: Bytes, for_update: bool) -> Result<Option<Bytes>, Error> {
+    /// Returns the value that `key` will have after the operations that are buffered so far.
+    async fn read(&self, key: Bytes, kind: ReadKind) -> Result<Option<Bytes>, Error> {
+        // After a put or a delete, the stored value does not matter, so the key is not read.
         let own_ops = self.state().ops_on(&key);
         let is_overwritten = matches!(own_ops.first(), Some((_, Op::Put(_) | Op::Delete)));
         let read = if is_overwritten {
             ReadResult::default()
         } else {
-            self.read_cached(std::slice::from_ref(&key), for_update).await?.remove(0)
+            self.read_cached(std::slice::from_ref(&key), kind).await?.remove(0)
         };
         if own_ops.is_empty() {
             return Ok(read.value);
         }
-        // Whether any other deadline has passed does not depend on the time.
+
+        // Only an absolute deadline needs the group's time. Whether a relative deadline has passed
+        // is the same at any time, so any time but 0 will do.
         let is_absolute = own_ops.iter().any(|(_, op)| matches!(op, Op::Expire(Expiry::At(_))));
         let now = if is_absolute { self.time(&key).await? } else { Timestamp(1) };
+
+        // Evaluate the buffered operations as the group will, with a get at their end.
         let mut ops = own_ops;
         ops.push((key, Op::Get));
         let body = MiniTransaction { compares: Vec::new(), ops };
@@ -254,6 +277,7 @@ impl Txn {
         if let Some(time) = self.state().times.get(&gid) {
             return Ok(*time);
         }
+
         let time = self.inner.client.time(key).await?;
         Ok(*self.state().times.entry(gid).or_insert(time))
     }
@@ -310,6 +334,46 @@ impl Txn {
 }
 
 impl OpenTxn {
+    /// Ends one attempt of [`Client::run`], whose closure has returned `body_result`.
+    async fn end_attempt<T>(self, body_result: Result<T, Error>, deadline: Time) -> AttemptEnd<T> {
+        // A commit that must fail would keep the keys locked for a round of consensus. So look for
+        // changes first, unless there is no time left to run the closure again.
+        if body_result.is_ok() && self.inner.client.now() < deadline {
+            match self.inner.relock().await {
+                Ok(Relocked::Unchanged) => {}
+                Ok(Relocked::Changed) => {
+                    return AttemptEnd::KeptLocks(Box::new(self.inner.finish().into_locks()));
+                }
+                Err(error) => return AttemptEnd::Finished(Err(error)),
+            }
+        }
+
+        let had_locks = !self.state().locked_keys.is_empty();
+        match body_result {
+            Ok(value) => match self.commit().await {
+                Ok(_) => AttemptEnd::Finished(Ok(value)),
+                // The only compares are those of the reads, so a failed compare is a conflict too.
+                Err(Error::Aborted(
+                    AbortReason::Conflict(_)
+                    | AbortReason::Preempted
+                    | AbortReason::CompareFailed(..),
+                )) => AttemptEnd::Conflict { had_locks },
+                Err(error) => AttemptEnd::Finished(Err(error)),
+            },
+            Err(_) if self.state().is_stale => {
+                self.abort();
+                AttemptEnd::Conflict { had_locks }
+            }
+            // The closure may have failed because its reads were inconsistent. If they were, retry.
+            Err(error @ Error::Aborted(_)) => match self.validate_reads().await {
+                Ok(()) => AttemptEnd::Finished(Err(error)),
+                Err(Error::Aborted(_)) => AttemptEnd::Conflict { had_locks },
+                Err(store_error) => AttemptEnd::Finished(Err(store_error)),
+            },
+            Err(error) => AttemptEnd::Finished(Err(error)),
+        }
+    }
+
     /// Discards the writes and checks that the reads were consistent.
     async fn validate_reads(self) -> Result<(), Error> {
         // A single read needs no validation, unless it is a locking read: that may come from a
@@ -319,6 +383,7 @@ impl OpenTxn {
             state.read_set.len() == 1 && !state.locked_keys.is_empty()
         };
         self.read_again_if(|read| is_single_locking_read || read.lacks_version()).await?;
+
         let state = self.inner.finish();
         self.inner.release_locks(state.id(), state.locked_shards);
         self.inner.validate(state.read_set).await
@@ -332,50 +397,33 @@ impl OpenTxn {
     /// [`Error::Aborted`] if a read is outdated. See also [`Error`].
     pub fn commit(self) -> BoxFuture<'static, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
-            let inner = &self.inner;
-            let (read_only_keys, is_large) = {
-                let mut state = self.state();
-                if state.is_discarding_writes {
-                    state.ops.clear();
-                    state.op_indexes.clear();
-                }
-                let keys = || state.read_set.keys().cloned().collect::<Vec<_>>();
-                (state.ops.is_empty().then(keys), state.bytes() > MAX_BYTES_PER_GROUP / 2)
-            };
-            // A read-only transaction normally only validates its reads. After repeated failures it
-            // commits like a writer, so that it waits for locks on its keys and does not starve.
-            if let Some(keys) = read_only_keys
-                && !(inner.is_pessimistic
-                    && keys.len() > 1
-                    && inner.client.fits_in_txn(&keys).await?)
-            {
-                return self.validate_reads().await.map(|()| Vec::new());
+            self.state().discard_writes_if_asked();
+            let is_large = self.state().bytes() > MAX_BYTES_PER_GROUP / 2;
+            if self.needs_only_validation().await? {
+                self.validate_reads().await?;
+                return Ok(Vec::new());
             }
+
             // Comparing values instead of versions must not take the transaction over its limit.
             self.read_again_if(|read| is_large && read.lacks_version()).await?;
-            let TxnState { id, locked_shards, read_set, version_seen_keys, ops, .. } =
-                inner.finish();
-            // A missing key's version changes with any deletion in its shard, so prefer `Absent`.
-            let to_compare = |(key, read): (Bytes, ReadResult)| match read.value {
-                None if !version_seen_keys.contains(&key) => (key, Compare::Absent),
-                Some(ref value) if read.lacks_version() => (key, Compare::Value(value.clone())),
-                _ => (key, Compare::Version(read.version)),
-            };
-            let body =
-                MiniTransaction { compares: read_set.into_iter().map(to_compare).collect(), ops };
-            // A closure that has used up the timeout is not run again, but its commit gets a timeout of its own.
-            let in_time = inner.deadline.filter(|deadline| inner.client.now() < *deadline);
-            let deadline = in_time.unwrap_or_else(|| inner.client.deadline());
-            let mut client = inner.client.clone();
-            client.has_locks = !locked_shards.is_empty();
-            let lock_holder = id.as_ref().map(UnusedId::id);
-            let result = client.attempt(body, inner.start(), deadline, id).await;
-            if let Err(Error::TooLarge | Error::Store(_)) = result {
-                // The decision normally releases the locks, but it may not have been sent.
-                inner.release_locks(lock_holder, locked_shards);
-            }
-            result
+            self.inner.send_commit().await
         })
+    }
+
+    /// Returns whether the commit only has to validate the reads, which needs no log entry.
+    ///
+    /// That is the normal case for a transaction that writes nothing. But after repeated failures, such
+    /// a transaction commits like a writer, so that it waits for locks on its keys and does not starve.
+    async fn needs_only_validation(&self) -> Result<bool, Error> {
+        if !self.state().ops.is_empty() {
+            return Ok(false);
+        }
+
+        let keys: Vec<Bytes> = self.state().read_set.keys().cloned().collect();
+        let commits_like_writer = self.inner.read_kind == ReadKind::Locking
+            && keys.len() > 1
+            && self.inner.client.fits_in_txn(&keys).await?;
+        Ok(!commits_like_writer)
     }
 
     /// Discards the writes and releases all locks. Equivalent to dropping the transaction.
@@ -389,9 +437,35 @@ fn is_unchanged(read: &ReadResult, fresh: &ReadResult) -> bool {
         && (read.value.is_none() || read.lacks_version() || read.version == fresh.version)
 }
 
+/// Returns for each read a compare that holds if the read is still current.
+fn compares_for(
+    read_set: BTreeMap<Bytes, ReadResult>,
+    version_seen_keys: &BTreeSet<Bytes>,
+) -> Vec<(Bytes, Compare)> {
+    let mut compares = Vec::with_capacity(read_set.len());
+    for (key, read) in read_set {
+        let compare = match &read.value {
+            // A missing key's version changes with any deletion in its shard, so prefer `Absent`.
+            None if !version_seen_keys.contains(&key) => Compare::Absent,
+            Some(value) if read.lacks_version() => Compare::Value(value.clone()),
+            _ => Compare::Version(read.version),
+        };
+        compares.push((key, compare));
+    }
+    compares
+}
+
 impl TxnState {
     fn id(&self) -> Option<TxnId> {
         self.id.as_ref().map(UnusedId::id)
+    }
+
+    /// Drops the buffered operations if [`Txn::discard_writes`] was called.
+    fn discard_writes_if_asked(&mut self) {
+        if self.is_discarding_writes {
+            self.ops.clear();
+            self.op_indexes.clear();
+        }
     }
 
     /// Returns the total size of the keys and values that it has read and written.
@@ -401,8 +475,8 @@ impl TxnState {
 
     /// Returns the buffered operations on `key`, in order.
     fn ops_on(&self, key: &Bytes) -> Vec<(Bytes, Op)> {
-        let indexes = self.op_indexes.get(key).into_iter().flatten();
-        indexes.map(|index| self.ops[*index].clone()).collect()
+        let Some(indexes) = self.op_indexes.get(key) else { return Vec::new() };
+        indexes.iter().map(|index| self.ops[*index].clone()).collect()
     }
 }
 
@@ -416,19 +490,42 @@ impl Inner {
         Ok(Client { has_locks, ..self.client.clone() }.request(request).await?)
     }
 
+    /// Finishes the transaction, and sends its reads and writes as one minitransaction.
+    async fn send_commit(&self) -> Result<Vec<OpResult>, Error> {
+        let TxnState { id, locked_shards, read_set, version_seen_keys, ops, .. } = self.finish();
+        let body = MiniTransaction { compares: compares_for(read_set, &version_seen_keys), ops };
+
+        // A closure that has used up the timeout is not run again, but its commit gets a timeout of
+        // its own.
+        let deadline = match self.deadline {
+            Some(deadline) if self.client.now() < deadline => deadline,
+            _ => self.client.deadline(),
+        };
+
+        // The commit runs under the id of the locking reads, and so takes their locks over.
+        let client = Client { has_locks: !locked_shards.is_empty(), ..self.client.clone() };
+        let lock_holder = id.as_ref().map(UnusedId::id);
+        let result = client.attempt(body, self.start(), deadline, id).await;
+        if let Err(Error::TooLarge | Error::Store(_)) = result {
+            // The decision normally releases the locks, but it may not have been sent.
+            self.release_locks(lock_holder, locked_shards);
+        }
+        result
+    }
+
     /// Divides `keys` and their shards by the groups that serve them.
     async fn keys_by_group(
         &self,
         keys: &[Bytes],
     ) -> Result<Vec<(Vec<ShardId>, Vec<Bytes>)>, Error> {
         let map = self.client.map().await?;
-        let with_keys = |shards: Vec<ShardId>| {
-            let keys = keys.iter().filter(|key| shards.binary_search(&map.shard_of(key)).is_ok());
-            let keys = keys.cloned().collect();
-            (shards, keys)
-        };
-        let groups = self.client.store.group_by_owner(&map.shards_of_keys(keys));
-        Ok(groups.into_iter().map(with_keys).collect())
+        let mut groups = Vec::new();
+        for shards in self.client.store.group_by_owner(&map.shards_of_keys(keys)) {
+            let is_in_group = |key: &&Bytes| shards.binary_search(&map.shard_of(key)).is_ok();
+            let group_keys = keys.iter().filter(is_in_group).cloned().collect();
+            groups.push((shards, group_keys));
+        }
+        Ok(groups)
     }
 
     /// Checks that all reads were current at one point in time.
@@ -438,6 +535,7 @@ impl Inner {
                 return Ok(());
             }
             check_read_size(read_set.keys())?;
+
             let map = self.client.map().await?;
             match self.client.read_snapshot(SnapshotRead::validate(read_set, &map)).await {
                 SnapshotReadResult::Values(_) => Ok(()),

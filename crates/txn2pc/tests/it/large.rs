@@ -17,8 +17,8 @@ use shardkv::{
 };
 use table::{MAX_VALUE, Timestamp};
 use txn2pc::{
-    AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, Response, ShardId,
-    StartTimestamp, commit::Vote, layer::Outcome,
+    AbortReason, Error, Expiry, MAX_OPERATIONS, MiniTransaction, Op, OpResult, ReadResult,
+    Response, ShardId, StartTimestamp, Txn, commit::Vote, layer::Outcome,
 };
 
 use crate::fixture::{Harness, exec, id, prepare_command};
@@ -41,15 +41,28 @@ fn on_each(keys: &[Bytes], ops: &[Op]) -> MiniTransaction {
     MiniTransaction { compares: Vec::new(), ops: ops.collect() }
 }
 
+#[derive(Clone, Copy)]
+enum Read {
+    Plain,
+    ForUpdate,
+}
+
+async fn read_all(txn: &Txn, keys: Vec<Bytes>, read: Read) -> Result<Vec<ReadResult>, Error> {
+    match read {
+        Read::Plain => txn.get_many_stored(keys).await,
+        Read::ForUpdate => txn.get_many_stored_for_update(keys).await,
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn contended_transactions_on_ten_thousand_keys_are_atomic() {
     for groups in [1, 2] {
         let cluster = start_groups(groups).await;
         let client = cluster.txn_client(1);
         let keys = &keys(10_000);
-        let extend = |for_update| {
+        let extend = |read| {
             client.run(move |txn| async move {
-                txn.get_many_stored(keys.clone(), for_update).await?;
+                read_all(&txn, keys.clone(), read).await?;
                 for key in keys {
                     let length = txn.get(key.clone()).await?.unwrap_or_default().len();
                     txn.put(key.clone(), vec![0; length + 10]);
@@ -57,10 +70,17 @@ async fn contended_transactions_on_ten_thousand_keys_are_atomic() {
                 Ok(())
             })
         };
+
         let read = client.get_many(keys.clone());
-        let (.., reads) =
-            tokio::try_join!(extend(true), extend(false), extend(true), read).unwrap();
+        let (.., reads) = tokio::try_join!(
+            extend(Read::ForUpdate),
+            extend(Read::Plain),
+            extend(Read::ForUpdate),
+            read
+        )
+        .unwrap();
         assert!(reads.iter().all(|read| read.value == reads[0].value));
+
         let results = client.txn(on_each(keys, &[Op::Get, Op::Delete])).await.unwrap();
         let reads = results.into_iter().filter_map(OpResult::into_read);
         assert_eq!(
@@ -79,16 +99,14 @@ async fn bulk_read_splits_large_replies_until_the_read_set_is_full() {
         let put = Op::Put(vec![byte; MAX_VALUE].into());
         client.txn(MiniTransaction::single(key.clone(), put)).await.unwrap();
     }
-    for for_update in [false, true] {
+
+    for kind in [Read::Plain, Read::ForUpdate] {
         let txn = client.begin();
         let order = [4, 0, 3, 0, 1];
         let some = order.map(|index: u8| keys[usize::from(index)].clone());
-        let reads = txn.get_many_stored(some.into(), for_update).await.unwrap();
+        let reads = read_all(&txn, some.into(), kind).await.unwrap();
         assert!(reads.into_iter().map(|read| read.value.unwrap()[0]).eq(order));
-        assert_eq!(
-            txn.get_many_stored(keys.clone(), for_update).await.err(),
-            Some(Error::TooLarge)
-        );
+        assert_eq!(read_all(&txn, keys.clone(), kind).await.err(), Some(Error::TooLarge));
     }
 }
 
@@ -106,8 +124,8 @@ async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
         let cluster = start_groups(2).await;
         let attempts = &Cell::new(0);
         let older = Cell::new(Some(cluster.txn_client(9).begin()));
-        let take_turn = async |txn: txn2pc::Txn| {
-            let read = txn.get_many_stored(vec![b("hot")], true).await?.remove(0);
+        let take_turn = async |txn: Txn| {
+            let read = txn.get_many_stored_for_update(vec![b("hot")]).await?.remove(0);
             assert!(!read.lacks_version());
             if attempts.replace(attempts.get() + 1) == 5 {
                 let older = older.take().unwrap();
@@ -154,7 +172,9 @@ fn largest_records_and_intents_fit_into_an_install() {
     let txn2pc::Command::Prepare { leader_time, .. } = &mut prepare else { unreachable!() };
     *leader_time = Some(Timestamp(1));
     let response = group.apply(prepare);
-    assert!(matches!(response, Response::Votes(votes) if matches!(votes[0].1, Vote::Yes(_))));
+    assert!(
+        matches!(response, Response::Votes(votes) if matches!(votes[..], [(_, Vote::Yes(_)), ..]))
+    );
     let mut items = group.group().serving(ShardId(0)).unwrap().attachment.items(0);
     assert!(items.all(|item| codec::size(&item) + 1024 < MAX_COMMAND_BYTES as u64));
 }

@@ -117,8 +117,12 @@ impl Transaction {
         } else {
             self.account.outages().check_reads(&missing)?;
         }
-        let reads =
-            self.txn.get_many_stored(missing.iter().cloned().collect(), should_lock).await?;
+        let to_read = missing.iter().cloned().collect();
+        let reads = if should_lock {
+            self.txn.get_many_stored_for_update(to_read).await?
+        } else {
+            self.txn.get_many_stored(to_read).await?
+        };
         for (key, read) in missing.into_iter().zip(reads) {
             self.read_bytes += read.value.as_ref().map_or(0, Bytes::len);
             self.keyspace.load(key, read);

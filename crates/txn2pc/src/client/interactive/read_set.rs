@@ -33,21 +33,10 @@ impl Txn {
     pub(super) async fn read_cached(
         &self,
         keys: &[Bytes],
-        for_update: bool,
+        kind: ReadKind,
     ) -> Result<Vec<ReadResult>, Error> {
-        let missing = {
-            let state = self.state();
-            let is_missing = |key: &&Bytes| {
-                if for_update {
-                    !state.locked_keys.contains(*key)
-                } else {
-                    !state.read_set.contains_key(*key)
-                }
-            };
-            keys.iter().filter(is_missing).cloned().collect::<BTreeSet<_>>()
-        };
-        let kind = if for_update { ReadKind::Locking } else { ReadKind::Plain };
-        self.fetch(&Vec::from_iter(missing), kind).await?;
+        let missing = self.state().missing_keys(keys, kind);
+        self.fetch(&missing, kind).await?;
         self.state().cached(keys)
     }
 
@@ -56,8 +45,12 @@ impl Txn {
         &self,
         is_selected: impl Fn(&ReadResult) -> bool,
     ) -> Result<(), Error> {
-        let selected = |(key, read): (&Bytes, &ReadResult)| is_selected(read).then(|| key.clone());
-        let keys: Vec<_> = self.state().read_set.iter().filter_map(selected).collect();
+        let mut keys = Vec::new();
+        for (key, read) in &self.state().read_set {
+            if is_selected(read) {
+                keys.push(key.clone());
+            }
+        }
         self.fetch(&keys, ReadKind::Repeated).await
     }
 
@@ -72,12 +65,15 @@ impl Txn {
                 return Ok(());
             }
             check_read_size(keys.iter())?;
+
             let groups = self.inner.keys_by_group(keys).await?.into_iter();
             let fetches = groups.map(|(shards, keys)| self.fetch_from_group(shards, keys, kind));
-            try_join_all(fetches).await.map(drop)
+            try_join_all(fetches).await?;
+            Ok(())
         })
     }
 
+    /// Reads `keys`, which are in the `shards` of one group, into the read set.
     async fn fetch_from_group(
         &self,
         shards: Vec<ShardId>,
@@ -87,12 +83,17 @@ impl Txn {
         let sent_at = self.inner.client.now();
         let reply = match kind {
             ReadKind::Locking => self.request_for_update(&shards, &keys).await?,
-            _ => self.inner.request(ShardRequest::Query(shards, Query::Read(keys.clone()))).await?,
+            ReadKind::Plain | ReadKind::Repeated => {
+                self.inner.request(ShardRequest::Query(shards, Query::Read(keys.clone()))).await?
+            }
         };
+
         match reply {
             ShardReply::QueryResult(QueryResult::Read(reads)) if reads.len() == keys.len() => {
                 let mut state = self.state();
-                keys.iter().zip(reads).try_for_each(|(key, read)| state.record(key, read, kind))?;
+                for (key, read) in keys.iter().zip(reads) {
+                    state.record(key, read, kind)?;
+                }
                 if kind == ReadKind::Locking {
                     state.note_locks(keys, self.inner.client.now().since(sent_at));
                 }
@@ -117,11 +118,29 @@ impl Txn {
 }
 
 impl TxnState {
+    /// Returns those of `keys` that a read of this kind must fetch, sorted and without duplicates.
+    fn missing_keys(&self, keys: &[Bytes], kind: ReadKind) -> Vec<Bytes> {
+        let mut missing = BTreeSet::new();
+        for key in keys {
+            // A key that was read without a lock must be fetched again to get the lock.
+            let is_cached = if kind == ReadKind::Locking {
+                self.locked_keys.contains(key)
+            } else {
+                self.read_set.contains_key(key)
+            };
+            if !is_cached {
+                missing.insert(key.clone());
+            }
+        }
+        missing.into_iter().collect()
+    }
+
     /// Returns the reads of `keys`, which are fetched. Fails if the transaction has ended since.
     pub(super) fn cached(&self, keys: &[Bytes]) -> Result<Vec<ReadResult>, Error> {
         keys.iter().map(|key| self.read_set.get(key).cloned().ok_or(PREEMPTED)).collect()
     }
 
+    /// Enters a fetched value into the read set. [`ReadKind`] says what happens to an earlier read.
     fn record(&mut self, key: &Bytes, fresh: ReadResult, kind: ReadKind) -> Result<(), Error> {
         match self.read_set.get_mut(key) {
             // The commit would fail.
@@ -132,7 +151,7 @@ impl TxnState {
             Some(read) if kind == ReadKind::Repeated => *read = fresh,
             Some(_) => {}
             None => {
-                let bytes = self.read_bytes + read_size((key, &fresh));
+                let bytes = self.read_bytes + read_size(key, &fresh);
                 if bytes > MAX_READ_SET_BYTES || self.read_set.len() == MAX_OPERATIONS {
                     return Err(Error::TooLarge);
                 }
@@ -145,6 +164,6 @@ impl TxnState {
 }
 
 /// Returns the size of a key and its value.
-pub(super) fn read_size((key, read): (&Bytes, &ReadResult)) -> usize {
+pub(super) fn read_size(key: &Bytes, read: &ReadResult) -> usize {
     key.len() + read.value.as_ref().map_or(0, Bytes::len)
 }
