@@ -53,8 +53,8 @@ async fn replicas_need_at_most_twice_their_data() {
     let setting = "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1";
     if std::env::var_os(variable).is_none() {
         let test = "memory::replicas_need_at_most_twice_their_data";
-        let (passed, printed) = simulator::run_test(test, variable, setting);
-        return assert!(passed, "{printed}");
+        let run = simulator::run_test(test, variable, setting);
+        return assert!(run.has_passed, "{}", run.printed);
     }
     let cluster = on_disk(1 << 20).await;
     let mut client = cluster.kv_client(1);

@@ -50,9 +50,9 @@ pub fn free_addrs() -> [SocketAddr; 3] {
 
 /// Runs `test` as its example in a new process, and returns what it printed.
 fn output_of(test: &str) -> String {
-    let (passed, printed) = simulator::run_test(test, ARGUMENTS, "");
-    assert!(passed, "{printed}");
-    printed
+    let run = simulator::run_test(test, ARGUMENTS, "");
+    assert!(run.has_passed, "{}", run.printed);
+    run.printed
 }
 
 /// Ends this process, which runs one example, unless the example ends in time.

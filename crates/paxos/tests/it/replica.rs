@@ -149,7 +149,7 @@ impl Harness {
         for peer in self.recipients(is_probe) {
             self.reply(peer, is_probe, ProbeReply::default());
         }
-        self.driver.sent.retain(|(_, _, request)| !is_probe(request));
+        self.driver.sent.retain(|sent| !is_probe(&sent.request));
     }
 
     /// Returns a node that has just started, and that no peer has answered yet.
@@ -217,10 +217,8 @@ impl Harness {
 
     #[track_caller]
     fn latest_call(&self, to: NodeId, filter: fn(&Request) -> bool) -> CallId {
-        let latest = self.driver.sent.iter().rfind(|(node, _, sent)| *node == to && filter(sent));
-        let (_, call, _) =
-            latest.expect("the node has not sent the request that the test answers here");
-        *call
+        let latest = self.driver.sent.iter().rfind(|sent| sent.to == to && filter(&sent.request));
+        latest.expect("the node has not sent the request that the test answers here").call
     }
 
     /// Delivers `reply` for the latest call to `from` that matches `filter`.
@@ -248,8 +246,8 @@ impl Harness {
 
     /// Returns the recipients of the calls that match `filter`, in order.
     fn recipients(&self, filter: fn(&Request) -> bool) -> Vec<NodeId> {
-        let calls = self.driver.sent.iter().filter(|(_, _, request)| filter(request));
-        calls.map(|(to, ..)| *to).collect()
+        let calls = self.driver.sent.iter().filter(|sent| filter(&sent.request));
+        calls.map(|sent| sent.to).collect()
     }
 
     /// Submits a command of `bytes` bytes, lets the leader propose it, and returns the request id.
@@ -311,9 +309,9 @@ impl Harness {
 
     /// Returns the proposals sent to node 2, in order.
     fn proposals(&self) -> Vec<(Slot, Value)> {
-        let to_n2 = self.driver.sent.iter().filter(|(to, _, _)| *to == N2);
+        let to_n2 = self.driver.sent.iter().filter(|sent| sent.to == N2);
         to_n2
-            .filter_map(|(_, _, request)| match request {
+            .filter_map(|sent| match &sent.request {
                 Request::Peer(_, PeerRequest::Accept(accept)) => {
                     Some((accept.slot, accept.value.clone()))
                 }

@@ -13,7 +13,7 @@ use paxos::{
     core::{LocalRequest, Paxos},
 };
 use protocol::{DurableCore, Lsn, NodeId, Rng, Time};
-use simulator::{Fault, FaultPlan, LinkProfile, World};
+use simulator::{DurationRange, Fault, FaultPlan, LinkProfile, World};
 
 use crate::{
     random_runs::check_validity,
@@ -495,7 +495,7 @@ fn cluster_with_short_timeout() -> SimCluster {
 #[test]
 fn chosen_value_survives_leader_changes() {
     let mut recovered = 0;
-    let delay = (Duration::from_micros(40), Duration::from_millis(30));
+    let delay = DurationRange::new(Duration::from_micros(40), Duration::from_millis(30));
     let reordering =
         LinkProfile { delay, stragglers: 60, duplication: 50, ..LinkProfile::reliable() };
     for profile in [LinkProfile::reliable(), reordering] {

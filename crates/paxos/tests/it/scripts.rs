@@ -20,7 +20,7 @@ use paxos::{
     },
 };
 use protocol::{CallId, Lsn, NodeId};
-use simulator::ScriptRunner;
+use simulator::{Loss, ScriptRunner};
 
 /// Returns whether a message is routine traffic, which is hidden until a script runs
 /// `show heartbeats`.
@@ -186,8 +186,7 @@ impl PaxosScript {
             }
             self.runner.wake(node, Duration::from_millis(1));
             // Only pre-vote messages are delivered automatically.
-            let notify_caller = true;
-            self.runner.drop_messages(notify_caller, |_, to, text| {
+            self.runner.drop_messages(Loss::Reported, |_, to, text| {
                 text.starts_with("Probe(") && Some(to) == without
             });
             while self.runner.deliver(|_, _, text| text.starts_with("Probe")) {}
@@ -295,7 +294,7 @@ impl PaxosScript {
                 self.runner.wake(*node, std::mem::take(&mut step));
             }
             while self.runner.deliver(|from, to, text| !is_cut(from, to, text)) {}
-            self.runner.drop_messages(true, is_cut);
+            self.runner.drop_messages(Loss::Reported, is_cut);
         }
         args.reject_next()
     }
@@ -361,6 +360,7 @@ impl PaxosScript {
         let to: Option<u16> = args.take_key("to").map(str::parse).transpose()?;
         let slot = args.take_key("slot").map(|slot| format!("slot: {slot},"));
         let notify_caller = args.take_key("notify").is_none_or(|value| value == "yes");
+        let loss = if notify_caller { Loss::Reported } else { Loss::Silent };
         let is_duplicated = args.take_key("keep-copy").is_some();
         let kind = args.next_pos();
         let filter = |sender: NodeId, receiver: NodeId, text: &str| {
@@ -380,7 +380,7 @@ impl PaxosScript {
                     return Err("no matching message is in flight".into());
                 }
             }
-            _ => self.runner.drop_messages(notify_caller, filter),
+            _ => self.runner.drop_messages(loss, filter),
         }
         // A leader proposes as soon as its inbox is empty. Other nodes wait for a `wait` command.
         for node in self.started.iter().copied() {

@@ -13,6 +13,7 @@ use paxosrsm::{
     snapshot::{Job, Restored, to_file},
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
+use simulator::SentCall;
 
 use super::snapshot_transfer::Follower;
 
@@ -109,7 +110,9 @@ fn backlog_counts_toward_the_size_of_the_state_and_the_used_memory() {
     let data_limit_bytes = u64::MAX;
     let memory = MemoryUse { limit_bytes, data_limit_bytes, ..MemoryUse::default() };
     node.call(None, Request::Headroom(u64::MAX, Some(memory)));
-    let Some((.., Request::PeerHeadroom(headroom))) = node.sent.pop() else { panic!("no report") };
+    let Some(SentCall { request: Request::PeerHeadroom(headroom), .. }) = node.sent.pop() else {
+        panic!("no report")
+    };
     assert_eq!((memory.resident_limit_bytes() - headroom.memory) / 1000, 200);
 }
 

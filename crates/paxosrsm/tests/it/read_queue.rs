@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use paxos::{Slot, core::Paxos};
 use protocol::{DurableCore, Lsn, NodeId, Time};
+use simulator::SentCall;
 
 use paxosrsm::{
     Codec,
@@ -74,7 +75,9 @@ fn follower_reads_only_with_an_index_that_it_has_asked_for_after_the_read() {
     let first = node.0.submit(None, read.clone());
     let second = node.0.submit(None, read);
     for index in [Slot(1), Slot(2)] {
-        let Some((leader, call, Request::GetReadIndex(_))) = node.0.sent.pop() else {
+        let Some(SentCall { to: leader, call, request: Request::GetReadIndex(_) }) =
+            node.0.sent.pop()
+        else {
             panic!("the follower has not asked for index {index}: {:?}", node.0.replies)
         };
         node.0.on_reply(leader, call, ReadIndex(index).into());

@@ -346,7 +346,11 @@ fn snapshots_become_rarer_as_state_grows() {
 fn status_reports_stalled_disk() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     for is_healthy in [false, true] {
-        node.on_disk_health(is_healthy);
+        if is_healthy {
+            node.on_disk_recovered();
+        } else {
+            node.on_disk_stalled();
+        }
         let Some(Reply::Status(status)) = node.call(None, Request::Status) else { panic!() };
         assert_eq!(status.replica.is_disk_stalled, !is_healthy);
     }

@@ -17,7 +17,7 @@ use paxosrsm::{
     snapshot::{ChunkRequest, Job, JobResult, LoadedChunk, Restored, RestoredState},
 };
 use protocol::{CallId, DurableCore, Lsn, NodeId, Time};
-use simulator::Driver;
+use simulator::{Driver, SentCall};
 
 const ME: NodeId = NodeId(1);
 const LEADER: NodeId = NodeId(2);
@@ -62,8 +62,12 @@ impl Follower {
         let mut follower = Self(Driver::new(DurableCore::new(ME, replica, Lsn(0))));
         follower.wait(0);
         // A replica follows no leader until its peers have answered its first probes.
-        for (peer, call, _) in std::mem::take(&mut follower.0.sent) {
-            follower.reply(peer, call, Reply::Consensus(paxos::core::ProbeReply::default().into()));
+        for probe in std::mem::take(&mut follower.0.sent) {
+            follower.reply(
+                probe.to,
+                probe.call,
+                Reply::Consensus(paxos::core::ProbeReply::default().into()),
+            );
         }
         follower
     }
@@ -99,11 +103,12 @@ impl Follower {
         let heartbeat = Heartbeat { ballot, watermark, ..Heartbeat::default() };
         self.0.call(Some(LEADER), Request::Consensus(paxos::testing::stamped(heartbeat)));
         self.wait(100);
-        let mut requests = self.0.sent.iter().map(|(_, _, request)| request);
+        let mut requests = self.0.sent.iter().map(|sent| &sent.request);
         let fetch = requests.position(|r| {
             matches!(r, Request::Consensus(paxos::core::Request::Peer(_, PeerRequest::Fetch(_))))
         });
-        let (peer, call, _) = self.0.sent.remove(fetch.expect("the replica fetches"));
+        let SentCall { to: peer, call, .. } =
+            self.0.sent.remove(fetch.expect("the replica fetches"));
         let value = Value::batch(&[Bytes::from(vec![0; COMMAND_BYTES])]);
         let chosen = (floor.0..end.0).map(|slot| (Slot(slot), value.clone())).collect();
         let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
@@ -116,9 +121,9 @@ impl Follower {
 
     fn take_chunk_calls(&mut self) -> Vec<ChunkCall> {
         let mut calls = Vec::new();
-        self.0.sent.retain(|(peer, call, request)| {
-            let Request::Chunk(chunk) = request else { return true };
-            calls.push(ChunkCall { peer: *peer, call: *call, offset: chunk.offset });
+        self.0.sent.retain(|sent| {
+            let Request::Chunk(chunk) = &sent.request else { return true };
+            calls.push(ChunkCall { peer: sent.to, call: sent.call, offset: chunk.offset });
             false
         });
         calls
@@ -241,7 +246,10 @@ fn damaged_snapshot_is_avoided() {
         matches!(calls[..], [ChunkCall { peer: OTHER, offset: 0, .. }]),
         "another peer is asked"
     );
-    assert!(matches!(report, Some((LEADER, _, Request::SnapshotDamaged(UPTO)))));
+    assert!(matches!(
+        report,
+        Some(SentCall { to: LEADER, request: Request::SnapshotDamaged(UPTO), .. })
+    ));
 }
 
 #[test]
@@ -413,7 +421,12 @@ fn old_state_is_given_up_before_decoding() {
     node.0.call(None, Request::Snapshot { covering: Slot(5) });
     assert!(node.take_last_job().is_none(), "there is no state to hash or save");
     node.0.call(None, Request::command("b".into()));
-    assert!(node.0.sent.iter().any(|sent| matches!(sent, (LEADER, _, Request::Client(_)))));
+    assert!(
+        node.0
+            .sent
+            .iter()
+            .any(|sent| matches!(sent, SentCall { to: LEADER, request: Request::Client(_), .. }))
+    );
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
-use simulator::{Driver, assert_choice};
+use simulator::{Driver, SentCall, assert_choice};
 use viewservice::{
     Incarnation, JoinReply, Member, MemberAddr, Ping, PingReply, SERVICE_NODE, View, ViewNum,
 };
@@ -256,7 +256,7 @@ impl Harness {
                 self.truncations.push(Truncation { durable_at, first_needed });
             }
 
-            for (_, call, request) in self.driver.sent.drain(..) {
+            for SentCall { call, request, .. } in self.driver.sent.drain(..) {
                 assert!(call.0 < MAX_STEPS, "the replica never stops sending");
                 match request {
                     Request::Forward(forward) => self.forwards.push((call, forward)),

@@ -23,14 +23,11 @@ use pbservice::{
 };
 use protocol::SeqNum;
 use protocol::{CallId, NodeId};
-use simulator::ScriptRunner;
+use simulator::{Loss, ScriptRunner};
 use viewservice::{
     Incarnation, Join, Member, MemberAddr, Ping, PingReply, SERVICE_NODE, View, ViewNum,
     ViewService,
 };
-
-/// The caller of a dropped message learns at once that its call failed.
-const NOTIFY_CALLER: bool = true;
 
 type ScriptError = Box<dyn Error>;
 
@@ -81,7 +78,8 @@ impl PbRunner {
         loop {
             self.runner.wake_due();
             let cut_links = &self.cut_links;
-            self.runner.drop_messages(NOTIFY_CALLER, |from, to, _| cut_links.contains(&(from, to)));
+            self.runner
+                .drop_messages(Loss::Reported, |from, to, _| cut_links.contains(&(from, to)));
             let is_holding_forwards = self.is_holding_forwards;
             if !self
                 .runner
@@ -141,7 +139,7 @@ impl PbRunner {
             return Err("no forward is in flight".into());
         }
         if command.name == "deliver-drop-reply" {
-            self.runner.drop_messages(NOTIFY_CALLER, is_forward_reply);
+            self.runner.drop_messages(Loss::Reported, is_forward_reply);
         }
         self.run_until_idle();
         command.consume_args().reject_next()

@@ -22,7 +22,7 @@ use layer_suites::{
 use paxosrsm::message::Request;
 use protocol::{NodeId, Time};
 use shards::Shards;
-use simulator::{CheckResult, Fault, FaultPlan};
+use simulator::{CheckResult, DurationRange, Fault, FaultPlan};
 
 use crate::{
     arguments::Arguments,
@@ -40,7 +40,8 @@ pub const LAYERS: [(&str, &[&str]); 6] = [
 ];
 
 /// The time that a message takes, and a sync. Both are long enough to tell the events apart.
-const DELAY: (Duration, Duration) = (Duration::from_micros(1000), Duration::from_micros(1500));
+const DELAY: DurationRange =
+    DurationRange::new(Duration::from_micros(1000), Duration::from_micros(1500));
 const CLIENT_DELAY: Duration = Duration::from_millis(1);
 /// The number of clients that take commands: A and B. Durable servers also have C.
 const CLIENTS: usize = 2;

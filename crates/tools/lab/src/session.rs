@@ -11,7 +11,7 @@ use layer_suites::simulation::sim_cluster::{SimCluster, SimStore};
 use protocol::{NodeId, Time};
 use serde::Serialize;
 use simulator::{
-    CheckResult, Fault,
+    CheckResult, DurationRange, Fault,
     observation::{Explanation, InFlight, Observation, PendingEvent},
 };
 
@@ -344,7 +344,7 @@ impl<L: Layer> Session<L> {
                 let from = arguments.node(&nodes)?;
                 let to = arguments.node(&nodes)?;
                 let delay = arguments.duration()?;
-                Fault::Delay(from, to, (delay, delay))
+                Fault::Delay(from, to, DurationRange::new(delay, delay))
             }
             "cut" => {
                 let a = arguments.node(&nodes)?;

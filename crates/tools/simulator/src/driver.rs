@@ -7,6 +7,17 @@ use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
 /// The maximum number of times that a core is woken at one instant.
 const MAX_WAKES_AT_ONCE: u32 = 100_000;
 
+/// A call that a core has made to another node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SentCall<Request> {
+    /// The node that is called.
+    pub to: NodeId,
+    /// The id under which the core expects the reply.
+    pub call: CallId,
+    /// What the core asks.
+    pub request: Request,
+}
+
 /// An I/O-free protocol core, with the records, messages and outputs it has produced.
 ///
 /// Pass it inputs, then call [`sync`](Self::sync). Call
@@ -21,7 +32,7 @@ pub struct Driver<C: Core> {
     /// Records below this one are no longer needed.
     pub first_needed: Lsn,
     /// Calls to other nodes.
-    pub sent: Vec<(NodeId, CallId, C::Request)>,
+    pub sent: Vec<SentCall<C::Request>>,
     /// Replies not yet taken, with their request ids.
     pub replies: Vec<(u64, C::Reply)>,
     /// Outputs for the application.
@@ -58,7 +69,9 @@ impl<C: Core> Driver<C> {
         }
         while let Some(action) = self.next_action() {
             match action {
-                Action::Send { to, call, request } => self.sent.push((to, call, request)),
+                Action::Send { to, call, request } => {
+                    self.sent.push(SentCall { to, call, request })
+                }
                 Action::Reply { request_id, reply } => self.replies.push((request_id, reply)),
                 Action::Output(output) => self.outputs.push(output),
                 Action::TruncateLog(first_needed) => self.first_needed = first_needed,
@@ -111,9 +124,17 @@ impl<C: Core> Driver<C> {
         self.durable_core.on_call_failed(self.now, to, call);
     }
 
-    /// Tells the core that its disk has stalled, or works again.
-    pub fn on_disk_health(&mut self, is_healthy: bool) {
-        self.trace(format_args!("the disk {}", if is_healthy { "works" } else { "stalls" }));
+    /// Tells the core that its disk has stalled.
+    pub fn on_disk_stalled(&mut self) {
+        self.trace(format_args!("the disk stalls"));
+        let is_healthy = false;
+        self.durable_core.on_disk_health(self.now, is_healthy);
+    }
+
+    /// Tells the core that its disk works again.
+    pub fn on_disk_recovered(&mut self) {
+        self.trace(format_args!("the disk works"));
+        let is_healthy = true;
         self.durable_core.on_disk_health(self.now, is_healthy);
     }
 

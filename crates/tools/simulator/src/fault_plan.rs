@@ -6,6 +6,35 @@ use protocol::{NodeId, Rng, Time};
 
 use crate::Hardware;
 
+/// The bounds between which a delay is drawn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct DurationRange {
+    /// The shortest delay.
+    pub min: Duration,
+    /// The longest delay.
+    pub max: Duration,
+}
+
+impl DurationRange {
+    /// Returns the range from `min` to `max`.
+    #[must_use]
+    pub const fn new(min: Duration, max: Duration) -> Self {
+        Self { min, max }
+    }
+
+    /// Returns a random delay in the range.
+    pub(crate) fn draw(self, rng: &mut Rng) -> Duration {
+        rng.between(self.min, self.max)
+    }
+}
+
+/// Prints `(4s, 5s)`, which keeps a fault short in a trace.
+impl fmt::Debug for DurationRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        (self.min, self.max).fmt(f)
+    }
+}
+
 /// The baseline behavior of the network and the disks during a run.
 #[derive(Clone, Debug)]
 pub struct LinkProfile {
@@ -14,11 +43,11 @@ pub struct LinkProfile {
     /// The rate of message duplication, per mille.
     pub duplication: u64,
     /// The minimum and maximum message delay.
-    pub delay: (Duration, Duration),
+    pub delay: DurationRange,
     /// The rate of messages with ten times the delay, per mille.
     pub stragglers: u64,
     /// The minimum and maximum duration of a sync.
-    pub sync_latency: (Duration, Duration),
+    pub sync_latency: DurationRange,
     /// The rate of syncs that stall for up to two seconds, per mille.
     pub stalls: u64,
     /// The time after which an unanswered call fails. On slow [`Hardware`], the real server's
@@ -27,7 +56,8 @@ pub struct LinkProfile {
 }
 
 /// The delay range of [`Fault::Delay`] in random plans.
-pub const LONG_DELAY: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(5));
+pub const LONG_DELAY: DurationRange =
+    DurationRange::new(Duration::from_secs(4), Duration::from_secs(5));
 /// The slowdown factor of [`Fault::Slow`] in random plans.
 pub const SLOWDOWN: u32 = 10;
 
@@ -38,9 +68,12 @@ impl LinkProfile {
         Self {
             loss: 0,
             duplication: 0,
-            delay: (Duration::from_micros(40), Duration::from_micros(120)),
+            delay: DurationRange::new(Duration::from_micros(40), Duration::from_micros(120)),
             stragglers: 0,
-            sync_latency: (Duration::from_micros(150), Duration::from_micros(400)),
+            sync_latency: DurationRange::new(
+                Duration::from_micros(150),
+                Duration::from_micros(400),
+            ),
             stalls: 0,
             call_timeout: Duration::from_millis(300),
         }
@@ -65,7 +98,7 @@ pub enum Fault {
     /// Messages between different groups are dropped until `Heal`. Replaces all earlier cuts.
     Partition(Vec<Vec<NodeId>>),
     /// Messages from the first node to the second get a delay in this range until `Heal`.
-    Delay(NodeId, NodeId, (Duration, Duration)),
+    Delay(NodeId, NodeId, DurationRange),
     /// Messages from the first node to the second are held back at this rate, per mille, until `Heal`.
     /// That includes those in flight.
     Hold(NodeId, NodeId, u64),
@@ -104,7 +137,7 @@ impl fmt::Display for Fault {
             Self::Deaf(node) => write!(f, "{node} receives no more requests, only replies"),
             Self::Lossy(node, rate) => write!(f, "{node} loses {} % of its messages", rate / 10),
             Self::Partition(groups) => write!(f, "The network splits into {groups:?}"),
-            Self::Delay(from, to, (min, _)) => {
+            Self::Delay(from, to, DurationRange { min, .. }) => {
                 write!(f, "Messages from {from} to {to} take {min:?} or longer")
             }
             Self::Hold(from, to, _) => {
@@ -192,11 +225,14 @@ impl FaultPlan {
         }
         if is_enabled(DELAY) {
             let longest = Duration::from_micros(100 << rng.below(9));
-            profile.delay = (Duration::from_micros(40), longest.max(Duration::from_micros(120)));
+            profile.delay = DurationRange::new(
+                Duration::from_micros(40),
+                longest.max(Duration::from_micros(120)),
+            );
             profile.stragglers = rng.below(50);
         }
         if is_enabled(SLOW_SYNC) {
-            profile.sync_latency.1 = Duration::from_micros(400 << rng.below(8));
+            profile.sync_latency.max = Duration::from_micros(400 << rng.below(8));
             profile.stalls = rng.below(4);
         }
         // The interval between faults, and their duration, average from 30 ms to about 1 s.

@@ -68,18 +68,18 @@ mod world;
 
 pub use depth::{Depth, depth, has_few_seeds, is_replay, is_shallow, is_soak, seed_range};
 pub use difference::{difference, text_difference};
-pub use driver::Driver;
+pub use driver::{Driver, SentCall};
 pub use explore::{Model, explore};
 pub use fault_plan::{
-    Fault, FaultPlan, LONG_DELAY, LinkProfile, SLOWDOWN, random_partition, shrink,
+    DurationRange, Fault, FaultPlan, LONG_DELAY, LinkProfile, SLOWDOWN, random_partition, shrink,
 };
 pub use golden::Golden;
 pub use hardware::{BusyTime, CpuCosts, Hardware};
 pub use runner::{
-    assert_choice, binary_path, in_own_process, panic_message, panic_text, report_skipped,
-    run_test, scratch_dir,
+    TestRun, assert_choice, binary_path, in_own_process, panic_message, panic_text,
+    report_other_choice, report_skipped, run_test, scratch_dir,
 };
-pub use script_runner::{ScriptRunner, run_scripts};
+pub use script_runner::{Loss, ScriptRunner, run_scripts};
 pub use seeds::seeds;
 pub use trace::{begin_run, is_tracing, print_event, untraced};
 pub use world::{

@@ -33,7 +33,20 @@ const MIN_TMPFS_BYTES: u64 = 8 << 30;
 /// In any other run, unless `is_same`.
 #[track_caller]
 pub fn assert_choice(is_same: bool, choice: &str) {
-    assert!(is_same || tolerate(&format!("in Synod, {choice}")), "a choice has changed: {choice}");
+    if !is_same {
+        report_other_choice(choice);
+    }
+}
+
+/// Says that the code under test does not make this `choice` of Synod. See [`assert_choice`].
+///
+/// # Panics
+///
+/// Unless `cargo xtask test` runs the test.
+#[track_caller]
+pub fn report_other_choice(choice: &str) {
+    let is_tolerated = tolerate(&format!("in Synod, {choice}"));
+    assert!(is_tolerated, "a choice has changed: {choice}");
 }
 
 /// Reports a difference to `cargo xtask test`. Returns false if something else runs the test.
@@ -85,14 +98,22 @@ pub(crate) fn replay_command(seed: Option<u64>) -> Option<String> {
     Some(format!("cargo xtask replay {test}{seed}{depth}"))
 }
 
-/// Runs one test of this program in a new process, with `variable` set to `value`. Returns
-/// whether it passed, and what it printed.
+/// The result of [`run_test`].
+#[derive(Debug)]
+pub struct TestRun {
+    /// Whether the test has passed.
+    pub has_passed: bool,
+    /// The test's standard output, followed by its standard error.
+    pub printed: String,
+}
+
+/// Runs one test of this program in a new process, with `variable` set to `value`.
 ///
 /// # Panics
 ///
 /// If there is no such test.
 #[must_use]
-pub fn run_test(test: &str, variable: &str, value: &str) -> (bool, String) {
+pub fn run_test(test: &str, variable: &str, value: &str) -> TestRun {
     let mut command = Command::new(env::current_exe().expect("the path of the test program"));
     command
         .args([test, "--exact", "--include-ignored", "--nocapture"])
@@ -101,7 +122,7 @@ pub fn run_test(test: &str, variable: &str, value: &str) -> (bool, String) {
     let output = command.output().expect("the test program starts");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(printed.contains("running 1 test\n"), "there is no test {test}:\n{printed}");
-    (output.status.success(), printed)
+    TestRun { has_passed: output.status.success(), printed }
 }
 
 /// Runs `test` in a process without other tests, so that it can count memory, threads or sockets.
@@ -113,8 +134,8 @@ pub fn in_own_process(test: impl FnOnce()) {
     if env::var_os(CHILD).is_some() {
         return test();
     }
-    let (passed, printed) = run_test(&test_name(), CHILD, "1");
-    assert!(passed, "{printed}");
+    let run = run_test(&test_name(), CHILD, "1");
+    assert!(run.has_passed, "{}", run.printed);
 }
 
 /// Runs a `suite` that must fail, and returns its panic message. `flaw` names the bug that the

@@ -47,6 +47,15 @@ pub fn run_scripts<R: Runner>(folder: &str, runner: impl Fn() -> R) -> String {
     scripts
 }
 
+/// Whether a caller learns that its request, or the reply to it, was dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// The caller keeps waiting.
+    Silent,
+    /// The caller is told at once that its call has failed.
+    Reported,
+}
+
 /// A message in flight.
 struct Envelope<C: Core> {
     from: NodeId,
@@ -277,13 +286,8 @@ impl<C: Core> ScriptRunner<C> {
         true
     }
 
-    /// Drops all messages that match `filter`. With `notify_caller`, each caller is told that its
-    /// call failed.
-    pub fn drop_messages(
-        &mut self,
-        notify_caller: bool,
-        filter: impl Fn(NodeId, NodeId, &str) -> bool,
-    ) {
+    /// Drops all messages that match `filter`.
+    pub fn drop_messages(&mut self, loss: Loss, filter: impl Fn(NodeId, NodeId, &str) -> bool) {
         let in_flight = std::mem::take(&mut self.in_flight);
         for envelope in in_flight {
             let description = format_message(&envelope.message);
@@ -302,7 +306,7 @@ impl<C: Core> ScriptRunner<C> {
                 Message::Reply(_) => (envelope.to, envelope.from),
             };
             let now = self.now;
-            if notify_caller
+            if loss == Loss::Reported
                 && let Some(state) = self.nodes.get_mut(&caller)
                 && state.incarnation == envelope.incarnation
                 && let Some(durable_core) = state.durable_core.as_mut()

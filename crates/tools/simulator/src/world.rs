@@ -19,7 +19,7 @@ use std::{
 
 use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Rng, Time};
 
-use crate::{BusyTime, CpuCosts, Fault, FaultPlan};
+use crate::{BusyTime, CpuCosts, DurationRange, Fault, FaultPlan};
 
 pub use nodes::FaultStats;
 pub(crate) use nodes::SimNode;
@@ -163,7 +163,7 @@ pub struct World<S: SystemUnderTest> {
     /// The message loss rate of each lossy node, per mille.
     lossy: BTreeMap<NodeId, u64>,
     /// The delay range of each delayed link.
-    delayed: BTreeMap<(NodeId, NodeId), (Duration, Duration)>,
+    delayed: BTreeMap<(NodeId, NodeId), DurationRange>,
     held: BTreeMap<(NodeId, NodeId), HeldMessages<S::Core>>,
     /// The time at which each link of slow hardware will have sent its queued messages.
     link_busy_until: BTreeMap<(NodeId, NodeId), Time>,
@@ -504,7 +504,7 @@ impl<S: SystemUnderTest> World<S> {
     fn release(&mut self, link: (NodeId, NodeId), rate: u64) {
         let Some((_, messages)) = self.held.get_mut(&link) else { return };
         for event in messages.extract_if(.., |_| self.rng.chance(rate)).collect::<Vec<_>>() {
-            let at = self.now.plus(self.rng.between(Duration::ZERO, self.plan.profile.delay.0));
+            let at = self.now.plus(self.rng.between(Duration::ZERO, self.plan.profile.delay.min));
             self.enqueue(at, event, true);
         }
     }
@@ -602,7 +602,7 @@ impl<S: SystemUnderTest> World<S> {
         let now = self.now;
         if self.nodes.get(&to).is_none_or(|state| state.durable_core.is_none()) {
             // The node is down, so the connection is refused after one network delay.
-            let delay = self.rng.between(self.plan.profile.delay.0, self.plan.profile.delay.1);
+            let delay = self.plan.profile.delay.draw(&mut self.rng);
             let is_silent =
                 self.plan.hardware.as_ref().is_some_and(|hardware| hardware.has_silent_crashes);
             if !is_silent && !self.cuts.contains(&(to, from)) {

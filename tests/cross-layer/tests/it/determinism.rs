@@ -16,6 +16,6 @@ fn same_seed_gives_same_run_in_another_process() {
         return assert_eq!(runs, expected);
     }
     let test = "determinism::same_seed_gives_same_run_in_another_process";
-    let (passed, printed) = simulator::run_test(test, EXPECTED, &runs);
-    assert!(passed, "{printed}");
+    let run = simulator::run_test(test, EXPECTED, &runs);
+    assert!(run.has_passed, "{}", run.printed);
 }

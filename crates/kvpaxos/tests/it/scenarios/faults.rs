@@ -201,7 +201,7 @@ fn new_leader_fills_log_gaps() {
     scenario(10, |seed| {
         let mut plan = reliable_plan(seed);
         plan.profile.loss = 100;
-        plan.profile.delay.1 = Duration::from_millis(3);
+        plan.profile.delay.max = Duration::from_millis(3);
         let mut params = Params::new(3);
         params.group.max_in_flight_batches = 8;
         params.group.max_batch_commands = 1;
@@ -293,9 +293,9 @@ fn history_is_linearizable_under_combined_faults() {
         plan.profile.duplication = 200;
         // Even seeds delay a few messages by up to 2.2 s. Odd seeds delay many, but briefly.
         let (max_delay, stragglers) = if seed % 2 == 0 { (220, 30) } else { (5, 300) };
-        plan.profile.delay.1 = Duration::from_millis(max_delay);
+        plan.profile.delay.max = Duration::from_millis(max_delay);
         plan.profile.stragglers = stragglers;
-        plan.profile.sync_latency.1 = Duration::from_millis(5);
+        plan.profile.sync_latency.max = Duration::from_millis(5);
         // Use production timeouts, so that slow replies can still arrive.
         plan.profile.call_timeout = Duration::from_secs(1);
         let mut params = Params::new(7);

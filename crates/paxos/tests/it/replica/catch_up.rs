@@ -38,9 +38,8 @@ fn failed_fetch_goes_to_the_next_peer_with_twice_the_timeout() {
     node.call(Some(N3), heartbeat(ballot(1, N3), 10));
     for (peer, seconds) in [(N3, 2), (N2, 4), (N3, 8), (N2, 16), (N3, 16)] {
         node.run_millis(80);
-        let (to, _, fetch) =
-            node.driver.sent.iter().rfind(|(.., request)| is_fetch(request)).expect("a fetch");
-        assert_eq!((*to, fetch.timeout()), (peer, Duration::from_secs(seconds)));
+        let fetch = node.driver.sent.iter().rfind(|sent| is_fetch(&sent.request)).expect("a fetch");
+        assert_eq!((fetch.to, fetch.request.timeout()), (peer, Duration::from_secs(seconds)));
         node.fail_call(peer, is_fetch);
     }
 }

@@ -135,9 +135,9 @@ fn repeated_pre_vote_counts_each_peer_once() {
 #[test]
 fn node_with_stalled_disk_does_not_campaign() {
     let mut node = Harness::new(Mode::Append);
-    node.driver.on_disk_health(false);
+    node.driver.on_disk_stalled();
     assert_eq!(node.pre_vote(&ProbeReply::default()), None);
-    node.driver.on_disk_health(true);
+    node.driver.on_disk_recovered();
     node.campaign();
 }
 

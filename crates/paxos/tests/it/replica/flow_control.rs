@@ -68,7 +68,7 @@ fn rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk() {
     node.call(Some(N2), heartbeat(leader, 0));
     node.auto_sync = false;
     node.campaign();
-    node.driver.on_disk_health(false);
+    node.driver.on_disk_stalled();
     let held = node.driver.durable_core.held_count();
     let reply = node.call(Some(N2), heartbeat(leader, 0));
     assert_eq!(node.driver.durable_core.held_count(), held, "no further reply waits for the disk");
@@ -108,8 +108,8 @@ fn heartbeat_does_not_announce_a_large_value_in_transit() {
             node.reply(N2, is_accept, vote(ballot, slot));
         }
         let announced = |node: &Harness, peer| {
-            node.driver.sent.iter().rev().find_map(|(to, _, request)| match request {
-                Request::Peer(_, PeerRequest::Heartbeat(heartbeat)) if *to == peer => {
+            node.driver.sent.iter().rev().find_map(|sent| match &sent.request {
+                Request::Peer(_, PeerRequest::Heartbeat(heartbeat)) if sent.to == peer => {
                     Some(heartbeat.watermark.end.0)
                 }
                 _ => None,

@@ -7,9 +7,8 @@ use paxos::core::{Forward, ForwardReply};
 
 fn last_heartbeat(node: &mut Harness) -> Request {
     node.wake(Duration::from_millis(100));
-    let latest = node.driver.sent.iter().rfind(|(.., request)| is_heartbeat(request));
-    let (.., heartbeat) = latest.expect("a heartbeat was sent");
-    heartbeat.clone()
+    let latest = node.driver.sent.iter().rfind(|sent| is_heartbeat(&sent.request));
+    latest.expect("a heartbeat was sent").request.clone()
 }
 
 #[test]
@@ -99,7 +98,7 @@ fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
             };
             leader.call(None, request);
             leader.wake(Duration::ZERO);
-            let (.., accept) = &leader.driver.sent[0];
+            let accept = &leader.driver.sent[0].request;
             let vote = follower.call(Some(N1), accept.clone());
             leader.reply(N2, is_accept, vote.expect("a vote"));
             started_at.elapsed()

@@ -102,7 +102,7 @@ fn extreme_numbers_cause_no_panic_or_hang() {
                     node.call(Some(N2), request);
                 }
                 for reply in replies(number) {
-                    let call = node.driver.sent.last().map_or(CallId(1), |(_, call, _)| *call);
+                    let call = node.driver.sent.last().map_or(CallId(1), |sent| sent.call);
                     node.driver.on_reply(N2, call, reply);
                     node.drain();
                 }

@@ -100,7 +100,8 @@ fn recovery_fills_the_window_of_slots_or_of_bytes() {
         let votes = (0..2000).map(|slot| Proposal { slot: Slot(slot), ..old.clone() });
         let ballot = node.become_leader(votes.collect());
         assert_eq!(node.proposals().len(), window, "{bytes} bytes");
-        let first = node.driver.sent.iter().position(|(to, _, sent)| *to == N2 && is_accept(sent));
+        let first =
+            node.driver.sent.iter().position(|sent| sent.to == N2 && is_accept(&sent.request));
         node.driver.sent.truncate(first.expect("a proposal") + 1);
         node.reply(N2, is_accept, vote(ballot, 0));
         node.wake(Duration::ZERO);

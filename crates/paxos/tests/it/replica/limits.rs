@@ -128,5 +128,5 @@ fn lagging_node_fetches_immediately_with_zero_linger() {
     let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };
     node.call(Some(N2), stamped(heartbeat));
     node.wake(Duration::ZERO);
-    assert!(node.driver.sent.iter().any(|(_, _, request)| is_fetch(request)));
+    assert!(node.driver.sent.iter().any(|sent| is_fetch(&sent.request)));
 }

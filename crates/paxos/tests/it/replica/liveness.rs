@@ -4,7 +4,7 @@ use super::*;
 use paxos::core::{Forward, ForwardReply, RoleChangeReason};
 
 fn fetch_count(node: &Harness) -> usize {
-    node.driver.sent.iter().filter(|(_, _, request)| is_fetch(request)).count()
+    node.driver.sent.iter().filter(|sent| is_fetch(&sent.request)).count()
 }
 
 #[test]
@@ -24,9 +24,9 @@ fn fetch_without_new_values_backs_off() {
         snapshot: None,
     };
     for _ in 0..50 {
-        let (to, call, request) = node.driver.sent.last().cloned().expect("a request was sent");
-        if is_fetch(&request) {
-            node.driver.on_reply(to, call, page.clone().into());
+        let sent = node.driver.sent.last().cloned().expect("a request was sent");
+        if is_fetch(&sent.request) {
+            node.driver.on_reply(sent.to, sent.call, page.clone().into());
             node.drain();
         }
         node.wake(Duration::ZERO);

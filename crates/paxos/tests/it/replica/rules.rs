@@ -201,6 +201,6 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     node.driver.sent.clear();
     node.run_millis(5); // After `commit_linger`, a heartbeat announces the chosen slot.
     let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Vec::new() };
-    let (.., request) = &node.driver.sent[0];
+    let request = &node.driver.sent[0].request;
     assert_eq!(*request, stamped(Heartbeat { ballot, watermark, ..Heartbeat::default() }));
 }

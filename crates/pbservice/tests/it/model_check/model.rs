@@ -340,7 +340,7 @@ impl ModelCheck {
         });
         println!("{explored} states");
         for (goal, _) in missing {
-            simulator::assert_choice(false, &format!("the search reaches a state in which {goal}"));
+            simulator::report_other_choice(&format!("the search reaches a state in which {goal}"));
         }
     }
 

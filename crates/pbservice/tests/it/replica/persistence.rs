@@ -384,7 +384,7 @@ fn full_primary_refuses_puts_until_deletes_free_space() {
 fn status_reports_stalled_disk_without_waiting_for_it() {
     let driver = &mut run_workload(1, 0).harness.driver;
     driver.submit(None, submit(1, put("k", "v")));
-    driver.on_disk_health(false);
+    driver.on_disk_stalled();
     let request_id = driver.submit(None, Request::Status);
     driver.collect();
     let reply = driver.take_reply(request_id);

@@ -188,9 +188,9 @@ fn stalled_backup_bounds_queued_bytes() {
 #[test]
 fn stalled_disk_rejects_requests_as_busy() {
     let mut primary = lone_primary();
-    primary.driver.on_disk_health(false);
+    primary.driver.on_disk_stalled();
     assert_eq!(primary.call(get("k")), Err(RequestError::Busy));
-    primary.driver.on_disk_health(true);
+    primary.driver.on_disk_recovered();
     assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(None)));
 }
 

@@ -17,8 +17,8 @@ use pbservice::{
     ClientReply, Command, Get, OpenSession, Reply, Request, RequestError, Response, ServerRole,
     SessionId, Submit,
 };
-use protocol::Rng;
-use protocol::SeqNum;
+use protocol::{Rng, SeqNum};
+use simulator::DurationRange;
 use viewservice::PING_INTERVAL;
 
 #[test]
@@ -47,7 +47,7 @@ fn primary_serves_during_state_transfer() {
     scenario(10, |seed| {
         let mut plan = reliable_plan(seed);
         // Slow links make the state transfer long enough to overlap with requests.
-        plan.profile.delay = (Duration::from_millis(1), Duration::from_millis(4));
+        plan.profile.delay = DurationRange::new(Duration::from_millis(1), Duration::from_millis(4));
         let mut cluster = PbCluster::with_servers_down(Params::new(2), plan, &[2]);
         let clients = cluster.add_clients(4);
         for n in 0..30 {
@@ -126,7 +126,7 @@ fn no_server_replies_after_last_copy_is_lost() {
     scenario(10, |seed| {
         let mut rng = Rng::new(seed).fork(0x8205);
         let mut plan = reliable_plan(seed);
-        plan.profile.delay = (Duration::from_millis(1), Duration::from_millis(4));
+        plan.profile.delay = DurationRange::new(Duration::from_millis(1), Duration::from_millis(4));
         let mut cluster = PbCluster::with_servers_down(Params::new(3), plan, &[2, 3]);
         let client = cluster.add_client();
         for n in 0..20 {

@@ -431,7 +431,7 @@ fn durable_pair_recovers_from_total_power_loss() {
     scenario(10, |seed| {
         let mut rng = Rng::new(seed).fork(0x8225);
         let mut plan = reliable_plan(seed);
-        plan.profile.sync_latency.1 = Duration::from_millis(1 << rng.below(5));
+        plan.profile.sync_latency.max = Duration::from_millis(1 << rng.below(5));
         let params = Params {
             is_durable: true,
             checkpoint_bytes: 500 << rng.below(6),

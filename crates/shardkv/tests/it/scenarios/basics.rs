@@ -292,7 +292,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
             return;
         }
     }
-    simulator::assert_choice(false, "the shardmaster balances this load by a cyclic migration");
+    simulator::report_other_choice("the shardmaster balances this load by a cyclic migration");
 }
 
 /// Each group loses one shard and gains one in the same configuration. This would deadlock if a

@@ -34,7 +34,7 @@ const FAILING: &str = "recording::node_forgets_its_log";
 
 #[test]
 fn failing_simulation_prints_the_command_that_opens_it() {
-    let (has_passed, printed) = simulator::run_test(FAILING, "MUST_FAIL", "1");
+    let simulator::TestRun { has_passed, printed } = simulator::run_test(FAILING, "MUST_FAIL", "1");
     let command = format!("cargo xtask replay {FAILING} --seed 0 ");
     let opens_lab = |line: &&str| line.contains(&command) && line.ends_with(" --lab");
     assert!(!has_passed && printed.lines().filter(opens_lab).count() == 1, "{printed}");
@@ -43,7 +43,9 @@ fn failing_simulation_prints_the_command_that_opens_it() {
 #[test]
 fn recording_ends_with_the_event_that_fails() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    assert!(!simulator::run_test(FAILING, "SYNOD_RECORDING", file.path().to_str().unwrap()).0);
+    assert!(
+        !simulator::run_test(FAILING, "SYNOD_RECORDING", file.path().to_str().unwrap()).has_passed
+    );
     let recording: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     let frames = recording["frames"].as_array().unwrap().iter();
     let sentences: Vec<_> = frames.map(|it| it["event"]["sentence"].as_str().unwrap()).collect();
@@ -64,8 +66,8 @@ fn hashes_are_printed() {
 #[test]
 fn recording_does_not_change_a_run() {
     let hashes = |variable| {
-        let (_, printed) =
-            simulator::run_test("recording::hashes_are_printed", variable, "/dev/null");
+        let printed =
+            simulator::run_test("recording::hashes_are_printed", variable, "/dev/null").printed;
         printed.split_once("hashes [").expect(&printed).1.lines().next().unwrap().to_owned()
     };
     assert_eq!(hashes("SYNOD_RECORDING"), hashes("UNUSED"));

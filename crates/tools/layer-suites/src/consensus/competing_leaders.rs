@@ -17,7 +17,7 @@ use paxosrsm::{
     sessions,
 };
 use protocol::{NodeId, Rng};
-use simulator::Fault;
+use simulator::{DurationRange, Fault};
 
 use super::Subject;
 use crate::simulation::{
@@ -86,8 +86,8 @@ pub(super) fn run<E: ConsensusEngine>(mut subject: Subject<E>, seed: u64) {
     let mut rng = Rng::new(seed).fork(0xAD_5E);
     let nodes = subject.params.nodes();
     let mut plan = reliable_plan(seed);
-    plan.profile.delay = (Duration::from_micros(200), Duration::from_millis(2));
-    plan.profile.sync_latency.1 = Duration::from_millis(1 << rng.below(4));
+    plan.profile.delay = DurationRange::new(Duration::from_micros(200), Duration::from_millis(2));
+    plan.profile.sync_latency.max = Duration::from_millis(1 << rng.below(4));
     subject.params.workload.timeout = CLIENT_TIMEOUT;
     let mut one_of = |rates: [u64; 3]| rates[rng.below(3) as usize];
     let rates = Rates {

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use paxosrsm::{ConsensusEngine, consensus::Consensus};
 use protocol::NodeId;
+use simulator::DurationRange;
 
 use super::{Check, MAX_TRAILING_ENTRIES, Subject};
 use crate::simulation::{
@@ -97,7 +98,8 @@ fn commits_concurrent_commands<E: ConsensusEngine>(subject: Subject<E>, seed: u6
 /// All members lose power as soon as a command is acknowledged.
 fn survives_power_cuts<E: ConsensusEngine>(subject: Subject<E>, seed: u64) {
     let mut plan = reliable_plan(seed);
-    plan.profile.sync_latency = (Duration::from_millis(5), Duration::from_millis(20));
+    plan.profile.sync_latency =
+        DurationRange::new(Duration::from_millis(5), Duration::from_millis(20));
     let mut cluster = subject.start(plan);
     let client = cluster.add_client(&cluster.members());
     for round in 0..10 {

@@ -105,7 +105,7 @@ pub fn run_seeds(
 pub fn power_cut_plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
     let mut rng = Rng::new(seed).fork(0x8909);
     let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(3));
-    plan.profile.sync_latency.1 = Duration::from_millis(1 << rng.below(6));
+    plan.profile.sync_latency.max = Duration::from_millis(1 << rng.below(6));
     let mut crash_at = Time::ZERO.plus(Duration::from_millis(50));
     while crash_at < plan.fault_phase_end {
         let restart_at =

@@ -440,7 +440,7 @@ impl<S: SystemUnderTest> World<S> {
         let count = state.pending.len();
         let incarnation = state.incarnation;
         let profile = &self.plan.profile;
-        let mut latency = self.rng.between(profile.sync_latency.0, profile.sync_latency.1);
+        let mut latency = profile.sync_latency.draw(&mut self.rng);
         if self.rng.chance(profile.stalls) {
             latency += self.rng.between(Duration::ZERO, Duration::from_secs(2));
         }
@@ -578,14 +578,14 @@ impl<S: SystemUnderTest> World<S> {
             self.stats.lost += 1;
             return Vec::new();
         }
-        if let Some((min, max)) = self.delayed.get(&(from, to)) {
+        if let Some(range) = self.delayed.get(&(from, to)) {
             self.stats.delayed += 1;
-            return vec![self.rng.between(*min, *max)];
+            return vec![range.draw(&mut self.rng)];
         }
         let copies = if self.rng.chance(profile.duplication) { 2 } else { 1 };
         (0..copies)
             .map(|_| {
-                let delay = self.rng.between(profile.delay.0, profile.delay.1);
+                let delay = profile.delay.draw(&mut self.rng);
                 if self.rng.chance(profile.stragglers) { delay * 10 } else { delay }
             })
             .collect()

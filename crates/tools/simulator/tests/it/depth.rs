@@ -23,7 +23,7 @@ fn environment_chooses_the_depth() {
         ("soak:2", "seeds 8000..12000, few: false"),
         ("deep", "SYNOD_DEPTH must be shallow, full, soak or soak:ROUND"),
     ] {
-        let (_, printed) = simulator::run_test("depth::seeds_are_printed", "SYNOD_DEPTH", depth);
+        let printed = simulator::run_test("depth::seeds_are_printed", "SYNOD_DEPTH", depth).printed;
         assert!(printed.contains(expected), "{depth}: {printed}");
     }
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use protocol::{Action, Core, Effects, Immediate, Input, Lsn, NodeId, Responder, Time};
 
 use simulator::{
-    CheckResult, ClusterView, Fault, FaultPlan, Io, Record, SystemUnderTest, World, shrink,
+    CheckResult, ClusterView, DurationRange, Fault, FaultPlan, Io, Record, SystemUnderTest, World,
+    shrink,
 };
 
 /// A counter that broadcasts each increment. With `replies_early`, it replies before the count is
@@ -182,8 +183,10 @@ fn records_that_pile_up_before_a_slow_disk_are_detected() {
     let nodes = [NodeId(1)];
     for (sync_millis, is_detected) in [(1, false), (300, true)] {
         let mut plan = FaultPlan::fault_free(1, Duration::from_secs(2));
-        plan.profile.sync_latency =
-            [sync_millis, sync_millis + 1].map(Duration::from_millis).into();
+        plan.profile.sync_latency = DurationRange::new(
+            Duration::from_millis(sync_millis),
+            Duration::from_millis(sync_millis + 1),
+        );
         let system = CounterSystem {
             nodes: nodes.into(),
             replies_early: false,

@@ -34,7 +34,7 @@ fn search_fails_at_four() {
 #[test]
 fn failed_search_prints_only_a_shortest_path() {
     for way in ["error", "panic"] {
-        let (has_passed, printed) =
+        let simulator::TestRun { has_passed, printed } =
             simulator::run_test("traces::search_fails_at_four", "SYNOD_TRACE", way);
         let events: Vec<_> = printed.lines().filter_map(|line| line.strip_prefix("| ")).collect();
         assert_eq!((has_passed, events), (false, vec!["1", "from 0", "3", "from 1"]), "{way}");
@@ -51,7 +51,7 @@ fn choice_differs() {
 #[test]
 fn only_a_verdict_tolerates_another_choice() {
     let run = |variable| simulator::run_test("traces::choice_differs", variable, "1");
-    let (has_passed, printed) = run("SYNOD_OTHER_CHOICES");
+    let simulator::TestRun { has_passed, printed } = run("SYNOD_OTHER_CHOICES");
     assert!(has_passed && printed.contains("differs: in Synod, ties go left\n"), "{printed}");
-    assert!(!run("MUST_FAIL").0);
+    assert!(!run("MUST_FAIL").has_passed);
 }

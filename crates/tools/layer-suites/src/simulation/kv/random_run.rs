@@ -85,11 +85,11 @@ fn random_params(rng: &mut Rng, has_churn: bool) -> Params {
 /// new leaders must complete the proposals of their predecessors.
 fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
     let mut rng = Rng::new(seed).fork(0x3D_71_4F);
-    plan.profile.delay.1 = Duration::from_micros(400 + rng.below(3000));
+    plan.profile.delay.max = Duration::from_micros(400 + rng.below(3000));
     plan.profile.stragglers = 200;
     plan.profile.loss = rng.below(300);
     plan.profile.stalls = rng.below(120);
-    plan.profile.sync_latency.1 = Duration::from_millis(1);
+    plan.profile.sync_latency.max = Duration::from_millis(1);
     plan.faults.clear();
     let nodes = params.nodes();
     let interval = Duration::from_millis(20 << rng.below(2));

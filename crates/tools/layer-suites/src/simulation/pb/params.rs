@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use protocol::{NodeId, Rng, Time};
-use simulator::{Fault, FaultPlan, LONG_DELAY, SLOWDOWN, random_partition};
+use simulator::{DurationRange, Fault, FaultPlan, LONG_DELAY, SLOWDOWN, random_partition};
 use viewservice::SERVICE_NODE;
 
 use crate::simulation::workload::WorkloadParams;
@@ -151,7 +151,8 @@ fn add_fault(
             if rng.chance(500) {
                 // Also delay forwards and their replies, so that they may span a view change.
                 let max_delay = Duration::from_millis(20 << rng.below(5));
-                let slow = |from, to| (start, Fault::Delay(from, to, (max_delay / 4, max_delay)));
+                let range = DurationRange::new(max_delay / 4, max_delay);
+                let slow = |from, to| (start, Fault::Delay(from, to, range));
                 plan.faults.extend([slow(server, peer), slow(peer, server)]);
             }
         }

@@ -132,7 +132,7 @@ impl Benchmark {
         params.workload.timeout = ATTEMPT_TIMEOUT;
         let mut plan = reliable_plan(self.seed);
         // A connection does not reorder messages.
-        plan.profile.delay.1 = plan.profile.delay.0;
+        plan.profile.delay.max = plan.profile.delay.min;
         // The delays and sync times of the profile apply, and the disk adds none for its bytes.
         plan.hardware = Some(Hardware {
             round_trip: Duration::ZERO,
