@@ -114,12 +114,15 @@ async fn unfinished_frames_share_one_budget() {
         assert_eq!(was_read, number < fitting, "frame {number}");
         senders.push(stream);
     }
+
     let client = fixture.client();
     let large = Request::Echo(data.into());
     echo(&client, "small frames need no reservation").await;
     call(&fixture.node(), large.clone()).await.expect("nodes have their own budget");
+
     let mut waiting = Box::pin(call(&client, large.clone()));
     assert!(timeout(MOMENT, &mut waiting).await.is_err());
+
     // Free the budget for the two frames that are already waiting, and for this call.
     senders.drain(..3);
     waiting.await.expect("closed connections return their reservations");

@@ -187,6 +187,7 @@ async fn conformance_suite_detects_each_defect() {
         (Defect::SwapsBytes, "left == right"),
         (Defect::AcceptNotCancelSafe, "timed out: connect"),
     ];
+
     for (defect, expected) in defects {
         let network = Arc::new(BrokenNetwork { memory: MemoryNetwork::new(), defect });
         let Err(panic) = AssertUnwindSafe(conformance::network(network)).catch_unwind().await

@@ -32,6 +32,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         assert_eq!(read_hello(&mut &bytes[..]).await.expect("a valid hello"), hello);
         golden.add(name, &bytes);
     }
+
     golden.section("Handshake replies: the server's id, cluster and peers, or a refusal");
     golden.add("accepted", &accepted);
     let (name_of, all_names) = simulator::variants!(ConnectionRefusal:
@@ -51,6 +52,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         ConnectionRefusal::Denied(net::Denied(net::Role::Node)),
     ];
     assert_eq!(refusals.iter().map(name_of).collect::<Vec<_>>(), all_names);
+
     for refusal in refusals {
         let bytes = encode_reply(Err(refusal.clone())).await;
         let hello = net::Identity::client().hello("kv");
@@ -58,10 +60,12 @@ async fn handshakes_and_frames_match_golden_bytes() {
         assert!(matches!(received, Err(HandshakeError::Refused(reason)) if reason == refusal));
         golden.add(name_of(&refusal), &bytes);
     }
+
     golden.section("Frames. A request has length, variant, time left, id, message");
     let mut bytes = bytes::BytesMut::new();
     codec::client().encode(request("hi"), &mut bytes).unwrap();
     golden.add("request", &bytes.split());
+
     let trace_context = trace::Context::default();
     codec::client()
         .encode(ClientMessage::Cancel { trace_context, request_id: 300 }, &mut bytes)
@@ -69,9 +73,11 @@ async fn handshakes_and_frames_match_golden_bytes() {
     golden.add("cancel", &bytes);
     let cancel = server().decode(&mut bytes).unwrap();
     assert!(matches!(cancel, Some(ClientMessage::Cancel { request_id: 300, .. })));
+
     let reply = Response { request_id: 300, message: Ok(Outgoing::new("ho")) };
     server().encode(reply, &mut bytes).unwrap();
     golden.add("reply", &bytes);
+
     add_errors(&mut golden);
     golden.finish();
 }

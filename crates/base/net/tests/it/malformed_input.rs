@@ -77,17 +77,20 @@ async fn garbage_is_malformed() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
     fixture.assert_rejected(&framed(b""), "malformed").await;
     fixture.assert_rejected(&framed(&[0xff; 100]), "malformed").await;
+
     // A deadline whose nanoseconds overflow its seconds. The fields of a request are variant,
     // seconds, nanoseconds, id and message.
     let overflow = (0u8, u64::MAX, u32::MAX, 1u64, 1u8);
     fixture
         .assert_rejected(&framed(&protocol::codec::encode(&overflow, 1024).unwrap()), "malformed")
         .await;
+
     // A valid request with one extra byte, which the length prefix includes.
     let mut trailing = request(Request::WhoAmI);
     trailing[3] += 1;
     trailing.push(0);
     fixture.assert_rejected(&trailing, "malformed").await;
+
     // Corrupt each byte of a valid request in turn. The other client must be unaffected.
     let valid = request(Request::Echo("text".into()));
     for offset in 4..valid.len() {

@@ -78,6 +78,7 @@ async fn short_lived_connections_cause_backoff() {
             }
         }
     });
+
     let peers = echo_service::peers(network, &addr);
     let start = Instant::now();
     while !closing_server.is_finished() {
@@ -295,17 +296,21 @@ async fn call_from_a_restarted_node_ends_the_backoff_to_it() {
         };
         Peers::<Request, Reply>::new(Arc::clone(&network), config)
     };
+
     let own_server = serve(&own, &Addr::any()).await;
     let addr = network.listen(&Addr::any()).await.unwrap().addr();
     let peers = connect(&own, SERVER, &addr);
+
     // Each call makes an attempt, so that the backoff reaches its maximum.
     for _ in 0..10 {
         tokio::time::sleep(Duration::from_secs(1)).await;
         peers.call(SERVER, Request::WhoAmI).await.unwrap_err();
     }
+
     let _server = serve(&other, &addr).await;
     tokio::time::sleep(Duration::from_millis(1)).await;
     peers.call(SERVER, Request::WhoAmI).await.expect_err("the backoff still lasts");
+
     connect(&other, CLIENT, &own_server.addr).call(CLIENT, Request::WhoAmI).await.unwrap();
     peers.call(SERVER, Request::WhoAmI).await.expect("the backoff has ended");
 }

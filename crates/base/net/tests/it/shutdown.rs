@@ -20,12 +20,14 @@ async fn stopped_server_and_clients_leak_no_tasks() {
     let remote = faults.wrap(Arc::new(TcpNetwork), "n1");
     let local: Arc<dyn Network> = Arc::new(faults.wrap(Arc::new(TcpNetwork), "n2"));
     let before = alive_tasks();
+
     let server = echo_service::serve(&remote).await;
     let clients: Vec<_> =
         (0..10).map(|_| echo_service::peers(Arc::clone(&local), &server.addr)).collect();
     for peers in &clients {
         echo_service::echo(peers, "hello").await;
     }
+
     // Shut down during a partition, with calls in flight.
     let hanging = clients.iter().map(|peers| {
         let peers = peers.clone();
@@ -36,10 +38,12 @@ async fn stopped_server_and_clients_leak_no_tasks() {
     faults.isolate("n2");
     let counters = Arc::clone(&server.counters);
     server.shutdown().await.unwrap();
+
     assert_eq!((counters.snapshot()["open"], counters.snapshot()["panics"]), (0, 0));
     for call in hanging {
         assert!(call.await.unwrap().is_err());
     }
+
     drop(clients);
     wait_until("all tasks have ended", || alive_tasks() == before).await;
 }
@@ -52,10 +56,12 @@ async fn peers_dropped_during_partition_leak_no_tasks() {
     let peers =
         echo_service::peers(Arc::new(faults.wrap(Arc::new(TcpNetwork), "n2")), &server.addr);
     echo_service::echo(&peers, "hello").await;
+
     faults.isolate("n2");
     let big = echo_service::call(&peers, Request::Echo(vec![0; 1 << 20].into()));
     let result = tokio::time::timeout(Duration::from_millis(20), big).await;
     assert!(result.is_err(), "the call hangs during the partition");
+
     // A new connection attempt hangs as well.
     let connecting =
         echo_service::peers(Arc::new(faults.wrap(Arc::new(TcpNetwork), "n2")), &server.addr);
@@ -64,6 +70,7 @@ async fn peers_dropped_during_partition_leak_no_tasks() {
         echo_service::call(&connecting, Request::WhoAmI),
     );
     assert!(attempt.await.is_err());
+
     drop((peers, connecting));
     // The partition hides the close from the server, so its connection task remains.
     wait_until("the client tasks have ended", || alive_tasks() == before + 1).await;

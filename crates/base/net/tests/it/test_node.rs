@@ -254,6 +254,7 @@ impl Node {
         let mut running = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), me))
             .mount_per_class("register", service)
             .start(listener);
+
         let core = Register::default();
         let log = ManualLog::default();
         let outputs = Arc::new(Mutex::new(Vec::new()));

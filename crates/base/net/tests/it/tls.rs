@@ -143,6 +143,7 @@ async fn each_role_includes_the_lower_ones() {
     let identity = Identity::fixed(ClusterId(echo_service::CLUSTER), echo_service::SERVER);
     let server = Server::new(identity).mount("echo", service);
     let server = echo_service::serve_with(&*authority.tcp(Role::Node), &Addr::any(), server).await;
+
     for role in Role::ALL {
         let peers = echo_service::peers_with(authority.tcp(role), &server.addr, Identity::client());
         for (index, needed) in Role::ALL.into_iter().enumerate() {
@@ -153,6 +154,7 @@ async fn each_role_includes_the_lower_ones() {
                 result => assert!(role >= needed && result.is_ok(), "{role}: {result:?}"),
             }
         }
+
         let as_node = echo_service::peers(authority.tcp(role), &server.addr);
         match echo_service::call(&as_node, Request::WhoAmI).await {
             Ok(_) => assert_eq!(role, Role::Node, "it has named a node id"),
@@ -231,12 +233,14 @@ async fn bad_files_are_ignored_and_renewed_ones_are_used() {
     let dir = old.issue(Role::Node);
     let certificates = Certificates::load(dir.path(), Role::Node).unwrap();
     let server = echo_service::serve(&Tls::new(Arc::new(TcpNetwork), certificates.clone())).await;
+
     let read = |dir: &TempDir, name| fs::read_to_string(dir.path().join(name)).unwrap();
     let now = SystemTime::now();
     let name = Role::Node.dns_name();
     let renewed = new.issue_named(Role::Node, name.clone(), now + 9 * DAY);
     let expired = old.issue_named(Role::Node, name, now - DAY);
     let of_client = old.issue_named(Role::Node, Role::Client.dns_name(), now + DAY);
+
     for (name, text, problem) in [
         ("node.crt", read(&dir, "node.crt")[..200].to_owned(), "not a PEM certificate"),
         ("node.crt", read(&expired, "node.crt"), "has expired"),
@@ -253,6 +257,7 @@ async fn bad_files_are_ignored_and_renewed_ones_are_used() {
         fs::write(dir.path().join(name), before).unwrap();
     }
     assert!(certificates.expires_at() < now + 2 * DAY);
+
     for name in [CA_FILE, "node.crt", "node.key"] {
         fs::write(dir.path().join(name), read(&renewed, name)).unwrap();
     }

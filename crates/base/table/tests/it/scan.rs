@@ -59,6 +59,7 @@ fn scan_page_is_bounded_in_keys_and_bytes() {
     // Keys without the prefix do not count toward the limit.
     assert_eq!(page_sizes(&table, "y", Projection::Keys), [MAX_PAGE_KEYS, MAX_PAGE_KEYS / 2]);
     assert_eq!(page_sizes(&table, "z", Projection::Keys), [0]);
+
     // A client may send any limit.
     for (limit, size) in [(0, 1), (7, 7), (MAX_PAGE_KEYS + 1, MAX_PAGE_KEYS)] {
         let range = KeyRange::default();
@@ -67,6 +68,7 @@ fn scan_page_is_bounded_in_keys_and_bytes() {
         assert_eq!(page.entries.len(), size);
         assert!(page.entries.iter().all(|(_, entry)| entry.value.is_empty()));
     }
+
     // The page ends with the value that reaches the byte limit.
     let mut table = Table::default();
     for n in 0..4 {
