@@ -48,6 +48,7 @@ async fn replicas_report_consistent_status_and_digest() {
     cluster.kv_client(1).put(b("k"), b("v")).await.expect("put");
     let leader = cluster.kv_leader().await;
     let connections = cluster.kv_connections("client");
+
     wait_until("all replicas have caught up", async || {
         let mut hashes = Vec::new();
         for id in &cluster.nodes() {
@@ -59,8 +60,10 @@ async fn replicas_report_consistent_status_and_digest() {
         hashes.windows(2).all(|pair| pair[0] == pair[1])
     })
     .await;
+
     let status = connections.status(leader).await.expect("status").replica;
     assert_eq!((status.consensus.role, status.consensus.leader), (Role::Leader, Some(leader)));
+
     let mut digests = Vec::new();
     for id in &cluster.nodes() {
         digests.push(connections.digest(*id).await.expect("digest"));
@@ -75,6 +78,7 @@ async fn lagging_replica_installs_snapshot_over_network() {
     let mut cluster = on_disk(2000).await;
     let lagging = NodeId(3);
     cluster.stop(lagging).await;
+
     let mut client = cluster.kv_client(1);
     let value = Bytes::from(vec![7; 3000]);
     for number in 0..60 {
@@ -87,6 +91,7 @@ async fn lagging_replica_installs_snapshot_over_network() {
         })
         .await;
     }
+
     cluster.start(lagging).await;
     let wait_for_catch_up = async |cluster: &TestCluster| {
         wait_until("the replica has caught up", async || {
@@ -99,6 +104,7 @@ async fn lagging_replica_installs_snapshot_over_network() {
         .await;
     };
     wait_for_catch_up(&cluster).await;
+
     let status = cluster.kv_status(lagging).await.replica;
     // The replica applied fewer than the 60 commands itself; the rest came with the snapshot.
     assert!(status.snapshot.0 > 0 && status.commands < 60, "{status:?}");
@@ -107,8 +113,10 @@ async fn lagging_replica_installs_snapshot_over_network() {
         digest,
         cluster.kv_connections("client").digest(cluster.kv_leader().await).await.expect("digest")
     );
+
     let log = cluster.kv_status(NodeId(1)).await.log.expect("the log is on disk");
     assert!(log.syncs > 0 && log.records > 0 && log.live_bytes > 0, "{log:?}");
+
     // Restart from the installed snapshot.
     cluster.stop(lagging).await;
     cluster.start(lagging).await;

@@ -73,6 +73,7 @@ fn decoding_random_bytes_never_panics() {
         // A checksum protects snapshots, but `restore` must still tolerate any input.
         let _ = paxosrsm::conformance::restore::<Store>(&random_bytes);
     });
+
     let format = Store::default().snapshot().into_bytes()[0];
     let forged = paxosrsm::LazySnapshot::from_serde(format, u64::MAX).into_bytes();
     assert!(
@@ -113,6 +114,7 @@ fn encodings_match_golden_bytes() {
         "put many" => Command::PutMany(_),
     );
     golden.add_all(&commands(), variants, encode, decode);
+
     golden.section("responses, as cached in the session table of a snapshot");
     let variants = simulator::variants!(Response:
         "written" => Response::Written(_),
@@ -121,6 +123,7 @@ fn encodings_match_golden_bytes() {
         "too large" => Response::TooLarge,
     );
     golden.add_all(&responses(), variants, encode, decode);
+
     golden.section("queries");
     let variants = simulator::variants!(Query:
         "get" => Query::Get(_),
@@ -128,6 +131,7 @@ fn encodings_match_golden_bytes() {
         "scan" => Query::Scan(_),
     );
     golden.add_all(&queries(), variants, encode, decode);
+
     golden.section("query results");
     let variants = simulator::variants!(QueryResult:
         "one" => QueryResult::One(_),
@@ -136,6 +140,7 @@ fn encodings_match_golden_bytes() {
         "result too large" => QueryResult::TooLarge,
     );
     golden.add_all(&query_results(), variants, encode, decode);
+
     golden
         .section("snapshot: format, entries, their size, clock, last deletion, deadlines, history");
     let mut store = Store::default();

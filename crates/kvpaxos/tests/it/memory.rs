@@ -22,15 +22,18 @@ fn idle_session_costs_little_memory() {
     if cfg!(not(target_os = "linux")) {
         return simulator::report_skipped("needs the `/proc` of Linux");
     }
+
     simulator::in_own_process(|| {
         let put = Command::Put(b("k"), Bytes::from(vec![7; 1000]));
         let mut sessions = Sessions::new(Store::default());
         let before = resident_bytes();
+
         for client in (1..=CLIENTS).map(ClientId::lowest) {
             sessions.apply(sessions::Command::Register { nonce: 0 });
             let command = put.clone();
             sessions.apply(sessions::Command::Execute { client, seq: SeqNum(1), command });
         }
+
         let in_memory = resident_bytes().saturating_sub(before) / CLIENTS;
         let in_snapshot = sessions.snapshot().into_bytes().len() as u64 / CLIENTS;
         assert_eq!((sessions.len() as u64, sessions.service().table().len()), (CLIENTS, 1));
@@ -47,6 +50,7 @@ async fn replicas_need_at_most_twice_their_data() {
     if cfg!(not(target_os = "linux")) {
         return simulator::report_skipped("needs the `/proc` of Linux");
     }
+
     // Rerun this test in a child process whose allocator returns large blocks to the system at
     // once, so that resident memory measures the memory in use.
     let variable = "GLIBC_TUNABLES";
@@ -56,9 +60,11 @@ async fn replicas_need_at_most_twice_their_data() {
         let run = simulator::run_test(test, variable, setting);
         return assert!(run.has_passed, "{}", run.printed);
     }
+
     let cluster = on_disk(1 << 20).await;
     let mut client = cluster.kv_client(1);
     client.put(b("k0"), b("small")).await.expect("put");
+
     // Twice the data of three replicas, each with ten values of one megabyte.
     let bound = resident_bytes() + 2 * 3 * 10 * 1_000_000;
     for number in 0..20 {
@@ -67,6 +73,7 @@ async fn replicas_need_at_most_twice_their_data() {
         client.put(key.clone(), value.clone()).await.expect("put");
         assert!(client.get(key).await.expect("get").is_some_and(|(read, _)| read == value));
     }
+
     // Snapshots may still be in progress, and a due snapshot starts only with the next command.
     wait_until("memory is within the bound", async || {
         client.put(b("s"), b("s")).await.expect("put");

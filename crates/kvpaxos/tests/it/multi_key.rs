@@ -85,11 +85,13 @@ fn apply_random_command(
     let value = Bytes::from(value);
     let target = key(rng);
     let exists = model.contains_key(&target);
+
     let mut apply = |command: Command| {
         let response = store.apply(command.clone());
         simulator::event!("{}: {response:?}", format!("{command:?}").replace('.', ""));
         response
     };
+
     let state = if exists { "present" } else { "absent" };
     match rng.below(8) {
         0 | 1 => {
@@ -129,6 +131,7 @@ fn scan_returns_every_key_once_in_byte_order() {
         for _ in 0..key_count {
             apply_random_command(&mut store, &mut model, &mut rng, key_count);
         }
+
         let mut next = Some(b("k"));
         while let Some(start) = next {
             deleted += usize::from(start != "k" && !model.contains_key(&start));
@@ -139,6 +142,7 @@ fn scan_returns_every_key_once_in_byte_order() {
                 "a scan from {start:?} returns {keys:?}, and continues at {:?}",
                 page.next
             );
+
             let has_advanced = page.next.as_ref().is_none_or(|next| *next > start);
             assert!(has_advanced, "exact scan: the cursor has not advanced");
             let part = KeyRange { start, end: page.next.clone() };
@@ -157,6 +161,7 @@ fn scan_returns_every_key_once_in_byte_order() {
                     "map semantics: {key:?} has another value"
                 );
             }
+
             pages += 1;
             next = page.next;
             for _ in 0..rng.below(300) {
@@ -170,6 +175,7 @@ fn scan_returns_every_key_once_in_byte_order() {
                 .expect("a valid snapshot");
             }
         }
+
         let snapshot = Bytes::from(store.snapshot().into_bytes());
         let restored =
             paxosrsm::conformance::restore::<Store>(&snapshot).expect("a valid snapshot");
@@ -184,6 +190,7 @@ fn scan_returns_every_key_once_in_byte_order() {
             simulator::difference(&restored, &store)
         );
     });
+
     let is_varied = pages > 2 * runs.len() && deleted > 0;
     simulator::assert_choice(
         is_varied || simulator::has_few_seeds(),

@@ -36,6 +36,7 @@ async fn calls_succeed_at_size_limit_and_fail_above() {
     for key in &keys {
         clients[0].put(key.clone(), third_of_limit.clone()).await.expect("put");
     }
+
     // The clients start at different servers, so the result must also fit when forwarded.
     for client in &mut clients {
         let actual = client.get_many(keys[..3].to_vec()).await.expect("three values fit");
@@ -45,6 +46,7 @@ async fn calls_succeed_at_size_limit_and_fail_above() {
         );
         assert_eq!(client.get_many(keys.clone()).await, Err(Error::ReplyTooLarge));
     }
+
     let client = &mut clients[0];
     let small_keys = |count: usize| (0..count).map(|n| b(&format!("m{n}"))).collect::<Vec<_>>();
     let pairs = |count: usize| small_keys(count).into_iter().map(|key| (key, b("v"))).collect();
@@ -53,6 +55,7 @@ async fn calls_succeed_at_size_limit_and_fail_above() {
     assert_eq!(actual.iter().flatten().count(), MAX_KEYS_PER_CALL);
     assert_eq!(client.put_many(pairs(MAX_KEYS_PER_CALL + 1)).await, Err(Error::TooLarge));
     assert_eq!(client.get_many(small_keys(MAX_KEYS_PER_CALL + 1)).await, Err(Error::TooLarge));
+
     let two_pairs = |size: usize| vec![(b("x"), Bytes::from(vec![1; size])); 2];
     client.put_many(two_pairs(MAX_VALUE / 2)).await.expect("two half-size values fit");
     assert_eq!(client.put_many(two_pairs(MAX_VALUE)).await, Err(Error::TooLarge));
@@ -69,6 +72,7 @@ async fn scan_continues_after_leader_change() {
         client.put(key.clone(), Bytes::from(vec![0; MAX_PAGE_BYTES / 4])).await.expect("put");
         expected.insert(key);
     }
+
     let mut found = Vec::new();
     let mut next = Some(b("k"));
     let mut pages = 0;
@@ -79,6 +83,7 @@ async fn scan_continues_after_leader_change() {
         next = page.next;
         pages += 1;
         assert!(pages <= 31, "the scan of 30 keys does not end");
+
         if pages == 3 {
             let leader = cluster.kv_leader().await;
             cluster.stop(leader).await;
@@ -87,6 +92,7 @@ async fn scan_continues_after_leader_change() {
             expected.remove(&deleted);
         }
     }
+
     assert!(pages >= 7, "{pages} pages");
     assert_eq!(found, expected.into_iter().collect::<Vec<_>>());
 }

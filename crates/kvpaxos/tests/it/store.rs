@@ -140,6 +140,7 @@ fn key_and_value_limits_are_exact() {
             assert!((response != Response::TooLarge) == is_valid, "{command:?} gets {response:?}");
         }
     }
+
     for (size, is_valid) in [(MAX_VALUE - 1, true), (MAX_VALUE, true), (MAX_VALUE + 1, false)] {
         for command in [
             Command::Put(b("k"), bytes_of_len(size)),
@@ -151,6 +152,7 @@ fn key_and_value_limits_are_exact() {
             let response = Store::default().apply(command.clone());
             assert!((response != Response::TooLarge) == is_valid, "{command:?} gets {response:?}");
         }
+
         let mut store = Store::default();
         store.apply(Command::Put(b("k"), bytes_of_len(MAX_VALUE - 10)));
         let suffix = bytes_of_len(size + 10 - MAX_VALUE);
@@ -202,17 +204,20 @@ fn total_command_size_is_limited() {
         let new = bytes_of_len(size - cas_overhead - old.len());
         let cas = Command::Cas(b("k"), Expect::Value(old), new);
         assert_eq!((cas.to_bytes().len(), cas.is_within_limits()), (size, is_valid), "Cas");
+
         let half = bytes_of_len(MAX_VALUE / 2);
         let rest = bytes_of_len(size - many_overhead - half.len());
         let many = Command::PutMany(vec![(b("a"), half), (b("b"), rest)]);
         assert_eq!((many.to_bytes().len(), many.is_within_limits()), (size, is_valid), "PutMany");
     }
+
     let expect_largest = Expect::Value(bytes_of_len(MAX_VALUE));
     assert!(!Command::Cas(b("k"), expect_largest, bytes_of_len(MAX_VALUE)).is_within_limits());
     assert!(
         Command::Put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).to_bytes().len()
             <= MAX_COMMAND
     );
+
     for (count, is_valid) in
         [(0, false), (1, true), (MAX_KEYS_PER_CALL, true), (MAX_KEYS_PER_CALL + 1, false)]
     {

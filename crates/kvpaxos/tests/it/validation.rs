@@ -39,6 +39,7 @@ async fn invalid_requests_are_rejected_before_logging() {
     let leader = cluster.kv_leader().await;
     let connections = cluster.kv_connections("client");
     let commands = cluster.kv_status(leader).await.replica.commands;
+
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
     for command in [
         Command::Put(bytes_of_len(MAX_KEY + 1), b("v")),
@@ -58,6 +59,7 @@ async fn invalid_requests_are_rejected_before_logging() {
     }
     let get = Query::Get(bytes_of_len(MAX_KEY + 1)).to_bytes();
     assert_eq!(expect_error(&connections, query_request(get)).await, RequestError::TooLarge);
+
     let valid = in_session(Command::Put(b("k"), b("v")));
     let longer = [&valid[..], b"x"].concat().into();
     let without_session = sessions::Command::Idempotent(Command::Append(b("k"), b("x"))).to_bytes();
@@ -73,8 +75,10 @@ async fn invalid_requests_are_rejected_before_logging() {
             RequestError::Malformed
         );
     }
+
     // Nothing was proposed, so nothing was logged anywhere.
     assert_eq!(cluster.kv_status(leader).await.replica.commands, commands);
+
     // The client checks the limits itself, and accepts sizes exactly at the limit.
     let mut client = cluster.kv_client(2);
     assert_eq!(client.put(bytes_of_len(MAX_KEY + 1), b("v")).await, Err(Error::TooLarge));

@@ -274,14 +274,17 @@ fn leader_renews_nothing_in_another_leaders_epoch() {
     let renewal = |machine: &LockStateMachine| {
         Event::Evaluated(Pending::own(&Query::Renew(SESSION)), machine.query(Query::Renew(SESSION)))
     };
+
     machine.apply(OPEN);
     step(&machine, Event::Leading(true));
     let applied = Event::Applied(Pending::own(&new_epoch), machine.apply(new_epoch.clone()));
     step(&machine, applied);
+
     let Some(Action::Reply(_, reply)) = step(&machine, renewal(&machine)) else {
         panic!("the timers are current")
     };
     assert_eq!(Codec::decode(&reply), RENEWED);
+
     machine.apply(new_epoch);
     assert!(
         matches!(step(&machine, renewal(&machine)), Some(Action::Reject(_))),

@@ -202,12 +202,14 @@ fn timing_long_queue_is_not_scanned_by_each_waiter() {
         let mut table = table_with_policy(policy, WAITERS + 1);
         let mut events = Vec::new();
         apply(&mut table, acquire(1, 1, exclusive("k")));
+
         let started = Instant::now();
         for session in 2..=WAITERS + 1 {
             apply(&mut table, acquire(session, 1, exclusive(&session.to_string())));
             apply(&mut table, acquire(session, 2, vec![LockSpec::new("k", mode)]));
         }
         table.apply(Time::ZERO.plus(DEADLOCK_SEARCH_DELAY), release(1, 2, "k"), &mut events);
+
         assert!(
             started.elapsed() < Duration::from_secs(1),
             "{:?}: {policy}, {mode}",

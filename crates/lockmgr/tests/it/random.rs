@@ -360,6 +360,7 @@ impl Run {
         if self.rng.below(OWNERS) >= self.model.owners.len() as u64 {
             return self.new_owner();
         }
+
         let owner = self.random_owner();
         let request_id = LockRequestId { owner, seq: SeqNum(self.counter) };
         match self.rng.below(100) {

@@ -143,6 +143,7 @@ impl Model {
                 }
             }
         }
+
         Ok(Reply::Done)
     }
 

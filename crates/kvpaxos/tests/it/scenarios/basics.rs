@@ -44,11 +44,13 @@ fn run_concurrent_puts(seed: u64, loss: u64) {
     let mut cluster = KvCluster::lossy(3, seed, loss);
     let clients: Vec<usize> =
         (0..15).map(|n| cluster.add_client(&[1 + (n + (seed % 3) as u16) % 3])).collect();
+
     for round in 0..20 {
         for client in &clients {
             cluster.submit(*client, put("a", format!("{round}.{client}")));
         }
         cluster.wait_until_idle(&clients, Duration::from_secs(60));
+
         for client in &clients[..3] {
             cluster.submit(*client, get("a"));
         }
@@ -62,6 +64,7 @@ fn run_concurrent_puts(seed: u64, loss: u64) {
             );
         }
     }
+
     cluster.quiesce_and_verify();
 }
 
@@ -78,6 +81,7 @@ fn appends_apply_exactly_once_on_lossy_links() {
         cluster.execute(main_client, put("a", "x"));
         cluster.execute(main_client, append("a", "y"));
         assert_eq!(cluster.get(main_client, "a"), Some(b"xy".to_vec()));
+
         // Each client appends to its own key first, then all append to a shared key.
         let clients = cluster.add_clients(5, &[1, 2, 3]);
         for round in 0..6 {
@@ -96,6 +100,7 @@ fn appends_apply_exactly_once_on_lossy_links() {
                 }
             }
         }
+
         for n in 0..5 {
             for client in &clients {
                 cluster.submit(*client, append("shared", format!("[{client}.{n}]")));
@@ -104,6 +109,7 @@ fn appends_apply_exactly_once_on_lossy_links() {
         }
         let value = cluster.get(main_client, "shared");
         assert!(count_tokens(value.as_ref()) == 25, "{value:?}");
+
         cluster.quiesce_and_verify();
     });
 }
@@ -198,6 +204,7 @@ fn duplicates_are_detected_by_sequence_number() {
         let leader = cluster.wait_for_leader(&[1, 2, 3]);
         let register = sessions::Command::<Command>::Register { nonce: 0 }.to_bytes();
         cluster.call_raw(leader, Request::command(register));
+
         // Requests 1 and 2 have equal contents, and both are applied. Retries of request 2 are not,
         // whichever replica receives them.
         let follower = 1 + leader % 3;
@@ -205,6 +212,7 @@ fn duplicates_are_detected_by_sequence_number() {
             let reply = cluster.call_raw(node, Request::command(raw_append(1, seq, "[x]")));
             assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
         }
+
         cluster.wait_until_caught_up(Duration::from_secs(1));
         let local = cluster.local_value(leader, "counter");
         assert!(count_tokens(local.as_ref()) == 2, "{local:?}");

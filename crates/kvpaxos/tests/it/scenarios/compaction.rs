@@ -57,6 +57,7 @@ fn overwrites_keep_log_size_bounded() {
         let mut cluster = compacting_cluster(2000, NO_LOSS, seed);
         let client = cluster.add_client(&NODES);
         let rounds = 100 + seed % 20;
+
         // The exactly-once check needs every appended string to be unique. It skips keys that were
         // ever put, so this put allows the repeated appends below.
         cluster.execute(client, put("small", ""));
@@ -67,11 +68,14 @@ fn overwrites_keep_log_size_bounded() {
             appended.push('x');
             assert_total_log_bytes(&cluster, 20_000, "before the crash");
         }
+
         cluster.inject(Fault::CrashAll);
         cluster.run_for(Duration::from_millis(50));
         assert_total_log_bytes(&cluster, 20_000, "after the crash");
+
         restart_all_and_put(&mut cluster, client);
         assert_total_log_bytes(&cluster, 20_000, "after the restart");
+
         let large = cluster.get(client, "large");
         let small = cluster.get(client, "small");
         let expected = Some(vec![rounds as u8 - 1; 1000]);
@@ -87,13 +91,16 @@ fn log_grows_linearly_with_appended_bytes() {
         let client = cluster.add_client(&NODES);
         let rounds = 100 + seed % 20;
         let max_bytes = 3 * rounds * 1000 + 20_000;
+
         cluster.execute(client, put("a", ""));
         for round in 0..rounds {
             cluster.execute(client, append("a", vec![round as u8; 1000]));
         }
         assert_total_log_bytes(&cluster, max_bytes, "before the crash");
+
         restart_all_and_put(&mut cluster, client);
         assert_total_log_bytes(&cluster, max_bytes, "after the restart");
+
         let value = cluster.get(client, "a").unwrap_or_default();
         let is_intact = (0..rounds).all(|round| {
             let part = value.get(round as usize * 1000..).and_then(|tail| tail.get(..1000));
@@ -119,14 +126,17 @@ fn write_with_one_replica_missing(cluster: &mut KvCluster, client: usize, rng: &
             let others: Vec<u16> = NODES.into_iter().filter(|node| *node != victim).collect();
             cluster.partition(&[&[victim], &others]);
         }
+
         for n in 0..10 + rng.below(10) {
             cluster.execute(client, put(&format!("k{}", n % 5), format!("{round}.{n}")));
         }
+
         if crash {
             cluster.restart(victim);
         } else {
             cluster.heal();
         }
+
         cluster.wait_until_caught_up(Duration::from_secs(10));
         // Let pending snapshot writes finish.
         cluster.run_for(Duration::from_millis(20));
@@ -144,6 +154,7 @@ fn assert_snapshots_bound_log(loss: u64) {
         let mut rng = Rng::new(seed).fork(0x8911);
         let client = cluster.add_client(&NODES);
         write_with_one_replica_missing(&mut cluster, client, &mut rng);
+
         let mut previous = 0;
         for restart in 0..5 {
             restart_all_and_put(&mut cluster, client);
@@ -152,6 +163,7 @@ fn assert_snapshots_bound_log(loss: u64) {
             assert!(applied > previous, "restart {restart}: applied {applied}, was {previous}");
             previous = applied;
         }
+
         // Crash twice right after a snapshot has become durable.
         let newest = |cluster: &KvCluster| {
             NODES.map(|node| {
@@ -165,6 +177,7 @@ fn assert_snapshots_bound_log(loss: u64) {
             assert!(last < 100, "no snapshot was taken");
             cluster.execute(client, put("last", format!("{last}")));
         }
+
         restart_all_and_put(&mut cluster, client);
         restart_all_and_put(&mut cluster, client);
         assert_eq!(cluster.get(client, "last"), Some(format!("{last}").into_bytes()));
@@ -221,6 +234,7 @@ fn replicas_restart_from_snapshot_with_bounded_log() {
             peak = peak.max(peak_log_bytes_during(&mut cluster, client, action, &[1, 2, 3]));
         }
         assert!(peak <= 2000, "a log of {peak} bytes");
+
         cluster.wait_until_caught_up(Duration::from_secs(1));
         cluster.restart_all();
         for node in 1..=3 {
@@ -229,6 +243,7 @@ fn replicas_restart_from_snapshot_with_bounded_log() {
             let is_restored = applied.is_some_and(|applied| applied >= upto && upto >= 50);
             assert!(is_restored, "{node} is at {applied:?} with a snapshot of {upto}");
         }
+
         cluster.execute(client, append("counter", "[101]"));
         let read = cluster.get(client, "counter");
         assert!(count_tokens(read.as_ref()) == 101, "{read:?}");
@@ -249,6 +264,7 @@ fn large_commands_are_truncated_from_log() {
         let mut cluster = compacting_cluster(500_000, NO_LOSS, seed);
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, put("k", "small"));
+
         // The log may hold two commands: one being accepted, and one awaiting its snapshot.
         let mut peak = 0;
         let mut retained = 0;
@@ -264,6 +280,7 @@ fn large_commands_are_truncated_from_log() {
         }
         let is_bounded = peak < 3_000_000 && retained < 2_000_000;
         assert!(is_bounded, "the log held {peak} bytes at its peak, {retained} between commands");
+
         // An isolated replica must not keep the others from truncating.
         let isolated = 1 + (seed % 3) as u16;
         let majority = [1 + isolated % 3, 1 + (isolated + 1) % 3];
@@ -273,6 +290,7 @@ fn large_commands_are_truncated_from_log() {
         for _ in 0..20 {
             cluster.execute(majority_client, large_failing_cas());
         }
+
         cluster.heal();
         cluster.run_for(Duration::from_secs(4));
         let bytes = max_log_bytes(&cluster, &[1, 2, 3]);
@@ -290,11 +308,13 @@ fn lagging_replica_catches_up_from_snapshot() {
         let first_client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(first_client, put("k", "first"));
         cluster.wait_until_caught_up(Duration::from_secs(1));
+
         let isolated = 1 + (seed % 3) as u16;
         let majority = [1 + isolated % 3, 1 + (isolated + 1) % 3];
         cluster.partition(&[&[isolated], &majority]);
         cluster.wait_for_leader(&majority);
         let client = cluster.add_client(&majority);
+
         for n in 0..800 {
             cluster.execute(client, put("k", format!("{n}")));
             let log = max_log_bytes(&cluster, &majority);
@@ -305,6 +325,7 @@ fn lagging_replica_catches_up_from_snapshot() {
                 assert!(value == expected, "after {n}: {value:?}");
             }
         }
+
         let before = cluster.world.system.probes.count("snapshot installed from a peer");
         cluster.heal();
         cluster.wait_until_caught_up(Duration::from_secs(5));
@@ -312,6 +333,7 @@ fn lagging_replica_catches_up_from_snapshot() {
         assert!(after > before, "the replica installed no snapshot");
         let local = cluster.local_value(isolated, "k");
         assert!(local == Some(b"799".to_vec()), "{local:?} at {isolated}");
+
         for node in 1..=3 {
             let (_, size) = newest_snapshot(&cluster, node);
             assert!((1..=500).contains(&size), "a snapshot of {size} bytes");

@@ -43,12 +43,14 @@ fn restarted_replica_catches_up_on_missed_writes() {
         params.group.trailing_slots = 0;
         let mut cluster = KvCluster::new(params, plan);
         let client = cluster.add_client(&[1, 2, 3]);
+
         for node in 1..=3 {
             cluster.crash(node);
             for n in 0..20 {
                 cluster.execute(client, append("a", format!("[{node}.{n}]")));
                 cluster.execute(client, put(&format!("k{n}"), format!("{node}")));
             }
+
             cluster.restart(node);
             cluster.wait_until_caught_up(Duration::from_secs(3));
             let local = cluster.local_value(node, "a");
@@ -58,6 +60,7 @@ fn restarted_replica_catches_up_on_missed_writes() {
             assert!(read == local, "read {read:?}");
             assert_eq!(cluster.local_value(node, "k19"), Some(format!("{node}").into()));
         }
+
         cluster.quiesce_and_verify();
     });
 }
@@ -74,20 +77,24 @@ fn writes_survive_leader_and_follower_restarts() {
         let mut cluster = KvCluster::new(params, plan);
         let mut rng = Rng::new(seed).fork(0x8910);
         let client = cluster.add_client(&[1, 2, 3, 4, 5]);
+
         for round in 0..5 {
             cluster.execute(client, append("a", format!("[{round}.1]")));
             cluster.restart_all();
             cluster.execute(client, get("a"));
             cluster.execute(client, append("a", format!("[{round}.2]")));
+
             let leader = cluster.wait_for_leader(&[1, 2, 3, 4, 5]);
             cluster.crash(leader);
             cluster.execute(client, append("a", format!("[{round}.3]")));
+
             let follower = 1 + leader % 5;
             cluster.crash(follower);
             cluster.restart(leader);
             cluster.execute(client, append("a", format!("[{round}.4]")));
             cluster.restart(follower);
         }
+
         // As in figure 8 of the Raft paper: each leader crashes soon after proposing, and replicas
         // restart only when a majority is down.
         for round in 0..200 {
@@ -100,12 +107,14 @@ fn writes_survive_leader_and_follower_restarts() {
             } else {
                 cluster.run_for(Duration::from_millis(13));
             }
+
             let up = cluster.world.view().cores().count();
             if up < 3 {
                 cluster.restart(1 + rng.below(5) as u16);
                 cluster.restart(1 + rng.below(5) as u16);
             }
         }
+
         cluster.quiesce_and_verify();
     });
 }
@@ -115,6 +124,7 @@ fn node_with_lost_disk_refuses_to_start() {
     scenario_on(10, kv_replicas(3), |cluster, seed| {
         let client = cluster.add_client(&[1, 2, 3]);
         cluster.execute(client, append("work", "[1]"));
+
         let leader = cluster.wait_for_leader(&[1, 2, 3]);
         let diskless = if seed % 2 == 0 { leader } else { 1 + leader % 3 };
         cluster.inject(Fault::LoseDisk(NodeId(diskless)));
@@ -122,6 +132,7 @@ fn node_with_lost_disk_refuses_to_start() {
         cluster.restart(diskless);
         let is_up = cluster.world.view().core(NodeId(diskless)).is_some();
         assert!(!is_up, "the node started without its disk");
+
         // A node that has lost its votes must not count toward a majority.
         let peer = 1 + diskless % 3;
         cluster.crash(peer);
@@ -132,6 +143,7 @@ fn node_with_lost_disk_refuses_to_start() {
         }
         let is_busy = cluster.is_busy(client);
         assert!(is_busy, "the node voted without its disk");
+
         cluster.restart(peer);
         cluster.wait_until_idle(&[client], Duration::from_secs(10));
         assert_eq!(count_tokens(cluster.get(client, "work").as_ref()), 3);
@@ -145,6 +157,7 @@ fn append_racing_with_crash_is_applied_once() {
         let mut cluster = KvCluster::lossy(3, seed, 100);
         let mut rng = Rng::new(seed).fork(0x8906);
         let client = cluster.add_client(&[1, 2, 3]);
+
         for round in 0..50 {
             cluster.submit(client, append("a", format!("[{round}]")));
             cluster.run_for(rng.between(Duration::ZERO, Duration::from_millis(200)));
@@ -157,6 +170,7 @@ fn append_racing_with_crash_is_applied_once() {
             cluster.restart(victim);
             cluster.wait_until_idle(&[client], Duration::from_secs(20));
         }
+
         let value = cluster.get(client, "a").unwrap_or_default();
         let expected: String = (0..50).map(|round| format!("[{round}]")).collect();
         assert!(value == expected.as_bytes(), "read {:?}", String::from_utf8_lossy(&value));

@@ -20,10 +20,12 @@ fn minority_blocks_until_partition_heals() {
     scenario_on(10, kv_replicas(5), |cluster, _| {
         let client = cluster.add_client(&[1, 2, 3, 4, 5]);
         cluster.execute(client, put("1", "13"));
+
         cluster.partition(&[&[1, 2], &[3, 4, 5]]);
         cluster.wait_for_leader(&[3, 4, 5]);
         let majority_client = cluster.add_client(&[3, 4, 5]);
         cluster.execute(majority_client, put("1", "14"));
+
         let writer = cluster.add_client(&[1]);
         let reader = cluster.add_client(&[2]);
         cluster.submit(writer, put("1", "15"));
@@ -32,6 +34,7 @@ fn minority_blocks_until_partition_heals() {
         let is_blocked = cluster.is_busy(writer) && cluster.is_busy(reader);
         assert!(is_blocked, "a minority answered");
         cluster.execute(majority_client, put("1", "16"));
+
         // Reconnect the writer's server, but not the reader's.
         cluster.partition(&[&[1, 3, 4, 5], &[2]]);
         cluster.wait_until_idle(&[writer], Duration::from_secs(3));
@@ -39,6 +42,7 @@ fn minority_blocks_until_partition_heals() {
         assert!(value == Some(b"15".to_vec()), "{value:?}");
         let is_blocked = cluster.is_busy(reader);
         assert!(is_blocked, "a server that is cut off answered a get");
+
         cluster.heal();
         cluster.wait_until_idle(&[reader], Duration::from_secs(10));
         assert_eq!(cluster.last_read(reader), Some(b"15".to_vec()));
@@ -50,6 +54,7 @@ fn majority_progresses_after_busy_replicas_are_partitioned() {
     scenario_on(10, kv_replicas(5), |cluster, _| {
         let minority_clients = cluster.add_clients(10, &[1, 2]);
         let majority_client = cluster.add_client(&[3, 4, 5]);
+
         for round in 0..5 {
             cluster.heal();
             cluster.execute(majority_client, put("q", format!("{round}")));
@@ -59,12 +64,14 @@ fn majority_progresses_after_busy_replicas_are_partitioned() {
                 });
                 cluster.run_for(Duration::from_millis(20));
             }
+
             cluster.partition(&[&[1, 2], &[3, 4, 5]]);
             let value = cluster.get(majority_client, "q");
             let expected = Some(format!("{round}").into_bytes());
             assert!(value == expected, "round {round}: {value:?}");
             cluster.execute(majority_client, put("q", format!("{round}b")));
             cluster.run_for(Duration::from_secs(2));
+
             cluster.heal();
             cluster.wait_until_idle(&minority_clients, Duration::from_secs(5));
         }
@@ -114,6 +121,7 @@ fn minority_never_serves_reads() {
     scenario_on(10, kv_replicas(5), |cluster, _| {
         let client = cluster.add_client(&[1, 2, 3, 4, 5]);
         cluster.execute(client, put("a", "old"));
+
         let leader = cluster.wait_for_leader(&[1, 2, 3, 4, 5]);
         let others: Vec<u16> = (1..=5).filter(|node| *node != leader).collect();
         cluster.partition(&[&[leader, others[0]], &others[1..]]);
@@ -122,6 +130,7 @@ fn minority_never_serves_reads() {
             cluster.add_client(&[leader]),
             cluster.add_client(&[others[0]]),
         ];
+
         // Read both before and after the leader can notice the partition.
         cluster.submit(readers[0], get("a"));
         cluster.submit(readers[2], get("a"));
@@ -131,6 +140,7 @@ fn minority_never_serves_reads() {
         cluster.run_for(Duration::from_secs(5));
         let answered = readers.iter().any(|r| !cluster.is_busy(*r));
         assert!(!answered, "a server in the minority answered");
+
         cluster.heal();
         cluster.wait_until_idle(&readers, Duration::from_secs(10));
         for reader in readers {
@@ -152,6 +162,7 @@ fn isolated_leader_catches_up_after_healing() {
         let isolated_client = cluster.add_client(&[old_leader]);
         let majority_client = cluster.add_client(&others);
         cluster.execute(majority_client, append("log", "[1]"));
+
         cluster.partition(&[&[old_leader], &others]);
         cluster.submit(isolated_client, append("log", "[2]"));
         cluster.wait_for_leader(&others);
@@ -160,6 +171,7 @@ fn isolated_leader_catches_up_after_healing() {
         }
         let is_busy = cluster.is_busy(isolated_client);
         assert!(is_busy, "a leader that is cut off answered");
+
         cluster.heal();
         cluster.wait_until_idle(&[isolated_client], Duration::from_secs(5));
         cluster.wait_until_caught_up(Duration::from_secs(5));
@@ -179,6 +191,7 @@ fn requests_at_isolated_replica_complete_after_healing() {
         let others = peers_of(isolated);
         let majority_client = cluster.add_client(&others);
         cluster.partition(&[&[isolated], &others]);
+
         let clients = cluster.add_clients(100, &[isolated]);
         for client in &clients {
             cluster.submit(*client, append("log", format!("[{client}]")));
@@ -188,6 +201,7 @@ fn requests_at_isolated_replica_complete_after_healing() {
         cluster.run_for(Duration::from_secs(2));
         let blocked = clients.iter().filter(|c| cluster.is_busy(**c)).count();
         assert!(blocked == 100, "{} requests completed at the isolated replica", 100 - blocked);
+
         cluster.heal();
         cluster.wait_until_idle(&clients, Duration::from_secs(1));
         cluster.quiesce_and_verify();
@@ -208,20 +222,24 @@ fn new_leader_fills_log_gaps() {
         let mut cluster = KvCluster::new(params, plan);
         let mut leader = cluster.wait_for_leader(&[1, 2, 3]);
         let mut clients = cluster.add_clients(10, &[1, 2, 3]);
+
         for round in 0..3 {
             for client in &clients {
                 cluster.submit(*client, append("log", format!("[{round}.{client}]")));
             }
+
             // The seed selects the point of the burst at which the leader crashes.
             cluster.run_for(Duration::from_micros(1500 + 700 * (seed % 7)));
             cluster.crash(leader);
             let others = peers_of(leader);
             let next = cluster.wait_for_leader(&others);
             cluster.wait_until_idle(&clients, Duration::from_secs(20));
+
             cluster.restart(leader);
             leader = next;
             clients.truncate(8);
         }
+
         cluster.quiesce_and_verify();
     });
 }
@@ -233,10 +251,12 @@ fn full_restarts_neither_lose_nor_duplicate_appends() {
         for n in 1..=100 {
             cluster.execute(client, append("counter", format!("[{n}]")));
         }
+
         cluster.restart_all();
         cluster.execute(client, append("counter", "[101]"));
         let read = cluster.get(client, "counter");
         assert!(count_tokens(read.as_ref()) == 101, "{read:?}");
+
         // Cut the power again while 100 appends are in flight.
         let clients = cluster.add_clients(100, &[1, 2, 3]);
         for writer in &clients {
@@ -246,6 +266,7 @@ fn full_restarts_neither_lose_nor_duplicate_appends() {
         cluster.restart_all();
         cluster.execute(client, append("counter", "[102]"));
         cluster.wait_until_idle(&clients, Duration::from_secs(20));
+
         let counter = cluster.get(client, "counter");
         let pending = cluster.get(client, "pending");
         assert_eq!((count_tokens(counter.as_ref()), count_tokens(pending.as_ref())), (102, 100));
@@ -258,6 +279,7 @@ fn short_partition_keeps_latency_bounded() {
     scenario_on(10, kv_replicas(5), |cluster, seed| {
         let mut rng = Rng::new(seed).fork(0x8510);
         let clients = cluster.add_clients(5, &[1, 2, 3, 4, 5]);
+
         let leader = cluster.wait_for_leader(&[1, 2, 3, 4, 5]);
         let mut followers: Vec<u16> = (1..=5).filter(|node| *node != leader).collect();
         let mut minority = vec![followers.remove(rng.below(4) as usize)];
@@ -266,6 +288,7 @@ fn short_partition_keeps_latency_bounded() {
             if seed % 3 == 0 { followers.remove(rng.below(3) as usize) } else { leader };
         minority.push(second_node);
         let majority: Vec<u16> = (1..=5).filter(|node| !minority.contains(node)).collect();
+
         for (is_partitioned, seconds) in [(false, 5), (true, 1), (false, 5)] {
             if is_partitioned {
                 cluster.partition(&[&minority, &majority]);
@@ -276,6 +299,7 @@ fn short_partition_keeps_latency_bounded() {
                 own_key_action(&mut rng, client, number)
             });
         }
+
         cluster.wait_until_idle(&clients, Duration::from_secs(3));
         let waited = cluster.max_latency();
         assert!(waited < Duration::from_secs(3), "a client waited {waited:?}");
@@ -298,6 +322,7 @@ fn history_is_linearizable_under_combined_faults() {
         plan.profile.sync_latency.max = Duration::from_millis(5);
         // Use production timeouts, so that slow replies can still arrive.
         plan.profile.call_timeout = Duration::from_secs(1);
+
         let mut params = Params::new(7);
         params.workload.timeout = Duration::from_secs(1);
         params.workload.loss = 100;
@@ -306,6 +331,7 @@ fn history_is_linearizable_under_combined_faults() {
         let mut cluster = KvCluster::new(params, plan);
         let clients: Vec<usize> =
             (0..15).map(|n| cluster.add_client(&[1 + n % 7, 1 + (n + 3) % 7])).collect();
+
         for _ in 0..3 {
             let end = cluster.world.now().plus(Duration::from_secs(5));
             while cluster.world.now() < end {
@@ -316,11 +342,13 @@ fn history_is_linearizable_under_combined_faults() {
                     random_action(&mut rng, 10, number)
                 });
             }
+
             cluster.run_for(Duration::from_millis(rng.below(50)));
             cluster.restart_all();
             cluster.heal();
             cluster.wait_until_idle(&clients, Duration::from_secs(60));
         }
+
         cluster.quiesce_and_verify();
     });
 }
