@@ -62,6 +62,7 @@ fn records_match_golden_bytes() {
         NodeRecord::KnownVotes(vec![KnownVote { voter: NodeId(2), ballot, slot }]),
     ];
     let values: Vec<_> = values.map(NodeRecord::from).into_iter().chain(others).collect();
+
     let variants = simulator::variants!(NodeRecord:
         "promised" => NodeRecord::Agreement(Record::Promised { .. }),
         "accepted" => NodeRecord::Agreement(Record::Accepted { .. }),
@@ -74,6 +75,7 @@ fn records_match_golden_bytes() {
         "lease" => NodeRecord::Lease(_),
         "known votes" => NodeRecord::KnownVotes(_),
     );
+
     let encode = |record: &NodeRecord| {
         let mut bytes = Vec::new();
         protocol::record::encode(record, &mut bytes);
@@ -97,6 +99,7 @@ fn peer_messages_match_golden_bytes() {
     };
     let done = vec![(NodeId(1), Slot(2))];
     let votes = vec![KnownVote { voter: NodeId(1), ballot, slot }];
+
     golden.section("requests");
     let accept =
         Accept { ballot, slot, value: data(), watermark: watermark.clone(), in_flight_kib: 0 };
@@ -125,9 +128,12 @@ fn peer_messages_match_golden_bytes() {
         "timeout now" => PeerRequest::TimeoutNow(_),
     );
     golden.add_messages(&requests, variants);
+
     add_replies(&mut golden);
+
     let local = Request::from(LocalRequest::PauseDelivery);
     assert!(codec::encode(&local, 100).is_err(), "local requests must not be encodable");
+
     add_envelopes(&mut golden);
     golden.finish();
 }
@@ -152,6 +158,7 @@ fn add_replies(golden: &mut Golden) {
     let committed = Slot(5);
     let value = data();
     let done = vec![(NodeId(1), Slot(2))];
+
     golden.section("replies");
     let votes = vec![KnownVote { voter: NodeId(1), ballot, slot }];
     let vote = Proposal { slot, ballot, value: value.clone() };
@@ -201,6 +208,7 @@ fn add_replies(golden: &mut Golden) {
         Reply::Ack,
         Reply::Durable,
     ];
+
     let variants = simulator::variants!(Reply:
         "promise" => Reply::Promise(_),
         "nack" => Reply::Nack(_),

@@ -453,6 +453,7 @@ fn new_leader_keeps_the_command_in_a_search_that_is_cut_off() {
     let Found { path, .. } =
         search(&first_command_in_flight, deliveries, |world| world.acked_slot(FIRST).is_some());
     let after_first = || replay(first_command_in_flight(), &path);
+
     let leader_isolated = || {
         let mut world = after_first();
         world.isolate(0);
@@ -461,6 +462,7 @@ fn new_leader_keeps_the_command_in_a_search_that_is_cut_off() {
     let with_timer_of_node_1 = |world: &World| [deliveries(world), vec![Choice::Wake(1)]].concat();
     let Found { path, .. } =
         search(&leader_isolated, with_timer_of_node_1, |world| is_leader(world, 1));
+
     let with_both_timers = |world: &World| {
         let mut choices = deliveries(world);
         choices.extend((1..NODES).map(Choice::Wake));

@@ -70,6 +70,7 @@ fn deaf_leader_loses_its_lease() {
 fn disturb(world: &mut World<SimCluster>, rng: &mut Rng, leader: NodeId) {
     let peers: Vec<_> = world.system.nodes.iter().copied().filter(|node| *node != leader).collect();
     let peer = peers[rng.below(peers.len() as u64) as usize];
+
     match rng.below(120) {
         0 => world.inject(&Fault::Pause(leader, Duration::from_millis(rng.range(50, 800)))),
         1 | 2 => {
@@ -99,6 +100,7 @@ fn leases_and_transfers_survive_random_faults() {
         cluster.remaining_commands = WORKLOAD_COMMANDS;
         cluster.has_random_leases = true;
         cluster.election_timeout = Some(Duration::from_millis(100 << rng.below(3)));
+
         let nodes = cluster.nodes.clone();
         let mut plan = FaultPlan::random(seed, &nodes, Duration::from_secs(4));
         // The clock of a slow node is beyond the drift that leases tolerate.
@@ -106,6 +108,7 @@ fn leases_and_transfers_survive_random_faults() {
         let end = plan.fault_phase_end;
         let mut world = cluster.into_world(plan);
         world.start();
+
         while world.now() < end {
             run_millis(&mut world, 10);
             for node in &nodes {
@@ -115,12 +118,14 @@ fn leases_and_transfers_survive_random_faults() {
                 disturb(&mut world, &mut rng, leader);
             }
         }
+
         world.run(Duration::from_secs(30)).unwrap_or_else(|error| panic!("{error}"));
         check_logs(&world);
         let mut reasons = world.system.role_changes.iter().map(|(_, reason)| *reason);
         world.system.lease_reads.values().sum::<u64>() >= 50
             && reasons.any(|reason| reason == RoleChangeReason::Transferred)
     });
+
     let useful = runs.iter().filter(|is_useful| **is_useful).count();
     let enough = if simulator::is_shallow() { 1 } else { runs.len().div_ceil(2) };
     let is_enough = simulator::is_replay() || useful >= enough;

@@ -590,6 +590,7 @@ impl Model for State {
             Proposer::Candidate { candidate, .. } => candidate.ballot(),
             Proposer::Leader(leading) => leading.leader.ballot(),
         };
+
         match step {
             Step::Campaign { node, .. } => format!("n{node} campaigns"),
             Step::Prepare { proposer, node } => {

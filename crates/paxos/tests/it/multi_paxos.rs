@@ -125,6 +125,7 @@ impl SystemUnderTest for Group {
             Action::Reply { reply: Reply::Accepted(vote), .. } => (vote.ballot, Some(vote.slot)),
             _ => return Ok(()),
         };
+
         let is_durable = disk.iter().rev().any(|(_, record)| match *record {
             Record::Promised { ballot } => ballot == sent && voted_in.is_none(),
             Record::Accepted { ballot, slot, .. } => {

@@ -85,6 +85,7 @@ fn log_survives_random_faults() {
     let mut missing = RARE_STATES.map(Some);
     let runs = simulator::seeds(SEEDS, |seed| {
         let World { system: cluster, events, .. } = run(seed, Mode::Append);
+
         let has_role_change =
             |reason| cluster.role_changes.iter().any(|(_, actual)| *actual == reason);
         // In the order of `RARE_STATES`.
@@ -100,9 +101,11 @@ fn log_survives_random_faults() {
         for (state, is_reached) in missing.iter_mut().zip(reached) {
             state.take_if(|_| is_reached);
         }
+
         // Whether this run did enough work.
         events >= 2000 && cluster.acknowledged.len() >= 50
     });
+
     assert_enough_work(&runs);
     assert!(
         !simulator::is_soak() || simulator::is_replay() || missing == [None; 7],

@@ -27,9 +27,11 @@ fn restored_node_stops_and_its_group_continues() {
         let other = cluster.nodes[rng.below(count.into()) as usize];
         let mut world = cluster.into_world(FaultPlan::fault_free(seed, Duration::from_secs(60)));
         world.start();
+
         run_millis(&mut world, rng.below(1000));
         let copy = world.view().durable(restored).to_vec();
         run_millis(&mut world, 2000);
+
         world.replace_log(restored, copy);
         world.system.restored = Some(restored);
         world.inject(&Fault::Crash(other));
@@ -37,8 +39,10 @@ fn restored_node_stops_and_its_group_continues() {
             run_millis(&mut world, rng.below(2) * rng.below(1000));
             world.inject(&Fault::Restart(node));
         }
+
         run_millis(&mut world, 500);
         assert_eq!(world.system.restored, None, "the restored node still runs");
+
         let acknowledged = world.system.acknowledged.len();
         run_millis(&mut world, 3000);
         assert!(world.system.acknowledged.len() > acknowledged, "the group has stopped");
@@ -59,9 +63,11 @@ fn restored_node_stops_after_a_restart_of_all_nodes() {
         let restored = nodes[rng.below(count.into()) as usize];
         let mut world = cluster.into_world(FaultPlan::fault_free(seed, Duration::from_secs(60)));
         world.start();
+
         run_millis(&mut world, rng.below(1000));
         let copy = world.view().durable(restored).to_vec();
         run_millis(&mut world, 3000);
+
         for node in &nodes {
             world.inject(&Fault::Crash(*node));
         }
@@ -72,6 +78,7 @@ fn restored_node_stops_after_a_restart_of_all_nodes() {
             world.inject(&Fault::Restart(node));
             run_millis(&mut world, rng.below(200));
         }
+
         run_millis(&mut world, 500);
         assert_eq!(world.system.restored, None, "the restored node still runs");
         let view = world.view();

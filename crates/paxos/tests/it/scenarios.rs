@@ -198,13 +198,16 @@ fn deaf_peers_learn_by_their_own_proposals() {
     run_scenario(5, |scenario| {
         scenario.start(2, 0, "goodbye");
         scenario.expect_decided(0, 5, "goodbye");
+
         scenario.inject(&Fault::Deaf(NodeId(1)));
         scenario.inject(&Fault::Deaf(NodeId(5)));
         scenario.run_millis(3000);
+
         scenario.start(2, 1, "old");
         scenario.expect_decided(1, 3, "old");
         scenario.run_millis(1000);
         assert!(scenario.decided_nodes(1).len() == 3, "the deaf nodes have not decided");
+
         for (deaf, decided_count) in [(1, 4), (5, 5)] {
             scenario.start(deaf, 1, &format!("rival {deaf}"));
             scenario.expect_decided(1, decided_count, "old");
@@ -237,6 +240,7 @@ fn min_advances_only_when_all_nodes_are_done() {
             scenario.start((slot % 6) as u16 + 1, slot, &format!("v{slot}"));
             scenario.wait_decided(slot, 6, 10_000);
         }
+
         for node in 1..=6 {
             assert!(
                 (1..=6).all(|node| scenario.min_slot(node) == 0),
@@ -249,6 +253,7 @@ fn min_advances_only_when_all_nodes_are_done() {
             }
             scenario.run_millis(200);
         }
+
         for node in 1..=6 {
             scenario.start(node, 7 + u64::from(node), "poke");
         }
@@ -260,6 +265,7 @@ fn min_advances_only_when_all_nodes_are_done() {
             );
             scenario.run_millis(10);
         }
+
         scenario.run_millis(1000);
         assert!((1..=6).all(|node| scenario.min_slot(node) == 1), "Min stays exactly 1");
     });
@@ -277,6 +283,7 @@ fn forgetting_frees_memory() {
             scenario.wait_decided(slot, 3, 10_000);
         }
         assert!(scenario.retained_bytes() >= 30_000_000);
+
         for node in 1..=3 {
             scenario.submit(node, LocalRequest::Done(Slot(10)));
         }
@@ -286,6 +293,7 @@ fn forgetting_frees_memory() {
         scenario.run_millis(3000);
         assert!((1..=3).all(|node| scenario.min_slot(node) == 11), "Min is 11 everywhere in 3 s");
         assert!(scenario.retained_bytes() < 1_000_000, "less than 1 MB is kept");
+
         for slot in 0..3 {
             scenario.start(2, slot, "again");
         }
@@ -416,6 +424,7 @@ fn timing_start_returns_immediately() {
     let mut durable_core = DurableCore::new(NodeId(1), core, Lsn(0));
     durable_core.wake(Time(0));
     while durable_core.next_action().is_some() {} // The first probes.
+
     let mut latencies: Vec<Duration> = (0..1000)
         .map(|slot| {
             let value = Bytes::from_static(b"a value that stays pending");
@@ -430,6 +439,7 @@ fn timing_start_returns_immediately() {
             before.elapsed()
         })
         .collect();
+
     latencies.sort_unstable();
     let replies = std::iter::from_fn(|| durable_core.next_action()).count() as u64;
     assert_eq!(replies, 1000, "every request is answered without contacting a peer");
@@ -446,6 +456,7 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
             scenario.world.system.proposed.insert(Bytes::from(format!("r{round}")));
             scenario.submit(node.0, LocalRequest::Propose(Bytes::from(format!("r{round}"))));
         }
+
         let pause =
             if scenario.rng.chance(100) { scenario.rng.below(500) } else { scenario.rng.below(13) };
         scenario.run_millis(pause);
@@ -459,6 +470,7 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
                 }
             }
         }
+
         let live_count = scenario.world.view().cores().count();
         if live_count < 3 || scenario.rng.chance(300) {
             let node = NodeId(1 + scenario.rng.below(5) as u16);
@@ -472,9 +484,11 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
         if scenario.rng.chance(400) {
             scenario.inject(&Fault::Heal);
         }
+
         let pause = scenario.rng.below(300);
         scenario.run_millis(pause);
     }
+
     scenario.world.heal_all();
     scenario.run_millis(10_000);
     let committed: Vec<Slot> =

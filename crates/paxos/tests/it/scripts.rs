@@ -37,6 +37,7 @@ fn abbreviate(text: &str) -> String {
     {
         text.replace_range(start..=start + length, "");
     }
+
     for (long, short) in [
         ("Prepare(Prepare {", "Prepare {"),
         ("Promise(Promise {", "Promise {"),
@@ -221,6 +222,7 @@ impl PaxosScript {
         self.leader_lease = args.take_key("lease") == Some("on");
         self.is_founded = args.take_key("founded") != Some("no");
         let leader: Option<u16> = args.take_key("leader").map(str::parse).transpose()?;
+
         for node in (1..=self.nodes).map(NodeId) {
             self.start_node(node);
         }
@@ -244,6 +246,7 @@ impl PaxosScript {
             _ => Slot(next_number(&mut args)?),
         };
         let value = Bytes::from(args.next_pos().unwrap_or("v").to_owned());
+
         let request = match command.name.as_str() {
             "start" => LocalRequest::Start(slot, value),
             "propose" => LocalRequest::Propose(value),
@@ -253,6 +256,7 @@ impl PaxosScript {
             "transfer" => LocalRequest::Transfer(NodeId(str::from_utf8(&value)?.parse()?)),
             _ => LocalRequest::ReadIndex(Bytes::new()),
         };
+
         self.runner.submit(node, request.into());
         if matches!(command.name.as_str(), "start" | "propose" | "read" | "transfer") {
             self.runner.wake(node, Duration::ZERO);
@@ -306,6 +310,7 @@ impl PaxosScript {
             self.runner.set_hidden(|text| text.starts_with("Probe"));
             return Ok(());
         }
+
         let node = NodeId(next_number(&mut args)? as u16);
         match command.name.as_str() {
             "campaign" => {
@@ -363,12 +368,14 @@ impl PaxosScript {
         let loss = if notify_caller { Loss::Reported } else { Loss::Silent };
         let is_duplicated = args.take_key("keep-copy").is_some();
         let kind = args.next_pos();
+
         let filter = |sender: NodeId, receiver: NodeId, text: &str| {
             from.is_none_or(|from| NodeId(from) == sender)
                 && to.is_none_or(|to| NodeId(to) == receiver)
                 && kind.is_none_or(|kind| kind == "all" || text.starts_with(&format!("{kind}(")))
                 && slot.as_ref().is_none_or(|slot| text.contains(slot.as_str()))
         };
+
         match (command.name.as_str(), kind) {
             ("deliver", Some("all")) if from.is_none() && to.is_none() => self.runner.deliver_all(),
             ("deliver", Some("all")) => while self.runner.deliver(filter) {},
@@ -382,6 +389,7 @@ impl PaxosScript {
             }
             _ => self.runner.drop_messages(loss, filter),
         }
+
         // A leader proposes as soon as its inbox is empty. Other nodes wait for a `wait` command.
         for node in self.started.iter().copied() {
             if self.runner.core(node).is_some_and(Paxos::is_leader) {
@@ -404,6 +412,7 @@ impl PaxosScript {
         let value = Value::Data(Bytes::from(fields.get(5).unwrap_or(&"x").to_string()));
         let watermark = Watermark::default();
         let slots = slot..Slot::END;
+
         if command.name == "reply" {
             let reply: Reply = match fields[2] {
                 "accepted" => Accepted { ballot, slot }.into(),
@@ -421,6 +430,7 @@ impl PaxosScript {
             self.runner.inject_reply(from, to, CallId(u64::MAX), reply);
             return Ok(());
         }
+
         let request = stamped(match fields[2] {
             "prepare" => PeerRequest::Prepare(Prepare { ballot, slots }, None),
             "accept" => Accept { ballot, slot, value, watermark, in_flight_kib: 0 }.into(),

@@ -299,6 +299,7 @@ impl SystemUnderTest for SimCluster {
         if leaders != 1 {
             return Err(format!("there are {leaders} leaders"));
         }
+
         match self.mode {
             Mode::Append => {
                 let committed: BTreeSet<Slot> =

@@ -219,6 +219,7 @@ fn large_responses_are_spread_over_time() {
     let replica = Replica::new(Config::new(me), paxos.unwrap(), Restored::initial(Zeros));
     let mut node = simulator::Driver::new(DurableCore::new(me, replica, Lsn(0)));
     node.run_until(Time::ZERO.plus(Duration::from_secs(5)));
+
     for (is_retry, expected) in [(false, 16), (true, 4)] {
         for _ in 0..16 {
             node.submit(
@@ -226,6 +227,7 @@ fn large_responses_are_spread_over_time() {
                 Request::Client(request(Kind::Command, &Ask { is_retry, ..asking(MIB) })),
             );
         }
+
         let mut answered = Vec::new();
         for _ in 0..20 {
             node.run_until(node.now.plus(Duration::from_micros(500)));

@@ -64,6 +64,7 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
         let last = if FLAW == SNAPSHOT_OMITS_LAST_WORD { Bytes::new() } else { self.last.clone() };
         let shared = Arc::clone(&self.words);
         let words = shared.lock().expect("not poisoned").clone();
+
         LazySnapshot::new(move |output| {
             let mut words = match FLAW {
                 SNAPSHOT_SHARES_STATE => shared.lock().expect("not poisoned").clone(),
@@ -73,6 +74,7 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
                 let rotation = GLOBAL_COUNTER.fetch_add(1, Relaxed) as usize % words.len().max(1);
                 words.rotate_left(rotation);
             }
+
             let mut snapshot = count.to_le_bytes().to_vec();
             put_bytes(&mut snapshot, &last);
             snapshot.extend_from_slice(&(words.len() as u64).to_le_bytes());

@@ -38,6 +38,7 @@ fn stored_formats_match_golden_bytes() {
     let mut golden = golden_file("formats");
     let client = ClientId::lowest(0x0102);
     let seq = SeqNum(3);
+
     golden.section("session commands, which wrap a command of the state machine");
     let variants = simulator::variants!(Command<Raw>:
         "register" => Command::Register { .. },
@@ -48,6 +49,7 @@ fn stored_formats_match_golden_bytes() {
     let commands =
         [Command::Register { nonce: 0 }, execute, Command::Idempotent(Raw(Bytes::from("hi")))];
     golden.add_all(&commands, variants, encode, decode);
+
     golden.section("session responses");
     let variants = simulator::variants!(Response<u64>:
         "registered" => Response::Registered(_),
@@ -58,6 +60,7 @@ fn stored_formats_match_golden_bytes() {
     let responses =
         [Response::Registered(client), Response::Done(5), Response::Expired, Response::Stale];
     golden.add_all(&responses, variants, encode, decode);
+
     golden.section("log records of a single node");
     let variants = simulator::variants!(SingleNodeRecord:
         "command" => SingleNodeRecord::Command(..),
@@ -75,6 +78,7 @@ fn stored_formats_match_golden_bytes() {
     golden.add_all(&records, variants, encode_record, |bytes| {
         protocol::record::decode::<SingleNodeRecord>(bytes).expect("a valid record")
     });
+
     golden.section("snapshot of the session table and the state machine");
     let mut sessions = Sessions::with_limit(CommandRecorder::default(), 4);
     sessions.apply(Command::Register { nonce: 0 });
@@ -89,6 +93,7 @@ fn stored_formats_match_golden_bytes() {
     .expect("a valid snapshot");
     assert_eq!(restored.snapshot().into_bytes(), snapshot);
     golden.add("sessions", &snapshot);
+
     golden.section("snapshot file: header, format version, applied hash, state machine");
     golden.add("snapshot", &super::replica::sample_snapshot());
     golden.finish();
@@ -111,6 +116,7 @@ fn status() -> NodeStatus {
         peers: vec![PeerHealth { node: NodeId(2), lag: Some(3), ..PeerHealth::default() }],
         waiting_for: vec![NodeId(2)],
     };
+
     let replica = ReplicaStatus {
         me: NodeId(1),
         consensus,
@@ -138,6 +144,7 @@ fn status() -> NodeStatus {
             offset_millis: [(NodeId(1), -3)].into(),
         }),
     };
+
     let mut times = protocol::Histogram::default();
     times.record(Duration::from_micros(300));
     let log = wal::Stats {
@@ -150,6 +157,7 @@ fn status() -> NodeStatus {
         max_sync_us: 6,
         sync_times: times,
     };
+
     let requests = paxosrsm::message::RequestStats {
         period: Duration::from_secs(9),
         queries: 1,
@@ -165,6 +173,7 @@ fn replica_messages_match_golden_bytes() {
     let mut golden = golden_file("calls");
     let upto = Slot(300);
     let bytes = Bytes::from_static(b"xyz");
+
     golden.section("requests");
     let requests = [
         Request::Consensus(7),
@@ -190,6 +199,7 @@ fn replica_messages_match_golden_bytes() {
         }),
         Request::GetReadIndex(paxosrsm::message::GetReadIndex),
     ];
+
     let (name_of, names) = simulator::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
         "client" => Request::Client(_),
@@ -213,6 +223,7 @@ fn replica_messages_match_golden_bytes() {
             | Request::Headroom(..)
             | Request::WallClock(_),
     );
+
     // The last variant is local and has no encoding.
     golden.add_messages(&requests, (name_of, &names[..names.len() - 1]));
     add_replies(&mut golden, upto, bytes);
@@ -243,6 +254,7 @@ fn add_replies(golden: &mut Golden, upto: Slot, bytes: Bytes) {
         Reply::Membership(membership()),
         Reply::ReadIndex(paxosrsm::message::ReadIndex(upto)),
     ];
+
     let (name_of, names) = simulator::variants!(Reply<u8>:
         "consensus reply" => Reply::Consensus(_),
         "done" => Reply::Done(_),

@@ -54,6 +54,7 @@ async fn task_runs_on_each_leader_until_that_stops_leading() {
     let client = servers[&1].client();
     let runner = Arc::new(Mutex::new(()));
     let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
+
     let tasks: Vec<_> = servers
         .iter()
         .map(|(&id, server)| {
@@ -70,15 +71,19 @@ async fn task_runs_on_each_leader_until_that_stops_leading() {
             })
         })
         .collect();
+
     client.submit(0).await.unwrap();
     let first = timeout(WAIT, starts.recv()).await.unwrap().unwrap();
     assert_eq!(leader(&client).await.me.0, first);
+
     servers.remove(&first).unwrap().crash().await.unwrap();
     let second = timeout(WAIT, starts.recv()).await.unwrap().unwrap();
     assert_eq!(leader(&client).await.me.0, second);
+
     servers.retain(|id, _| *id == second);
     sleep(Duration::from_secs(3)).await;
     assert!(runner.try_lock().is_ok(), "the task runs without a majority");
+
     drop(servers);
     for result in join_all(tasks).await {
         result.unwrap();

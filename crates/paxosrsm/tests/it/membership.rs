@@ -32,6 +32,7 @@ async fn group_grows_from_one_node_and_shrinks_by_its_leaders() {
         assert_eq!(size(&server.client()).await, (id.into(), 0));
         servers.insert(id, server);
     }
+
     let client = servers[&3].client();
     for voters in [2, 1] {
         let old = leader(&client).await.me;
@@ -42,6 +43,7 @@ async fn group_grows_from_one_node_and_shrinks_by_its_leaders() {
         assert_eq!(size(&client).await, (voters, 0));
         assert_eq!(client.add_voter(old, "n9").await, Err(ChangeError::IdUsed(old).into()));
     }
+
     assert_eq!(client.remove(leader(&client).await.me).await, Err(ChangeError::LastVoter.into()));
     assert_eq!(client.remove(NodeId(9)).await, Err(ChangeError::NoSuchMember(NodeId(9)).into()));
     assert_eq!(client.query(()).await, Ok(3));

@@ -53,7 +53,8 @@ impl Group {
         let [low, high, ..] = process::id().to_le_bytes();
         let host = Ipv4Addr::new(127, high, low, 2);
         let bind = |()| TcpListener::bind((host, 0)).or_else(|_| TcpListener::bind("127.0.0.1:0"));
-        let addrs = [(); 3].map(bind).map(|it| it.unwrap().local_addr().unwrap().to_string());
+        let addrs =
+            [(); 3].map(bind).map(|listener| listener.unwrap().local_addr().unwrap().to_string());
         Self { dir: TempDir::new().unwrap(), addrs }
     }
 
@@ -105,16 +106,19 @@ async fn inject_faults(
     };
     let leader = async || {
         let statuses: Result<Vec<_>, _> = client.status().await.into_values().collect();
-        Some(statuses.ok()?.iter().find(|it| it.consensus.leader == Some(it.me))?.me.0)
+        Some(statuses.ok()?.iter().find(|status| status.consensus.leader == Some(status.me))?.me.0)
     };
+
     let mut nodes = BTreeMap::from([1, 2, 3].map(|id| (id, group.start(id))));
     progress().await;
+
     for _ in 0..10 {
         let leader = until("three nodes and a leader", leader).await;
         nodes.remove(&leader);
         progress().await;
         nodes.insert(leader, group.start(leader));
     }
+
     nodes.remove(&3);
     fs::remove_dir_all(group.dir.path().join("3")).unwrap();
     assert!(!group.start(3).has_succeeded().await, "an empty directory must be refused");
@@ -123,9 +127,11 @@ async fn inject_faults(
     progress().await;
     let replace = group.run(&[&group.members(3), "replace", "3", "4", &group.addrs[2]]);
     assert!(replace.has_succeeded().await, "{}", group.log());
+
     nodes.clear();
     let [first, second, new] = [1, 2, 4].map(|id| group.start(id));
     progress().await;
+
     // From here on, the majority needs the new node.
     until("three nodes and a leader", leader).await;
     Command::new("sh").args(["-c", &format!("kill {}", first.0.id())]).status().unwrap();
@@ -141,6 +147,7 @@ async fn write_under_faults() {
     client.timeout = TIMEOUT;
     let pushed = vec![Cell::new(0); WRITERS];
     let is_done = Cell::new(false);
+
     let write = async |writer: usize| {
         while !is_done.get() {
             let job = format!("{writer} {}", pushed[writer].get());
@@ -150,8 +157,10 @@ async fn write_under_faults() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
+
     let faults = async { (inject_faults(&group, &client, &pushed).await, is_done.set(true)) };
     let _nodes = tokio::join!(faults, join_all((0..WRITERS).map(write)));
+
     let jobs = client.query(()).await.unwrap();
     for (writer, pushed) in pushed.iter().enumerate() {
         let own = jobs.iter().filter_map(|job| job.strip_prefix(&format!("{writer} ")));

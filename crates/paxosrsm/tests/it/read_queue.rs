@@ -40,13 +40,16 @@ fn large_query_results_are_spread_over_steps() {
     let seed = 1;
     let paxos = Paxos::recover(config.clone(), seed, Slot(0), paxos::testing::founded(&config))
         .expect("valid options");
+
     // Every query returns the last word.
     let mut words = WordList::<NO_FLAW>::default();
     let word = Bytes::from(vec![b'.'; MIB]);
     words.apply(word.clone());
+
     let replica = Replica::new(Config::new(ME), paxos, Restored::initial(words));
     let mut node = simulator::Driver::new(DurableCore::new(ME, replica, Lsn(0)));
     node.run_until(Time::ZERO.plus(std::time::Duration::from_secs(5)));
+
     for _ in 0..QUERIES {
         node.submit(None, Request::query(Bytes::new()));
     }
@@ -59,6 +62,7 @@ fn large_query_results_are_spread_over_steps() {
             answered.push(request_id);
         }
     }
+
     assert_eq!(
         answered,
         (1..=QUERIES).collect::<Vec<_>>(),
@@ -74,6 +78,7 @@ fn follower_reads_only_with_an_index_that_it_has_asked_for_after_the_read() {
     let read = Request::LocalRead(Bytes::new(), Consistency::Linearizable);
     let first = node.0.submit(None, read.clone());
     let second = node.0.submit(None, read);
+
     for index in [Slot(1), Slot(2)] {
         let Some(SentCall { to: leader, call, request: Request::GetReadIndex(_) }) =
             node.0.sent.pop()
@@ -84,6 +89,7 @@ fn follower_reads_only_with_an_index_that_it_has_asked_for_after_the_read() {
         node.0.collect();
         assert_eq!(node.0.take_reply(second), None, "the second read misses entry 1");
     }
+
     node.answer_fetch(Slot(0), Slot(2));
     for (read, entries) in [(first, 1_u64), (second, 2)] {
         assert_eq!(

@@ -267,20 +267,25 @@ fn snapshot_is_taken_on_request() {
             other => panic!("{other:?}"),
         }
     };
+
     assert_eq!(request_snapshot(&mut node, 0), Some(Slot(0)), "index 0 needs no snapshot");
+
     submit(&mut node, "a");
     submit(&mut node, "b");
     assert_eq!(request_snapshot(&mut node, 3), None);
     assert!(node.outputs.is_empty(), "no snapshot starts for unapplied entries");
+
     assert_eq!(request_snapshot(&mut node, 1), None);
     assert_eq!(request_snapshot(&mut node, 2), None);
     assert_eq!(node.outputs.len(), 1, "only one snapshot starts");
     let (upto, snapshot) = take_pending_snapshot(&mut node).expect("a snapshot was requested");
     let restored = Restored::<CommandRecorder>::from_snapshot(&snapshot).expect("a valid snapshot");
     assert_eq!((upto, restored.applied), (Slot(2), Slot(2)), "all applied entries are included");
+
     call(&mut node, Request::JobDone(JobResult::Failed(upto)));
     assert_eq!(request_snapshot(&mut node, 2), None);
     let (upto, _) = take_pending_snapshot(&mut node).expect("a failed write is retried");
+
     call(&mut node, Request::JobDone(JobResult::Saved(upto, 1)));
     assert_eq!(request_snapshot(&mut node, 2), Some(Slot(2)));
     assert_eq!(request_snapshot(&mut node, 1), Some(Slot(2)));
@@ -298,19 +303,23 @@ fn concurrent_chunk_loads_are_bounded() {
         let reply = call(node, Request::Chunk(ChunkRequest { tag: upto, offset: 0 }));
         matches!(reply, Some(Reply::Chunk(chunk)) if chunk.total == 0)
     };
+
     assert!(is_unavailable(&mut node, Slot(7)));
     assert!(node.outputs.is_empty());
+
     for request in 0..16 {
         assert!(!is_unavailable(&mut node, Slot(1)), "request {request} waits for the disk");
     }
     let request = Request::Chunk(ChunkRequest { tag: Slot(1), offset: 0 });
     assert_eq!(call(&mut node, request.clone()), Some(Reply::Error(RequestError::Busy)));
+
     let Some(Output::Job(Job::LoadChunk(load_id, _))) = node.outputs.pop() else {
         panic!("expected a chunk load")
     };
     let chunk = Some(LoadedChunk { total: 1, bytes: "x".into() });
     call(&mut node, Request::JobDone(JobResult::ChunkLoaded { load_id, chunk }));
     assert_eq!(call(&mut node, request), None, "a finished load frees capacity");
+
     // An unknown load id is ignored.
     call(&mut node, Request::JobDone(JobResult::ChunkLoaded { load_id: 99, chunk: None }));
 }
@@ -363,6 +372,7 @@ fn restarted_group_of_one_truncates_at_first_snapshot() {
     config.tuning.trailing_slots = 0;
     let mut records = Vec::new();
     let mut restored = Restored::initial(CommandRecorder::default());
+
     for _ in 0..3 {
         let previous = restored.applied;
         let saved = Lsn(records.len() as u64);
@@ -371,6 +381,7 @@ fn restarted_group_of_one_truncates_at_first_snapshot() {
         let replica = Replica::new(Config::new(ME), paxos, restored);
         let mut node = Driver::new(DurableCore::new(ME, replica, saved));
         node.run_until(Time::ZERO.plus(Duration::from_secs(5)));
+
         node.call(None, Request::command("a".into()));
         node.run_until(node.now.plus(Duration::from_secs(1)));
         node.call(None, Request::Snapshot { covering: node.core().applied() });
@@ -379,9 +390,11 @@ fn restarted_group_of_one_truncates_at_first_snapshot() {
         };
         node.call(None, Request::JobDone(JobResult::Saved(upto, 1)));
         assert_eq!(node.core().consensus().status().floor, previous);
+
         // This command's record notes that all slots in the snapshot are committed.
         node.call(None, Request::command("b".into()));
         node.run_until(node.now.plus(Duration::from_secs(1)));
+
         restored = Restored::from_snapshot(&to_file(upto, payload)).unwrap();
         records.append(&mut node.records);
     }

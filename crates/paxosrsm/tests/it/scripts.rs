@@ -51,6 +51,7 @@ impl Harness {
                 SingleNodeRecord::Floor(index) => format!("truncates the log below {}", index.0),
             });
         }
+
         for output in self.node.outputs.drain(..) {
             lines.push(match output {
                 Output::Applied { index, .. } => format!("applies entry {}", index.0),
@@ -62,11 +63,13 @@ impl Harness {
                 other => format!("outputs {other:?}"),
             });
         }
+
         for (_, reply) in self.node.replies.drain(..) {
             let Reply::Done(reply) = reply else { panic!("unexpected reply: {reply:?}") };
             let response = Response::<u64>::decode(&reply.bytes).expect("a valid response");
             lines.push(format!("replies {response:?}"));
         }
+
         lines.join("\n")
     }
 }
@@ -78,6 +81,7 @@ impl Runner for Harness {
         let mut args = line.consume_args();
         let mut next_arg = || args.next_pos().map(str::to_owned).ok_or("an argument is missing");
         let restored = Restored::from_snapshot(&self.snapshot).ok_or("no snapshot");
+
         match line.name.as_str() {
             "register" => self.submit(&Command::Register { nonce: 0 }),
             "execute" => self.submit(&Command::Execute {

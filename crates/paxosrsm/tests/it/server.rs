@@ -94,6 +94,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let leader = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), LEADER))
         .mount_per_class(server::SERVICE, answers_no_client)
         .start(listener);
+
     let node = open(network, leader.addr.clone(), NodeStorage::in_memory(1)).await;
     let send_heartbeat = async |end| {
         let watermark = Watermark { end, ..Watermark::default() };
@@ -108,11 +109,13 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
                 if reply.ballot == ballot
         )
     };
+
     // The leader answers a probe, and the replica stops waiting for the answer of node 3.
     for _ in 0..2 {
         send_heartbeat(Slot(0)).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+
     // Fill one connection with forwarded queries, then make the replica fetch a slot.
     let fetched = async {
         assert!(send_heartbeat(Slot(0)).await, "the replica follows the leader");

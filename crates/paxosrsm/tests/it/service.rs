@@ -89,7 +89,11 @@ pub(super) async fn statuses<S: Service>(client: &Client<S>) -> Vec<ReplicaStatu
 
 /// Returns the status of the leader that has just answered a request.
 pub(super) async fn leader<S: Service>(client: &Client<S>) -> ReplicaStatus {
-    statuses(client).await.into_iter().find(|it| it.consensus.leader == Some(it.me)).unwrap()
+    statuses(client)
+        .await
+        .into_iter()
+        .find(|status| status.consensus.leader == Some(status.me))
+        .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -97,12 +101,14 @@ async fn concurrent_commands_count_once_and_survive_a_restart_from_snapshots() {
     let mut group = Group::new();
     let servers = group.start_all::<Tally>().await;
     let client = servers[&2].client();
+
     let submit = |number| {
         let client = client.clone();
         tokio::spawn(async move { client.submit(number).await.unwrap() })
     };
     let totals = join_all((0..1000).map(submit)).await.into_iter().flatten();
     assert_eq!(totals.collect::<BTreeSet<_>>(), (1..=1000).collect::<BTreeSet<_>>());
+
     sleep(Duration::from_secs(3)).await;
     for status in statuses(&client).await {
         simulator::assert_choice(
@@ -112,6 +118,7 @@ async fn concurrent_commands_count_once_and_survive_a_restart_from_snapshots() {
         assert!(status.snapshot.0 > 0);
         assert_eq!(status.differences, [].into(), "the order of a HashMap is no difference");
     }
+
     join_all(servers.into_values().map(Server::shutdown)).await;
     let _servers = group.start_all::<Tally>().await;
     assert_eq!(client.submit(0).await, Ok(1001));

@@ -164,6 +164,7 @@ fn eviction_is_identical_on_all_replicas() {
         let mut second = Sessions::with_limit(CommandRecorder::default(), 5);
         let mut rng = protocol::Rng::new(seed);
         let mut registered = 0;
+
         for step in 0..2000u64 {
             let command = if rng.chance(200) {
                 registered += 1;
@@ -180,6 +181,7 @@ fn eviction_is_identical_on_all_replicas() {
                     command: Raw(Bytes::from("x")),
                 }
             };
+
             // Only one replica looks up cached responses, some for commands that are never logged.
             let cached = first.cached_response(&command);
             simulator::event!("replica 1 looks up {command:?}: {cached:?}");
@@ -193,11 +195,13 @@ fn eviction_is_identical_on_all_replicas() {
                 );
                 assert!(response == other, "deterministic apply: replica 2 responds {other:?}");
             }
+
             if rng.chance(50) {
                 simulator::event!("replica 2 restarts from a snapshot");
                 second = snapshot_and_restore(&second);
             }
         }
+
         let is_equal = first.snapshot().into_bytes() == second.snapshot().into_bytes();
         assert!(
             is_equal,
@@ -241,6 +245,7 @@ fn cached_responses_count_as_memory_until_they_are_replaced_or_evicted() {
         (execute(2, 2, 5000), 15),
         (register(), 5),
     ];
+
     for (command, kilobytes) in steps {
         sessions.apply(command);
         let snapshot = Bytes::from(sessions.snapshot().into_bytes());

@@ -322,6 +322,7 @@ fn log_is_kept_only_briefly_when_it_makes_memory_short() {
     node.snapshot_at(10);
     node.serve_chunk_of(10, 100 << 20);
     node.snapshot_at(20);
+
     // The held log has 200 kB.
     for (millis, resident_bytes, floor) in [(0, 600_000, 10), (3000, 500_000, 10), (0, 600_000, 20)]
     {

@@ -33,6 +33,7 @@ async fn snapshot_is_reported_only_when_durable() {
             Box::pin(tokio::time::sleep(SYNC_LATENCY))
         }))
     };
+
     let me = NodeId(1);
     let storage = NodeStorage { snapshot_executor: executor, ..NodeStorage::in_memory(1) };
     let builder = Server::builder(me, NodeAddrs(BTreeMap::from([(me, Addr::any())])))
@@ -42,12 +43,14 @@ async fn snapshot_is_reported_only_when_durable() {
         .snapshot_bytes(100);
     let node = builder.start(CommandRecorder::default()).await.expect("the node starts");
     let client = node.client();
+
     let start = Instant::now();
     let status = async || client.status().await.remove(&me).unwrap().expect("a status");
     while syncs.load(Relaxed) == 0 {
         client.submit(Raw("an arbitrary record".into())).await.expect("the replica is running");
     }
     assert_eq!(status().await.snapshot.0, 0, "the snapshot is not durable yet");
+
     while status().await.snapshot.0 == 0 {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

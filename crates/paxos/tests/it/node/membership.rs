@@ -198,16 +198,20 @@ fn newer_of_the_configured_and_the_moved_address_counts() {
         group.run(0);
         group.node(follower).address(id(leader)).unwrap().to_owned()
     };
+
     assert_eq!(group.change(leader, MembershipChange::Move(id(leader), "moved".into())), Ok(1));
     assert_eq!(address(&mut group), "moved", "an old configuration does no harm");
+
     let (new, add) = group.join();
     group.change(leader, add).unwrap();
     assert_eq!(group.node(new).address(id(leader)), Some("moved"), "nor on a new node");
+
     group.configure =
         |config| config.addresses = (0..3).map(|member| (id(member), "new".into())).collect();
     assert_eq!(address(&mut group), "new");
     group.configure = |_| {};
     assert_eq!(address(&mut group), "new", "the address is noted");
+
     assert_eq!(group.change(leader, MembershipChange::Move(id(leader), "again".into())), Ok(3));
     assert_eq!(address(&mut group), "again");
     assert_eq!(group.change(leader, MembershipChange::Move(id(leader), String::new())), Ok(4));

@@ -46,12 +46,14 @@ fn leader_that_cannot_catch_up_yields() {
         let mut node = Harness::new(mode);
         let ballot = node.campaign();
         node.reply(N2, is_prepare, promise(ballot, 10));
+
         for _ in 0..11 {
             assert!(node.core().is_leader());
             node.run_millis(100);
             node.reply(N2, is_heartbeat, heartbeat_reply(ballot, 0));
         }
         assert_eq!(node.core().role().ballot(), None);
+
         if mode == Mode::Explicit {
             // A pending instance would otherwise bring the next election forward.
             node.call(None, LocalRequest::Start(Slot(20), Bytes::new()));

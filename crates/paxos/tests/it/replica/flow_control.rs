@@ -107,6 +107,7 @@ fn heartbeat_does_not_announce_a_large_value_in_transit() {
             node.append(bytes);
             node.reply(N2, is_accept, vote(ballot, slot));
         }
+
         let announced = |node: &Harness, peer| {
             node.driver.sent.iter().rev().find_map(|sent| match &sent.request {
                 Request::Peer(_, PeerRequest::Heartbeat(heartbeat)) if sent.to == peer => {
@@ -115,8 +116,10 @@ fn heartbeat_does_not_announce_a_large_value_in_transit() {
                 _ => None,
             })
         };
+
         node.run_millis(5);
         assert_eq!((announced(&node, N2), announced(&node, N3)), (Some(2), Some(1)));
+
         if has_arrived {
             node.reply(N3, is_accept, vote(ballot, 1));
         }

@@ -17,6 +17,7 @@ fn waiting_forwards_are_bounded() {
     limited.tuning.max_undecided_slots = 4;
     let mut node = Harness::recover(limited, Vec::new());
     let ballot = node.campaign();
+
     // Node 2 has committed slots 0 to 9. A `Forward` for one of them must wait until the leader has
     // fetched the value.
     node.reply(N2, is_prepare, promise(ballot, 10));
@@ -26,6 +27,7 @@ fn waiting_forwards_are_bounded() {
         }
     }
     assert_eq!(100 - node.driver.replies.len(), 8, "two peers wait for four slots");
+
     node.driver.replies.clear();
     node.run_millis(10);
     node.reply(N2, is_fetch, page(0..1));
@@ -87,6 +89,7 @@ fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
             leader.append(1);
             leader.reply(N2, is_accept, vote(ballot, 0));
         }
+
         let decide = |slot| {
             leader.driver.sent.clear();
             leader.driver.replies.clear();
@@ -103,6 +106,7 @@ fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
             leader.reply(N2, is_accept, vote.expect("a vote"));
             started_at.elapsed()
         };
+
         let times: Vec<Duration> = (1..=10_000).map(decide).collect();
         assert!(follower.core().chosen_log().value(Slot(9_999)).is_some());
         let [first, last] =

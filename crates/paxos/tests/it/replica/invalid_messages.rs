@@ -98,17 +98,21 @@ fn extreme_numbers_cause_no_panic_or_hang() {
                 if is_leader {
                     node.become_leader(vec![proposal(3, ballot(1, N3), "x")]);
                 }
+
                 for request in requests(number) {
                     node.call(Some(N2), request);
                 }
+
                 for reply in replies(number) {
                     let call = node.driver.sent.last().map_or(CallId(1), |sent| sent.call);
                     node.driver.on_reply(N2, call, reply);
                     node.drain();
                 }
+
                 for _ in 0..20 {
                     node.wake(Duration::from_millis(100));
                 }
+
                 node.call(None, LocalRequest::Start(Slot(number), Bytes::new()));
                 node.call(None, LocalRequest::Done(Slot(number)));
                 _ = node.core().fate(Slot(number));

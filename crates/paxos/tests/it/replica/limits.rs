@@ -89,9 +89,11 @@ fn invalid_config_is_rejected() {
         change(&mut config);
         config.validate()
     };
+
     assert_eq!(validate(|_| {}), Ok(()));
     assert_eq!(validate(|c| c.me = NodeId(9)), Err(ConfigError::NotAMember(NodeId(9))));
     assert_eq!(validate(|c| c.members.push(N2)), Err(ConfigError::DuplicateMember));
+
     let members = |count: usize| (1..=count as u16).map(NodeId).collect::<Vec<_>>();
     let mut config = config(Mode::Append);
     for count in [MAX_VOTERS - 1, MAX_VOTERS] {
@@ -100,6 +102,7 @@ fn invalid_config_is_rejected() {
     }
     config.members = members(MAX_VOTERS + 1);
     assert_eq!(config.validate(), Err(ConfigError::TooManyMembers(MAX_VOTERS + 1)));
+
     let zeros: [fn(&mut Config); 6] = [
         |c| c.tuning.max_in_flight_batches = 0,
         |c| c.tuning.max_undecided_slots = 0,
@@ -111,6 +114,7 @@ fn invalid_config_is_rejected() {
     for zero in zeros {
         assert_eq!(validate(zero), Err(ConfigError::ZeroValue));
     }
+
     assert_eq!(validate(|c| c.tuning.heartbeat_interval = c.tuning.election_timeout / 4), Ok(()));
     let too_short = validate(|c| {
         c.tuning.heartbeat_interval = c.tuning.election_timeout / 4 + Duration::from_nanos(1);

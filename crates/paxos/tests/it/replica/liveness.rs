@@ -16,6 +16,7 @@ fn fetch_without_new_values_backs_off() {
     node.call(Some(N2), stamped(heartbeat));
     node.wake(Duration::ZERO);
     node.wake(Duration::from_millis(10));
+
     // Every reply repeats slot 3 and never contains slot 0.
     let page = FetchReply {
         chosen: vec![(Slot(3), value("later"))],
@@ -31,6 +32,7 @@ fn fetch_without_new_values_backs_off() {
         }
         node.wake(Duration::ZERO);
     }
+
     assert!(fetch_count(&node) <= 3, "{} fetches without a delay", fetch_count(&node));
 }
 
@@ -57,10 +59,12 @@ fn pending_start_does_not_shorten_campaign() {
 fn forward_is_answered_when_slot_is_forgotten() {
     let mut node = Harness::new(Mode::Explicit);
     node.become_leader(Vec::new());
+
     let forward = Forward { slot: Slot(4), value: value("v") };
     assert_eq!(node.call(Some(N2), stamped(forward)), None);
     let forward_id = node.last_request_id;
     assert_eq!(node.core().status().undecided, 1);
+
     let leader_ballot = node.core().role().ballot().expect("the node is the leader");
     node.wake(Duration::from_millis(100));
     // All members have released the slots below 9, including the forwarded one.
@@ -76,6 +80,7 @@ fn forward_is_answered_when_slot_is_forgotten() {
         ..HeartbeatReply::default()
     };
     node.reply(N2, is_heartbeat, reply);
+
     assert_eq!(node.reply_to(forward_id), Some(ForwardReply::Forgotten(Slot(9)).into()));
     assert_eq!(node.core().status().undecided, 0, "truncated slots are no longer undecided");
 }

@@ -133,6 +133,7 @@ fn promise_and_later_votes_survive_truncation() {
         let later = if has_later_vote { vec![proposal(7, ballot(1, N2), "v")] } else { Vec::new() };
         node.call(Some(N2), accept(ballot(1, N2), if has_later_vote { 7 } else { 0 }, "v"));
         node.call(Some(N3), prepare(ballot(4, N3)));
+
         node.call(Some(N3), heartbeat(ballot(4, N3), 5));
         node.run_millis(10);
         node.reply(
@@ -141,6 +142,7 @@ fn promise_and_later_votes_survive_truncation() {
             FetchReply { floor: Slot(5), snapshot: Some(Slot(5)), ..page(5..5) },
         );
         node.call(None, LocalRequest::Install(Slot(5)));
+
         let kept = node.driver.records.split_off(node.driver.first_needed.0 as usize - 1);
         let of_agreement = kept.iter().filter(|record| matches!(record, NodeRecord::Agreement(_)));
         let needed = if has_later_vote { 3 } else { 1 };
@@ -148,6 +150,7 @@ fn promise_and_later_votes_survive_truncation() {
             of_agreement.count() == needed,
             "truncation deletes the longest prefix it can",
         );
+
         let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(5), kept);
         expect_nack(node.call(Some(N2), prepare(ballot(3, N2))));
         let promise = expect_promise(node.call(Some(N3), prepare(ballot(5, N3))));
