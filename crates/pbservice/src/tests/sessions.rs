@@ -48,6 +48,7 @@ fn full_table_evicts_lru_and_never_reuses_ids() {
         assert!(ids.insert(open(&mut state)));
     }
     assert_eq!(state.sessions().len(), MAX_SESSIONS);
+
     // Use the oldest session, so that the second-oldest is evicted first.
     state.apply(&apply_item(1, 1, Command::Put(b("k"), b("v"))));
     for _ in 0..3 {
@@ -59,6 +60,7 @@ fn full_table_evicts_lru_and_never_reuses_ids() {
         assert_eq!(classify(&state, evicted, 1), RequestStatus::SessionExpired);
     }
     assert_eq!(classify(&state, 5, 1), RequestStatus::New);
+
     // A late request does not revive an evicted session.
     state.apply(&apply_item(2, 9, Command::Put(b("k"), b("w"))));
     assert_eq!(classify(&state, 2, 9), RequestStatus::SessionExpired);
@@ -73,11 +75,13 @@ fn stream_item_determines_evicted_session() {
         open(&mut state);
     }
     state.apply(&apply_item(2, 1, Command::Put(b("k"), b("v"))));
+
     assert_eq!(
         state.apply(&StreamItem::OpenSession { nonce: 0, evict: Some(SessionId::lowest(2)) }),
         ApplyOutcome::SessionOpened(SessionId::lowest(4))
     );
     assert_eq!(classify(&state, 2, 1), RequestStatus::SessionExpired);
+
     assert_eq!(
         state.apply(&StreamItem::OpenSession { nonce: 0, evict: None }),
         ApplyOutcome::SessionOpened(SessionId::lowest(5))
@@ -86,6 +90,7 @@ fn stream_item_determines_evicted_session() {
         state.apply(&StreamItem::OpenSession { nonce: 0, evict: Some(SessionId::lowest(2)) }),
         ApplyOutcome::SessionOpened(SessionId::lowest(6))
     );
+
     for known in [1, 3, 4, 5, 6] {
         assert_eq!(classify(&state, known, 1), RequestStatus::New, "{known}");
     }

@@ -41,10 +41,12 @@ fn run_transfer(seed: u64) -> usize {
         let item = random_item(&mut rng, &source);
         source.apply(&item);
     }
+
     // The remains of an earlier transfer must not affect the result.
     let mut target = if rng.chance(500) { State::missing() } else { partial_state(&mut rng) };
     let max_bytes = 1 + rng.below(40) as usize;
     let max_rows = 1 + rng.below(3) as usize;
+
     target.apply(&source.begin_transfer());
     let mut progress = TransferProgress::start();
     let mut chunks = 0;
@@ -57,6 +59,7 @@ fn run_transfer(seed: u64) -> usize {
             let is_consistent = at_target == at_source || at_target == ApplyOutcome::NoResponse;
             assert!(is_consistent, "{item:?} gave {at_source:?} and {at_target:?}");
         }
+
         let (chunk, next) = source.next_chunk_with_limits(&progress, max_bytes, max_rows);
         assert!(chunk.is_within_limits());
         target.apply(&chunk);
@@ -64,6 +67,7 @@ fn run_transfer(seed: u64) -> usize {
         chunks += 1;
         assert_eq!(target.progress(), &progress);
     }
+
     assert_eq!(target, source);
     for _ in 0..10 {
         let item = random_item(&mut rng, &source);
@@ -101,11 +105,13 @@ fn write_to_uncovered_key_arrives_in_later_chunk() {
     for (seq, key) in ["b", "m", "y"].into_iter().enumerate() {
         source.apply(&apply_item(1, seq as u64 + 1, Command::Put(b(key), b("1"))));
     }
+
     let mut target = State::missing();
     target.apply(&source.begin_transfer());
     let (chunk, progress) = source.next_chunk_with_limits(&TransferProgress::start(), 1, 1);
     assert_eq!(progress, TransferProgress::Keys(b("m")));
     target.apply(&chunk);
+
     // Keys below, above and exactly at the transfer's bound.
     for (seq, key) in ["b", "y", "m"].into_iter().enumerate() {
         let item = apply_item(1, seq as u64 + 4, Command::Append(b(key), b("2")));
@@ -119,6 +125,7 @@ fn write_to_uncovered_key_arrives_in_later_chunk() {
     }
     assert_eq!(target.get(b"b"), Some(&b("12")));
     assert_eq!(target.get(b"m"), None);
+
     let mut progress = progress;
     while progress != TransferProgress::Complete {
         let (chunk, next) = source.next_chunk_with_limits(&progress, 1, 1);

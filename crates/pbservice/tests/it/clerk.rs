@@ -95,15 +95,18 @@ fn only_sent_and_unrejected_commands_may_have_applied() {
         clerk.submit(put());
         assert_eq!(target(clerk.on_result(result.clone())), VIEW_SERVICE, "{result:?}");
         assert_eq!(clerk.may_have_applied(), may_have_applied, "{result:?}");
+
         // A lost reply from the view service does not affect the command's outcome.
         clerk.on_result(AttemptResult::NoReply);
         assert_eq!(clerk.may_have_applied(), may_have_applied, "{result:?}");
     }
+
     // Neither a get nor opening a session applies a command.
     let mut clerk = clerk_with_session();
     clerk.get(b("k"));
     clerk.on_result(AttemptResult::NoReply);
     assert!(!clerk.may_have_applied());
+
     let mut clerk = Clerk::new(1, 0);
     clerk.submit(put());
     clerk.on_result(AttemptResult::View(view(1, 1)));

@@ -57,16 +57,19 @@ async fn run_with_power_cut(seed: u64) -> u64 {
     for client_id in 1..=3 {
         clients.spawn(run_workload(recorder.wrap(cluster.pb_client(client_id)), client_id, end));
     }
+
     if rng.chance(700) {
         // Wait for the state transfer in 70% of the runs. In the others, the cut may interrupt it.
         cluster.wait_for_members(1, Some(2)).await;
     }
     tokio::time::sleep(rng.between(Duration::ZERO, Duration::from_millis(300))).await;
+
     let status = cluster.view_status().await;
     let order = RESTART_ORDERS[seed as usize % RESTART_ORDERS.len()];
     let (before, _) = recorder.stats();
     cluster.power_cuts = rng.below(1 << 32);
     cluster.cut_power(&[SERVICE_NODE, NodeId(1), NodeId(2)]).await;
+
     cluster.start(SERVICE_NODE).await;
     // Until the view is acknowledged (the backup has the full state), the backup cannot recover
     // alone, so the primary must restart too.
@@ -75,6 +78,7 @@ async fn run_with_power_cut(seed: u64) -> u64 {
         cluster.start(NodeId(*id)).await;
         tokio::time::sleep(rng.between(Duration::ZERO, Duration::from_millis(800))).await;
     }
+
     clients.join_all().await;
     let (after, _) = recorder.stats();
     // On a busy machine, the clients' time may be over by now. The reader's get must still succeed.
@@ -82,6 +86,7 @@ async fn run_with_power_cut(seed: u64) -> u64 {
     let mut reader = recorder.wrap(cluster.pb_client(9));
     reader.get(&b("log")).await.expect("get");
     recorder.assert_linearizable();
+
     cluster.stop_all().await;
     before
 }
@@ -114,9 +119,11 @@ async fn pair_recovers_from_directories_in_either_order() {
                 client.append(b("log"), b(&value)).await.expect("append");
                 expected += &value;
             }
+
             let n1 = cluster.pb_status(1).await;
             let n2 = cluster.pb_status(2).await;
             assert!(n1.is_complete && n2.is_complete, "both are complete in {view}");
+
             cluster.cut_power(&[NodeId(1), NodeId(2)]).await;
             for id in *order {
                 cluster.start(NodeId(*id)).await;

@@ -66,6 +66,7 @@ fn golden_bytes_of_every_item_and_record() {
     let encode = |item: &StreamItem| codec::encode(item, u64::MAX).expect("encode");
     let decode = |bytes: &[u8]| codec::decode(bytes, u64::MAX).expect("an item");
     golden.add_all(&items(), variants, encode, decode);
+
     golden.section("records: a version byte, then the record");
     let variants = simulator::variants!(Record:
         "joined" => Record::Joined(_),
@@ -84,6 +85,7 @@ fn golden_bytes_of_every_item_and_record() {
         Record::Items(vec![StreamItem::OpenSession { nonce: 0, evict: None }, StreamItem::Probe]),
         Record::ViewAdopted(ViewNum(300)),
     ];
+
     let encode = |record: &Record| {
         let mut bytes = Vec::new();
         protocol::record::encode(record, &mut bytes);
@@ -124,6 +126,7 @@ fn status() -> NodeStatus {
         is_disk_stalled: false,
         is_full: true,
     };
+
     let log = wal::Stats {
         syncs: 1,
         records: 2,
@@ -140,6 +143,7 @@ fn status() -> NodeStatus {
 #[test]
 fn golden_bytes_of_every_message() {
     let mut golden = file("calls");
+
     golden.section("requests");
     let submit = |command| Request::Submit(Submit { session: SESSION, seq: SeqNum(7), command });
     let items = vec![StreamItem::Probe, StreamItem::Begin { sessions_opened: 1, clock: 2 }];
@@ -149,6 +153,7 @@ fn golden_bytes_of_every_message() {
         vec![Request::OpenSession(OpenSession { nonce: 0 }), Request::Get(Get { key: b("k") })];
     requests.extend(commands().into_iter().map(submit));
     requests.extend([Request::Status, Request::Digest, Request::Forward(forward)]);
+
     let (name_of, names) = simulator::variants!(Request:
         "open session" => Request::OpenSession(_),
         "submit" => Request::Submit(_),
@@ -160,6 +165,7 @@ fn golden_bytes_of_every_message() {
     );
     // Omit the last variant, which is never serialized.
     golden.add_messages(&requests, (name_of, &names[..6]));
+
     golden.section("replies");
     let digest = Digest { view: ViewNum(300), last: Position(9), is_complete: true, state: 7 };
     let stale = ForwardError::StaleView { stale: ViewNum(300), known: ViewNum(301) };
@@ -185,6 +191,7 @@ fn golden_bytes_of_every_message() {
         Reply::Forward(Err(ForwardError::NotFromPrimary)),
         Reply::Forward(Err(ForwardError::Malformed)),
     ];
+
     let (name_of, names) = simulator::variants!(Reply:
         "session opened" => Reply::Client(Ok(ClientReply::SessionOpened(_))),
         "applied" => Reply::Client(Ok(ClientReply::Applied(_))),

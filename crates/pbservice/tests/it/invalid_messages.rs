@@ -132,6 +132,7 @@ async fn garbage_closes_only_offending_connection() {
         fixture.send_garbage(service, &u32::MAX.to_be_bytes(), "oversize").await;
         fixture.send_garbage(service, &[0, 0, 1], "truncated").await;
     }
+
     // No proper prefix of a valid request decodes.
     let command = Command::Put(b("key"), b("value"));
     let submit = Submit { session: SessionId::lowest(1), seq: SeqNum(1), command };
@@ -139,6 +140,7 @@ async fn garbage_closes_only_offending_connection() {
     for cut in 0..valid.len() {
         assert!(protocol::codec::decode::<Request>(&valid[..cut], 100).is_err(), "cut at {cut}");
     }
+
     // Garbage instead of a handshake.
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xFF; 64]] {
         let addr = fixture.cluster.running[&NodeId(1)].addr.clone();
@@ -148,6 +150,7 @@ async fn garbage_closes_only_offending_connection() {
         let _ = stream.read_to_end(&mut Vec::new()).await;
         fixture.assert_healthy().await;
     }
+
     fixture.cluster.stop_all().await;
 }
 
@@ -165,6 +168,7 @@ async fn oversized_request_is_rejected_without_effect() {
     let peers = Peers::<Request, Reply>::new(fixture.network.clone(), config);
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
     let before = fixture.cluster.pb_status(1).await;
+
     for command in [
         Command::Put(bytes_of_len(MAX_KEY + 1), b("v")),
         Command::Put(b("k"), bytes_of_len(MAX_VALUE + 1)),
@@ -178,16 +182,19 @@ async fn oversized_request_is_rejected_without_effect() {
         let result = peers.call(NodeId(1), Request::Submit(submit)).await;
         assert!(matches!(result, Ok(Reply::Client(Err(RequestError::TooLarge)))), "{result:?}");
     }
+
     // A request larger than a frame is not sent.
     let command = Command::Put(b("k"), bytes_of_len(MAX_CLIENT_FRAME));
     let submit = Submit { session: SessionId::lowest(1), seq: SeqNum(1_000), command };
     let result = peers.call(NodeId(1), Request::Submit(submit)).await;
     assert!(matches!(result, Err(CallError::TooLarge)), "{result:?}");
+
     // A request for an unknown session has no effect either.
     let command = Command::Put(b("k"), b("v"));
     let submit = Submit { session: SessionId::lowest(77), seq: SeqNum(1), command };
     let result = peers.call(NodeId(1), Request::Submit(submit)).await;
     assert!(matches!(result, Ok(Reply::Client(Err(RequestError::SessionExpired)))), "{result:?}");
+
     let after = fixture.cluster.pb_status(1).await;
     assert_eq!((after.bytes, after.sessions), (before.bytes, before.sessions));
     fixture.assert_healthy().await;

@@ -99,6 +99,7 @@ impl PbRunner {
         let server = NodeId(next_arg()?.parse()?);
         let operation = next_arg()?;
         let mut bytes = || next_arg().and_then(parse_bytes);
+
         let write = match operation {
             "open" => None,
             "get" => {
@@ -114,6 +115,7 @@ impl PbRunner {
             other => return Err(format!("unknown operation {other}").into()),
         };
         args.reject_next()?;
+
         let request = match write {
             None => Request::OpenSession(pbservice::OpenSession { nonce: 0 }),
             Some(command) => {
@@ -154,10 +156,12 @@ impl PbRunner {
             }
             _ => {}
         }
+
         let mut args = command.consume_args();
         let mut next_number = || -> Result<u16, ScriptError> {
             Ok(args.next_pos().ok_or("missing numeric argument")?.parse()?)
         };
+
         match command.name.as_str() {
             "hold" | "release" => {
                 self.is_holding_forwards = command.name == "hold";
@@ -219,10 +223,12 @@ impl PbRunner {
         let first = Position(key("first")?);
         let up_to = Position(key("up_to")?);
         let claimed_sender = args.take_key("by").map(parse_member).transpose()?;
+
         let mut next_arg =
             || -> Result<&str, ScriptError> { Ok(args.next_pos().ok_or("missing argument")?) };
         let kind = next_arg()?;
         let target = next_arg()?;
+
         match kind {
             "forward" => {
                 let from = NodeId(target.parse()?);
@@ -343,6 +349,7 @@ fn golden_scripts_match_and_cover_every_rejection() {
         }
         assert!(output.contains(&format!("Ignored({reason:?})")), "{reason:?} occurs in no script");
     }
+
     let stale = ViewNum(1);
     let known = ViewNum(2);
     let errors = [
@@ -414,6 +421,7 @@ fn abbreviate(text: &str) -> String {
     ] {
         text = text.replace(long, short);
     }
+
     // Show consecutive retries once.
     let mut lines: Vec<&str> = text.lines().collect();
     lines.dedup();
@@ -428,11 +436,13 @@ fn abbreviate(text: &str) -> String {
             line.replace_range(at + end..=at + end, "");
             line.replace_range(at..=at, gap);
         }
+
         while let Some(run) = find_long_run(&line) {
             let letter = line[run.clone()].chars().next();
             let length = run.len();
             line.replace_range(run, &format!("{}*{length}", letter.unwrap_or(' ')));
         }
+
         // Drop the closing parentheses of the wrappers that were removed above.
         let lost = line.strip_suffix("   LOST").map(str::len);
         let tail = lost.map_or(String::new(), |at| line.split_off(at));

@@ -31,6 +31,7 @@ async fn exercise_client(client: &mut Client) {
     client.append(b("new"), b("from nothing")).await.expect("append");
     assert_eq!(client.get(b("new")).await, Ok(Some(b("from nothing"))));
     client.put(b("kept"), b("for later")).await.expect("put");
+
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
     client.put(bytes_of_len(MAX_KEY), bytes_of_len(MAX_VALUE)).await.expect("both at their limit");
     assert_eq!(
@@ -47,26 +48,31 @@ async fn exercise_client(client: &mut Client) {
 async fn serve_through_view_changes(network: Arc<dyn Network>) {
     let mut cluster =
         TestCluster::primary_backup(Parts::default().in_memory().network(network)).await;
+
     let mut early = cluster.pb_client(1);
     early.timeout = Duration::from_millis(100);
     let error = early.put(b("k"), b("v")).await.expect_err("there is no server");
     assert!(matches!(error, Error::Unreachable(_)), "{error}");
     let text = "not applied: no responsible server was reachable: there is no primary yet";
     simulator::assert_choice(error.to_string() == text, &format!("the error is `{text}`"));
+
     cluster.start(NodeId(1)).await;
     cluster.wait_for_members(1, None).await;
     let mut client = cluster.pb_client(2);
     exercise_client(&mut client).await;
+
     cluster.start(NodeId(2)).await;
     cluster.wait_for_members(1, Some(2)).await;
     assert_eq!(client.delete(b("new")).await, Ok(true));
     exercise_client(&mut cluster.pb_client(3)).await;
+
     cluster.start(NodeId(3)).await;
     cluster.kill(NodeId(1));
     cluster.wait_for_members(2, Some(3)).await;
     assert_eq!(client.get(b("kept")).await, Ok(Some(b("for later"))));
     assert_eq!(client.delete(b("new")).await, Ok(true));
     exercise_client(&mut client).await;
+
     let primary = cluster.pb_status(2).await;
     let backup = cluster.pb_status(3).await;
     assert_eq!((primary.role, backup.role), (ServerRole::PairedPrimary, ServerRole::Backup));
@@ -144,6 +150,7 @@ async fn pair_serves_without_view_service() {
 #[tokio::test(start_paused = true)]
 async fn partitioned_pair_keeps_serving_and_resyncs() {
     let (mut cluster, mut client) = pair_with_value().await;
+
     for (from, to) in [("n1", "n2"), ("n2", "n1")] {
         cluster.faults.cut(from, to);
     }
@@ -151,6 +158,7 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
     client.append(b("k"), b("b")).await.expect("the primary continues alone");
     let elapsed = start.elapsed();
     assert!(elapsed < Duration::from_millis(2500), "too slow: {elapsed:?}");
+
     let first = cluster.view_status().await.view.number.0;
     let mut longest = Duration::ZERO;
     for _ in 0..200 {
@@ -163,6 +171,7 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
     assert!(longest < Duration::from_millis(100), "maximum latency: {longest:?}");
     let view_changes = cluster.view_status().await.view.number.0 - first;
     assert!(view_changes < 20, "{view_changes} view changes in twenty seconds");
+
     cluster.faults.clear();
     cluster.wait_for_members(1, Some(2)).await;
     cluster.kill(NodeId(1));
@@ -181,11 +190,13 @@ async fn interrupted_transfer_completes_later() {
     for number in 0..100 {
         client.put(b(&format!("k{number:02}")), value.clone()).await.expect("put");
     }
+
     // Slow the transfer down so that it can be interrupted.
     for (from, to) in [("n1", "n2"), ("n2", "n1")] {
         cluster.faults.delay(from, to, Duration::from_millis(5));
     }
     cluster.start(NodeId(2)).await;
+
     for outage_ms in [200, 5_000] {
         wait_until("the transfer has begun", async || {
             let status = cluster.pb_status(2).await;
@@ -199,10 +210,12 @@ async fn interrupted_transfer_completes_later() {
             tokio::time::sleep(Duration::from_millis(outage_ms)).await;
         }
     }
+
     cluster.wait_for_members(1, Some(2)).await;
     let primary = cluster.pb_status(1).await;
     let backup = cluster.pb_status(2).await;
     assert_eq!((primary.keys, primary.bytes), (backup.keys, backup.bytes));
+
     cluster.kill(NodeId(1));
     assert_eq!(client.get(b("log")).await, Ok(Some(b("xxxx"))));
     assert_eq!(client.get(b("k99")).await, Ok(Some(value)));
@@ -217,6 +230,7 @@ async fn history_is_linearizable_across_repeated_crashes() {
         cluster.start(NodeId(id)).await;
     }
     cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
+
     let recorder = Recorder::new();
     let deadline = Instant::now() + Duration::from_secs(20);
     let clients: Vec<_> = (1..=3)
@@ -225,6 +239,7 @@ async fn history_is_linearizable_across_repeated_crashes() {
             tokio::spawn(run_workload(client, number, deadline))
         })
         .collect();
+
     let mut rng = Rng::new(11);
     while Instant::now() < deadline {
         let victim = 1 + rng.below(3) as u16;
@@ -235,9 +250,11 @@ async fn history_is_linearizable_across_repeated_crashes() {
         cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
         tokio::time::sleep(Duration::from_millis(rng.below(1000))).await;
     }
+
     for client in clients {
         client.await.expect("no panic");
     }
+
     let (completed, longest) = recorder.stats();
     assert!(completed > 1_000, "only {completed} operations");
     assert!(longest < Duration::from_secs(5), "maximum latency: {longest:?}");
@@ -255,6 +272,7 @@ async fn run_workload(mut client: RecordingClient, number: u64, deadline: Instan
         if Instant::now() >= deadline {
             return;
         }
+
         let key = b(&format!("k{}", rng.below(3)));
         let value = b(&format!("{number}.{step};"));
         // The client's timeout outlasts any failover, so every operation succeeds.

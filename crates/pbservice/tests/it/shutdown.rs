@@ -27,6 +27,7 @@ async fn assert_no_leaks(network: Arc<dyn Network>) {
         let addrs: Vec<Addr> = cluster.running.values().map(|node| node.addr.clone()).collect();
         let handles: Vec<_> =
             (1..=3).map(|id| cluster.handle::<Inbox<Request, Reply>>(NodeId(id))).collect();
+
         cluster.kill(NodeId(1));
         cluster.stop_all().await;
         for handle in handles {
@@ -39,9 +40,11 @@ async fn assert_no_leaks(network: Arc<dyn Network>) {
             wait_until("the listener is closed", async || network.connect(addr).await.is_err())
                 .await;
         }
+
         client.timeout = Duration::from_millis(300);
         let error = client.put(b("k"), b("w")).await.expect_err("all servers are down");
         assert!(matches!(error, Error::Unreachable(_) | Error::OutcomeUnknown), "{error}");
+
         drop((client, cluster));
         wait_until("no task is left", async || alive_tasks() == before).await;
     }
@@ -129,6 +132,7 @@ async fn invalid_config_fails_to_open() {
             Ok(_) => panic!("open should fail"),
             Err(error) => error,
         };
+
     let error = open_error(Config::new(NodeId(0), ""), &Addr::any()).await;
     assert!(error.to_string().contains("n0 is reserved for the view service"), "{error}");
     let error = open_error(Config::new(NodeId(1), "a".repeat(257)), &Addr::any()).await;

@@ -44,6 +44,7 @@ impl CanonicalState {
         let mut forward = None;
         // Cut off the view service's last fields, which do not affect the protocol.
         let mut remaining = text.split(", records_since_checkpoint: ").next().unwrap_or_default();
+
         // Find each `Time(n)` and `CallId(n)`, and hash the text between them as it is.
         while let Some(index) = remaining.find(['T', 'C']) {
             let (before, candidate) = remaining.split_at(index);
@@ -53,6 +54,7 @@ impl CanonicalState {
                 remaining = &remaining[index + 1..];
                 continue;
             };
+
             let (number, after) =
                 candidate[token.len()..].split_once(')').expect("a closing parenthesis");
             let number: u64 = number.parse().expect("a number");
@@ -71,6 +73,7 @@ impl CanonicalState {
             }
             remaining = after;
         }
+
         remaining.hash(&mut hasher);
         Self { digest: hasher.finish(), ping, forward }
     }

@@ -111,6 +111,7 @@ fn promoted_backup_has_writes_from_before_transfer() {
     cluster.send_request(0, FIRST_OP, PRIMARY);
     let mut cluster = cluster.run_until(|cluster| cluster.clients[0].is_done());
     cluster.start(NodeId(2));
+
     let budget = Budget {
         attempts: 2,
         ticks: 2,
@@ -129,6 +130,7 @@ fn promoted_backup_has_writes_from_before_transfer() {
             stuck && cluster.view().backup.is_some() && cluster.clients[1].completed == 0
         }),
     ];
+
     ModelCheck::new(configure(cluster, ALL_REDUCTIONS, budget), 2).explore(ANY_DEPTH, goals);
 }
 

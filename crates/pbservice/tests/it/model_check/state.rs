@@ -85,6 +85,7 @@ impl ModelState {
             budget: Budget::default(),
             digest: 0,
         };
+
         cluster.start_service();
         for node in 1..=servers {
             cluster.start(NodeId(node));
@@ -132,6 +133,7 @@ impl ModelState {
             let index = self.messages.iter().rposition(ping).expect("a ping was just sent");
             pings.push(self.messages.remove(index));
         }
+
         let mut replies = Vec::new();
         for _ in 0..SUSPICION_ROUNDS {
             self.advance_service(SUSPICION_ROUND_INTERVAL);
@@ -195,6 +197,7 @@ impl ModelState {
             // Do not count unlimited attempts, or no state would ever repeat.
             *attempts = if self.budget.attempts == UNLIMITED { 1 } else { *attempts + 1 };
         }
+
         let key = Bytes::from_static(KEY);
         let request = match op {
             Op::Open => Request::OpenSession(OpenSession { nonce: 0 }),
@@ -205,6 +208,7 @@ impl ModelState {
                 command: Command::Append(key, Bytes::from(suffix.to_string())),
             }),
         };
+
         let request_id = (client * MAX_PROGRAM_LEN + op_index) as u64;
         self.step(process, None, |durable_core, now| {
             durable_core.on_request(now, request_id, None, request);
@@ -262,6 +266,7 @@ impl ModelState {
         let Message { from, call, payload, .. } = message;
         let from = *from;
         let call = *call;
+
         match (&**payload, from, message.to) {
             (Payload::Request(Request::View(request)), Endpoint::Process(sender), _) => {
                 self.call_service(sender, call, request.clone());

@@ -40,6 +40,7 @@ fn forward_is_accepted_only_from_primary() {
     let mut backup = synced_backup();
     let items = vec![apply_item(1, put("k", "v"))];
     let forward = ForwardBatch { view: ViewNum(2), from: member(1), first: Position(5), items };
+
     // A client, another server, this server itself.
     for peer in [None, Some(NodeId(3)), Some(NodeId(2))] {
         assert_eq!(
@@ -48,6 +49,7 @@ fn forward_is_accepted_only_from_primary() {
             "{peer:?}"
         );
     }
+
     // Another incarnation of the primary, and another node under its own id.
     let other_incarnation = Member { incarnation: Incarnation(9), ..member(1) };
     for from in [other_incarnation, member(3)] {
@@ -59,6 +61,7 @@ fn forward_is_accepted_only_from_primary() {
         );
     }
     assert_eq!(backup.core().state().get(b"k"), None);
+
     assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward), Ok(Position(5)));
     assert_eq!(backup.core().state().get(b"k"), Some(&b("v")));
 }
@@ -113,6 +116,7 @@ fn only_backup_accepts_forwards() {
     let begin = vec![StreamItem::Begin { sessions_opened: 0, clock: 0 }];
     let forward =
         ForwardBatch { view: ViewNum(2), from: member(1), first: Position(1), items: begin };
+
     let mut idle = Harness::new(member(3));
     assert_eq!(
         idle.deliver_forward(Some(NodeId(1)), forward.clone()),
@@ -123,11 +127,13 @@ fn only_backup_accepts_forwards() {
         idle.deliver_forward(Some(NodeId(1)), forward.clone()),
         Err(ForwardError::NotBackup)
     );
+
     let mut primary = paired_primary();
     assert_eq!(
         primary.deliver_forward(Some(NodeId(1)), forward.clone()),
         Err(ForwardError::NotBackup)
     );
+
     // An incarnation of n2 that is not in the view.
     let mut restarted = Harness::new(Member { incarnation: Incarnation(7), ..member(2) });
     restarted.deliver_view(view(2, &[member(1), member(2)]));

@@ -88,6 +88,7 @@ fn out_of_order_chunks_are_rejected() {
         up_to: up_to.map(SessionId::lowest),
     };
     let begin = || StreamItem::Begin { sessions_opened: 9, clock: 9 };
+
     let steps = [
         // Keys come first, ascending and below the chunk's bound.
         (begin(), vec![keys(&[], None), rows(&[], None), StreamItem::Probe]),
@@ -129,6 +130,7 @@ fn out_of_order_chunks_are_rejected() {
         // No chunk is valid once the state is complete.
         (StreamItem::Probe, vec![begin(), keys(&[], None), rows(&[], None)]),
     ];
+
     let mut backup = backup_at(0);
     for (position, (valid, invalid)) in (1..).zip(steps) {
         let before = backup.core().state().clone();
@@ -144,12 +146,14 @@ fn out_of_order_chunks_are_rejected() {
                 "{chunk:?}: nothing has changed"
             );
         }
+
         assert_eq!(
             backup.deliver_items(position, vec![valid.clone()]),
             Ok(Position(position)),
             "{valid:?}"
         );
     }
+
     assert!(backup.core().state().is_complete());
     assert_eq!((backup.core().state().len(), backup.core().state().sessions().len()), (4, 3));
 }
@@ -175,6 +179,7 @@ fn batch_and_command_limits_are_exact() {
     let remaining = MAX_BATCH_BYTES - half.size() - StreamItem::Probe.size();
     // A put whose key and value have `bytes` bytes together.
     let filler = |bytes: usize| apply_item(Command::Put(b("k"), bytes_of_len(bytes - 1)));
+
     // The stream position at which the state is complete and session 1 is open.
     let after_transfer = 4;
     for (position, limit, good, bad) in [
@@ -218,6 +223,7 @@ fn chunk_limits_are_exact() {
     let keys = |pairs| StreamItem::Keys { pairs, up_to: None };
     let rows =
         |count: u64| StreamItem::Sessions { rows: (1..=count).map(row).collect(), up_to: None };
+
     // The stream positions after which each kind of chunk is valid.
     let at_start = 0;
     let in_keys = 1;
@@ -274,6 +280,7 @@ fn random_forwards_never_crash_backup() {
         let mut rng = Rng::new(seed);
         let mut backup = Harness::new(member(2));
         backup.deliver_view(view(2, &[member(1), member(2)]));
+
         for _ in 0..40 {
             let received = backup.core().last_position();
             let next = received.0 + 1;
@@ -291,6 +298,7 @@ fn random_forwards_never_crash_backup() {
                 Err(other) => panic!("valid role: the backup tells its primary: {other}"),
             }
         }
+
         // A new view starts a clean transfer.
         backup.deliver_view(view(3, &[member(1), member(2)]));
         assert_eq!(backup.core().state().progress(), &TransferProgress::start());
@@ -300,6 +308,7 @@ fn random_forwards_never_crash_backup() {
 fn random_item(rng: &mut Rng) -> StreamItem {
     let edge_value = |rng: &mut Rng| [0, 1, 2, u64::MAX / 2, u64::MAX][rng.below(5) as usize];
     let key = |rng: &mut Rng| bytes_of_len(rng.below(4) as usize);
+
     match rng.below(7) {
         0 => StreamItem::Probe,
         1 => StreamItem::OpenSession {

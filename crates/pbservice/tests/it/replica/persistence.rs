@@ -165,6 +165,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
     let is_split = simulator::seeds(6, |seed| {
         let Workload { harness, history, acked } = run_workload(seed, 250);
         assert_every_prefix_recovers(&harness, &history);
+
         // After a restart, a retry of the last acknowledged command is detected.
         for (up_to, seq) in acked {
             let restarted =
@@ -172,11 +173,13 @@ fn every_primary_log_prefix_recovers_matching_state() {
             let status = restarted.core().state().classify(SessionId::lowest(1), SeqNum(seq));
             assert!(matches!(status, pbservice::RequestStatus::Duplicate(_)));
         }
+
         records += records_in_checkpoints(&harness);
         let chunks = harness.disk.iter().filter(|(_, record)| is_chunk(record)).count();
         // The smallest checkpoint has three chunks: `Begin`, keys and sessions.
         chunks > 3 * harness.truncations.len()
     });
+
     // The workload is too small if the keys fit in one chunk in a sixth of the runs or more.
     let small = is_split.iter().filter(|is_split| !**is_split).count();
     let is_varied = 6 * small < is_split.len() && records > 60;
@@ -217,6 +220,7 @@ fn every_backup_log_prefix_recovers_matching_state() {
         let mut history = StateHistory::new(&backup);
         backup.deliver_view(view(2, &[member(1), member(2)]));
         history.record(&backup);
+
         let mut rng = Rng::new(seed);
         for seq in 121..=400 {
             primary.send(submit(seq, random_command(&mut rng)));
@@ -228,6 +232,7 @@ fn every_backup_log_prefix_recovers_matching_state() {
                 primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to }));
             }
         }
+
         assert!(backup.core().state().is_complete() && primary.core().is_backup_synced());
         assert_every_prefix_recovers(&backup, &history);
     });
@@ -250,10 +255,12 @@ fn only_complete_state_is_inherited() {
         [],
         "the log is empty"
     );
+
     // An in-memory server never inherits, even if given records.
     let diskless =
         Harness::start(Config::new(NodeId(1), "host"), restarted, harness.disk.clone()).join();
     assert_eq!(diskless.last_ping().inherited, []);
+
     // A backup inherits only once its transfer is complete.
     let mut backup = Harness::durable(member(2), CHECKPOINT_BYTES, Vec::new());
     backup.deliver_view(view(2, &[member(1), member(2)]));
@@ -263,6 +270,7 @@ fn only_complete_state_is_inherited() {
     let partial = retained(&backup, backup.disk.last().expect("records").0);
     let restarted = Member { incarnation: Incarnation(7), ..member(2) };
     assert_eq!(Harness::durable(restarted, CHECKPOINT_BYTES, partial).last_ping().inherited, []);
+
     let keys = StreamItem::Keys { pairs: Vec::new(), up_to: None };
     let sessions = StreamItem::Sessions { rows: Vec::new(), up_to: None };
     backup.deliver_items(2, vec![keys, sessions]).expect("the forward is accepted");
@@ -291,21 +299,25 @@ fn pings_and_replies_wait_for_durability() {
     let Some(Action::Send { call, .. }) = durable_core.next_action() else {
         panic!("expected a join")
     };
+
     let joined = Ok(JoinReply { incarnation: Incarnation(1) });
     let joined = Reply::View(viewservice::Reply::Join(joined));
     durable_core.on_reply(Time::ZERO, SERVICE_NODE, call, joined);
     durable_core.wake(Time::ZERO);
     assert!(durable_core.next_action().is_none(), "no ping before the incarnation is durable");
+
     durable_core.on_durable(Time::ZERO, durable_core.saved_lsn());
     let Some(Action::Send { call, .. }) = durable_core.next_action() else {
         panic!("expected a ping")
     };
+
     let reply = viewservice::Reply::Ping(Ok(PingReply { view: view(1, &[member(1)]) }));
     durable_core.on_reply(Time::ZERO, SERVICE_NODE, call, Reply::View(reply));
     durable_core.on_request(Time::ZERO, 5, None, Request::OpenSession(OpenSession { nonce: 0 }));
     while let Some(action) = durable_core.next_action() {
         assert!(matches!(action, Action::Output(_)), "{action:?}");
     }
+
     durable_core.on_durable(Time::ZERO, durable_core.saved_lsn());
     let has_replied = std::iter::from_fn(|| durable_core.next_action())
         .any(|action| matches!(action, Action::Reply { request_id: 5, .. }));
@@ -327,11 +339,13 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
     let old_copy = server.core().state().clone();
     let start = server.disk.len();
     let max_bytes = log_bytes(&server) + 3 * CHECKPOINT_BYTES.max(old_copy.transfer_bytes());
+
     let deliver = |server: &mut Harness, first, items| {
         let view = server.core().view().number;
         let forward = ForwardBatch { view, from: member(2), first: Position(first), items };
         server.deliver_forward(Some(NodeId(2)), forward).expect("the forward is accepted");
     };
+
     server.deliver_view(view(2, &[member(2)]));
     for number in 3..40 {
         server.deliver_view(view(number, &[member(2), member(1)]));
@@ -340,6 +354,7 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
         deliver(&mut server, 1, vec![StreamItem::Begin { sessions_opened: 1, clock: 1 }, keys]);
         assert!(log_bytes(&server) < max_bytes, "the log is too large in view {number}");
     }
+
     for (up_to, _) in &server.disk[start..] {
         let restarted = Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&server, *up_to));
         assert_eq!(restarted.last_ping().inherited, []);
@@ -349,6 +364,7 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
             "the log up to {up_to:?} lacks the old copy"
         );
     }
+
     deliver(&mut server, 3, vec![StreamItem::Sessions { rows: Vec::new(), up_to: None }]);
     assert!(log_bytes(&server) < 31_000, "only the new state is left");
 }
@@ -367,13 +383,16 @@ fn full_primary_refuses_puts_until_deletes_free_space() {
             result => return result,
         }
     };
+
     let large = |key: usize| put(&key.to_string(), &"v".repeat(10_000));
     let count = (0..200).take_while(|key| write(large(*key)).is_ok()).count();
     assert!(count > 35, "only {count} values fit");
     assert!(matches!(write(large(count)), Err(RequestError::NoSpace(_))));
+
     for key in 0..count / 3 {
         assert!(write(Command::Delete(b(&key.to_string()))).is_ok());
     }
+
     // Overwriting never fills the disk.
     for _ in 0..200 {
         assert!(write(large(0)).is_ok());
@@ -435,6 +454,7 @@ fn checkpoint_resumes_after_restart() {
         *harness.truncations.last().expect("a checkpoint has finished");
     let second = Member { incarnation: Incarnation(7), ..member(1) };
     let third = Member { incarnation: Incarnation(8), ..member(1) };
+
     // The last of these crashes loses only the truncation.
     for crash_lsn in (start_lsn.0 + 1..=end_lsn.0).map(Lsn) {
         let disk = harness.disk[..crash_lsn.0 as usize].to_vec();
@@ -442,6 +462,7 @@ fn checkpoint_resumes_after_restart() {
         primary.deliver_view(view(2, &[second]));
         let state = history.state_at(crash_lsn);
         primary.send(Request::Space(state.transfer_bytes() as u64 - 1));
+
         let log = retained(&primary, Lsn(u64::MAX));
         assert_eq!(log[0].0, start_lsn, "no space was freed after a crash at {crash_lsn:?}");
         let restarted = Harness::durable(third, CHECKPOINT_BYTES, log);

@@ -91,6 +91,7 @@ fn replies_wait_for_backup_ack() {
     let open = primary.send(Request::OpenSession(OpenSession { nonce: 0 }));
     let all = [write, retry, stale, read, open];
     assert!(all.iter().all(|id| primary.reply_to(*id).is_none()));
+
     // The first forward carries only the write, so its acknowledgment releases no other reply.
     let (call, forward) = primary.take_forward();
     assert_eq!(forward.items.len(), 1);
@@ -98,6 +99,7 @@ fn replies_wait_for_backup_ack() {
         .deliver_forward_reply(call, Ok(ForwardAck { view: forward.view, up_to: forward.first }));
     assert_eq!(primary.reply_to(write), Some(Ok(ClientReply::Applied(Response::Written))));
     assert!(all[1..].iter().all(|id| primary.reply_to(*id).is_none()));
+
     primary.ack_all_forwards();
     assert_eq!(primary.reply_to(retry), Some(Ok(ClientReply::Applied(Response::Written))));
     assert_eq!(primary.reply_to(stale), Some(Err(RequestError::StaleRequest)));
@@ -122,6 +124,7 @@ fn replies_begin_to_wait_when_the_last_chunk_is_queued() {
     let mut primary = lone_primary();
     let done = Some(Ok(ClientReply::Applied(Response::Written)));
     primary.deliver_view(view(2, &[member(1), member(2)]));
+
     // `Begin` and the keys are in flight. Replies do not wait yet.
     let (call, forward) = primary.take_forward();
     assert!(matches!(
@@ -131,6 +134,7 @@ fn replies_begin_to_wait_when_the_last_chunk_is_queued() {
     assert_eq!(primary.call(submit(1, put("k", "a"))), Ok(ClientReply::Applied(Response::Written)));
     assert_eq!(primary.core().role(), ServerRole::Transferring);
     primary.deliver_forward_reply(call, Ok(ack(2)));
+
     // The last chunk follows the put. From now on, replies wait.
     let (call, forward) = primary.take_forward();
     assert!(matches!(
@@ -140,14 +144,17 @@ fn replies_begin_to_wait_when_the_last_chunk_is_queued() {
     let write = primary.send(submit(2, append("k", "b")));
     let read = primary.send(get("k"));
     assert_eq!((primary.reply_to(write), primary.reply_to(read)), (None, None));
+
     // The put is acknowledged, but the last chunk is not.
     primary.deliver_forward_reply(call, Ok(ack(3)));
     assert!(!primary.core().is_backup_synced());
     let (call, forward) = primary.take_forward();
     assert_eq!(forward.first, Position(4));
+
     primary.deliver_forward_reply(call, Ok(ack(4)));
     assert_eq!(primary.core().role(), ServerRole::PairedPrimary, "the backup has the last chunk");
     assert_eq!((primary.reply_to(write), primary.reply_to(read)), (None, None));
+
     primary.ack_all_forwards();
     assert_eq!(primary.reply_to(write), done);
     assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(Some(b("ab"))))));
@@ -160,6 +167,7 @@ fn stale_primary_is_deposed_and_fails_pending_requests() {
     let read = primary.send(get("k"));
     primary.deliver_view(view(2, &[member(1), member(2)]));
     let pings = primary.pings.len();
+
     let (call, _) = primary.take_forward();
     let stale = ForwardError::StaleView { stale: ViewNum(2), known: ViewNum(3) };
     primary.deliver_forward_reply(call, Err(stale));
@@ -169,9 +177,11 @@ fn stale_primary_is_deposed_and_fails_pending_requests() {
     assert_eq!(primary.core().role(), ServerRole::Deposed);
     assert_choice(primary.pings.len() > pings, "a deposed primary pings at once");
     assert_eq!(primary.call(get("k")), Err(RequestError::NotPrimary(ViewNum(3))));
+
     primary.advance(Duration::from_secs(2));
     assert!(!primary.last_ping().is_backup_synced, "a deposed primary acknowledges its view");
     assert!(primary.forwards.is_empty() && !primary.last_ping().is_backup_lost);
+
     // Leaving the view discards the state.
     primary.deliver_view(view(3, &[member(2)]));
     assert_eq!(primary.core().role(), ServerRole::Idle);
@@ -206,6 +216,7 @@ fn other_error_is_retried_after_backoff() {
     ] {
         let mut primary = paired_primary();
         let write = primary.send(submit(1, put("k", "v")));
+
         let (call, first) = primary.take_forward();
         primary.deliver_forward_reply(call, Err(error));
         assert_eq!(
@@ -213,6 +224,7 @@ fn other_error_is_retried_after_backoff() {
             (ServerRole::PairedPrimary, None)
         );
         assert!(primary.forwards.is_empty(), "{error:?}: retried without backoff");
+
         primary.advance(FORWARD_BACKOFF);
         let (_, retry) = primary.take_forward();
         assert_eq!(retry, first, "{error:?}");
@@ -246,9 +258,11 @@ fn reply_of_wrong_view_or_type_is_ignored() {
     let write = primary.send(submit(1, put("k", "v")));
     let (call, forward) = primary.take_forward();
     primary.take_ignored();
+
     primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(1), up_to: forward.first }));
     assert_eq!(primary.reply_to(write), None, "the acknowledgment is of view 1");
     primary.assert_ignored(&[Ignored::StaleReply]);
+
     primary.advance(FORWARD_BACKOFF);
     let (call, _) = primary.take_forward();
     let server = primary.core().status();
@@ -259,6 +273,7 @@ fn reply_of_wrong_view_or_type_is_ignored() {
         primary.assert_ignored(&[Ignored::StaleReply]);
     }
     assert_eq!(primary.reply_to(write), None);
+
     // Such replies do not count as progress, so the backup times out.
     primary.advance(BACKUP_TIMEOUT + Duration::from_millis(200));
     assert!(primary.last_ping().is_backup_lost);
@@ -276,13 +291,16 @@ fn backup_is_reported_lost_only_without_progress() {
         primary
             .deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to: forward.first }));
     }
+
     primary.advance(BACKUP_TIMEOUT + Duration::from_millis(100));
     assert!(primary.last_ping().is_backup_lost);
     let pending = primary.send(get("k"));
+
     // The view service drops the backup, which releases the pending replies.
     primary.deliver_view(view(3, &[member(1)]));
     assert_eq!(primary.reply_to(pending), Some(Ok(ClientReply::Value(Some(b("a"))))));
     assert!(!primary.last_ping().is_backup_lost && primary.last_ping().is_backup_synced);
+
     // Replies for the old stream are ignored.
     let forwards = std::mem::take(&mut primary.forwards);
     primary.take_ignored();

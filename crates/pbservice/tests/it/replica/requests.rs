@@ -50,8 +50,10 @@ fn key_and_value_limits_are_exact() {
             simulator::assert_same!(primary.core().state(), &before, "nothing has changed");
         }
     }
+
     // A rejected request does not consume its sequence number.
     assert_eq!(primary.call(submit(6, put("k", "v"))), Ok(ClientReply::Applied(Response::Written)));
+
     // An append whose result is too large is applied, but leaves the value unchanged.
     assert_eq!(
         primary.call(submit(7, Command::Append(b("k"), bytes_of_len(MAX_VALUE)))),
@@ -122,16 +124,19 @@ fn pending_reply_bytes_are_bounded() {
         let mut primary = lone_primary();
         primary.call(submit(1, Command::Put(b("k"), value.clone()))).expect("put");
         let mut primary = add_backup(primary);
+
         let max = MAX_PENDING_BYTES / MAX_VALUE + short_by;
         let reads: Vec<u64> = (0..max).map(|_| primary.send(get("k"))).collect();
         assert!(
             reads.iter().all(|id| primary.reply_to(*id).is_none()),
             "{short_by}: all are pending"
         );
+
         let read = primary.send(get("k"));
         let busy = Some(Err(RequestError::Busy));
         assert_eq!(primary.reply_to(read), busy, "the bytes of {max} pending replies must count");
         assert_eq!(primary.call(submit(2, put("k", "v"))), Err(RequestError::Busy), "{short_by}");
+
         primary.ack_all_forwards();
         let value = Some(Ok(ClientReply::Value(Some(value))));
         assert!(reads.iter().all(|id| primary.reply_to(*id) == value));
@@ -143,11 +148,13 @@ fn pending_reply_bytes_are_bounded() {
 fn stalled_transfer_bounds_queued_items() {
     let mut primary = lone_primary();
     primary.deliver_view(view(2, &[member(1), member(2)]));
+
     // `Begin` and the first chunk are already queued.
     let capacity = MAX_QUEUE_ITEMS as u64 - 2;
     for seq in 1..=capacity {
         assert!(primary.call(submit(seq, put("k", "v"))).is_ok(), "{seq}");
     }
+
     let before = primary.core().state().clone();
     for request in [
         submit(capacity + 1, put("k", "w")),
@@ -163,6 +170,7 @@ fn stalled_transfer_bounds_queued_items() {
         Ok(ClientReply::Value(Some(b("v")))),
         "gets are still served"
     );
+
     primary.ack_all_forwards();
     assert_eq!(primary.core().role(), ServerRole::PairedPrimary);
 }

@@ -15,9 +15,11 @@ fn transfer_resumes_after_lost_replies() {
         let value = "v".repeat(10_000);
         primary.call(submit(seq, put(&key, &value))).expect("put");
     }
+
     primary.deliver_view(view(2, &[member(1), member(2)]));
     let mut backup = Harness::new(member(2));
     backup.deliver_view(view(2, &[member(1), member(2)]));
+
     let mut seq = 80;
     let mut forwards = 0;
     while primary.core().role() == ServerRole::Transferring {
@@ -38,6 +40,7 @@ fn transfer_resumes_after_lost_replies() {
     }
     assert!(forwards > 6, "{forwards} forwards");
     assert_eq!(backup.core().state().progress(), &TransferProgress::Complete);
+
     while let Some((call, forward)) = primary.forwards.pop() {
         let up_to =
             backup.deliver_forward(Some(NodeId(1)), forward).expect("the forward is accepted");
@@ -57,6 +60,7 @@ fn transfer_completes_over_slow_link() {
                 let put = Command::Put(b(&format!("{seq:06}")), Bytes::from(vec![0; size]));
                 assert!(harness.call(submit(seq, put)).is_ok());
             }
+
             harness.deliver_view(view(2, &[member(1), member(2)]));
             while !harness.core().is_backup_synced() {
                 let (call, forward) = harness.take_forward();

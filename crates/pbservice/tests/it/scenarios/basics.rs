@@ -55,6 +55,7 @@ fn primary_serves_during_state_transfer() {
             cluster.submit(client, put(&format!("large{n}"), vec![b'x'; 20_000]));
             cluster.wait_until_idle(&[client], Duration::from_secs(5));
         }
+
         cluster.run_for(Duration::from_millis(7 * (seed % 20)));
         cluster.restart(2);
         let start = cluster.world.now();
@@ -74,6 +75,7 @@ fn primary_serves_during_state_transfer() {
             }
         }
         assert!(served_during_transfer > 0, "no request was served during the transfer");
+
         cluster.wait_until_idle(&clients, Duration::from_secs(1));
         cluster.execute(clients[0], put("after", "1"));
         let value = cluster.get(clients[0], "log");
@@ -134,6 +136,7 @@ fn no_server_replies_after_last_copy_is_lost() {
         }
         cluster.restart(2);
         cluster.wait_until_paired(Duration::from_secs(5));
+
         match seed % 3 {
             // Primary and backup crash together, then server 3 starts.
             0 => {
@@ -173,6 +176,7 @@ fn no_server_replies_after_last_copy_is_lost() {
                 cluster.crash(2);
             }
         }
+
         let others = cluster.add_clients(2);
         cluster.submit(client, get("k0"));
         cluster.submit(others[0], get("k5"));
@@ -181,6 +185,7 @@ fn no_server_replies_after_last_copy_is_lost() {
         let is_blocked =
             cluster.is_busy(client) && cluster.is_busy(others[0]) && cluster.is_busy(others[1]);
         assert!(is_blocked, "a server replied without the data");
+
         // Servers that restart empty must not serve either.
         cluster.restart(1);
         cluster.restart(2);
@@ -188,6 +193,7 @@ fn no_server_replies_after_last_copy_is_lost() {
         let is_blocked =
             cluster.is_busy(client) && cluster.is_busy(others[0]) && cluster.is_busy(others[1]);
         assert!(is_blocked, "a server replied without the data");
+
         let view = cluster.world.view();
         let store = &cluster.world.system;
         assert!(store.is_data_lost(&view), "the data should be lost");
@@ -230,6 +236,7 @@ fn overwritten_values_release_memory() {
                     cluster.wait_until_idle(&clients, Duration::from_secs(10));
                 }
             };
+
         for round in 0..3 {
             for_each_key(cluster, &|key| append(key, vec![b'a' + round; (1 << 20) / 3]));
         }
@@ -238,6 +245,7 @@ fn overwritten_values_release_memory() {
         };
         let peak = used_bytes(cluster, 1).min(used_bytes(cluster, 2));
         assert!(peak > 24 << 20, "only {peak} bytes were in use");
+
         for_each_key(cluster, &|key| put(key, ""));
         cluster.run_for(Duration::from_millis(200));
         let remaining = used_bytes(cluster, 1).max(used_bytes(cluster, 2));
@@ -271,6 +279,7 @@ fn only_current_primary_serves_requests() {
     scenario_on(10, pb_pair(3), |cluster, _| {
         let client = cluster.add_client();
         cluster.execute(client, put("a", "1"));
+
         let known_view = cluster.view_state().map(|state| state.view.number).unwrap_or_default();
         let refused = Reply::Client(Err(RequestError::NotPrimary(known_view)));
         let get_request = || Request::Get(Get { key: Bytes::from("a") });
@@ -284,17 +293,20 @@ fn only_current_primary_serves_requests() {
                 assert!(reply == refused, "server {node} replied {reply:?}");
             }
         }
+
         // Cut off from the view service, the primary does not learn that it was replaced.
         cluster.cut_link(1, 0);
         let timeout = Duration::from_secs(1);
         cluster.wait_until(timeout, "a successor", |cluster| cluster.primary_and_backup().0 == 2);
         cluster.run_for(Duration::from_millis(150));
+
         let before = cluster.world.system.probes.count("forward of an old view refused");
         let reply = cluster.call_raw(1, get_request());
         let interrupted = reply == Reply::Client(Err(RequestError::Interrupted));
         assert!(interrupted, "the stale primary replied {reply:?}");
         let refusals = cluster.world.system.probes.count("forward of an old view refused") - before;
         assert!(refusals == 1, "{refusals} forwards were refused");
+
         let known_view =
             cluster.inspect_server(2, |server| server.view().number).unwrap_or_default();
         let reply = cluster.call_raw(1, get_request());
@@ -343,12 +355,14 @@ fn fail_over(cluster: &mut PbCluster, seed: u64) -> u16 {
 fn sessions_survive_failover_and_state_transfer() {
     scenario_on(10, pb_pair(3), |cluster, seed| {
         let reader = cluster.add_client();
+
         let session = open_session(cluster);
         let key = Bytes::from("raw");
         let value = Bytes::from("old");
         submit_raw(cluster, 1, command_request(session, 1, Command::Put(key.clone(), value)));
         let delete = command_request(session, 2, Command::Delete(key));
         assert_eq!(submit_raw(cluster, 1, delete.clone()), Response::Deleted(true));
+
         // The append is applied, but the client gets no reply and keeps retrying.
         let retrying = cluster.add_client();
         cluster.execute(retrying, append("log", "[one]"));
@@ -358,11 +372,13 @@ fn sessions_survive_failover_and_state_transfer() {
         cluster.wait_until(timeout, "the append", |cluster| {
             cluster.local_value(2, "log") == Some(b"[one][two]".to_vec())
         });
+
         let successor = fail_over(cluster, seed);
         cluster.world.system.clients.all[retrying].is_dropping_replies = false;
         cluster.wait_until_idle(&[retrying], Duration::from_secs(5));
         assert!(cluster.primary_and_backup().0 == successor, "{:?}", cluster.primary_and_backup());
         assert_eq!(cluster.get(reader, "log"), Some(b"[one][two]".to_vec()));
+
         // Applying the stale delete again would remove the newer value.
         submit_raw(
             cluster,
@@ -373,6 +389,7 @@ fn sessions_survive_failover_and_state_transfer() {
             cluster.call_raw(successor, delete),
             Reply::Client(Err(RequestError::StaleRequest))
         );
+
         let put_again = command_request(session, 3, Command::Put("raw".into(), "newer".into()));
         let retried = submit_raw(cluster, successor, put_again);
         let value = cluster.local_value(successor, "raw");

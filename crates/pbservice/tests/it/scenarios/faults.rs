@@ -24,6 +24,7 @@ fn backup_takes_over_with_all_writes() {
         for n in 0..30 {
             cluster.execute(client, put(&format!("k{n}"), format!("{n}")));
         }
+
         cluster.run_for(Duration::from_micros(Rng::new(seed).fork(0x8204).below(100_000)));
         let old_view = cluster.view_state().map_or(0, |state| state.view.number.0);
         cluster.crash(1);
@@ -33,6 +34,7 @@ fn backup_takes_over_with_all_writes() {
             .wait_until(timeout, "a successor", |cluster| cluster.primary_and_backup() == (2, 0));
         let new_view = cluster.view_state().map_or(0, |state| state.view.number.0);
         assert!(new_view == old_view + 1, "view {new_view} after view {old_view}");
+
         cluster.wait_until_idle(&[client], timeout);
         for n in 0..30 {
             let value = cluster.get(client, &format!("k{n}"));
@@ -47,6 +49,7 @@ fn put_during_failover_completes_and_persists() {
         let client = cluster.add_client();
         cluster.execute(client, put("before", "0"));
         cluster.run_for(Duration::from_micros(Rng::new(seed).fork(0x8206).below(100_000)));
+
         for (victim, key, members) in [(2, "one", (1, 3)), (1, "two", (3, 0))] {
             cluster.crash(victim);
             cluster.execute(client, put(key, key));
@@ -58,6 +61,7 @@ fn put_during_failover_completes_and_persists() {
             let value = cluster.get(client, key);
             assert!(value == Some(key.into()), "{key}: {value:?}");
         }
+
         for (key, value) in [("before", "0"), ("one", "one"), ("two", "two")] {
             let actual = cluster.get(client, key);
             assert!(actual == Some(value.into()), "{key}: {actual:?}");
@@ -138,23 +142,28 @@ fn deposed_primary_with_crashed_backup_serves_nothing() {
         });
         cluster.restart(2);
         cluster.wait_until_paired(Duration::from_secs(2));
+
         let delay_secs = 5;
         let timeout_secs = 6;
         let DelayedGet { reader, writer, start } =
             replace_primary_during_get(&mut cluster, seed, delay_secs, timeout_secs);
+
         cluster.restart(3);
         cluster.wait_until(Duration::from_secs(2), "another backup", |cluster| {
             cluster.is_paired() && cluster.primary_and_backup() == (2, 3)
         });
         cluster.execute(writer, put("a", "2"));
+
         cluster.crash(2);
         cluster.wait_until(PING_INTERVAL * 10, "the next successor", |cluster| {
             cluster.primary_and_backup().0 == 3
         });
+
         cluster.wait_until_idle(&[reader], Duration::from_secs(10));
         let elapsed = cluster.world.now().since(start);
         assert_eq!(cluster.last_read(reader), Some(b"2".to_vec()));
         assert!(elapsed < Duration::from_secs(10), "the get took {elapsed:?}");
+
         let new_client = cluster.add_client();
         assert_eq!(cluster.get(new_client, "a"), Some(b"2".to_vec()));
         cluster.quiesce_and_verify();
@@ -173,6 +182,7 @@ fn slow_primary_is_replaced_without_stale_reads() {
         for client in &old_clients {
             cluster.execute(*client, put(&format!("own{client}"), "0"));
         }
+
         cluster.run_for(rng.between(Duration::ZERO, Duration::from_millis(100)));
         cluster.inject(Fault::Slow(NodeId(1), SLOWDOWN));
         let start = cluster.world.now();
@@ -188,6 +198,7 @@ fn slow_primary_is_replaced_without_stale_reads() {
             });
             cluster.run_for(rng.between(Duration::from_millis(1), Duration::from_millis(30)));
         }
+
         cluster.inject(Fault::RestoreSpeed(NodeId(1)));
         cluster.wait_until_idle(&old_clients, Duration::from_secs(5));
         assert!(number > 0, "the slow primary was not replaced");
@@ -353,6 +364,7 @@ fn repeated_crashes_lose_nothing() {
         let clients = cluster.add_clients(2);
         let mut rng = Rng::new(seed);
         let mut injector = CrashInjector::new(&cluster, seed, Duration::from_secs(2));
+
         for _ in 0..1000 {
             if let Some(victim) = injector.crash_if_due(&mut cluster, &[1, 2, 3]) {
                 injector.restarts.push((cluster.world.now().plus(Duration::from_secs(1)), victim));
@@ -364,6 +376,7 @@ fn repeated_crashes_lose_nothing() {
             });
             cluster.run_for(Duration::from_millis(20));
         }
+
         let is_busy = injector.crashes >= 7 && cluster.history().len() > 60;
         simulator::assert_choice(is_busy, "each run has time for 7 crashes and 60 operations");
         cluster.wait_until_idle(&clients, Duration::from_secs(10));
@@ -387,6 +400,7 @@ fn run_replacements(seed: u64, loss: u64) {
     let mut params = Params::new(TOTAL_SERVERS);
     params.workload.loss = loss;
     params.workload.timeout = Duration::from_millis(50);
+
     let absent: Vec<u16> = (4..=TOTAL_SERVERS).collect();
     let mut cluster = PbCluster::with_servers_down(params, plan, &absent);
     cluster.wait_until_paired(Duration::from_secs(5));
@@ -395,6 +409,7 @@ fn run_replacements(seed: u64, loss: u64) {
     let mut injector = CrashInjector::new(&cluster, seed, Duration::from_secs(1));
     let mut alive = vec![1, 2, 3];
     let mut spares = 4..=TOTAL_SERVERS;
+
     let end = cluster.world.now().plus(Duration::from_secs(30));
     while cluster.world.now() < end {
         if let Some(victim) = injector.crash_if_due(&mut cluster, &alive) {
@@ -406,6 +421,7 @@ fn run_replacements(seed: u64, loss: u64) {
         cluster.submit_if_idle(&clients, &mut |_, number| random_action(&mut rng, 5, number));
         cluster.run_for(Duration::from_millis(20));
     }
+
     cluster.wait_until_idle(&clients, MAX_LATENCY);
     let waited = cluster.max_latency();
     let crashes = injector.crashes;
@@ -440,6 +456,7 @@ fn durable_pair_recovers_from_total_power_loss() {
         let nodes: Vec<u16> = (0..=params.servers).collect();
         let mut cluster = PbCluster::paired(params, plan);
         let clients = cluster.add_clients(4);
+
         for round in 0..8 {
             let duration = rng.between(Duration::from_millis(5), Duration::from_millis(600));
             cluster.run_workload(&clients, duration, &mut |_, number| match rng.below(4) {
@@ -447,6 +464,7 @@ fn durable_pair_recovers_from_total_power_loss() {
                 1 => put("last", format!("{number}")),
                 _ => append("log", format!("[{number}]")),
             });
+
             cluster.inject(Fault::CrashAll);
             let mut down = nodes.clone();
             while !down.is_empty() {
@@ -454,9 +472,11 @@ fn durable_pair_recovers_from_total_power_loss() {
                 let node = down.swap_remove(rng.below(down.len() as u64) as usize);
                 cluster.restart(node);
             }
+
             cluster.wait_until_idle(&clients, Duration::from_secs(5));
             cluster.execute(clients[0], append("log", format!("[{round}.again]")));
         }
+
         cluster.quiesce_and_verify();
     });
 }
@@ -474,6 +494,7 @@ fn restored_directory_loses_no_writes() {
         let mut cluster = PbCluster::paired(params, reliable_plan(seed));
         let clients = cluster.add_clients(3);
         let mut images = BTreeMap::<NodeId, Vec<_>>::new();
+
         for _ in 0..4 {
             let (primary, backup) = cluster.wait_until_paired(Duration::from_secs(5));
             let victim = NodeId(if rng.chance(700) { primary } else { backup });
@@ -481,6 +502,7 @@ fn restored_directory_loses_no_writes() {
             images.push(cluster.world.view().durable(victim).to_vec());
             let duration = rng.between(Duration::from_millis(5), Duration::from_millis(200));
             cluster.run_workload(&clients, duration, &mut |_, n| random_action(&mut rng, 5, n));
+
             let member = cluster.inspect_server(victim.0, |server| server.member()).flatten();
             let image = images[rng.below(images.len() as u64) as usize].clone();
             cluster.world.replace_log(victim, image);
@@ -488,6 +510,7 @@ fn restored_directory_loses_no_writes() {
             cluster.run_for(rng.between(Duration::ZERO, Duration::from_millis(700)));
             cluster.restart(victim.0);
         }
+
         cluster.quiesce_and_verify();
     });
 }
