@@ -153,13 +153,16 @@ fn request_goes_to_old_owner_during_migration() {
     let (mut pending, step) = clerk.submit(put("0a"));
     let attempt = expect_send(step);
     assert_eq!(attempt.gid, Gid(2));
+
     let redirected = expect_send(clerk.on_result(&mut pending, wrong_group(2, 1)));
     assert_eq!((redirected.gid, redirected.delay), (Gid(1), Duration::ZERO));
     assert_eq!(redirected.bytes, attempt.bytes);
     let (_, step) = clerk.submit(put("0b"));
     assert_eq!(expect_send(step).gid, Gid(1), "later requests reuse the redirect");
+
     // The old owner has frozen the shard.
     assert_eq!(expect_send(clerk.on_result(&mut pending, wrong_group(2, 0))).gid, Gid(2));
+
     let redirects = (1..100).find(|_| {
         let next = expect_send(clerk.on_result(&mut pending, wrong_group(2, 1)));
         if next.gid == Gid(1) {
@@ -271,6 +274,7 @@ fn expired_client_retries_only_if_nothing_was_applied() {
     assert_eq!(step, Step::Register(Some(ClientId::lowest(7))));
     clerk.set_client_id(ClientId::lowest(8));
     assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))).0, id(8, 2));
+
     // After a timeout the request may have been applied, so it must keep its id.
     let retry = expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply));
     assert!(pending.may_have_applied());
@@ -279,10 +283,12 @@ fn expired_client_retries_only_if_nothing_was_applied() {
         id_and_first_incomplete(&retry),
         id_and_first_incomplete(&expect_send(clerk.step(&mut pending)))
     );
+
     assert_eq!(
         clerk.on_result(&mut pending, replied(&Response::ClientExpired)),
         Step::OutcomeUnknown
     );
+
     let (_, step) = clerk.submit(put("0a"));
     assert_eq!(id_and_first_incomplete(&expect_send(step)), (id(9, 3), 3));
 }

@@ -14,12 +14,14 @@ async fn keys_stay_available_as_groups_join_and_leave() {
     let mut cluster = TestCluster::sharded_on(parts, Layer::Shardkv, &[&[1, 2], &[3]]).await;
     let client = cluster.shard_client(1);
     cluster.join(1).await;
+
     for number in 0..50 {
         let key = b(&format!("key/{number}"));
         client.put(key.clone(), b(&format!("v{number}"))).await.expect("put");
         client.append(key, b("+")).await.expect("append");
     }
     let first = client.map().expect("a cached map");
+
     cluster.join(2).await;
     cluster.join(3).await;
     for number in 0..50 {
@@ -29,6 +31,7 @@ async fn keys_stay_available_as_groups_join_and_leave() {
     let current = client.latest_map().await.expect("a map");
     assert!(current.num > first.num);
     assert!((5..=6).contains(&current.shards_of(Gid(1)).count()));
+
     cluster.leave(1).await;
     let key = b("key/7");
     let (_, version) = client.get(key.clone()).await.expect("get").expect("the key exists");
@@ -46,6 +49,7 @@ async fn concurrent_appends_apply_exactly_once_during_migration() {
     let mut cluster = TestCluster::sharded(Layer::Shardkv, &[&[1], &[2]]).await;
     cluster.join(1).await;
     let client = cluster.shard_client(1);
+
     let append = |number: u32| {
         let client = client.clone();
         let key = b(&format!("k{}", number % 8));
@@ -59,6 +63,7 @@ async fn concurrent_appends_apply_exactly_once_during_migration() {
     while let Some(result) = tasks.join_next().await {
         result.expect("no panic").expect("appended");
     }
+
     for key in 0..8 {
         let (value, _) = client.get(b(&format!("k{key}"))).await.expect("get").expect("a value");
         let text = String::from_utf8_lossy(&value);
@@ -78,6 +83,7 @@ async fn data_survives_restart_of_all_groups() {
         client.put(b(&format!("k{number}")), b("v")).await.expect("put");
     }
     cluster.join(2).await;
+
     let nodes = [11, 12, 13].map(NodeId);
     for node in nodes {
         cluster.stop(node).await;
@@ -85,6 +91,7 @@ async fn data_survives_restart_of_all_groups() {
     let mut reader = cluster.shard_client(2);
     reader.timeout = Duration::from_millis(300);
     assert!(matches!(reader.get(b("k1")).await, Err(Error::Unreachable(_))));
+
     for node in nodes {
         cluster.start(node).await;
     }
@@ -107,10 +114,12 @@ async fn client_id_renewal_waits_out_shardmaster_outage() {
     let client = cluster.shard_client(1);
     let current_id = async || client.open_request().await.expect("an id").id().client;
     let first = current_id().await;
+
     cluster.stop_masters().await;
     skip_minutes(40).await;
     client.put(b("k"), b("v")).await.expect("put");
     assert_eq!(current_id().await, first);
+
     for node in 1..=3 {
         cluster.start(NodeId(node)).await;
     }
@@ -148,6 +157,7 @@ async fn reply_polled_after_deadline_is_returned() {
     cluster.join(1).await;
     let client = cluster.shard_client(1);
     client.put(b("k"), b("v")).await.expect("the first put registers and connects");
+
     let mut late = client.clone();
     for tries in 1.. {
         late.timeout = Duration::from_millis(50 * tries);
@@ -157,6 +167,7 @@ async fn reply_polled_after_deadline_is_returned() {
         let early = (&mut put).now_or_never();
         tokio::time::sleep(late.timeout).await;
         let applied = client.get(key).await.expect("get").is_some();
+
         let result = match early {
             Some(result) => result,
             None => put.await,

@@ -143,6 +143,7 @@ fn query_results() -> Vec<QueryResult> {
     let overview = GroupOverview { config, serving: vec![(shard, 300)] };
     let stats =
         GroupStats { keys: 300, serving: 1, outgoing: 2, incoming: 3, frozen: 4, received: 5 };
+
     vec![
         QueryResult::Value(None),
         QueryResult::Value(Some((b("v"), Version(300)))),
@@ -175,6 +176,7 @@ fn check_commands(golden: &mut Golden) {
         "free dropped" => Command::Migrator(MigratorCommand::FreeDropped { .. }),
     );
     add_messages(golden, &commands(), variants);
+
     golden.section("responses");
     let variants = simulator::variants!(Response:
         "done" => Response::Done(_),
@@ -201,6 +203,7 @@ fn check_queries(golden: &mut Golden) {
         "query top layer" => Query::TopLayer,
     );
     add_messages(golden, &all_queries(), variants);
+
     golden.section("query results");
     let variants = simulator::variants!(QueryResult:
         "result value" => QueryResult::Value(_),
@@ -244,10 +247,12 @@ fn encodings_match_golden_bytes() {
     let mut golden = Golden::new("tests/golden/formats.txt");
     check_commands(&mut golden);
     check_queries(&mut golden);
+
     golden.section("all cursors");
     let mut nested = Vec::new();
     paxosrsm::state_machine::encode(&cursors(), &mut nested);
     golden.add("nested", &nested);
+
     golden.section("snapshots of two groups during a migration");
     for (name, group) in
         ["old owner", "new owner"].into_iter().zip(mid_migration().groups.values_mut())

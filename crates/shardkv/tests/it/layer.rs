@@ -112,10 +112,12 @@ fn attachment_moves_with_its_shard() {
     let first = next_chunk(&old, &new);
     assert!(first.is_caught_up && first.items.is_empty(), "the attachment can still change");
     assert_eq!(install(&mut new, first), Response::Ok);
+
     for number in 0..3 * shardkv::Limits::DEFAULT.max_chunk_bytes / 1000 {
         reserve(&mut old, 2, &format!("{number:01000}"));
     }
     let expected = reservations(&old);
+
     apply(&mut old, MigratorCommand::Freeze { shard: SHARD, config: CONFIG });
     let chunks = (1..10).find(|_| {
         let chunk = next_chunk(&old, &new);
@@ -126,6 +128,7 @@ fn attachment_moves_with_its_shard() {
         }
         new.is_serving(SHARD)
     });
+
     simulator::assert_same!(
         reservations(&new),
         expected,
@@ -199,6 +202,7 @@ fn shard_is_never_frozen_for_a_group_with_another_top_layer() {
         let map = Box::new(harness.master.latest().clone());
         group.apply(Command::Migrator(MigratorCommand::Reconfigure(map)));
         *harness.group(higher) = group;
+
         for seq in 1..=keys {
             let large = append(
                 &format!("0{seq}"),
@@ -206,6 +210,7 @@ fn shard_is_never_frozen_for_a_group_with_another_top_layer() {
             );
             write(harness.group(1), id(1, seq), large);
         }
+
         harness.assign(0, 2);
         harness.migrate();
         assert!(harness.group(1).is_serving(SHARD), "group 2 has accepted the chunks");

@@ -66,6 +66,7 @@ fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
     let runs = simulator::seeds(500, |seed| {
         let mut harness = one_shard();
         let mut rng = Rng::new(seed);
+
         for _ in 0..rng.below(60) {
             let gid = Gid(1 + rng.below(4) as u32);
             let step = rng.below(6);
@@ -85,6 +86,7 @@ fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
             };
             simulator::event!("after {what}, {}", describe_group(&harness.groups[&gid]));
         }
+
         let is_elsewhere = servers(&harness).iter().any(|gid| *gid != 1);
         harness.change(Change::DeclareLost(Gid(1)));
         migrate_without(&mut harness, 1);
@@ -92,12 +94,14 @@ fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
         for group in harness.groups.values() {
             simulator::event!("  {}", describe_group(group));
         }
+
         let latest = harness.master.latest().clone();
         assert!(harness.overview().is_installed(latest.num), "complete migration: a group waits");
         let mut servers = servers(&harness);
         let owner = latest.owner(ShardId(0));
         servers.retain(|gid| *gid != 1);
         assert!(servers == [owner.0], "complete migration: {owner} is not the only one to serve");
+
         let is_kept = value(harness.group(owner.0), "0k") == Some(b("a"));
         assert!(
             is_kept || !is_elsewhere,
@@ -105,6 +109,7 @@ fn shard_ends_at_one_group_and_keeps_its_keys_unless_the_lost_group_had_it() {
         );
         is_kept
     });
+
     let is_common = |is_kept| runs.iter().filter(|run| **run == is_kept).count() >= 50;
     let is_covered = simulator::has_few_seeds() || is_common(true) && is_common(false);
     simulator::assert_choice(is_covered, "at least 50 runs keep the key, and as many lose it");

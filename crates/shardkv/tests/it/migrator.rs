@@ -137,6 +137,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
         can_reconfigure: true,
         ..PendingMigrations::default()
     };
+
     let (ids, requests): (Vec<_>, Vec<_>) = poll(&mut migrator, &migrations).into_iter().unzip();
     let report = GroupReport {
         gid: Gid(2),
@@ -158,6 +159,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
             MigratorRequest::Report(report)
         ]
     );
+
     let map = ShardMap { num: ConfigNum(4), ..ShardMap::default() };
     let expired = expired(5);
     let reply = MigratorReply::NextConfig(Some(map.clone()), expired);
@@ -169,11 +171,13 @@ fn migrator_polls_group_then_requests_next_configuration() {
     ]
     .map(MigratorRequest::LocalCommand);
     assert_eq!(requests, expected);
+
     assert!(poll(&mut migrator, &migrations).is_empty(), "a reconfiguration is in flight");
     for id in ids {
         assert!(migrator.on_reply(NOW, id, ok()).is_empty());
     }
     assert_eq!(migrator.deadline().expect("a next poll"), NOW, "the next poll is due at once");
+
     // During a migration the group cannot advance.
     let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
     let (id, request) = only(poll(&mut migrator, &migrations));
@@ -197,12 +201,16 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     let requests = poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]));
     let (id, request) = only(fetches(requests));
     assert_eq!(request, fetch(TransferCursor::Start));
+
     let (id, request) = only(migrator.on_reply(NOW, id, chunk_reply(caught_up_chunk())));
     assert_eq!(request, install(TransferCursor::Start, &caught_up_chunk()));
+
     let (id, request) = only(migrator.on_reply(NOW, id, ok()));
     assert_eq!(request, freeze());
+
     let (id, request) = only(migrator.on_reply(NOW, id, ok()));
     assert_eq!(request, fetch(caught_up_chunk().next));
+
     let items = vec![TransferItem::LastVersions(Version(3), Version(0), None)];
     let last = TransferChunk {
         items,
@@ -212,6 +220,7 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     };
     let (id, request) = only(migrator.on_reply(NOW, id, chunk_reply(last.clone())));
     assert_eq!(request, install(caught_up_chunk().next, &last));
+
     assert!(migrator.on_reply(NOW, id, ok()).is_empty());
     assert_eq!(migrator.deadline().expect("a next poll"), NOW, "the next poll is due at once");
 }
@@ -238,6 +247,7 @@ fn chunk_of_failed_pull_is_ignored() {
     let mut migrator = Migrator::new(Gid(2));
     let migrations = waiting_for(vec![incoming(0, 1)]);
     let (id, _) = only(fetches(poll(&mut migrator, &migrations)));
+
     let midway = || TransferCursor::Keys(b("0b"), Version(3));
     let first = TransferChunk { next: midway(), is_caught_up: false, ..caught_up_chunk() };
     let in_flight = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
@@ -246,8 +256,10 @@ fn chunk_of_failed_pull_is_ignored() {
             .on_reply(NOW, in_flight[0].0, MigratorReply::Response(Response::Refused))
             .is_empty()
     );
+
     let (again, request) = only(fetches(poll(&mut migrator, &migrations)));
     assert_eq!(request, fetch(TransferCursor::Start));
+
     // Both pulls fetch a chunk from `midway`. Only the new pull's chunk is used.
     let restarted = migrator.on_reply(NOW, again, chunk_reply(first.clone()));
     let requests: Vec<_> = restarted.iter().map(|(_, request)| request.clone()).collect();
@@ -258,6 +270,7 @@ fn chunk_of_failed_pull_is_ignored() {
         migrator.on_reply(NOW, restarted[0].0, ok()).is_empty(),
         "the late chunk is not installed"
     );
+
     let (_, request) = only(migrator.on_reply(NOW, restarted[1].0, chunk_reply(caught_up_chunk())));
     assert_eq!(request, install(midway(), &caught_up_chunk()));
 }
@@ -396,6 +409,7 @@ fn dropped_shard_is_freed_in_sequential_steps() {
             .filter(|(_, request)| matches!(request, MigratorRequest::LocalCommand(_)))
             .collect()
     };
+
     let in_flight = commands(poll(&mut migrator, &migrations));
     let free = MigratorRequest::LocalCommand(Command::Migrator(MigratorCommand::FreeDropped {
         shard,
@@ -404,6 +418,7 @@ fn dropped_shard_is_freed_in_sequential_steps() {
     let expected = [free.clone()];
     assert!(in_flight.iter().map(|(_, request)| request).eq(&expected), "{in_flight:?}");
     assert!(commands(poll(&mut migrator, &migrations)).is_empty());
+
     assert!(migrator.on_reply(NOW, in_flight[0].0, ok()).is_empty());
     let (_, request) = only(commands(poll(&mut migrator, &migrations)));
     assert_eq!(request, free);

@@ -180,6 +180,7 @@ impl<'a> State<'a> {
             if serving.len() > 1 {
                 return Err(format!("single owner: {shard} is served by {} groups", serving.len()));
             }
+
             let kept = self.harness.groups.values().any(|group| {
                 group
                     .retired()
@@ -188,6 +189,7 @@ impl<'a> State<'a> {
             if serving.is_empty() && !kept {
                 return Err(format!("no lost shards: no group has a copy of {shard}"));
             }
+
             let key = [b'0' + shard.0 as u8];
             let Some(served) = serving.first().and_then(|group| group.shard_for_key(&key)) else {
                 continue;
@@ -342,6 +344,7 @@ fn invariants_hold_on_long_random_walks() {
     let reassign = Change::Move(ShardId(0), Gid(2));
     let changes = [joining(&[2]), joining(&[3]), leave, reassign, joining(&[1])];
     let scenario = Scenario { groups: 3, shards: 2, clients: 4, requests: 3, changes: &changes };
+
     let walks = simulator::seeds(2, |seed| {
         let mut rng = Rng::new(seed);
         let mut state = State::new(scenario);
@@ -355,6 +358,7 @@ fn invariants_hold_on_long_random_walks() {
         }
         usize::from(state.is_complete())
     });
+
     let complete: usize = walks.iter().sum();
     assert_choice(
         simulator::has_few_seeds() || 4 * complete >= walks.len(),
@@ -388,6 +392,7 @@ fn invariants_hold_while_changes_overtake_migrations() {
         let mut rng = Rng::new(seed);
         let mut state = State::new(scenario);
         let mut stalled = Gid::NONE;
+
         for step in 0..1000 {
             let gid = Gid(1 + rng.below(4) as u32);
             if rng.chance(25) {
@@ -402,12 +407,14 @@ fn invariants_hold_while_changes_overtake_migrations() {
             } else if rng.chance(15) {
                 stalled = gid;
             }
+
             let message = state.random_message(&mut rng);
             if message.0 != stalled {
                 event!("{}", state.describe(&Some(Rc::clone(&message))));
                 state.deliver(&message);
                 state.run_migrators();
             }
+
             state.check().unwrap_or_else(|error| panic!("{error}"));
             if step % 20 == 0 {
                 state.check_progress().unwrap_or_else(|error| panic!("{error}"));

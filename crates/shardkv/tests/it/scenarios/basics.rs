@@ -106,6 +106,7 @@ fn run_rounds(
     cluster.join(&[1, 2, 3]);
     let clients = cluster.add_clients(clients);
     let mut rng = Rng::new(seed);
+
     for round in 0..rounds {
         for client in &clients {
             cluster.submit(*client, append(KEYS[client % 10], format!("[{client}.{round}]")));
@@ -117,6 +118,7 @@ fn run_rounds(
         }
         cluster.wait_until_idle(&clients, Duration::from_secs(30));
     }
+
     cluster.wait_for_admins();
     let unknown = cluster.history().iter();
     let unknown = unknown.filter(|operation| operation.outcome == Completion::Unknown).count();
@@ -170,12 +172,14 @@ fn hot_key_survives_hundreds_of_migrations() {
                     cluster.submit(*client, action);
                 }
             }
+
             // Key "7" is in shard 5.
             cluster.move_shard(5, 1 + number % 3);
             if number % 10 == 9 {
                 cluster.wait_until_installed();
             }
         }
+
         cluster.wait_until_idle(&clients, Duration::from_secs(30));
     });
 }
@@ -272,12 +276,14 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
                 load,
             }));
         }
+
         for _ in 0..3 {
             for report in &reports {
                 cluster.execute_admin(report.clone());
             }
             cluster.execute_admin(Command::Tick);
         }
+
         let plan = cluster
             .overview()
             .and_then(|overview| overview.rebalance_plan.ok())
@@ -286,6 +292,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
         if (plan.len(), sources.len()) != (3, 3) {
             continue;
         }
+
         cluster.execute_admin(Command::Change(Change::Rebalance));
         let after = cluster.map();
         if (1..=3).all(|gid| shards_lost_and_gained(Gid(gid), &before, &after) == (1, 1)) {
@@ -322,6 +329,7 @@ fn queued_moves_reach_their_target_groups() {
             }
             cluster.wait_for_admins();
             cluster.wait_until_installed();
+
             let map = cluster.map();
             for shard in 0..3_u32 {
                 let owner = map.owner(ShardId(shard as u16)).0;
@@ -331,6 +339,7 @@ fn queued_moves_reach_their_target_groups() {
                 );
             }
         }
+
         cluster.assert_values(&clients, &keys(10), str::to_owned);
     });
 }

@@ -25,11 +25,13 @@ fn replicas_that_missed_configurations_catch_up() {
         let clients = cluster.add_clients(10);
         let keys = keys(20);
         cluster.execute_per_key(&clients, &keys, |key| put(key, key));
+
         let mut suffix = String::new();
         for replica in 1..=3_u16 {
             for gid in 1..=3 {
                 cluster.crash(10 * gid + replica);
             }
+
             for step in ["+2", "+3", "-1", "+1", "-2", "-3"] {
                 let gid = step[1..].parse().unwrap_or_default();
                 if step.starts_with('+') {
@@ -41,10 +43,12 @@ fn replicas_that_missed_configurations_catch_up() {
                 cluster.execute_per_key(&clients, &keys, |key| append(key, step));
                 suffix.push_str(step);
             }
+
             for gid in 1..=3 {
                 cluster.restart(10 * gid + replica);
             }
         }
+
         cluster.assert_values(&clients, &keys, |key| format!("{key}{suffix}"));
     });
 }
@@ -76,6 +80,7 @@ fn migration_survives_restart_of_all_groups() {
         let clients = cluster.add_clients(10);
         let keys = keys(20);
         cluster.execute_per_key(&clients, &keys, |key| put(key, key));
+
         let mut suffix = String::new();
         for round in 0..6_u32 {
             // Rotate all shards through all groups.
@@ -85,6 +90,7 @@ fn migration_survives_restart_of_all_groups() {
             for client in &clients {
                 cluster.submit(*client, append(&keys[*client], "~"));
             }
+
             for gid in 0..=3 {
                 cluster.stop_group(gid);
                 cluster.run_for(Duration::from_millis(20));
@@ -93,6 +99,7 @@ fn migration_survives_restart_of_all_groups() {
                 cluster.start_group(gid);
             }
             cluster.wait_until_idle(&clients, Duration::from_secs(30));
+
             cluster.leave(&[leaving]);
             suffix.push('~');
             for key in &keys[10..] {
@@ -183,6 +190,7 @@ fn reconfigure_with_stopped_group(seed: u64) {
     cluster.wait_until_installed();
     let clients = cluster.populate(10);
     let before = KEYS.map(|key| cluster.owner(key));
+
     cluster.stop_group(1);
     cluster.join(&[4, 5]);
     let mut served = Vec::new();
@@ -194,6 +202,7 @@ fn reconfigure_with_stopped_group(seed: u64) {
     let moved =
         served.iter().filter(|index| cluster.owner(KEYS[**index]) != before[**index]).count();
     assert!((1..served.len()).contains(&moved) && !waiting.is_empty(), "{before:?}");
+
     cluster.wait_until_idle(&served, Duration::from_secs(5));
     cluster.run_for(Duration::from_secs(2));
     for client in waiting {
