@@ -209,7 +209,9 @@ fn chunk_of_another_configuration_or_cursor_is_refused() {
 fn outgoing_shard_tracks_its_changes() {
     let mut harness = moving_from_1_to_2();
     harness.copy_chunk();
-    _ = harness.group(1).update_if_serving(SHARD, |it| it.write(b"0k", &Write::Append(b("a"))));
+    _ = harness
+        .group(1)
+        .update_if_serving(SHARD, |shard| shard.write(b"0k", &Write::Append(b("a"))));
     assert_ne!(harness.copy_chunk().next, TransferCursor::Start, "the copy has to start over");
     harness.finish_migrations();
     assert_eq!(value(harness.group(2), "0k"), Some(b("a")));

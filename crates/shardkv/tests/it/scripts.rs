@@ -128,6 +128,7 @@ impl Runner for ScriptRunner {
         let mut args = line.consume_args();
         let mut next_arg = || args.next_pos().map(str::to_owned).ok_or("an argument is missing");
         let gid = Gid(next_arg()?.parse()?);
+
         Ok(match line.name.as_str() {
             "join" => {
                 self.harness.change(joining(&[gid.0]));

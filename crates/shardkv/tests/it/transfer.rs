@@ -76,19 +76,23 @@ fn at_most_one_group_serves_migrating_shard() {
         let wrong_group = WrongGroup { config: ConfigNum(2), previous_owner: Gid(previous_owner) };
         Response::WrongGroup(wrong_group)
     };
+
     harness.assign(0, 2);
     assert!(harness.reconfigure(Gid(2)));
     assert!(harness.fetch(Gid(2)).is_none(), "the old owner has not reconfigured");
     let early =
         Command::Migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
     assert_eq!(harness.group(1).apply(early), Response::ConfigNotReached);
+
     assert!(harness.reconfigure(Gid(1)));
     assert_eq!(write(harness.group(2), id(1, 1), append("0k", "x")), wrong_group(1));
     assert_eq!(write(harness.group(1), id(1, 1), append("0k", "x")), written(1));
+
     // The first chunk holds every key, so the old owner is frozen after it.
     assert!(harness.step_migration(Gid(2)));
     assert_eq!(write(harness.group(1), id(1, 2), append("0k", "x")), wrong_group(0));
     assert_eq!(write(harness.group(2), id(1, 2), append("0k", "x")), wrong_group(1));
+
     assert!(harness.step_migration(Gid(2)) && !harness.step_migration(Gid(2)));
     assert_eq!(write(harness.group(2), id(1, 2), append("0k", "x")), written(2));
 }
@@ -250,6 +254,7 @@ fn dropped_shard_is_freed_in_batches() {
     write_all(harness.group(1), (0..2500).map(|number| put(&format!("0/{number}"), "x")));
     harness.assign(0, 2);
     harness.finish_migrations();
+
     let shard = ShardId(0);
     let config = ConfigNum(2);
     let group = harness.group(1);
@@ -260,15 +265,18 @@ fn dropped_shard_is_freed_in_batches() {
         let is_dropped = group.query(query) == QueryResult::NoSuchShard;
         (group.retired().next().map(|(.., retired)| retired.shard.table().len()), is_dropped)
     };
+
     assert_eq!(
         apply(Command::Migrator(MigratorCommand::FreeDropped { shard, config })),
         (Some(2500), false),
         "not dropped yet"
     );
+
     assert_eq!(
         apply(Command::Migrator(MigratorCommand::Drop { shard, config })),
         (Some(2500), true)
     );
+
     let remaining = [(); 3]
         .map(|()| apply(Command::Migrator(MigratorCommand::FreeDropped { shard, config })).0);
     assert!(remaining[0] < Some(2500), "no key was freed");
@@ -318,6 +326,7 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
     let (mut group, cursor) = partly_copied_group();
     let before = group.clone();
     let long = |size| Bytes::from(vec![b'0'; size]);
+
     let invalid = [
         key("1a", 2),
         item(long(MAX_KEY + 1), b("v"), 2),
@@ -336,17 +345,20 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
         TransferItem::LastVersions(Version(3), Version(4), None),
         TransferItem::LastVersions(Version(u64::MAX), Version(0), None),
     ];
+
     for (index, item) in invalid.into_iter().enumerate() {
         // The valid item before it must not be installed either.
         let response = install(&mut group, &cursor, TransferCursor::End, vec![key("0b", 2), item]);
         assert_eq!(response, Response::Refused, "case {index}");
         simulator::assert_same!(group, before, "case {index} changed something");
     }
+
     assert_eq!(
         install(&mut group, &cursor, TransferCursor::Start, vec![key("1a", 2)]),
         Response::Refused
     );
     simulator::assert_same!(group, before, "a refused restart discarded the copy");
+
     let valid = vec![key("0b", 2), TransferItem::LastVersions(Version(3), Version(3), None)];
     assert_eq!(install(&mut group, &cursor, TransferCursor::End, valid), Response::Ok);
     assert_eq!(value(&group, "0b"), Some(b("v")));
@@ -360,6 +372,7 @@ fn replayed_migration_commands_change_nothing() {
     harness.begin_migration(0);
     let shard = ShardId(0);
     let config = ConfigNum(2);
+
     // Record every command of the migration, and replay them at the end.
     let mut sent = vec![
         (2, Command::Migrator(MigratorCommand::Reconfigure(Box::new(old)))),
@@ -382,6 +395,7 @@ fn replayed_migration_commands_change_nothing() {
         assert!(sent.len() < 100, "the copy never ends");
         assert!(harness.step_migration(Gid(2)));
     }
+
     for command in [
         Command::Migrator(MigratorCommand::Drop { shard, config }),
         Command::Migrator(MigratorCommand::FreeDropped { shard, config }),
@@ -390,6 +404,7 @@ fn replayed_migration_commands_change_nothing() {
         assert_eq!(harness.group(1).apply(command), Response::Ok);
     }
     harness.group(1).take_freed_bytes();
+
     let before = harness.groups.clone();
     for (gid, command) in sent {
         let name = describe_command(&command);
@@ -432,16 +447,19 @@ fn copy_is_exact_despite_chunks_read_at_different_versions() {
         for (seq, key) in (1..).zip(["0a", "0b", "0c", "0d", "0e", "0f"]) {
             write(harness.group(1), id(1, seq), put(key));
         }
+
         harness.begin_migration(0);
         let (incoming, early) = harness.fetch(Gid(2)).expect("a chunk");
         write(harness.group(1), id(1, 7), Op::Delete(b("0a")));
         write(harness.group(1), id(1, 8), put("0bb"));
         let (_, late) = harness.fetch(Gid(2)).expect("a chunk");
         assert!(early.next == late.next && early.items != late.items, "{:?}", early.next);
+
         let [first, second] = if is_early_first { [early, late] } else { [late, early] };
         assert_eq!(harness.install(Gid(2), &incoming, &first), Response::Ok);
         let is_ok = harness.install(Gid(2), &incoming, &second) == Response::Ok;
         simulator::assert_choice(is_ok, "a chunk that ends at the copy's cursor gets Ok");
+
         // This also compares the two copies.
         harness.finish_migrations();
         assert!(harness.group(2).is_serving(ShardId(0)));

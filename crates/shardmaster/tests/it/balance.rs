@@ -89,6 +89,7 @@ fn every_small_assignment_is_balanced_with_the_fewest_moves() {
                 ids(&before),
                 ids(&groups)
             );
+
             let [after, again] = ["one", "another"].map(|replica| {
                 let mut owners = before.clone();
                 balance(&mut owners, &groups);
@@ -111,6 +112,7 @@ fn balancing_is_deterministic_even_and_minimal() {
         let mut master = ShardMaster::new(Scheme::HashTag, shards as u16);
         let mut replica = master.clone();
         let mut groups = BTreeSet::new();
+
         for _ in 0..100 {
             let gids: Vec<u32> =
                 (0..=rng.below(3)).map(|_| 1 + rng.below(max_gid) as u32).collect();
@@ -119,6 +121,7 @@ fn balancing_is_deterministic_even_and_minimal() {
                 1 => leave(&gids),
                 _ => Change::Move(ShardId(rng.below(shards) as u16), Gid(gids[0])),
             };
+
             let mut before = owners(master.latest());
             match &change {
                 Change::Move(shard, to) => simulator::event!("move {shard} to {to}"),
@@ -131,12 +134,14 @@ fn balancing_is_deterministic_even_and_minimal() {
                 Response::Refused(refusal) => simulator::event!("  refused: {refusal}"),
                 _ => simulator::event!("  the owners are {:?}", ids(&after)),
             }
+
             simulator::assert_same!(
                 apply(&mut replica, change.clone()),
                 response,
                 "{REPLICAS_DIFFER}"
             );
             simulator::assert_same!(owners(replica.latest()), after, "{REPLICAS_DIFFER}");
+
             match (response, change) {
                 (Response::Refused(_), _) => {
                     simulator::assert_same!(
@@ -161,6 +166,7 @@ fn balancing_is_deterministic_even_and_minimal() {
             }
             assert!(master.latest().groups.keys().eq(&groups));
         }
+
         simulator::assert_same!(
             master,
             replica,

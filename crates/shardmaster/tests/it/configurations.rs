@@ -40,15 +40,18 @@ fn conditional_change_needs_the_latest_configuration() {
 fn invalid_change_creates_no_configuration() {
     let mut master = ShardMaster::new(Scheme::HashTag, 10);
     assert_applied(&mut master, join(&[1, 2]));
+
     assert_refused(&mut master, join(&[2]), Refusal::GroupExists(Gid(2)));
     assert_refused(&mut master, join(&[3, 2]), Refusal::GroupExists(Gid(2)));
     assert_refused(&mut master, join(&[0]), Refusal::InvalidGroup(Gid(0)));
     assert_refused(&mut master, join(&[]), Refusal::InvalidGroupCount);
     let too_many: Vec<u32> = (3..).take(shardmaster::limits::MAX_GROUPS_PER_CHANGE + 1).collect();
     assert_refused(&mut master, join(&too_many), Refusal::InvalidGroupCount);
+
     assert_refused(&mut master, leave(&[3]), Refusal::NoSuchGroup(Gid(3)));
     assert_refused(&mut master, leave(&[1, 3]), Refusal::NoSuchGroup(Gid(3)));
     assert_refused(&mut master, leave(&[]), Refusal::InvalidGroupCount);
+
     let owner = master.latest().owner(ShardId(0));
     assert_refused(
         &mut master,
@@ -62,6 +65,7 @@ fn invalid_change_creates_no_configuration() {
         Change::Move(ShardId(10), Gid(1)),
         Refusal::NoSuchShard(ShardId(10)),
     );
+
     let no_members = Change::Join(BTreeMap::from([(Gid(3), group(GroupMembers::new()))]));
     assert_refused(&mut master, no_members, Refusal::InvalidGroup(Gid(3)));
 }
@@ -89,6 +93,7 @@ fn configuration_records_previous_owners() {
             .iter()
             .all(|assignment| assignment.gid == Gid(1) && !assignment.previous_owner.is_some())
     );
+
     let moved = assert_applied(&mut master, join(&[2]));
     let reassigned: Vec<_> =
         moved.assignments.iter().filter(|assignment| assignment.gid == Gid(2)).collect();
@@ -99,6 +104,7 @@ fn configuration_records_previous_owners() {
             .all(|assignment| assignment.previous_owner == Gid(1)
                 && assignment.since == ConfigNum(2))
     );
+
     // When all groups leave, they keep draining, and each shard remembers its last owner.
     let no_groups = assert_applied(&mut master, leave(&[1, 2]));
     assert!(
@@ -106,6 +112,7 @@ fn configuration_records_previous_owners() {
             && no_groups.assignments.iter().all(|assignment| !assignment.gid.is_some())
     );
     assert_eq!(no_groups.removed.keys().collect::<Vec<_>>(), [&Gid(1), &Gid(2)]);
+
     let with_group_3 = assert_applied(&mut master, join(&[3]));
     assert!(
         with_group_3
@@ -114,6 +121,7 @@ fn configuration_records_previous_owners() {
             .all(|assignment| assignment.gid == Gid(3) && assignment.previous_owner.is_some())
     );
     assert_eq!(with_group_3.members(Gid(1)), Some(&members(1)));
+
     // Once the current groups have installed their shards, the next change drops groups 1 and 2.
     assert_eq!(assert_applied(&mut master, join(&[4])).removed.len(), 2);
     report(&mut master, 3, 5, &[]);
@@ -153,11 +161,13 @@ fn group_receives_each_configuration_since_joining() {
         [Some(1), Some(2), None]
     );
     assert_eq!([next_config(&master, 2, 0), next_config(&master, 3, 0)], [Some(2), None]);
+
     // A draining group continues where it was, even if it rejoins.
     assert_applied(&mut master, leave(&[1]));
     assert_eq!([next_config(&master, 1, 0), next_config(&master, 1, 2)], [Some(1), Some(3)]);
     assert_applied(&mut master, join(&[1]));
     assert_eq!([next_config(&master, 1, 0), next_config(&master, 1, 2)], [Some(1), Some(3)]);
+
     // A group that rejoins after it has drained starts over as a new group.
     report(&mut master, 1, 4, &[]);
     report(&mut master, 2, 4, &[]);
@@ -175,10 +185,12 @@ fn group_with_only_copy_keeps_draining() {
     assert_applied(&mut master, join(&[1]));
     report(&mut master, 1, 1, &[]);
     assert!(is_installed(&master, 1));
+
     // No group remains to take the shard.
     assert_applied(&mut master, leave(&[1]));
     report(&mut master, 1, 2, &[]);
     assert!(!is_installed(&master, 2));
+
     // Group 2 leaves before it has the shard. Both groups 1 and 2 are draining, because either may
     // turn out to be the one that hands the shard to group 3.
     assert_applied(&mut master, join(&[2]));
@@ -190,6 +202,7 @@ fn group_with_only_copy_keeps_draining() {
         !is_installed(&master, 3) && !is_installed(&master, 4),
         "group 2 still lacks the shard"
     );
+
     assert_applied(&mut master, join(&[4]));
     assert!(master.latest().removed.contains_key(&Gid(1)), "group 1 is still draining");
     report(&mut master, 2, 5, &[]);
@@ -272,6 +285,7 @@ fn old_configuration_is_dropped_once_no_group_needs_it() {
     assert_applied(&mut master, leave(&[3]));
     move_until(&mut master, MIN_RETAINED_CONFIGS + 9);
     assert_eq!(master.oldest(), ConfigNum(1), "group 3 drains, and needs its first configuration");
+
     for (gid, installed, oldest, reason) in [
         (2, 0, 1, "group 3 has not reported"),
         (3, 50, 2, "groups 1 and 2 need nothing from before they joined"),
@@ -282,6 +296,7 @@ fn old_configuration_is_dropped_once_no_group_needs_it() {
         report(&mut master, gid, installed, &[]);
         assert_eq!(master.oldest(), ConfigNum(oldest), "the oldest configuration: {reason}");
     }
+
     assert_eq!(
         master.query(Query::Map(Some(ConfigNum(9)))),
         QueryResult::ConfigDiscarded(ConfigNum(10))
@@ -376,9 +391,11 @@ fn repeated_join_updates_only_addresses() {
         let group = JoiningGroup { members, identity: GroupIdentity(identity) };
         Change::Join(gids.iter().map(|gid| (Gid(*gid), group.clone())).collect())
     };
+
     let mut master = ShardMaster::new(Scheme::HashTag, 2);
     assert_applied(&mut master, join_at(&[1, 2], 1, "old:1", 7));
     assert_applied(&mut master, join_at(&[3], 3, "old:3", 9));
+
     // One group gets both shards, so that any balancing would show.
     let unbalance = Change::Move(ShardId(0), master.latest().owner(ShardId(1)));
     let mut expected = assert_applied(&mut master, unbalance);
@@ -387,6 +404,7 @@ fn repeated_join_updates_only_addresses() {
         group.members.insert(NodeId(1), "new:1".to_owned());
     }
     assert_eq!(assert_applied(&mut master, join_at(&[1, 2], 1, "new:1", 7)), expected);
+
     for (change, refusal) in [
         // Unchanged addresses, another identity, and another node id.
         (join_at(&[1, 2], 1, "new:1", 7), Refusal::GroupExists(Gid(1))),

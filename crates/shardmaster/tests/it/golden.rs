@@ -99,6 +99,7 @@ fn master() -> ShardMaster {
     ] {
         master.apply(command);
     }
+
     let shards = master.latest().shards_of(Gid(1)).map(|shard| shard.0);
     let load: Vec<_> = shards.zip([300, 200]).collect();
     report(&mut master, 1, 1, &load);
@@ -109,6 +110,7 @@ fn master() -> ShardMaster {
         master.apply(Command::Tick);
     }
     assert_eq!(master.latest().num, ConfigNum(2), "a shard was moved");
+
     assert_applied(&mut master, leave(&[2]));
     master
 }
@@ -152,6 +154,7 @@ fn encodings_match_golden_bytes() {
         "change if" => Command::ChangeIf(..),
     );
     golden.add_messages(&commands(), variants);
+
     golden.section("responses, as cached in the session table of a snapshot");
     let variants = simulator::variants!(Response:
         "changed" => Response::Changed(_),
@@ -184,7 +187,9 @@ fn encodings_match_golden_bytes() {
             Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),
     );
     golden.add_messages(&responses(), variants);
+
     add_queries(&mut golden);
+
     golden.section("snapshot of a shardmaster, without the session table");
     let master = master();
     let snapshot = master.snapshot().into_bytes();
@@ -218,6 +223,7 @@ fn add_queries(golden: &mut Golden) {
         "is valid" => Query::IsValid(_),
     );
     golden.add_messages(&queries(), variants);
+
     golden.section("query results");
     let variants = simulator::variants!(QueryResult:
         "map result" => QueryResult::Map(_),

@@ -46,11 +46,13 @@ fn sustained_imbalance_moves_planned_shards() {
         apply(&mut master, Change::Rebalance),
         no_rebalance(NoRebalance::ImbalanceTooRecent)
     );
+
     advance(&mut master, 3);
     let QueryResult::Overview(overview) = master.query(Query::Overview) else {
         panic!("expected Overview")
     };
     let plan = overview.rebalance_plan.expect("a rebalance is due");
+
     let before = master.latest().clone();
     let after = assert_applied(&mut master, Change::Rebalance);
     let moved: Vec<(ShardId, Gid)> = after
@@ -60,6 +62,7 @@ fn sustained_imbalance_moves_planned_shards() {
         .collect();
     assert_eq!((moved.len(), plan.len()), (2, 2), "half of the busy shards move");
     assert!(plan.iter().all(|planned| moved.contains(planned)));
+
     assert_eq!(apply(&mut master, Change::Rebalance), no_rebalance(NoRebalance::Balanced));
 }
 
@@ -68,6 +71,7 @@ fn rebalance_avoids_reverse_and_useless_moves() {
     let mut master = imbalanced_master();
     advance(&mut master, 3);
     let after = assert_applied(&mut master, Change::Rebalance);
+
     // Now all load is on the shards that group 2 has just received.
     let shards_of = |gid| after.shards_of(Gid(gid)).map(|shard| shard.0);
     let moved: Vec<u16> = shards_of(2)
@@ -81,19 +85,23 @@ fn rebalance_avoids_reverse_and_useless_moves() {
         apply(&mut master, Change::Rebalance),
         no_rebalance(NoRebalance::ImbalanceTooRecent)
     );
+
     advance(&mut master, 2);
     assert_eq!(
         apply(&mut master, Change::Rebalance),
         no_rebalance(NoRebalance::ImbalanceTooRecent)
     );
+
     advance(&mut master, 1);
     assert_eq!(
         apply(&mut master, Change::Rebalance),
         no_rebalance(NoRebalance::NoUsefulMove),
         "shards may not move back yet"
     );
+
     advance(&mut master, 30);
     assert!(matches!(apply(&mut master, Change::Rebalance), Response::Changed(_)));
+
     // Moving a single hot shard would only move the imbalance.
     let mut master = imbalanced_master();
     let load: Vec<(u16, u32)> = master

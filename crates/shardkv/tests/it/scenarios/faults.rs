@@ -240,6 +240,7 @@ fn unmoved_shards_are_served_during_migration() {
         cluster.join(&[1, 2]);
         cluster.wait_until_installed();
         let clients = cluster.populate(10);
+
         let before = cluster.map();
         let start = cluster.world.now();
         let mut answered = 0_u64;
@@ -267,6 +268,7 @@ fn unmoved_shards_are_served_during_migration() {
             }
             cluster.run_for(Duration::from_millis(5));
         }
+
         cluster.wait_until_idle(&clients, Duration::from_secs(5));
         for operation in cluster.history() {
             let Invocation::Get { key } = &operation.action else { continue };
@@ -290,6 +292,7 @@ fn running_groups_serve_while_others_are_stopped() {
         cluster.join(&[1, 2, 3, 4, 5]);
         cluster.wait_until_installed();
         let clients = cluster.populate(10);
+
         let stopped = [1 + (seed % 5) as u32, 1 + ((seed + 2) % 5) as u32];
         for gid in &stopped {
             cluster.stop_group(*gid);
@@ -302,6 +305,7 @@ fn running_groups_serve_while_others_are_stopped() {
             }
         }
         cluster.wait_until_idle(&alive, Duration::from_secs(2));
+
         for gid in 0..=5 {
             cluster.stop_group(gid);
         }
@@ -320,6 +324,7 @@ fn throughput(seed: u64, groups: u32) -> u64 {
     cluster.wait_until_installed();
     let before = cluster.map();
     let clients = cluster.add_clients(4 * groups as usize);
+
     let start = cluster.world.now();
     while cluster.world.now().since(start) < Duration::from_secs(2) {
         for client in &clients {
@@ -334,11 +339,13 @@ fn throughput(seed: u64, groups: u32) -> u64 {
         }
         cluster.run_for(Duration::from_millis(1));
     }
+
     cluster.wait_until_idle(&clients, Duration::from_secs(5));
     for client in &clients {
         cluster.submit(*client, get(KEYS[client % 10]));
     }
     cluster.wait_until_idle(&clients, Duration::from_secs(5));
+
     let history = cluster.history();
     for gid in before.groups.keys() {
         let is_owned = |operation: &&Operation| match &operation.action {
@@ -352,6 +359,7 @@ fn throughput(seed: u64, groups: u32) -> u64 {
             "{gid} served only {owned} of {total} operations"
         );
     }
+
     let acknowledged = history.len() as u64;
     cluster.quiesce_and_verify();
     acknowledged

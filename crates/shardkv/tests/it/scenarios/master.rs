@@ -39,6 +39,7 @@ fn past_configurations_are_stable_with_any_replica_down() {
             cluster.join(&[gid]);
         }
         cluster.leave(&[2, 3]);
+
         let mut configs = Vec::new();
         for num in 0..=6 {
             let result = query_config(cluster, num);
@@ -46,6 +47,7 @@ fn past_configurations_are_stable_with_any_replica_down() {
             assert!(is_expected, "configuration {num} is {result:?}");
             configs.push(result);
         }
+
         for node in 1..=3 {
             cluster.crash(node);
             for (num, before) in (0..).zip(&configs) {
@@ -62,12 +64,14 @@ fn deposed_leader_serves_no_stale_configuration() {
     scenario_on(10, unjoined_groups(0, NO_LOSS), |cluster, _| {
         cluster.join(&[1]);
         let admins: Vec<usize> = (0..3).map(|_| cluster.world.system.add_admin()).collect();
+
         for gid in 2..=6 {
             // The leader receives nothing from its peers, but clients still reach it.
             if let Some(leader) = cluster.leader(0) {
                 cluster.inject_link_fault(Fault::Deaf(leader));
             }
             let num = cluster.join(&[gid]);
+
             for admin in &admins {
                 let future_num = (gid % 2 == 0).then_some(ConfigNum(u64::MAX));
                 cluster.submit_admin(*admin, AdminRequest::Query(Query::Map(future_num)));
@@ -81,6 +85,7 @@ fn deposed_leader_serves_no_stale_configuration() {
                 };
                 assert!(map.num == num, "got {}, but the latest is {num}", map.num);
             }
+
             cluster.inject_link_fault(Fault::Heal);
         }
     });
@@ -93,6 +98,7 @@ fn concurrent_changes_succeed_with_one_replica_unreachable() {
         let count = 10 * (1 + seed as u32 / 2 % 2);
         cluster.inject_link_fault(Fault::Deaf(NodeId(1)));
         let params = cluster.world.system.params.clone();
+
         for gid in 1..=count {
             let admin = cluster.world.system.add_admin();
             cluster.submit_admin(admin, change(join_change(&params, &[Gid(gid + 100)])));
@@ -103,6 +109,7 @@ fn concurrent_changes_succeed_with_one_replica_unreachable() {
             );
         }
         cluster.wait_for_admins();
+
         let expected = (1..=count).collect();
         let joined = joined_groups(&cluster);
         assert!(joined == expected, "{joined:?}");
