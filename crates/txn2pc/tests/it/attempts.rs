@@ -33,6 +33,7 @@ fn attempt(
         harness.master.latest(),
         AckAt::Votes,
     );
+
     let mut requests = coordinator.start(&|shards| harness.group_by_owner(shards));
     let mut sent = Vec::new();
     loop {
@@ -45,6 +46,7 @@ fn attempt(
                 coordinator.outcome().expect("an outcome").clone().expect("a valid client id"),
             );
         }
+
         assert!(!requests.is_empty() && sent.len() < 100, "the coordinator never finishes");
         let Call { id: request_id, request, .. } = requests.remove(0);
         sent.push(request.clone());

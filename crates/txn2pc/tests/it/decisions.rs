@@ -32,6 +32,7 @@ fn run(
 ) -> Vec<&'static str> {
     simulator::begin_run();
     let by_owner = |shards: &[ShardId]| shards.chunks(shards_per_group).map(Vec::from).collect();
+
     let mut requests = driver.step(Time::ZERO, Input::Wake, &by_owner);
     let mut unanswered = Vec::new();
     while !requests.is_empty() {

@@ -56,6 +56,7 @@ async fn transfers_conserve_total_while_group_joins() {
     bank.txn(MiniTransaction { compares: Vec::new(), ops: deposits.collect() })
         .await
         .expect("ten accounts");
+
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..6_u64 {
         let mut client = cluster.txn_client(10 + worker);
@@ -72,9 +73,11 @@ async fn transfers_conserve_total_while_group_joins() {
             client.drain().await;
         });
     }
+
     for _ in 0..10 {
         assert_eq!(total(&bank).await, 1000);
     }
+
     cluster.join(3).await;
     while let Some(worker) = workers.join_next().await {
         worker.expect("no panic");
@@ -86,6 +89,7 @@ async fn transfers_conserve_total_while_group_joins() {
 #[tokio::test]
 async fn concurrent_increments_lose_no_update() {
     let mut cluster = start_cluster().await;
+
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..6_u64 {
         let client = cluster.txn_client(worker);
@@ -106,6 +110,7 @@ async fn concurrent_increments_lose_no_update() {
         });
     }
     workers.join_all().await;
+
     let client = cluster.txn_client(99);
     let read = client.get_many(vec![b("counter"), b("mirror")]).await.expect("both");
     let read: Vec<i64> = read.into_iter().map(|read| parse_number(read.value)).collect();
@@ -139,6 +144,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
     let mut cluster = start_cluster().await;
     let client = cluster.txn_client(1);
     client.txn(transfer(0, 0, 0)).await.expect("the first transaction registers");
+
     let store = client.shardkv();
     let map = store.latest_map().await.expect("a map");
     let shard = |number| map.shard_of(&account(number));
@@ -146,6 +152,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
     let other = other.expect("not all accounts are in one group");
     let mut participants: Vec<ShardId> = vec![shard(0), shard(other)];
     participants.sort();
+
     for prepared_shards in [1, 2] {
         let id = store.open_request().await.expect("an id").id();
         for number in [0, other].into_iter().take(prepared_shards) {
@@ -165,6 +172,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
                 .await
                 .expect("a vote");
         }
+
         // No decision is sent, as if the client had crashed. The read blocks until recovery
         // resolves the transaction.
         let started = Instant::now();
@@ -174,6 +182,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
         assert!(took < Duration::from_secs(3), "{took:?}");
         let expected = if prepared_shards == 2 { "7" } else { "0" };
         assert_eq!(read.map(|(value, _)| value), Some(b(expected)));
+
         let handle = TxnHandle { id, participants: Vec::new() };
         let status = if prepared_shards == 2 {
             GlobalTxnStatus::Committed
@@ -195,16 +204,19 @@ async fn failed_transaction_leaves_no_writes_or_locks() {
         .txn(MiniTransaction { compares: Vec::new(), ops: vec![put("a", "x"), put("b", "y")] })
         .await
         .expect("ok");
+
     let compare = |key: &str, compare| MiniTransaction {
         compares: vec![(b(key), compare)],
         ops: vec![put("a", "no"), put("b", "no")],
     };
     let failed = client.txn(compare("c", Compare::Exists)).await;
     assert_eq!(failed, Err(Error::Aborted(AbortReason::CompareFailed(b("c"), None))));
+
     let add = Op::Add { delta: 1, min: 0, max: 9 };
     let ops = vec![(b("a"), add), put("b", "no"), put("c", "no")];
     let failed = client.txn(MiniTransaction { compares: Vec::new(), ops }).await;
     assert_eq!(failed, Err(Error::Aborted(AbortReason::NotANumber(b("a")))));
+
     assert_eq!(client.txn(MiniTransaction::default()).await, Err(Error::TooLarge));
     let many = (0..=txn2pc::MAX_OPERATIONS).map(|number| (b(&format!("k{number}")), Op::Get));
     assert_eq!(
@@ -217,6 +229,7 @@ async fn failed_transaction_leaves_no_writes_or_locks() {
         client.txn(MiniTransaction { compares: Vec::new(), ops }).await,
         Err(Error::TooLarge)
     );
+
     let ops = ["a", "b"].map(|key| (b(key), Op::Get)).into();
     let read =
         client.txn(MiniTransaction { compares: Vec::new(), ops }).await.expect("nothing is locked");
@@ -225,6 +238,7 @@ async fn failed_transaction_leaves_no_writes_or_locks() {
         other => panic!("{other:?}"),
     });
     assert_eq!(read.collect::<Vec<_>>(), [Some(b("x")), Some(b("y"))]);
+
     let unknown =
         TxnHandle { id: "99.1".parse::<TxnHandle>().expect("a handle").id, participants: vec![] };
     assert_eq!(client.resolve(&unknown).await, Ok(None));
@@ -237,6 +251,7 @@ async fn timing_oversized_or_canceled_transaction_releases_locks() {
     let client1 = cluster.txn_client(1);
     let client2 = cluster.txn_client(2);
     let large = Bytes::from(vec![7; 900_000]);
+
     for _ in 0..3 {
         let txn = client1.begin();
         txn.get_for_update("first").await.expect("read");
@@ -244,6 +259,7 @@ async fn timing_oversized_or_canceled_transaction_releases_locks() {
             txn.put(key, large.clone());
         }
         assert_eq!(txn.commit().await, Err(Error::TooLarge));
+
         let started = Instant::now();
         client2
             .txn(MiniTransaction::single(b("first"), Op::Put(b("free"))))
@@ -251,6 +267,7 @@ async fn timing_oversized_or_canceled_transaction_releases_locks() {
             .expect("the key is unlocked");
         assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     }
+
     let canceled = client1.run(|txn| async move {
         let read = txn.get_for_update("first").await?;
         txn.put("first", "changed");
@@ -270,6 +287,7 @@ async fn transactions_that_wait_for_each_other_both_commit() {
     let client = cluster.txn_client(1);
     let map = client.shardkv().latest_map().await.expect("a map");
     assert_ne!(map.owner(map.shard_of(b"x")), map.owner(map.shard_of(b"k")));
+
     let barrier = Barrier::new(2);
     let increment = |first: &'static str, second: &'static str| {
         let mut barrier = Some(&barrier);
@@ -285,6 +303,7 @@ async fn transactions_that_wait_for_each_other_both_commit() {
             }
         })
     };
+
     for _ in 0..4 {
         assert_eq!(tokio::join!(increment("x", "k"), increment("k", "x")), (Ok(()), Ok(())));
     }

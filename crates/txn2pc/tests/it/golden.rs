@@ -116,6 +116,7 @@ fn items() -> Vec<ShardTxnsItem> {
         reads: vec![b("r")],
         results: op_results(),
     };
+
     vec![
         client(None),
         client(Some((SeqNum(5), TxnRecord::Prepared))),
@@ -239,6 +240,7 @@ fn check_commands(golden: &mut Golden) {
         "shardkv" => Command::Shardkv(_),
     );
     add_messages(golden, &commands(), variants);
+
     golden.section("responses");
     let variants = simulator::variants!(Response:
         "outcome" => Response::Outcome(_),
@@ -273,6 +275,7 @@ fn check_queries(golden: &mut Golden) {
         "query shardkv" => Query::Shardkv(_),
     );
     add_messages(golden, &all_queries(), variants);
+
     golden.section("query results");
     let variants = simulator::variants!(QueryResult:
         "result read" => QueryResult::Read(_),
@@ -317,10 +320,12 @@ fn encodings_match_golden_bytes() {
     let mut golden = Golden::new("tests/golden/formats.txt");
     check_commands(&mut golden);
     check_queries(&mut golden);
+
     golden.section("all abort reasons and items of a migration");
     let mut nested = Vec::new();
     paxosrsm::state_machine::encode(&(abort_reasons(), items()), &mut nested);
     golden.add("nested", &nested);
+
     golden.section("snapshots of two groups during a migration");
     for (name, group) in
         ["old owner", "new owner"].into_iter().zip(mid_migration().groups.values_mut())
@@ -352,11 +357,13 @@ fn participant_passes_state_machine_conformance_suite() {
         migrator(MigratorCommand::Drop { shard, config }),
         migrator(MigratorCommand::FreeDropped { shard, config }),
     ]);
+
     let mut queries = all_queries();
     queries.extend([
         Query::Read(vec![b("2l")]),
         shardkv::Query::Chunk { shard, config, from: TransferCursor::Start }.into(),
     ]);
+
     for group in mid_migration().groups.values() {
         conformance::state_machine(|| group.clone(), &script, &queries);
     }

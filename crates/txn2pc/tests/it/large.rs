@@ -124,6 +124,7 @@ async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
         let cluster = start_groups(2).await;
         let attempts = &Cell::new(0);
         let older = Cell::new(Some(cluster.txn_client(9).begin()));
+
         let take_turn = async |txn: Txn| {
             let read = txn.get_many_stored_for_update(vec![b("hot")]).await?.remove(0);
             assert!(!read.lacks_version());
@@ -139,6 +140,7 @@ async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
             txn.put("hot", vec![0; read.value.unwrap_or_default().len() + 1]);
             Ok(())
         };
+
         let take_turns = async |seed| {
             let mut client = cluster.txn_client(seed);
             client.clock = Some(counting_clock);
@@ -147,6 +149,7 @@ async fn clients_take_turns_on_a_hot_key_again_after_an_abort() {
             }
             Ok::<_, Error>(())
         };
+
         try_join_all((1..=3).map(take_turns)).await.unwrap();
         let value = cluster.txn_client(4).begin().get("hot").await.unwrap();
         assert_eq!(value.unwrap().len(), 3 * TURNS);
@@ -160,6 +163,7 @@ fn largest_records_and_intents_fit_into_an_install() {
     let mut harness = Harness::new(1, &[1]);
     let group = harness.group(1);
     let keys = keys(MAX_OPERATIONS);
+
     let get_many_times = |size, group: &mut _| {
         exec(group, id(size, 1), on_each(&[b("k")], &[Op::Put(vec![0; size as usize].into())]));
         exec(group, id(size, 2), on_each(&vec![b("k"); MAX_OPERATIONS], &[Op::Get]))
@@ -167,6 +171,7 @@ fn largest_records_and_intents_fit_into_an_install() {
     assert!(matches!(get_many_times(27, group), Response::Outcome(Outcome::Committed(_))));
     let too_large = Response::Outcome(Outcome::Aborted(AbortReason::TooLarge));
     assert!(get_many_times(28, group) == too_large);
+
     let ops = [Op::Put(vec![0; 30].into()), Op::Expire(Expiry::At(Timestamp(u64::MAX)))];
     let mut prepare = prepare_command(id(1, 1), on_each(&keys[..12_000], &ops), &[0]);
     let txn2pc::Command::Prepare { leader_time, .. } = &mut prepare else { unreachable!() };
@@ -175,6 +180,7 @@ fn largest_records_and_intents_fit_into_an_install() {
     assert!(
         matches!(response, Response::Votes(votes) if matches!(votes[..], [(_, Vote::Yes(_)), ..]))
     );
+
     let mut items = group.group().serving(ShardId(0)).unwrap().attachment.items(0);
     assert!(items.all(|item| codec::size(&item) + 1024 < MAX_COMMAND_BYTES as u64));
 }

@@ -56,6 +56,7 @@ fn recover(harness: &mut Harness, gid: u32, away: Option<ShardId>) {
             let stuck = StuckTxn { id, participants: vec![ShardId(0), AWAY], should_fence: true };
             manager.report(stuck);
         }
+
         let mut requests = manager.step(now, Input::Wake, &|shards| harness.group_by_owner(shards));
         for sent in 0.. {
             assert!(sent < 1000, "recovery keeps retrying");

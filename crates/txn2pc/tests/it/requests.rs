@@ -96,6 +96,7 @@ async fn blocked_read_falls_back_to_command_then_read() {
     let client = cluster.txn_client(1).with_timeout(Duration::from_secs(30));
     let large = b(&"v".repeat(MAX_VALUE / 16));
     client.shardkv().put(b("{a}b"), large.clone()).await.expect("put");
+
     // Twenty copies of it fit into a query result, but not into the response to a command.
     for (copies, committed) in [(1, "x"), (20, "xx")] {
         let (id, commit) = lock_key_a(&client, &[stopped]).await;
@@ -111,6 +112,7 @@ async fn blocked_read_falls_back_to_command_then_read() {
             }
             client.request(commit).await
         });
+
         let values = found.expect("the values").into_iter().filter_map(|read| read.value);
         assert!(values.eq([vec![b(committed)], vec![large.clone(); copies]].concat()));
     }
@@ -139,12 +141,14 @@ async fn blocked_read_succeeds_while_shardmaster_is_down() {
 async fn refused_transaction_is_not_closed_while_its_coordinator_runs() {
     let (mut cluster, stopped) = cluster_with_stopped_shard().await;
     let client = cluster.txn_client(1);
+
     let previous = client.shardkv().open_request().await.expect("an id");
     let id = TxnId { seq: SeqNum(previous.id().seq.0 + 1), ..previous.id() };
     client.shardkv().close_request(previous);
     let map = client.shardkv().map().expect("a map");
     let far =
         (0..).map(|key: u32| key.to_string()).find(|key| map.shard_of(key.as_ref()) == stopped);
+
     // The status query to the stopped group times out long before the transaction does.
     let mut writer = client.clone().with_timeout(Duration::from_secs(2));
     writer.timeout = Duration::from_secs(30);
@@ -155,10 +159,12 @@ async fn refused_transaction_is_not_closed_while_its_coordinator_runs() {
     }
     txn.put(far.expect("a key"), "v");
     assert_eq!(txn.commit().await, Err(Error::TooLarge));
+
     // Each of these writes tells the shard which earlier requests are closed.
     for _ in 0..10 {
         client.txn(append("a", "x")).await.expect("a commit");
     }
+
     let shard = map.shard_of(b"a");
     let status = client.request(ShardRequest::Query(vec![shard], Query::TxnStatus(id, shard)));
     let not_closed = ShardReply::QueryResult(QueryResult::TxnStatus(TxnStatus::Absent));
@@ -179,16 +185,19 @@ async fn each_decision_of_a_batch_gets_the_status_from_its_owner() {
     let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1, 2]]).await;
     cluster.join(1).await;
     let client = cluster.txn_client(1);
+
     for has_moved in [false, true] {
         let (_, commit) = lock_key_a(&client, &[]).await;
         let mut requests = vec![commit];
         for shard in 0..SHARDS {
             requests.push(abort_request(&client, ShardId(shard)).await);
         }
+
         if has_moved {
             // Half of the shards move, and the client's map becomes outdated.
             cluster.join(2).await;
         }
+
         let replies = join_all(requests.into_iter().map(|request| client.request(request))).await;
         for (index, reply) in replies.into_iter().enumerate() {
             let status = if index == 0 { TxnStatus::Committed } else { TxnStatus::Aborted };
@@ -217,6 +226,7 @@ async fn only_its_own_client_closes_earlier_requests_with_a_fence() {
     let mut cluster = TestCluster::sharded(Layer::Txn2pc, &[&[1]]).await;
     cluster.join(1).await;
     let [owner, other] = [1, 2].map(|seed| cluster.txn_client(seed));
+
     let fence = async |client: &Client, id| {
         let first_incomplete = SeqNum(0);
         let shard = ShardId(0);
@@ -224,10 +234,12 @@ async fn only_its_own_client_closes_earlier_requests_with_a_fence() {
         let fence = Command::Fence { id, first_incomplete, shard, participants };
         client.request(ShardRequest::Command(vec![shard], fence)).await
     };
+
     let open = owner.shardkv().open_request().await.expect("an id");
     let first = open.id();
     let second = owner.shardkv().open_request().await.expect("an id").id();
     owner.shardkv().close_request(open);
+
     for (client, status) in [(&other, TxnStatus::Aborted), (&owner, TxnStatus::Closed)] {
         fence(client, second).await.expect("a status");
         let expected = ShardReply::Response(Response::TxnStatus(vec![status]));

@@ -150,6 +150,7 @@ impl Runner for ScriptRunner {
         self.output.clear();
         let mut args = line.consume_args();
         let name = args.next_pos().ok_or("missing argument")?.to_owned();
+
         match line.name.as_str() {
             "begin" => self.begin(&name, &mut args)?,
             "send" => {

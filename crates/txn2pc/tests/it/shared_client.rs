@@ -77,6 +77,7 @@ async fn slow_client_adopts_the_time_of_the_leader() {
     for is_locking in [false, true] {
         let mut client = cluster.txn_client(1);
         client.clock = Some(|| StartTimestamp(wall_clock().0 - HOUR_MICROS));
+
         // A new leader accepts any timestamp until it has read its clock, hence the repetition.
         let is_corrected = async || {
             let txn = client.begin();
@@ -106,6 +107,7 @@ async fn wounded_transaction_runs_again_without_a_failed_commit() {
     let older = client.begin();
     older.get_for_update("x").await.expect("the lock");
     let first_id = client.shardkv().open_request().await.expect("an id").id();
+
     let has_locked = &Notify::new();
     let younger = client.run(|txn| async move {
         let read = txn.get_for_update("k").await?;
@@ -114,6 +116,7 @@ async fn wounded_transaction_runs_again_without_a_failed_commit() {
         txn.put("x", read.unwrap_or_default());
         Ok(())
     });
+
     let wound = async {
         has_locked.notified().await;
         // Longer than a read that does not wait.
@@ -122,6 +125,7 @@ async fn wounded_transaction_runs_again_without_a_failed_commit() {
         older.put("x", "");
         older.commit().await
     };
+
     tokio::try_join!(younger, wound).expect("both commit");
     let next_id = client.shardkv().open_request().await.expect("an id").id();
     assert_eq!(next_id.seq.0, first_id.seq.0 + 2, "a failed commit uses up an id");
@@ -135,6 +139,7 @@ async fn values_that_are_passed_on_are_validated_and_get_their_version() {
     let mut cluster = start_cluster().await;
     let mut client = cluster.txn_client(1);
     client.timeout = Duration::from_secs(20);
+
     let extend = |number: usize| {
         client.run(move |txn| async move {
             let value = txn.get_for_update("x").await?;
@@ -150,6 +155,7 @@ async fn values_that_are_passed_on_are_validated_and_get_their_version() {
             Ok(())
         })
     };
+
     assert_eq!(join_all((0..60).map(extend)).await.into_iter().find_map(Result::err), None);
     assert_eq!(client.begin().get("k").await, Ok(Some(vec![0; 40].into())));
     cluster.stop_all().await;

@@ -124,6 +124,7 @@ fn expired_client_is_refused_and_forgotten() {
     let mut group = group_with_all_shards(4);
     assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));
     assert_eq!(exec(&mut group, id(5, 1), append("1k", "b")), written(2));
+
     // The second command is outdated and must not revive any client.
     for below in [5, 1] {
         assert_eq!(group.apply(expire_below(below)), shardkv::Response::Ok.into());
@@ -132,6 +133,7 @@ fn expired_client_is_refused_and_forgotten() {
         }
     }
     assert_eq!(exec(&mut group, id(5, 1), append("1k", "b")), written(2));
+
     assert_eq!(
         group
             .group()
@@ -214,14 +216,17 @@ fn multi_shard_request_is_atomic_and_deduplicated() {
         OpResult::Sum(7),
         OpResult::Written(Version(1)),
     ]);
+
     assert_eq!(exec(&mut group, id(1, 1), mixed.clone()), response);
     // Each shard remembers its own part.
     assert_eq!(exec(&mut group, id(1, 1), mixed), response);
     assert_eq!(value(&group, "1n"), Some(b("7")));
+
     let overflow = body(&[("0a", Op::Put(b("z"))), ("1n", add(5))]);
     let failed = Response::Outcome(Outcome::Aborted(AbortReason::OutOfBounds(b("1n"))));
     assert_eq!(exec(&mut group, id(1, 2), overflow.clone()), failed);
     assert_eq!(value(&group, "0a"), Some(b("x")), "no write was applied");
+
     assert_eq!(
         exec(&mut group, id(1, 3), body(&[("1n", add(-7))])),
         committed(&[OpResult::Sum(0)])
@@ -254,6 +259,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
     let long = |size| Bytes::from(vec![b'1'; size]);
     let compares = vec![(b("1k"), Compare::Absent); MAX_OPERATIONS];
     let prepare_with = |participants: &[u16]| prepare_command(id(1, 1), get(), participants);
+
     let invalid = [
         // Client id 0, sequence number 0, and `first_incomplete` above the sequence number.
         exec_command(id(0, 1), 1, get()),
@@ -277,11 +283,13 @@ fn invalid_command_is_refused_and_changes_nothing() {
         prepare_with(&[1, 4]),
         prepare_with(&[0, 2]),
     ];
+
     for (index, command) in invalid.into_iter().enumerate() {
         assert_eq!(group.apply(command), Response::Refused, "case {index}");
         simulator::assert_same!(group, before, "case {index} has changed the group");
     }
     assert!(matches!(group.apply(prepare_with(&[0, 1])), Response::Votes(_)));
+
     let mut harness = Harness::with_scheme(Scheme::HashTag, 512, &[1]);
     let mut group = harness.groups.remove(&Gid(1)).expect("group 1");
     let keys = (0..1000).map(|number| b(&number.to_string()));
@@ -325,6 +333,7 @@ fn prepared_transaction_holds_locks_until_decided() {
     exec(&mut group, id(2, 1), body(&[("0r", Op::Put(b("r"))), ("0w", Op::Put(b("old")))]));
     let holder = id(1, 1);
     prepare(&mut group, holder, &[("0r", Op::Get), ("0w", Op::Put(b("new")))], &[0]);
+
     // A write lock blocks reads and writes.
     for op in [Op::Get, Op::Put(b("x"))] {
         assert_eq!(
@@ -334,6 +343,7 @@ fn prepared_transaction_holds_locks_until_decided() {
     }
     let read = group.query(Query::Read(vec![b("0r"), b("0w")]));
     assert_eq!(read, QueryResult::Blocked(holder));
+
     // A read lock blocks only writes.
     assert_eq!(value(&group, "0r"), Some(b("r")));
     let found = ReadResult { value: Some(b("r")), version: Version(1), deadline: None };
@@ -345,6 +355,7 @@ fn prepared_transaction_holds_locks_until_decided() {
         Response::Undecided,
         "the id is already prepared"
     );
+
     assert_eq!(decide(&mut group, holder, 0, Commit), TxnStatus::Committed);
     assert_eq!(value(&group, "0w"), Some(b("new")));
     // The blocked request was not recorded, so its retry is executed.
@@ -390,6 +401,7 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
     let mut group = group_with_all_shards(4);
     let txn = id(1, 1);
     assert_eq!(decide(&mut group, txn, 0, Commit), TxnStatus::Absent, "the shard has not voted");
+
     let participants = vec![ShardId(0), ShardId(2)];
     let fence = Command::Fence {
         id: txn,
@@ -399,6 +411,7 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
     };
     assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
     assert_eq!(txn_status(&group, txn, 2), TxnStatus::Absent);
+
     let ops = [("0a", Op::Put(b("x"))), ("2a", Op::Put(b("y")))];
     let preempted = || Vote::No(AbortReason::Preempted);
     let no = votes(&[(0, preempted()), (2, preempted())]);
@@ -407,11 +420,14 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
         no,
         "the fence in shard 0 makes shard 2 vote no too"
     );
+
     let forget = || Command::Forget(vec![(txn, ShardId(0)), (txn, ShardId(2))]);
     assert_eq!(group.apply(forget()), Response::Ok);
     assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "the client may still ask");
+
     group.apply(expire_below(2));
     assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "a resolver may still ask");
+
     group.apply(forget());
     assert_eq!([0, 2].map(|shard| txn_status(&group, txn, shard)), [TxnStatus::ClientExpired; 2]);
     let all_expired = votes(&[(0, Vote::ClientExpired), (2, Vote::ClientExpired)]);

@@ -161,6 +161,7 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
     harness.begin_migration(0);
     let (incoming, first) = harness.fetch(Gid(2)).expect("a chunk");
     let chunk = |items| TransferChunk { items, next: TransferCursor::End, ..first.clone() };
+
     let intent = |participants: &[u16], written: &str, read: &str| {
         let participants = participants.iter().copied().map(ShardId).collect();
         let writes = vec![(b(written), Write::Delete)];
@@ -177,6 +178,7 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
         TransferItem::Attachment(bytes.into())
     };
     let valid = intent(&[0], "0w", "0r");
+
     let before = harness.group(2).clone();
     for invalid in [
         intent(&[], "0b", "0c"),
@@ -193,6 +195,7 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
             "the refused chunk has changed the group"
         );
     }
+
     assert_eq!(harness.install(Gid(2), &incoming, &chunk(vec![valid])), shardkv::Response::Ok);
     for key in ["0w", "0r"] {
         assert_eq!(exec(harness.group(2), id(2, 1), append(key, "x")), Response::Blocked(id(1, 2)));

@@ -65,12 +65,14 @@ fn operations_see_earlier_ones_and_writes_are_merged() {
         ],
     );
     let plan = plan.expect("every operation succeeds");
+
     let writes = [
         (b("a"), Write::Append(b("+-"))),
         (b("x"), Write::Delete),
         (b("n"), Write::Set(b("0!"), None)),
     ];
     assert_eq!(plan.writes, writes);
+
     let written = || OpResult::Written(Version(0));
     let results = [
         read(Some("one"), 3),

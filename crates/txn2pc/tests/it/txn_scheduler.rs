@@ -296,6 +296,7 @@ fn retried_transaction_gets_more_time_even_if_requests_wait() {
         let mut leader = Leader::new();
         leader.commit(1);
         leader.0.run_until(leader.0.now.plus(Duration::from_secs(1)));
+
         // This start timestamp is a second old, like that of a retry.
         let prepare = prepare_command(id(1, 2), append("0a", "x"), &[0]);
         leader.0.submit(None, Request::command(encoded(&prepare)));
@@ -303,6 +304,7 @@ fn retried_transaction_gets_more_time_even_if_requests_wait() {
         leader.0.now = leader.0.now.plus(Duration::from_millis(sync_millis));
         leader.0.durable_core.wake(leader.0.now);
         leader.0.sync();
+
         let mut waited = Duration::ZERO;
         while !leader.fences_within(QUEUE_TIMEOUT / 2) {
             waited += QUEUE_TIMEOUT / 2;

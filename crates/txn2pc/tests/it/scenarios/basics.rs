@@ -33,18 +33,21 @@ fn all_operations_work_within_and_across_groups() {
         let mut cluster =
             ShardedCluster::with_joined_groups(Layer::Txn2pc, 1 + (seed % 2) as u32, seed, NO_LOSS);
         let client = cluster.add_txn_clients(1)[0];
+
         cluster
             .commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("b")), ("2", put_op("c"))]));
         assert_eq!(
             cluster.snapshot_read(client, &["0", "1", "2", "3"]),
             expected_values(&["a", "b", "c", ""])
         );
+
         cluster.commit(client, &txn_of(&[("1", append_op("+")), ("3", append_op("new"))]));
         cluster.swap(client, "0", "1");
         cluster.commit(client, &txn_of(&[("2", Op::Delete)]));
         cluster.swap(client, "2", "3");
         cluster.swap(client, "3", "4");
         cluster.swap(client, "2", "2");
+
         assert_eq!(
             cluster.commit(client, &txn_of(&[("4", put_op("x")), ("0", Op::Get), ("4", Op::Get)])),
             expected_values(&["b+", "x"])
@@ -68,6 +71,7 @@ fn transaction_across_partition_blocks_until_healing() {
         let second = key_in(2);
         cluster.commit(client1, &txn_of(&[(first, put_op("a")), (second, put_op("a"))]));
         cluster.commit(client2, &txn_of(&[(second, put_op("a"))]));
+
         let nodes = |from: &[u16]| from.iter().map(|node| NodeId(*node)).collect::<Vec<_>>();
         let groups = vec![nodes(&[1, 11, 12, 13]), nodes(&[2, 3, 21, 22, 23])];
         cluster.inject_link_fault(Fault::Partition(groups));
@@ -75,10 +79,13 @@ fn transaction_across_partition_blocks_until_healing() {
             .submit_txn(client1, txn_of(&[(first, put_op("both")), (second, put_op("both"))]));
         cluster.run_for(Duration::from_secs(5));
         assert!(!cluster.has_outcome(cross_group), "the transaction finished during the partition");
+
         let single_group = cluster.submit_txn(client2, txn_of(&[(second, append_op("!"))]));
         cluster.wait_for_outcomes(&[single_group], Duration::from_secs(2));
+
         cluster.inject_link_fault(Fault::Heal);
         cluster.wait_for_outcomes(&[cross_group], Duration::from_secs(10));
+
         let values = cluster.snapshot_read(client2, &[first, second]);
         let is_consistent = match cluster.outcome(cross_group) {
             Some(Outcome::Committed(_)) => values[0] == Some("both".into()),
@@ -94,6 +101,7 @@ fn snapshot_reads_never_see_partial_transactions() {
         let clients = cluster.add_txn_clients(8);
         let mut reads = 0;
         cluster.commit(clients[0], &txn_of(&KEYS.map(|key| (key, put_op("start")))));
+
         for round in 0..25 {
             let mut txn_ids = Vec::new();
             for (index, client) in clients.iter().enumerate() {
@@ -113,6 +121,7 @@ fn snapshot_reads_never_see_partial_transactions() {
                 reads += 1;
             }
         }
+
         assert!(reads > 0, "no read succeeded");
         assert_choice(reads > 50, "most reads succeed at their first attempt");
     });
@@ -127,6 +136,7 @@ fn contending_clients_all_commit_eventually() {
         let start = cluster.world.now();
         let mut pending: Vec<(usize, u64)> = Vec::new();
         let mut commits = std::collections::BTreeMap::new();
+
         while commits.len() < clients.len() {
             for client in &clients {
                 if pending.iter().all(|(owner, _)| owner != client) {
@@ -135,12 +145,14 @@ fn contending_clients_all_commit_eventually() {
                 }
             }
             cluster.run_for(Duration::from_millis(2));
+
             for (client, txn) in &pending {
                 if let Some(Outcome::Committed(_)) = cluster.outcome(*txn) {
                     *commits.entry(*client).or_insert(0) += 1;
                 }
             }
             pending.retain(|(_, txn)| !cluster.has_outcome(*txn));
+
             let waited = cluster.world.now().since(start);
             assert!(waited < Duration::from_secs(10), "{commits:?} after {waited:?}");
         }
@@ -152,10 +164,12 @@ fn retried_transaction_is_applied_once() {
     scenario_on(10, serving_groups(Layer::Txn2pc, 2, 200), |cluster, _| {
         let client = cluster.add_txn_clients(1)[0];
         let mut expected = [String::new(), String::new()];
+
         for round in 0..12 {
             let tail = format!("[{round}]");
             let txn = cluster
                 .submit_txn(client, txn_of(&[("0", append_op(&tail)), ("1", append_op(&tail))]));
+
             match round % 4 {
                 1 => {
                     let shard = cluster.map().shard_of(b"0");
@@ -170,6 +184,7 @@ fn retried_transaction_is_applied_once() {
                 }
                 _ => {}
             };
+
             cluster.wait_for_outcomes(&[txn], Duration::from_secs(10));
             if let Some(Outcome::Committed(_)) = cluster.outcome(txn) {
                 for value in &mut expected {
@@ -177,6 +192,7 @@ fn retried_transaction_is_applied_once() {
                 }
             }
         }
+
         let committed = expected[0].matches('[').count();
         assert!(committed > 0, "no transaction was committed");
         assert_choice(committed >= 6, "half of the transactions commit despite the faults");
@@ -209,6 +225,7 @@ fn transactions_use_minimal_log_entries() {
         cluster
             .commit(client, &txn_of(&[(group1_keys[0], put_op("a")), (group2_key, put_op("a"))]));
         cluster.run_for(Duration::from_millis(50));
+
         // Take the minimum of 20 runs to exclude background traffic.
         let min_messages = |cluster: &mut ShardedCluster, txn: &MiniTransaction| -> u64 {
             let mut min = u64::MAX;
@@ -219,12 +236,14 @@ fn transactions_use_minimal_log_entries() {
             }
             min
         };
+
         let one_key = min_messages(cluster, &txn_of(&[(group1_keys[0], put_op("a"))]));
         let two_keys = min_messages(
             cluster,
             &txn_of(&[(group1_keys[0], put_op("a")), (group1_keys[1], put_op("a"))]),
         );
         assert_choice(two_keys <= one_key, "a second key in the same group costs no message");
+
         let entries = |cluster: &mut ShardedCluster, txn| -> Vec<u64> {
             let before = applied(cluster);
             if let Some(txn) = txn {
@@ -235,13 +254,16 @@ fn transactions_use_minimal_log_entries() {
             cluster.run_for(Duration::from_millis(50));
             applied(cluster).iter().zip(before).map(|(new, old)| new - old).collect()
         };
+
         let single = entries(
             cluster,
             Some(txn_of(&[(group1_keys[0], put_op("b")), (group1_keys[1], put_op("b"))])),
         );
         assert!(single == [1, 0], "one group: {single:?}");
+
         let read_only = entries(cluster, None);
         assert!(read_only == [0, 0], "snapshot read: {read_only:?}");
+
         let cross_group = entries(
             cluster,
             Some(txn_of(&[(group1_keys[0], put_op("c")), (group2_key, put_op("c"))])),
@@ -345,6 +367,7 @@ fn prepared_transaction_migrates_with_its_shard() {
         let clients = cluster.add_txn_clients(12);
         let mut max_latency = Duration::ZERO;
         let mut txns = Vec::new();
+
         for round in 0..4 {
             let mut txn_ids = Vec::new();
             for (index, client) in clients.iter().enumerate().skip(round) {
@@ -355,12 +378,14 @@ fn prepared_transaction_migrates_with_its_shard() {
                 txns.push(cluster.submit_tagged(*client, &[&first, &second]));
                 txn_ids.extend(txns.last().map(|txn| txn.id));
             }
+
             // The client crashes after sending its prepares, just before the shards move. No other
             // transaction needs its keys, so they stay locked until a recovery manager resolves its
             // transaction after a timeout.
             poll_until(&mut cluster, |cluster| cluster.has_begun(txn_ids[0]));
             cluster.run_for(Duration::from_micros(300 + 50 * (seed * 7 % 20)));
             cluster.world.system.kill_client(clients[round], |_| true);
+
             let start = cluster.world.now();
             for shard in 0..10 {
                 cluster.move_shard(shard, 1 + (u32::from(shard) + round as u32) % 3);
@@ -369,10 +394,12 @@ fn prepared_transaction_migrates_with_its_shard() {
             max_latency = max_latency.max(cluster.world.now().since(start));
             cluster.wait_for_outcomes(&txn_ids[1..], Duration::from_secs(10));
         }
+
         assert!(max_latency < Duration::from_secs(2), "the moves took {max_latency:?}");
         cluster.verify_tagged(clients[11], &txns);
         cluster.quiesce_and_verify().count("prepared transaction moved")
     });
+
     let is_covered = simulator::has_few_seeds() || moved.iter().sum::<u64>() > 0;
     assert_choice(is_covered, "these seeds move a shard with a prepared transaction");
 }
@@ -411,6 +438,7 @@ fn put_of_hot_key_ends_under_constant_transactions() {
             .map(|gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid).expect("a key"));
         let txn = txn_of(&hot_keys.map(|key| (key, put_op("txn"))));
         let mut pending = vec![None; count];
+
         let mut run_transactions = |cluster: &mut ShardedCluster| {
             for (client, id) in clients.iter().zip(&mut pending) {
                 if id.is_none_or(|id| cluster.has_outcome(id)) {
@@ -419,9 +447,11 @@ fn put_of_hot_key_ends_under_constant_transactions() {
             }
             cluster.run_for(Duration::from_millis(2));
         };
+
         for _ in 0..50 {
             run_transactions(cluster);
         }
+
         cluster.submit(writer, put(hot_keys[0], "plain"));
         let start = cluster.world.now();
         let mut waited = Duration::ZERO;

@@ -43,6 +43,7 @@ fn assert_atomic_after_fault(
     let reader = cluster.add_txn_clients(1)[0];
     cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
     cluster.commit(reader, &txn_of(&[("2", put_op("a"))]));
+
     let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
     // A submitted transaction begins when the simulation next polls its clients.
     cluster.wait_until(Duration::from_millis(20), "the transaction to begin", |cluster| {
@@ -50,7 +51,9 @@ fn assert_atomic_after_fault(
     });
     cluster.run_for(delay);
     let early_outcome = cluster.outcome(txn);
+
     inject_fault(&mut cluster, client);
+
     let results = cluster.snapshot_read(reader, &["0", "1"]);
     assert!(results[0] == results[1], "the transaction was partially applied: {results:?}");
     let outcome = cluster.outcome(txn).or(early_outcome);
@@ -113,6 +116,7 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         let client = cluster.add_txn_clients(1)[0];
         let readers = cluster.add_clients(2);
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
+
         let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
         let is_decided = seed % 2 == 0;
         if is_decided {
@@ -120,12 +124,14 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         } else {
             poll_until(&mut cluster, |cluster| cluster.has_begun(txn));
         }
+
         // Kill the coordinator and drop its decisions, or one of its prepares.
         let lost = cluster
             .world
             .system
             .kill_client(client, |index| is_decided || index as u64 == seed / 2 % 2);
         assert!(lost > 0, "no request was in flight");
+
         let start = cluster.world.now();
         let reads = vec![(readers[0], get("0")), (readers[1], get("1"))];
         let results = cluster.execute_all(reads);
@@ -137,6 +143,7 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
             history_checker::Completion::Ok(history_checker::ReturnValue::Value(Some(expected)));
         assert!(!is_decided || values[0] == expected, "committed, but read {values:?}");
         assert!(elapsed < 2000, "the keys stayed locked for {elapsed} ms");
+
         cluster.execute_per_key(&readers, &["0".into(), "1".into()], |key| put(key, "c"));
         // The code probe is hit only when all participants have confirmed the resolver's decision,
         // which can be after the reads return.
@@ -146,6 +153,7 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         assert!(!is_decided || resolved > 0, "no recovery manager resolved the transaction");
         values[0] == expected && !is_decided
     });
+
     let is_covered =
         simulator::has_few_seeds() || aborted.contains(&true) && aborted.contains(&false);
     simulator::assert_choice(is_covered, "these seeds reach both a commit and an abort");
@@ -158,22 +166,26 @@ fn prepared_transaction_keeps_locks_across_restart() {
         let client = cluster.add_txn_clients(1)[0];
         let writer = cluster.add_clients(1)[0];
         cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
+
         let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
         cluster
             .wait_until(Duration::from_secs(1), "the outcome", |cluster| cluster.has_outcome(txn));
         cluster.world.system.kill_client(client, |_| false);
+
         let prepared = |cluster: &ShardedCluster| {
             let view = cluster.world.view();
             let groups =
                 view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.participant());
             groups.map(|group| group.prepared().len()).sum::<usize>()
         };
+
         let before = prepared(cluster);
         cluster.inject(Fault::CrashAll);
         cluster.run_for(Duration::from_millis(2));
         for gid in 0..=2 {
             cluster.start_group(gid);
         }
+
         // This append is sent before a leader is elected, and must not apply to the old value.
         cluster.submit(writer, Invocation::Append { key: b"0".to_vec(), value: b"!".to_vec() });
         cluster.wait_until_idle(&[writer], Duration::from_secs(10));

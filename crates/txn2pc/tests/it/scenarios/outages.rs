@@ -134,6 +134,7 @@ fn at_the_limit_of_unfinished_transactions_only_those_of_the_silent_group_are_re
         let limits =
             Limits { max_unfinished: 2, finish_timeout: Duration::from_secs(1), ..Limits::DEFAULT };
         let (mut cluster, [client, _]) = start(seed, limits);
+
         // The second outage shows that the client has finished the transactions of the first.
         for _ in 0..2 {
             silence(&mut cluster);
@@ -145,6 +146,7 @@ fn at_the_limit_of_unfinished_transactions_only_those_of_the_silent_group_are_re
                 "{refused:?}"
             );
             assert_eq!(write(&mut cluster, client, &["2", "3"]), Ok(()));
+
             cluster.start_group(3);
             cluster.run_for(Duration::from_secs(3));
             for handle in handles {
