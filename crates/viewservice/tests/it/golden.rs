@@ -63,6 +63,7 @@ fn golden_bytes_of_every_record() {
         bytes
     };
     golden.add_all(&values, variants, bytes_of, |bytes| decode::<Record>(bytes).expect("a record"));
+
     for record in &values {
         let mut bytes = bytes_of(record);
         for end in 0..bytes.len() {
@@ -71,6 +72,7 @@ fn golden_bytes_of_every_record() {
                 "a {end}-byte prefix of {record:?} was decoded"
             );
         }
+
         bytes[0] += 1;
         let error = decode::<Record>(&bytes).expect_err("another version").to_string();
         assert!(error.contains("a record of version 6"), "{error}");
@@ -84,6 +86,7 @@ fn corrupt_records_round_trip_or_fail_to_decode() {
     let mut valid = Vec::new();
     encode(&Record::NewView(view()), &mut valid);
     let mut decoded = 0;
+
     for _ in 0..100_000 {
         let mut bytes = valid.clone();
         for _ in 0..=rng.below(3) {
@@ -93,6 +96,7 @@ fn corrupt_records_round_trip_or_fail_to_decode() {
         if rng.chance(100) {
             bytes.truncate(rng.range(1, bytes.len() as u64) as usize);
         }
+
         if let Ok(record) = decode::<Record>(&bytes) {
             let mut reencoded = Vec::new();
             encode(&record, &mut reencoded);
@@ -120,6 +124,7 @@ fn golden_bytes_of_every_message() {
         is_backup_lost: true,
         ..minimal.clone()
     };
+
     golden.section("requests");
     let requests = [
         Request::Join(Join { node: NodeId(2) }),
@@ -135,6 +140,7 @@ fn golden_bytes_of_every_message() {
         "status" => Request::Status,
     );
     golden.add_messages(&requests, variants);
+
     golden.section("replies");
     let variants = simulator::variants!(Reply:
         "join reply" => Reply::Join(Ok(_)),
@@ -168,6 +174,7 @@ fn status(outage: Option<Outage>) -> Reply {
         reported_view: None,
         role: ViewRole::Idle,
     };
+
     Reply::Status(Status {
         view: view(),
         is_adopted: true,
@@ -190,6 +197,7 @@ fn replies() -> Vec<Reply> {
         backup: Some(server(2, 9)),
         has_lost_state: false,
     };
+
     let mut replies = vec![
         Reply::Join(Ok(JoinReply { incarnation: Incarnation(300) })),
         Reply::Join(Err(RequestError::NodeIdInUse)),

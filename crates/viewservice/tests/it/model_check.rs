@@ -67,6 +67,7 @@ fn pair(options: Options) -> ModelState {
         cluster.apply(Step::Join { node });
         cluster.apply(Step::Sync);
     }
+
     let deliver_ping = |cluster: &mut ModelState, node: u16, candidate: Option<u16>| {
         let server = |node: u16| {
             let incarnation = cluster.servers[usize::from(node) - 1].incarnation.expect("joined");
@@ -85,15 +86,19 @@ fn pair(options: Options) -> ModelState {
         cluster.apply(Step::DeliverPing { ping, suspicions });
         cluster.apply(Step::Sync);
     };
+
     let adopt = |cluster: &mut ModelState, node| {
         let view = cluster.memory.view.clone();
         cluster.apply(Step::Adopt { node, view });
     };
+
     deliver_ping(&mut cluster, 1, None);
     adopt(&mut cluster, 1);
+
     deliver_ping(&mut cluster, 1, Some(2));
     adopt(&mut cluster, 1);
     adopt(&mut cluster, 2);
+
     cluster.apply(Step::Transfer { primary: 1, backup: 2 });
     deliver_ping(&mut cluster, 1, None);
     assert!(

@@ -40,6 +40,7 @@ fn joins_then_pings_every_interval() {
     for tick in 0..5 {
         let now = at(100 * tick);
         assert!(pinger.deadline() <= now, "a ping is due");
+
         let member = Member { node: NodeId(2), incarnation: Incarnation(7) };
         let server = MemberAddr { member, addr: "host2".to_owned() };
         let inherited = vec![Incarnation(4)];
@@ -49,8 +50,10 @@ fn joins_then_pings_every_interval() {
         assert_eq!(poll(&mut pinger, now), Some(Request::Ping(expected)));
         let call = CallId(10 + tick);
         pinger.on_sent(call);
+
         assert_eq!(poll(&mut pinger, now), None, "one call at a time");
         assert_eq!(pinger.deadline(), now.plus(PING_INTERVAL));
+
         let reply = Reply::Ping(Ok(PingReply { view: View::default() }));
         assert_eq!(
             pinger.on_reply(at(100 * tick + 3), call, reply),
@@ -103,6 +106,7 @@ fn only_first_join_reply_sets_incarnation() {
     pinger.on_sent(CallId(1));
     assert!(poll(&mut pinger, at(100)).is_some());
     pinger.on_sent(CallId(2));
+
     assert_eq!(
         pinger.on_reply(at(101), CallId(1), join_reply(5)),
         PingerEvent::Joined(Incarnation(5))
@@ -113,8 +117,10 @@ fn only_first_join_reply_sets_incarnation() {
         "incarnation 6 stays unused"
     );
     assert_eq!(pinger.member().map(|member| member.incarnation), Some(Incarnation(5)));
+
     let in_use = Reply::Join(Err(RequestError::NodeIdInUse));
     assert_eq!(pinger.on_reply(at(103), CallId(9), in_use.clone()), PingerEvent::Ignored);
+
     let mut rejected = Pinger::new(NodeId(2), "host2".to_owned(), Vec::new());
     assert!(poll(&mut rejected, at(0)).is_some());
     rejected.on_sent(CallId(1));

@@ -193,6 +193,7 @@ fn service_restart_preserves_view_state() {
         let before = harness.core().state().clone();
         harness.restart_service();
         simulator::assert_same!(harness.core().state(), &before);
+
         // The members reconnect at different times.
         harness.advance_ms(300);
         harness.ping(1, 2);
@@ -207,6 +208,7 @@ fn service_restart_preserves_view_state() {
             "view members count as alive"
         );
     }
+
     // A member that never reconnects still times out.
     harness.restart_service();
     harness.run_intervals(16, &[(2, 2)]);

@@ -205,6 +205,7 @@ fn idle_server_never_becomes_primary() {
             (2, 1, 2)
         };
         assert_eq!(harness.summary(), before);
+
         for interval in 0..20 {
             harness.advance_ms(100);
             // n3 restarts repeatedly and never has any data.
@@ -215,6 +216,7 @@ fn idle_server_never_becomes_primary() {
             }
             assert_eq!(harness.summary(), before);
         }
+
         let outage = harness.status().outage.expect("an outage is reported").to_string();
         for advice in ["Reconnect a server", "with its disk", "the data is lost"] {
             assert!(outage.contains(advice), "advice is missing: {outage}");
@@ -236,6 +238,7 @@ fn dead_server_is_not_appointed_backup() {
 fn redundant_pings_cause_no_view_change() {
     let mut harness = Harness::pair();
     harness.start_empty(3);
+
     // All servers ping for ten seconds, some with stale view numbers.
     for round in 0_u64..100 {
         harness.run_intervals(1, &[(1, 2), (2, 2), (3, 0)]);
@@ -243,10 +246,12 @@ fn redundant_pings_cause_no_view_change() {
         harness.ping(3, round % 3);
         assert_eq!(harness.summary(), (2, 1, 2));
     }
+
     // No server pings for ten seconds, then all resume.
     harness.advance_ms(10_000);
     harness.run_intervals(5, &[(1, 2), (2, 2), (3, 0)]);
     assert_eq!(harness.summary(), (2, 1, 2));
+
     // A primary without a backup reports its backup lost.
     let mut alone = Harness::new();
     alone.start_empty(1);

@@ -45,6 +45,7 @@ impl Script {
                 (None, None) => Err("a number is missing".into()),
             }
         };
+
         match command.name.as_str() {
             "join" => self.join(number(None)? as u16)?,
             "ping" => return self.ping(command),
@@ -126,6 +127,7 @@ impl Script {
         let mut number = || args.next_pos().ok_or("a number is missing").map(str::parse::<u64>);
         let server = number()?? as u16;
         let view = number()??;
+
         let mut ping = self.make_ping(server, view);
         if let Some(incarnation) = incarnation {
             ping.server.member.incarnation = Incarnation(incarnation);
@@ -139,6 +141,7 @@ impl Script {
                 other => return Err(format!("unknown flag {other}").into()),
             }
         }
+
         self.send_ping(sender.map_or(server, |node| node as u16), ping);
         args.reject_next()
     }

@@ -206,6 +206,7 @@ impl ModelState {
         if members(before) == members(&after) || after.number != before.number.next() {
             self.violations.insert(VIEWS_DIFFER);
         }
+
         let (Some(old), Some(new)) = (&before.primary, &after.primary) else { return };
         let old = old.member;
         let new = new.member;
@@ -220,6 +221,7 @@ impl ModelState {
         if !is_same_primary && backup != Some(new) && !backup.is_some_and(inherits) {
             self.violations.insert(SUCCESSION);
         }
+
         // Use the pings actually sent, not the service's record of them.
         let is_from_old_primary = |sent: &&Ping| sent.member() == old && sent.view == before.number;
         let adopted = self.sent_pings.iter().any(|sent| is_from_old_primary(&sent));
@@ -300,6 +302,7 @@ impl ModelState {
         let process = self.server_mut(node);
         process.is_backup_synced = false;
         process.view = view;
+
         match process.role(node) {
             // A new backup discards its state before the transfer.
             Some(ViewRole::Backup) => {
@@ -312,6 +315,7 @@ impl ModelState {
             }
             _ => {}
         }
+
         let acks_early = self.options.acks_early;
         let process = self.server_mut(node);
         let is_alone = process.view.backup.is_none() && !process.incarnations_on_disk.is_empty();
@@ -392,6 +396,7 @@ impl ModelState {
             steps.push(Step::Sync);
         }
         steps.extend((0..=self.pending.len()).map(|kept| Step::Crash { kept }));
+
         for node in 1..=NODES {
             let process = &self.servers[usize::from(node) - 1];
             if self.restarts < MAX_RESTARTS && process.incarnation.is_some() {
@@ -421,6 +426,7 @@ impl ModelState {
                 steps.push(Step::Transfer { primary: node, backup: to });
             }
         }
+
         if !self.pending.is_empty() {
             return;
         }
