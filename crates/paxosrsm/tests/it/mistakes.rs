@@ -195,7 +195,7 @@ async fn reported_index(draw: Draw, later_commands: u32) -> (u64, u64) {
     }
     sleep(SETTLE_TIME).await;
     let statuses = statuses(&client).await;
-    let reports: Vec<_> = statuses.iter().flat_map(|it| it.differences.values()).collect();
+    let reports: Vec<_> = statuses.iter().flat_map(|status| status.differences.values()).collect();
     assert_eq!(reports.len(), 6, "each replica reports both others");
     assert_eq!(reports, [reports[0]; 6]);
     (index, reports[0].0)
