@@ -49,56 +49,62 @@ pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliErr
         _ => flags.store,
     };
     let topology = topology(flags, store)?;
+
     supervise(None, async |dir| {
         let store = match topology {
             Topology::Start(_) | Topology::Sharded(_) => StoreKind::Shard,
             _ => store.unwrap_or(StoreKind::Kv),
         };
         let mut report = run_workload(flags, topology, running, dir).await?;
-        // The first four keys are shared with the reports of `demo`, `chaos` and `check`; the rest
-        // repeat the flags.
-        let fields = json!({
-            "verdict": pass_or_fail(report["errors"] == 0),
-            "seed": flags.seed,
-            "checks": {},
-            "max_unavailable_ms": report["max_ms"],
-            "mix": value_name(&flags.workload),
-            "clients": flags.clients(),
-            "size": flags.size,
-            "store": value_name(&store),
-            "keys": flags.keys,
-            "colocated": flags.colocated,
-            "in_memory": flags.in_memory,
-            // The setting of a running store is not known.
-            "leader_lease": flags.addr.is_none().then_some(flags.leader_lease),
-            "cross": flags.cross,
-            "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
-            "round_trip_ms": flags.round_trip.as_secs_f64() * 1e3,
-            "bandwidth": flags.bandwidth,
-        });
-        for (name, value) in fields.as_object().into_iter().flatten() {
-            report[name] = value.clone();
-        }
+        add_settings(&mut report, flags, store);
+
         let printed = output::print_line(if format == Format::Json {
             report.to_string()
         } else {
             format_report(flags, &report)
         });
-        let first_error = report["first_error"].as_str();
-        first_error.map_or(printed, |error| {
-            Err(check_failed(format!("requests failed; the first: {error}")).into())
-        })
+        match report["first_error"].as_str() {
+            Some(error) => Err(check_failed(format!("requests failed; the first: {error}")).into()),
+            None => printed,
+        }
     })
     .await
 }
 
+/// Adds the verdict and the settings of the run to its measurements.
+fn add_settings(report: &mut Value, flags: &BenchFlags, store: StoreKind) {
+    // The first four keys are shared with the reports of `demo`, `chaos` and `check`; the rest
+    // repeat the flags.
+    let fields = json!({
+        "verdict": pass_or_fail(report["errors"] == 0),
+        "seed": flags.seed,
+        "checks": {},
+        "max_unavailable_ms": report["max_ms"],
+        "mix": value_name(&flags.workload),
+        "clients": flags.clients(),
+        "size": flags.size,
+        "store": value_name(&store),
+        "keys": flags.keys,
+        "colocated": flags.colocated,
+        "in_memory": flags.in_memory,
+        // The setting of a running store is not known.
+        "leader_lease": flags.addr.is_none().then_some(flags.leader_lease),
+        "cross": flags.cross,
+        "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
+        "round_trip_ms": flags.round_trip.as_secs_f64() * 1e3,
+        "bandwidth": flags.bandwidth,
+    });
+    for (name, value) in fields.as_object().into_iter().flatten() {
+        report[name] = value.clone();
+    }
+}
+
 /// Returns the service at `--addr`, if that is set.
 async fn find_running(flags: &BenchFlags) -> Result<Option<StoreAddr>, CliError> {
-    let need = match flags.workload {
-        _ if flags.addr.is_none() => return Ok(None),
-        WorkloadKind::Lock => Need::Locks,
-        _ => Need::Keys,
-    };
+    if flags.addr.is_none() {
+        return Ok(None);
+    }
+    let need = if flags.workload == WorkloadKind::Lock { Need::Locks } else { Need::Keys };
     let client = ClientFlags { addr: flags.addr.clone(), timeout: REQUEST_TIMEOUT };
     let store_addr = StoreAddr::find(&client, need).await?;
     if flags.workload.is_transactional() {
@@ -116,7 +122,8 @@ fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, Cl
     let is_lock = flags.workload == WorkloadKind::Lock;
     let can_cross = matches!(flags.workload, WorkloadKind::Txn | WorkloadKind::Bank);
     let mix = flags.txn_mix();
-    let span = if mix.cross > Some(0) { mix.span } else { 1 };
+    let span = if mix.cross.is_some_and(|percent| percent > 0) { mix.span } else { 1 };
+
     let conflicts = [
         (is_pb && is_sharded, "a primary/backup store has no groups and no transactions"),
         (
@@ -154,6 +161,7 @@ fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, Cl
     if let Some((_, message)) = conflicts.iter().find(|(applies, _)| *applies) {
         return Err(CliError::new(Exit::Usage, message));
     }
+
     let groups = 1..=flags.groups.unwrap_or(DEFAULT_GROUPS);
     Ok(match store {
         Some(StoreKind::Pb) => Topology::PrimaryBackup { durable: !flags.in_memory },
@@ -180,46 +188,76 @@ async fn run_workload(
     if flags.addr.is_none() {
         cluster::start(&mut nodes, flags.groups.unwrap_or(DEFAULT_GROUPS), flags.shards).await?;
     }
-    let endpoints = running.clone().map_or_else(|| nodes.endpoints(), |store| store.nodes());
-    let connection_count =
-        flags.connections.map_or(flags.clients().div_ceil(CLIENTS_PER_CONNECTION), u32::from);
-    let seeds = (0..connection_count.max(1)).map(|number| flags.seed ^ u64::from(number));
-    let client_numbers = 0..u64::from(flags.clients());
+
     if flags.workload == WorkloadKind::Lock {
-        let mut clients = Vec::new();
-        let identity = net::Identity::client();
-        let service = running.unwrap_or(StoreAddr::Locks { peers: endpoints, identity });
-        let connect = |seed| service.connect_locks(seed);
-        let connections: Vec<_> = seeds.map(connect).collect();
-        for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
-            let mut rng = Rng::new(flags.seed).fork(number);
-            let lock_count = flags.keys;
-            let options = OwnerOptions::session(REQUEST_TIMEOUT);
-            let session =
-                Session::open(connections, options, REQUEST_TIMEOUT, rng.next_u64()).await?;
-            clients.push(async move || {
-                let name = Name(key(WorkloadKind::Lock, rng.below(lock_count)));
-                let lock = LockSpec::new(name.clone(), LockMode::X);
-                session.acquire(vec![lock], REQUEST_TIMEOUT).await?;
-                session.release(name, None).await?;
-                Ok("lock")
-            });
-        }
-        return measure_with_load(clients, flags, &nodes).await;
+        let service = running.unwrap_or_else(|| StoreAddr::Locks {
+            peers: nodes.endpoints(),
+            identity: net::Identity::client(),
+        });
+        measure_locks(flags, &service, &nodes).await
+    } else {
+        measure_store(flags, running.as_ref(), &nodes).await
     }
-    let connect = |seed| match &running {
-        Some(store) => store.connect(seed),
-        None => {
-            Ok(process_cluster::Connections::new(&nodes.topology, endpoints.clone(), seed).into())
-        }
-    };
-    let connections = seeds.map(connect).collect::<Result<Vec<_>, _>>()?;
+}
+
+/// Returns a seed for each connection. The clients take the connections in turn.
+fn connection_seeds(flags: &BenchFlags) -> impl Iterator<Item = u64> {
+    let count =
+        flags.connections.map_or(flags.clients().div_ceil(CLIENTS_PER_CONNECTION), u32::from);
+    (0..count.max(1)).map(|number| flags.seed ^ u64::from(number))
+}
+
+/// Measures clients that acquire and release locks at `service`.
+async fn measure_locks(
+    flags: &BenchFlags,
+    service: &StoreAddr,
+    nodes: &Processes,
+) -> Result<Value, CliError> {
+    let connections: Vec<_> =
+        connection_seeds(flags).map(|seed| service.connect_locks(seed)).collect();
+
+    let mut clients = Vec::new();
+    let client_numbers = 0..u64::from(flags.clients());
+    for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
+        let mut rng = Rng::new(flags.seed).fork(number);
+        let lock_count = flags.keys;
+        let options = OwnerOptions::session(REQUEST_TIMEOUT);
+        let session = Session::open(connections, options, REQUEST_TIMEOUT, rng.next_u64()).await?;
+        clients.push(async move || {
+            let name = Name(key(WorkloadKind::Lock, rng.below(lock_count)));
+            let lock = LockSpec::new(name.clone(), LockMode::X);
+            session.acquire(vec![lock], REQUEST_TIMEOUT).await?;
+            session.release(name, None).await?;
+            Ok("lock")
+        });
+    }
+    measure_with_load(clients, flags, nodes).await
+}
+
+/// Measures the clients of the `running` store or, without one, of the store on `nodes`.
+async fn measure_store(
+    flags: &BenchFlags,
+    running: Option<&StoreAddr>,
+    nodes: &Processes,
+) -> Result<Value, CliError> {
+    let mut connections = Vec::new();
+    for seed in connection_seeds(flags) {
+        connections.push(match running {
+            Some(store) => store.connect(seed)?,
+            None => {
+                process_cluster::Connections::new(&nodes.topology, nodes.endpoints(), seed).into()
+            }
+        });
+    }
     let map = match &connections[0] {
         Connections::Shard(store) => Some(cluster::shard_map(store.shardkv()).await?),
         _ => None,
     };
     let workload = Rc::new(Workload::new(flags, map)?);
+
+    // The clients prepare concurrently. Each task returns a function that sends one request.
     let mut setup_tasks = JoinSet::new();
+    let client_numbers = 0..u64::from(flags.clients());
     for (number, connections) in client_numbers.zip(connections.iter().cycle()) {
         let workload = Rc::clone(&workload);
         let mut rng = Rng::new(flags.seed).fork(number);
@@ -230,11 +268,14 @@ async fn run_workload(
         });
     }
     let clients = setup_tasks.join_all().await.into_iter().collect::<Result<_, CliError>>()?;
-    let report = measure_with_load(clients, flags, &nodes).await;
-    if let Some(store_addr) = &running {
+
+    // The user's store is cleaned up even if the measurement fails.
+    let measured = measure_with_load(clients, flags, nodes).await;
+    if let Some(store_addr) = running {
         delete_keys(store_addr, flags.workload).await;
     }
-    let mut report = report?;
+
+    let mut report = measured?;
     report["groups"] = workload.map.as_ref().map_or(1, |map| map.groups.len()).into();
     report["shards"] = workload.map.as_ref().map(|map| map.shards().count()).into();
     if flags.workload == WorkloadKind::Contended {
@@ -255,13 +296,17 @@ async fn measure_with_load(
         let started = std::time::Instant::now();
         let before = nodes.sending_times();
         tokio::time::sleep(flags.duration).await;
-        let times = nodes.sending_times().into_iter();
-        let times = times.map(|(node, time)| time - before.get(&node).copied().unwrap_or_default());
-        times.max().map(|time| time.div_duration_f64(started.elapsed()))
+        let after = nodes.sending_times();
+        let longest = after
+            .into_iter()
+            .map(|(node, time)| time - before.get(&node).copied().unwrap_or_default())
+            .max();
+        longest.map(|time| time.div_duration_f64(started.elapsed()))
     };
     let pids = nodes.pids();
     let (report, busiest_link) =
         tokio::join!(measure(clients, (flags.warmup, flags.duration), &pids), busiest_link);
+
     let mut report = report?;
     let [rate, servers, client] = ["per_second", "server_cpu_us_per_op", "client_cpu_us_per_op"]
         .map(|name| report[name].as_f64().unwrap_or_default());

@@ -72,6 +72,7 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
     if flags.replace && store == StoreKind::Kv {
         return Err(CliError::usage("the members of --store kv are fixed: omit it or --replace"));
     }
+
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = false;
         let reporter = Reporter::new(&flags.testbed, format)?;
@@ -81,6 +82,7 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
         let workload = testbed.start(ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let recorder = testbed.recorder.clone();
+
         if let Connections::Shard(store) = &connections {
             recorder.log(&format!("the spares form groups once they are up for {FORM_AFTER:?}"));
             if !flags.replace {
@@ -88,6 +90,7 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
             }
             testbed.wait_for_groups(GROUPS.into()).await?;
         }
+
         let end = Instant::now() + flags.duration;
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
         let faults = async {
@@ -97,7 +100,9 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
                 kill_nodes(&mut testbed, end).await
             }
         };
-        testbed.moves = tokio::try_join!(moves, faults)?.0;
+        let (move_count, ()) = tokio::try_join!(moves, faults)?;
+        testbed.moves = move_count;
+
         let seconds = flags.duration.as_secs_f64();
         let lease = if flags.leader_lease { " --leader-lease" } else { "" };
         let replace = if flags.replace { " --replace" } else { "" };
@@ -124,7 +129,8 @@ async fn kill_new_groups(
         let gid = cluster::wait_for("a new group", joined).await?;
         let has_set = |view: &Overview| view.registry.sets.contains_key(&gid);
         let view = cluster::observe(&mut testbed.nodes, "its nodes", has_set).await?;
-        let replicas = Vec::from_iter(view.registry.nodes_of(gid));
+        let replicas: Vec<_> = view.registry.nodes_of(gid).collect();
+
         sleep(random_duration(&mut rng, JOIN_KILL_DELAY_MS)).await;
         let role = format!("all of {gid}, just after it joined");
         testbed.cause_outage(&replicas, &role, random_duration(&mut rng, DOWNTIME_MS)).await?;
@@ -144,6 +150,7 @@ async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError>
     let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
     let nodes = testbed.nodes.running();
     let gids = groups(testbed);
+
     sleep_until(end.min(Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS))).await;
     loop {
         let next_kill = Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS);
@@ -154,6 +161,7 @@ async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError>
             testbed.kill(&[node], "chosen at random")?;
             node
         };
+
         sleep(random_duration(&mut rng, DOWNTIME_MS)).await;
         testbed.restart(&[killed]).await?;
         sleep_until(next_kill.min(end)).await;
@@ -172,12 +180,14 @@ async fn replace_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliErr
         let next_loss = Instant::now() + REPLACE_INTERVAL;
         let replicas: Vec<_> = testbed.nodes.members(gid).0.into_keys().collect();
         let mut old = replicas[rng.below(replicas.len() as u64) as usize];
+
         testbed.begin_change();
-        if old != testbed.wait_for_leader(gid, None).await? {
-            testbed.kill(&[old], "a follower")?;
-        } else {
+        if old == testbed.wait_for_leader(gid, None).await? {
             old = testbed.kill_leader(gid).await?;
+        } else {
+            testbed.kill(&[old], "a follower")?;
         }
+
         testbed.wipe_and_restart(old).await?;
         sleep_until(next_loss.min(end)).await;
         if Instant::now() >= end {

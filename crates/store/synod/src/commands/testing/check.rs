@@ -44,6 +44,16 @@ pub(crate) enum CheckCommand {
     },
 }
 
+/// The result of one check, or of both together.
+#[derive(Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+enum Outcome {
+    Pass,
+    Fail,
+    /// The check could not decide, which is not a pass.
+    Unknown,
+}
+
 /// Checks the history in `file`, prints the verdict, and optionally writes a timeline to `html`.
 pub(crate) fn check_history(file: &Path, html: &HtmlFlag, format: Format) -> Result<(), CliError> {
     let input = File::open(file).map_err(|error| {
@@ -52,77 +62,87 @@ pub(crate) fn check_history(file: &Path, html: &HtmlFlag, format: Format) -> Res
     let history = history_checker::read(BufReader::new(input)).map_err(|error| {
         CliError::new(Exit::Usage, format!("{} is not a valid history: {error}", file.display()))
     })?;
+
     let html = html.open()?;
     let report = history_checker::check(&history.operations, CHECK_TIMEOUT);
     if let Some(html) = html {
         history_page::write(&html, &history, &report)?;
     }
-    let counts = report.counts;
     let txn_verdict = history_checker::check_serializable(&history.operations);
+
     let linearizable = judge_keys(&report);
     let serializable = judge_txns(&txn_verdict);
+    let is_vacuous = report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0);
     let verdict = match (linearizable, serializable) {
-        ("fail", _) | (_, "fail") => "fail",
-        ("pass", "pass") if report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0) => {
+        (Outcome::Fail, _) | (_, Outcome::Fail) => Outcome::Fail,
+        (Outcome::Pass, Outcome::Pass) if is_vacuous => {
             eprintln!("the check is vacuous: the history has no result to check");
-            "unknown"
+            Outcome::Unknown
         }
-        ("pass", "pass") => "pass",
-        _ => "unknown",
+        (Outcome::Pass, Outcome::Pass) => Outcome::Pass,
+        _ => Outcome::Unknown,
     };
+
+    let counts = report.counts;
     let printed = match format {
         Format::Json => output::print_json(&json!({
-            "verdict": verdict,
+            "verdict": verdict.to_string(),
             "seed": history.header.and_then(|header| header.seed),
             "ops": counts.operations, "unknown": counts.unknown, "max_unavailable_ms": null,
-            "checks": {"linearizable": linearizable, "serializable": serializable},
+            "checks": {
+                "linearizable": linearizable.to_string(),
+                "serializable": serializable.to_string(),
+            },
         })),
-        Format::Table | Format::Plain => output::print_line(format!(
-            "linearizable: {linearizable} ({} operations on {} keys, {} unknown, {} checked reads){}",
-            counts.operations,
-            counts.keys,
-            counts.unknown,
-            counts.checked_reads,
-            match &txn_verdict {
+        Format::Table | Format::Plain => {
+            let txns = match &txn_verdict {
                 TxnVerdict::Ok(0) => String::new(),
                 TxnVerdict::Ok(count) => format!("; serializable: pass ({count} transactions)"),
                 _ => format!("; serializable: {serializable}"),
-            }
-        )),
+            };
+            output::print_line(format!(
+                "linearizable: {linearizable} ({} operations on {} keys, {} unknown, {} checked \
+                 reads){txns}",
+                counts.operations, counts.keys, counts.unknown, counts.checked_reads,
+            ))
+        }
     };
-    if verdict == "pass" { printed } else { Err(CliError::silent(Exit::CheckFailed)) }
+    if verdict == Outcome::Pass { printed } else { Err(CliError::silent(Exit::CheckFailed)) }
 }
 
 /// Returns the verdict on the single-key operations, and prints the reason unless they pass.
-fn judge_keys(report: &history_checker::CheckReport) -> &'static str {
+fn judge_keys(report: &history_checker::CheckReport) -> Outcome {
     match (&report.verdict, report.counts.skipped_keys) {
-        (Verdict::Ok, 0) => return "pass",
+        (Verdict::Ok, 0) => Outcome::Pass,
         (Verdict::Illegal(violation), _) => {
             eprintln!("{violation}");
-            return "fail";
+            Outcome::Fail
         }
         (Verdict::Ok, keys) => {
             eprintln!("not checked: single operations on {keys} keys that transactions write");
+            Outcome::Unknown
         }
-        (unknown, _) => eprintln!("{unknown}"),
+        (unknown, _) => {
+            eprintln!("{unknown}");
+            Outcome::Unknown
+        }
     }
-    "unknown"
 }
 
 /// Returns the verdict on the transactions, and prints the reason unless they pass.
-fn judge_txns(verdict: &TxnVerdict) -> &'static str {
+fn judge_txns(verdict: &TxnVerdict) -> Outcome {
     match verdict {
-        TxnVerdict::Ok(_) => "pass",
+        TxnVerdict::Ok(_) => Outcome::Pass,
         TxnVerdict::Illegal(violation) => {
             eprintln!("the transactions are not serializable: {violation}");
-            "fail"
+            Outcome::Fail
         }
         TxnVerdict::Incomplete(count) => {
             eprintln!(
                 "not checked: steps of {count} transactions; only lists of unique elements that \
                  transactions read and append to are supported"
             );
-            "unknown"
+            Outcome::Unknown
         }
     }
 }

@@ -68,6 +68,7 @@ pub(crate) async fn run(
         testbed.nodes.down_after = Some(DOWN_AFTER);
         let _console = start_console(&testbed)?;
         let workload = testbed.start(ACCOUNTS).await?;
+
         let connections = testbed.connections.clone();
         let mut demo = Demo { testbed: &mut testbed, pause: flags.pause };
         demo.pause().await;
@@ -77,6 +78,7 @@ pub(crate) async fn run(
             Connections::Shard(store) => demo.run_shard_faults(store.shardkv()).await?,
         }
         demo.pause().await;
+
         let store = value_name(&flags.store);
         let pause = flags.pause.as_millis();
         let command = format!("demo --no-shell --store {store} --pause {pause}ms");
@@ -113,11 +115,12 @@ async fn open_shell(
     program: clap::Command,
     format: Format,
 ) -> Result<(), CliError> {
-    let pids = nodes.running().into_iter().zip(nodes.pids());
-    let pids: Vec<_> = pids.map(|(node, pid)| format!("{}={pid}", node.0)).collect();
+    let running = nodes.running().into_iter().zip(nodes.pids());
+    let pids: Vec<_> = running.map(|(node, pid)| format!("{}={pid}", node.0)).collect();
     eprintln!("\nThe nodes run until you quit. Their process ids, for kill -9: {}", pids.join(" "));
     let command = format!("shell --addr {}", nodes.client_addr());
     eprintln!("$ synod {command}");
+
     let flags = ShellFlags::try_parse_from(command.split(' ')).map_err(check_failed)?;
     shell::run(&flags, program, format).await
 }

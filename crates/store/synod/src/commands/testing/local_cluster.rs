@@ -33,6 +33,7 @@ pub async fn supervise(
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
+
     let mut temporary = None;
     let dir = match dir {
         Some(dir) => dir.to_owned(),
@@ -46,6 +47,7 @@ pub async fn supervise(
         let message = format!("{} is not empty: choose another directory", dir.display());
         return Err(CliError::new(Exit::Environment, message));
     }
+
     let work: Pin<Box<dyn Future<Output = _>>> = Box::pin(work(&dir));
     let local = tokio::task::LocalSet::new();
     let interrupted = |exit| Err(CliError::new(exit, "interrupted"));
@@ -58,8 +60,11 @@ pub async fn supervise(
         _ = hangup.recv() => return interrupted(Exit::HungUp),
         result = local.run_until(work) => result,
     };
+
     if result.as_ref().is_err_and(|error| error.exit != Exit::Ok) && has_files() {
-        let _ = temporary.map(tempfile::TempDir::keep);
+        if let Some(temporary) = temporary {
+            let _path = temporary.keep();
+        }
         eprintln!("the nodes' logs and data are in {}", dir.display());
     }
     result
@@ -113,6 +118,7 @@ impl<'a> Reporter<'a> {
                 eprintln!("{name}: {error}");
             }
         }
+
         if let Some(file) = &self.history {
             file.write(|output| {
                 testbed.recorder.save(output, seed, &command).map_err(std::io::Error::other)
@@ -138,67 +144,121 @@ impl<'a> Reporter<'a> {
         report: &RunReport,
         command: &str,
     ) -> Result<(), CliError> {
-        let RunReport { checks, period, kills, leader_kills, failovers, bank_counts, .. } = report;
-        let Testbed { recorder, seed, .. } = testbed;
-        let clients = self.flags.clients;
-        let has_passed = checks.iter().all(|(_, _, result)| result.is_ok());
-        let [transfers, interactive, audits] =
-            bank_counts.map_or([None; 3], |counts| counts.map(Some));
-        let operations = recorder.operations();
-        let unknown = operations.iter().filter(|op| op.outcome == Completion::Unknown).count();
-        let outage_ms = longest_outage(&operations, period.end, &[]).as_secs_f64() * 1e3;
-        let ops = operations.len();
-        let seconds = (period.end - period.start) as f64 / 1e9;
-        let mut lines = Vec::new();
-        if self.format == Format::Json {
-            let checks: BTreeMap<_, _> = checks
-                .iter()
-                .map(|(name, _, result)| (*name, pass_or_fail(result.is_ok())))
-                .collect();
-            let is_dir_kept = self.flags.dir.is_some() || !has_passed;
-            let report = json!({
-                "verdict": pass_or_fail(has_passed), "seed": seed, "ops": ops, "unknown": unknown,
-                "max_unavailable_ms": outage_ms, "checks": checks, "seconds": seconds,
-                "clients": clients, "kills": kills, "leader_kills": leader_kills,
-                "failover_ms": quantiles(failovers),
-                "changes": report.changes, "interruption_ms": quantiles(&report.interruptions),
-                "transfers": transfers, "interactive_transfers": interactive, "audits": audits,
-                "moves": testbed.moves, "repeat": command,
-                "dir": is_dir_kept.then(|| testbed.nodes.dir.to_string_lossy()),
-            });
-            lines.push(report.to_string());
+        let has_passed = report.checks.iter().all(|(_, _, result)| result.is_ok());
+        let operations = testbed.recorder.operations();
+        let period = &report.period;
+        let summary = Summary {
+            command,
+            has_passed,
+            ops: operations.len(),
+            unknown: operations.iter().filter(|op| op.outcome == Completion::Unknown).count(),
+            outage_ms: longest_outage(&operations, period.end, &[]).as_secs_f64() * 1e3,
+            seconds: (period.end - period.start) as f64 / 1e9,
+        };
+
+        let text = if self.format == Format::Json {
+            self.verdict_as_json(testbed, report, &summary).to_string()
         } else {
-            for (name, property, result) in checks {
-                let name = name.replace('_', " ");
-                let result = colored_verdict(result.is_ok());
-                lines.push(format!("  {name:<16}{result}  {property}"));
-            }
-            if let Some((transfers, audits)) = transfers.zip(audits) {
-                lines.push(format!("  {transfers} transfers between accounts, {audits} audits"));
-            }
-            lines.extend(describe_faults(report));
-            lines.push(format!("  to repeat: {command}"));
-            lines.push(format!(
-                "{}: {ops} operations of {clients} clients in {seconds:.1} s, {unknown} unknown, \
-                 never unavailable for more than {outage_ms:.0} ms (seed {seed})",
-                colored_verdict(has_passed)
-            ));
-        }
-        let printed = output::print_line(lines.join("\n"));
+            self.verdict_as_text(testbed, report, &summary)
+        };
+        let printed = output::print_line(text);
         if has_passed { printed } else { Err(CliError::silent(Exit::CheckFailed)) }
+    }
+
+    fn verdict_as_json(
+        &self,
+        testbed: &Testbed,
+        report: &RunReport,
+        summary: &Summary<'_>,
+    ) -> serde_json::Value {
+        let checks: BTreeMap<_, _> = report
+            .checks
+            .iter()
+            .map(|(name, _, result)| (*name, pass_or_fail(result.is_ok())))
+            .collect();
+        let [transfers, interactive, audits] =
+            report.bank_counts.map_or([None; 3], |counts| counts.map(Some));
+        let is_dir_kept = self.flags.dir.is_some() || !summary.has_passed;
+        json!({
+            "verdict": pass_or_fail(summary.has_passed),
+            "seed": testbed.seed,
+            "ops": summary.ops,
+            "unknown": summary.unknown,
+            "max_unavailable_ms": summary.outage_ms,
+            "checks": checks,
+            "seconds": summary.seconds,
+            "clients": self.flags.clients,
+            "kills": report.kills,
+            "leader_kills": report.leader_kills,
+            "failover_ms": quantiles(&report.failovers),
+            "changes": report.changes,
+            "interruption_ms": quantiles(&report.interruptions),
+            "transfers": transfers,
+            "interactive_transfers": interactive,
+            "audits": audits,
+            "moves": testbed.moves,
+            "repeat": summary.command,
+            "dir": is_dir_kept.then(|| testbed.nodes.dir.to_string_lossy()),
+        })
+    }
+
+    fn verdict_as_text(
+        &self,
+        testbed: &Testbed,
+        report: &RunReport,
+        summary: &Summary<'_>,
+    ) -> String {
+        let mut lines = Vec::new();
+        for (name, property, result) in &report.checks {
+            let name = name.replace('_', " ");
+            let result = colored_verdict(result.is_ok());
+            lines.push(format!("  {name:<16}{result}  {property}"));
+        }
+        if let Some([transfers, _, audits]) = report.bank_counts {
+            lines.push(format!("  {transfers} transfers between accounts, {audits} audits"));
+        }
+        lines.extend(describe_faults(report));
+
+        let Summary { command, has_passed, ops, unknown, outage_ms, seconds } = *summary;
+        let clients = self.flags.clients;
+        let seed = testbed.seed;
+        lines.push(format!("  to repeat: {command}"));
+        lines.push(format!(
+            "{}: {ops} operations of {clients} clients in {seconds:.1} s, {unknown} unknown, \
+             never unavailable for more than {outage_ms:.0} ms (seed {seed})",
+            colored_verdict(has_passed)
+        ));
+        lines.join("\n")
     }
 }
 
+/// What both forms of the verdict say about a run.
+struct Summary<'a> {
+    /// The command line that repeats the run.
+    command: &'a str,
+    has_passed: bool,
+    ops: usize,
+    /// The number of operations whose outcome is unknown.
+    unknown: usize,
+    /// The length of the longest outage.
+    outage_ms: f64,
+    seconds: f64,
+}
+
 fn quantiles(times: &Latencies) -> serde_json::Value {
-    let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| times.quantile_ms(quantile));
-    json!({ "p50": p50, "p99": p99, "max": max })
+    json!({
+        "p50": times.quantile_ms(0.5),
+        "p99": times.quantile_ms(0.99),
+        "max": times.quantile_ms(1.0),
+    })
 }
 
 fn describe_faults(report: &RunReport) -> Vec<String> {
     let RunReport { kills, leader_kills, failovers, changes, interruptions, .. } = report;
-    let times = failovers.quantile_ms(0.5).zip(failovers.quantile_ms(1.0));
-    let times = times.map(|(p50, max)| format!(": p50 {p50:.0} ms, max {max:.0} ms"));
-    let times = times.unwrap_or_default();
+    let times = match (failovers.quantile_ms(0.5), failovers.quantile_ms(1.0)) {
+        (Some(p50), Some(max)) => format!(": p50 {p50:.0} ms, max {max:.0} ms"),
+        _ => String::new(),
+    };
     let mut lines = vec![format!("  kills: {kills}; failovers: {leader_kills}{times}")];
     if let Some((p50, p99)) = interruptions.quantile_ms(0.5).zip(interruptions.quantile_ms(0.99)) {
         let times = format!("p50 {p50:.0} ms, p99 {p99:.0} ms");

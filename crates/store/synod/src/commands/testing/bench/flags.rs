@@ -154,15 +154,21 @@ pub(crate) struct BenchFlags {
 impl BenchFlags {
     /// Returns the total number of clients.
     pub(super) fn clients(&self) -> u32 {
-        let per_group = self.clients_per_group.zip(self.groups);
-        per_group.map_or(self.clients.into(), |(clients, groups)| u32::from(clients) * groups)
+        match (self.clients_per_group, self.groups) {
+            (Some(clients), Some(groups)) => u32::from(clients) * groups,
+            _ => self.clients.into(),
+        }
     }
 
     pub(super) fn txn_mix(&self) -> TxnMix {
         let default_zipf =
             if self.workload == WorkloadKind::Contended { ZIPF_EXPONENT } else { 0.0 };
-        let [writes, span] = [self.writes, self.span].map(|count| count.unwrap_or(2).into());
-        let zipf = self.zipf.unwrap_or(default_zipf);
-        TxnMix { keys: self.keys, zipf, writes, cross: self.cross, span }
+        TxnMix {
+            keys: self.keys,
+            zipf: self.zipf.unwrap_or(default_zipf),
+            writes: self.writes.unwrap_or(2).into(),
+            cross: self.cross,
+            span: self.span.unwrap_or(2).into(),
+        }
     }
 }

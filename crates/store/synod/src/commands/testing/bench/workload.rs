@@ -50,14 +50,20 @@ impl Workload {
                 format!("keys are needed in {} groups: raise --keys or --groups", mix.span);
             CliError::new(Exit::Usage, message)
         };
-        let txn_keys = map.as_ref().filter(|_| flags.workload.is_transactional());
-        let txn_keys = txn_keys
-            .map(|map| TxnKeys::new(mix, prefix(flags.workload), map).ok_or_else(too_few))
-            .transpose()?;
-        let value = vec![b'v'; flags.size as usize].into();
-        let flags = flags.clone();
-        let (attempts, commits) = Default::default();
-        Ok(Self { flags, value, map, txn_keys, attempts, commits })
+        let txn_keys = match &map {
+            Some(map) if flags.workload.is_transactional() => {
+                Some(TxnKeys::new(mix, prefix(flags.workload), map).ok_or_else(too_few)?)
+            }
+            _ => None,
+        };
+        Ok(Self {
+            flags: flags.clone(),
+            value: vec![b'v'; flags.size as usize].into(),
+            map,
+            txn_keys,
+            attempts: Cell::new(0),
+            commits: Cell::new(0),
+        })
     }
 
     /// Returns how often the closure of a `contended` transaction ran, on average.
@@ -81,7 +87,8 @@ impl Workload {
                 client.put(key(workload, number), self.value.clone()).await?;
             }
         }
-        client.get(key(workload, 0)).await.map(drop)
+        client.get(key(workload, 0)).await?;
+        Ok(())
     }
 
     /// Sends one request and returns its kind.
@@ -95,6 +102,7 @@ impl Workload {
         if let Some(keys) = &self.txn_keys {
             return Box::pin(self.transaction(client, &keys.draw(rng))).await;
         }
+
         let key = key(kind, rng.below(self.flags.keys));
         if kind == WorkloadKind::Append {
             client.append(key, value).await?;
@@ -120,6 +128,7 @@ impl Workload {
         if let Some(CommitProtocol::Classic) = self.flags.commit {
             client.ack_at = AckAt::DecisionLogged;
         }
+
         if self.flags.workload == WorkloadKind::Contended {
             let update = |txn: txn2pc::Txn| async move {
                 self.attempts.update(|count| count + 1);
@@ -138,13 +147,17 @@ impl Workload {
             client.run(update).await?;
             self.commits.update(|count| count + 1);
         } else {
-            let ops = [-1, 1].map(|delta| match self.flags.workload {
-                WorkloadKind::Bank => Op::Add { delta, min: i64::MIN, max: i64::MAX },
-                _ => Op::Put(self.value.clone()),
-            });
-            let ops = keys.iter().cloned().zip(ops.into_iter().cycle()).collect();
+            let mut ops = Vec::with_capacity(keys.len());
+            for (key, delta) in keys.iter().zip([-1, 1].into_iter().cycle()) {
+                let op = match self.flags.workload {
+                    WorkloadKind::Bank => Op::Add { delta, min: i64::MIN, max: i64::MAX },
+                    _ => Op::Put(self.value.clone()),
+                };
+                ops.push((key.clone(), op));
+            }
             client.txn(MiniTransaction { compares: Vec::new(), ops }).await?;
         }
+
         let owner = |key: &Bytes| self.map.as_ref().map(|map| map.owner(map.shard_of(key)));
         let is_local = keys.iter().all(|key| owner(key) == owner(&keys[0]));
         Ok(if is_local { "one_group" } else { "cross_group" })
