@@ -44,12 +44,12 @@ use crate::{
 pub fn command() -> Command {
     let client_flags = ClientFlags::augment_args(Command::default());
     help::lay_out(Cli::command().mut_subcommands(|command| {
-        match KvCommand::has_subcommand(command.get_name()) {
-            true => command.args(client_flags.get_arguments()),
-            false if matches!(command.get_name(), "start" | "serve") => {
-                command.arg(security::insecure_flag())
-            }
-            false => command,
+        if KvCommand::has_subcommand(command.get_name()) {
+            command.args(client_flags.get_arguments())
+        } else if matches!(command.get_name(), "start" | "serve") {
+            command.arg(security::insecure_flag())
+        } else {
+            command
         }
     }))
 }

@@ -22,6 +22,7 @@ pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMat
     let mut parse_leniently =
         |args: &[OsString]| lenient.try_get_matches_from_mut(args).unwrap_or_default();
     let mut matches = parse_leniently(&args);
+
     // The demo has no settings, and must run whatever the environment holds.
     if let Ok(Some(path)) = matches.try_get_one::<PathBuf>("config")
         && matches.subcommand_name() != Some("demo")
@@ -33,9 +34,13 @@ pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMat
         insert_settings(&mut root, &mut parse_leniently, &mut args, &file, path)?;
         matches = parse_leniently(&args);
     }
+
     root.try_get_matches_from_mut(args).map_err(|error| {
-        let pointer = help::pointer(leaf_subcommand(&root, &matches).0, &error);
-        pointer.map_or_else(|| error.exit(), CliError::usage)
+        let (command, _) = leaf_subcommand(&root, &matches);
+        match help::pointer(command, &error) {
+            Some(pointer) => CliError::usage(pointer),
+            None => error.exit(),
+        }
     })
 }
 
@@ -53,23 +58,32 @@ fn insert_settings(
     let root = &*root;
     let matches = parse_leniently(args);
     let (command, matches) = leaf_subcommand(root, &matches);
+
     // Insert settings right after the command name, where they cannot become another flag's
     // value. The name ends the shortest prefix of `args` that selects the command.
-    let insert_at = (1..args.len())
-        .find(|end| std::ptr::eq(leaf_subcommand(root, &parse_leniently(&args[..*end])).0, command))
-        .unwrap_or(args.len());
+    let selects_command = |end: &usize| {
+        let matches = parse_leniently(&args[..*end]);
+        let (selected, _) = leaf_subcommand(root, &matches);
+        std::ptr::eq(selected, command)
+    };
+    let insert_at = (1..args.len()).find(selects_command).unwrap_or(args.len());
+
     for (key, value) in file {
-        let Some(value) = flag_value(value).filter(|_| is_setting(root, key)) else {
-            return Err(CliError::usage(format!("{name}: `{key}` is not a valid setting")));
+        let value = match flag_value(value) {
+            Some(value) if is_setting(root, key) => value,
+            _ => return Err(CliError::usage(format!("{name}: `{key}` is not a valid setting"))),
         };
         let Some(flag) = find_setting(command, key) else { continue };
         // Skip a flag that the command line or the environment has set.
-        if matches.value_source(flag.get_id().as_str()) > Some(ValueSource::DefaultValue) {
+        let source = matches.value_source(flag.get_id().as_str());
+        if source.is_some_and(|source| source != ValueSource::DefaultValue) {
             continue;
         }
-        match (flag.get_action().takes_values(), &value[..]) {
-            (false, "false") => {}
-            (false, "true") => args.insert(insert_at, format!("--{key}").into()),
+
+        let is_switch = !flag.get_action().takes_values();
+        match value.as_str() {
+            "false" if is_switch => {}
+            "true" if is_switch => args.insert(insert_at, format!("--{key}").into()),
             _ => args.insert(insert_at, format!("--{key}={value}").into()),
         }
     }

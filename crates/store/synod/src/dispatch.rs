@@ -29,27 +29,40 @@ use crate::{
 #[must_use]
 pub fn main() -> ExitCode {
     parent::exit_with_parent();
-    let result = supervisor::run_if_supervisor().unwrap_or_else(|| run().map(|()| 0));
-    let result = result.inspect_err(CliError::report);
+    let result = match supervisor::run_if_supervisor() {
+        Some(result) => result,
+        None => run().map(|()| 0),
+    };
+
+    let code = match result {
+        Ok(code) => code as u8,
+        Err(error) => {
+            error.report();
+            error.exit as u8
+        }
+    };
     logging::flush();
-    ExitCode::from(result.map_or_else(|error| error.exit as u8, |code| code as u8))
+    ExitCode::from(code)
 }
 
 fn run() -> Result<(), CliError> {
     net::set_open_file_limit(net::raise_open_file_limit());
 
     let matches = config::parse(cli::command(), std::env::args_os().collect())?;
-    logging::init(matches.subcommand_name() != Some("serve")).map_err(CliError::usage)?;
+    let is_brief = matches.subcommand_name() != Some("serve");
+    logging::init(is_brief).map_err(CliError::usage)?;
     // These commands serve requests or renew a lease, so they must never block on standard error.
     if let Some("start" | "serve" | "lock") = matches.subcommand_name() {
         logging::write_in_background()?;
     }
     security::init(&matches)?;
+
     let runtime = Builder::new_current_thread().enable_all().build()?;
     // This comes before a server reads its log, which can take minutes.
     if let Some("start" | "serve") = matches.subcommand_name() {
         runtime.block_on(async { signals::ignore_reload_requests() })?;
     }
+
     let result = dispatch(&matches, &runtime);
     // A thread may still be blocked on standard input.
     runtime.shutdown_background();

@@ -63,25 +63,42 @@ pub(crate) enum NodeKind {
 }
 
 impl NodeKind {
-    /// Each kind, with the service that reveals it and its name in messages. The first match counts.
-    const ALL: &[(Self, &str, &str)] = &[
-        (Self::Node, cluster::SERVICE, "a node of `synod start`"),
-        (Self::Kv, kvpaxos::Store::NAME, "a store with one group"),
-        (Self::Shardmaster, shardmaster::ShardMaster::NAME, "a shardmaster"),
-        (Self::ShardNode, <shardkv::Group>::SERVICE, "a shard node"),
-        (Self::Locks, lockmgr::LockStateMachine::SERVICE, "a lock service"),
-        (Self::ViewService, viewservice::server::SERVICE, "a view service"),
-        (Self::PbServer, pbservice::server::SERVICE, "a pb server"),
+    /// Each kind, with the service that reveals it. The first match counts.
+    const BY_SERVICE: &[(Self, &str)] = &[
+        (Self::Node, cluster::SERVICE),
+        (Self::Kv, kvpaxos::Store::NAME),
+        (Self::Shardmaster, shardmaster::ShardMaster::NAME),
+        (Self::ShardNode, <shardkv::Group>::SERVICE),
+        (Self::Locks, lockmgr::LockStateMachine::SERVICE),
+        (Self::ViewService, viewservice::server::SERVICE),
+        (Self::PbServer, pbservice::server::SERVICE),
     ];
 
     fn of(info: &NodeInfo) -> Option<Self> {
         let is_mounted = |service| info.services.iter().any(|mounted| mounted == service);
-        Self::ALL.iter().find(|(_, service, _)| is_mounted(service)).map(|(kind, ..)| *kind)
+        Self::BY_SERVICE.iter().find(|(_, service)| is_mounted(service)).map(|(kind, _)| *kind)
     }
 
+    /// Returns the name of this kind in messages.
     pub(crate) fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(kind, ..)| *kind == self).expect("all kinds are listed").2
+        match self {
+            Self::Node => "a node of `synod start`",
+            Self::Kv => "a store with one group",
+            Self::Shardmaster => "a shardmaster",
+            Self::ShardNode => "a shard node",
+            Self::Locks => "a lock service",
+            Self::ViewService => "a view service",
+            Self::PbServer => "a pb server",
+        }
     }
+}
+
+/// Whether a node that refuses connections is asked again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retry {
+    /// The node may be starting, so it is asked until the time limit.
+    UntilTimeLimit,
+    Never,
 }
 
 /// The first node that has replied.
@@ -106,17 +123,16 @@ impl Endpoints {
         }
     }
 
-    /// Asks the nodes what they run, and waits up to `time_limit` for the first reply. With
-    /// `should_retry`, a node that refuses connections is asked again, since it may be starting.
-    /// Fails if the nodes belong to another cluster than `expected`.
+    /// Asks the nodes what they run, and waits up to `time_limit` for the first reply. Fails if the
+    /// nodes belong to another cluster than `expected`.
     pub(crate) async fn contact(
         &self,
         expected: Option<ClusterId>,
         time_limit: Duration,
-        should_retry: bool,
+        retry: Retry,
     ) -> Result<Contact, CliError> {
         let given = self.addrs();
-        let (addr, mut info) = first_reply(&given, time_limit, should_retry).await?;
+        let (addr, mut info) = first_reply(&given, time_limit, retry).await?;
         let Some(kind) = NodeKind::of(&info) else {
             let message = format!("not applied: {addr} runs no store and no locks: correct --addr");
             return Err(CliError::new(Exit::Environment, message));
@@ -126,13 +142,15 @@ impl Endpoints {
             Self::Nodes(nodes) => nodes.clone(),
             Self::Seeds(_) => NodeAddrs(info.addrs.clone()),
         };
-        let others: BTreeSet<_> =
-            nodes.0.values().chain(&given).filter(|it| **it != addr).collect();
-        let replies = join_all(others.into_iter().map(|addr| ask(addr, CLUSTER_CHECK_TIMEOUT)));
-        let replies = replies.await.into_iter().filter_map(|(addr, info)| Some((addr, info.ok()?)));
         let node = info.node;
-        let replies: Vec<_> = [(&addr, info)].into_iter().chain(replies).collect();
+
+        // The client may call any of the other nodes too, so they must belong to the same service.
+        let others: BTreeSet<_> =
+            nodes.0.values().chain(&given).filter(|other| **other != addr).collect();
+        let mut replies = vec![(&addr, info)];
+        replies.extend(ask_all(others).await);
         check_one_service(&replies)?;
+
         let found = replies.iter().find_map(|(_, info)| info.cluster);
         if expected.zip(found).is_some_and(|(expected, found)| expected != found) {
             let hint = "to use that cluster, restart this shell or gateway";
@@ -145,9 +163,7 @@ impl Endpoints {
     /// Fails if the given addresses lead to two services. Those that do not answer do not count.
     pub(crate) async fn check_one_service(&self) -> Result<(), CliError> {
         let given = self.addrs();
-        let replies = join_all(given.iter().map(|addr| ask(addr, CLUSTER_CHECK_TIMEOUT))).await;
-        let replies = replies.into_iter().filter_map(|(addr, info)| Some((addr, info.ok()?)));
-        check_one_service(&Vec::from_iter(replies))
+        check_one_service(&ask_all(&given).await)
     }
 }
 
@@ -158,14 +174,24 @@ async fn ask(addr: &Addr, time_limit: Duration) -> Reply<'_> {
     (addr, fetch_info(&*security::network(), addr, &hello, time_limit).await)
 }
 
+/// Asks all nodes at once, and returns the replies that come within [`CLUSTER_CHECK_TIMEOUT`].
+async fn ask_all<'a>(addrs: impl IntoIterator<Item = &'a Addr>) -> Vec<(&'a Addr, NodeInfo)> {
+    let mut calls = Vec::new();
+    for addr in addrs {
+        calls.push(ask(addr, CLUSTER_CHECK_TIMEOUT));
+    }
+    let replies = join_all(calls).await;
+    replies.into_iter().filter_map(|(addr, info)| Some((addr, info.ok()?))).collect()
+}
+
 /// Asks `addr` until it replies, turns out to be wrong, or `deadline` has passed.
-async fn ask_until(addr: &Addr, deadline: Instant, should_retry: bool) -> Reply<'_> {
+async fn ask_until(addr: &Addr, deadline: Instant, retry: Retry) -> Reply<'_> {
     loop {
         let time_left = deadline.saturating_duration_since(Instant::now());
         match ask(addr, time_left.max(CLUSTER_CHECK_TIMEOUT)).await {
             // `NotFound` is an unknown host.
             (_, Err(HandshakeError::Io(error)))
-                if should_retry
+                if retry == Retry::UntilTimeLimit
                     && error.kind() != io::ErrorKind::NotFound
                     && Instant::now() < deadline =>
             {
@@ -179,11 +205,11 @@ async fn ask_until(addr: &Addr, deadline: Instant, should_retry: bool) -> Reply<
 async fn first_reply(
     addrs: &[Addr],
     time_limit: Duration,
-    should_retry: bool,
+    retry: Retry,
 ) -> Result<(Addr, NodeInfo), CliError> {
     let deadline = net::deadline_after(time_limit);
     let mut replies: FuturesUnordered<_> =
-        addrs.iter().map(|addr| ask_until(addr, deadline, should_retry)).collect();
+        addrs.iter().map(|addr| ask_until(addr, deadline, retry)).collect();
     let mut causes = Vec::new();
     while let Some((addr, reply)) = replies.next().await {
         match reply {
@@ -191,10 +217,12 @@ async fn first_reply(
             Err(error) => causes.push((addr, error)),
         }
     }
+
     // With the right certificates, that node would have answered.
     if let Some((addr, error)) = causes.iter().find(|(_, error)| error.is_denied()) {
         return Err(CliError::new(Exit::Environment, format!("not applied: {addr}: {error}")));
     }
+
     let causes: Vec<_> = causes.iter().map(|(addr, error)| format!("{addr} ({error})")).collect();
     let hint = match addrs {
         [addr] if addr.as_str() == DEFAULT_ADDR => "run `synod start`, or pass --addr",
@@ -223,7 +251,7 @@ fn check_one_service(replies: &[(&Addr, NodeInfo)]) -> Result<(), CliError> {
 fn first_difference<'a, T: PartialEq>(
     mut nodes: impl Iterator<Item = (&'a Addr, T)>,
 ) -> Option<[(&'a Addr, T); 2]> {
-    let first = nodes.next()?;
-    let second = nodes.find(|(_, value)| *value != first.1)?;
-    Some([first, second])
+    let (first_addr, first_value) = nodes.next()?;
+    let second = nodes.find(|(_, value)| *value != first_value)?;
+    Some([(first_addr, first_value), second])
 }

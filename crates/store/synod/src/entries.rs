@@ -34,18 +34,21 @@ pub(crate) fn format_entry(
     projection: Projection,
     format: Format,
 ) -> Vec<u8> {
-    match (format, Some(value).filter(|_| projection == Projection::Values)) {
-        (Format::Json, value) => {
+    let value = if projection == Projection::Values { Some(value) } else { None };
+    match format {
+        Format::Json => {
             let mut object = entry_to_json(key, value, Some(*version));
             if let Some(deadline) = deadline {
                 object["expires_at"] = output::format_time(*deadline).into();
             }
             object.to_string().into_bytes()
         }
-        (Format::Plain, Some(value)) => [key, &b"\t"[..], value].concat(),
-        (Format::Plain, None) => key.to_vec(),
-        (Format::Table, value) => {
-            let expiry = deadline.is_some().then(|| describe_deadline(*deadline));
+        Format::Plain => match value {
+            Some(value) => [key, &b"\t"[..], value].concat(),
+            None => key.to_vec(),
+        },
+        Format::Table => {
+            let expiry = deadline.map(|deadline| describe_deadline(Some(deadline)));
             describe_entry(key, value.map(|value| ("=", value)), *version, expiry).into_bytes()
         }
     }
@@ -105,7 +108,7 @@ pub(crate) fn seconds_until(deadline: Timestamp, now: Timestamp) -> u64 {
 
 /// Describes a deadline for people, by this machine's clock.
 pub(crate) fn describe_deadline(deadline: Option<Timestamp>) -> String {
-    describe_remaining(deadline.map(|it| seconds_until(it, SystemTime::now().into())))
+    describe_remaining(deadline.map(|deadline| seconds_until(deadline, SystemTime::now().into())))
 }
 
 /// Describes the seconds that a key has left, as in `expires in 29s`.

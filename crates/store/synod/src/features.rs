@@ -47,7 +47,8 @@ pub(crate) async fn layer_of_group(
     timeout: Duration,
 ) -> Result<Service, Error> {
     let mut client = RetryingClient::new(group, net::random_nonce());
-    match QueryResult::decode(&client.query(Query::TopLayer.to_bytes(), timeout).await?) {
+    let reply = client.query(Query::TopLayer.to_bytes(), timeout).await?;
+    match QueryResult::decode(&reply) {
         Some(QueryResult::TopLayer(shardkv::layer::LAYER)) => Ok(Service::Shardkv),
         Some(QueryResult::TopLayer(txn2pc::layer::LAYER)) => Ok(Service::Txn2pc),
         Some(QueryResult::TopLayer(datastore::LAYER)) => Ok(Service::Datastore),
@@ -68,5 +69,7 @@ pub(crate) async fn layer_of_store(
     if calls.is_empty() {
         return Err(Error::Unreachable(": no group has joined yet".to_owned()));
     }
-    Ok(select_ok(calls).await?.0)
+
+    let (layer, _unfinished) = select_ok(calls).await?;
+    Ok(layer)
 }

@@ -48,7 +48,10 @@ impl ClientFlags {
     /// Returns the cluster of the shell that runs this command, unless the command has another `--addr`.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         let text = std::env::var(SHELL_CLUSTER).ok()?;
-        let (id, _) = text.split_once(' ').filter(|(_, addr)| addr.parse().ok() == self.addr)?;
+        let (id, shell_addr) = text.split_once(' ')?;
+        if shell_addr.parse().ok() != self.addr {
+            return None;
+        }
         id.parse().ok()
     }
 }
@@ -69,6 +72,8 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
 
 /// Parses a size, which must have a unit, and returns it in bytes.
 pub(crate) fn parse_size(text: &str) -> Result<u64, &'static str> {
-    let size = text.parse::<ByteSize>().ok().filter(|_| text.ends_with(char::is_alphabetic));
-    size.map(|size| size.0).ok_or("a size is a number with a unit, such as 256B, 64MiB or 8GiB")
+    match text.parse::<ByteSize>() {
+        Ok(size) if text.ends_with(char::is_alphabetic) => Ok(size.0),
+        _ => Err("a size is a number with a unit, such as 256B, 64MiB or 8GiB"),
+    }
 }

@@ -24,21 +24,36 @@ use crate::{
     signals::Signals,
 };
 
-/// The ports of a node, of Redis and of HTTP. The latter two move with the first.
-const DEFAULT_PORTS: (u16, u16, u16) = (7001, 6379, 8080);
+/// The default port of a node.
+const DEFAULT_NODE_PORT: u16 = 7001;
+/// The default port of Redis. It moves with the node's port: a node on 7002 has 6380.
+const DEFAULT_REDIS_PORT: u16 = 6379;
+/// The default port of HTTP. It moves with the node's port too.
+const DEFAULT_HTTP_PORT: u16 = 8080;
 
 /// An address, or `off`.
 #[derive(Clone)]
 pub(crate) struct Port(Option<Addr>);
 
+impl Port {
+    /// Opens the port, unless it is `off`.
+    fn bind(&self) -> Result<Option<TcpListener>, CliError> {
+        let Some(addr) = &self.0 else { return Ok(None) };
+        security::check_listen(addr)?;
+        let listener = TcpListener::bind(addr.as_str()).map_err(OpenError::listen(addr))?;
+        Ok(Some(listener))
+    }
+}
+
 impl FromStr for Port {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "off" => Ok(Self(None)),
-            _ => text.parse().map(|HostPort(addr)| Self(Some(addr))).map_err(|it| it + " or off"),
+        if text == "off" {
+            return Ok(Self(None));
         }
+        let HostPort(addr) = text.parse().map_err(|expected| format!("{expected} or off"))?;
+        Ok(Self(Some(addr)))
     }
 }
 
@@ -96,23 +111,16 @@ pub(crate) struct Ports {
 impl GatewayFlags {
     /// Opens the ports of a node that listens on `listen`. It does without a default one that is taken.
     pub(crate) fn bind(&self, listen: &Addr) -> Result<Ports, CliError> {
-        let (host, port) = listen.as_str().rsplit_once(':').expect("it was parsed as HOST:PORT");
         let mut ports = Ports::new(self.users.as_ref())?;
-        let mut bind = |flag: &Option<Port>, name: &str, default: u16| {
-            if let Some(Port(addr)) = flag {
-                return addr.as_ref().map(bind).transpose();
-            }
-            let port = match port.parse().unwrap_or(0) {
-                0 => 0,
-                port => port + i32::from(default) - i32::from(DEFAULT_PORTS.0),
-            };
-            let addr = format!("{host}:{port}");
-            let remark = |error| describe_missing(name, &addr, &error);
-            Ok(TcpListener::bind(&addr).map_err(|error| ports.remarks.push(remark(error))).ok())
+        ports.redis = match &self.redis {
+            Some(port) => port.bind()?,
+            None => ports.bind_default("Redis", DEFAULT_REDIS_PORT, listen),
         };
-        let redis = bind(&self.redis, "Redis", DEFAULT_PORTS.1)?;
-        let http = bind(&self.http, "HTTP", DEFAULT_PORTS.2)?;
-        Ok(Ports { redis, http, ..ports })
+        ports.http = match &self.http {
+            Some(port) => port.bind()?,
+            None => ports.bind_default("HTTP", DEFAULT_HTTP_PORT, listen),
+        };
+        Ok(ports)
     }
 
     /// Lets `/ready` fail, and then the gateway answer its running requests. Its node must still run
@@ -129,7 +137,10 @@ impl GatewayFlags {
 impl MonitorFlags {
     /// Opens the port, if one is asked for.
     pub(crate) fn bind(&self) -> Result<Ports, CliError> {
-        let http = self.http.as_ref().and_then(|Port(addr)| addr.as_ref()).map(bind).transpose()?;
+        let http = match &self.http {
+            Some(port) => port.bind()?,
+            None => None,
+        };
         Ok(Ports { http, ..Ports::new(self.users.as_ref())? })
     }
 }
@@ -143,20 +154,38 @@ fn describe_missing(protocol: &str, addr: &str, error: &io::Error) -> String {
     format!("runs without {protocol}: {cause}, so give --{flag} a free address, or `off`")
 }
 
-fn bind(addr: &Addr) -> Result<TcpListener, CliError> {
-    security::check_listen(addr)?;
-    Ok(TcpListener::bind(addr.as_str()).map_err(OpenError::listen(addr))?)
-}
-
 impl Ports {
     fn new(users: Option<&PathBuf>) -> Result<Self, CliError> {
         let users = match users {
-            Some(path) => Users::load(path).map_err(|it| CliError::new(Exit::Environment, it))?,
+            Some(path) => {
+                Users::load(path).map_err(|error| CliError::new(Exit::Environment, error))?
+            }
             // An open port would be a way around the certificates.
             None if security::certificates().is_some() => Users::nobody(),
             None => Users::everybody(),
         };
         Ok(Self { redis: None, http: None, users, memory: None, remarks: Vec::new() })
+    }
+
+    /// Opens the default port of `protocol` for a node that listens on `listen`. If that fails,
+    /// adds a remark.
+    fn bind_default(&mut self, protocol: &str, default: u16, listen: &Addr) -> Option<TcpListener> {
+        let (host, node_port) =
+            listen.as_str().rsplit_once(':').expect("it was parsed as HOST:PORT");
+        let port = match node_port.parse().unwrap_or(0) {
+            // The system chooses the node's port, and so it chooses this port too.
+            0 => 0,
+            node_port => node_port + i32::from(default) - i32::from(DEFAULT_NODE_PORT),
+        };
+
+        let addr = format!("{host}:{port}");
+        match TcpListener::bind(&addr) {
+            Ok(listener) => Some(listener),
+            Err(error) => {
+                self.remarks.push(describe_missing(protocol, &addr, &error));
+                None
+            }
+        }
     }
 
     /// Starts the gateway, if it has a port, and says where it is. It serves the keys of the cluster at
@@ -174,6 +203,7 @@ impl Ports {
         if redis.is_none() && http.is_none() {
             return Ok(None);
         }
+
         let tls = if certificates.is_some() { "s" } else { "" };
         for (listener, name, scheme) in [(&redis, "Redis", "redis"), (&http, "HTTP", "http")] {
             if let Some(listener) = listener {
@@ -184,6 +214,7 @@ impl Ports {
             let hint = "for Redis and HTTP, run `synod user add` and start again with --users";
             eprintln!("without users, only /health and /ready answer: {hint}");
         }
+
         let store = store.map(|addrs| Store::new(security::network(), addrs));
         let monitor = Arc::new(monitor);
         let memory = memory.unwrap_or_else(|| memory::limit_up_to(u64::MAX));
@@ -210,11 +241,13 @@ pub(crate) async fn serve(flags: &ServeFlags, format: Format) -> Result<(), CliE
         ));
     };
     let addr = first.local_addr()?.to_string();
+
     let signals = Signals::install(None)?;
     let nodes = flags.addr.clone().unwrap_or_default().addrs();
     let store = nodes.iter().map(Addr::as_str).collect::<Vec<_>>().join(",");
     let gateway = ports.start(Some(&store), monitor::of_gateway(nodes))?;
     signals.announce(&addr, format)?;
+
     signals.wait().await;
     flags.gateway.stop(gateway).await;
     Ok(())

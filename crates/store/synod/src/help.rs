@@ -37,10 +37,12 @@ pub(crate) fn lay_out(root: Command) -> Command {
         list += &format!("\n{heading}:\n");
         for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let alias = command.get_visible_aliases().map(|alias| format!(" (also: {alias})"));
-            list += &format!("  {:<13}{about}{}\n", command.get_name(), String::from_iter(alias));
+            let aliases: String =
+                command.get_visible_aliases().map(|alias| format!(" (also: {alias})")).collect();
+            list += &format!("  {:<13}{about}{aliases}\n", command.get_name());
         }
     }
+
     let template =
         "{about}\n\n{usage-heading} {usage}\n\n{before-help}Options:\n{options}{after-help}";
     let root = root.before_help(list.trim().to_owned()).help_template(template);
@@ -52,6 +54,7 @@ pub(crate) fn lay_out(root: Command) -> Command {
 fn join_paragraphs(command: Command) -> Command {
     let command = command.mut_subcommands(join_paragraphs);
     let Some(help) = command.get_after_help().map(ToString::to_string) else { return command };
+
     let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
     let mut text = String::new();
     let mut previous = "";

@@ -9,7 +9,7 @@ use paxosrsm::Codec;
 use protocol::ClusterId;
 
 use crate::{
-    endpoints::{Endpoints, NodeKind},
+    endpoints::{Endpoints, NodeKind, Retry},
     error::{CliError, Exit},
     pair::{self, Pair, pair_health},
     security,
@@ -34,10 +34,10 @@ impl Inspection {
         cluster: Option<ClusterId>,
         time_limit: Duration,
     ) -> Result<Self, CliError> {
-        Self::ask(endpoints, cluster, time_limit).await.or_else(|error| match error.exit {
-            Exit::Usage => Err(error),
-            _ => Ok(Report::unreachable(error).into()),
-        })
+        match Self::ask(endpoints, cluster, time_limit).await {
+            Err(error) if error.exit != Exit::Usage => Ok(Report::unreachable(error).into()),
+            result => result,
+        }
     }
 
     async fn ask(
@@ -45,22 +45,21 @@ impl Inspection {
         cluster: Option<ClusterId>,
         time_limit: Duration,
     ) -> Result<Self, CliError> {
-        // A store that is down is a result, which only `--wait` delays.
         let network = security::network();
-        let should_retry = false;
-        let contact = endpoints.contact(cluster, time_limit, should_retry).await?;
+        // A store that is down is a result, which only `--wait` delays.
+        let contact = endpoints.contact(cluster, time_limit, Retry::Never).await?;
         if contact.kind == NodeKind::Node {
             let report = inspect::cluster(&network, &contact.given, contact.cluster, time_limit);
             return Ok(report.await.into());
         }
+
         let store_addr = StoreAddr::resolve(contact, Need::Any, time_limit).await?;
         if let StoreAddr::Locks { peers, identity } = store_addr {
             let group = paxosrsm::client::Connections::<lockmgr::LockStateMachine>::with_identity(
                 network, identity, peers.0, SEED,
             );
-            return Ok(inspect::single_group(group, inspect::lock_query(), time_limit)
-                .await
-                .into());
+            let report = inspect::single_group(group, inspect::lock_query(), time_limit).await;
+            return Ok(report.into());
         }
         Ok(match store_addr.connect(SEED)? {
             Connections::Kv(group) => {
@@ -84,10 +83,11 @@ impl Inspection {
         let Some(Pair { view_status, servers }) = &self.pair else {
             return json::report(&self.report);
         };
-        let rows = view_status.servers.iter().zip(servers);
-        let rows =
-            rows.map(|(entry, (node, status))| json::reply(*node, &entry.server.addr, status));
-        json::lines(rows.collect(), serde_json::json!(view_status), &self.report)
+        let mut rows = Vec::new();
+        for (entry, (node, status)) in view_status.servers.iter().zip(servers) {
+            rows.push(json::reply(*node, &entry.server.addr, status));
+        }
+        json::lines(rows, serde_json::json!(view_status), &self.report)
     }
 }
 

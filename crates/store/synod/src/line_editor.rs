@@ -18,9 +18,15 @@ const MAX_HISTORY_ENTRIES: usize = 1000;
 /// Returns `None` if the text ends inside quotes or with a backslash.
 pub(crate) fn split_commands(text: &str) -> Option<Vec<Vec<String>>> {
     let mut pending = String::new();
-    let commands = text.split_inclusive('\n').filter_map(|line| add_line(&mut pending, line));
-    let commands = commands.filter(|words| !words.is_empty()).collect();
-    pending.is_empty().then_some(commands)
+    let mut commands = Vec::new();
+    for line in text.split_inclusive('\n') {
+        if let Some(words) = add_line(&mut pending, line)
+            && !words.is_empty()
+        {
+            commands.push(words);
+        }
+    }
+    if pending.is_empty() { Some(commands) } else { None }
 }
 
 /// Appends a line to the incomplete command in `pending`. Returns the command's words once it is
@@ -35,6 +41,7 @@ pub(crate) fn add_line(pending: &mut String, line: &str) -> Option<Vec<String>> 
         // `shlex` would parse a line continuation between two spaces as an empty word.
         pending.pop();
     } else {
+        // The line ends inside quotes, so its line end is a part of the word.
         pending.push_str(&line[text.len()..]);
     }
     words
@@ -56,15 +63,16 @@ impl LineEditor {
             // The prompt stays on the terminal when results are piped elsewhere.
             .behavior(Behavior::PreferTerm);
         let mut editor = Editor::with_config(config.build())?;
-        editor.set_helper(Some(ShellHelper(commands)));
-        let dir = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
-        let state_dir = dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state")));
-        let history = history.or(state_dir.map(|state_dir| state_dir.join("synod/history")));
+        editor.set_helper(Some(ShellHelper { commands }));
+
+        let history = history.or_else(default_history_file);
         // The editor restricts the file's permissions, which it must not do to /dev/null.
         let history = history.filter(|path| path.is_file() || !path.exists());
         if let Some(path) = &history {
             // The file may not exist yet. `read` reports write errors later.
-            path.parent().map(std::fs::create_dir_all);
+            if let Some(dir) = path.parent() {
+                let _ = std::fs::create_dir_all(dir);
+            }
             let _ = editor.load_history(path);
         }
         Ok(Self { editor, history })
@@ -73,7 +81,8 @@ impl LineEditor {
     /// Blocks until the user has entered one or more complete commands.
     pub(crate) fn read(&mut self) -> Result<String> {
         let text = self.editor.readline("synod> ")?;
-        if let Some(Err(error)) = self.history.as_ref().map(|path| self.editor.append_history(path))
+        if let Some(path) = &self.history
+            && let Err(error) = self.editor.append_history(path)
         {
             eprintln!("cannot save the history ({error}): choose another --history-file");
             self.history = None;
@@ -82,8 +91,21 @@ impl LineEditor {
     }
 }
 
-/// Completes these commands, such as `shard move`, and other words from keys in the history.
-struct ShellHelper(Vec<String>);
+/// Returns the history file in the user's state directory.
+fn default_history_file() -> Option<PathBuf> {
+    let dir_in = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
+    let state_dir = match dir_in("XDG_STATE_HOME") {
+        Some(dir) => dir,
+        None => dir_in("HOME")?.join(".local/state"),
+    };
+    Some(state_dir.join("synod/history"))
+}
+
+/// Completes commands, and other words from keys in the history.
+struct ShellHelper {
+    /// The names of the commands, such as `shard move`.
+    commands: Vec<String>,
+}
 
 impl Helper for ShellHelper {}
 
@@ -95,8 +117,10 @@ impl Hinter for ShellHelper {
 
 impl Validator for ShellHelper {
     fn validate(&self, context: &mut ValidationContext<'_>) -> Result<ValidationResult> {
-        Ok(split_commands(context.input())
-            .map_or(ValidationResult::Incomplete, |_| ValidationResult::Valid(None)))
+        match split_commands(context.input()) {
+            Some(_) => Ok(ValidationResult::Valid(None)),
+            None => Ok(ValidationResult::Incomplete),
+        }
     }
 }
 
@@ -110,22 +134,30 @@ impl Completer for ShellHelper {
         cx: &Context<'_>,
     ) -> Result<(usize, Vec<String>)> {
         let line = text[..cursor].rsplit('\n').next().unwrap_or_default().trim_start();
-        // The second word of a history entry, which is a key in most commands.
-        let key_in_entry = |index| {
-            let found = cx.history().get(index, SearchDirection::Forward).ok()??;
-            Some(shlex::try_quote(shlex::split(&found.entry)?.get(1)?).ok()?.into_owned())
-        };
         let prefix = line.rsplit(' ').next().unwrap_or_default();
         let before = &line[..line.len() - prefix.len()];
-        let names = self.0.iter().filter_map(|name| name.strip_prefix(before));
-        let names = names.filter(|name| !name.contains(' ')).map(|name| format!("{name} "));
-        let mut words = BTreeSet::from_iter(names);
+
+        // The words that can follow `before` in the name of a command, or else the known keys.
+        let mut words: BTreeSet<_> = self
+            .commands
+            .iter()
+            .filter_map(|name| name.strip_prefix(before))
+            .filter(|rest| !rest.contains(' '))
+            .map(|word| format!("{word} "))
+            .collect();
         if words.is_empty() {
-            words.extend((0..cx.history().len()).filter_map(key_in_entry));
+            words.extend((0..cx.history().len()).filter_map(|index| key_in_history(cx, index)));
         }
-        Ok((
-            cursor - prefix.len(),
-            words.into_iter().filter(|word| word.starts_with(prefix)).collect(),
-        ))
+
+        let candidates = words.into_iter().filter(|word| word.starts_with(prefix)).collect();
+        Ok((cursor - prefix.len(), candidates))
     }
+}
+
+/// Returns the second word of a history entry, quoted. In most commands that word is a key.
+fn key_in_history(cx: &Context<'_>, index: usize) -> Option<String> {
+    let found = cx.history().get(index, SearchDirection::Forward).ok()??;
+    let words = shlex::split(&found.entry)?;
+    let quoted = shlex::try_quote(words.get(1)?).ok()?;
+    Some(quoted.into_owned())
 }

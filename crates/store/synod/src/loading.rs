@@ -39,10 +39,11 @@ pub(crate) struct LoadGuard(Option<Sender<Infallible>>);
 impl LoadGuard {
     /// Begins to watch a process that may use `limit` bytes, and is about to load the directory `data`.
     pub(crate) fn new(data: &Path, limit: u64) -> Result<Self, CliError> {
-        let (snapshot_bytes, log_bytes) = file_bytes(data);
+        let FileSizes { snapshot_bytes, log_bytes } = FileSizes::of(data);
         if snapshot_bytes + log_bytes < limit / SMALL_FILES_DIVISOR {
             return Ok(Self(None));
         }
+
         let snapshot = ByteSize(snapshot_bytes);
         let log = ByteSize(log_bytes);
         let sizes = format!(
@@ -50,6 +51,7 @@ impl LoadGuard {
             data.display(),
             ByteSize(limit)
         );
+
         let system_bytes = memory::system_bytes();
         let max_resident = (system_bytes - system_bytes / MARGIN_DIVISOR)
             .min(limit.saturating_add(limit / TOLERANCE_DIVISOR));
@@ -59,7 +61,7 @@ impl LoadGuard {
             "give the container or machine more memory"
         };
         // Other programs on the machine may leave less than the limit, so a kill remains possible.
-        let mut warning = Some(format!("loading the data takes over half of the memory: {sizes}"));
+        let warning = format!("loading the data takes over half of the memory: {sizes}");
         let refusal = move |needed| {
             let needed = ByteSize(needed);
             let problem = format!("the data does not fit, as it takes over {needed} in memory");
@@ -68,9 +70,11 @@ impl LoadGuard {
         if snapshot_bytes > limit {
             return Err(refusal(snapshot_bytes));
         }
+
         let (guard, dropped) = bounded(0);
         std::thread::Builder::new().name("load-guard".to_owned()).spawn(move || {
             let Ok(mut system) = System::new() else { return };
+            let mut has_warned = false;
             while dropped.recv_timeout(MEASURE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let resident = memory::this_process(&mut system).map_or(0, Process::memory);
                 if resident > max_resident {
@@ -79,7 +83,10 @@ impl LoadGuard {
                     // A directory survives a crash at any point.
                     std::process::exit(Exit::Environment as i32);
                 }
-                warning.take_if(|_| resident > limit / 2).inspect(|text| eprintln!("{text}"));
+                if resident > limit / 2 && !has_warned {
+                    eprintln!("{warning}");
+                    has_warned = true;
+                }
             }
         })?;
         Ok(Self(Some(guard)))
@@ -95,36 +102,55 @@ impl LoadGuard {
                 status.applied >= *end.or_insert(status.consensus.committed)
             })
         };
+
         while self.0.is_some() {
             // A starting node lists no replicas yet. Nor does a spare, but it has no files to watch for.
             if let Ok(probe) = Probe::ask(&network, &addr, &Hosted::ByRegistry).await
-                && probe.replicas.iter().map(&mut is_loaded).min() == Some(true)
+                && !probe.replicas.is_empty()
             {
-                return;
+                // Every replica is visited, because `is_loaded` notes its first answer.
+                let loaded = probe.replicas.iter().filter(|replica| is_loaded(replica)).count();
+                if loaded == probe.replicas.len() {
+                    return;
+                }
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-/// Returns the total size of the newest snapshot of each replica, and that of all log files. Opening the
-/// directory reports what cannot be read.
-fn file_bytes(data: &Path) -> (u64, u64) {
-    let list = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut snapshot_bytes = 0;
-    let mut log_bytes = 0;
-    for replica in list(data) {
-        let file = |it: fs::DirEntry| {
-            Some((it.file_name().into_string().ok()?, it.metadata().ok()?.len()))
-        };
-        let files: Vec<_> = list(&replica.path()).filter_map(file).collect();
-        let named = |prefix| {
-            files
-                .iter()
-                .filter(move |(name, _)| name.starts_with(prefix) && !name.ends_with(".tmp"))
-        };
-        snapshot_bytes += named("snap-").max().map_or(0, |(_, bytes)| *bytes);
-        log_bytes += named("wal-").map(|(_, bytes)| bytes).sum::<u64>();
+/// The sizes of the files that a node loads.
+struct FileSizes {
+    /// The total size of the newest snapshot of each replica.
+    snapshot_bytes: u64,
+    /// The total size of all log files.
+    log_bytes: u64,
+}
+
+impl FileSizes {
+    /// Measures the directory `data`. Skips what cannot be read: opening the directory reports that.
+    fn of(data: &Path) -> Self {
+        let mut sizes = Self { snapshot_bytes: 0, log_bytes: 0 };
+        for replica in list_dir(data) {
+            let files: Vec<_> =
+                list_dir(&replica.path()).filter_map(|file| name_and_size(&file)).collect();
+            let named = |prefix| {
+                files
+                    .iter()
+                    .filter(move |(name, _)| name.starts_with(prefix) && !name.ends_with(".tmp"))
+            };
+            // The name of the newest snapshot sorts last.
+            sizes.snapshot_bytes += named("snap-").max().map_or(0, |(_, bytes)| *bytes);
+            sizes.log_bytes += named("wal-").map(|(_, bytes)| bytes).sum::<u64>();
+        }
+        sizes
     }
-    (snapshot_bytes, log_bytes)
+}
+
+fn list_dir(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten()
+}
+
+fn name_and_size(file: &fs::DirEntry) -> Option<(String, u64)> {
+    Some((file.file_name().into_string().ok()?, file.metadata().ok()?.len()))
 }

@@ -46,6 +46,7 @@ pub(crate) fn init(is_brief: bool) -> Result<(), String> {
     let is_brief = is_brief && chosen.is_none();
     let filter = chosen.as_deref().unwrap_or(if is_brief { BRIEF_FILTER } else { DEFAULT_FILTER });
     let filter: Targets = filter.parse().map_err(|error| format!("SYNOD_LOG: {error}"))?;
+
     let log = tracing_subscriber::fmt::layer()
         .with_ansi(color::supports_color(&io::stderr()))
         .with_target(!is_brief)
@@ -59,6 +60,7 @@ pub(crate) fn write_in_background() -> io::Result<()> {
     let (sender, queue) = bounded(MAX_QUEUED_LINES);
     std::thread::Builder::new().name("stderr".to_owned()).spawn(move || write_queued(&queue))?;
     QUEUE.get_or_init(|| sender);
+
     // The default hook could block, and so keep a broken node from exiting.
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("synod {panic}");
@@ -73,7 +75,10 @@ pub(crate) fn write_in_background() -> io::Result<()> {
 
 /// Writes `line`, which must end with a newline or a carriage return. Errors are ignored.
 pub(crate) fn write_line(line: &[u8]) {
-    let Some(queue) = QUEUE.get() else { return drop(io::stderr().write_all(line)) };
+    let Some(queue) = QUEUE.get() else {
+        let _ = io::stderr().write_all(line);
+        return;
+    };
     if queue.try_send(Queued::Line(line.to_vec())).is_err() {
         DROPPED_LINES.fetch_add(1, Relaxed);
     }
@@ -81,10 +86,11 @@ pub(crate) fn write_line(line: &[u8]) {
 
 /// Waits up to [`FLUSH_TIMEOUT`] until all queued lines are written.
 pub(crate) fn flush() {
+    let Some(queue) = QUEUE.get() else { return };
     let deadline = Instant::now() + FLUSH_TIMEOUT;
     let (marker, written) = bounded(0);
-    if QUEUE.get().is_some_and(|queue| queue.send_deadline(Queued::Flush(marker), deadline).is_ok())
-    {
+    if queue.send_deadline(Queued::Flush(marker), deadline).is_ok() {
+        // Nothing is ever sent. The wait ends when the writing thread drops the marker.
         let _ = written.recv_deadline(deadline);
     }
 }
@@ -92,10 +98,14 @@ pub(crate) fn flush() {
 fn write_queued(queue: &Receiver<Queued>) {
     for queued in queue {
         match queued {
-            Queued::Line(line) => drop(io::stderr().write_all(&line)),
+            Queued::Line(line) => {
+                let _ = io::stderr().write_all(&line);
+            }
             Queued::Flush(marker) => drop(marker),
         }
-        if let count @ 1.. = DROPPED_LINES.swap(0, Relaxed) {
+
+        let count = DROPPED_LINES.swap(0, Relaxed);
+        if count > 0 {
             let _ =
                 writeln!(io::stderr(), "dropped {count} log lines: standard error was not read");
         }

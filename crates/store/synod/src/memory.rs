@@ -34,9 +34,9 @@ impl MemoryFlag {
         if bytes < MemoryLimit::MIN_BYTES {
             let has = ByteSize(bytes);
             let needs = ByteSize(MemoryLimit::MIN_BYTES);
-            let limit =
+            let setting =
                 if self.memory == Some(bytes) { "--memory" } else { "its container's limit" };
-            let message = format!("a node needs {needs} of memory, and has {has}: raise {limit}");
+            let message = format!("a node needs {needs} of memory, and has {has}: raise {setting}");
             return Err(CliError::usage(message));
         }
         Ok(limit)
@@ -49,6 +49,7 @@ pub(crate) fn limit_up_to(max_bytes: u64) -> MemoryLimit {
     let bytes = cached(LIMIT_INTERVAL, system_bytes().min(max_bytes), move || {
         Some(container_bytes()?.min(max_bytes))
     });
+
     let mut system = System::new().ok();
     let limit = Arc::clone(&bytes);
     let mut read_resident = move || {
@@ -67,14 +68,22 @@ fn cached(
     initial: u64,
     read: impl FnMut() -> Option<u64> + Send + 'static,
 ) -> Arc<dyn Fn() -> u64 + Send + Sync> {
-    let state = Mutex::new((read, Instant::now(), initial));
+    struct Cache<F> {
+        read: F,
+        read_at: Instant,
+        value: u64,
+    }
+
+    let cache = Mutex::new(Cache { read, read_at: Instant::now(), value: initial });
     Arc::new(move || {
-        let (read, read_at, value) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
-        if read_at.elapsed() >= interval {
-            *read_at = Instant::now();
-            *value = read().unwrap_or(*value);
+        let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if cache.read_at.elapsed() >= interval {
+            cache.read_at = Instant::now();
+            if let Some(value) = (cache.read)() {
+                cache.value = value;
+            }
         }
-        *value
+        cache.value
     })
 }
 

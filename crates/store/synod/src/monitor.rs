@@ -9,6 +9,7 @@ use gateway::{
 use net::Addr;
 use pbservice::{NodeStatus, ServerRole};
 use protocol::{ClusterId, NodeId};
+use viewservice::Incarnation;
 
 use crate::{endpoints::Endpoints, inspection::Inspection, security};
 
@@ -20,7 +21,7 @@ pub(crate) fn of_node(node: LocalNode) -> StoreMonitor {
 /// Returns the monitor of a node of `synod serve`. `pb_server` is its id if it runs `pbservice`.
 pub(crate) fn of_layer(node: LocalNode, pb_server: Option<NodeId>) -> impl Monitor {
     let endpoints = Endpoints::Seeds(vec![node.addr.clone()]);
-    let pb_server = pb_server.map(|id| (id, node.addr.clone()));
+    let pb_server = pb_server.map(|id| PbServer { id, addr: node.addr.clone() });
     ServiceMonitor { inner: of_node(node), endpoints, has_node: true, pb_server }
 }
 
@@ -37,29 +38,39 @@ struct ServiceMonitor {
     endpoints: Endpoints,
     has_node: bool,
     /// The primary/backup server in this process, if there is one.
-    pb_server: Option<(NodeId, Addr)>,
+    pb_server: Option<PbServer>,
+}
+
+#[derive(Clone)]
+struct PbServer {
+    id: NodeId,
+    addr: Addr,
 }
 
 impl ServiceMonitor {
     async fn pb_status(&self) -> Option<NodeStatus> {
-        let (node, addr) = self.pb_server.clone()?;
+        let PbServer { id: node, addr } = self.pb_server.clone()?;
         // The view service is not called, so its address does not matter.
         let store =
             pbservice::Connections::new(security::network(), addr.clone(), net::random_nonce());
-        let member = viewservice::Member { node, incarnation: <_>::default() };
+        let member = viewservice::Member { node, incarnation: Incarnation::default() };
         store.add_server(&viewservice::MemberAddr { member, addr: addr.to_string() });
         store.status(node).await.ok()
     }
 
+    /// Returns why the primary/backup server in this process is not ready, if there is a reason.
     async fn pb_obstacle(&self) -> Option<&'static str> {
-        self.pb_server.as_ref()?;
         let Some(NodeStatus { server, .. }) = self.pb_status().await else {
             return Some("the server does not run");
         };
-        match (server.role, server.is_complete) {
-            _ if server.is_disk_stalled => Some(DISK_HANGS),
-            (ServerRole::Deposed, _) => Some("it was the primary, and waits for a new view"),
-            (ServerRole::Backup, false) => Some("it receives the state from the primary"),
+        if server.is_disk_stalled {
+            return Some(DISK_HANGS);
+        }
+        match server.role {
+            ServerRole::Deposed => Some("it was the primary, and waits for a new view"),
+            ServerRole::Backup if !server.is_complete => {
+                Some("it receives the state from the primary")
+            }
             _ => None,
         }
     }
@@ -78,15 +89,18 @@ impl Monitor for ServiceMonitor {
     fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
             if !self.has_node {
-                let error = self.endpoints.check_one_service().await.err();
-                return error
-                    .map(|it| it.message.replace("not applied: ", ""))
-                    .into_iter()
-                    .collect::<Vec<_>>();
+                return match self.endpoints.check_one_service().await {
+                    Ok(()) => Vec::new(),
+                    Err(error) => vec![error.message.replace("not applied: ", "")],
+                };
             }
+
             let mut obstacles = self.inner.readiness().await;
-            if obstacles.is_empty() {
-                obstacles.extend(self.pb_obstacle().await.map(str::to_owned));
+            if obstacles.is_empty()
+                && self.pb_server.is_some()
+                && let Some(obstacle) = self.pb_obstacle().await
+            {
+                obstacles.push(obstacle.to_owned());
             }
             obstacles
         })
@@ -106,8 +120,10 @@ impl Monitor for ServiceMonitor {
 
     fn status(&self, cluster: Option<ClusterId>) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async move {
-            let inspection = Inspection::of(&self.endpoints, cluster, SURVEY_TIMEOUT).await;
-            inspection.map(|it| it.to_json()).map_err(|error| error.message)
+            match Inspection::of(&self.endpoints, cluster, SURVEY_TIMEOUT).await {
+                Ok(inspection) => Ok(inspection.to_json()),
+                Err(error) => Err(error.message),
+            }
         })
     }
 }

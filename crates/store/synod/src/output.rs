@@ -22,8 +22,11 @@ const MAX_PRINTABLE_TIME: Timestamp = Timestamp(253_402_300_799_999_999);
 /// Returns the requested format. The default is a table on a terminal, otherwise plain text.
 #[must_use]
 pub(crate) fn resolve_format(requested: Option<Format>) -> Format {
-    requested
-        .unwrap_or_else(|| if io::stdout().is_terminal() { Format::Table } else { Format::Plain })
+    match requested {
+        Some(format) => format,
+        None if io::stdout().is_terminal() => Format::Table,
+        None => Format::Plain,
+    }
 }
 
 /// Builds a table row from values that can be displayed.
@@ -143,10 +146,18 @@ pub(crate) fn print_table(
     rows: &[Vec<String>],
 ) -> Result<(), CliError> {
     match format {
-        Format::Json => return Ok(()),
-        Format::Plain => return rows.iter().try_for_each(|row| print_line(row.join("\t"))),
-        Format::Table => {}
+        Format::Json => Ok(()),
+        Format::Plain => {
+            for row in rows {
+                print_line(row.join("\t"))?;
+            }
+            Ok(())
+        }
+        Format::Table => print_aligned(heading, rows),
     }
+}
+
+fn print_aligned(heading: &[&str], rows: &[Vec<String>]) -> Result<(), CliError> {
     let mut widths: Vec<usize> = heading.iter().map(|cell| cell.len()).collect();
     for row in rows {
         // A row's last cell needs no padding, and may be a long error in place of several cells.
@@ -154,6 +165,7 @@ pub(crate) fn print_table(
             *width = (*width).max(cell.chars().count());
         }
     }
+
     let heading: Vec<String> = heading.iter().map(|cell| (*cell).to_owned()).collect();
     for row in std::iter::once(&heading).chain(rows) {
         let padded: Vec<String> =

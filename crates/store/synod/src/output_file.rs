@@ -29,12 +29,19 @@ pub(crate) const PRIVATE_MODE: u32 = 0o600;
 /// The longest chain of symbolic links that is followed, as in Linux.
 const MAX_LINKS: usize = 40;
 
+/// What to do if the destination already holds stored data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfExists {
+    Replace,
+    Refuse,
+}
+
 /// A destination that has been checked. Open it before the work whose result it takes.
 pub(crate) struct OutputFile {
     /// The path as the user gave it.
     name: PathBuf,
     target: Target,
-    can_replace: bool,
+    if_exists: IfExists,
     /// The permissions of the file if it is new.
     mode: u32,
 }
@@ -47,11 +54,10 @@ enum Target {
 }
 
 impl OutputFile {
-    /// Opens `path`, which for a pipe waits for a reader. Refuses to overwrite stored data unless
-    /// `can_replace` is set.
-    pub(crate) fn open(path: &Path, can_replace: bool) -> Result<Self, CliError> {
-        let target = Target::open(path, can_replace).map_err(|error| write_error(path, &error))?;
-        Ok(Self { name: path.to_owned(), target, can_replace, mode: PRIVATE_MODE })
+    /// Opens `path`, which for a pipe waits for a reader.
+    pub(crate) fn open(path: &Path, if_exists: IfExists) -> Result<Self, CliError> {
+        let target = Target::open(path, if_exists).map_err(|error| write_error(path, &error))?;
+        Ok(Self { name: path.to_owned(), target, if_exists, mode: PRIVATE_MODE })
     }
 
     /// Sets the permissions of the file if it is new.
@@ -61,8 +67,7 @@ impl OutputFile {
 
     /// Opens `path` for a command that also prints a verdict, and so refuses standard output.
     pub(crate) fn open_beside_verdict(path: &Path) -> Result<Self, CliError> {
-        let can_replace = true;
-        let file = Self::open(path, can_replace)?;
+        let file = Self::open(path, IfExists::Replace)?;
         if file.is_stdout() {
             let message = "is standard output, where the verdict goes: name a file or a pipe";
             return Err(CliError::usage(format!("{} {message}", path.display())));
@@ -96,11 +101,23 @@ impl OutputFile {
         let sink = match &self.target {
             Target::Stdout(file) | Target::Stream(file) => Sink::Direct(file),
             Target::Regular(path) => {
-                let temporary = create_temporary(parent_dir(path));
-                Sink::Temporary(temporary.map_err(|error| self.error(&error))?, path)
+                let temporary =
+                    create_temporary(parent_dir(path)).map_err(|error| self.error(&error))?;
+                Sink::Temporary { temporary, final_path: path }
             }
         };
         Ok(Draft { file: self, sink })
+    }
+
+    /// Syncs `temporary`, and renames it to `path` so that the new name survives a power cut.
+    fn persist(&self, temporary: NamedTempFile, path: &Path) -> io::Result<()> {
+        set_access(temporary.as_file(), path, self.mode);
+        temporary.as_file().sync_all()?;
+        match self.if_exists {
+            IfExists::Replace => temporary.persist(path)?,
+            IfExists::Refuse => temporary.persist_noclobber(path)?,
+        };
+        File::open(parent_dir(path))?.sync_all()
     }
 
     /// Converts the error of a write to a [`Draft`].
@@ -117,34 +134,23 @@ pub(crate) struct Draft<'a> {
 
 enum Sink<'a> {
     Direct(&'a File),
-    /// A temporary file, and its final path.
-    Temporary(NamedTempFile, &'a Path),
+    Temporary { temporary: NamedTempFile, final_path: &'a Path },
 }
 
 impl Draft<'_> {
     /// Completes the output. A regular file is synced and gets its name.
     pub(crate) fn finish(self) -> Result<(), CliError> {
-        let Self { file, sink } = self;
-        let finish = || match sink {
+        let result = match self.sink {
             Sink::Direct(output) => sync_if_stored(output),
-            Sink::Temporary(temporary, path) => {
-                set_access(temporary.as_file(), path, file.mode);
-                temporary.as_file().sync_all()?;
-                if file.can_replace {
-                    temporary.persist(path)?
-                } else {
-                    temporary.persist_noclobber(path)?
-                };
-                File::open(parent_dir(path))?.sync_all()
-            }
+            Sink::Temporary { temporary, final_path } => self.file.persist(temporary, final_path),
         };
-        finish().map_err(|error| file.error(&error))
+        result.map_err(|error| self.file.error(&error))
     }
 
     fn output(&mut self) -> &mut dyn Write {
         match &mut self.sink {
             Sink::Direct(output) => output,
-            Sink::Temporary(temporary, _) => temporary.as_file_mut(),
+            Sink::Temporary { temporary, .. } => temporary.as_file_mut(),
         }
     }
 }
@@ -160,17 +166,18 @@ impl Write for Draft<'_> {
 }
 
 impl Target {
-    fn open(path: &Path, can_replace: bool) -> io::Result<Self> {
+    fn open(path: &Path, if_exists: IfExists) -> io::Result<Self> {
         if path == Path::new("-") {
             return stdout().map(Self::Stdout);
         }
+
         let resolved = follow_links(path);
         match fs::metadata(path) {
             Ok(found) if is_stdout(path, &found) => return stdout().map(Self::Stdout),
             Ok(found) => {
                 let kind = found.file_type();
                 let is_regular = kind.is_file() && !is_descriptor(&resolved);
-                if !can_replace && (is_regular || kind.is_block_device()) {
+                if if_exists == IfExists::Refuse && (is_regular || kind.is_block_device()) {
                     return Err(io::ErrorKind::AlreadyExists.into());
                 }
                 if !is_regular {
@@ -181,6 +188,8 @@ impl Target {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
+
+        // The temporary file comes later, but a directory that cannot take it must fail now.
         rustix::fs::access(parent_dir(&resolved), rustix::fs::Access::WRITE_OK)?;
         remove_abandoned(parent_dir(&resolved));
         Ok(Self::Regular(resolved))
@@ -190,27 +199,30 @@ impl Target {
 /// Creates a directory and its missing parents, so that they survive a power cut. Only their owner can
 /// read them.
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
-    let missing = dir.ancestors().take_while(|it| !it.as_os_str().is_empty() && !it.exists());
-    let parents: Vec<_> = missing.map(parent_dir).collect();
+    let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
+    let parents: Vec<_> = dir.ancestors().take_while(is_missing).map(parent_dir).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    parents.into_iter().try_for_each(|parent| File::open(parent)?.sync_all())
+    for parent in parents {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }
 
 /// Waits for the lock on the file at `path`, which a command holds from reading the file until it has
 /// replaced it. Returns `None` if there is no file.
 pub(crate) fn lock(path: &Path) -> Result<Option<File>, CliError> {
-    let lock = || loop {
+    loop {
         let file = match File::options().write(true).open(path) {
+            Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            file => file?,
+            Err(error) => return Err(write_error(path, &error)),
         };
-        file.lock()?;
+        file.lock().map_err(|error| write_error(path, &error))?;
         // The previous holder of the lock may have replaced the file.
         if is_at(&file, path) {
             return Ok(Some(file));
         }
-    };
-    lock().map_err(|error| write_error(path, &error))
+    }
 }
 
 /// Makes what the command has printed survive a power cut, if standard output is a file.
@@ -253,11 +265,17 @@ fn remove_abandoned(dir: &Path) {
 /// Gives `file` the owner and permissions of the file at `path`, or `new_mode` if there is none.
 /// Otherwise a node could no longer read its users file after root has added a user.
 fn set_access(file: &File, path: &Path, new_mode: u32) {
-    let mode = fs::metadata(path).map_or(new_mode, |old| {
-        // Only root can give a file away. The old group's permissions must not go to another group.
-        let _ = fchown(file, Some(old.uid()), None);
-        old.mode() & if fchown(file, None, Some(old.gid())).is_ok() { 0o777 } else { 0o707 }
-    });
+    let mode = match fs::metadata(path) {
+        Ok(old) => {
+            // Only root can give a file away.
+            let _ = fchown(file, Some(old.uid()), None);
+            // The old group's permissions must not go to another group.
+            let has_old_group = fchown(file, None, Some(old.gid())).is_ok();
+            let mask = if has_old_group { 0o777 } else { 0o707 };
+            old.mode() & mask
+        }
+        Err(_) => new_mode,
+    };
     // This fails on a file system without permissions, such as FAT.
     let _ = file.set_permissions(Permissions::from_mode(mode));
 }
@@ -268,7 +286,7 @@ fn stdout() -> io::Result<File> {
 
 /// Returns whether `path` leads to the open `file`.
 fn is_at(file: &File, path: &Path) -> bool {
-    let id = |found: io::Result<fs::Metadata>| found.ok().map(|it| (it.dev(), it.ino()));
+    let id = |found: io::Result<fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
     id(file.metadata()) == id(fs::metadata(path))
 }
 
@@ -280,17 +298,19 @@ fn is_stdout(path: &Path, found: &fs::Metadata) -> bool {
 
 /// Returns whether `path` names an open descriptor, whose holder would not see a replaced file.
 fn is_descriptor(path: &Path) -> bool {
-    path.starts_with("/dev/fd") || path.starts_with("/proc") && parent_dir(path).ends_with("fd")
+    path.starts_with("/dev/fd") || (path.starts_with("/proc") && parent_dir(path).ends_with("fd"))
 }
 
 /// Returns the end of a chain of symbolic links. Unlike `canonicalize`, it need not exist.
 fn follow_links(path: &Path) -> PathBuf {
-    let follow = |link: &PathBuf| {
-        let target = fs::read_link(link).ok().filter(|_| !is_descriptor(link))?;
-        Some(parent_dir(link).join(target))
-    };
-    let chain = std::iter::successors(Some(path.to_owned()), follow);
-    chain.take(MAX_LINKS + 1).last().expect("the chain starts with `path`")
+    let mut path = path.to_owned();
+    for _ in 0..MAX_LINKS {
+        match fs::read_link(&path) {
+            Ok(target) if !is_descriptor(&path) => path = parent_dir(&path).join(target),
+            _ => break,
+        }
+    }
+    path
 }
 
 fn parent_dir(path: &Path) -> &Path {

@@ -33,6 +33,7 @@ pub(crate) async fn inspect(
             view_status => break view_status?,
         }
     };
+
     let calls = view_status.servers.iter().map(|entry| async move {
         store.add_server(&entry.server);
         let node = entry.server.member.node;
@@ -58,6 +59,7 @@ pub fn pair_health(
         None => Some(format!("{} is unreachable", name(server))),
         Some(reply) => reply.is_disk_stalled.then(|| format!("the disk of {} hangs", name(server))),
     };
+
     let primary = match (&status.outage, &status.view.primary) {
         (Some(outage), _) if *outage != Outage::NoServers => {
             return Health(HealthLevel::NotServing, outage.to_string());
@@ -77,19 +79,24 @@ pub fn pair_health(
         let text = format!("{} does not act as primary: see its log output", name(primary));
         return Health(HealthLevel::NotServing, text);
     }
+
     let mut pair = std::iter::once(primary).chain(&status.view.backup);
     if let Some(full) = pair.find(|server| reply(server).is_some_and(|reply| reply.is_full)) {
         return Health(HealthLevel::Alarm, out_of_space(full.member.node));
     }
+
     let primary = name(primary);
-    let reason = match status.view.backup.as_ref().map(|backup| (name(backup), defect(backup))) {
+    let reason = match &status.view.backup {
         None => "it has no backup".to_owned(),
-        Some((_, Some(defect))) => defect,
-        Some((backup, None)) if !status.is_acknowledged => backup + " is receiving the state",
-        Some((backup, None)) => {
-            let text = format!("{primary} is primary, {backup} is backup; either can fail");
-            return Health(HealthLevel::Healthy, text);
-        }
+        Some(backup) => match defect(backup) {
+            Some(defect) => defect,
+            None if !status.is_acknowledged => format!("{} is receiving the state", name(backup)),
+            None => {
+                let backup = name(backup);
+                let text = format!("{primary} is primary, {backup} is backup; either can fail");
+                return Health(HealthLevel::Healthy, text);
+            }
+        },
     };
     Health(HealthLevel::Degraded, format!("{primary} is primary and must not fail: {reason}"))
 }

@@ -38,6 +38,7 @@ impl Progress {
             return;
         }
         self.shown_at = Instant::now();
+
         let action = self.action;
         let expected = self.expected_keys.max(keys);
         let line = format!("{action}: {keys} of {expected} keys, {}", ByteSize(bytes));

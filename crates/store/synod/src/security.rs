@@ -27,33 +27,50 @@ static SECURITY: OnceLock<Security> = OnceLock::new();
 
 /// Returns `--insecure`, for the commands that run a node.
 pub(crate) fn insecure_flag() -> Arg {
-    let flag = Arg::new(INSECURE).long(INSECURE).env("SYNOD_INSECURE").global(true);
-    let flag = flag.action(ArgAction::SetTrue).value_parser(FalseyValueParser::new());
-    flag.help_heading("General").help("Listen on a public address without --certs, open to all")
+    Arg::new(INSECURE)
+        .long(INSECURE)
+        .env("SYNOD_INSECURE")
+        .global(true)
+        .action(ArgAction::SetTrue)
+        .value_parser(FalseyValueParser::new())
+        .help_heading("General")
+        .help("Listen on a public address without --certs, open to all")
 }
 
 /// Loads the certificates that the command of `matches` needs.
 pub(crate) fn init(matches: &ArgMatches) -> Result<(), CliError> {
     let Some((command, flags)) = matches.subcommand() else { return Ok(()) };
+
     // These connect to nothing, or only to their own nodes on loopback.
     let is_local = match command {
         "cert" | "user" | "wal" | "check" | "completions" | "version" | "demo" | "chaos" => true,
         "bench" => !flags.contains_id("addr"),
         _ => false,
     };
-    let dir = matches.get_one::<PathBuf>("certs").filter(|_| !is_local);
-    let role = dir.map(|dir| match (command, flags.subcommand_name()) {
+    let is_insecure = matches!(command, "start" | "serve") && flags.get_flag(INSECURE);
+
+    let security = match matches.get_one::<PathBuf>("certs") {
+        Some(dir) if !is_local => {
+            let role = command_role(command, flags.subcommand_name(), dir);
+            let certificates = Certificates::load(dir, role)
+                .map_err(|error| CliError::new(Exit::Environment, error))?;
+            Security { certificates: Some(certificates), role: Some(role), is_insecure }
+        }
+        _ => Security { certificates: None, role: None, is_insecure },
+    };
+    SECURITY.get_or_init(|| security);
+    Ok(())
+}
+
+/// Returns the role whose files in `dir` a command uses.
+fn command_role(command: &str, subcommand: Option<&str>, dir: &Path) -> Role {
+    match (command, subcommand) {
         // An application's machine should not need a node's key.
         ("serve", Some("gateway")) if !has_files(dir, Role::Node) => client_role(dir),
         // A recovery asks other groups for what only a node may see.
         ("start" | "serve", _) | ("node", Some("recover")) => Role::Node,
         _ => client_role(dir),
-    });
-    let certificates = dir.zip(role).map(|(dir, role)| Certificates::load(dir, role)).transpose();
-    let certificates = certificates.map_err(|error| CliError::new(Exit::Environment, error))?;
-    let is_insecure = matches!(command, "start" | "serve") && flags.get_flag(INSECURE);
-    SECURITY.get_or_init(|| Security { certificates, role, is_insecure });
-    Ok(())
+    }
 }
 
 /// Returns the role whose files in `dir` a client uses: the one that allows the most. An admin's
@@ -63,7 +80,8 @@ fn client_role(dir: &Path) -> Role {
 }
 
 fn has_files(dir: &Path, role: Role) -> bool {
-    dir.join(&file_names(role)[0]).exists()
+    let [certificate, _key] = file_names(role);
+    dir.join(certificate).exists()
 }
 
 /// Returns the certificates of `--certs`, which follow the renewal of their files.
@@ -73,7 +91,8 @@ pub(crate) fn certificates() -> Option<Arc<Certificates>> {
 
 /// Like [`certificates`], but only a node's, with which a port can be served.
 pub(crate) fn server_certificates() -> Option<Arc<Certificates>> {
-    certificates().filter(|_| SECURITY.get().is_some_and(|it| it.role == Some(Role::Node)))
+    let security = SECURITY.get()?;
+    if security.role == Some(Role::Node) { security.certificates.clone() } else { None }
 }
 
 /// Returns TCP, with TLS if `--certs` is given.
@@ -88,13 +107,15 @@ pub(crate) fn network() -> Arc<dyn Network> {
 /// latter causes one warning.
 pub(crate) fn check_listen(addr: &Addr) -> Result<(), CliError> {
     static WARNING: Once = Once::new();
+
     if server_certificates().is_some() {
         return Ok(());
     }
     let mut resolved = addr.as_str().to_socket_addrs().map_err(wal::OpenError::listen(addr))?;
-    if resolved.all(|it| it.ip().to_canonical().is_loopback()) {
+    if resolved.all(|socket| socket.ip().to_canonical().is_loopback()) {
         return Ok(());
     }
+
     let danger = format!("whoever reaches {addr} can read, write and reconfigure the store");
     if !SECURITY.get().is_some_and(|security| security.is_insecure) {
         let hint = "pass --certs (see `synod cert --help`) or, in a trusted network, --insecure";
@@ -108,8 +129,10 @@ pub(crate) fn check_listen(addr: &Addr) -> Result<(), CliError> {
 ///
 /// Many systems resolve their own host name to a loopback address.
 pub(crate) fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliError> {
+    // A name that does not resolve gives `None`, and causes no error here.
     let is_loopback = |addr: &Addr| {
-        Some(addr.as_str().to_socket_addrs().ok()?.next()?.ip().to_canonical().is_loopback())
+        let socket = addr.as_str().to_socket_addrs().ok()?.next()?;
+        Some(socket.ip().to_canonical().is_loopback())
     };
     if is_loopback(own) == Some(true)
         && let Some(other) = others.iter().find(|other| is_loopback(other) == Some(false))

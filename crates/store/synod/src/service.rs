@@ -8,7 +8,7 @@ use cluster::registry::GroupId;
 use crate::{
     data_dir::{self, SERVICE_FILE},
     error::{CliError, Exit},
-    output_file::OutputFile,
+    output_file::{IfExists, OutputFile},
 };
 
 /// What writes a log. The names are those of `synod serve`, and part of the disk format.
@@ -30,22 +30,27 @@ pub(crate) enum Service {
 impl Service {
     /// Returns the service of the log in `dir`, or `None` before its first start.
     pub(crate) fn of(dir: &Path) -> Result<Option<Self>, CliError> {
+        if let Some((_, group)) = data_dir::replica_of_start(dir) {
+            return Ok(Some(match group {
+                GroupId::Shards(_) => Self::Datastore,
+                GroupId::Registry => Self::Registry,
+                GroupId::Shardmaster => Self::Shardmaster,
+                GroupId::Locks => Self::Lockmgr,
+            }));
+        }
+
         let path = dir.join(SERVICE_FILE);
-        Ok(Some(match data_dir::replica_of_start(dir).map(|(_, group)| group) {
-            Some(GroupId::Shards(_)) => Self::Datastore,
-            Some(GroupId::Registry) => Self::Registry,
-            Some(GroupId::Shardmaster) => Self::Shardmaster,
-            Some(GroupId::Locks) => Self::Lockmgr,
-            None if !path.exists() => return Ok(None),
-            None => {
-                wal::directory::check_versions(&wal::RealDisk::read_only(dir))?;
-                let name = fs::read(&path).context(format!("cannot read {}", path.display()))?;
-                String::from_utf8_lossy(&name).trim().parse().map_err(|_| {
-                    let hint = "remove it, and start the node with its usual line";
-                    CliError::new(Exit::Storage, format!("{} is corrupt: {hint}", path.display()))
-                })?
-            }
-        }))
+        if !path.exists() {
+            return Ok(None);
+        }
+        wal::directory::check_versions(&wal::RealDisk::read_only(dir))?;
+        let name = fs::read(&path).context(format!("cannot read {}", path.display()))?;
+        let Ok(service) = String::from_utf8_lossy(&name).trim().parse() else {
+            let hint = "remove it, and start the node with its usual line";
+            let message = format!("{} is corrupt: {hint}", path.display());
+            return Err(CliError::new(Exit::Storage, message));
+        };
+        Ok(Some(service))
     }
 
     /// Returns whether the log holds Paxos records.
@@ -69,10 +74,9 @@ impl Service {
     /// Writes the service's name into `dir`, unless it has one.
     pub(crate) fn claim(self, dir: &Path) -> Result<(), CliError> {
         let path = dir.join(SERVICE_FILE);
-        let can_replace = false;
         if path.exists() {
             return Ok(());
         }
-        OutputFile::open(&path, can_replace)?.write(|file| writeln!(file, "{self}"))
+        OutputFile::open(&path, IfExists::Refuse)?.write(|file| writeln!(file, "{self}"))
     }
 }

@@ -23,8 +23,11 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// programs ignore SIGPIPE anyway.
 pub(crate) fn ignore_reload_requests() -> io::Result<()> {
     let kinds = [SignalKind::hangup(), SignalKind::user_defined1(), SignalKind::user_defined2()];
-    // A handler stays installed after its stream is dropped.
-    kinds.into_iter().try_for_each(|kind| signal(kind).map(drop))
+    for kind in kinds {
+        // A handler stays installed after its stream is dropped.
+        let _stream = signal(kind)?;
+    }
+    Ok(())
 }
 
 /// Takes over SIGTERM and SIGINT for a client command, and returns a future of the exit code.
@@ -58,9 +61,13 @@ impl Signals {
     /// Takes over SIGTERM and SIGINT. Also ignores SIGXFSZ from now on, so that a write beyond the
     /// file size limit returns an error instead of killing the process.
     pub(crate) fn install(node: Option<u16>) -> io::Result<Self> {
-        drop(signal(SignalKind::from_raw(Number::XFSZ.as_raw()))?);
-        let terminate = signal(SignalKind::terminate())?;
-        Ok(Self { terminate, interrupt: signal(SignalKind::interrupt())?, node })
+        // A handler stays installed after its stream is dropped.
+        let _stream = signal(SignalKind::from_raw(Number::XFSZ.as_raw()))?;
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            node,
+        })
     }
 
     /// Says that the node listens on `addr`, and so can be sent signals.
@@ -78,6 +85,7 @@ impl Signals {
     pub(crate) async fn wait(mut self) {
         self.next().await;
         eprintln!("{} is stopping; signal again to exit at once", self.name());
+
         // Closing the log on a stalled disk blocks this thread, so another thread waits for the
         // second signal. Shutdown proceeds even if that thread cannot be spawned.
         let _ = std::thread::Builder::new().spawn(move || {

@@ -12,7 +12,7 @@ use protocol::NodeId;
 use txn2pc::{MiniTransaction, Op, OpResult};
 
 use crate::{
-    endpoints::{Contact, NodeKind},
+    endpoints::{Contact, NodeKind, Retry},
     error::{CliError, Exit},
     features::{Feature, layer_of_store, unsupported},
     flags::ClientFlags,
@@ -87,9 +87,10 @@ pub(crate) enum StoreAddr {
 impl StoreAddr {
     /// Finds out what runs at `--addr`. Waits up to `--timeout` for a node that is starting.
     pub(crate) async fn find(flags: &ClientFlags, need: Need) -> Result<Self, CliError> {
-        let should_retry = true;
-        let contact =
-            flags.endpoints().contact(flags.cluster(), flags.timeout, should_retry).await?;
+        let contact = flags
+            .endpoints()
+            .contact(flags.cluster(), flags.timeout, Retry::UntilTimeLimit)
+            .await?;
         Self::resolve(contact, need, flags.timeout).await
     }
 
@@ -228,11 +229,13 @@ async fn check_has_group(
     let tcp = security::network();
     let seed = std::process::id().into();
     let master = shardmaster::Connections::with_identity(tcp, identity, master.0.clone(), seed);
-    let local = master.query_once(node, shardmaster::Query::LocalMap.to_bytes()).await;
-    let local = local.ok().as_ref().and_then(Codec::decode);
+    let reply = master.query_once(node, shardmaster::Query::LocalMap.to_bytes()).await;
+    let local = reply.ok().as_ref().and_then(Codec::decode);
     if !matches!(local, Some(shardmaster::QueryResult::Map(map)) if map.groups.is_empty()) {
         return Ok(());
     }
+
+    // The node may be behind, so the shardmaster's leader must confirm its map.
     let mut client = shardmaster::Client::new(master, seed);
     client.timeout = timeout.min(CONFIRM_TIMEOUT);
     if client.map(None).await.is_ok_and(|map| map.groups.is_empty()) {
@@ -264,11 +267,13 @@ pub(crate) async fn delete_prefix(
         let hint = "some keys may have been deleted: repeat the command";
         CliError::new(Exit::Unknown, format!("a request failed ({error}); {hint}"))
     };
+
     let first_seed = u64::from(std::process::id());
     let store = store_addr.connect(first_seed)?;
     let seeds = (first_seed..).take(DELETE_CLIENTS);
     let mut clients: Vec<_> =
         seeds.map(|seed| store_addr.client_over(&store, seed, timeout)).collect();
+
     let mut range = KeyRange::prefix(prefix);
     let mut deleted = 0;
     loop {
@@ -277,11 +282,14 @@ pub(crate) async fn delete_prefix(
             keys.extend(page.into_iter().map(|(key, _)| key));
             Ok(())
         };
-        let limit = DELETE_BATCH_KEYS;
-        let projection = Projection::Keys;
-        let scan = Scan { range: range.clone(), limit, projection };
-        let next = clients[0].scan(scan, &mut collect).await;
-        let next = next.map_err(|error| if deleted == 0 { error } else { incomplete(error) })?;
+        let scan =
+            Scan { range: range.clone(), limit: DELETE_BATCH_KEYS, projection: Projection::Keys };
+        let next = match clients[0].scan(scan, &mut collect).await {
+            Ok(next) => next,
+            Err(error) if deleted == 0 => return Err(error),
+            Err(error) => return Err(incomplete(error)),
+        };
+
         let shares = keys.chunks(keys.len() / DELETE_CLIENTS + 1).zip(&mut clients);
         let counts = try_join_all(shares.map(|(keys, client)| client.delete_each(keys))).await;
         deleted += counts.map_err(incomplete)?.iter().sum::<u64>();
@@ -347,12 +355,15 @@ impl Client {
             (Kind::Shard(_), Some(layer)) => layer,
             (Kind::Shard(client), None) => {
                 let client = client.shardkv();
-                // The groups also serve while the shardmaster is down.
-                let latest = client.latest_map().await.map(Into::into);
-                let map = latest.or_else(|error| client.map().ok_or(error))?;
+                let map = match client.latest_map().await {
+                    Ok(map) => map.into(),
+                    // The groups also serve while the shardmaster is down.
+                    Err(error) => client.map().ok_or(error)?,
+                };
                 let connections = client.environment().connections().expect("a real client");
                 let layer = layer_of_store(connections, &map, client.timeout).await?;
-                *self.layer.insert(layer)
+                self.layer = Some(layer);
+                layer
             }
         })
     }
@@ -364,7 +375,10 @@ impl Client {
     ) -> Result<&datastore::Client, CliError> {
         let layer = self.layer().await?;
         match &self.kind {
-            Kind::Shard(client) => feature.check(layer).map(|()| client),
+            Kind::Shard(client) => {
+                feature.check(layer)?;
+                Ok(client)
+            }
             Kind::Kv(_) | Kind::Pb(_) => Err(unsupported(layer, feature)),
         }
     }
@@ -398,8 +412,10 @@ impl Client {
         if let Kind::Kv(client) = &mut self.kind {
             return Ok(client.get_many(keys).await?);
         }
-        let reads = self.require(Feature::Mget).await?.txn2pc().get_many(keys).await?.into_iter();
-        Ok(reads.map(|read| read.value.map(|value| (value, read.version))).collect())
+
+        let client = self.require(Feature::Mget).await?.txn2pc();
+        let reads = client.get_many(keys).await?;
+        Ok(reads.into_iter().map(|read| read.value.map(|value| (value, read.version))).collect())
     }
 
     /// Waits for pending transaction decisions to be delivered. Call it before exiting, so that no
@@ -419,6 +435,7 @@ impl Client {
         if let Kind::Kv(client) = &mut self.kind {
             return Ok(client.put_many(pairs).await?.into_iter().map(Some).collect());
         }
+
         let client = self.require(Feature::Mset).await?.txn2pc();
         let ops = pairs.into_iter().map(|(key, value)| (key, Op::Put(value))).collect();
         let results = client.txn(MiniTransaction { compares: Vec::new(), ops }).await?;
@@ -436,6 +453,7 @@ impl Client {
         if puts.iter().any(|(.., deadline)| deadline.is_some()) {
             Feature::Expiry.check(layer)?;
         }
+
         match &mut self.kind {
             Kind::Kv(client) => {
                 let pairs = puts.into_iter().map(|(key, value, _)| (key, value));
@@ -502,7 +520,10 @@ impl Client {
         Ok(match &mut self.kind {
             Kind::Kv(client) => Some(client.put(key, value).await?),
             Kind::Shard(client) => Some(client.shardkv().put(key, value).await?),
-            Kind::Pb(client) => client.put(key, value).await.map(|_| None)?,
+            Kind::Pb(client) => {
+                client.put(key, value).await?;
+                None
+            }
         })
     }
 
@@ -511,7 +532,10 @@ impl Client {
         Ok(match &mut self.kind {
             Kind::Kv(client) => Some(client.append(key, suffix).await?),
             Kind::Shard(client) => Some(client.shardkv().append(key, suffix).await?),
-            Kind::Pb(client) => client.append(key, suffix).await.map(|_| None)?,
+            Kind::Pb(client) => {
+                client.append(key, suffix).await?;
+                None
+            }
         })
     }
 
@@ -519,7 +543,9 @@ impl Client {
     async fn delete_each(&mut self, keys: &[Bytes]) -> Result<u64, CliError> {
         let mut deleted = 0;
         for key in keys {
-            deleted += u64::from(self.delete(key.clone()).await?);
+            if self.delete(key.clone()).await? {
+                deleted += 1;
+            }
         }
         Ok(deleted)
     }
@@ -541,15 +567,21 @@ async fn put_by_group(client: &txn2pc::Client, puts: Vec<Put>) -> Result<(), Cli
         Some(map) => map,
         None => client.shardkv().latest_map().await?.into(),
     };
+
+    // The operations for each shard of each group.
     let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
     for (key, value, deadline) in puts {
         let shard = map.shard_of(&key);
         let ops = groups.entry(map.owner(shard)).or_default().entry(shard).or_default();
         ops.push((key.clone(), Op::Put(value)));
-        ops.extend(deadline.map(|deadline| (key, Op::Expire(Expiry::At(deadline)))));
+        if let Some(deadline) = deadline {
+            ops.push((key, Op::Expire(Expiry::At(deadline))));
+        }
     }
+
     for shards in groups.into_values() {
-        for part in shards.into_values().collect::<Vec<_>>().chunks(txn2pc::MAX_PARTICIPANTS) {
+        let ops_by_shard: Vec<_> = shards.into_values().collect();
+        for part in ops_by_shard.chunks(txn2pc::MAX_PARTICIPANTS) {
             client.txn(MiniTransaction { compares: Vec::new(), ops: part.concat() }).await?;
         }
     }

@@ -59,16 +59,29 @@ const GROUP_SIGNAL_DELAY: Duration = Duration::from_millis(50);
 
 /// Handlers for the forwarded signals. A signal that was ignored at the start, as SIGHUP is under
 /// `nohup`, gets no handler, and so stays ignored here and in the command.
-pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
+pub(crate) struct Signals(Vec<Handler>);
+
+struct Handler {
+    kind: Signal,
+    stream: unix::Signal,
+}
 
 impl Signals {
     pub(crate) fn new() -> io::Result<Self> {
+        // Bit n - 1 of this mask is set if signal n is ignored.
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap_or_default();
         let ignored = u128::from_str_radix(mask.trim(), 16).unwrap_or_default();
-        let handled = FORWARDED.into_iter().filter(|kind| ignored >> (kind.as_raw() - 1) & 1 == 0);
-        let handlers = handled.map(|kind| Ok((kind, signal(SignalKind::from_raw(kind.as_raw()))?)));
-        handlers.collect::<io::Result<_>>().map(Self)
+
+        let mut handlers = Vec::new();
+        for kind in FORWARDED {
+            let is_ignored = (ignored >> (kind.as_raw() - 1)) & 1 == 1;
+            if !is_ignored {
+                let stream = signal(SignalKind::from_raw(kind.as_raw()))?;
+                handlers.push(Handler { kind, stream });
+            }
+        }
+        Ok(Self(handlers))
     }
 
     /// Waits for any of the signals.
@@ -79,10 +92,12 @@ impl Signals {
     /// Waits for one of `kinds`.
     pub(crate) async fn next_of(&mut self, kinds: &[Signal]) -> Signal {
         poll_fn(|context| {
-            let mut handlers = self.0.iter_mut().filter(|(kind, _)| kinds.contains(kind));
-            handlers
-                .find_map(|(kind, handler)| handler.poll_recv(context).is_ready().then_some(*kind))
-                .map_or(Poll::Pending, Poll::Ready)
+            for Handler { kind, stream } in &mut self.0 {
+                if kinds.contains(kind) && stream.poll_recv(context).is_ready() {
+                    return Poll::Ready(*kind);
+                }
+            }
+            Poll::Pending
         })
         .await
     }
@@ -91,8 +106,9 @@ impl Signals {
 /// Returns a command that runs this program again.
 pub(crate) fn this_program() -> io::Result<Command> {
     // The link in `/proc` also works if the binary has been replaced meanwhile.
-    let link = Some(PathBuf::from("/proc/self/exe")).filter(|link| link.exists());
-    let mut command = Command::new(link.map_or_else(std::env::current_exe, Ok)?);
+    let link = PathBuf::from("/proc/self/exe");
+    let program = if link.exists() { link } else { std::env::current_exe()? };
+    let mut command = Command::new(program);
     command.arg0("synod");
     Ok(command)
 }
@@ -144,33 +160,41 @@ impl SupervisedCommand {
     }
 
     fn request(&mut self, request: u8) {
-        // This fails only if the supervisor has ended, which `wait` reports.
-        let _ = self.requests.as_mut().map(|requests| requests.write_all(&[request]));
+        if let Some(requests) = &mut self.requests {
+            // This fails only if the supervisor has ended, which `wait` reports.
+            let _ = requests.write_all(&[request]);
+        }
     }
 
     /// Waits until the command has ended, and returns its exit code. Cancel safe.
     pub(crate) async fn wait(&mut self) -> io::Result<i32> {
-        loop {
-            match self.supervisor.try_wait()?.map(|status| (status.code(), status.signal())) {
-                None => _ = self.child_exits.recv().await,
-                Some((Some(code), _)) => return Ok(code),
-                Some((None, signal)) => {
-                    self.descendants.kill().await;
-                    return Ok(exit_code_for(signal.unwrap_or_default()));
-                }
+        let status = loop {
+            if let Some(status) = self.supervisor.try_wait()? {
+                break status;
             }
+            self.child_exits.recv().await;
+        };
+        if let Some(code) = status.code() {
+            return Ok(code);
         }
+
+        // A signal has killed the supervisor, so this process must kill the command.
+        self.descendants.kill().await;
+        Ok(exit_code_for(status.signal().unwrap_or_default()))
     }
 }
 
 /// If this process was started as a supervisor, runs the command and returns its exit code.
 pub(crate) fn run_if_supervisor() -> Option<Result<i32, CliError>> {
     let mut arguments = std::env::args_os();
-    arguments.next().filter(|name| name == PROGRAM_NAME)?;
+    if arguments.next()? != PROGRAM_NAME {
+        return None;
+    }
     let requests = arguments.next()?;
     let program = arguments.next()?;
     let mut command = Command::new(program);
     command.args(arguments);
+
     let run = || {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(supervise(File::open(requests)?, command))
@@ -178,13 +202,17 @@ pub(crate) fn run_if_supervisor() -> Option<Result<i32, CliError>> {
     Some(run())
 }
 
+/// Runs `command`, obeys the requests of `lock with` until the command ends, and returns its exit
+/// code.
 async fn supervise(requests: File, mut command: Command) -> Result<i32, CliError> {
     let mut requests = pipe::Receiver::from_file(requests)?;
     let mut signals = Signals::new()?;
     let mut child_exits = signal(SignalKind::child())?;
     let descendants = Descendants::adopt()?;
-    let child = command.spawn().with_context(|| format!("cannot run {:?}", command.get_program()));
-    let pid = Pid::from_child(&child?);
+    let child =
+        command.spawn().with_context(|| format!("cannot run {:?}", command.get_program()))?;
+    let pid = Pid::from_child(&child);
+
     let mut is_signalled = false;
     let mut is_closed = false;
     let status = loop {
@@ -198,9 +226,14 @@ async fn supervise(requests: File, mut command: Command) -> Result<i32, CliError
         };
         is_signalled = true;
         match request {
-            Ok(TERMINATE_ALL) if descendants.signal(Signal::TERM) => {}
-            Ok(TERMINATE_ALL) => _ = kill_process(pid, Signal::TERM),
+            Ok(TERMINATE_ALL) => {
+                // Without `/proc` no descendant is found, not even the command.
+                if !descendants.signal(Signal::TERM) {
+                    let _ = kill_process(pid, Signal::TERM);
+                }
+            }
             Ok(number) => forward(number, pid, &mut signals).await,
+            // The pipe is closed: `lock with` has died, or wants the command killed.
             Err(_) => {
                 is_closed = true;
                 let _ = kill_process(pid, Signal::KILL);
@@ -208,16 +241,19 @@ async fn supervise(requests: File, mut command: Command) -> Result<i32, CliError
             }
         }
     };
+
     // A command that ends by itself may leave a daemon on purpose. A shell that is ended by a
     // signal leaves the program that it was waiting for.
     if is_signalled || status.signaled() || signals.next().now_or_never().is_some() {
         descendants.signal(Signal::TERM);
         tokio::select! {
             _ = timeout(LEFTOVER_GRACE, descendants.wait()) => {}
+            // A closed pipe ends the grace period early.
             () = async { while requests.read_u8().await.is_ok() {} } => {}
         }
         descendants.kill().await;
     }
+
     let code_for_signal = || exit_code_for(status.terminating_signal().unwrap_or_default());
     Ok(status.exit_status().unwrap_or_else(code_for_signal))
 }
@@ -237,8 +273,12 @@ async fn forward(number: u8, command: Pid, signals: &mut Signals) {
 
 /// Reaps the children that have ended, and returns the status of `command` if it is one of them.
 fn reap(command: Pid) -> Option<WaitStatus> {
-    let mut ended = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok()?);
-    ended.find_map(|(pid, status)| (pid == command).then_some(status))
+    while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+        if pid == command {
+            return Some(status);
+        }
+    }
+    None
 }
 
 /// The processes that this process starts from now on, and those that they start.
@@ -252,7 +292,8 @@ impl Descendants {
     fn adopt() -> io::Result<Self> {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(getpid()))?;
-        Ok(Self { unrelated: Self { unrelated: Vec::new() }.running() })
+        let all = Self { unrelated: Vec::new() };
+        Ok(Self { unrelated: all.running() })
     }
 
     /// Lists those that have not ended, parents first.
@@ -262,6 +303,7 @@ impl Descendants {
         for (parent, pid) in entries.filter_map(|entry| read_running_process(&entry)) {
             children.entry(parent).or_default().push(pid);
         }
+
         let mut found = Vec::new();
         let mut parents = vec![getpid()];
         while let Some(parent) = parents.pop() {
@@ -307,6 +349,10 @@ fn read_running_process(entry: &fs::DirEntry) -> Option<(i32, Pid)> {
     let state = *fields.first()?;
     let parent = fields.get(1)?;
     let threads = *fields.get(17)?;
+
     // A zombie with further threads is a process whose main thread alone has ended.
-    (state != "Z" || threads != "1").then_some((parent.parse().ok()?, pid))
+    if state == "Z" && threads == "1" {
+        return None;
+    }
+    Some((parent.parse().ok()?, pid))
 }

@@ -16,7 +16,7 @@ use crate::{
     features::Feature,
     flags::{ClientFlags, Format},
     output,
-    output_file::OutputFile,
+    output_file::{IfExists, OutputFile},
     progress::Progress,
     signals,
     store::{Need, StoreAddr},
@@ -39,10 +39,12 @@ pub(crate) struct BackupFlags {
 }
 
 pub(crate) async fn run(flags: &BackupFlags, format: Format) -> Result<(), CliError> {
-    let file = OutputFile::open(&flags.file, flags.force)?;
+    let if_exists = if flags.force { IfExists::Replace } else { IfExists::Refuse };
+    let file = OutputFile::open(&flags.file, if_exists)?;
     if file.is_terminal() {
         return Err(CliError::usage("a backup is binary: redirect the output, or name a file"));
     }
+
     let (header, totals) = tokio::select! {
         written = take(flags, &file) => written?,
         // Dropping the other branch deletes the temporary file.
@@ -50,6 +52,7 @@ pub(crate) async fn run(flags: &BackupFlags, format: Format) -> Result<(), CliEr
             return Err(CliError::new(exit, "interrupted: no backup was taken"));
         }
     };
+
     if file.is_stdout() {
         eprintln!("{}", describe(&header, totals));
         return Ok(());
@@ -57,17 +60,19 @@ pub(crate) async fn run(flags: &BackupFlags, format: Format) -> Result<(), CliEr
     print_summary("saved", &flags.file, &header, totals, format)
 }
 
+/// Writes a backup of the store to `file`.
 async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals), CliError> {
     let store_addr = StoreAddr::find(&flags.client, Need::Keys).await?;
     let mut client = store_addr.client(flags.client.timeout)?;
     let store = client.require(Feature::Backups).await?;
+
     let mut backup = store.backup().await?;
-    let cluster = store.shardkv().cluster();
-    let cluster = cluster.unwrap_or_default();
+    let cluster = store.shardkv().cluster().unwrap_or_default();
     let summary = backup.summary();
     // Asking after the backup's moment covers every token that its keys hold.
     let last_token = skip_tokens(&store_addr, Token(0), flags.client.timeout).await?;
     let header = Header { cluster, time: SystemTime::now().into(), summary, last_token };
+
     let failed = |error| file.error(&error);
     let mut draft = file.begin()?;
     let mut writer = Writer::new(&mut draft, header).map_err(failed)?;

@@ -22,7 +22,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{Format, parse_duration},
     output,
-    output_file::{self, OutputFile, PRIVATE_MODE},
+    output_file::{self, IfExists, OutputFile, PRIVATE_MODE},
 };
 
 /// The algorithm of all keys. With rcgen's default, P-384, a handshake takes milliseconds, on the
@@ -80,11 +80,13 @@ pub(crate) struct IssueFlags {
 fn parse_host(text: &str) -> Result<String, &'static str> {
     let is_label = |label: &str| {
         !label.is_empty()
-            && label.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
     let is_name = text.strip_prefix("*.").unwrap_or(text).split('.').all(is_label);
-    let is_host = is_name || text.parse::<std::net::IpAddr>().is_ok();
-    is_host.then(|| text.to_owned()).ok_or("expected a host name or an IP address, without a port")
+    if !is_name && text.parse::<std::net::IpAddr>().is_err() {
+        return Err("expected a host name or an IP address, without a port");
+    }
+    Ok(text.to_owned())
 }
 
 /// Runs a subcommand of `synod cert`. `dir` is `--certs`.
@@ -106,6 +108,7 @@ pub(crate) fn run(
             (issue(dir, role, Vec::new(), flags)?, flags.valid_for)
         }
     };
+
     let expires = humantime::format_rfc3339_seconds(SystemTime::now() + lifetime).to_string();
     let path = path.display().to_string();
     let table = format!("wrote {path}, which expires at {expires}");
@@ -119,14 +122,16 @@ fn create_ca(dir: &Path) -> anyhow::Result<PathBuf> {
         let message = format!("not applied: {} exists: {hint}", path.display());
         return Err(CliError::new(Exit::Refused, message).into());
     }
+
     // Authorities with the same name could not be told apart.
     let name = format!("Synod CA {:016x}", net::random_nonce());
     let mut params = params(&name, Vec::new(), CA_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
     // An interrupted command may have left a key without its certificate.
     let key = read_or_create_key(&dir.join(CA_KEY_FILE))?;
-    write(&path, &params.self_signed(&key)?.pem(), CERTIFICATE_MODE, false)?;
+    write(&path, &params.self_signed(&key)?.pem(), CERTIFICATE_MODE, IfExists::Refuse)?;
     Ok(path)
 }
 
@@ -144,27 +149,29 @@ fn issue(
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    params
-        .extended_key_usages
-        .extend((role == Role::Node).then_some(ExtendedKeyUsagePurpose::ServerAuth));
+    if role == Role::Node {
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+    }
 
     let target = flags.to.as_deref().unwrap_or(dir);
     let [path, key_path] = file_names(role).map(|name| target.join(name));
     // A renewal keeps the key. It thus replaces a single file, and no reader sees half of it.
     let key = read_or_create_key(&key_path)?;
+
     // During a change of the authority, the target trusts both.
     let trusted = fs::read_to_string(target.join(CA_FILE)).unwrap_or_default();
     if trusted.is_empty() {
-        write(&target.join(CA_FILE), &authorities, CERTIFICATE_MODE, true)?;
+        write(&target.join(CA_FILE), &authorities, CERTIFICATE_MODE, IfExists::Replace)?;
     } else if !trusted.contains(authorities.trim()) {
-        let theirs = target.join(CA_FILE);
-        let ours = dir.join(CA_FILE);
-        let theirs = theirs.display();
-        let ours = ours.display();
-        let message = format!("not applied: {theirs} lacks this authority: append {ours} to it");
+        let message = format!(
+            "not applied: {} lacks this authority: append {} to it",
+            target.join(CA_FILE).display(),
+            dir.join(CA_FILE).display()
+        );
         return Err(CliError::new(Exit::Refused, message).into());
     }
-    write(&path, &params.signed_by(&key, &issuer)?.pem(), CERTIFICATE_MODE, true)?;
+
+    write(&path, &params.signed_by(&key, &issuer)?.pem(), CERTIFICATE_MODE, IfExists::Replace)?;
     Ok(path)
 }
 
@@ -173,10 +180,13 @@ fn read_or_create_key(path: &Path) -> anyhow::Result<KeyPair> {
     if !path.exists() {
         let dir = path.parent().unwrap_or(path);
         output_file::create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        write(path, &KeyPair::generate_for(ALGORITHM)?.serialize_pem(), PRIVATE_MODE, false)?;
+        let key = KeyPair::generate_for(ALGORITHM)?;
+        write(path, &key.serialize_pem(), PRIVATE_MODE, IfExists::Refuse)?;
     }
+
     let hint = || format!("cannot use {}; delete it to get a new key", path.display());
-    KeyPair::from_pem(&fs::read_to_string(path).with_context(hint)?).with_context(hint)
+    let text = fs::read_to_string(path).with_context(hint)?;
+    KeyPair::from_pem(&text).with_context(hint)
 }
 
 /// Returns the text of the authority's certificate, and its signer.
@@ -209,8 +219,8 @@ fn params(
     Ok(params)
 }
 
-fn write(path: &Path, text: &str, mode: u32, can_replace: bool) -> Result<(), CliError> {
-    let file = OutputFile::open(path, can_replace)?.with_mode(mode);
+fn write(path: &Path, text: &str, mode: u32, if_exists: IfExists) -> Result<(), CliError> {
+    let file = OutputFile::open(path, if_exists)?.with_mode(mode);
     file.write(|output| output.write_all(text.as_bytes()))
 }
 

@@ -56,6 +56,7 @@ pub(crate) async fn expire(
     if !store.expire(key.clone(), ttl.map_or(Expiry::Never, Expiry::In)).await? {
         return Err(not_found(&[key]));
     }
+
     let table = match ttl {
         Some(ttl) => format!("ok, expires in {}", humantime::format_duration(ttl)),
         None => "ok, does not expire".to_owned(),
@@ -74,6 +75,7 @@ pub(crate) async fn ttl(client: &mut Client, key: Bytes, format: Format) -> Resu
         Some(deadline) => Some(seconds_until(deadline, store.txn2pc().time(&key).await?)),
         None => None,
     };
+
     let mut object = entry_to_json(&key, None, Some(entry.version));
     object["expires_at"] = json!(entry.deadline.map(output::format_time));
     object["seconds"] = json!(seconds);

@@ -17,7 +17,7 @@ use crate::{
     features::Feature,
     flags::{ClientFlags, Format},
     output,
-    output_file::OutputFile,
+    output_file::{IfExists, OutputFile},
     store::{self, Client, Need, StoreAddr},
 };
 
@@ -140,6 +140,7 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     let store_addr = StoreAddr::find(flags, Need::Keys).await?;
     let mut client = store_addr.client(flags.timeout)?;
+
     if let KvCommand::Put { pair, .. } | KvCommand::Append(pair) | KvCommand::Cas { pair, .. } =
         &mut command
         && pair.value == "-"
@@ -150,6 +151,7 @@ pub(crate) async fn run(
         std::io::stdin().take(limit).read_to_end(&mut value)?;
         pair.value = value.into();
     }
+
     let result = execute(command, &mut client, &store_addr, flags.timeout, format).await;
     client.drain().await;
     result
@@ -175,7 +177,8 @@ pub(crate) async fn execute(
             print_written(&key, version, format)
         }
         KvCommand::Append(KeyValue { key, value }) => {
-            print_written(&key, client.append(key.clone(), value).await?, format)
+            let version = client.append(key.clone(), value).await?;
+            print_written(&key, version, format)
         }
         KvCommand::Get(flags) => get(client, flags, format).await,
         KvCommand::Delete { key, prefix: false, base64 } => {
@@ -197,19 +200,7 @@ pub(crate) async fn execute(
         }
         KvCommand::Cas { pair, condition, ttl } => cas(client, pair, condition, ttl, format).await,
         KvCommand::Mget { keys } => mget(client, keys, format).await,
-        KvCommand::Mset { pairs } => {
-            let (pairs, []) = pairs.as_chunks::<2>() else {
-                return Err(CliError::usage(
-                    "the last key has no value: write KEY VALUE KEY VALUE",
-                ));
-            };
-            let puts = pairs.iter().cloned().map(Into::into);
-            let versions = client.put_many(puts.collect()).await?;
-            pairs
-                .iter()
-                .zip(versions)
-                .try_for_each(|([key, _], version)| print_written(key, version, format))
-        }
+        KvCommand::Mset { pairs } => mset(client, &pairs, format).await,
         KvCommand::Scan(flags) => scan::run(client, &flags, format).await,
         KvCommand::Expire(flags) => expiry::expire(client, flags, format).await,
         KvCommand::Ttl { key } => expiry::ttl(client, key, format).await,
@@ -235,8 +226,9 @@ fn print_written(key: &[u8], version: Option<Version>, format: Format) -> Result
 async fn get(client: &mut Client, flags: GetFlags, format: Format) -> Result<(), CliError> {
     let key = decode_key(&flags.key, flags.base64)?;
     let (value, version) = client.get(key.clone()).await?.ok_or_else(|| not_found(&[flags.key]))?;
-    let can_replace = true;
-    match flags.to.map(|path| OutputFile::open(&path, can_replace)).transpose()? {
+
+    let file = flags.to.map(|path| OutputFile::open(&path, IfExists::Replace)).transpose()?;
+    match file {
         Some(file) if file.is_stdout() => output::print_bytes(&value),
         Some(file) => {
             file.write(|output| output.write_all(&value))?;
@@ -261,6 +253,7 @@ async fn cas(
         (None, Some(version)) => Expect::Version(Version(version)),
         (None, None) => Expect::Absent,
     };
+
     let actual = match client.cas(key.clone(), expect, value, ttl).await? {
         Ok(version) => return print_written(&key, Some(version), format),
         Err(Some(version)) => format!("has version {}", version.0),
@@ -284,7 +277,25 @@ async fn mget(client: &mut Client, keys: Vec<Bytes>, format: Format) -> Result<(
             missing.push(key);
         }
     }
-    if missing.is_empty() { Ok(()) } else { Err(not_found(&missing)) }
+
+    if !missing.is_empty() {
+        return Err(not_found(&missing));
+    }
+    Ok(())
+}
+
+/// Sets the keys in `arguments`, each of which is followed by its value.
+async fn mset(client: &mut Client, arguments: &[Bytes], format: Format) -> Result<(), CliError> {
+    let (pairs, []) = arguments.as_chunks::<2>() else {
+        return Err(CliError::usage("the last key has no value: write KEY VALUE KEY VALUE"));
+    };
+
+    let puts = pairs.iter().map(|[key, value]| (key.clone(), value.clone())).collect();
+    let versions = client.put_many(puts).await?;
+    for ([key, _], version) in pairs.iter().zip(versions) {
+        print_written(key, version, format)?;
+    }
+    Ok(())
 }
 
 const GET_HELP: &str = "\

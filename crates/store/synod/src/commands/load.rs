@@ -82,6 +82,7 @@ pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliErro
     let start = Instant::now();
     let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
     let layer = store_addr.client(flags.writers.client.timeout)?.layer().await?;
+
     let file = flags.file.clone();
     let input_format = flags.format;
     let read = move |batches: &mut Batches| read_lines(&file, input_format, layer, batches);
@@ -91,13 +92,13 @@ pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliErro
             format!("a batch failed ({error}); others may have been applied: repeat the load");
         CliError::new(Exit::Unknown, message)
     })?;
-    input.map_err(|CliError { exit, message }| {
-        CliError::new(
-            // `Environment` would claim that nothing was applied.
-            if exit == Exit::Environment && lines > 0 { Exit::Unknown } else { exit },
-            format!("{}: {message}; {lines} lines are loaded", flags.file.display()),
-        )
-    })?;
+    if let Err(CliError { exit, message }) = input {
+        // `Environment` would claim that nothing was applied.
+        let exit = if exit == Exit::Environment && lines > 0 { Exit::Unknown } else { exit };
+        let message = format!("{}: {message}; {lines} lines are loaded", flags.file.display());
+        return Err(CliError::new(exit, message));
+    }
+
     let seconds = start.elapsed().as_secs_f64();
     match format {
         Format::Json => output::print_json(&json!({"loaded": lines, "seconds": seconds})),
@@ -132,10 +133,16 @@ pub(crate) async fn write_all(
         writers.spawn(write_batches(client, receiver, patience));
         batches.0.push(Queue { sender, unsent: Batch::new(), unsent_bytes: 0 });
     }
+
     let reader = std::thread::Builder::new().spawn(move || {
         let result = read(&mut batches);
-        batches.0.iter_mut().try_for_each(Queue::send).and(result)
+        // The keys before an invalid line are written too.
+        for queue in &mut batches.0 {
+            queue.send()?;
+        }
+        result
     })?;
+
     let mut count = 0;
     while let Some(written) = writers.join_next().await {
         count += written.expect("a writer does not panic")?;
@@ -173,10 +180,11 @@ impl Batches {
 impl Queue {
     fn send(&mut self) -> Result<(), CliError> {
         self.unsent_bytes = 0;
-        match mem::take(&mut self.unsent) {
-            batch if batch.is_empty() => Ok(()),
-            batch => self.sender.blocking_send(batch).map_err(|_| CliError::silent(Exit::Unknown)),
+        let batch = mem::take(&mut self.unsent);
+        if batch.is_empty() {
+            return Ok(());
         }
+        self.sender.blocking_send(batch).map_err(|_| CliError::silent(Exit::Unknown))
     }
 }
 
@@ -213,7 +221,8 @@ fn read_lines(
     } else {
         Box::new(File::open(file)?)
     };
-    let (mut input, is_crlf) = detect_line_ends(BufReader::with_capacity(MAX_BATCH_BYTES, input))?;
+    let (mut input, line_end) = detect_line_ends(BufReader::with_capacity(MAX_BATCH_BYTES, input))?;
+
     let mut line_number = 0_u64;
     loop {
         line_number += 1;
@@ -225,15 +234,19 @@ fn read_lines(
             eprintln!("removing the byte order mark at the start of the input");
             line.drain(..BYTE_ORDER_MARK.len());
         }
-        if is_crlf && line.ends_with(b"\r\n") {
+        if line_end == LineEnd::CrLf && line.ends_with(b"\r\n") {
             line.remove(line.len() - 2);
         }
+
         match &line[..] {
             b"" => return Ok(()),
             b"\n" => {}
-            _ => batches.push(parse_line(line, input_format, layer).map_err(|error| {
-                CliError::new(error.exit, format!("line {line_number}: {error}"))
-            })?)?,
+            _ => {
+                let put = parse_line(line, input_format, layer).map_err(|error| {
+                    CliError::new(error.exit, format!("line {line_number}: {error}"))
+                })?;
+                batches.push(put)?;
+            }
         }
     }
 }
@@ -245,29 +258,40 @@ fn read_line(input: &mut impl BufRead) -> std::io::Result<Vec<u8>> {
     Ok(line)
 }
 
-/// Returns the whole input again, and whether every line end in it has a carriage return.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LineEnd {
+    Lf,
+    /// Every line end of the input has a carriage return.
+    CrLf,
+}
+
+/// Returns the whole input again, and how its lines end.
 ///
 /// Reads ahead until a line lacks the carriage return. These lines are buffered in memory, or in a
 /// temporary file if there are many.
-fn detect_line_ends(mut input: impl BufRead) -> std::io::Result<(impl BufRead, bool)> {
+fn detect_line_ends(mut input: impl BufRead) -> std::io::Result<(impl BufRead, LineEnd)> {
     let mut ahead = BufWriter::new(tempfile::spooled_tempfile(MAX_LINE_BYTES));
-    let mut is_crlf = false;
+    let mut line_end = LineEnd::Lf;
     loop {
         let line = read_line(&mut input)?;
         ahead.write_all(&line)?;
+        if line.ends_with(b"\r\n") {
+            line_end = LineEnd::CrLf;
+            continue;
+        }
+        // A last line without a line end says nothing about the others.
         if line.ends_with(b"\n") {
-            is_crlf = line.ends_with(b"\r\n");
+            line_end = LineEnd::Lf;
         }
-        if !line.ends_with(b"\r\n") {
-            break;
-        }
+        break;
     }
-    if is_crlf {
+
+    if line_end == LineEnd::CrLf {
         eprintln!("removing the carriage return at the end of every line");
     }
     let mut ahead = ahead.into_inner()?;
     ahead.rewind()?;
-    Ok((BufReader::new(ahead).chain(input), is_crlf))
+    Ok((BufReader::new(ahead).chain(input), line_end))
 }
 
 fn parse_line(
@@ -275,24 +299,15 @@ fn parse_line(
     input_format: InputFormat,
     layer: Service,
 ) -> Result<Put, CliError> {
-    let check_size = |part: &str, bytes: &[u8], limit: usize| {
-        if bytes.len() <= limit {
-            Ok(())
-        } else {
-            Err(CliError::new(Exit::Refused, format!("the {part} exceeds {limit} bytes")))
-        }
-    };
     check_size("line", &line, MAX_LINE_BYTES)?;
     line.pop_if(|last| *last == b'\n');
+
     let line = Bytes::from(line);
     let put = match input_format {
-        InputFormat::Tsv => {
-            let tab = line.iter().position(|byte| *byte == b'\t');
-            let put = tab.map(|tab| (line.slice(..tab), line.slice(tab + 1..), None));
-            put.ok_or("there is no tab between key and value (JSON needs --format json)")
-        }
+        InputFormat::Tsv => parse_tsv(&line),
         InputFormat::Json => parse_json(&line),
     };
+
     let (key, value, deadline) = put.map_err(CliError::usage)?;
     check_size("key", &key, MAX_KEY)?;
     check_size("value", &value, MAX_VALUE)?;
@@ -302,16 +317,36 @@ fn parse_line(
     Ok((key, value, deadline))
 }
 
+fn check_size(part: &str, bytes: &[u8], limit: usize) -> Result<(), CliError> {
+    if bytes.len() > limit {
+        return Err(CliError::new(Exit::Refused, format!("the {part} exceeds {limit} bytes")));
+    }
+    Ok(())
+}
+
+fn parse_tsv(line: &Bytes) -> Result<Put, &'static str> {
+    let Some(tab) = line.iter().position(|byte| *byte == b'\t') else {
+        return Err("there is no tab between key and value (JSON needs --format json)");
+    };
+    Ok((line.slice(..tab), line.slice(tab + 1..), None))
+}
+
 fn parse_json(line: &[u8]) -> Result<Put, &'static str> {
     let object: Value = serde_json::from_slice(line).unwrap_or_default();
     let field = |name: &str| bytes_from_json(object.get(name)?);
-    let pair = field("key").zip(field("value"));
-    let (key, value) = pair.ok_or("expected an object with a key and a value")?;
-    let deadline = object.get("expires_at").filter(|time| !time.is_null()).map(|time| {
-        let time = humantime::parse_rfc3339(time.as_str().unwrap_or_default());
-        time.map(Into::into).map_err(|_| "expires_at is not a time such as 2030-01-31T12:00:00Z")
-    });
-    Ok((key, value, deadline.transpose()?))
+    let (Some(key), Some(value)) = (field("key"), field("value")) else {
+        return Err("expected an object with a key and a value");
+    };
+
+    let deadline = match object.get("expires_at") {
+        None | Some(Value::Null) => None,
+        Some(time) => {
+            let time = humantime::parse_rfc3339(time.as_str().unwrap_or_default())
+                .map_err(|_| "expires_at is not a time such as 2030-01-31T12:00:00Z")?;
+            Some(time.into())
+        }
+    };
+    Ok((key, value, deadline))
 }
 
 pub(crate) const HELP: &str = "\

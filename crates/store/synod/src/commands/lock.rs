@@ -82,13 +82,15 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
             }
         },
         LockCommand::List(flags) => {
-            print_locks(&connect(flags).await?.view(flags.timeout).await?, format)
+            let connections = connect(flags).await?;
+            print_locks(&connections.view(flags.timeout).await?, format)
         }
     }
 }
 
 async fn connect(flags: &ClientFlags) -> Result<Connections, CliError> {
-    Ok(StoreAddr::find(flags, Need::Locks).await?.connect_locks(std::process::id().into()))
+    let service = StoreAddr::find(flags, Need::Locks).await?;
+    Ok(service.connect_locks(std::process::id().into()))
 }
 
 fn print_locks(
@@ -98,7 +100,9 @@ fn print_locks(
     let rows: Vec<_> = locks.iter().flat_map(lock_rows).collect();
     match format {
         Format::Json => {
-            locks.iter().try_for_each(|lock| output::print_json(&lock_to_json(lock)))?;
+            for lock in locks {
+                output::print_json(&lock_to_json(lock))?;
+            }
             output::print_json(
                 &json!({"names": lock_count, "waiting": waiting, "policy": policy.to_string()}),
             )
@@ -146,8 +150,11 @@ fn lock_to_json(lock: &LockView) -> Value {
         let blockers: Value = waiter.blockers.iter().map(ToString::to_string).collect();
         json!({"session": waiter.owner.to_string(), "mode": waiter.mode, "blocked_by": blockers})
     });
-    json!({"name": output::lossy_text(&lock.name.0), "holders": Value::from_iter(holders),
-        "waiting": Value::from_iter(queue)})
+    json!({
+        "name": output::lossy_text(&lock.name.0),
+        "holders": holders.collect::<Value>(),
+        "waiting": queue.collect::<Value>(),
+    })
 }
 
 /// The reason why `lock with` does not exit with 0.
@@ -188,31 +195,40 @@ async fn run_with(flags: &WithFlags, format: Format) -> Result<(), Failure> {
     let seed = std::process::id().into();
     let open = Session::open(connections, options, flags.client.timeout, seed);
     let session = interruptible(signals.next(), open).await?;
-    let name = &flags.name;
+
     let outcome = run_locked(&session, flags, &mut signals).await;
+
     // Only a new signal stops the cleanup, and not SIGHUP, which a closing terminal may send twice.
     while signals.next().now_or_never().is_some() {}
     let signal = signals.next_of(&[Signal::TERM, Signal::INT]);
     if interruptible(signal, session.close()).await.is_err() {
         eprintln!(
-            "synod: cannot close the session: `{name}` may be locked until its lease expires"
+            "synod: cannot close the session: `{}` may be locked until its lease expires",
+            flags.name
         );
     }
-    let Outcome { code, was_stopped, loss } = outcome?;
-    let report = json!({"name": name, "exit": code, "held_throughout": loss.is_none()});
-    let printed = output::print_if_json(format, &report);
+    report(outcome?, &flags.name, format)
+}
+
+/// Prints how the command under the lock `name` has ended, and fails unless it has surely succeeded.
+fn report(outcome: Outcome, name: &str, format: Format) -> Result<(), Failure> {
+    let Outcome { code, was_stopped, loss } = outcome;
+    let object = json!({"name": name, "exit": code, "held_throughout": loss.is_none()});
+    let printed = output::print_if_json(format, &object);
+
     let doubt = match loss {
-        Some(reason) => Some(format!("may have run without the lock on `{name}`: {reason}")),
-        None => was_stopped.then(|| "was told to stop, and may not have finished".to_owned()),
+        Some(reason) => format!("may have run without the lock on `{name}`: {reason}"),
+        None if was_stopped => "was told to stop, and may not have finished".to_owned(),
+        None if code == 0 => return Ok(printed?),
+        None => return Err(Failure::Code(code)),
     };
-    match (doubt.map(|doubt| CliError::new(Exit::Unknown, format!("the command {doubt}"))), code) {
-        (None, 0) => Ok(printed?),
-        (Some(error), 0) => Err(error.into()),
-        (error, code) => {
-            error.inspect(CliError::report);
-            Err(Failure::Code(code))
-        }
+    let error = CliError::new(Exit::Unknown, format!("the command {doubt}"));
+    if code == 0 {
+        return Err(error.into());
     }
+    // The command's own failure decides the exit code.
+    error.report();
+    Err(Failure::Code(code))
 }
 
 /// How the command has ended.
@@ -245,6 +261,7 @@ async fn run_locked(
     };
     let grants = interruptible(signals.next(), acquire).await?;
     let token = grants.first().and_then(|grant| grant.token).unwrap_or(Token(0));
+
     let variables = [
         ("SYNOD_LOCK_NAME", name.to_owned()),
         ("SYNOD_LOCK_SESSION", session.owner().to_string()),
@@ -252,6 +269,7 @@ async fn run_locked(
     ];
     let mut command = SupervisedCommand::start(&flags.command, &variables)
         .with_context(|| format!("cannot run {:?}", flags.command[0]))?;
+
     let mut is_terminated = false;
     let mut is_killed = false;
     let lease_ends = |part_left| wait_until_lease_ends(session, flags.lease.mul_f64(part_left));
@@ -273,6 +291,7 @@ async fn run_locked(
             signal = signals.next() => command.forward(signal),
         }
     };
+
     // A successful release by token proves that the lock was held throughout.
     let suspected_loss = session.loss().map(|loss| loss.to_string());
     let loss = match session.release(name.into(), Some(token)).await {

@@ -21,7 +21,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    endpoints::NodeKind,
+    endpoints::{NodeKind, Retry},
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
     inspection::Inspection,
@@ -104,9 +104,13 @@ impl FromStr for NodeName {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let address = || text.parse().ok().map(|HostPort(addr)| Self::Address(addr));
-        let name = text.parse().ok().map(|id| Self::Id(NodeId(id))).or_else(address);
-        name.ok_or("expected an id or a HOST:PORT from `synod node list`")
+        if let Ok(id) = text.parse() {
+            Ok(Self::Id(NodeId(id)))
+        } else if let Ok(HostPort(addr)) = text.parse() {
+            Ok(Self::Address(addr))
+        } else {
+            Err("expected an id or a HOST:PORT from `synod node list`")
+        }
     }
 }
 
@@ -128,8 +132,8 @@ pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError
 }
 
 async fn connect(flags: &ClientFlags) -> Result<Admin, CliError> {
-    let should_retry = true;
-    let contact = flags.endpoints().contact(flags.cluster(), flags.timeout, should_retry).await?;
+    let contact =
+        flags.endpoints().contact(flags.cluster(), flags.timeout, Retry::UntilTimeLimit).await?;
     if contact.kind != NodeKind::Node {
         let addr = contact.addr;
         let kind = contact.kind.name();
@@ -138,8 +142,9 @@ async fn connect(flags: &ClientFlags) -> Result<Admin, CliError> {
              them; `synod node` is for a cluster of `synod start`"
         )));
     }
-    Ok(Admin::connect_to(&security::network(), &contact.given, contact.cluster, flags.timeout)
-        .await?)
+
+    let network = security::network();
+    Ok(Admin::connect_to(&network, &contact.given, contact.cluster, flags.timeout).await?)
 }
 
 async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
@@ -154,20 +159,24 @@ async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
         let has_keys = |gid: &Gid| view.has_data(GroupId::Shards(*gid), node);
         let keys = set.filter(has_keys).and_then(|gid| key_counts.get(&gid));
         let state = state(view, node);
-        let names = groups.iter().map(ToString::to_string);
-        let leads = groups.iter().filter(|group| is_leader(**group)).map(ToString::to_string);
+
+        let names: Vec<_> = groups.iter().map(ToString::to_string).collect();
+        let leads: Vec<_> =
+            groups.iter().filter(|group| is_leader(**group)).map(ToString::to_string).collect();
         let object = json!({
             "node": node.0, "address": entry.address, "zone": entry.zone, "state": state,
-            "group": set.map(|gid| gid.0), "replicas": Vec::from_iter(names),
-            "leads": Vec::from_iter(leads), "keys": keys, "bytes": bytes,
+            "group": set.map(|gid| gid.0), "replicas": names,
+            "leads": leads, "keys": keys, "bytes": bytes,
             "version": entry.build.version, "wire_versions": entry.build.wire,
         });
         output::print_if_json(format, &object)?;
+
         let starred =
             |group: &GroupId| format!("{group}{}", if is_leader(*group) { "*" } else { "" });
-        let cell = |text: &str| output::or_dash(Some(text).filter(|text| !text.is_empty()));
-        let [address, zone, version] = [&entry.address, &entry.zone, &entry.build.version]
-            .map(|it| output::escape_cell(it.as_bytes()));
+        let cell = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
+        let address = output::escape_cell(entry.address.as_bytes());
+        let zone = output::escape_cell(entry.zone.as_bytes());
+        let version = output::escape_cell(entry.build.version.as_bytes());
         let replicas = cell(&output::comma_separated(groups.iter().map(starred)));
         let bytes = match format {
             Format::Table => output::or_dash(bytes.map(ByteSize)),
@@ -185,11 +194,17 @@ async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
             entry.build.wire
         ]);
     }
+
     let rows = if format == Format::Table { fit_width(rows) } else { rows };
     output::print_table(format, &COLUMNS, &rows)?;
+    print_findings(view, rows.len(), format)
+}
+
+/// Prints the step of the repair that is in progress, or why none is possible.
+fn print_findings(view: &Overview, node_count: usize, format: Format) -> Result<(), CliError> {
     let texts: Vec<_> = findings(view).into_iter().map(|finding| finding.text).collect();
     match format {
-        Format::Json => output::print_json(&json!({"nodes": rows.len(), "findings": texts}))?,
+        Format::Json => output::print_json(&json!({"nodes": node_count, "findings": texts}))?,
         // Each line of plain output is a node.
         Format::Plain => {
             for text in &texts {
@@ -197,29 +212,31 @@ async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
             }
         }
         Format::Table => {
-            texts.iter().flat_map(|text| wrap(text, MAX_WIDTH)).try_for_each(output::print_line)?;
+            for line in texts.iter().flat_map(|text| wrap(text, MAX_WIDTH)) {
+                output::print_line(line)?;
+            }
         }
     }
     Ok(())
 }
 
+/// Returns the word for `node` in the column STATE.
 fn state(view: &Overview, node: NodeId) -> &'static str {
-    let set = view.registry.set_of(node);
-    let mut leaders = set.into_iter().flat_map(GroupId::of_set).filter_map(|it| view.leader(it));
-    match set {
-        _ if !view.registry.is_staying(node) => "leaving",
-        _ if !view.is_up(node) => "down",
-        None => "spare",
-        Some(gid)
-            if view
-                .replica(GroupId::Shards(gid), node)
-                .is_some_and(|it| it.membership.is_none()) =>
-        {
-            "learner"
-        }
-        Some(_) if leaders.any(|leader| !leader.membership.is_voter(node)) => "learner",
-        Some(_) => "up",
+    if !view.registry.is_staying(node) {
+        return "leaving";
     }
+    if !view.is_up(node) {
+        return "down";
+    }
+    let Some(gid) = view.registry.set_of(node) else { return "spare" };
+
+    let lacks_membership = view
+        .replica(GroupId::Shards(gid), node)
+        .is_some_and(|replica| replica.membership.is_none());
+    let lacks_vote = GroupId::of_set(gid)
+        .filter_map(|group| view.leader(group))
+        .any(|leader| !leader.membership.is_voter(node));
+    if lacks_membership || lacks_vote { "learner" } else { "up" }
 }
 
 /// Returns the number of keys of each group that answers.
@@ -246,6 +263,7 @@ fn fit_width(rows: Vec<Vec<String>>) -> Vec<Vec<String>> {
     let others = (0..COLUMNS.len()).filter(|column| !WRAPPED_COLUMNS.contains(column));
     let room = (MAX_WIDTH - 2).saturating_sub(others.map(|column| width(column) + 2).sum());
     let zone_width = width(zone).min(room.saturating_sub(MIN_WRAPPED_WIDTH).max(MIN_WRAPPED_WIDTH));
+
     let mut fitted = Vec::new();
     for mut row in rows {
         let letters: Vec<_> = row[zone].chars().collect();
@@ -301,6 +319,7 @@ async fn safe_to_stop(
             Err(error) if error.exit == Exit::Environment => (error.message.clone(), error),
             Err(error) => return Err(error),
         };
+
         if start.elapsed() >= wait {
             return Err(error);
         }
@@ -337,12 +356,15 @@ async fn remove(
     let view = admin.overview().await;
     let node = find(&view, name)?;
     if !view.registry.retired.contains(&node) {
-        if findings(&view).iter().any(|it| it.set == FIRST_SET && has_no_majority(&view, it)) {
+        let blocks_first_set =
+            |finding: &Finding| finding.set == FIRST_SET && has_no_majority(&view, finding);
+        if findings(&view).iter().any(blocks_first_set) {
             return Err(AdminError::from(RemovalRefusal::NoMajority(FIRST_SET)).into());
         }
         admin.remove(node).await?;
         wait_until_retired(admin, node, wait).await?;
     }
+
     let fate = if admin.registry().displaced.contains(&node) {
         "may hold writes that the cluster lacks: see `synod node export --help`"
     } else {
@@ -370,9 +392,11 @@ fn find(view: &Overview, name: &NodeName) -> Result<NodeId, CliError> {
         NodeName::Address(addr) => addr,
     };
     let nodes = view.registry.nodes.iter().filter(|(_, entry)| entry.address == addr.as_str());
-    let found = nodes.max_by_key(|(node, _)| view.is_up(**node));
-    let message = || format!("not applied: there is no node at {addr}: see `synod node list`");
-    found.map(|(node, _)| *node).ok_or_else(|| CliError::new(Exit::NotFound, message()))
+    let Some((node, _)) = nodes.max_by_key(|(node, _)| view.is_up(**node)) else {
+        let message = format!("not applied: there is no node at {addr}: see `synod node list`");
+        return Err(CliError::new(Exit::NotFound, message));
+    };
+    Ok(*node)
 }
 
 fn has_no_majority(view: &Overview, finding: &Finding) -> bool {
@@ -399,39 +423,45 @@ async fn wait_until_retired(
             return Err(CliError::new(Exit::Refused, message));
         }
         has_left = !view.registry.is_staying(node);
+
         let found = findings(&view);
-        let steps = found.iter().filter(|finding| finding.severity == Severity::InProgress);
-        let steps: Vec<_> = steps.map(|finding| finding.text.clone()).collect();
+        let steps: Vec<_> = found
+            .iter()
+            .filter(|finding| finding.severity == Severity::InProgress)
+            .map(|finding| finding.text.clone())
+            .collect();
         for step in steps.iter().filter(|step| !shown.contains(*step)) {
             eprintln!("{step}");
         }
+
         // A node that is down does not stop the steps, as long as its group has a majority.
         let is_draining = view.registry.sets.values().any(|set| set.phase == Phase::Draining);
         let is_needed =
             |set| is_draining || set == FIRST_SET || view.registry.set_of(node) == Some(set);
-        let mut blocked =
-            found.iter().filter(|it| it.severity == Severity::Blocked && is_needed(it.set));
-        let reason = match blocked.find(|it| steps.is_empty() || has_no_majority(&view, it)) {
-            Some(finding) => {
-                (unblocked_at.elapsed() >= BLOCKED_TIMEOUT).then(|| finding.text.clone())
+        let blocker = found
+            .iter()
+            .filter(|finding| finding.severity == Severity::Blocked && is_needed(finding.set))
+            .find(|finding| steps.is_empty() || has_no_majority(&view, finding));
+        match blocker {
+            None => unblocked_at = Instant::now(),
+            Some(finding) if unblocked_at.elapsed() >= BLOCKED_TIMEOUT => {
+                return Err(unfinished_removal(node, &finding.text));
             }
-            None => {
-                unblocked_at = Instant::now();
-                None
-            }
-        };
-        let expired =
-            || (start.elapsed() >= wait).then(|| "repeat the command to keep waiting".to_owned());
-        if let Some(reason) = reason.or_else(expired) {
-            let message = format!(
-                "the removal of node {} is unfinished, and goes on by itself: {reason}",
-                node.0
-            );
-            return Err(CliError::new(Exit::Unknown, message));
+            Some(_) => {}
         }
+        if start.elapsed() >= wait {
+            return Err(unfinished_removal(node, "repeat the command to keep waiting"));
+        }
+
         shown = steps;
         sleep(POLL_INTERVAL).await;
     }
+}
+
+fn unfinished_removal(NodeId(id): NodeId, reason: &str) -> CliError {
+    let message =
+        format!("the removal of node {id} is unfinished, and goes on by itself: {reason}");
+    CliError::new(Exit::Unknown, message)
 }
 
 const LIST_HELP: &str = "\

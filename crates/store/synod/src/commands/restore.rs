@@ -44,52 +44,37 @@ pub(crate) struct RestoreFlags {
 
 pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let path = flags.file.clone();
-    let (file, header, totals) = open_verified(&path)?;
+    let timeout = flags.writers.client.timeout;
+    let VerifiedBackup { file, header, totals } = open_verified(&path)?;
+
     let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
-    let mut client = store_addr.client(flags.writers.client.timeout)?;
+    let mut client = store_addr.client(timeout)?;
     let store = client.require(Feature::Backups).await?.clone();
     let has_keys = client.first_entry(KeyRange::default()).await?.is_some();
     if has_keys && !flags.force {
         let hint = "restore into a new store, or use --force to write over its keys";
-        return Err(CliError::new(
-            Exit::Refused,
-            format!("not applied: the store has keys: {hint}"),
-        ));
+        let message = format!("not applied: the store has keys: {hint}");
+        return Err(CliError::new(Exit::Refused, message));
     }
-    let mut admin = room::admin(&store_addr, flags.writers.client.timeout).await?;
+
+    let mut admin = room::admin(&store_addr, timeout).await?;
     if let Some(admin) = &mut admin {
         let map = store.shardkv().latest_map().await?;
-        let needs = room::Needs::of_backup(&file, totals, map, has_keys);
-        needs.map_err(|error| read_error(&path, error))?.check(&mut client, admin).await?;
+        let needs = room::Needs::of_backup(&file, totals, map, has_keys)
+            .map_err(|error| read_error(&path, error))?;
+        needs.check(&mut client, admin).await?;
     }
+
     // The old store may have issued versions after the backup, which clients may still compare.
     // So may an earlier restore of the same file, which the time in microseconds has outrun.
     let skipped = Timestamp::from(SystemTime::now()).0;
     store.skip_versions(Version(header.summary.last_version.0.saturating_add(skipped))).await?;
     let token = header.token_floor(SystemTime::now().into());
-    skip_tokens(&store_addr, token, flags.writers.client.timeout).await?;
-    let read = move |batches: &mut Batches| {
-        let failed = |error| read_error(&path, error);
-        let (mut reader, _) = Reader::open(file).map_err(failed)?;
-        let mut progress = Progress::new("restoring", totals.keys);
-        let now = Timestamp::from(SystemTime::now());
-        let mut expired = 0_u64;
-        while let Some(put @ (.., deadline)) = reader.next_key().map_err(failed)? {
-            expired += u64::from(deadline.is_some_and(|deadline| deadline <= now));
-            batches.push(put)?;
-            progress.update(reader.totals());
-        }
-        drop(progress);
-        if expired > 0 {
-            // All keys are sent, and the time of each group decides which it keeps.
-            eprintln!(
-                "keys that have expired since the backup, by this machine's clock: {expired}"
-            );
-        }
-        Ok(())
-    };
+    skip_tokens(&store_addr, token, timeout).await?;
+
+    let read = move |batches: &mut Batches| read_keys(&path, file, totals, batches);
     // A node whose memory or disk is full of its log has room again after its next snapshot.
-    let write = load::write_all(&store_addr, &flags.writers, flags.writers.client.timeout, read);
+    let write = load::write_all(&store_addr, &flags.writers, timeout, read);
     let written = match &mut admin {
         Some(admin) => admin.while_restoring(write).await,
         None => write.await,
@@ -99,6 +84,35 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
         CliError::new(Exit::Unknown, message)
     })?;
     print_summary("restored", &flags.file, &header, totals, format)
+}
+
+/// Pushes all keys of the backup in `file`. `path` names the backup in errors.
+fn read_keys(
+    path: &Path,
+    file: File,
+    totals: Totals,
+    batches: &mut Batches,
+) -> Result<(), CliError> {
+    let failed = |error| read_error(path, error);
+    let (mut reader, _) = Reader::open(file).map_err(failed)?;
+    let mut progress = Progress::new("restoring", totals.keys);
+    let now = Timestamp::from(SystemTime::now());
+    let mut expired = 0_u64;
+    while let Some(put) = reader.next_key().map_err(failed)? {
+        let (_, _, deadline) = put;
+        if deadline.is_some_and(|deadline| deadline <= now) {
+            expired += 1;
+        }
+        batches.push(put)?;
+        progress.update(reader.totals());
+    }
+    drop(progress);
+
+    if expired > 0 {
+        // All keys are sent, and the time of each group decides which it keeps.
+        eprintln!("keys that have expired since the backup, by this machine's clock: {expired}");
+    }
+    Ok(())
 }
 
 /// Runs `synod check backup`.
@@ -123,15 +137,24 @@ fn open(path: &Path) -> Result<File, CliError> {
     Ok(file)
 }
 
-/// Verifies the input, and returns a file from which to read it again. A pipe is copied.
-fn open_verified(path: &Path) -> Result<(File, Header, Totals), CliError> {
+/// A backup that was read to its end and found intact.
+struct VerifiedBackup {
+    /// A file from which to read the backup again, from its start.
+    file: File,
+    header: Header,
+    totals: Totals,
+}
+
+/// Verifies the input. A pipe is copied to a temporary file, because it can be read only once.
+fn open_verified(path: &Path) -> Result<VerifiedBackup, CliError> {
     let input = open(path)?;
     let can_reread = input.metadata()?.is_file() && (&input).stream_position()? == 0;
-    let copy = (!can_reread).then(tempfile::tempfile).transpose().map_err(copy_error)?;
+    let copy = if can_reread { None } else { Some(tempfile::tempfile().map_err(copy_error)?) };
     let (header, totals) = verify(path, &input, copy.as_ref())?;
+
     let mut file = copy.unwrap_or(input);
     file.rewind()?;
-    Ok((file, header, totals))
+    Ok(VerifiedBackup { file, header, totals })
 }
 
 /// Reads all of `input`, and writes it to `copy` if that is given.
@@ -139,12 +162,17 @@ fn verify(path: &Path, input: &File, copy: Option<&File>) -> Result<(Header, Tot
     let failed = |error| read_error(path, error);
     let (mut reader, header) = Reader::open(input).map_err(failed)?;
     let mut copy = copy.map(|file| Writer::new(file, header)).transpose().map_err(copy_error)?;
+
     let mut progress = Progress::new("verifying", header.summary.keys);
     while let Some(put) = reader.next_key().map_err(failed)? {
-        copy.as_mut().map(|copy| copy.add(&put)).transpose().map_err(copy_error)?;
+        if let Some(copy) = &mut copy {
+            copy.add(&put).map_err(copy_error)?;
+        }
         progress.update(reader.totals());
     }
-    copy.map(Writer::finish).transpose().map_err(copy_error)?;
+    if let Some(copy) = copy {
+        copy.finish().map_err(copy_error)?;
+    }
     Ok((header, reader.totals()))
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use clap::Args;
-use datastore::{KeyRange, Projection, Scan};
+use datastore::{Entry, KeyRange, Projection, Scan};
 use serde_json::json;
 
 use crate::{
@@ -44,11 +44,11 @@ impl ScanFlags {
     /// Returns the keys that meet all given bounds.
     fn range(&self) -> KeyRange {
         let prefix = KeyRange::prefix(self.prefix.clone());
+        // The range of a single key ends at the next possible key.
         let after = self.after.clone().and_then(|key| KeyRange::single(key).end);
-        KeyRange {
-            start: self.start.clone().into_iter().chain(after).fold(prefix.start, Ord::max),
-            end: self.end.clone().into_iter().chain(prefix.end).min(),
-        }
+        let starts = [self.start.clone(), after].into_iter().flatten();
+        let ends = [self.end.clone(), prefix.end].into_iter().flatten();
+        KeyRange { start: starts.fold(prefix.start, Ord::max), end: ends.min() }
     }
 }
 
@@ -60,21 +60,26 @@ pub(crate) async fn run(
     let has_values = !flags.keys_only && !flags.count_only;
     let projection = if has_values { Projection::Values } else { Projection::Keys };
     let scan = Scan { range: flags.range(), limit: flags.limit.unwrap_or(usize::MAX), projection };
+
     let mut count = 0;
-    let mut ambiguous = 0;
-    let mut on_page = |page: Vec<_>| {
+    let mut ambiguous = 0_u64;
+    let mut on_page = |page: Vec<(Bytes, Entry)>| {
         count += page.len();
         if flags.count_only || page.is_empty() {
             return Ok(());
         }
-        let lines = page.iter().map(|(key, entry): &(Bytes, _)| {
+        let mut lines = Vec::new();
+        for (key, entry) in &page {
             let line = format_entry(key, entry, projection, format);
-            ambiguous += u64::from(key.contains(&b'\t') || line.contains(&b'\n'));
-            line
-        });
-        output::print_data(&Vec::from_iter(lines).join(&b'\n'))
+            if key.contains(&b'\t') || line.contains(&b'\n') {
+                ambiguous += 1;
+            }
+            lines.push(line);
+        }
+        output::print_data(&lines.join(&b'\n'))
     };
     client.scan(scan, &mut on_page).await?;
+
     if flags.count_only {
         let text = count.to_string();
         return output::print_result(format, &json!({"count": count}), &text, &text);

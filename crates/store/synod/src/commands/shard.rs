@@ -172,10 +172,12 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
     if let StoreAddr::Cluster { .. } = store_addr {
         flags.command.check_under_start()?;
     }
+
     let store = store_addr.connect_shards(seed);
     let mut master = Client::new(store.master().clone(), seed);
     master.timeout = flags.client.timeout;
     let mut admin = Admin { store, master, format };
+
     match flags.command {
         ShardCommand::Groups => admin.print_groups().await,
         ShardCommand::Config { number } => admin.print_config(number.map(ConfigNum)).await,
@@ -184,12 +186,12 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
             let map = admin.master.map(None).await?;
             let joining = admin.prepare_join(group, peers).await?;
             admin.check_one_layer(&map, &joining).await?;
-            admin.reconfigure(Change::Join(joining), wait).await
+            admin.reconfigure(Change::Join(joining), Until::of(wait)).await
         }
         ShardCommand::Leave { group, lost: true, .. } => admin.declare_lost(&group).await,
         ShardCommand::Leave { group, allow_empty, drain, lost: false } => {
             let gids = group.into_iter().map(Gid).collect();
-            admin.reconfigure(Change::Leave { gids, allow_empty }, drain).await
+            admin.reconfigure(Change::Leave { gids, allow_empty }, Until::of(drain)).await
         }
         ShardCommand::Move { shard, key, group, wait } => {
             let shard = match key {
@@ -205,7 +207,7 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
                 None => ShardId(shard.unwrap_or_default()),
             };
             admin.check_space(shard, Gid(group)).await?;
-            admin.reconfigure(Change::Move(shard, Gid(group)), wait).await
+            admin.reconfigure(Change::Move(shard, Gid(group)), Until::of(wait)).await
         }
         ShardCommand::Rebalance { automatic: Some(is_enabled), .. } => {
             admin.master.set_auto_rebalance(is_enabled).await?;
@@ -223,8 +225,24 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
                 Scheme::HashTag => shardmaster::Scheme::HashTag,
                 Scheme::FirstByte => shardmaster::Scheme::FirstByte,
             };
-            admin.reconfigure(Change::SetSharding(scheme, shards), false).await
+            admin.reconfigure(Change::SetSharding(scheme, shards), Until::Committed).await
         }
+    }
+}
+
+/// How long a command waits for its new configuration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Until {
+    /// Until the shardmaster has it. The shards move afterwards.
+    Committed,
+    /// Until every group has installed it.
+    Installed,
+}
+
+impl Until {
+    /// Converts the flag `--wait` or `--drain`.
+    fn of(should_wait: bool) -> Self {
+        if should_wait { Self::Installed } else { Self::Committed }
     }
 }
 
@@ -236,12 +254,15 @@ struct Admin {
 }
 
 impl Admin {
-    /// Changes the configuration and, with `wait`, waits until every group has installed it.
-    async fn reconfigure(&mut self, change: Change, wait: bool) -> Result<(), CliError> {
+    /// Changes the configuration, waits as long as `until` says, and prints the result.
+    async fn reconfigure(&mut self, change: Change, until: Until) -> Result<(), CliError> {
+        let wait = until == Until::Installed;
         let draining = match &change {
             Change::Leave { gids, .. } if wait => gids.clone(),
             _ => BTreeSet::new(),
         };
+
+        // A command that waits may be a repetition, whose change the shardmaster has already made.
         let num = match self.master.change(change.clone()).await {
             Err(shardmaster::Error::Refused(Refusal::NoSuchGroup(gid))) if !draining.is_empty() => {
                 self.find_leave_config(&draining, gid).await?
@@ -251,6 +272,7 @@ impl Admin {
             }
             result => result?,
         };
+
         if wait {
             self.wait_until_installed(num).await?;
         }
@@ -262,7 +284,7 @@ impl Admin {
                 return Err(CliError::new(Exit::Refused, message));
             }
         }
-        self.print_changed(num, wait)
+        self.print_changed(num, until)
     }
 
     /// Refuses to copy `shard` to a group that is out of space. That group would wait for the shard, and
@@ -270,13 +292,14 @@ impl Admin {
     async fn check_space(&mut self, shard: ShardId, gid: Gid) -> Result<(), CliError> {
         let map = self.master.map(None).await?;
         // The shardmaster refuses an unknown group, and a move that was made before.
-        if map.members(gid).is_none() || map.shards_of(gid).any(|it| it == shard) {
+        if map.members(gid).is_none() || map.shards_of(gid).any(|owned| owned == shard) {
             return Ok(());
         }
+
         let group = self.store.group(gid, &map);
         let nodes = replica_statuses(&group, PROBE_TIMEOUT).await;
         let mut statuses = nodes.iter().flat_map(|(_, status)| status);
-        let Some(full) = statuses.find(|it| it.replica.is_full) else { return Ok(()) };
+        let Some(full) = statuses.find(|status| status.replica.is_full) else { return Ok(()) };
         let serving = group_overview(group, PROBE_TIMEOUT).await.unwrap_or_default().serving;
         if serving.iter().any(|(served, _)| *served == shard) {
             return Ok(());
@@ -300,6 +323,7 @@ impl Admin {
                     return Err(CliError::new(Exit::Refused, message));
                 }
             }
+
             match self.master.change(Change::DeclareLost(gid)).await {
                 Err(shardmaster::Error::Refused(Refusal::LastGroup)) => {
                     let message = "not applied: no group would be left: join a new one first";
@@ -308,9 +332,10 @@ impl Admin {
                 result => result?,
             };
         }
+
         let num = self.master.map(None).await?.num;
         self.wait_until_installed(num).await?;
-        self.print_changed(num, true)
+        self.print_changed(num, Until::Installed)
     }
 
     /// Rebalances, and prints the moves that were made. A plan read earlier could differ from them.
@@ -323,17 +348,20 @@ impl Admin {
             }
             Err(_) => eprintln!("cannot list the moves: see synod shard config --number {}", num.0),
         }
-        self.print_changed(num, false)
+        self.print_changed(num, Until::Committed)
     }
 
     fn print_moves(&self, moves: impl IntoIterator<Item = (ShardId, Gid)>) -> Result<(), CliError> {
-        moves.into_iter().try_for_each(|(shard, to)| {
+        for (shard, to) in moves {
             let text = format!("{shard} to {to}");
-            output::print_result(self.format, &json!({"shard": shard.0, "to": to.0}), &text, &text)
-        })
+            let object = json!({"shard": shard.0, "to": to.0});
+            output::print_result(self.format, &object, &text, &text)?;
+        }
+        Ok(())
     }
 
-    fn print_changed(&self, num: ConfigNum, is_installed: bool) -> Result<(), CliError> {
+    fn print_changed(&self, num: ConfigNum, until: Until) -> Result<(), CliError> {
+        let is_installed = until == Until::Installed;
         let text = format!("ok, {num} is {}installed", if is_installed { "" } else { "being " });
         let object = json!({"config": num.0, "installed": is_installed});
         output::print_result(self.format, &object, &num.0.to_string(), &text)
@@ -342,19 +370,19 @@ impl Admin {
     /// Waits until every group has installed configuration `num`, and prints the progress.
     async fn wait_until_installed(&mut self, num: ConfigNum) -> Result<(), CliError> {
         let deadline = Instant::now() + self.master.timeout.max(INSTALL_TIMEOUT);
-        while !self
-            .master
-            .wait_until_installed(num, PROGRESS_INTERVAL)
-            .await
-            .map_err(|error| wait_failed(num, error))?
-        {
+        loop {
+            let waited = self.master.wait_until_installed(num, PROGRESS_INTERVAL).await;
+            let is_installed = waited.map_err(|error| wait_failed(num, error))?;
+            if is_installed {
+                return Ok(());
+            }
+
             let progress = self.describe_progress().await;
             if Instant::now() >= deadline {
                 return Err(wait_failed(num, progress));
             }
             eprintln!("{progress}");
         }
-        Ok(())
     }
 
     /// Counts the shards that have not reached their owner, and names the groups that are behind.
@@ -364,11 +392,17 @@ impl Admin {
         };
         let draining = overview.draining_groups();
         let shardmaster::Overview { map, installed, .. } = overview;
+        let has_installed = |gid: Gid, num: ConfigNum| {
+            installed.get(&gid).is_some_and(|installed| *installed >= num)
+        };
+
         let mut moving = map.shards_of(Gid::NONE).count();
         let mut behind = String::new();
-        for &gid in
-            map.groups.keys().chain(&draining).filter(|gid| installed.get(gid) < Some(&map.num))
-        {
+        for &gid in map.groups.keys().chain(&draining) {
+            if has_installed(gid, map.num) {
+                continue;
+            }
+
             let group = self.store.group(gid, &map);
             let nodes = replica_statuses(&group, PROBE_TIMEOUT).await;
             let is_full =
@@ -380,10 +414,11 @@ impl Admin {
                 Some(_) => "is not done",
             };
             behind += &format!("; {gid} {state}");
+
             let serving = overview.unwrap_or_default().serving;
             let missing = map.shards().filter(|(shard, assignment)| {
                 assignment.gid == gid
-                    && installed.get(&gid) < Some(&assignment.since)
+                    && !has_installed(gid, assignment.since)
                     && !serving.iter().any(|(served, _)| served == shard)
             });
             moving += missing.count();
@@ -398,17 +433,23 @@ impl Admin {
         change: &Change,
     ) -> Result<Option<ConfigNum>, CliError> {
         let map = self.master.map(None).await?;
-        Ok(match change {
+        match change {
             Change::Move(shard, to) if to.is_some() && map.owner(*shard) == *to => {
-                map.assignment(*shard).map(|assignment| assignment.since)
+                Ok(map.assignment(*shard).map(|assignment| assignment.since))
             }
-            Change::Join(joining) => joining.iter().try_fold(ConfigNum(0), |num, (gid, group)| {
-                let joined = map.groups.get(gid)?;
-                let is_same = joined.members == group.members && joined.identity == group.identity;
-                is_same.then_some(num.max(joined.joined_at))
-            }),
-            _ => None,
-        })
+            Change::Join(joining) => {
+                let mut last_join = ConfigNum(0);
+                for (gid, group) in joining {
+                    let Some(joined) = map.groups.get(gid) else { return Ok(None) };
+                    if joined.members != group.members || joined.identity != group.identity {
+                        return Ok(None);
+                    }
+                    last_join = last_join.max(joined.joined_at);
+                }
+                Ok(Some(last_join))
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Checks that the groups can join, and learns their identities.
@@ -420,6 +461,7 @@ impl Admin {
         if group.len() != peers.len() {
             return Err(CliError::usage("each --group needs its own --peers, in the same order"));
         }
+
         let mut joining = BTreeMap::new();
         for (gid, peers) in group.into_iter().map(Gid).zip(peers) {
             self.check_can_join(gid, &peers).await.map_err(|CliError { exit, message }| {
@@ -469,17 +511,22 @@ impl Admin {
         absent: Gid,
     ) -> Result<ConfigNum, CliError> {
         let map = self.master.overview().await?.map;
-        let left_at = gids.iter().map(|gid| map.removed.get(gid).map(|group| group.left_at));
-        let left_at: Option<Vec<ConfigNum>> = left_at.collect();
-        let left_at = left_at.filter(|_| !gids.iter().any(|gid| map.groups.contains_key(gid)));
-        left_at.and_then(|configs| configs.into_iter().max()).ok_or_else(|| {
-            let hint = if map.removed.contains_key(&absent) {
-                "it has left but may still be needed; drain it separately"
-            } else {
-                "if it has left, it is no longer needed"
-            };
-            CliError::new(Exit::NotFound, format!("there is no {absent}: {hint}"))
-        })
+        let left_at: Option<Vec<ConfigNum>> =
+            gids.iter().map(|gid| map.removed.get(gid).map(|group| group.left_at)).collect();
+        let has_member = gids.iter().any(|gid| map.groups.contains_key(gid));
+        if !has_member
+            && let Some(configs) = left_at
+            && let Some(last) = configs.into_iter().max()
+        {
+            return Ok(last);
+        }
+
+        let hint = if map.removed.contains_key(&absent) {
+            "it has left but may still be needed; drain it separately"
+        } else {
+            "if it has left, it is no longer needed"
+        };
+        Err(CliError::new(Exit::NotFound, format!("there is no {absent}: {hint}")))
     }
 
     /// Checks that a group has a leader, consists of `peers`, and has no newer configuration than
@@ -506,15 +553,17 @@ impl Admin {
                 }
             }
         };
-        let voters: BTreeSet<_> =
-            leader.consensus.membership.iter().flat_map(|it| it.voters.keys().copied()).collect();
+
+        let voters: BTreeSet<_> = match &leader.consensus.membership {
+            Some(membership) => membership.voters.keys().copied().collect(),
+            None => BTreeSet::new(),
+        };
         if !voters.iter().eq(peers.0.keys()) {
             let voters = output::comma_separated(voters.iter().map(|node| node.0));
-            return Err(CliError::new(
-                Exit::Environment,
-                format!("--peers must list nodes {voters}"),
-            ));
+            let message = format!("--peers must list nodes {voters}");
+            return Err(CliError::new(Exit::Environment, message));
         }
+
         let Some(overview) = group_overview(group, timeout).await else {
             return Err(CliError::new(Exit::Environment, "it did not report its configuration"));
         };
@@ -534,9 +583,9 @@ impl Admin {
         for gid in map.groups.keys().copied().chain(overview.draining_groups()) {
             let installed = overview.installed.get(&gid).map_or(0, |num| num.0);
             let ops_per_second = overview.load.get(&gid).copied().unwrap_or_default();
-            let nodes = map.members(gid).into_iter().flatten();
-            let nodes =
-                nodes.map(|(id, addr)| format!("{}={addr}", id.0)).collect::<Vec<_>>().join(",");
+            let members = map.members(gid).into_iter().flatten();
+            let members: Vec<_> = members.map(|(id, addr)| format!("{}={addr}", id.0)).collect();
+            let nodes = members.join(",");
             let shards = map.shards_of(gid).count();
             let has_left = !map.groups.contains_key(&gid);
             let object = json!({
@@ -550,6 +599,7 @@ impl Admin {
             output::print_if_json(self.format, &object)?;
             rows.push(row![gid.0, shards, has_left, installed, ops_per_second, nodes]);
         }
+
         if self.format != Format::Json {
             return output::print_table(
                 self.format,
@@ -565,24 +615,24 @@ impl Admin {
 
     async fn print_config(&mut self, num: Option<ConfigNum>) -> Result<(), CliError> {
         let map = self.master.map(num).await?;
-        if let Some(num) = num.filter(|num| *num > map.num) {
+        if let Some(num) = num
+            && num > map.num
+        {
             let message = format!("{num} does not exist yet: {} is the latest", map.num);
             return Err(CliError::new(Exit::NotFound, message));
         }
+
         let groups: Vec<_> = map.groups.keys().map(|gid| gid.0).collect();
         let owners: Vec<_> = map.assignments.iter().map(|assignment| assignment.gid.0).collect();
         let object = json!({"config": map.num.0, "groups": groups, "shards": owners});
-        output::print_result(
-            self.format,
-            &object,
-            "",
-            &format!("{}, {} shards", map.num, owners.len()),
-        )?;
-        let rows = map
-            .groups
-            .keys()
-            .map(|gid| row![gid.0, format_ranges(map.shards_of(*gid).map(|shard| shard.0))]);
-        output::print_table(self.format, &["GROUP", "SHARDS"], &Vec::from_iter(rows))
+        let title = format!("{}, {} shards", map.num, owners.len());
+        output::print_result(self.format, &object, "", &title)?;
+
+        let mut rows = Vec::new();
+        for &gid in map.groups.keys() {
+            rows.push(row![gid.0, format_ranges(map.shards_of(gid).map(|shard| shard.0))]);
+        }
+        output::print_table(self.format, &["GROUP", "SHARDS"], &rows)
     }
 }
 

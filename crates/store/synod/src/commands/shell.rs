@@ -7,7 +7,6 @@
 mod commands;
 
 use std::{
-    collections::BTreeSet,
     io::{self, BufRead, IsTerminal, Read},
     ops::ControlFlow::{self, Break, Continue},
     path::PathBuf,
@@ -61,6 +60,7 @@ pub(crate) async fn run(
     if flags.history_file.as_ref().is_some_and(|path| path.as_os_str() == "-") {
         return Err(CliError::usage("--history-file is read too: name a file, or /dev/null"));
     }
+
     let store_addr = StoreAddr::find(&flags.client, Need::Any).await?;
     let mut shell = Shell {
         commands: Commands::of(program, &store_addr),
@@ -72,6 +72,7 @@ pub(crate) async fn run(
         format,
         is_timing: false,
     };
+
     let result = if io::stdin().is_terminal() {
         shell.run_interactive(flags).await
     } else {
@@ -92,7 +93,10 @@ fn all_addresses(given: Endpoints, store_addr: &StoreAddr) -> String {
         Endpoints::Nodes(nodes) => nodes.to_string(),
         Endpoints::Seeds(seeds) => {
             let addrs = seeds.into_iter().chain(store_addr.nodes().0.into_values());
-            Vec::from_iter(addrs.map(|addr| addr.to_string()).collect::<BTreeSet<_>>()).join(",")
+            let mut addrs: Vec<_> = addrs.map(|addr| addr.to_string()).collect();
+            addrs.sort();
+            addrs.dedup();
+            addrs.join(",")
         }
     }
 }
@@ -123,11 +127,11 @@ fn read_command() -> Result<String, CliError> {
             break;
         }
     }
-    if text.len() < MAX_COMMAND_BYTES {
-        Ok(text)
-    } else {
-        Err(CliError::usage(format!("a command exceeds {MAX_COMMAND_BYTES} bytes")))
+
+    if text.len() >= MAX_COMMAND_BYTES {
+        return Err(CliError::usage(format!("a command exceeds {MAX_COMMAND_BYTES} bytes")));
     }
+    Ok(text)
 }
 
 struct Shell {
@@ -151,11 +155,13 @@ impl Shell {
             env!("CARGO_PKG_VERSION"),
             self.store_addr
         );
-        let editor = LineEditor::open(flags.history_file.clone(), self.commands.names());
-        let mut editor = editor.context("cannot use this terminal")?;
+        let mut editor = LineEditor::open(flags.history_file.clone(), self.commands.names())
+            .context("cannot use this terminal")?;
         // From here on SIGINT does not end the process, not even between two commands.
         let _handler = unix::signal(unix::SignalKind::interrupt())?;
+
         loop {
+            // The editor moves to the thread that reads, and comes back with the text.
             let text;
             (text, editor) = blocking(move || (editor.read(), editor)).await;
             let text = match text {
@@ -163,6 +169,7 @@ impl Shell {
                 Err(ReadlineError::Eof) => return Ok(()),
                 text => text.context("cannot read from the terminal")?,
             };
+
             tokio::select! {
                 result = self.execute_all(&text) => match result {
                     Ok(Continue(())) => {}
@@ -201,7 +208,9 @@ impl Shell {
                 }
                 Err(CliError { exit, message }) => {
                     CliError::new(exit, format!("line {line}: {message}")).report();
-                    result = result.and(Err(CliError::silent(exit)));
+                    if result.is_ok() {
+                        result = Err(CliError::silent(exit));
+                    }
                 }
             }
             line += text.lines().count();
@@ -211,7 +220,9 @@ impl Shell {
 
     /// Executes the commands in `text`, up to the first failure or `quit`.
     async fn execute_all(&mut self, text: &str) -> Result<ControlFlow<()>, CliError> {
-        for words in split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))? {
+        let commands =
+            split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))?;
+        for words in commands {
             let start = Instant::now();
             match self.commands.parse(&words, self.format)? {
                 Action::Builtin(Builtin::Quit) => return Ok(Break(())),
@@ -237,25 +248,29 @@ impl Shell {
     }
 
     fn client(&mut self) -> Result<&mut Client, CliError> {
-        Ok(match &mut self.client {
+        let client = match self.client.take() {
             Some(client) => client,
-            none => none.insert(self.store_addr.client(self.timeout)?),
-        })
+            None => self.store_addr.client(self.timeout)?,
+        };
+        Ok(self.client.insert(client))
     }
 
     /// Runs `synod` with the shell's settings, which flags among `arguments` override.
     async fn run_program(&mut self, arguments: &[String]) -> Result<(), CliError> {
         let is_interactive = io::stdin().is_terminal();
-        let cluster = self.store_addr.identity().cluster();
-        let mut child = supervisor::this_program()?
+        let mut command = supervisor::this_program()?;
+        command
             .args(arguments)
             .env("SYNOD_ADDR", &self.addr)
-            .envs(cluster.map(|id| (SHELL_CLUSTER, format!("{id} {}", self.addr))))
             .env("SYNOD_TIMEOUT", humantime::format_duration(self.timeout).to_string())
             // The child must not read the rest of a script.
-            .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() })
-            .spawn()
-            .context("not applied: cannot start a process")?;
+            .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() });
+        if let Some(cluster) = self.store_addr.identity().cluster() {
+            command.env(SHELL_CLUSTER, format!("{cluster} {}", self.addr));
+        }
+        let mut child = command.spawn().context("not applied: cannot start a process")?;
+
+        // Ctrl-C drops this future. `self.child` then lets the shell still wait for the child.
         let status = self.child.insert(spawn_blocking(move || child.wait())).await;
         self.child = None;
         let code = match status.expect("waiting does not panic")?.code() {
@@ -263,6 +278,7 @@ impl Shell {
             Some(code) => code,
             None => return Err(interrupted()),
         };
+
         // The child has reported the cause. A script adds the line.
         Err(if is_interactive {
             CliError::silent(exit_for(code))

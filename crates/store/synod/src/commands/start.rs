@@ -13,6 +13,7 @@ use cluster::{
     probe::{Hosted, Probe},
 };
 use net::{Addr, HostPort};
+use paxosrsm::memory::MemoryLimit;
 use wal::OpenError;
 
 use crate::{
@@ -76,38 +77,48 @@ pub(crate) struct StartFlags {
     gateway: GatewayFlags,
 }
 
+impl StartFlags {
+    fn config(&self, memory: &MemoryLimit) -> Config {
+        Config {
+            listen: self.listen.0.clone(),
+            advertise: self.advertise.clone().map(|addr| addr.0),
+            join: self.join.iter().map(|addr| addr.0.clone()).collect(),
+            is_single_node: self.single_node,
+            zone: self.zone.clone().unwrap_or_default(),
+            replicas: self.replicas,
+            down_after: self.down_after,
+            leader_lease: self.leader_lease,
+            quota_bytes: self.quota,
+            memory: Some(memory.clone()),
+            snapshot_bytes: self.snapshot_size,
+            network: security::network(),
+            ..Config::new(&self.data)
+        }
+    }
+}
+
 /// Runs a node until it fails, is removed, or receives a signal.
 pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliError> {
     let memory = flags.memory.limit()?;
-    let config = Config {
-        listen: flags.listen.0.clone(),
-        advertise: flags.advertise.clone().map(|addr| addr.0),
-        join: flags.join.iter().map(|addr| addr.0.clone()).collect(),
-        is_single_node: flags.single_node,
-        zone: flags.zone.clone().unwrap_or_default(),
-        replicas: flags.replicas,
-        down_after: flags.down_after,
-        leader_lease: flags.leader_lease,
-        quota_bytes: flags.quota,
-        memory: Some(memory.clone()),
-        snapshot_bytes: flags.snapshot_size,
-        network: security::network(),
-        ..Config::new(&flags.data)
-    };
+    let mut config = flags.config(&memory);
+
+    // Check the addresses and the directory first, so that a mistake leaves no data behind.
     let others: Vec<_> = config.join.iter().chain(&config.advertise).collect();
     security::check_reachable(&config.listen, &others, "use --listen 0.0.0.0:PORT")?;
     security::check_listen(&config.listen)?;
     data_dir::check_creatable(&flags.data)?;
     let mut ports = flags.gateway.bind(&config.listen)?;
     ports.memory = Some(memory.clone());
+    let remarks = ports.remarks.clone();
+    config.remarks.clone_from(&remarks);
+
     let signals = Signals::install(None)?;
     let explain = |error| node_error(error, &flags.data);
-    let remarks = ports.remarks.clone();
-    let config = Config { remarks: remarks.clone(), ..config };
     let guard = LoadGuard::new(&flags.data, (memory.bytes)())?;
     let mut node = Node::start(config).await.map_err(explain)?;
     let addr = local_addr(node.addr());
     tokio::spawn(guard.end_when_loaded(security::network(), addr.clone()));
+
     let monitor = monitor::of_node(LocalNode {
         addr: addr.clone(),
         hosted: Hosted::ByRegistry,
@@ -116,6 +127,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     });
     let gateway = ports.start(Some(addr.as_str()), monitor)?;
     signals.announce(node.addr(), format)?;
+
     let ready = report_ready(addr, &remarks);
     tokio::select! {
         result = node.wait() => {
@@ -137,17 +149,18 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
 async fn report_ready(addr: Addr, remarks: &[String]) -> Infallible {
     let read =
         async || Client::connect_over(security::network(), addr.as_str()).await?.get("").await;
-    let is_ready = async || match Probe::ask(&security::network(), &addr, &Hosted::ByRegistry).await
-    {
-        Ok(probe) => probe.obstacles().await.is_empty(),
-        Err(_) => false,
+    let is_ready = async || {
+        let probe = Probe::ask(&security::network(), &addr, &Hosted::ByRegistry).await;
+        let Ok(probe) = probe else { return false };
+        probe.obstacles().await.is_empty()
     };
     while read().await.is_err() || !is_ready().await {
         tokio::time::sleep(READY_INTERVAL).await;
     }
+
     let flag =
         if addr.as_str() == DEFAULT_ADDR { String::new() } else { format!(" --addr {addr}") };
-    let certs = security::certificates().map_or("", |_| " --certs DIR");
+    let certs = if security::certificates().is_some() { " --certs DIR" } else { "" };
     let hint = format!("try `synod put greeting hello{flag}{certs}`");
     match remarks {
         [] => eprintln!("the store is ready: {hint}"),

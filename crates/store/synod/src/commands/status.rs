@@ -52,8 +52,10 @@ fn print(inspection: &Inspection, format: Format, is_verbose: bool) -> Result<()
         Format::Json => output::print_bytes(inspection.to_json().as_bytes()),
         _ => table::print(inspection, format, is_verbose),
     };
+    if inspection.report.health.is_serving() {
+        return printed;
+    }
     match printed {
-        _ if inspection.report.health.is_serving() => printed,
         Ok(()) => Err(CliError::silent(Exit::CheckFailed)),
         Err(_) => Err(CliError::new(Exit::CheckFailed, inspection.report.summary())),
     }

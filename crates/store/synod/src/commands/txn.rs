@@ -71,6 +71,7 @@ pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError
     let store_addr = StoreAddr::find(&flags.client, Need::Keys).await?;
     let mut store = store_addr.client(flags.client.timeout)?;
     let client = &store.require(Feature::Transactions).await?.txn2pc().clone();
+
     match &flags.command {
         TxnCommand::Run { steps, file } => {
             let text = match file.as_ref().filter(|file| file.as_os_str() != "-") {
@@ -103,16 +104,17 @@ pub(crate) async fn execute(
     if ops.any(|(_, op)| matches!(op, Op::Expire(_))) {
         store.require(Feature::Expiry).await?;
     }
+
     // A minitransaction aborts if a condition fails, so `else` needs an interactive transaction.
-    let outcome = match &script.else_ops {
+    let Committed { conditions_held, results } = match &script.else_ops {
         None => {
             let body =
                 MiniTransaction { compares: script.compares.clone(), ops: script.then_ops.clone() };
-            client.txn(body).await.map(|results| (true, results))
+            Committed { conditions_held: true, results: client.txn(body).await? }
         }
-        Some(else_ops) => client.run(|txn| run_if_else(txn, script, else_ops)).await,
+        Some(else_ops) => client.run(|txn| run_if_else(txn, script, else_ops)).await?,
     };
-    let (conditions_held, results) = outcome?;
+
     let steps = match &script.else_ops {
         Some(else_ops) if !conditions_held => else_ops,
         _ => &script.then_ops,
@@ -127,53 +129,80 @@ pub(crate) async fn execute(
     Ok(())
 }
 
+/// The outcome of a transaction that has committed.
+struct Committed {
+    /// If this is false, the `else` branch has run.
+    conditions_held: bool,
+    /// One result for each step of the branch that has run.
+    results: Vec<OpResult>,
+}
+
 /// Evaluates the conditions and runs the matching branch as an interactive transaction, which the
-/// caller retries on a conflict. Returns whether the conditions held, and the results.
+/// caller retries on a conflict.
 async fn run_if_else(
     txn: Txn,
     script: &Script,
     else_ops: &[(Bytes, Op)],
-) -> Result<(bool, Vec<OpResult>), Error> {
+) -> Result<Committed, Error> {
     let mut conditions_held = true;
     for (key, compare) in &script.compares {
         // The transaction has no buffered writes yet, so these reads return the stored values.
-        conditions_held &= match compare {
+        let holds = match compare {
             Compare::Version(version) => txn.get_stored(key.clone()).await?.version == *version,
             Compare::Value(value) => txn.get(key.clone()).await?.as_ref() == Some(value),
             Compare::Exists => txn.get(key.clone()).await?.is_some(),
             Compare::Absent => txn.get(key.clone()).await?.is_none(),
         };
+        if !holds {
+            conditions_held = false;
+        }
     }
+
     let steps = if conditions_held { &script.then_ops[..] } else { else_ops };
     let mut results = Vec::with_capacity(steps.len());
     for (key, op) in steps {
-        // Versions are not printed, so 0 serves as a placeholder.
-        let mut result = OpResult::Written(datastore::Version(0));
-        match op {
-            Op::Put(value) => txn.put(key.clone(), value.clone()),
-            Op::Append(suffix) => txn.append(key.clone(), suffix.clone()),
-            Op::Token(token) => txn.put_fencing_token(key.clone(), *token),
-            Op::Get => {
-                let value = txn.get(key.clone()).await?;
-                result = OpResult::Read(ReadResult { value, ..ReadResult::default() });
-            }
-            Op::Delete => {
-                result = OpResult::Deleted(txn.get(key.clone()).await?.is_some());
-                txn.delete(key.clone());
-            }
-            Op::Expire(expiry) => {
-                result = OpResult::DeadlineSet(txn.get(key.clone()).await?.is_some());
-                txn.expire(key.clone(), *expiry);
-            }
-            Op::Add { delta, min, max } => {
-                txn.add(key.clone(), *delta, (*min, *max));
-                let sum = txn.get(key.clone()).await?.unwrap_or_default();
-                result = OpResult::Sum(String::from_utf8_lossy(&sum).parse().unwrap_or_default());
-            }
-        }
-        results.push(result);
+        results.push(run_step(&txn, key, op).await?);
     }
-    Ok((conditions_held, results))
+    Ok(Committed { conditions_held, results })
+}
+
+/// Runs one step in an interactive transaction, and returns its result as a minitransaction would.
+async fn run_step(txn: &Txn, key: &Bytes, op: &Op) -> Result<OpResult, Error> {
+    // Versions are not printed, so 0 serves as a placeholder.
+    let written = OpResult::Written(datastore::Version(0));
+    Ok(match op {
+        Op::Put(value) => {
+            txn.put(key.clone(), value.clone());
+            written
+        }
+        Op::Append(suffix) => {
+            txn.append(key.clone(), suffix.clone());
+            written
+        }
+        Op::Token(token) => {
+            txn.put_fencing_token(key.clone(), *token);
+            written
+        }
+        Op::Get => {
+            let value = txn.get(key.clone()).await?;
+            OpResult::Read(ReadResult { value, ..ReadResult::default() })
+        }
+        Op::Delete => {
+            let existed = txn.get(key.clone()).await?.is_some();
+            txn.delete(key.clone());
+            OpResult::Deleted(existed)
+        }
+        Op::Expire(expiry) => {
+            let exists = txn.get(key.clone()).await?.is_some();
+            txn.expire(key.clone(), *expiry);
+            OpResult::DeadlineSet(exists)
+        }
+        Op::Add { delta, min, max } => {
+            txn.add(key.clone(), *delta, (*min, *max));
+            let sum = txn.get(key.clone()).await?.unwrap_or_default();
+            OpResult::Sum(String::from_utf8_lossy(&sum).parse().unwrap_or_default())
+        }
+    })
 }
 
 fn print_results(
@@ -192,6 +221,7 @@ fn print_results(
             &json!({"committed": true, "conditions_held": conditions_held, "results": results}),
         );
     }
+
     if format == Format::Table {
         output::print_line(if conditions_held {
             "ok, committed"
@@ -199,6 +229,7 @@ fn print_results(
             "ok, committed the else branch"
         })?;
     }
+
     for ((key, _), result) in steps.iter().zip(results) {
         let value = match result {
             OpResult::Read(ReadResult { value: Some(value), .. }) => output::escape_cell(value),
@@ -251,16 +282,17 @@ const MAX_PRINTED_KEYS: usize = 32;
 
 /// Prints the prepared transactions of each group that answers.
 async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> {
-    let gids = BTreeSet::from_iter(client.shardkv().serving_groups().await?);
-    let mut rows = Vec::new();
-    let mut silent = Vec::new();
-    let query = |gid| {
+    let gids: BTreeSet<_> = client.shardkv().serving_groups().await?.into_iter().collect();
+    // Start all queries before waiting for the first.
+    let mut queries = Vec::new();
+    for gid in gids {
         let client = client.clone();
         let request = ShardRequest::GroupQuery(gid, Query::PreparedTxns);
-        (gid, tokio::spawn(async move { client.request(request).await }))
-    };
-    // Start all queries before waiting for the first.
-    let queries: Vec<_> = gids.into_iter().map(query).collect();
+        queries.push((gid, tokio::spawn(async move { client.request(request).await })));
+    }
+
+    let mut rows = Vec::new();
+    let mut silent = Vec::new();
     for (gid, query) in queries {
         let reply = query.await.expect("a query does not panic");
         let Ok(ShardReply::QueryResult(QueryResult::PreparedTxns(prepared))) = reply else {
@@ -287,6 +319,7 @@ async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> 
             rows.push(row![handle, gid.0, writes.join(" "), reads.join(" "), blocked.join(" ")]);
         }
     }
+
     let columns = ["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"];
     let printed = output::print_table(format, &columns, &rows);
     if silent.is_empty() {
@@ -348,7 +381,10 @@ impl Script {
             }
             step => {
                 let step = parse_op(step)?;
-                self.else_ops.as_mut().unwrap_or(&mut self.then_ops).push(step);
+                match &mut self.else_ops {
+                    Some(else_ops) => else_ops.push(step),
+                    None => self.then_ops.push(step),
+                }
             }
         }
         Ok(())

@@ -10,7 +10,7 @@ use crate::{
     error::{CliError, Exit},
     flags::Format,
     output,
-    output_file::{self, OutputFile},
+    output_file::{self, IfExists, OutputFile},
 };
 
 /// The subcommands of `synod user`.
@@ -70,8 +70,9 @@ fn add(path: &Path, name: &str, permissions: &Permissions) -> Result<String, Cli
             Error::Exists(_) => CliError::new(Exit::Refused, error),
             _ => CliError::new(Exit::Environment, error),
         })?;
-        let can_replace = lock.is_some();
-        let file = OutputFile::open(path, can_replace);
+
+        let if_exists = if lock.is_some() { IfExists::Replace } else { IfExists::Refuse };
+        let file = OutputFile::open(path, if_exists);
         match file.and_then(|file| file.write(|output| output.write_all(text.as_bytes()))) {
             // Another command has created the file meanwhile, and its user must stay.
             Err(error) if error.exit == Exit::Refused => {}

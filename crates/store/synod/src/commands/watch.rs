@@ -28,7 +28,7 @@ use crate::{
     features::Feature,
     flags::{ClientFlags, Format},
     output,
-    output_file::{self, OutputFile},
+    output_file::{self, IfExists, OutputFile},
     signals,
     store::{Client, Need, StoreAddr},
 };
@@ -65,6 +65,7 @@ pub(crate) async fn run(flags: &WatchFlags, format: Format) -> Result<(), CliErr
     let file = flags.position.as_deref().map(PositionFile::open).transpose()?;
     let saved = file.as_ref().and_then(|file| file.saved.clone());
     let should_list = flags.initial && saved.is_none();
+
     let store_addr = StoreAddr::find(&flags.client, Need::Keys).await?;
     let mut client = store_addr.client(flags.client.timeout)?;
     let range = KeyRange::prefix(flags.prefix.clone());
@@ -72,10 +73,12 @@ pub(crate) async fn run(flags: &WatchFlags, format: Format) -> Result<(), CliErr
     let watch = client.require(Feature::Watches).await?.watch(range.clone(), saved).await?;
     let listing =
         if should_list { Some(Listing::print(&mut client, range, format).await?) } else { None };
+
     let mut watcher = Watcher { watch, listing, file, save_time: Instant::now() };
     let mut interruption = pin!(signals::interruption()?);
     watcher.save()?;
     eprintln!("watching the prefix {:?} from {origin}", output::lossy_text(&flags.prefix));
+
     let mut printed = 0;
     let result = loop {
         if flags.count == Some(printed) {
@@ -87,7 +90,11 @@ pub(crate) async fn run(flags: &WatchFlags, format: Format) -> Result<(), CliErr
             () = sleep_until(watcher.save_time + MAX_SAVE_INTERVAL) => watcher.save()?,
             change = next_change(&mut watcher.watch) => match change {
                 // If printing fails, the position is past the change and must not be saved.
-                Ok(change) => printed += u64::from(watcher.on_change(&change, format)?),
+                Ok(change) => {
+                    if watcher.on_change(&change, format)? {
+                        printed += 1;
+                    }
+                }
                 Err(ended) => break Err(ended.into()),
             },
         }
@@ -132,8 +139,12 @@ impl Watcher {
     /// Saves the position, unless a watch from there would repeat what the listing has shown.
     fn save(&mut self) -> Result<(), CliError> {
         let position = self.watch.position();
-        self.listing.take_if(|listing| listing.is_passed_by(position));
-        if let (Some(file), None) = (&mut self.file, &self.listing) {
+        if self.listing.as_ref().is_some_and(|listing| listing.is_passed_by(position)) {
+            self.listing = None;
+        }
+        if self.listing.is_none()
+            && let Some(file) = &mut self.file
+        {
             file.save(position)?;
         }
         self.save_time = Instant::now();
@@ -153,35 +164,35 @@ impl Listing {
     async fn print(client: &mut Client, range: KeyRange, format: Format) -> Result<Self, CliError> {
         let mut versions = BTreeMap::new();
         let mut on_page = |page: Vec<(Bytes, Entry)>| {
-            page.into_iter().try_for_each(|(key, Entry { value, version, deadline })| {
+            for (key, Entry { value, version, deadline }) in page {
                 versions.insert(key.clone(), version);
                 let change = Change { key, version, write: Write::Set(value, deadline) };
-                output::print_line(format_change(&change, format))
-            })
+                output::print_line(format_change(&change, format))?;
+            }
+            Ok(())
         };
         client.scan(Scan::new(range.clone()), &mut on_page).await?;
-        Ok(Self {
-            versions,
-            end: client
-                .require(Feature::Watches)
-                .await?
-                .watch(range, None)
-                .await?
-                .position()
-                .clone(),
-        })
+
+        // A new watch begins at the store's present position.
+        let watch = client.require(Feature::Watches).await?.watch(range, None).await?;
+        Ok(Self { versions, end: watch.position().clone() })
     }
 
     /// Returns whether `change` is new, by the rules of [`Change::apply_to`] but without values.
     fn apply(&mut self, Change { key, version, write }: &Change) -> bool {
         match (self.versions.get(key), write) {
-            (Some(listed), _) if listed >= version => return false,
-            (_, Write::Set(..)) => drop(self.versions.insert(key.clone(), *version)),
-            (None, _) => return false,
-            (Some(_), Write::Delete) => drop(self.versions.remove(key)),
-            (Some(_), Write::Append(_) | Write::Deadline(_)) => {}
+            (Some(listed), _) if listed >= version => false,
+            (_, Write::Set(..)) => {
+                self.versions.insert(key.clone(), *version);
+                true
+            }
+            (None, _) => false,
+            (Some(_), Write::Delete) => {
+                self.versions.remove(key);
+                true
+            }
+            (Some(_), Write::Append(_) | Write::Deadline(_)) => true,
         }
-        true
     }
 
     fn is_passed_by(&self, position: &Position) -> bool {
@@ -201,21 +212,25 @@ impl PositionFile {
         if path == Path::new("-") || path.metadata().is_ok_and(|found| !found.is_file()) {
             return Err(CliError::usage(format!("{name} cannot hold a position: name a file")));
         }
+
         let mut bytes = Vec::new();
         let read = |file: File| file.take(MAX_POSITION_BYTES).read_to_end(&mut bytes);
         let saved = match File::open(path).and_then(read) {
-            Ok(_) => Some(output::lossy_text(&bytes).trim_end().parse().map_err(|_| {
-                let hint = "name another file, or delete it";
-                CliError::usage(format!("{name} does not hold the position of a watch: {hint}"))
-            })?),
+            Ok(_) => {
+                let Ok(position) = output::lossy_text(&bytes).trim_end().parse() else {
+                    let hint = "name another file, or delete it";
+                    let message = format!("{name} does not hold the position of a watch: {hint}");
+                    return Err(CliError::usage(message));
+                };
+                Some(position)
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
                 let message = format!("cannot read {name}: {error}");
                 return Err(CliError::new(Exit::Environment, message));
             }
         };
-        let can_replace = true;
-        Ok(Self { file: OutputFile::open(path, can_replace)?, saved })
+        Ok(Self { file: OutputFile::open(path, IfExists::Replace)?, saved })
     }
 
     fn save(&mut self, position: &Position) -> Result<(), CliError> {
@@ -238,6 +253,7 @@ fn format_change(Change { key, version, write }: &Change, format: Format) -> Str
     };
     let shows_deadline = deadline.is_some() || matches!(write, Write::Deadline(_));
     let time = deadline.map(output::format_time);
+
     match format {
         Format::Json => {
             let mut object = entry_to_json(key, value, Some(*version));

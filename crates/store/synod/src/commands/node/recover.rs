@@ -56,17 +56,20 @@ pub(super) async fn run(
         let text = format!("node {id} of {group} has {} slots, and {membership}", applied.0);
         output::print_result(format, &object, &text, &text)?;
     }
+
     let addrs = client.addr.as_ref().map(Endpoints::addrs).unwrap_or_default();
     let recovery =
         node.prepare(&security::network(), &addrs, client.timeout).await.map_err(explain)?;
     for remark in recovery.remarks() {
         eprintln!("{remark}");
     }
+
     if !flags.yes {
         let message = "nothing was changed: choose the directory with the most slots and add \
              --yes; what the group acknowledged after those slots is then lost for good";
         return Err(CliError::new(Exit::Refused, message));
     }
+
     recovery.save().map_err(explain)?;
     eprintln!(
         "node {id} is now the only node of its set: start it with its usual line; start the \
@@ -78,9 +81,9 @@ pub(super) async fn run(
 
 pub(super) fn export(directory: &Directory, format: Format) -> Result<(), CliError> {
     let keys = directory.load(read_keys)?;
-    keys.iter().try_for_each(|(key, entry)| {
-        output::print_data(&format_entry(key, entry, Projection::Values, format))
-    })?;
+    for (key, entry) in &keys {
+        output::print_data(&format_entry(key, entry, Projection::Values, format))?;
+    }
     // The operator deletes the directory next, so the output may become the only copy.
     crate::output_file::sync_stdout()
 }
@@ -106,10 +109,8 @@ impl Directory {
             Err(CliError::usage(format!("a node's replicas are recovered together: {hint}")))
         } else if self.data.join(wal::directory::IDENTITY_FILE).exists() {
             let hint = "only a node of `synod start` can be recovered";
-            Err(CliError::new(
-                Exit::Environment,
-                format!("{data} belongs to `synod serve`: {hint}"),
-            ))
+            let message = format!("{data} belongs to `synod serve`: {hint}");
+            Err(CliError::new(Exit::Environment, message))
         } else {
             let hint = "run this on a surviving node, with its --data";
             Err(CliError::new(Exit::Environment, format!("{data} holds no node: {hint}")))

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bytes::Bytes;
 use cluster::{
     Admin,
     backup::{Put, ReadError, Reader, Totals},
@@ -53,14 +54,16 @@ impl Needs {
     ) -> Result<Self, ReadError> {
         let replaced = has_store_keys.then(|| KeyFilter::new(totals.keys));
         let mut needs = Self { map, groups: BTreeMap::new(), replaced };
+
         let (mut reader, _) = Reader::open(file)?;
         let mut progress = Progress::new("measuring", totals.keys);
         let now = Timestamp::from(SystemTime::now());
         while let Some(put) = reader.next_key()? {
-            for filter in &mut needs.replaced {
-                filter.insert(&put.0);
+            let (key, _, deadline) = &put;
+            if let Some(filter) = &mut needs.replaced {
+                filter.insert(key);
             }
-            if put.2.is_none_or(|deadline| deadline > now) {
+            if deadline.is_none_or(|deadline| deadline > now) {
                 needs.add(&put);
             }
             progress.update(reader.totals());
@@ -70,7 +73,8 @@ impl Needs {
     }
 
     fn add(&mut self, put: &Put) {
-        let gid = self.map.owner(self.map.shard_of(&put.0));
+        let (key, _, _) = put;
+        let gid = self.map.owner(self.map.shard_of(key));
         *self.groups.entry(gid).or_default() += Room::for_key(put);
     }
 
@@ -82,18 +86,18 @@ impl Needs {
     ) -> Result<(), CliError> {
         let mut subject = "the backup does";
         if let Some(replaced) = self.replaced.take() {
-            let mut add_kept = |page: Vec<(_, Entry)>| {
-                for put in page.into_iter().map(|(key, it)| -> Put { (key, it.value, it.deadline) })
-                {
-                    if !replaced.may_contain(&put.0) {
+            let mut add_kept = |page: Vec<(Bytes, Entry)>| {
+                for (key, entry) in page {
+                    if !replaced.may_contain(&key) {
                         subject = "the backup and the store's other keys do";
-                        self.add(&put);
+                        self.add(&(key, entry.value, entry.deadline));
                     }
                 }
                 Ok(())
             };
             client.scan(Scan::new(KeyRange::default()), &mut add_kept).await?;
         }
+
         let view = admin.overview().await;
         let other_way = if view.spares().count() >= view.registry.replicas {
             "repeat the command once the spares have formed a group"

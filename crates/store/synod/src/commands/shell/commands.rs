@@ -63,6 +63,7 @@ impl Commands {
                  append delete load"
             }
         };
+
         let root = Builtin::augment_subcommands(program).mut_subcommands(|command| {
             let mut hidden = lacking.split(' ').chain(REFUSED);
             let is_hidden = hidden.any(|name| name == command.get_name());
@@ -96,16 +97,15 @@ impl Commands {
         {
             return Ok(Action::Txn(steps.join("\n")));
         }
+
         let name = words.iter().find(|word| self.0.find_subcommand(word).is_some());
         if let Some(name) = name.filter(|name| REFUSED.contains(&name.as_str())) {
             let hint = format!("run `synod {name}` in another terminal");
             return Err(CliError::usage(format!("the shell runs only client commands: {hint}")));
         }
-        match self
-            .0
-            .try_get_matches_from_mut(words)
-            .and_then(|matches| action(&matches, words, format))
-        {
+
+        let parsed = self.0.try_get_matches_from_mut(words);
+        match parsed.and_then(|matches| action(&matches, words, format)) {
             Ok(action) => Ok(action),
             Err(help) if !help.use_stderr() => Ok(Action::Help(help.to_string())),
             Err(error) => Err(CliError::new(Exit::Usage, self.explain(&error, words))),
@@ -114,7 +114,10 @@ impl Commands {
 
     /// Reduces an error of clap to one line.
     fn explain(&self, error: &clap::Error, words: &[String]) -> String {
-        let command = words.iter().fold(&self.0, |it, word| it.find_subcommand(word).unwrap_or(it));
+        let mut command = &self.0;
+        for word in words {
+            command = command.find_subcommand(word).unwrap_or(command);
+        }
         if let Some(pointer) = help::pointer(command, error) {
             return pointer;
         }
@@ -124,6 +127,7 @@ impl Commands {
             let names: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
             return format!("`{}` needs one of: {}", command.get_name(), names.join(", "));
         }
+
         // The first paragraph, without the "error:" prefix.
         let text = error.to_string();
         let first = text.split("\n\n").next().unwrap_or_default();
@@ -142,10 +146,16 @@ fn action(matches: &ArgMatches, words: &[String], format: Format) -> Result<Acti
     if Builtin::has_subcommand(name) {
         return Builtin::from_arg_matches(matches).map(Action::Builtin);
     }
+
+    // The shell's client serves only keys, and only with the shell's own settings.
     if !KvCommand::has_subcommand(name) || ["addr", "timeout", "config"].into_iter().any(is_given) {
-        let output = (!is_given("output")).then(|| format!("--output={}", value_name(&format)));
-        return Ok(Action::Program([output.as_slice(), words].concat()));
+        let mut arguments = words.to_vec();
+        if !is_given("output") {
+            arguments.insert(0, format!("--output={}", value_name(&format)));
+        }
+        return Ok(Action::Program(arguments));
     }
+
     let format = flags.get_one("output").copied().unwrap_or(format);
     Ok(Action::KeyValue(KvCommand::from_arg_matches(matches)?, format))
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io};
 
 use bytesize::ByteSize;
 use cluster::{
-    health::{GroupStatus, HealthLevel, IdleNode, MemberState, describe_overhead},
+    health::{GroupStatus, HealthLevel, IdleNode, MemberState, Report, describe_overhead},
     registry::GroupId,
 };
 use paxosrsm::{consensus::Status, memory::MemoryUse, message::NodeStatus};
@@ -24,30 +24,32 @@ use crate::{
 const MAX_WIDTH: usize = 100;
 const NO_BREAK_SPACE: &str = "\u{a0}";
 
-/// The columns that are always shown, and those of `--verbose`.
-type Columns = [&'static str; 2];
+/// The headings of a table, separated by spaces.
+#[derive(Default)]
+struct Columns {
+    always: &'static str,
+    /// The further columns of `--verbose`.
+    verbose: &'static str,
+}
 
-const REPLICA_COLUMNS: Columns = [
-    "NODE ROLE STATE BEHIND CONTACT ADDRESS",
-    "TERM COMMITTED APPLIED TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH",
-];
-const GROUP_COLUMNS: Columns = ["GROUP NODE ROLE STATE BEHIND CONTACT ADDRESS", REPLICA_COLUMNS[1]];
-const PB_COLUMNS: Columns =
-    ["NODE ROLE VIEW KEYS BYTES LAST-PING ADDRESS", "INCARNATION SESSIONS LAST ACKED SYNCS"];
+const REPLICA_COLUMNS: Columns = Columns {
+    always: "NODE ROLE STATE BEHIND CONTACT ADDRESS",
+    verbose: "TERM COMMITTED APPLIED TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH",
+};
+const GROUP_COLUMNS: Columns =
+    Columns { always: "GROUP NODE ROLE STATE BEHIND CONTACT ADDRESS", ..REPLICA_COLUMNS };
+const PB_COLUMNS: Columns = Columns {
+    always: "NODE ROLE VIEW KEYS BYTES LAST-PING ADDRESS",
+    verbose: "INCARNATION SESSIONS LAST ACKED SYNCS",
+};
 
 pub(super) fn print(
     Inspection { report, pair }: &Inspection,
     format: Format,
     is_verbose: bool,
 ) -> Result<(), CliError> {
-    let verdict = report.health.to_string();
-    // A sentence that does not fit gets a line for each of its parts.
-    let parts = if verdict.len() > MAX_WIDTH { usize::MAX } else { 1 };
-    let mut lines = verdict.splitn(parts, "; ").chain(report.findings.iter().map(String::as_str));
-    let color = if report.health.0 == HealthLevel::Healthy { Color::Green } else { Color::Red };
-    let first = wrap("", lines.next().unwrap_or_default());
-    output::print_line(colorize(&io::stdout(), color, &first))?;
-    lines.try_for_each(|line| output::print_line(wrap("  ", line)))?;
+    print_verdict(report)?;
+
     let mut table = Table::default();
     for (id, group) in &report.groups {
         table.add_group(*id, group);
@@ -55,26 +57,49 @@ pub(super) fn print(
     for node in &report.idle {
         table.add_idle_node(node);
     }
-    for pair in pair {
+    if let Some(pair) = pair {
         table.add_pair(pair);
     }
     let Table { columns, mut rows, errors } = table;
     if rows.is_empty() {
         return Ok(());
     }
-    let shown = &columns[..=usize::from(is_verbose)];
-    let heading: Vec<_> = shown.iter().flat_map(|names| names.split(' ')).collect();
+
+    let mut heading: Vec<_> = columns.always.split(' ').collect();
+    if is_verbose {
+        heading.extend(columns.verbose.split(' '));
+    }
     for cells in &mut rows {
         cells.resize(heading.len(), "-".to_owned());
     }
     output::print_table(format, &heading, &rows)?;
-    report.memory().into_iter().try_for_each(|it| output::print_line(describe_memory(it)))?;
-    errors.iter().try_for_each(|((NodeId(id), addr), error)| {
-        output::print_line(wrap("", &format!("no reply from node {id} at {addr}: {error}")))
-    })
+
+    for (node, memory) in report.memory() {
+        output::print_line(describe_memory(node, memory))?;
+    }
+    for ((NodeId(id), addr), error) in &errors {
+        output::print_line(wrap("", &format!("no reply from node {id} at {addr}: {error}")))?;
+    }
+    Ok(())
 }
 
-fn describe_memory((NodeId(id), memory): (NodeId, MemoryUse)) -> String {
+/// Prints the verdict in color, and below it the findings.
+fn print_verdict(report: &Report) -> Result<(), CliError> {
+    let verdict = report.health.to_string();
+    // A sentence that does not fit gets a line for each of its parts.
+    let parts = if verdict.len() > MAX_WIDTH { usize::MAX } else { 1 };
+    let mut lines = verdict.splitn(parts, "; ").chain(report.findings.iter().map(String::as_str));
+
+    let color = if report.health.0 == HealthLevel::Healthy { Color::Green } else { Color::Red };
+    let first = wrap("", lines.next().unwrap_or_default());
+    output::print_line(colorize(&io::stdout(), color, &first))?;
+    for line in lines {
+        output::print_line(wrap("  ", line))?;
+    }
+    Ok(())
+}
+
+fn describe_memory(NodeId(id): NodeId, memory: MemoryUse) -> String {
     let share = |used, limit| format!("{} of {}", ByteSize(used), ByteSize(limit));
     let data = share(memory.data_bytes, memory.data_limit_bytes);
     let resident = share(memory.resident_bytes, memory.limit_bytes);
@@ -113,13 +138,16 @@ impl Table {
             };
             let addr = output::or_dash(group.addrs.get(node));
             self.note_error(*node, &addr, reply.as_ref().err());
+
             let contact = health.last_contact.map(|time| format!("{:.2}s", time.as_secs_f64()));
             let behind = output::or_dash(health.behind);
             let contact = output::or_dash(contact);
             let addr = output::escape_cell(addr.as_bytes());
             let mut cells: Vec<_> = id.map(GroupId::label).into_iter().collect();
             cells.extend(row![node.0, role, health.state.name(), behind, contact, addr]);
-            cells.extend(reply.iter().flat_map(verbose_cells));
+            if let Ok(status) = reply {
+                cells.extend(verbose_cells(status));
+            }
             self.rows.push(cells);
         }
     }
@@ -148,6 +176,7 @@ impl Table {
                     )
                 }
             };
+
             let last_ping = format!("{:.2}s", since_last_ping.as_secs_f64());
             let addr = output::escape_cell(server.addr.as_bytes());
             let seen = row![last_ping, addr, server.member.incarnation];
@@ -170,11 +199,13 @@ fn wrap(indent: &str, text: &str) -> String {
         .initial_indent(indent)
         .subsequent_indent("    ")
         .word_splitter(textwrap::WordSplitter::NoHyphenation);
+
     // A command in backticks stays on one line, so that it can be copied.
-    let text = output::escape_cell(text.as_bytes());
-    let parts = text.split('`').zip([" ", NO_BREAK_SPACE].into_iter().cycle());
-    let text = parts.map(|(part, space)| part.replace(' ', space)).collect::<Vec<_>>().join("`");
-    textwrap::fill(&text, options).replace(NO_BREAK_SPACE, " ")
+    // Every second part is between backticks.
+    let escaped = output::escape_cell(text.as_bytes());
+    let parts = escaped.split('`').zip([" ", NO_BREAK_SPACE].into_iter().cycle());
+    let parts: Vec<_> = parts.map(|(part, space)| part.replace(' ', space)).collect();
+    textwrap::fill(&parts.join("`"), options).replace(NO_BREAK_SPACE, " ")
 }
 
 fn verbose_cells(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
