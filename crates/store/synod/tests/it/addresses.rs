@@ -20,7 +20,8 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
     let sharded = start_two_groups();
     let locks = TestCluster::launch(Topology::Locks);
     let pair = TestCluster::launch(Topology::PrimaryBackup { durable: false });
-    let [kv, master, lock, pb] = [&one_group, &sharded, &locks, &pair].map(|it| it.addr(NODES[0]));
+    let [kv, master, lock, pb] =
+        [&one_group, &sharded, &locks, &pair].map(|store| store.addr(NODES[0]));
     let shard = sharded.addr(NodeId(11));
     let view = pair.addr(viewservice::SERVICE_NODE);
     for addr in [kv, master, view] {

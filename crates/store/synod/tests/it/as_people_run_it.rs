@@ -12,7 +12,7 @@ use crate::{
         BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, lacks_linux, limit_file_size, wait_until,
     },
     load::tsv_lines,
-    manual::{Manual, Node},
+    manual::Manual,
 };
 
 /// An address at which nothing listens.
@@ -93,7 +93,9 @@ impl Deployment {
         self.survive_wrong_address(last);
         // Check that `last` has recovered: crash one of its peers, so that the group needs it.
         self.survive_crash(last - 1);
-        self.nodes.iter_mut().for_each(Node::kill);
+        for node in &mut self.nodes {
+            node.kill();
+        }
         for index in 0..=last {
             self.restart(index);
         }

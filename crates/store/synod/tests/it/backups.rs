@@ -24,14 +24,19 @@ fn contents(store: &TestCluster) -> (Vec<Value>, Vec<u64>) {
 
 /// Writes keys that reach the limits of a restore's requests, and returns their number.
 fn fill(store: &TestCluster) -> usize {
-    let line = |key: String, value: &str, expires: bool| {
-        let deadline = if expires { r#""2999-01-01T00:00:00.123456Z""# } else { "null" };
+    let expires = r#""2999-01-01T00:00:00.123456Z""#;
+    let never = "null";
+    let line = |key: String, value: &str, deadline: &str| {
         format!(r#"{{"key": "{key}", "value": "{value}", "expires_at": {deadline}}}"#)
     };
-    let mut lines = vec![line("k".repeat(MAX_KEY), &"v".repeat(MAX_VALUE), true)];
-    lines.push(line(String::new(), "", false));
-    lines.extend((0..1000).map(|n| line(format!("spread/{n}"), "\\u0000\\n", n % 2 == 0)));
-    lines.extend((0..600).map(|n| line(format!("{{one shard}}{n:01000}"), "v", true)));
+    let mut lines = vec![line("k".repeat(MAX_KEY), &"v".repeat(MAX_VALUE), expires)];
+    lines.push(line(String::new(), "", never));
+    for n in 0..1000 {
+        let deadline = if n % 2 == 0 { expires } else { never };
+        lines.push(line(format!("spread/{n}"), "\\u0000\\n", deadline));
+    }
+    lines.extend((0..600).map(|n| line(format!("{{one shard}}{n:01000}"), "v", expires)));
+
     assert_ok(&store.run_with_stdin("load - --format json", lines.join("\n")));
     lines.len()
 }
@@ -81,7 +86,8 @@ fn fencing_tokens_rise_across_restores() {
     assert!(tokens.is_sorted_by(|a, b| a < b) && tokens[5] < 1 << 53, "{tokens:?}");
     // The clock alone would raise the tokens, so the file must show that it has the highest one.
     let file = fs::File::open(old.dir.path().join("second")).unwrap();
-    assert_eq!(cluster::backup::Reader::open(file).unwrap().1.last_token.0, tokens[4]);
+    let (_, header) = cluster::backup::Reader::open(file).unwrap();
+    assert_eq!(header.last_token.0, tokens[4]);
 }
 
 #[test]

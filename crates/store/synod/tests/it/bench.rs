@@ -176,17 +176,18 @@ fn histogram_rounds_up_to_two_digits() {
 async fn requests_that_outlast_measurement_are_counted() {
     let duration = Duration::from_secs(1);
     // Each client has one instant request, and one that ends after the measurement.
-    let client = |does_fail: bool| {
+    let client = |late_result: Result<&'static str, &'static str>| {
         let mut is_first = true;
         async move || {
             if std::mem::take(&mut is_first) {
                 return Ok("put");
             }
             tokio::time::sleep(duration * 3 / 2).await;
-            if does_fail { Err(check_failed("timeout")) } else { Ok("put") }
+            late_result.map_err(check_failed)
         }
     };
-    let measuring = measure(vec![client(true), client(false)], (Duration::ZERO, duration), &[]);
+    let clients = vec![client(Err("timeout")), client(Ok("put"))];
+    let measuring = measure(clients, (Duration::ZERO, duration), &[]);
     let report = tokio::task::LocalSet::new().run_until(measuring).await.expect("a report");
     assert_eq!([&report["ops"], &report["errors"], &report["unknown"]], [3, 1, 0]);
     assert!(report["max_ms"].as_f64() >= Some(1500.0), "{report}");

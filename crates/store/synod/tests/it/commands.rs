@@ -73,13 +73,13 @@ fn status_is_colored_only_if_terminal_allows() {
     assert!(text.starts_with("healthy: node ") && text.lines().count() == 7, "{text}");
     assert!(json[2]["replica"]["me"] == 3 && json[3]["healthy"] == true, "{json:?}");
     // An empty NO_COLOR counts as unset, so only the first case is colored.
-    for variable in [("NO_COLOR", ""), ("NO_COLOR", "1"), ("TERM", "dumb")] {
+    for (name, value) in [("NO_COLOR", ""), ("NO_COLOR", "1"), ("TERM", "dumb")] {
         let line = format!("status --addr {}", store.peers);
-        let Some(terminal) = BackgroundProcess::start_on_terminal(&line, &[variable]) else {
+        let Some(terminal) = BackgroundProcess::start_on_terminal(&line, &[(name, value)]) else {
             return;
         };
         let (exit, output) = terminal.wait_for_exit();
-        assert_eq!((exit, output.contains('\x1b')), (0, variable.1.is_empty()), "{output:?}");
+        assert_eq!((exit, output.contains('\x1b')), (0, value.is_empty()), "{output:?}");
     }
 }
 

@@ -89,7 +89,7 @@ async fn backups_have_the_right_total_and_a_mirror_equals_the_store() {
         }
         let stored = client.list(KeyRange::default()).await.unwrap();
         let caught_up = timeout(TIMEOUT, mirror.wait_for(|mirror| *mirror == stored)).await;
-        assert!(caught_up.is_ok_and(|it| it.is_ok()), "the mirror differs from the store");
+        assert!(caught_up.is_ok_and(|result| result.is_ok()), "the mirror differs from the store");
     };
     tokio::task::LocalSet::new().run_until(run).await;
     drop(testbed);
@@ -98,7 +98,10 @@ async fn backups_have_the_right_total_and_a_mirror_equals_the_store() {
         let restored = Machines::launch(if number == 0 { 3 } else { 1 });
         restored.run_ok(&format!("restore {:?}", backups.path().join(number.to_string())));
         let accounts = restored.run_ok("scan --prefix {branch/");
-        let balances = accounts.lines().map(|line| line.split_once('\t').unwrap().1.parse::<i64>());
+        let balances = accounts.lines().map(|line| {
+            let (_, balance) = line.split_once('\t').unwrap();
+            balance.parse::<i64>()
+        });
         assert_eq!(balances.sum::<Result<i64, _>>(), Ok(TOTAL), "backup {number}");
     }
 }

@@ -179,9 +179,10 @@ fn timing_shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
         demo.wait_for_output(text);
     }
     let output = demo.output();
-    let console = output.split_once("http://").and_then(|(_, rest)| rest.split_once('/'));
+    let url = output.split_once("http://").and_then(|(_, rest)| rest.split_once('/'));
+    let (console, _) = url.expect("an address");
     wait_until("the console has outlasted the faults", || {
-        get(console.expect("an address").0, "/v1/status").1.contains("healthy: 6 of 6")
+        get(console, "/v1/status").body.contains("healthy: 6 of 6")
     });
     let moves = [2, 1].map(|gid| format!("shard move --shard 0 --group {gid} --wait"));
     for line in moves.iter().map(String::as_str).chain(["node remove 5", "node list"]) {
@@ -319,7 +320,8 @@ fn unexpected_node_exit_fails_run_and_keeps_logs() {
     let errors = stderr(&output);
     assert!(exit_code(&output) == 1 && errors.contains("exited with signal"), "{errors}");
     let kept = errors.lines().find_map(|line| line.split_once("logs and data are in "));
-    assert!(Path::new(kept.expect("a hint").1).join("node-1.log").exists());
+    let (_, dir) = kept.expect("a hint");
+    assert!(Path::new(dir).join("node-1.log").exists());
 }
 
 #[tokio::test(start_paused = true)]

@@ -63,9 +63,10 @@ fn restart_all(store: &mut TestCluster) {
 
 /// Puts values of `bytes` under the keys 0, 1, ... until one is refused, and returns that key.
 fn fill(store: &TestCluster, bytes: usize) -> usize {
-    let put = |key| (key, store.run_with_stdin(&format!("put {key} -"), "v".repeat(bytes)));
-    let (key, output) = (0..100).map(put).find(|(_, output)| exit_code(output) != 0).unwrap();
-    wait_until("writes are refused", || stderr(&put(key).1).contains("out of space"));
+    let put = |key| store.run_with_stdin(&format!("put {key} -"), "v".repeat(bytes));
+    let mut outputs = (0..100).map(|key| (key, put(key)));
+    let (key, output) = outputs.find(|(_, output)| exit_code(output) != 0).unwrap();
+    wait_until("writes are refused", || stderr(&put(key)).contains("out of space"));
     assert!(key > 1, "{}", stderr(&output));
     key
 }

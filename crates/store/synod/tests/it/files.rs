@@ -35,11 +35,10 @@ fn second_start_is_refused_after_a_search_for_stale_lock_files() {
             assert_fails(&second, EXIT_ENVIRONMENT, "in use by another process");
         }
         store.run_ok("append k w");
-        NODES
-            .into_iter()
-            .try_for_each(|node| store.kill(node))
-            .and_then(|()| store.start_all())
-            .unwrap();
+        for node in NODES {
+            store.kill(node).unwrap();
+        }
+        store.start_all().unwrap();
         assert_eq!(store.run_ok("get k"), "vw");
     }
 }

@@ -60,7 +60,10 @@ pub(crate) fn lacks_linux(feature: &str) -> bool {
 pub(crate) fn lacks_gnu_env() -> bool {
     let output = with_default_signals("true").output();
     lacks_linux("`env --default-signal`")
-        || lacks(output.is_ok_and(|it| it.status.success()), "`env` has no --default-signal")
+        || lacks(
+            output.is_ok_and(|output| output.status.success()),
+            "`env` has no --default-signal",
+        )
 }
 
 /// Creates the directory of a test. Also raises the limit of open files, which all tests share.

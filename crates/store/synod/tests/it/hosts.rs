@@ -35,7 +35,8 @@ fn named_hosts_listen_on_all_interfaces_and_change_their_addresses() {
     let mut unshare = program("unshare");
     unshare.args(["--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc"]);
     unshare.args(["sh", "-c", include_str!("hosts.sh"), synod_path()]).current_dir(&dir);
-    let Some(output) = unshare.output().ok().filter(|it| it.stdout.starts_with(b"connected"))
+    let Some(output) =
+        unshare.output().ok().filter(|output| output.stdout.starts_with(b"connected"))
     else {
         return simulator::report_skipped("network namespaces are not available");
     };

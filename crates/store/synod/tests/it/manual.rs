@@ -105,8 +105,13 @@ pub(crate) struct Manual {
 
 impl Manual {
     pub(crate) fn new() -> Self {
-        let (nodes, shells, variables, addrs) = Default::default();
-        Self { nodes, shells, variables, addrs, dir: tempdir() }
+        Self {
+            nodes: Vec::new(),
+            shells: Vec::new(),
+            variables: String::new(),
+            addrs: BTreeMap::new(),
+            dir: tempdir(),
+        }
     }
 
     /// Runs a session, which must succeed and start `new_nodes` nodes. Returns its output.
@@ -154,7 +159,7 @@ impl Manual {
         let mut parts = text.split(DOCUMENTED_HOST);
         let mut text = parts.next().unwrap().to_owned();
         for (port, rest) in parts.map(|part| part.split_at(4)) {
-            let free = || free_addresses([0]).unwrap().0.pop_first().unwrap().1.to_string();
+            let free = || free_addresses([0]).unwrap().0.into_values().next().unwrap().to_string();
             text += self.addrs.entry(port.to_owned()).or_insert_with(free);
             text += rest;
         }

@@ -13,7 +13,8 @@ fn assert_peaks_below_limit(store: &TestCluster) {
     for pid in store.pids() {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let kib = |name| -> u64 {
-            status.split_once(name).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+            let (_, rest) = status.split_once(name).unwrap();
+            rest.split_whitespace().next().unwrap().parse().unwrap()
         };
         // The system drops the pages of the program's file before it kills a process.
         let peak = kib("VmHWM:") - kib("RssFile:");

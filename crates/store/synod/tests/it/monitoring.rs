@@ -58,7 +58,7 @@ impl Nodes {
 
     fn start(&mut self, machine: u16) {
         let addr = self.addr(machine);
-        let join = [1, 2, 3].map(|it| self.addr(it)).join(",");
+        let join = [1, 2, 3].map(|machine| self.addr(machine)).join(",");
         let flags = format!("--data {machine} --quota 1GiB --memory 512MiB --redis off");
         self.spawn(machine, &format!("start --listen {addr} --join {join} {flags}"));
     }
@@ -84,7 +84,7 @@ impl Nodes {
         self.run_ok("status --wait 1m");
     }
 
-    fn get(&self, machine: u16, path: &str) -> (u16, String) {
+    fn get(&self, machine: u16, path: &str) -> Answer {
         get(self.addr(HTTP + machine), path)
     }
 
@@ -92,13 +92,13 @@ impl Nodes {
     fn wait_for(&self, machine: u16, path: &str, code: u16, text: &str) {
         wait_until(&format!("{path} of machine {machine} answers {code} with {text:?}"), || {
             let answer = self.get(machine, path);
-            println!("{path}: {} {}", answer.0, answer.1.lines().last().unwrap_or_default());
-            answer.0 == code && answer.1.contains(text)
+            println!("{path}: {} {}", answer.code, answer.body.lines().last().unwrap_or_default());
+            answer.code == code && answer.body.contains(text)
         });
     }
 
     fn metric(&self, machine: u16, series: &str) -> Option<f64> {
-        value_of(&self.get(machine, "/metrics").1, series)
+        value_of(&self.get(machine, "/metrics").body, series)
     }
 
     /// Returns the sum of a metric of group 1 over all running nodes.
@@ -111,17 +111,28 @@ impl Nodes {
         let series = format!("synod_server_is_leader{{group=\"{group}\"}}");
         let mut leader = None;
         wait_until("a node leads", || {
-            leader = self.running.keys().copied().find(|it| self.metric(*it, &series) == Some(1.0));
+            leader = self
+                .running
+                .keys()
+                .copied()
+                .find(|machine| self.metric(*machine, &series) == Some(1.0));
             leader.is_some()
         });
         leader.unwrap()
     }
 }
 
-/// Returns the status code and the body, or 0 and the error if the connection fails.
+/// The answer to an HTTP request.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Answer {
+    pub(crate) code: u16,
+    pub(crate) body: String,
+}
+
+/// Sends a request. If the connection fails, the code is 0 and the body is the error.
 ///
 /// A starting node opens its port once only to see that it is free, which resets a connection.
-pub(crate) fn get(addr: &str, path: &str) -> (u16, String) {
+pub(crate) fn get(addr: &str, path: &str) -> Answer {
     let answer = TcpStream::connect(addr).and_then(|mut stream| {
         stream.set_read_timeout(Some(TIMEOUT))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n")?;
@@ -129,10 +140,10 @@ pub(crate) fn get(addr: &str, path: &str) -> (u16, String) {
     });
     let answer = match answer {
         Ok(answer) => answer,
-        Err(error) => return (0, error.to_string()),
+        Err(error) => return Answer { code: 0, body: error.to_string() },
     };
     let (head, body) = answer.split_once("\r\n\r\n").expect(&answer);
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+    Answer { code: head.split(' ').nth(1).unwrap().parse().unwrap(), body: body.to_owned() }
 }
 
 /// Returns the value of a series such as `name{label="value"}`.
@@ -148,7 +159,8 @@ fn doc(name: &str) -> PathBuf {
 fn node_is_healthy_throughout_and_ready_only_with_a_majority() {
     let mut nodes = Nodes::unstarted();
     nodes.start(1);
-    assert_eq!(nodes.get(1, "/ready"), (503, "it waits for its cluster\n".to_owned()));
+    let waiting = Answer { code: 503, body: "it waits for its cluster\n".to_owned() };
+    assert_eq!(nodes.get(1, "/ready"), waiting);
     for machine in [2, 3] {
         nodes.start(machine);
     }
@@ -164,7 +176,7 @@ fn node_is_healthy_throughout_and_ready_only_with_a_majority() {
     nodes.running.remove(&2);
     let reasons = GROUPS.map(|group| format!("group {group}: the replica reaches no leader\n"));
     nodes.wait_for(1, "/ready", 503, &reasons.concat());
-    assert_eq!(nodes.get(1, "/health"), (200, "ok\n".to_owned()));
+    assert_eq!(nodes.get(1, "/health"), Answer { code: 200, body: "ok\n".to_owned() });
     // `/ready` calls the leader, whereas the replica gives it up only after an election timeout.
     wait_until("the replica has no leader", || {
         nodes.metric(1, "synod_server_has_leader{group=\"1\"}") == Some(0.0)
@@ -184,7 +196,7 @@ fn timing_probes_and_metrics_do_not_wait_for_peers_that_hang() {
     }
     let timed_get = |path, limit_ms| {
         let start = Instant::now();
-        let (code, _) = nodes.get(survivor, path);
+        let code = nodes.get(survivor, path).code;
         assert!(start.elapsed() < Duration::from_millis(limit_ms), "{path}: {:?}", start.elapsed());
         code
     };
@@ -198,8 +210,8 @@ fn status_has_the_objects_of_the_command_and_callers_share_one_survey() {
     let nodes = Nodes::launch();
     let printed = json_lines(&nodes.run_ok("status -o json"));
     wait_until("both have the same verdict", || {
-        let served = json_lines(&nodes.get(2, "/v1/status").1);
-        (served.len(), served.last()) == (printed.len(), printed.last())
+        let served = json_lines(&nodes.get(2, "/v1/status").body);
+        served.len() == printed.len() && served.last() == printed.last()
     });
     // No two surveys are equal, because each has the age of the counters.
     let start = Instant::now();
@@ -258,19 +270,20 @@ fn each_metric_of_the_manual_and_the_rules_exists_and_promtool_accepts_both() {
     }
     let nodes = Nodes::launch();
     let leader = nodes.leader("1");
-    assert_eq!(nodes.get(leader, "/v1/kv/missing").0, 404);
-    let text = nodes.get(leader, "/metrics").1;
+    assert_eq!(nodes.get(leader, "/v1/kv/missing").code, 404);
+    let text = nodes.get(leader, "/metrics").body;
     let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     // The next test checks the one that needs TLS.
     let served: BTreeSet<_> = names.chain(["synod_certificate_expiry_timestamp_seconds"]).collect();
     let [manual, rules] = ["guides/monitoring.md", "deploy/alerts.yaml"].map(|name| {
         let text = fs::read_to_string(doc(name)).unwrap();
-        let words = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
-        let names = words.filter(|it| it.starts_with("synod_") || it.starts_with("process_"));
-        let names = names.filter(|it| *it != "synod_").map(|it| it.trim_end_matches("_bucket"));
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let names = words.filter(|word| word.starts_with("synod_") || word.starts_with("process_"));
+        let names =
+            names.filter(|name| *name != "synod_").map(|name| name.trim_end_matches("_bucket"));
         names.map(str::to_owned).collect::<BTreeSet<_>>()
     });
-    assert_eq!(Vec::from_iter(&manual), Vec::from_iter(served));
+    assert_eq!(manual.iter().collect::<Vec<_>>(), served.into_iter().collect::<Vec<_>>());
     assert!(rules.len() >= 5 && rules.is_subset(&manual), "{rules:?}");
 
     if Command::new("promtool").arg("--version").output().is_err() {
@@ -360,7 +373,7 @@ fn gateway_stays_ready_without_the_node_that_it_was_given() {
     nodes.running.remove(&1);
     // An earlier answer may come from the cache.
     let fresh_at = Instant::now() + Duration::from_secs(1);
-    wait_until("it is ready", || Instant::now() > fresh_at && nodes.get(4, "/ready").0 == 200);
+    wait_until("it is ready", || Instant::now() > fresh_at && nodes.get(4, "/ready").code == 200);
 }
 
 #[test]

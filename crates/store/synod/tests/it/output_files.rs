@@ -42,7 +42,8 @@ fn output_goes_into_a_named_pipe() {
         let reader = BackgroundProcess::start(program("cat").arg(&pipe));
         store.run_ok(&format!("{line} pipe"));
         assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo(), "{line}");
-        assert!(reader.wait_for_exit().1.contains(text), "{line}");
+        let (_, output) = reader.wait_for_exit();
+        assert!(output.contains(text), "{line}");
     }
 }
 
@@ -143,7 +144,8 @@ fn concurrent_commands_add_each_user_once() {
         host.command(&line).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
     };
     let commands: Vec<_> = (0..16).map(add).collect();
-    let mut exits: Vec<_> = commands.into_iter().map(|mut it| it.wait().unwrap().code()).collect();
+    let mut exits: Vec<_> =
+        commands.into_iter().map(|mut child| child.wait().unwrap().code()).collect();
     exits.sort();
     assert_eq!(exits, [[Some(0); 8], [Some(EXIT_REFUSED); 8]].concat());
     assert_eq!(read(&host, "users").matches("[users.user-").count(), 8);

@@ -310,9 +310,12 @@ async fn unregistered_server_reports_reason() {
         let line = format!("serve pbservice --id {} --view {}", MAX_SERVERS + 1, service.addr);
         let mut server = BackgroundProcess::start(&mut command(&line));
         let reasons = ["has not registered: cannot reach the view service", reason];
-        spawn_blocking(move || reasons.iter().for_each(|text| server.wait_for_output(text)))
-            .await
-            .unwrap();
+        let wait_for_reasons = move || {
+            for text in reasons {
+                server.wait_for_output(text);
+            }
+        };
+        spawn_blocking(wait_for_reasons).await.unwrap();
     };
     tokio::join!(
         check(MAX_SERVERS - 1, "has not registered: the view service has not replied yet"),

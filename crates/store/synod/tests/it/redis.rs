@@ -24,7 +24,8 @@ use client::Redis;
 /// Returns the address that a process has announced last for Redis.
 pub(crate) fn announced(log: &str) -> SocketAddr {
     let (_, rest) = log.rsplit_once("Redis is at ").expect(log);
-    rest.lines().next().unwrap().split_once("://").unwrap().1.parse().unwrap()
+    let (_scheme, addr) = rest.lines().next().unwrap().split_once("://").unwrap();
+    addr.parse().unwrap()
 }
 
 /// Starts `synod serve gateway` for the cluster at `addrs`.
@@ -105,7 +106,8 @@ async fn idle_deaf_and_oversized_clients_cost_little_memory() {
     let status = format!("/proc/{}/status", gateway.child.id());
     let resident_mib = || {
         let text = fs::read_to_string(&status).unwrap();
-        let kib = text.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap();
+        let (_, rest) = text.split_once("RssAnon:").unwrap();
+        let kib = rest.split_whitespace().next().unwrap();
         kib.parse::<f64>().unwrap() / 1024.0
     };
     let mut redis = Redis::connect(addr).await;

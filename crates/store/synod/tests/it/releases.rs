@@ -45,7 +45,7 @@ fn nodes_start_from_directories_of_0_1_and_report_their_versions() {
     }
     let build = json!([env!("CARGO_PKG_VERSION"), net::handshake::VERSIONS]);
     wait_until("all nodes have reported this build", || {
-        let nodes = machines.list().0.into_iter();
+        let nodes = machines.list().nodes.into_iter();
         nodes.filter(|node| json!([node["version"], node["wire_versions"]]) == build).count() == 3
     });
 }

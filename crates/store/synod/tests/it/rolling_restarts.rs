@@ -98,8 +98,9 @@ fn terminate(cluster: &mut TestCluster, node: NodeId) -> usize {
     assert_eq!(cluster.wait_for_exit(node), Some(0));
     let log = cluster.log(node);
     assert!(!log.contains("no other node has taken over"), "{log}");
-    let (last_run, after_signal) = log.rsplit_once("signal again").unwrap();
-    let last_run = last_run.rsplit_once("is listening on").unwrap().1.to_owned() + after_signal;
+    let (before_signal, after_signal) = log.rsplit_once("signal again").unwrap();
+    let (_, since_start) = before_signal.rsplit_once("is listening on").unwrap();
+    let last_run = since_start.to_owned() + after_signal;
     // The registry, the shardmaster and the locks all log as group 0.
     for group in ["group=0", "group=1", "group=2"] {
         let mut lines = last_run.lines().filter(|line| line.ends_with(group));
@@ -128,7 +129,8 @@ fn restart_all<const N: usize>(
         runtime.block_on(join_all((0..CLIENTS).map(|id| client(&shared, endpoints.clone(), id))));
     });
     let wait_for_requests = || {
-        let targets = loads.each_ref().map(|it| it.requests.load(Relaxed) + REQUESTS_PER_OUTAGE);
+        let targets =
+            loads.each_ref().map(|load| load.requests.load(Relaxed) + REQUESTS_PER_OUTAGE);
         for (load, target) in loads.iter().zip(targets) {
             let is_done = || load.requests.load(Relaxed) >= target || clients.is_finished();
             wait_until("the clients make progress", is_done);

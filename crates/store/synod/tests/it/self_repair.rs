@@ -89,29 +89,29 @@ async fn remove(testbed: &mut Testbed, node: NodeId) {
 async fn grow_repair_and_shrink(testbed: &mut Testbed) {
     let now = Duration::ZERO;
     step(testbed, "1 node", now, async |_| {}).await;
-    step(testbed, "3 nodes", now, async |it| grow(it, 3, 1).await).await;
-    step(testbed, "empty disk among 3", now, async |it| wipe(it, NodeId(2)).await).await;
-    step(testbed, "6 nodes", FORM_AFTER, async |it| grow(it, 6, 2).await).await;
-    step(testbed, "7 nodes", now, async |it| grow(it, 7, 2).await).await;
+    step(testbed, "3 nodes", now, async |testbed| grow(testbed, 3, 1).await).await;
+    step(testbed, "empty disk among 3", now, async |testbed| wipe(testbed, NodeId(2)).await).await;
+    step(testbed, "6 nodes", FORM_AFTER, async |testbed| grow(testbed, 6, 2).await).await;
+    step(testbed, "7 nodes", now, async |testbed| grow(testbed, 7, 2).await).await;
 
     let second = *testbed.nodes.registry.sets.keys().last().unwrap();
     let leader = testbed.wait_for_leader(second, None).await.unwrap();
-    step(testbed, "empty disk among 7", now, async |it| wipe(it, leader).await).await;
+    step(testbed, "empty disk among 7", now, async |testbed| wipe(testbed, leader).await).await;
     // The clients were given no other address than that of this node.
-    step(testbed, "dead founder", DOWN_AFTER, async |it| {
-        it.kill(&[NodeId(1)], "for good").unwrap();
-        it.leave_dead(NodeId(1)).await.unwrap();
+    step(testbed, "dead founder", DOWN_AFTER, async |testbed| {
+        testbed.kill(&[NodeId(1)], "for good").unwrap();
+        testbed.leave_dead(NodeId(1)).await.unwrap();
     })
     .await;
 
     // The first removal dissolves the second group, and the next one uses a node that this has freed.
     for name in ["removal without a spare", "removal with a spare"] {
         let node = testbed.nodes.registry.nodes_of(FIRST_SET).next().unwrap();
-        step(testbed, name, now, async |it| remove(it, node).await).await;
+        step(testbed, name, now, async |testbed| remove(testbed, node).await).await;
     }
     let registry = &testbed.nodes.registry;
     let spare = *registry.nodes.keys().find(|node| registry.is_spare(**node)).unwrap();
-    step(testbed, "removal of a spare", now, async |it| remove(it, spare).await).await;
+    step(testbed, "removal of a spare", now, async |testbed| remove(testbed, spare).await).await;
     assert_eq!(
         testbed.nodes.endpoints().0.into_keys().collect::<Vec<_>>(),
         testbed.nodes.running()

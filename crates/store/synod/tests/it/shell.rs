@@ -96,7 +96,11 @@ fn shell_does_not_write_to_another_cluster_at_its_addresses() {
     shell.send_input("delete --prefix k\nput child 1 --timeout 30s\nquit\n");
     let (_, output) = shell.wait_for_exit();
     assert_eq!(store.run_ok("scan -o plain"), "k\tnew", "{output}");
-    assert_eq!(output.lines().filter(|it| it.contains("another cluster")).count(), 2, "{output}");
+    assert_eq!(
+        output.lines().filter(|line| line.contains("another cluster")).count(),
+        2,
+        "{output}"
+    );
 }
 
 #[test]

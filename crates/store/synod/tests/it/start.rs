@@ -25,6 +25,12 @@ use crate::{
     },
 };
 
+/// The output of `node list -o json`.
+pub(crate) struct NodeList {
+    pub(crate) nodes: Vec<Value>,
+    pub(crate) findings: Value,
+}
+
 /// Machines that each have an address and a directory `data-N`. Their numbers are not node ids.
 pub(crate) struct Machines {
     running: BTreeMap<u16, BackgroundProcess>,
@@ -123,22 +129,22 @@ impl Machines {
 
     /// Returns the nodes of `node list`, and its findings.
     #[track_caller]
-    pub(crate) fn list(&self) -> (Vec<Value>, Value) {
+    pub(crate) fn list(&self) -> NodeList {
         let mut nodes = json_lines(&self.run_ok("node list -o json"));
         let findings = nodes.pop().unwrap()["findings"].take();
-        (nodes, findings)
+        NodeList { nodes, findings }
     }
 
     #[track_caller]
     pub(crate) fn node(&self, machine: u16) -> Value {
-        self.list().0.into_iter().rfind(|node| node["address"] == self.addr(machine)).unwrap()
+        self.list().nodes.into_iter().rfind(|node| node["address"] == self.addr(machine)).unwrap()
     }
 
     /// Waits until the cluster has this many voters and spares, and nothing left to do.
     #[track_caller]
     pub(crate) fn wait_for_layout(&self, voters: usize, spares: usize) {
         wait_until("the layout is final", || {
-            let (nodes, findings) = self.list();
+            let NodeList { nodes, findings } = self.list();
             let count = |state| nodes.iter().filter(|node| node["state"] == state).count();
             let counts = (count("up"), count("spare"), nodes.len());
             counts == (voters, spares, voters + spares) && findings == json!([])
@@ -216,7 +222,7 @@ fn removed_node_hands_over_to_a_spare_and_exits_with_0() {
     cluster.run_ok("put k v");
     let id = cluster.node(2)["node"].clone();
     cluster.run_ok(&format!("node remove {}", cluster.addr(2)));
-    assert!(cluster.list().0.iter().all(|node| node["node"] != id));
+    assert!(cluster.list().nodes.iter().all(|node| node["node"] != id));
     let first = cluster.running.remove(&2).unwrap().wait_for_exit();
     for (code, log) in [first, cluster.spawn(&cluster.line(2)).wait_for_exit()] {
         assert!(code == 0 && log.contains("was removed") && log.contains("delete data-2"), "{log}");
@@ -244,7 +250,7 @@ fn list_names_what_is_missing_and_removal_does_not_hang_without_a_majority() {
     cluster.wait_for_layout(3, 1);
     cluster.kill(&[4, 3]);
     wait_until("the list names the node", || {
-        cluster.list().1.to_string().contains("is down: start")
+        cluster.list().findings.to_string().contains("is down: start")
     });
     let logs = || cluster.running.values().map(BackgroundProcess::output).collect::<String>();
     wait_until("the log names the node", || {
@@ -252,7 +258,9 @@ fn list_names_what_is_missing_and_removal_does_not_hang_without_a_majority() {
     });
     assert!(!logs().contains("to be added") && !logs().contains("connect"), "{}", logs());
     cluster.kill(&[2]);
-    wait_until("the leader has stepped down", || cluster.list().1.to_string().contains("majority"));
+    wait_until("the leader has stepped down", || {
+        cluster.list().findings.to_string().contains("majority")
+    });
     let table = cluster.run_ok("node list -o table");
     assert!(table.contains("has no majority") && table.matches(" down ").count() == 3, "{table}");
     assert!(table.lines().all(|line| line.len() <= 100), "{table}");

@@ -106,7 +106,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     cluster.kill(&[4, 5, 6]);
     cluster.start_unready(7);
     wait_until("the node has an id", || {
-        cluster.run("node list").stdout.split(|it| *it == b'\n').count() > 7
+        cluster.run("node list").stdout.split(|byte| *byte == b'\n').count() > 7
     });
     let lost_id = number(&cluster.node(7)["node"]);
     cluster.lose(&[1, 2, 7]);
@@ -191,7 +191,7 @@ fn recover_behind_moves(gid: u32, lost: [u16; 2], survivor: u16) {
     cluster.run_ok(&format!("shard move --key {kept} --group {other} --wait"));
     if gid == 2 {
         // The old majority returns while it can reach only the first set.
-        wait_until("the old nodes are retired", || cluster.list().0.len() == 4);
+        wait_until("the old nodes are retired", || cluster.list().nodes.len() == 4);
         cluster.kill(&[survivor]);
         cluster.assert_retired(lost);
         cluster.start([survivor]);

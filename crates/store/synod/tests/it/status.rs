@@ -23,7 +23,11 @@ pub(crate) fn assert_fits(output: &Output) -> String {
     assert_eq!(stderr(output), "", "{text}");
     assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
     let verdicts = ["healthy:", "degraded:", "not serving:", "alarm:"];
-    assert_eq!(verdicts.map(|it| text.matches(it).count()).iter().sum::<usize>(), 1, "{text}");
+    assert_eq!(
+        verdicts.map(|verdict| text.matches(verdict).count()).iter().sum::<usize>(),
+        1,
+        "{text}"
+    );
     text
 }
 

@@ -27,7 +27,7 @@ fn wait_for_layout(manual: &mut Manual, machines: &[&str], groups: usize) {
         let addrs = nodes.iter().map(|node| node["address"].as_str().unwrap().to_owned());
         is_final
             && nodes.iter().all(|node| node["state"] == "up")
-            && BTreeSet::from_iter(addrs) == expected
+            && addrs.collect::<BTreeSet<_>>() == expected
             && nodes.iter().map(|node| node["group"].as_u64()).collect::<BTreeSet<_>>().len()
                 == groups
     });

@@ -331,6 +331,9 @@ fn user_add_prints_a_password_that_the_file_lacks() {
     let password = assert_ok(&output);
     let file = fs::read_to_string(site.path("users.toml")).unwrap();
     assert!(password.len() >= 32 && !file.contains(&password) && stderr(&output).is_empty());
-    assert!(["\"write\"", "\"a/\"", "\"b/\"", "true"].iter().all(|it| file.contains(it)), "{file}");
+    assert!(
+        ["\"write\"", "\"a/\"", "\"b/\"", "true"].iter().all(|text| file.contains(text)),
+        "{file}"
+    );
     site.assert_refused(line, EXIT_REFUSED, "exists");
 }

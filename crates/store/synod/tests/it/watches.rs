@@ -49,8 +49,9 @@ fn check_output(store: &TestCluster) {
         "put\ts/a\tv",
         "delete\ts/a\t",
     ];
-    let expected = expected.iter().zip(first..).map(|(line, version)| format!("{line}\t{version}"));
-    assert_eq!(replay("plain"), Vec::from_iter(expected).join("\n"));
+    let expected: Vec<_> =
+        expected.iter().zip(first..).map(|(line, version)| format!("{line}\t{version}")).collect();
+    assert_eq!(replay("plain"), expected.join("\n"));
     let table = replay("table");
     assert!(table.contains("append s/a += z  (") && table.contains("does not expire"), "{table}");
 }
@@ -115,7 +116,8 @@ fn initial_listing_is_not_repeated_by_changes() {
         store.run_ok(line);
     }
     let changes = json_lines(&format!("{{{}", assert_ok(&watch.wait_with_output().unwrap())));
-    let keys: Vec<_> = changes.iter().map(|it| json!([it["change"], it["key"]])).collect();
+    let keys: Vec<_> =
+        changes.iter().map(|change| json!([change["change"], change["key"]])).collect();
     assert_eq!(json!(keys), json!([["put", "a"], ["put", "b"], ["delete", "a"]]));
     assert_eq!(changes[1]["value"], "12");
 }

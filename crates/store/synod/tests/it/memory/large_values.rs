@@ -71,7 +71,7 @@ impl Port {
                 };
                 let reply = exchange(*addr, &[request, encode(&["quit"])].concat()).await;
                 // No key or value has the minus sign with which an error begins.
-                reply.is_ok_and(|it| it.ends_with(b"\n+OK\r\n") && !it.contains(&b'-'))
+                reply.is_ok_and(|reply| reply.ends_with(b"\n+OK\r\n") && !reply.contains(&b'-'))
             }
             Self::Http(addr) => {
                 let (line, body) = match workload {
@@ -89,7 +89,7 @@ impl Port {
                 let request = format!("{line} HTTP/1.1\r\n{headers}\r\n\r\n{body}");
                 exchange(*addr, request.as_bytes())
                     .await
-                    .is_ok_and(|it| it.starts_with(b"HTTP/1.1 20"))
+                    .is_ok_and(|reply| reply.starts_with(b"HTTP/1.1 20"))
             }
         }
     }
@@ -129,7 +129,8 @@ async fn timing_smallest_nodes_survive_200_clients_on_each_port() {
     store.variables.push(("SYNOD_MEMORY", "256MiB".into()));
     let mut store = store.started();
     let log = store.log(NodeId(1));
-    let http = log.split_once("http://").unwrap().1.lines().next().unwrap().parse().unwrap();
+    let (_, url) = log.split_once("http://").unwrap();
+    let http = url.lines().next().unwrap().parse().unwrap();
     let value: &str = "v".repeat(MAX_VALUE).leak();
     let mut ports = Vec::new();
     for number in 0..CLIENTS {

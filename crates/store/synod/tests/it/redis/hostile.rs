@@ -36,7 +36,7 @@ async fn timing_another_user_is_served_within_bounded_memory() {
     let store = TestCluster::store();
     let [hostile, user] = ["hostile", "user"].map(|name| {
         let text = store.run_ok(&format!("user add {name} --users users --role write --scripts"));
-        let password = text.split(|it: char| !it.is_ascii_hexdigit()).find(|it| it.len() == 32);
+        let password = text.split(|c: char| !c.is_ascii_hexdigit()).find(|word| word.len() == 32);
         format!("auth {name} {}", password.unwrap())
     });
     let line = "serve gateway --users users --redis 127.0.0.1:0 --http 127.0.0.1:0";
@@ -44,10 +44,12 @@ async fn timing_another_user_is_served_within_bounded_memory() {
     gateway.wait_for_output("is listening on");
     let log = gateway.output();
     let status = format!("/proc/{}/status", gateway.child.id());
-    let http = log.split_once("http://").unwrap().1.split(['/', '\n', ' ']).next().unwrap();
+    let (_, url) = log.split_once("http://").unwrap();
+    let http = url.split(['/', '\n', ' ']).next().unwrap();
     let peak_mib = || {
         let text = fs::read_to_string(&status).unwrap();
-        let kib = text.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap();
+        let (_, rest) = text.split_once("VmHWM:").unwrap();
+        let kib = rest.split_whitespace().next().unwrap();
         kib.parse::<usize>().unwrap() >> 10
     };
     let mut redis = Redis::connect(announced(&log)).await;
@@ -71,7 +73,7 @@ async fn timing_another_user_is_served_within_bounded_memory() {
         let mut redis = Redis::connect(announced(&log)).await;
         let replies = redis.pipeline(&[&user, "get a", "eval 'return 1' 0"]).await;
         assert_eq!(replies, ["+OK", "$-1", ":1"]);
-        assert_eq!(get(http, "/health").0, 200);
+        assert_eq!(get(http, "/health").code, 200);
     }
     assert!(peak_mib() - before < MAX_GROWTH_MIB, "from {before} to {} MiB", peak_mib());
     gateway.wait_for_output("the memory for connections is used up");

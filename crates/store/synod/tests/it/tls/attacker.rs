@@ -21,7 +21,7 @@ use paxosrsm::{
     message::{Never, PeerClock, PeerHashes, PeerHeadroom, Reply, Request},
     sessions,
 };
-use protocol::{Gid, NodeId};
+use protocol::{Gid, NodeId, SeqNum};
 use shardkv::MigratorCommand;
 use shardmaster::{Change, ConfigNum, ShardId};
 
@@ -70,7 +70,8 @@ fn privileged_requests() -> Vec<(&'static str, Request<Never>, Role)> {
     let config = ConfigNum(1);
     let to_group = |command: Command| Request::command(command.to_bytes());
     let in_session = |command: shardmaster::Command| {
-        let (client, seq) = <_>::default();
+        let client = sessions::ClientId::default();
+        let seq = SeqNum::default();
         Request::command(sessions::Command::Execute { client, seq, command }.to_bytes())
     };
     let change = || Change::DeclareLost(Gid(1));
@@ -111,10 +112,13 @@ async fn replicas_deny_privileged_requests() {
     let site = Site::with_store();
     for role in [Role::Client, Role::Admin] {
         let target = Target::new(&site, role).await;
-        for (service, request, needed) in privileged_requests().into_iter().filter(|it| role < it.2)
-        {
+        for (service, request, needed) in privileged_requests() {
+            if role >= needed {
+                continue;
+            }
             let result = target.call(service, None, request.clone()).await;
-            let is_denied = matches!(result, Err(CallError::Denied(it)) if it == Denied(needed));
+            let is_denied =
+                matches!(result, Err(CallError::Denied(denied)) if denied == Denied(needed));
             assert!(is_denied, "{role} to {service}, {request:?}: {result:?}");
         }
         let retire =
