@@ -7,7 +7,12 @@
 use std::time::Duration;
 
 use protocol::{Action, Core, Effects, Input, Lsn, NodeId, Time};
-use simulator::{CheckResult, ClusterView, FaultPlan, Io, Record, SystemUnderTest, World};
+use simulator::{
+    CheckResult, ClusterView, FaultPlan, Io, Record, SystemUnderTest, Violation, World,
+};
+
+/// The number of requests that the client sends.
+const REQUESTS: u64 = 100;
 
 /// A core that increments its count for each request and replies with it.
 struct Counter {
@@ -36,7 +41,7 @@ impl Core for Counter {
     }
 }
 
-/// A client that sends 100 requests and checks each reply against the node's disk.
+/// A client that sends requests to three nodes in turn, and checks each reply against the node's disk.
 struct CounterSystem {
     requests: u64,
     replies: u64,
@@ -59,8 +64,10 @@ impl SystemUnderTest for CounterSystem {
 
     fn on_timer(&mut self, _token: u64, io: &mut Io<Counter>) {
         self.requests += 1;
-        io.request(Duration::ZERO, NodeId(1 + (self.requests % 3) as u16), self.requests, ());
-        if self.requests < 100 {
+        let node = NodeId(1 + (self.requests % 3) as u16);
+        io.request(Duration::ZERO, node, self.requests, ());
+
+        if self.requests < REQUESTS {
             io.set_timer(Duration::from_millis(10), 0);
         }
     }
@@ -71,9 +78,12 @@ impl SystemUnderTest for CounterSystem {
         action: &Action<Counter>,
         disk: &[(Lsn, u64)],
     ) -> CheckResult {
-        let saved = disk.last().map_or(0, |(_, count)| *count);
         let Action::Reply { reply, .. } = action else { return Ok(()) };
-        if *reply <= saved { Ok(()) } else { Err(format!("replied {reply}, but saved {saved}")) }
+        let saved = disk.last().map_or(0, |(_, count)| *count);
+        if *reply > saved {
+            return Err(format!("replied {reply}, but saved {saved}"));
+        }
+        Ok(())
     }
 
     fn check_invariants(&mut self, _: NodeId, _: &ClusterView<'_, Counter>) -> CheckResult {
@@ -81,22 +91,34 @@ impl SystemUnderTest for CounterSystem {
     }
 
     fn check_quiescent(&self, _: &ClusterView<'_, Counter>) -> CheckResult {
-        if self.requests == 100 { Ok(()) } else { Err("requests remain".into()) }
+        if self.requests < REQUESTS {
+            return Err("requests remain".into());
+        }
+        Ok(())
     }
 }
 
 pub(crate) fn main() {
-    let nodes = [1, 2, 3].map(NodeId);
     // Seed 14 runs twice to show that a seed repeats its run exactly.
-    for (seed, skips_save) in [(14, false), (14, false), (20, false), (14, true)] {
-        let plan = FaultPlan::random(seed, &nodes, Duration::from_secs(1));
-        let system = CounterSystem { requests: 0, replies: 0, skips_save };
-        let mut world = World::new(system, &nodes, plan);
-        let result = world.run(Duration::from_secs(5));
-        let run = world.hash();
-        let crashes = world.crashes;
-        let replies = world.system.replies;
-        println!("seed {seed}, run {run:x}: {crashes} crashes, {replies} replies: {result:?}");
-        assert_eq!(result.is_err(), skips_save);
+    for seed in [14, 14, 20] {
+        let correct = CounterSystem { requests: 0, replies: 0, skips_save: false };
+        assert!(simulate(seed, correct).is_ok());
     }
+
+    let buggy = CounterSystem { requests: 0, replies: 0, skips_save: true };
+    assert!(simulate(14, buggy).is_err());
+}
+
+/// Runs `system` on three nodes, with the faults that `seed` chooses, and prints the result.
+fn simulate(seed: u64, system: CounterSystem) -> Result<(), Violation> {
+    let nodes = [1, 2, 3].map(NodeId);
+    let plan = FaultPlan::random(seed, &nodes, Duration::from_secs(1));
+    let mut world = World::new(system, &nodes, plan);
+    let result = world.run(Duration::from_secs(5));
+
+    let run = world.hash();
+    let crashes = world.crashes;
+    let replies = world.system.replies;
+    println!("seed {seed}, run {run:x}: {crashes} crashes, {replies} replies: {result:?}");
+    result
 }

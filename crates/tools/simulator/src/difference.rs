@@ -39,41 +39,82 @@ pub fn text_difference(found: &str, expected: &str) -> String {
     if found == expected {
         return "the difference is in a part that `Debug` does not print".into();
     }
-    let [found, expected] = [found, expected].map(|text| text.chars().collect::<Vec<_>>());
+
+    let found: Vec<char> = found.chars().collect();
+    let expected: Vec<char> = expected.chars().collect();
     let at = found.iter().zip(&expected).take_while(|(a, b)| a == b).count();
-    // The open brackets, each with the start of the item that contains the bracket.
-    let mut open = Vec::new();
-    let mut item = 0;
-    let mut chars = found[..at].iter().enumerate();
+    let Nesting { open, item_start } = nesting_after(&found[..at]);
+
+    let mut path: Vec<String> = open
+        .iter()
+        .filter(|bracket| !bracket.is_tuple)
+        .map(|bracket| clip(&found[bracket.item_start..bracket.index], BEFORE))
+        .filter(|field| !field.is_empty())
+        .collect();
+
+    // If the item begins too long before the difference, its beginning goes into the path.
+    let start = item_start.max(at.saturating_sub(BEFORE));
+    if start > item_start {
+        path.push(clip(&found[item_start..at], BEFORE / 2));
+    }
+
+    let place =
+        if path.is_empty() { String::new() } else { format!("      in: {}\n", path.join(" > ")) };
+    let shown = |text: &[char]| clip(&text[start..], at - start + AFTER);
+    format!("{place}   found: {}\nexpected: {}", shown(&found), shown(&expected))
+}
+
+/// A place in a `Debug` text. An *item* is a field of a struct or an element of a collection.
+struct Nesting {
+    /// The brackets that enclose the place, outermost first.
+    open: Vec<Bracket>,
+    /// The start of the innermost item.
+    item_start: usize,
+}
+
+struct Bracket {
+    index: usize,
+    /// The start of the item that contains the bracket.
+    item_start: usize,
+    is_tuple: bool,
+}
+
+/// Returns the brackets and the item that are still open at the end of `text`.
+fn nesting_after(text: &[char]) -> Nesting {
+    let mut open: Vec<Bracket> = Vec::new();
+    let mut item_start = 0;
     let mut is_quoted = false;
+
+    let mut chars = text.iter().enumerate();
     while let Some((index, char)) = chars.next() {
         match char {
-            '\\' => _ = chars.next(),
+            '\\' => {
+                chars.next();
+            }
             '"' => is_quoted = !is_quoted,
             _ if is_quoted => {}
-            '{' | '[' => open.push((std::mem::replace(&mut item, index + 1), index)),
-            '(' => open.push((item, index)),
-            '}' | ']' | ')' => item = open.pop().map_or(item, |(outer, _)| outer),
-            // A tuple stays in one piece, because its first part is often a key.
-            ',' if open.last().is_none_or(|(_, bracket)| found[*bracket] != '(') => {
-                item = index + 1;
+            '{' | '[' => {
+                open.push(Bracket { index, item_start, is_tuple: false });
+                item_start = index + 1;
             }
+            '(' => open.push(Bracket { index, item_start, is_tuple: true }),
+            '}' | ']' | ')' => {
+                if let Some(bracket) = open.pop() {
+                    item_start = bracket.item_start;
+                }
+            }
+            // A tuple stays in one piece, because its first part is often a key.
+            ',' if open.last().is_none_or(|bracket| !bracket.is_tuple) => item_start = index + 1,
             _ => {}
         }
     }
-    open.retain(|(_, bracket)| found[*bracket] != '(');
-    let mut path: Vec<_> =
-        open.iter().map(|(start, end)| clip(&found[*start..*end], BEFORE)).collect();
-    path.retain(|field| !field.is_empty());
-    let start = item.max(at.saturating_sub(BEFORE));
-    path.extend((start > item).then(|| clip(&found[item..at], BEFORE / 2)));
-    let place =
-        if path.is_empty() { String::new() } else { format!("      in: {}\n", path.join(" > ")) };
-    let [found, expected] = [found, expected].map(|text| clip(&text[start..], at - start + AFTER));
-    format!("{place}   found: {found}\nexpected: {expected}")
+    Nesting { open, item_start }
 }
 
 fn clip(text: &[char], max_chars: usize) -> String {
-    let shown = text.iter().take(max_chars).chain((text.len() > max_chars).then_some(&'…'));
-    String::from_iter(shown).trim_matches([' ', ':']).into()
+    let mut shown: String = text.iter().take(max_chars).collect();
+    if text.len() > max_chars {
+        shown.push('…');
+    }
+    shown.trim_matches([' ', ':']).into()
 }

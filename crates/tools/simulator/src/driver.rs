@@ -63,14 +63,16 @@ impl<C: Core> Driver<C> {
 
     /// Collects new records, and the actions that do not wait for a sync. Makes nothing durable.
     pub fn collect(&mut self) {
-        for record in Vec::from_iter(self.durable_core.drain_records()) {
+        let records: Vec<C::Record> = self.durable_core.drain_records().collect();
+        for record in records {
             self.trace(format_args!("  it saves {record:?}"));
             self.records.push(record);
         }
+
         while let Some(action) = self.next_action() {
             match action {
                 Action::Send { to, call, request } => {
-                    self.sent.push(SentCall { to, call, request })
+                    self.sent.push(SentCall { to, call, request });
                 }
                 Action::Reply { request_id, reply } => self.replies.push((request_id, reply)),
                 Action::Output(output) => self.outputs.push(output),
@@ -81,7 +83,8 @@ impl<C: Core> Driver<C> {
 
     /// Takes the next action that does not wait for a sync, for a test that collects them itself.
     pub fn next_action(&mut self) -> Option<Action<C>> {
-        self.durable_core.next_action().inspect(|action| match action {
+        let action = self.durable_core.next_action()?;
+        match &action {
             Action::Send { to, request, .. } => {
                 self.trace(format_args!("  it sends {to} {request:?}"));
             }
@@ -90,7 +93,8 @@ impl<C: Core> Driver<C> {
             }
             Action::Output(output) => self.trace(format_args!("  it outputs {output:?}")),
             Action::TruncateLog(lsn) => self.trace(format_args!("  it truncates below {lsn:?}")),
-        })
+        }
+        Some(action)
     }
 
     /// Makes every record durable, until the core saves no more.
@@ -105,8 +109,12 @@ impl<C: Core> Driver<C> {
     /// at 1.
     pub fn submit(&mut self, from: Option<NodeId>, request: C::Request) -> u64 {
         self.last_request_id += 1;
-        let sender = from.as_ref().map_or(&"a client" as &dyn fmt::Display, |node| node);
+        let sender: &dyn fmt::Display = match &from {
+            Some(node) => node,
+            None => &"a client",
+        };
         self.trace(format_args!("{sender} requests #{}: {request:?}", self.last_request_id));
+
         self.durable_core.on_request(self.now, self.last_request_id, from, request);
         self.collect();
         self.last_request_id
@@ -145,7 +153,8 @@ impl<C: Core> Driver<C> {
     /// Removes and returns the reply to `request_id`, if there is one.
     pub fn take_reply(&mut self, request_id: u64) -> Option<C::Reply> {
         let index = self.replies.iter().position(|(id, _)| *id == request_id)?;
-        Some(self.replies.remove(index).1)
+        let (_, reply) = self.replies.remove(index);
+        Some(reply)
     }
 
     /// Delivers a request and syncs. Returns the reply, or `None` if the core has not replied yet.
@@ -162,10 +171,12 @@ impl<C: Core> Driver<C> {
     /// If the core keeps asking to be woken without time passing.
     pub fn run_until(&mut self, end: Time) {
         let mut wakes = 0;
-        while let Some(deadline) = self.durable_core.deadline().filter(|deadline| *deadline <= end)
+        while let Some(deadline) = self.durable_core.deadline()
+            && deadline <= end
         {
             wakes = if deadline > self.now { 0 } else { wakes + 1 };
             assert!(wakes < MAX_WAKES_AT_ONCE, "the core's deadline does not advance");
+
             self.now = self.now.max(deadline);
             self.durable_core.wake(self.now);
             self.sync();

@@ -7,7 +7,7 @@ use std::{
     panic::{self, AssertUnwindSafe},
 };
 
-use crate::{begin_run, event, trace::with_tracing, untraced};
+use crate::{begin_run, event, trace::traced, untraced};
 
 /// One state of a model that [`explore`] searches.
 pub trait Model: Sized {
@@ -49,12 +49,15 @@ pub fn explore<M: Model>(
         Ok(Err(error)) => error,
         Err(panic) => crate::panic_text(&*panic),
     };
-    with_tracing(true, || {
+
+    // Walk the path to the failure again, and this time print its events.
+    traced(|| {
         begin_run();
-        path.iter().fold(start, |state, action| {
+        let mut state = start;
+        for action in &path {
             event!("{}", state.describe(action));
-            state.successor(action)
-        });
+            state = state.successor(action);
+        }
     });
     panic!("{failure}")
 }
@@ -66,13 +69,10 @@ fn search<M: Model>(
     check: &mut impl FnMut(&M) -> Result<(), String>,
     path: &mut Vec<M::Action>,
 ) -> Result<usize, String> {
-    let fingerprint = |state: &M| {
-        let mut hasher = DefaultHasher::new();
-        state.key().hash(&mut hasher);
-        hasher.finish()
-    };
     check(start)?;
     let mut seen = BTreeSet::from([fingerprint(start)]);
+
+    // The queue holds states with their paths. `None` stands for `start`, which is only borrowed.
     let mut queue = VecDeque::from([(None, Vec::new())]);
     while let Some((state, actions)) = queue.pop_front() {
         let state = state.as_ref().unwrap_or(start);
@@ -89,4 +89,10 @@ fn search<M: Model>(
         }
     }
     Ok(seen.len())
+}
+
+fn fingerprint(state: &impl Model) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    state.key().hash(&mut hasher);
+    hasher.finish()
 }

@@ -78,6 +78,32 @@ impl LinkProfile {
             call_timeout: Duration::from_millis(300),
         }
     }
+
+    /// Returns a profile that is worse than the reliable one in each of `classes`.
+    ///
+    /// Severities are random powers of two, so that mild and harsh runs are equally likely.
+    fn random(rng: &mut Rng, classes: FaultClasses) -> Self {
+        let mut profile = Self::reliable();
+        if classes.contains(LOSS) {
+            profile.loss = 1 << rng.below(8);
+        }
+        if classes.contains(DUPLICATION) {
+            profile.duplication = 1 << rng.below(9);
+        }
+        if classes.contains(DELAY) {
+            let longest = Duration::from_micros(100 << rng.below(9));
+            profile.delay = DurationRange::new(
+                Duration::from_micros(40),
+                longest.max(Duration::from_micros(120)),
+            );
+            profile.stragglers = rng.below(50);
+        }
+        if classes.contains(SLOW_SYNC) {
+            profile.sync_latency.max = Duration::from_micros(400 << rng.below(8));
+            profile.stalls = rng.below(4);
+        }
+        profile
+    }
 }
 
 /// A fault to inject, or the end of one.
@@ -175,7 +201,7 @@ pub struct FaultPlan {
     pub fault_phase_end: Time,
 }
 
-// Bit positions in the set of enabled fault classes. Bit 7 enables pauses and slow disks.
+// Bit positions in `FaultClasses`. Bit 7 enables pauses and slow disks.
 const LOSS: u64 = 0;
 const DUPLICATION: u64 = 1;
 const DELAY: u64 = 2;
@@ -183,6 +209,28 @@ const SLOW_SYNC: u64 = 3;
 const CRASH: u64 = 4;
 const PARTITION: u64 = 5;
 const CUT: u64 = 6;
+
+/// The classes of faults that a random plan may contain, with one bit for each class.
+#[derive(Clone, Copy)]
+struct FaultClasses(u64);
+
+impl FaultClasses {
+    fn random(rng: &mut Rng) -> Self {
+        match rng.below(20) {
+            0 => Self(0),
+            1 => Self(1 << rng.below(8)),
+            _ => Self(rng.next_u64()),
+        }
+    }
+
+    fn contains(self, class: u64) -> bool {
+        self.0 & (1 << class) != 0
+    }
+
+    fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+}
 
 // Arbitrary numbers that derive independent random streams from one seed.
 const COMMON_FAULTS_STREAM: u64 = 0x57_0A_4D;
@@ -192,13 +240,12 @@ impl FaultPlan {
     /// Returns a plan with a reliable network and no faults.
     #[must_use]
     pub fn fault_free(seed: u64, duration: Duration) -> Self {
-        let fault_phase_end = Time::ZERO.plus(duration);
         Self {
             seed,
             profile: LinkProfile::reliable(),
             hardware: None,
             faults: Vec::new(),
-            fault_phase_end,
+            fault_phase_end: Time::ZERO.plus(duration),
         }
     }
 
@@ -209,42 +256,20 @@ impl FaultPlan {
     pub fn random(seed: u64, nodes: &[NodeId], duration: Duration) -> Self {
         let mut rng = Rng::new(seed).fork(COMMON_FAULTS_STREAM);
         let mut plan = Self::fault_free(seed, duration);
-        let classes: u64 = match rng.below(20) {
-            0 => 0,
-            1 => 1 << rng.below(8),
-            _ => rng.next_u64(),
-        };
-        let is_enabled = |class: u64| classes & (1 << class) != 0;
-        // Severities are random powers of two, so that mild and harsh runs are equally likely.
-        let profile = &mut plan.profile;
-        if is_enabled(LOSS) {
-            profile.loss = 1 << rng.below(8);
-        }
-        if is_enabled(DUPLICATION) {
-            profile.duplication = 1 << rng.below(9);
-        }
-        if is_enabled(DELAY) {
-            let longest = Duration::from_micros(100 << rng.below(9));
-            profile.delay = DurationRange::new(
-                Duration::from_micros(40),
-                longest.max(Duration::from_micros(120)),
-            );
-            profile.stragglers = rng.below(50);
-        }
-        if is_enabled(SLOW_SYNC) {
-            profile.sync_latency.max = Duration::from_micros(400 << rng.below(8));
-            profile.stalls = rng.below(4);
-        }
+        let classes = FaultClasses::random(&mut rng);
+        plan.profile = LinkProfile::random(&mut rng, classes);
+
         // The interval between faults, and their duration, average from 30 ms to about 1 s.
         let mean_interval = Duration::from_millis(30 << rng.below(6));
         let mut start = Time::ZERO.plus(rng.between(Duration::from_millis(100), duration / 4));
         let end = Time::ZERO.plus(duration);
         while start < end {
-            let node = nodes[rng.below(nodes.len() as u64) as usize];
-            plan.add_fault(&mut rng, (start, mean_interval), node, nodes, classes);
+            let node = random_node(&mut rng, nodes);
+            plan.add_fault(&mut rng, start, mean_interval, node, nodes, classes);
             start = start.plus(rng.between(Duration::from_millis(5), mean_interval * 2));
         }
-        if classes != 0 {
+
+        if !classes.is_empty() {
             plan.add_rare_fault(seed, nodes, duration);
         }
         plan.faults.sort_by_key(|(time, _)| *time);
@@ -267,11 +292,11 @@ impl FaultPlan {
     /// staggered isolation.
     fn add_rare_fault(&mut self, seed: u64, nodes: &[NodeId], duration: Duration) {
         let mut rng = Rng::new(seed).fork(RARE_FAULT_STREAM);
-        let mut random_node = || nodes[rng.below(nodes.len() as u64) as usize];
-        let node = random_node();
-        let peer = random_node();
+        let node = random_node(&mut rng, nodes);
+        let peer = random_node(&mut rng, nodes);
         let start = Time::ZERO.plus(rng.between(Duration::from_millis(50), duration / 2));
         let end = start.plus(rng.between(Duration::from_millis(100), duration / 2));
+
         let (fault, recovery) = match rng.below(16) {
             0 => (Fault::Delay(node, peer, LONG_DELAY), Fault::Heal),
             1 => (Fault::Deaf(node), Fault::Heal),
@@ -282,7 +307,10 @@ impl FaultPlan {
                 self.faults.push((start.plus(Duration::from_millis(50)), Fault::Restart(node)));
                 (Fault::LoseDisk(node), Fault::Restart(node))
             }
-            4 | 5 => return self.add_staggered_isolation(&mut rng, nodes, (start, end)),
+            4 | 5 => {
+                self.add_staggered_isolation(&mut rng, nodes, start, end);
+                return;
+            }
             _ => return,
         };
         self.faults.push((start, fault));
@@ -291,14 +319,10 @@ impl FaultPlan {
 
     /// Isolates some nodes one by one and reconnects them in a different order, so that the
     /// majority keeps changing.
-    fn add_staggered_isolation(
-        &mut self,
-        rng: &mut Rng,
-        nodes: &[NodeId],
-        (start, end): (Time, Time),
-    ) {
+    fn add_staggered_isolation(&mut self, rng: &mut Rng, nodes: &[NodeId], start: Time, end: Time) {
         let half = end.since(start) / 2;
-        for node in nodes.iter().filter(|_| rng.chance(600)).collect::<Vec<_>>() {
+        let isolated: Vec<_> = nodes.iter().filter(|_| rng.chance(600)).collect();
+        for node in isolated {
             let cut_at = start.plus(rng.between(Duration::ZERO, half));
             let reconnect_at = start.plus(half + rng.between(Duration::ZERO, half));
             for peer in nodes.iter().filter(|peer| *peer != node) {
@@ -313,16 +337,18 @@ impl FaultPlan {
     fn add_fault(
         &mut self,
         rng: &mut Rng,
-        (start, mean_interval): (Time, Duration),
+        start: Time,
+        mean_interval: Duration,
         node: NodeId,
         nodes: &[NodeId],
-        classes: u64,
+        classes: FaultClasses,
     ) {
         // The four classes from `CRASH` on are timed faults. `chance(n)` is true `n` times in 1000.
         let class = CRASH + rng.below(4);
-        if classes & (1 << class) == 0 {
+        if !classes.contains(class) {
             return;
         }
+
         let end = start.plus(rng.between(Duration::from_millis(5), mean_interval * 2));
         match class {
             CRASH if rng.chance(150) => {
@@ -342,7 +368,7 @@ impl FaultPlan {
                 self.faults.push((end, Fault::Heal));
             }
             CUT => {
-                let peer = nodes[rng.below(nodes.len() as u64) as usize];
+                let peer = random_node(rng, nodes);
                 self.faults.push((start, Fault::Cut(node, peer)));
                 if rng.chance(400) {
                     self.faults.push((start, Fault::Cut(peer, node)));
@@ -353,6 +379,10 @@ impl FaultPlan {
             _ => self.faults.push((start, Fault::SlowDisk(node, end.since(start)))),
         }
     }
+}
+
+fn random_node(rng: &mut Rng, nodes: &[NodeId]) -> NodeId {
+    nodes[rng.below(nodes.len() as u64) as usize]
 }
 
 /// Splits `nodes` randomly into two or three groups, some of which may be empty.
@@ -381,6 +411,7 @@ pub fn shrink(
             let mut candidate = plan.clone();
             let end = (start + chunk_len).min(candidate.faults.len());
             candidate.faults.drain(start..end);
+
             max_runs -= 1;
             if still_fails(&candidate) {
                 plan = candidate;
@@ -389,6 +420,7 @@ pub fn shrink(
                 start += chunk_len;
             }
         }
+
         if !has_shrunk {
             chunk_len /= 2;
         }

@@ -66,9 +66,11 @@ impl Golden {
             let is_covered = values.iter().any(|value| name_of(value) == *variant);
             assert!(is_covered, "{variant} has no golden bytes: add a sample value");
         }
+
         for (index, value) in values.iter().enumerate() {
             let bytes = encode(value);
             assert_eq!(decode(&bytes), *value, "the value changed in a round trip");
+
             let earlier =
                 values[..index].iter().filter(|other| name_of(other) == name_of(value)).count();
             match earlier {
@@ -103,8 +105,10 @@ impl Golden {
             if let Some(dir) = self.path.parent() {
                 fs::create_dir_all(dir).expect("the directory of golden files");
             }
-            return fs::write(&self.path, &self.text).expect("a golden file");
+            fs::write(&self.path, &self.text).expect("a golden file");
+            return;
         }
+
         let path = self.path.display();
         let expected = fs::read_to_string(&self.path)
             .unwrap_or_else(|error| panic!("{path}: {error}; create it with `cargo xtask golden`"));
@@ -113,6 +117,7 @@ impl Golden {
         {
             return;
         }
+
         for (expected, actual) in expected.lines().zip(self.text.lines()) {
             assert_eq!(
                 expected, actual,
@@ -132,8 +137,10 @@ impl Golden {
 pub(crate) fn tolerate_file(path: &Path, recorded: &str, output: &str) -> bool {
     let name = path.file_name().unwrap_or_default().display();
     let same = recorded.lines().zip(output.lines()).take_while(|(a, b)| a == b).count();
-    let [recorded, output] = [recorded, output].map(|text| text.lines().nth(same).unwrap_or(""));
-    crate::runner::tolerate(&format!("{name}:{} has `{recorded}`, not `{output}`", same + 1))
+    let recorded_line = recorded.lines().nth(same).unwrap_or("");
+    let output_line = output.lines().nth(same).unwrap_or("");
+    let number = same + 1;
+    crate::runner::tolerate(&format!("{name}:{number} has `{recorded_line}`, not `{output_line}`"))
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -14,7 +14,7 @@
 //!     simulator::seeds(100, |seed| {
 //!         let plan = FaultPlan::random(seed, &nodes, Duration::from_secs(4));
 //!         let mut world = World::new(new_system(), &nodes, plan);
-//!         world.run(Duration::from_secs(30)).unwrap_or_else(|it| panic!("{it}"));
+//!         world.run(Duration::from_secs(30)).unwrap_or_else(|violation| panic!("{violation}"));
 //!     });
 //! }
 //! ```

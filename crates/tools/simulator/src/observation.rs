@@ -46,10 +46,7 @@ pub trait Presenter<S: SystemUnderTest> {
 
     /// Says what an event has changed at a node, most important first.
     fn effects(&self, system: &S, step: &Step<'_, S::Core>) -> Vec<Effect> {
-        step.saved
-            .iter()
-            .map(|it| Effect::new(format!("saves {it:.80?}"), None))
-            .collect::<Vec<_>>()
+        step.saved.iter().map(|record| Effect::new(format!("saves {record:.80?}"), None)).collect()
     }
 }
 
@@ -80,9 +77,13 @@ impl<C: Core> Message<C> {
 
 impl<C: Core> Clone for Message<C> {
     fn clone(&self) -> Self {
-        let from = self.from.clone();
-        let to = self.to.clone();
-        Self { from, to, request: self.request.clone(), reply: self.reply.clone(), ..*self }
+        Self {
+            from: self.from.clone(),
+            to: self.to.clone(),
+            server: self.server,
+            request: self.request.clone(),
+            reply: self.reply.clone(),
+        }
     }
 }
 

@@ -51,7 +51,11 @@ pub fn report_other_choice(choice: &str) {
 
 /// Reports a difference to `cargo xtask test`. Returns false if something else runs the test.
 pub(crate) fn tolerate(difference: &str) -> bool {
-    env::var_os(OTHER_CHOICES).inspect(|_| eprintln!("differs: {difference}")).is_some()
+    let is_tolerated = env::var_os(OTHER_CHOICES).is_some();
+    if is_tolerated {
+        eprintln!("differs: {difference}");
+    }
+    is_tolerated
 }
 
 /// Returns the directory for test data: `/dev/shm` if it has enough space, but a real disk in a
@@ -120,6 +124,7 @@ pub fn run_test(test: &str, variable: &str, value: &str) -> TestRun {
         .env(variable, value)
         .env("RUST_BACKTRACE", "0");
     let output = command.output().expect("the test program starts");
+
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(printed.contains("running 1 test\n"), "there is no test {test}:\n{printed}");
     TestRun { has_passed: output.status.success(), printed }
@@ -132,7 +137,8 @@ pub fn run_test(test: &str, variable: &str, value: &str) -> TestRun {
 /// If `test` panics.
 pub fn in_own_process(test: impl FnOnce()) {
     if env::var_os(CHILD).is_some() {
-        return test();
+        test();
+        return;
     }
     let run = run_test(&test_name(), CHILD, "1");
     assert!(run.has_passed, "{}", run.printed);
@@ -161,6 +167,8 @@ pub fn report_skipped(reason: &str) {
 /// Returns the message of a caught panic.
 #[must_use]
 pub fn panic_text(panic: &dyn Any) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
+    if let Some(text) = panic.downcast_ref::<&str>() {
+        return (*text).to_owned();
+    }
+    panic.downcast_ref::<String>().cloned().unwrap_or_default()
 }

@@ -32,15 +32,17 @@ pub fn run_scripts<R: Runner>(folder: &str, runner: impl Fn() -> R) -> String {
         let text = fs::read_to_string(&path).expect("a script");
         assert!(text.starts_with("# "), "a script must start with a comment that describes it");
         assert!(text.lines().count() <= MAX_LINES, "the script is too long");
+
         crate::begin_run();
         crate::event!("the commands of {}", path.display());
         // A command that fails, such as the delivery of a message that was not sent, is a difference too.
         let output =
-            goldenscript::generate(&mut runner(), &text).unwrap_or_else(|it| it.to_string());
+            goldenscript::generate(&mut runner(), &text).unwrap_or_else(|error| error.to_string());
         if output != text && !tolerate_file(&path, &text, &output) {
             // This shows the difference and panics, or records the script anew.
             goldenscript::run(&mut runner(), &path).expect("the script runs");
         }
+
         scripts += &fs::read_to_string(&path).expect("a script");
     }
     assert!(!scripts.is_empty(), "{folder} has no scripts");
@@ -72,6 +74,14 @@ enum Message<C: Core> {
     Reply(C::Reply),
 }
 
+/// A call of one node to another.
+struct PeerCall {
+    caller: NodeId,
+    /// The caller's crash count when it made the call.
+    incarnation: u64,
+    call: CallId,
+}
+
 struct ScriptNode<C: Core> {
     /// `None` while the node is down.
     durable_core: Option<DurableCore<C>>,
@@ -92,8 +102,8 @@ pub struct ScriptRunner<C: Core> {
     nodes: BTreeMap<NodeId, ScriptNode<C>>,
     in_flight: Vec<Envelope<C>>,
     now: Time,
-    /// The caller, the callee, the caller's incarnation and the call id, by request id.
-    peer_requests: BTreeMap<u64, (NodeId, NodeId, u64, CallId)>,
+    /// Where the reply to each request of a peer must go, by request id.
+    peer_requests: BTreeMap<u64, PeerCall>,
     last_request_id: u64,
     output: String,
     is_silent: bool,
@@ -148,6 +158,7 @@ impl<C: Core> ScriptRunner<C> {
             incarnation: 0,
             auto_sync: true,
         });
+
         let core = recover(state.durable.clone());
         state.saved = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
         state.durable_core = Some(DurableCore::new(node, core, state.saved));
@@ -175,6 +186,7 @@ impl<C: Core> ScriptRunner<C> {
         state.durable.append(&mut state.pending);
         let upto = state.saved;
         self.print_line(format!("{node} has synced up to {}", upto.0));
+
         if let Some(durable_core) = self.durable_core_mut(node) {
             durable_core.on_durable(now, upto);
         }
@@ -184,8 +196,7 @@ impl<C: Core> ScriptRunner<C> {
     /// Delivers a client request to `node`.
     pub fn submit(&mut self, node: NodeId, request: C::Request) {
         let now = self.now;
-        self.last_request_id += 1;
-        let request_id = self.last_request_id;
+        let request_id = self.next_request_id();
         if let Some(durable_core) = self.durable_core_mut(node) {
             durable_core.on_request(now, request_id, None, request);
         }
@@ -195,8 +206,7 @@ impl<C: Core> ScriptRunner<C> {
     /// Delivers `request` to `node` as if `from` had sent it. The reply is only printed.
     pub fn inject_request(&mut self, from: NodeId, node: NodeId, request: C::Request) {
         let now = self.now;
-        self.last_request_id += 1;
-        let request_id = self.last_request_id;
+        let request_id = self.next_request_id();
         self.print_line(format!("{from} -> {node}  {request:?}"));
         if let Some(durable_core) = self.durable_core_mut(node) {
             durable_core.on_request(now, request_id, Some(from), request);
@@ -243,26 +253,21 @@ impl<C: Core> ScriptRunner<C> {
             let text = format_message(&envelope.message);
             filter(envelope.from, envelope.to, &text)
         });
-        if let Some(index) = found {
-            self.deliver_one(index);
-        }
-        found.is_some()
+        let Some(index) = found else { return false };
+        self.deliver_one(index);
+        true
     }
 
     /// Delivers the oldest request that matches `filter` and leaves a duplicate in flight. Returns
     /// whether there was one.
     pub fn deliver_copy(&mut self, filter: impl Fn(NodeId, NodeId, &str) -> bool) -> bool {
-        let found = self.in_flight.iter().position(|envelope| {
-            let is_request = matches!(envelope.message, Message::Request(_));
-            is_request && filter(envelope.from, envelope.to, &format_message(&envelope.message))
-        });
-        let Some(index) = found else { return false };
+        let Some(index) = self.find_request(filter) else { return false };
         let Envelope { from, to, incarnation, call, ref message, .. } = self.in_flight[index];
         let Message::Request(request) = message else { return false };
+
         let message = Message::Request(request.clone());
-        self.last_request_id += 1;
-        let request_id = self.last_request_id;
-        self.peer_requests.insert(request_id, (from, to, incarnation, call));
+        let request_id = self.next_request_id();
+        self.peer_requests.insert(request_id, PeerCall { caller: from, incarnation, call });
         self.in_flight
             .insert(index + 1, Envelope { from, to, incarnation, call, request_id, message });
         self.deliver_one(index);
@@ -276,11 +281,7 @@ impl<C: Core> ScriptRunner<C> {
         filter: impl Fn(NodeId, NodeId, &str) -> bool,
         reply: C::Reply,
     ) -> bool {
-        let found = self.in_flight.iter().position(|envelope| {
-            let is_request = matches!(envelope.message, Message::Request(_));
-            is_request && filter(envelope.from, envelope.to, &format_message(&envelope.message))
-        });
-        let Some(index) = found else { return false };
+        let Some(index) = self.find_request(filter) else { return false };
         let envelope = self.in_flight.remove(index);
         self.inject_reply(envelope.to, envelope.from, envelope.call, reply);
         true
@@ -295,12 +296,14 @@ impl<C: Core> ScriptRunner<C> {
                 self.in_flight.push(envelope);
                 continue;
             }
+
             if !(self.is_hidden)(&description) {
                 self.print_line(format!(
                     "{} -> {}  {description}   LOST",
                     envelope.from, envelope.to
                 ));
             }
+
             let (caller, callee) = match envelope.message {
                 Message::Request(_) => (envelope.from, envelope.to),
                 Message::Reply(_) => (envelope.to, envelope.from),
@@ -343,6 +346,19 @@ impl<C: Core> ScriptRunner<C> {
         }
     }
 
+    /// Returns the index of the oldest request in flight that matches `filter`.
+    fn find_request(&self, filter: impl Fn(NodeId, NodeId, &str) -> bool) -> Option<usize> {
+        self.in_flight.iter().position(|envelope| {
+            let is_request = matches!(envelope.message, Message::Request(_));
+            is_request && filter(envelope.from, envelope.to, &format_message(&envelope.message))
+        })
+    }
+
+    fn next_request_id(&mut self) -> u64 {
+        self.last_request_id += 1;
+        self.last_request_id
+    }
+
     fn durable_core_mut(&mut self, node: NodeId) -> Option<&mut DurableCore<C>> {
         self.nodes.get_mut(&node)?.durable_core.as_mut()
     }
@@ -353,10 +369,12 @@ impl<C: Core> ScriptRunner<C> {
         let now = self.now;
         let from = envelope.from;
         let to = envelope.to;
+
         let description = format_message(&envelope.message);
         if !(self.is_hidden)(&description) {
             self.print_line(format!("{from} -> {to}  {description}"));
         }
+
         let Some(state) = self.nodes.get_mut(&to) else { return };
         let Some(durable_core) = state.durable_core.as_mut() else { return };
         match envelope.message {
@@ -375,6 +393,7 @@ impl<C: Core> ScriptRunner<C> {
         loop {
             let Some(state) = self.nodes.get_mut(&node) else { return };
             let Some(durable_core) = state.durable_core.as_mut() else { return };
+
             let records: Vec<C::Record> = durable_core.drain_records().collect();
             let has_records = !records.is_empty();
             for record in records {
@@ -386,11 +405,14 @@ impl<C: Core> ScriptRunner<C> {
                     let _ = writeln!(self.output, "{line}");
                 }
             }
+
+            // A sync is an input, on which the core may save further records.
             if state.auto_sync && has_records {
                 state.durable.append(&mut state.pending);
                 durable_core.on_durable(self.now, state.saved);
                 continue;
             }
+
             let incarnation = state.incarnation;
             let Some(action) = durable_core.next_action() else { return };
             self.execute(node, incarnation, action);
@@ -400,29 +422,26 @@ impl<C: Core> ScriptRunner<C> {
     fn execute(&mut self, node: NodeId, incarnation: u64, action: Action<C>) {
         match action {
             Action::Send { to, call, request } => {
-                self.last_request_id += 1;
-                let request_id = self.last_request_id;
-                self.peer_requests.insert(request_id, (node, to, incarnation, call));
-                let message = Message::Request(request);
+                let request_id = self.next_request_id();
+                self.peer_requests.insert(request_id, PeerCall { caller: node, incarnation, call });
                 self.in_flight.push(Envelope {
                     from: node,
                     to,
                     incarnation,
                     call,
                     request_id,
-                    message,
+                    message: Message::Request(request),
                 });
             }
             Action::Reply { request_id, reply } => match self.peer_requests.remove(&request_id) {
-                Some((caller, _, incarnation, call)) => {
-                    let message = Message::Reply(reply);
+                Some(PeerCall { caller, incarnation, call }) => {
                     self.in_flight.push(Envelope {
                         from: node,
                         to: caller,
                         incarnation,
                         call,
                         request_id,
-                        message,
+                        message: Message::Reply(reply),
                     });
                 }
                 None => self.print_line(format!("{node} answers {reply:?}")),

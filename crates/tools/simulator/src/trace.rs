@@ -49,10 +49,17 @@ pub fn begin_run() {
 
 /// Calls `run` without printing its events.
 pub fn untraced<T>(run: impl FnOnce() -> T) -> T {
-    with_tracing(false, run)
+    let is_tracing = false;
+    with_tracing(is_tracing, run)
 }
 
-pub(crate) fn with_tracing<T>(is_tracing: bool, run: impl FnOnce() -> T) -> T {
+/// Calls `run` and prints its events, even if the test is not traced.
+pub(crate) fn traced<T>(run: impl FnOnce() -> T) -> T {
+    let is_tracing = true;
+    with_tracing(is_tracing, run)
+}
+
+fn with_tracing<T>(is_tracing: bool, run: impl FnOnce() -> T) -> T {
     let before = IS_TRACING.replace(is_tracing);
     let result = panic::catch_unwind(AssertUnwindSafe(run));
     IS_TRACING.set(before);

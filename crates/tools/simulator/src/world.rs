@@ -25,6 +25,7 @@ pub use nodes::FaultStats;
 pub(crate) use nodes::SimNode;
 pub use recording::{is_recording, try_seed};
 pub use system::{CheckResult, Io, Output, Payload, Record, Reply, SystemUnderTest};
+use system::{DelayedRequest, Timer};
 pub use watchdog::WATCHDOG_TIMEOUT;
 
 /// A violated invariant, or a run that stopped making progress.
@@ -74,7 +75,7 @@ impl<C: Core> ClusterView<'_, C> {
     /// Returns whether every node is up.
     #[must_use]
     pub fn are_all_up(&self) -> bool {
-        self.nodes.values().all(|node| node.durable_core.is_some())
+        self.nodes.values().all(SimNode::is_up)
     }
 }
 
@@ -91,8 +92,26 @@ enum Event<C: Core> {
     Fault(Fault),
 }
 
-/// The rate at which a link holds messages back, per mille, and these messages.
-type HeldMessages<C> = (u64, Vec<Event<C>>);
+/// The messages that a link holds back.
+struct HeldMessages<C: Core> {
+    /// The chance that a further message is held back, per mille.
+    rate: u64,
+    messages: Vec<Event<C>>,
+}
+
+/// Identifies a call among those of all nodes and incarnations.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CallKey {
+    caller: NodeId,
+    incarnation: u64,
+    call: CallId,
+}
+
+/// A call that has neither been answered nor failed.
+struct OutstandingCall {
+    to: NodeId,
+    sent_at: Time,
+}
 
 struct ScheduledEvent<C: Core> {
     at: Time,
@@ -167,11 +186,10 @@ pub struct World<S: SystemUnderTest> {
     held: BTreeMap<(NodeId, NodeId), HeldMessages<S::Core>>,
     /// The time at which each link of slow hardware will have sent its queued messages.
     link_busy_until: BTreeMap<(NodeId, NodeId), Time>,
-    /// The caller, its incarnation and the call id of each delivered peer request, by request id.
-    peer_requests: BTreeMap<u64, (NodeId, u64, CallId)>,
+    /// The call to which each delivered peer request belongs, by request id.
+    peer_requests: BTreeMap<u64, CallKey>,
     last_request_id: u64,
-    /// The callee and send time of each unanswered call, by caller, incarnation and call id.
-    outstanding: BTreeMap<(NodeId, u64, CallId), (NodeId, Time)>,
+    outstanding: BTreeMap<CallKey, OutstandingCall>,
     /// The number of events since time last advanced.
     events_at_instant: u64,
     hash: u64,
@@ -224,8 +242,10 @@ impl<S: SystemUnderTest> World<S> {
             observer: None,
             plan,
         };
+
         crate::begin_run();
         world.start_recording();
+
         for (at, fault) in world.plan.faults.clone() {
             world.schedule_at(at, Event::Fault(fault));
         }
@@ -269,6 +289,7 @@ impl<S: SystemUnderTest> World<S> {
         self.start();
         self.run_until(self.plan.fault_phase_end)?;
         self.heal_all();
+
         let deadline = self.now.plus(timeout.min(WATCHDOG_TIMEOUT));
         loop {
             match self.system.check_quiescent(&self.view()) {
@@ -288,6 +309,7 @@ impl<S: SystemUnderTest> World<S> {
         self.queue.retain(|Reverse(entry)| !matches!(entry.event, Event::Fault(_)));
         self.plan.profile = crate::LinkProfile::reliable();
         self.inject(&Fault::Heal);
+
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {
             self.restore_speed(node);
@@ -320,8 +342,11 @@ impl<S: SystemUnderTest> World<S> {
         while self.queue.peek().is_some_and(|Reverse(entry)| entry.at <= end)
             && let Some(Reverse(entry)) = self.queue.pop()
         {
-            let node =
-                if self.is_recording { self.handle_and_record(entry) } else { self.handle(entry) }?;
+            let node = if self.is_recording {
+                self.handle_and_record(entry)?
+            } else {
+                self.handle(entry)?
+            };
             if node.is_some() {
                 return Ok(node);
             }
@@ -334,7 +359,9 @@ impl<S: SystemUnderTest> World<S> {
     fn handle(&mut self, entry: ScheduledEvent<S::Core>) -> Result<Option<NodeId>, Violation> {
         self.advance_time(entry.at)?;
         let node = self.dispatch(entry)?;
-        node.map_or(Ok(()), |node| self.process_actions(node))?;
+        if let Some(node) = node {
+            self.process_actions(node)?;
+        }
         Ok(node)
     }
 
@@ -383,6 +410,7 @@ impl<S: SystemUnderTest> World<S> {
     /// Returns the event if it can run now. Otherwise holds it back, queues it again or drops it.
     fn postpone(&mut self, entry: ScheduledEvent<S::Core>) -> Option<ScheduledEvent<S::Core>> {
         let entry = self.hold_back(entry)?;
+
         if let Some(node) = target_node(&entry.event)
             && let Some(state) = self.nodes.get(&node)
             && state.paused_until > self.now
@@ -390,6 +418,7 @@ impl<S: SystemUnderTest> World<S> {
             self.queue.push(Reverse(ScheduledEvent { at: state.paused_until, ..entry }));
             return None;
         }
+
         if !entry.is_slowed && self.is_stale_wake(&entry.event) {
             return None;
         }
@@ -402,41 +431,22 @@ impl<S: SystemUnderTest> World<S> {
         self.events += 1;
         self.record_event(&entry);
         self.note_event(&entry);
-        let now = self.now;
+
         let stepped_node = match entry.event {
             Event::Request { from, incarnation, to, call, request } => {
                 self.on_request(from, incarnation, to, call, request)?
             }
             Event::Reply { from, to, incarnation, call, reply } => {
-                let is_late = self.outstanding.remove(&(to, incarnation, call)).is_none();
-                // A reply that arrives after its call has ended is normally delivered, to test
-                // safety. Runs on slow hardware test progress, so they drop it as the real
-                // transport does.
-                if is_late && self.plan.hardware.is_some() {
-                    return Ok(None);
-                }
-                let is_delivered = self
-                    .live_node(to, incarnation)
-                    .is_some_and(|state| state.on_reply(now, from, call, reply));
-                is_delivered.then_some(to)
+                self.on_reply(CallKey { caller: to, incarnation, call }, from, reply)
             }
             Event::CallFailed { node, incarnation, to, call } => {
-                if self.outstanding.remove(&(node, incarnation, call)).is_none() {
-                    return Ok(None);
-                }
-                let is_delivered = self
-                    .live_node(node, incarnation)
-                    .is_some_and(|state| state.on_call_failed(now, to, call));
-                is_delivered.then_some(node)
+                self.on_call_failed(CallKey { caller: node, incarnation, call }, to)
             }
             Event::Synced { node, incarnation, count } => self.on_synced(node, incarnation, count),
             Event::DiskStalled { node, incarnation } => self.on_disk_stalled(node, incarnation),
             Event::Wake { node, incarnation } => self.on_wake(node, incarnation),
             Event::ClientRequest { node, request_id, request } => {
-                let state = self.nodes.get_mut(&node);
-                state
-                    .is_some_and(|state| state.on_request(now, request_id, None, request))
-                    .then_some(node)
+                self.on_client_request(node, request_id, request)
             }
             Event::ClientReply { request_id, reply } => {
                 self.with_io(|system, io| system.on_reply(request_id, reply, io));
@@ -460,11 +470,12 @@ impl<S: SystemUnderTest> World<S> {
         let mut io = Io { now: self.now, rng, requests: Vec::new(), timers: Vec::new() };
         callback(&mut self.system, &mut io);
         self.io_rng = io.rng;
-        for (delay, node, request_id, request) in io.requests {
+
+        for DelayedRequest { delay, node, request_id, request } in io.requests {
             let delay = delay + self.request_delay(request_id, &request);
             self.schedule(delay, Event::ClientRequest { node, request_id, request });
         }
-        for (delay, token) in io.timers {
+        for Timer { delay, token } in io.timers {
             self.schedule(delay, Event::Timer(token));
         }
     }
@@ -474,15 +485,15 @@ impl<S: SystemUnderTest> World<S> {
     }
 
     fn schedule_at(&mut self, at: Time, event: Event<S::Core>) {
-        self.enqueue(at, event, false);
+        let entry = self.new_entry(at, event);
+        self.queue.push(Reverse(entry));
     }
 
-    fn enqueue(&mut self, at: Time, event: Event<S::Core>, is_released: bool) {
+    /// Gives `event` its number and shows it to the observer. The caller queues the result.
+    fn new_entry(&mut self, at: Time, event: Event<S::Core>) -> ScheduledEvent<S::Core> {
         self.seq += 1;
-        let seq = self.seq;
-        let is_slowed = false;
-        self.note_scheduled(seq, &event);
-        self.queue.push(Reverse(ScheduledEvent { at, seq, is_slowed, is_released, event }));
+        self.note_scheduled(self.seq, &event);
+        ScheduledEvent { at, seq: self.seq, is_slowed: false, is_released: false, event }
     }
 
     /// Returns the event unless it is a message that its link holds back.
@@ -490,10 +501,13 @@ impl<S: SystemUnderTest> World<S> {
         let (Event::Request { from, to, .. } | Event::Reply { from, to, .. }) = entry.event else {
             return Some(entry);
         };
-        let link = self.held.get_mut(&(from, to)).filter(|_| !entry.is_released);
-        let Some((_, messages)) = link.filter(|(rate, _)| self.rng.chance(*rate)) else {
+        let Some(HeldMessages { rate, messages }) = self.held.get_mut(&(from, to)) else {
             return Some(entry);
         };
+        if entry.is_released || !self.rng.chance(*rate) {
+            return Some(entry);
+        }
+
         if messages.len() == MAX_HELD_MESSAGES {
             messages.swap_remove(self.rng.below(MAX_HELD_MESSAGES as u64) as usize);
         }
@@ -501,11 +515,14 @@ impl<S: SystemUnderTest> World<S> {
         None
     }
 
+    /// Sends on `rate` per mille of the messages that `link` holds back.
     fn release(&mut self, link: (NodeId, NodeId), rate: u64) {
-        let Some((_, messages)) = self.held.get_mut(&link) else { return };
-        for event in messages.extract_if(.., |_| self.rng.chance(rate)).collect::<Vec<_>>() {
+        let Some(held) = self.held.get_mut(&link) else { return };
+        let released: Vec<_> = held.messages.extract_if(.., |_| self.rng.chance(rate)).collect();
+        for event in released {
             let at = self.now.plus(self.rng.between(Duration::ZERO, self.plan.profile.delay.min));
-            self.enqueue(at, event, true);
+            let entry = self.new_entry(at, event);
+            self.queue.push(Reverse(ScheduledEvent { is_released: true, ..entry }));
         }
     }
 
@@ -526,23 +543,9 @@ impl<S: SystemUnderTest> World<S> {
         for part in [entry.at.0, entry.seq, kind, u64::from(node)] {
             self.hash = (self.hash ^ part).wrapping_mul(FNV_PRIME);
         }
+
         if self.is_tracing {
-            let at = self.now.to_string();
-            let line = match &entry.event {
-                Event::Request { from, to, request, .. } => format!("{to} <- {from}  {request:?}"),
-                Event::Reply { from, to, reply, .. } => format!("{to} <- {from}  {reply:?}"),
-                Event::CallFailed { node, to, .. } => format!("{node}'s call to {to} fails"),
-                Event::Synced { node, count, .. } => format!("{node} has synced {count} records"),
-                Event::DiskStalled { node, .. } => format!("{node}'s disk is stalled"),
-                Event::Wake { node, .. } => format!("{node} wakes"),
-                Event::ClientRequest { node, request, .. } => {
-                    format!("{node} <- client  {request:?}")
-                }
-                Event::ClientReply { reply, .. } => format!("client <- {reply:?}"),
-                Event::Timer(token) => format!("timer {token}"),
-                Event::Fault(fault) => format!("{fault:?}"),
-            };
-            crate::event!("{at:>12}  {line}");
+            crate::event!("{:>12}  {}", self.now.to_string(), format_event(&entry.event));
         }
     }
 
@@ -558,37 +561,42 @@ impl<S: SystemUnderTest> World<S> {
     /// Requeues an event for a slow or busy node behind that node's earlier work. Returns the event
     /// if it can run now.
     fn delay_if_slow(&mut self, entry: ScheduledEvent<S::Core>) -> Option<ScheduledEvent<S::Core>> {
+        if entry.is_slowed {
+            return Some(entry);
+        }
+
         let cpu_time = self.cpu_costs().map(|costs| match entry.event {
             Event::ClientRequest { .. } => costs.client_request,
             Event::Request { .. } | Event::Reply { .. } => costs.peer_message,
             _ => Duration::ZERO,
         });
-        let node = target_node(&entry.event).filter(|_| !entry.is_slowed);
-        let Some(state) = node.and_then(|node| self.nodes.get_mut(&node)) else {
+        let Some(state) = target_node(&entry.event).and_then(|node| self.nodes.get_mut(&node))
+        else {
             return Some(entry);
         };
         let is_instant =
             cpu_time.is_none() && state.slowdown == 1 && state.cpu.busy_until <= self.now;
-        if state.durable_core.is_none() || is_instant {
+        if !state.is_up() || is_instant {
             return Some(entry);
         }
+
         // Queue at most one wake-up, and none of an earlier incarnation.
-        if let Event::Wake { incarnation, .. } = &entry.event
-            && (*incarnation != state.incarnation
-                || std::mem::replace(&mut state.is_wake_queued, true))
-        {
-            return None;
+        if let Event::Wake { incarnation, .. } = entry.event {
+            if incarnation != state.incarnation || state.is_wake_queued {
+                return None;
+            }
+            state.is_wake_queued = true;
         }
+
         let at = state.cpu.reserve(self.now, cpu_time.unwrap_or(EVENT_COST) * state.slowdown);
         self.stats.slowed += 1;
-        let entry = ScheduledEvent { at, is_slowed: true, ..entry };
-        self.queue.push(Reverse(entry));
+        self.queue.push(Reverse(ScheduledEvent { at, is_slowed: true, ..entry }));
         None
     }
 
     fn live_node(&mut self, node: NodeId, incarnation: u64) -> Option<&mut SimNode<S::Core>> {
         let state = self.nodes.get_mut(&node)?;
-        (state.incarnation == incarnation && state.durable_core.is_some()).then_some(state)
+        (state.incarnation == incarnation && state.is_up()).then_some(state)
     }
 
     fn on_request(
@@ -600,7 +608,7 @@ impl<S: SystemUnderTest> World<S> {
         request: <S::Core as Core>::Request,
     ) -> Result<Option<NodeId>, Violation> {
         let now = self.now;
-        if self.nodes.get(&to).is_none_or(|state| state.durable_core.is_none()) {
+        if self.nodes.get(&to).is_none_or(|state| !state.is_up()) {
             // The node is down, so the connection is refused after one network delay.
             let delay = self.plan.profile.delay.draw(&mut self.rng);
             let is_silent =
@@ -610,9 +618,11 @@ impl<S: SystemUnderTest> World<S> {
             }
             return Ok(None);
         }
+
         self.last_request_id += 1;
-        self.peer_requests.insert(self.last_request_id, (from, incarnation, call));
         let request_id = self.last_request_id;
+        self.peer_requests.insert(request_id, CallKey { caller: from, incarnation, call });
+
         let duplicate = self.should_repeat(to, &request).then(|| request.clone());
         if let Some(state) = self.nodes.get_mut(&to) {
             state.on_request(now, request_id, Some(from), request);
@@ -623,21 +633,60 @@ impl<S: SystemUnderTest> World<S> {
         Ok(Some(to))
     }
 
+    fn on_reply(&mut self, key: CallKey, from: NodeId, reply: Reply<S::Core>) -> Option<NodeId> {
+        // A reply that arrives after its call has ended is normally delivered, to test safety. Runs
+        // on slow hardware test progress, so they drop it as the real transport does.
+        let is_late = self.outstanding.remove(&key).is_none();
+        if is_late && self.plan.hardware.is_some() {
+            return None;
+        }
+
+        let now = self.now;
+        self.live_node(key.caller, key.incarnation)?.on_reply(now, from, key.call, reply);
+        Some(key.caller)
+    }
+
+    fn on_call_failed(&mut self, key: CallKey, to: NodeId) -> Option<NodeId> {
+        // Each call schedules its timeout when it is sent, so the call may have ended by now.
+        self.outstanding.remove(&key)?;
+
+        let now = self.now;
+        self.live_node(key.caller, key.incarnation)?.on_call_failed(now, to, key.call);
+        Some(key.caller)
+    }
+
+    fn on_client_request(
+        &mut self,
+        node: NodeId,
+        request_id: u64,
+        request: <S::Core as Core>::Request,
+    ) -> Option<NodeId> {
+        let state = self.nodes.get_mut(&node)?;
+        state.on_request(self.now, request_id, None, request);
+        state.is_up().then_some(node)
+    }
+
     fn on_synced(&mut self, node: NodeId, incarnation: u64, count: usize) -> Option<NodeId> {
         let now = self.now;
         let state = self.nodes.get_mut(&node)?;
         if state.incarnation != incarnation {
             return None;
         }
+
         state.is_syncing = false;
         state.syncing_bytes = 0;
         state.durable.extend(state.pending.drain(..count));
+
         let durable = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
-        if state.on_durable(now, durable) && state.is_disk_stalled {
-            state.is_disk_stalled = false;
-            state.on_disk_health(now, true);
+        state.on_durable(now, durable);
+        if !state.is_up() {
+            return None;
         }
-        state.durable_core.is_some().then_some(node)
+        if state.is_disk_stalled {
+            state.is_disk_stalled = false;
+            state.report_disk_health(now);
+        }
+        Some(node)
     }
 
     fn on_disk_stalled(&mut self, node: NodeId, incarnation: u64) -> Option<NodeId> {
@@ -647,8 +696,10 @@ impl<S: SystemUnderTest> World<S> {
         if state.incarnation != incarnation || state.is_disk_stalled || !is_overdue {
             return None;
         }
+
         state.is_disk_stalled = true;
-        state.on_disk_health(now, false).then_some(node)
+        state.report_disk_health(now);
+        state.is_up().then_some(node)
     }
 
     fn on_wake(&mut self, node: NodeId, incarnation: u64) -> Option<NodeId> {
@@ -657,21 +708,25 @@ impl<S: SystemUnderTest> World<S> {
         if state.incarnation != incarnation {
             return None;
         }
+
         state.wake_at = None;
         state.is_wake_queued = false;
-        state.wake(now).then_some(node)
+        state.wake(now);
+        state.is_up().then_some(node)
     }
 
     /// Completes a step of `node`: writes its records, executes its actions, schedules its wake-up
     /// and checks the invariants.
     fn process_actions(&mut self, node: NodeId) -> Result<(), Violation> {
-        self.start_sync(node)?;
+        self.collect_records(node)?;
+        self.start_sync(node);
         while let Some(action) = self.next_action(node)? {
             self.execute(node, action);
-            self.start_sync(node)?;
+            self.collect_records(node)?;
+            self.start_sync(node);
         }
-        let force = false;
-        self.schedule_wake(node, force);
+        self.schedule_wake(node);
+
         self.compare_with_twin(node)?;
         self.check_memory(node)?;
         let view = ClusterView { nodes: &self.nodes, now: self.now };
@@ -695,20 +750,33 @@ impl<S: SystemUnderTest> World<S> {
         Err(Violation { at: self.now, node, message })
     }
 
-    /// Schedules a wake-up at the deadline of `node`. Keeps an earlier wake-up unless `force` is
-    /// set, which is needed when the node's clock speed has changed.
-    fn schedule_wake(&mut self, node: NodeId, force: bool) {
+    /// Schedules a wake-up at the deadline of `node`, unless one is scheduled that is no later.
+    fn schedule_wake(&mut self, node: NodeId) {
+        let Some(state) = self.nodes.get(&node) else { return };
+        let Some(deadline) = state.deadline() else { return };
+        if state.wake_at.is_none_or(|scheduled| deadline < scheduled) {
+            self.replace_wake(node, deadline);
+        }
+    }
+
+    /// Schedules the wake-up of `node` anew. A change of the speed of its clock moves the deadline,
+    /// in either direction.
+    fn reschedule_wake(&mut self, node: NodeId) {
+        if let Some(deadline) = self.nodes.get(&node).and_then(SimNode::deadline) {
+            self.replace_wake(node, deadline);
+        }
+    }
+
+    /// Moves the wake-up of `node` to `deadline`, unless a wake-up already waits for its CPU.
+    fn replace_wake(&mut self, node: NodeId, deadline: Time) {
         let Some(state) = self.nodes.get_mut(&node) else { return };
-        let Some(at) = state.deadline() else { return };
         if state.is_wake_queued {
             return;
         }
-        if force || state.wake_at.is_none_or(|scheduled| at < scheduled) {
-            let at = at.max(self.now);
-            let incarnation = state.incarnation;
-            state.wake_at = Some(at);
-            self.schedule_at(at, Event::Wake { node, incarnation });
-        }
+        let at = deadline.max(self.now);
+        let incarnation = state.incarnation;
+        state.wake_at = Some(at);
+        self.schedule_at(at, Event::Wake { node, incarnation });
     }
 
     fn next_action(&mut self, node: NodeId) -> Result<Option<Action<S::Core>>, Violation> {
@@ -716,11 +784,28 @@ impl<S: SystemUnderTest> World<S> {
         let action =
             state.next_action().map_err(|message| Violation { at: self.now, node, message })?;
         let Some(action) = action else { return Ok(None) };
+
         self.note_action(node, &action);
         self.system
             .check_action(node, &action, &self.nodes[&node].durable)
             .map_err(|message| Violation { at: self.now, node, message })?;
         Ok(Some(action))
+    }
+}
+
+/// Returns the line of `event` in a trace.
+fn format_event<C: Core>(event: &Event<C>) -> String {
+    match event {
+        Event::Request { from, to, request, .. } => format!("{to} <- {from}  {request:?}"),
+        Event::Reply { from, to, reply, .. } => format!("{to} <- {from}  {reply:?}"),
+        Event::CallFailed { node, to, .. } => format!("{node}'s call to {to} fails"),
+        Event::Synced { node, count, .. } => format!("{node} has synced {count} records"),
+        Event::DiskStalled { node, .. } => format!("{node}'s disk is stalled"),
+        Event::Wake { node, .. } => format!("{node} wakes"),
+        Event::ClientRequest { node, request, .. } => format!("{node} <- client  {request:?}"),
+        Event::ClientReply { reply, .. } => format!("client <- {reply:?}"),
+        Event::Timer(token) => format!("timer {token}"),
+        Event::Fault(fault) => format!("{fault:?}"),
     }
 }
 

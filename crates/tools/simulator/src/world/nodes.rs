@@ -7,8 +7,8 @@ use std::{cmp::Reverse, time::Duration};
 use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
 
 use super::{
-    DISK_STALL_TIMEOUT, Event, PEER_REQUEST_BASE, Payload, Record, SystemUnderTest, Violation,
-    World, target_node,
+    CallKey, DISK_STALL_TIMEOUT, Event, HeldMessages, OutstandingCall, PEER_REQUEST_BASE, Payload,
+    Record, Reply, SystemUnderTest, Violation, World, target_node,
 };
 use crate::{Fault, hardware::Resource, observation::Explanation};
 
@@ -50,6 +50,11 @@ impl Clock {
     /// Changes the clock's speed from `now` on.
     pub(crate) fn set_slowdown(&mut self, now: Time, slowdown: u32) {
         *self = Self { changed_at: now, local_at_change: self.local_time(now), slowdown, ..*self };
+    }
+
+    /// Changes the clock's drift from `now` on.
+    fn set_drift(&mut self, now: Time, drift: u32) {
+        *self = Self { changed_at: now, local_at_change: self.local_time(now), drift, ..*self };
     }
 }
 
@@ -124,19 +129,24 @@ impl<C: Core> SimNode<C> {
         }
     }
 
-    /// Passes `input` to the node and its twin at the local time. Returns `false` if the node is
-    /// down.
+    pub(super) fn is_up(&self) -> bool {
+        self.durable_core.is_some()
+    }
+
+    /// Passes `input` to the node and its twin at the local time. Does nothing if the node is down.
     fn step_with_twin<T: Clone>(
         &mut self,
         now: Time,
         input: T,
         step: impl Fn(&mut DurableCore<C>, Time, T),
-    ) -> bool {
+    ) {
         let now = self.clock.local_time(now);
         if let Some(twin) = &mut self.twin {
             step(twin, now, input.clone());
         }
-        self.durable_core.as_mut().map(|durable_core| step(durable_core, now, input)).is_some()
+        if let Some(durable_core) = &mut self.durable_core {
+            step(durable_core, now, input);
+        }
     }
 
     pub(super) fn on_request(
@@ -145,45 +155,41 @@ impl<C: Core> SimNode<C> {
         request_id: u64,
         peer: Option<NodeId>,
         request: C::Request,
-    ) -> bool {
+    ) {
         self.step_with_twin(now, request, |durable_core, now, request| {
             durable_core.on_request(now, request_id, peer, request);
-        })
+        });
     }
 
-    pub(super) fn on_reply(
-        &mut self,
-        now: Time,
-        from: NodeId,
-        call: CallId,
-        reply: C::Reply,
-    ) -> bool {
+    pub(super) fn on_reply(&mut self, now: Time, from: NodeId, call: CallId, reply: C::Reply) {
         self.step_with_twin(now, reply, |durable_core, now, reply| {
             durable_core.on_reply(now, from, call, reply);
-        })
+        });
     }
 
-    pub(super) fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId) -> bool {
+    pub(super) fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId) {
         self.step_with_twin(now, call, |durable_core, now, call| {
             durable_core.on_call_failed(now, to, call);
-        })
+        });
     }
 
-    pub(super) fn on_durable(&mut self, now: Time, lsn: Lsn) -> bool {
-        self.step_with_twin(now, lsn, DurableCore::on_durable)
+    pub(super) fn on_durable(&mut self, now: Time, lsn: Lsn) {
+        self.step_with_twin(now, lsn, DurableCore::on_durable);
     }
 
-    pub(super) fn on_disk_health(&mut self, now: Time, is_healthy: bool) -> bool {
-        self.step_with_twin(now, is_healthy, DurableCore::on_disk_health)
+    /// Tells the core whether its disk is stalled.
+    pub(super) fn report_disk_health(&mut self, now: Time) {
+        let is_healthy = !self.is_disk_stalled;
+        self.step_with_twin(now, is_healthy, DurableCore::on_disk_health);
     }
 
     /// Wakes the core if its deadline has passed.
-    pub(super) fn wake(&mut self, now: Time) -> bool {
+    pub(super) fn wake(&mut self, now: Time) {
         self.step_with_twin(now, (), |durable_core, now, ()| {
             if durable_core.deadline().is_some_and(|deadline| deadline <= now) {
                 durable_core.wake(now);
             }
-        })
+        });
     }
 
     /// Returns the core's deadline in global time.
@@ -298,16 +304,23 @@ impl<S: SystemUnderTest> World<S> {
                     self.crash(node);
                 }
             }
-            Fault::Cut(from, to) => _ = self.cuts.insert((*from, *to)),
+            Fault::Cut(from, to) => {
+                self.cuts.insert((*from, *to));
+            }
             Fault::Partition(groups) => self.partition(groups),
-            Fault::Deaf(node) => _ = self.deaf.insert(*node),
+            Fault::Deaf(node) => {
+                self.deaf.insert(*node);
+            }
             Fault::Lossy(node, loss) => {
                 self.lossy.insert(*node, *loss);
             }
             Fault::Delay(from, to, range) => {
                 self.delayed.insert((*from, *to), *range);
             }
-            Fault::Hold(from, to, rate) => self.held.entry((*from, *to)).or_default().0 = *rate,
+            Fault::Hold(from, to, rate) => {
+                let none_yet = HeldMessages { rate: 0, messages: Vec::new() };
+                self.held.entry((*from, *to)).or_insert(none_yet).rate = *rate;
+            }
             Fault::Release(from, to, rate) => self.release((*from, *to), *rate),
             Fault::Heal => {
                 self.held.clear();
@@ -319,21 +332,17 @@ impl<S: SystemUnderTest> World<S> {
             }
             Fault::Reconnect(node) => self.cuts.retain(|(from, to)| from != node && to != node),
             Fault::Pause(node, duration) => {
-                self.set_fault_end(*node, *duration, |state, end| state.paused_until = end);
+                if let Some(state) = self.nodes.get_mut(node) {
+                    state.paused_until = self.now.plus(*duration);
+                }
             }
             Fault::Resume(node) => self.resume(*node),
             Fault::SlowDisk(node, duration) => {
-                self.set_fault_end(*node, *duration, |state, end| state.slow_disk_until = end);
-            }
-            Fault::Slow(node, slowdown) => {
-                let now = self.now;
                 if let Some(state) = self.nodes.get_mut(node) {
-                    state.slowdown = (*slowdown).max(1);
-                    state.clock.set_slowdown(now, state.slowdown);
+                    state.slow_disk_until = self.now.plus(*duration);
                 }
-                let force = true;
-                self.schedule_wake(*node, force);
             }
+            Fault::Slow(node, slowdown) => self.set_slowdown(*node, (*slowdown).max(1)),
             Fault::RestoreSpeed(node) => self.restore_speed(*node),
             Fault::Drift(node, drift) => self.set_drift(*node, *drift),
             Fault::LoseDisk(node) => {
@@ -350,25 +359,15 @@ impl<S: SystemUnderTest> World<S> {
         }
     }
 
-    fn set_fault_end(
-        &mut self,
-        node: NodeId,
-        duration: Duration,
-        set: impl FnOnce(&mut SimNode<S::Core>, Time),
-    ) {
-        let end = self.now.plus(duration);
-        if let Some(state) = self.nodes.get_mut(&node) {
-            set(state, end);
-        }
-    }
-
     /// Ends the pause of `node`, and lets the events that wait for its end run now.
     fn resume(&mut self, node: NodeId) {
-        let Some(state) = self.nodes.get_mut(&node).filter(|state| state.paused_until > self.now)
-        else {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        if state.paused_until <= self.now {
             return;
-        };
+        }
         let end = std::mem::replace(&mut state.paused_until, self.now);
+
+        // `postpone` has moved the waiting events to the end of the pause.
         let mut entries = std::mem::take(&mut self.queue).into_vec();
         for Reverse(entry) in &mut entries {
             if entry.at == end && target_node(&entry.event) == Some(node) {
@@ -381,6 +380,7 @@ impl<S: SystemUnderTest> World<S> {
     fn partition(&mut self, groups: &[Vec<NodeId>]) {
         self.cuts.clear();
         self.partition_count = groups.iter().filter(|group| !group.is_empty()).count();
+
         let group_of = |node| groups.iter().position(|group| group.contains(node));
         for from in self.nodes.keys() {
             for to in self.nodes.keys() {
@@ -392,32 +392,27 @@ impl<S: SystemUnderTest> World<S> {
     }
 
     fn set_drift(&mut self, node: NodeId, drift: u32) {
-        let Some(SimNode { clock, .. }) = self.nodes.get_mut(&node) else { return };
-        *clock = Clock {
-            changed_at: self.now,
-            local_at_change: clock.local_time(self.now),
-            drift,
-            ..*clock
-        };
-        let force = true;
-        self.schedule_wake(node, force);
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        state.clock.set_drift(self.now, drift);
+        self.reschedule_wake(node);
+    }
+
+    fn set_slowdown(&mut self, node: NodeId, slowdown: u32) {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        state.slowdown = slowdown;
+        state.clock.set_slowdown(self.now, slowdown);
+        self.reschedule_wake(node);
     }
 
     /// Returns a slow node and its clock to normal speed.
     pub(super) fn restore_speed(&mut self, node: NodeId) {
-        let now = self.now;
-        let Some(state) = self.nodes.get_mut(&node) else { return };
-        if state.slowdown > 1 {
-            state.slowdown = 1;
-            state.clock.set_slowdown(now, 1);
-            let force = true;
-            self.schedule_wake(node, force);
+        if self.nodes.get(&node).is_some_and(|state| state.slowdown > 1) {
+            self.set_slowdown(node, 1);
         }
     }
 
-    /// Collects the new records of `node` and starts a sync unless one is running. A sync covers
-    /// the records pending at its start, which models group commit.
-    pub(super) fn start_sync(&mut self, node: NodeId) -> Result<(), Violation> {
+    /// Moves the records that the core of `node` has saved to the node's pending records.
+    pub(super) fn collect_records(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(state) = self.nodes.get_mut(&node) else { return Ok(()) };
         let records =
             state.take_records().map_err(|message| Violation { at: self.now, node, message })?;
@@ -426,19 +421,26 @@ impl<S: SystemUnderTest> World<S> {
             if self.is_tracing {
                 println!("{:>12}  {node} saves {record:?}", self.now.to_string());
             }
-            for observer in &mut self.observer {
+            if let Some(observer) = &mut self.observer {
                 observer.note_record(&record);
             }
             state.queued_bytes += self.system.size(Payload::Record(&record));
             state.pending.push((state.saved, record));
         }
-        if state.durable_core.is_none() || state.is_syncing || state.pending.is_empty() {
-            return Ok(());
+        Ok(())
+    }
+
+    /// Starts a sync on `node` unless one is running. A sync covers the records pending at its
+    /// start, which models group commit.
+    pub(super) fn start_sync(&mut self, node: NodeId) {
+        let Some(state) = self.nodes.get_mut(&node) else { return };
+        if !state.is_up() || state.is_syncing || state.pending.is_empty() {
+            return;
         }
         state.is_syncing = true;
         state.sync_started_at = self.now;
-        let count = state.pending.len();
-        let incarnation = state.incarnation;
+        state.syncing_bytes = std::mem::take(&mut state.queued_bytes);
+
         let profile = &self.plan.profile;
         let mut latency = profile.sync_latency.draw(&mut self.rng);
         if self.rng.chance(profile.stalls) {
@@ -447,7 +449,6 @@ impl<S: SystemUnderTest> World<S> {
         if state.slow_disk_until > self.now {
             latency += self.rng.between(Duration::ZERO, Duration::from_millis(1500));
         }
-        state.syncing_bytes = std::mem::take(&mut state.queued_bytes);
         if let Some(hardware) = &self.plan.hardware {
             latency += hardware.write_time(node, state.syncing_bytes);
             if let Some(costs) = hardware.machine {
@@ -456,69 +457,22 @@ impl<S: SystemUnderTest> World<S> {
             }
         }
         latency *= state.slowdown;
+
+        let count = state.pending.len();
+        let incarnation = state.incarnation;
         self.schedule(latency, Event::Synced { node, incarnation, count });
         if latency > DISK_STALL_TIMEOUT {
             self.schedule(DISK_STALL_TIMEOUT, Event::DiskStalled { node, incarnation });
         }
-        Ok(())
     }
 
     pub(super) fn execute(&mut self, node: NodeId, action: Action<S::Core>) {
         match action {
-            Action::Send { to, call, request } => {
-                let incarnation = self.nodes.get(&node).map_or(0, |state| state.incarnation);
-                self.outstanding.insert((node, incarnation, call), (to, self.now));
-                // Schedule the call's timeout now. It is ignored if a reply arrives first.
-                let real_timeout =
-                    self.plan.hardware.as_ref().and(self.system.call_timeout(&request));
-                let timeout = real_timeout.unwrap_or(self.plan.profile.call_timeout);
-                self.schedule(timeout, Event::CallFailed { node, incarnation, to, call });
-                let Some(link_delay) = self.transmit(node, to, Payload::Request(&request), timeout)
-                else {
-                    return;
-                };
-                let max_copies = if self.system.may_duplicate(&request) { 2 } else { 1 };
-                for delay in self.delivery_delays(node, to).into_iter().take(max_copies) {
-                    if self.deaf.contains(&to) {
-                        self.stats.dropped_by_deaf_node += 1;
-                        continue;
-                    }
-                    let request = request.clone();
-                    self.schedule(
-                        link_delay + delay,
-                        Event::Request { from: node, incarnation, to, call, request },
-                    );
-                }
-            }
+            Action::Send { to, call, request } => self.send_request(node, to, call, &request),
             Action::Reply { request_id, reply } if request_id > PEER_REQUEST_BASE => {
-                let Some((to, incarnation, call)) = self.peer_requests.remove(&request_id) else {
-                    return;
-                };
-                let Some(link_delay) =
-                    self.transmit(node, to, Payload::Reply(&reply), MAX_REPLY_WAIT)
-                else {
-                    return;
-                };
-                for delay in self.delivery_delays(node, to) {
-                    let reply = reply.clone();
-                    self.schedule(
-                        link_delay + delay,
-                        Event::Reply { from: node, to, incarnation, call, reply },
-                    );
-                }
+                self.reply_to_peer(node, request_id, &reply);
             }
-            Action::Reply { request_id, reply } if self.cpu_costs().is_some() => {
-                // A machine's link does not depend on the receiver.
-                if let Some(delay) =
-                    self.transmit(node, node, Payload::Reply(&reply), MAX_REPLY_WAIT)
-                {
-                    self.schedule(delay, Event::ClientReply { request_id, reply });
-                }
-            }
-            Action::Reply { request_id, reply } => match self.reply_delay() {
-                Some(delay) => self.schedule(delay, Event::ClientReply { request_id, reply }),
-                None => self.with_io(|system, io| system.on_reply(request_id, reply, io)),
-            },
+            Action::Reply { request_id, reply } => self.reply_to_client(node, request_id, reply),
             Action::Output(output) => {
                 if self.is_tracing {
                     let at = self.now.to_string();
@@ -535,6 +489,66 @@ impl<S: SystemUnderTest> World<S> {
         }
     }
 
+    fn send_request(
+        &mut self,
+        from: NodeId,
+        to: NodeId,
+        call: CallId,
+        request: &<S::Core as Core>::Request,
+    ) {
+        let incarnation = self.nodes.get(&from).map_or(0, |state| state.incarnation);
+        let key = CallKey { caller: from, incarnation, call };
+        self.outstanding.insert(key, OutstandingCall { to, sent_at: self.now });
+
+        // Schedule the call's timeout now. It is ignored if a reply arrives first.
+        let timeout = match self.system.call_timeout(request) {
+            Some(real_timeout) if self.plan.hardware.is_some() => real_timeout,
+            _ => self.plan.profile.call_timeout,
+        };
+        self.schedule(timeout, Event::CallFailed { node: from, incarnation, to, call });
+
+        let Some(link_delay) = self.transmit(from, to, Payload::Request(request), timeout) else {
+            return;
+        };
+        let max_copies = if self.system.may_duplicate(request) { 2 } else { 1 };
+        for delay in self.delivery_delays(from, to).into_iter().take(max_copies) {
+            if self.deaf.contains(&to) {
+                self.stats.dropped_by_deaf_node += 1;
+                continue;
+            }
+            let event = Event::Request { from, incarnation, to, call, request: request.clone() };
+            self.schedule(link_delay + delay, event);
+        }
+    }
+
+    fn reply_to_peer(&mut self, from: NodeId, request_id: u64, reply: &Reply<S::Core>) {
+        let Some(key) = self.peer_requests.remove(&request_id) else { return };
+        let CallKey { caller: to, incarnation, call } = key;
+
+        let Some(link_delay) = self.transmit(from, to, Payload::Reply(reply), MAX_REPLY_WAIT)
+        else {
+            return;
+        };
+        for delay in self.delivery_delays(from, to) {
+            let event = Event::Reply { from, to, incarnation, call, reply: reply.clone() };
+            self.schedule(link_delay + delay, event);
+        }
+    }
+
+    /// Passes a reply to the workload: at once, unless a machine's link or the observer delays it.
+    fn reply_to_client(&mut self, node: NodeId, request_id: u64, reply: Reply<S::Core>) {
+        if self.cpu_costs().is_some() {
+            // A machine's link does not depend on the receiver.
+            if let Some(delay) = self.transmit(node, node, Payload::Reply(&reply), MAX_REPLY_WAIT) {
+                self.schedule(delay, Event::ClientReply { request_id, reply });
+            }
+        } else if let Some(delay) = self.reply_delay() {
+            self.schedule(delay, Event::ClientReply { request_id, reply });
+        } else {
+            self.with_io(|system, io| system.on_reply(request_id, reply, io));
+        }
+    }
+
     /// Queues a message on its link, and returns the delay that slow hardware adds. Returns `None`
     /// if the message would wait longer than `max_wait`: the sender then drops it unsent.
     fn transmit(
@@ -546,11 +560,13 @@ impl<S: SystemUnderTest> World<S> {
     ) -> Option<Duration> {
         let Some(hardware) = &self.plan.hardware else { return Some(Duration::ZERO) };
         let bytes = self.system.size(message);
+
         if hardware.machine.is_some() {
             let time = hardware.transmission_time(FRAME_HEADER_BYTES + bytes);
             let sent_at = self.nodes.get_mut(&from)?.link.reserve(self.now, time);
             return Some(sent_at.since(self.now) + hardware.round_trip / 2);
         }
+
         if bytes <= PACKET_BYTES {
             return Some(hardware.round_trip / 2);
         }
@@ -568,27 +584,34 @@ impl<S: SystemUnderTest> World<S> {
     pub(super) fn delivery_delays(&mut self, from: NodeId, to: NodeId) -> Vec<Duration> {
         self.messages += 1;
         let profile = &self.plan.profile;
+
         if self.cuts.contains(&(from, to)) {
             self.stats.cut += 1;
-            self.stats.cut_in_three_way_partition += u64::from(self.partition_count > 2);
+            if self.partition_count > 2 {
+                self.stats.cut_in_three_way_partition += 1;
+            }
             return Vec::new();
         }
+
         let node_loss = [from, to].into_iter().filter_map(|node| self.lossy.get(&node)).max();
         if self.rng.chance(profile.loss.max(node_loss.copied().unwrap_or_default())) {
             self.stats.lost += 1;
             return Vec::new();
         }
+
         if let Some(range) = self.delayed.get(&(from, to)) {
             self.stats.delayed += 1;
             return vec![range.draw(&mut self.rng)];
         }
+
         let copies = if self.rng.chance(profile.duplication) { 2 } else { 1 };
-        (0..copies)
-            .map(|_| {
-                let delay = profile.delay.draw(&mut self.rng);
-                if self.rng.chance(profile.stragglers) { delay * 10 } else { delay }
-            })
-            .collect()
+        let mut delays = Vec::with_capacity(copies);
+        for _ in 0..copies {
+            let delay = profile.delay.draw(&mut self.rng);
+            let is_straggler = self.rng.chance(profile.stragglers);
+            delays.push(if is_straggler { delay * 10 } else { delay });
+        }
+        delays
     }
 
     pub(super) fn crash(&mut self, node: NodeId) {
@@ -599,35 +622,44 @@ impl<S: SystemUnderTest> World<S> {
             return;
         }
         self.crashes += 1;
+
         // A random prefix of the unsynced records survives.
         let kept = self.rng.below(state.pending.len() as u64 + 1) as usize;
-        self.stats.torn_writes += u64::from(0 < kept && kept < state.pending.len());
-        self.stats.lost_writes += u64::from(kept == 0 && !state.pending.is_empty());
+        if kept < state.pending.len() {
+            if kept == 0 {
+                self.stats.lost_writes += 1;
+            } else {
+                self.stats.torn_writes += 1;
+            }
+        }
         state.durable.extend(state.pending.drain(..kept));
         state.pending.clear();
         state.syncing_bytes = 0;
         state.queued_bytes = 0;
-        self.link_busy_until.retain(|(from, to), _| ![*from, *to].contains(&node));
-        state.incarnation += 1;
         state.is_syncing = false;
         state.is_disk_stalled = false;
+
+        state.incarnation += 1;
         state.wake_at = None;
-        let incarnation = state.incarnation;
-        self.outstanding.retain(|(caller, call_incarnation, _), _| {
-            *caller != node || *call_incarnation == incarnation
-        });
+        self.link_busy_until.retain(|(from, to), _| *from != node && *to != node);
+        self.outstanding
+            .retain(|key, _| key.caller != node || key.incarnation == state.incarnation);
+
         // Client requests that have arrived and wait in the node's inbox are lost with it.
         let arrived_by = self.now.max(state.paused_until);
         self.queue.retain(|Reverse(entry)| {
-            !((entry.is_slowed || entry.at <= arrived_by)
-                && matches!(entry.event, Event::ClientRequest { node: to, .. } if to == node))
+            let has_arrived = entry.is_slowed || entry.at <= arrived_by;
+            let is_request =
+                matches!(entry.event, Event::ClientRequest { node: to, .. } if to == node);
+            !(has_arrived && is_request)
         });
+
         self.system.on_crash(node);
     }
 
     pub(super) fn restart(&mut self, node: NodeId) {
         let Some(state) = self.nodes.get_mut(&node) else { return };
-        if state.durable_core.is_some() {
+        if state.is_up() {
             return;
         }
         if state.is_disk_lost {
@@ -635,23 +667,29 @@ impl<S: SystemUnderTest> World<S> {
             self.stats.refused_starts += 1;
             return;
         }
-        let seed = self.rng.next_u64();
+
         // A log may keep the newest of its truncated records, as `Log::truncate_prefix` allows.
         let freed = if self.log_rng.chance(EXACT_TRUNCATION_PER_MILLE) {
             state.truncated.len()
         } else {
             self.log_rng.below(state.truncated.len() as u64 + 1) as usize
         };
-        self.stats.inexact_truncations += u64::from(freed < state.truncated.len());
+        if freed < state.truncated.len() {
+            self.stats.inexact_truncations += 1;
+        }
         let records = || [&state.truncated[freed..], &state.durable].concat();
+
+        let seed = self.rng.next_u64();
         let core = self.system.recover(node, seed, records());
         state.saved = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
         state.durable_core = Some(DurableCore::new(node, core, state.saved));
+
         // Runs on slow hardware have large values, which take too long to compare with a twin's.
         if self.plan.hardware.is_none() && self.twin_rng.chance(TWIN_PER_MILLE) {
             let twin = self.system.recover_twin(node, seed, records());
             state.twin = twin.map(|core| DurableCore::new(node, core, state.saved));
         }
+
         state.wake_at = Some(self.now);
         // A pause does not outlast a restart.
         state.paused_until = self.now;

@@ -84,6 +84,7 @@ impl<S: SystemUnderTest> World<S> {
                 on_panic(panic_text(info.payload()));
             }));
         });
+
         LATEST.set(Some(Recording::default()));
         if self.is_recording {
             self.present(Box::new(DebugText), Duration::ZERO);
@@ -104,14 +105,22 @@ impl<S: SystemUnderTest> World<S> {
     ) -> Result<Option<NodeId>, Violation> {
         self.begin_explanation();
         let result = panic::catch_unwind(AssertUnwindSafe(|| self.handle(entry)));
+
+        // The event in which the run fails gets a frame even if it is routine or has no explanation.
         let has_failed = !matches!(result, Ok(Ok(_)));
-        let event = self.explain().filter(|event| has_failed || !event.is_routine);
-        if let Some(event) = event.or(has_failed.then(Explanation::default)) {
-            self.record(event);
+        match self.explain() {
+            Some(event) if has_failed || !event.is_routine => self.record(event),
+            None if has_failed => self.record(Explanation::default()),
+            _ => {}
         }
+
         result.unwrap_or_else(|panic| {
             // The hook has written the file before this event was in it.
-            LATEST.with_borrow(|recording| recording.iter().for_each(Recording::write));
+            LATEST.with_borrow(|recording| {
+                if let Some(recording) = recording {
+                    recording.write();
+                }
+            });
             panic::resume_unwind(panic)
         })
     }
@@ -120,6 +129,7 @@ impl<S: SystemUnderTest> World<S> {
         if !self.is_tracing {
             crate::event!("{:>12}  {}", self.now.to_string(), event.sentence);
         }
+
         let frame = Frame { event, observation: self.observe() };
         LATEST.with_borrow_mut(|recording| {
             let Some(Recording { frames, .. }) = recording else { return };
@@ -133,10 +143,16 @@ impl<S: SystemUnderTest> World<S> {
 
 fn on_panic(message: String) {
     LATEST.with_borrow_mut(|recording| {
-        let Some(recording) = recording.as_mut().filter(|it| it.failure.is_none()) else { return };
+        let Some(recording) = recording else { return };
+        if recording.failure.is_some() {
+            return;
+        }
         recording.failure = Some(message);
         recording.write();
-        if let Some(replay) = replay_command(RUNNING_SEED.get()).filter(|_| !is_recording()) {
+
+        if let Some(replay) = replay_command(RUNNING_SEED.get())
+            && !is_recording()
+        {
             eprintln!("watch it in the lab: {replay} --lab");
         }
     });

@@ -149,19 +149,33 @@ pub struct Io<C: Core> {
     pub now: Time,
     /// The workload's random number generator.
     pub rng: Rng,
-    pub(super) requests: Vec<(Duration, NodeId, u64, C::Request)>,
-    pub(super) timers: Vec<(Duration, u64)>,
+    pub(super) requests: Vec<DelayedRequest<C>>,
+    pub(super) timers: Vec<Timer>,
+}
+
+/// A call of [`Io::request`].
+pub(super) struct DelayedRequest<C: Core> {
+    pub(super) delay: Duration,
+    pub(super) node: NodeId,
+    pub(super) request_id: u64,
+    pub(super) request: C::Request,
+}
+
+/// A call of [`Io::set_timer`].
+pub(super) struct Timer {
+    pub(super) delay: Duration,
+    pub(super) token: u64,
 }
 
 impl<C: Core> Io<C> {
     /// Delivers a client request to `node` after `delay`. The request is lost if the node is down
     /// at that time.
     pub fn request(&mut self, delay: Duration, node: NodeId, request_id: u64, request: C::Request) {
-        self.requests.push((delay, node, request_id, request));
+        self.requests.push(DelayedRequest { delay, node, request_id, request });
     }
 
     /// Schedules a call of [`SystemUnderTest::on_timer`] with `token` after `delay`.
     pub fn set_timer(&mut self, delay: Duration, token: u64) {
-        self.timers.push((delay, token));
+        self.timers.push(Timer { delay, token });
     }
 }

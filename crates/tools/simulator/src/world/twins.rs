@@ -39,6 +39,7 @@ impl<S: SystemUnderTest> World<S> {
         let (Some(durable_core), Some(mut twin)) = (&state.durable_core, state.twin.take()) else {
             return Ok(());
         };
+
         let before = self.system.idempotent_state(durable_core.core());
         let saved = twin.saved_lsn();
         let description = format!("{request:?}");
@@ -48,6 +49,7 @@ impl<S: SystemUnderTest> World<S> {
             self.stats.repeated_requests += 1;
             return Ok(());
         }
+
         let effect = if before == after {
             "saved a record".into()
         } else {
@@ -67,6 +69,7 @@ impl<S: SystemUnderTest> World<S> {
         if !self.twin_rng.chance(COMPARE_PER_MILLE) {
             return Ok(());
         }
+
         self.stats.twin_comparisons += 1;
         let original = self.system.full_state(durable_core.core());
         let twin_state = self.system.full_state(twin.core());

@@ -4,7 +4,7 @@ use std::{fmt::Write, time::Duration};
 
 use protocol::{DurableCore, NodeId, Time};
 
-use super::{SystemUnderTest, Violation, World};
+use super::{OutstandingCall, SystemUnderTest, Violation, World};
 
 /// The upper limit for any wait in a scenario, in virtual time.
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,6 +33,7 @@ impl<S: SystemUnderTest> World<S> {
                 let _ = writeln!(text, "  {node}: down, {reason}; {} records", state.durable.len());
                 continue;
             };
+
             let _ = writeln!(text, "  {node}: {}", self.system.describe(*node, core));
             // Messages and outputs that wait for a sync.
             let held = state.durable_core.as_ref().map_or(0, DurableCore::held_count);
@@ -49,6 +50,7 @@ impl<S: SystemUnderTest> World<S> {
             self.report_faults(&mut text, *node);
             self.report_calls(&mut text, *node, state.incarnation);
         }
+
         if !self.cuts.is_empty() {
             let cuts: Vec<String> =
                 self.cuts.iter().map(|(from, to)| format!("{from}->{to}")).collect();
@@ -77,11 +79,12 @@ impl<S: SystemUnderTest> World<S> {
     }
 
     fn report_calls(&self, text: &mut String, node: NodeId, incarnation: u64) {
-        let mut calls = self.outstanding.iter().filter(|((caller, call_incarnation, _), _)| {
-            *caller == node && *call_incarnation == incarnation
-        });
-        for ((_, _, call), (to, since)) in calls.by_ref().take(MAX_REPORTED_CALLS) {
-            let _ = writeln!(text, "      waiting for {to} since {since} ({call:?})");
+        let mut calls = self
+            .outstanding
+            .iter()
+            .filter(|(key, _)| key.caller == node && key.incarnation == incarnation);
+        for (key, OutstandingCall { to, sent_at }) in calls.by_ref().take(MAX_REPORTED_CALLS) {
+            let _ = writeln!(text, "      waiting for {to} since {sent_at} ({:?})", key.call);
         }
         let more = calls.count();
         if more > 0 {

@@ -144,12 +144,18 @@ impl SystemUnderTest for CounterSystem {
     }
 }
 
-fn world(seed: u64, replies_early: bool) -> World<CounterSystem> {
+#[derive(PartialEq)]
+enum Replies {
+    AfterSync,
+    Early,
+}
+
+fn world(seed: u64, replies: Replies) -> World<CounterSystem> {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
     let plan = FaultPlan::random(seed, &nodes, Duration::from_secs(2));
     let system = CounterSystem {
         nodes: nodes.clone(),
-        replies_early,
+        replies_early: replies == Replies::Early,
         record_bytes: 8,
         replies: 0,
         requests: 0,
@@ -162,7 +168,7 @@ fn same_seed_gives_same_run() {
     simulator::seeds(20, |seed| {
         let runs: Vec<(u64, u64)> = (0..2)
             .map(|_| {
-                let mut world = world(seed, false);
+                let mut world = world(seed, Replies::AfterSync);
                 world.run(Duration::from_secs(5)).expect("a correct counter passes");
                 (world.hash(), world.events)
             })
@@ -173,8 +179,9 @@ fn same_seed_gives_same_run() {
 
 #[test]
 fn reply_before_sync_is_detected() {
-    let violation =
-        world(1, true).run(Duration::from_secs(5)).expect_err("the counter replies early");
+    let violation = world(1, Replies::Early)
+        .run(Duration::from_secs(5))
+        .expect_err("the counter replies early");
     assert!(violation.message.contains("replied before its sync"), "{violation:?}");
 }
 

@@ -2,8 +2,11 @@
 
 use std::{env, hash::Hash};
 
-/// A sum that grows by 1 or 3. It panics at the second field.
-struct Sum(u8, Option<u8>);
+/// A sum that grows by 1 or 3.
+struct Sum {
+    value: u8,
+    panics_at: Option<u8>,
+}
 
 impl simulator::Model for Sum {
     type Action = u8;
@@ -13,13 +16,13 @@ impl simulator::Model for Sum {
     }
 
     fn successor(&self, step: &u8) -> Self {
-        simulator::event!("from {}", self.0);
-        assert_ne!(Some(self.0 + step), self.1);
-        Self(self.0 + step, self.1)
+        simulator::event!("from {}", self.value);
+        assert_ne!(Some(self.value + step), self.panics_at);
+        Self { value: self.value + step, ..*self }
     }
 
     fn key(&self) -> impl Hash {
-        self.0
+        self.value
     }
 }
 
@@ -27,8 +30,8 @@ impl simulator::Model for Sum {
 #[ignore = "a part of the next test"]
 fn search_fails_at_four() {
     let Ok(way) = env::var("SYNOD_TRACE") else { return };
-    let start = Sum(0, (way == "panic").then_some(4));
-    simulator::explore(start, 9, |sum| if sum.0 == 4 { Err("four".into()) } else { Ok(()) });
+    let start = Sum { value: 0, panics_at: (way == "panic").then_some(4) };
+    simulator::explore(start, 9, |sum| if sum.value == 4 { Err("four".into()) } else { Ok(()) });
 }
 
 #[test]
