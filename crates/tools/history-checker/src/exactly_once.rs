@@ -18,6 +18,7 @@ pub fn check_appends(value: &[u8], delimiter: u8, appends: &[&Operation]) -> Res
     for token in value.split_inclusive(|byte| *byte == delimiter) {
         *counts.entry(token).or_default() += 1;
     }
+
     for append in appends {
         let Invocation::Append { value: token, .. } = &append.action else { continue };
         let count = counts.remove(&token[..]).unwrap_or_default();
@@ -30,6 +31,7 @@ pub fn check_appends(value: &[u8], delimiter: u8, appends: &[&Operation]) -> Res
             return Err(format!("{append} appears {count} times in the key's final value"));
         }
     }
+
     match counts.keys().next() {
         Some(unexpected) => Err(format!("no operation appended {}", unexpected.escape_ascii())),
         None => Ok(()),

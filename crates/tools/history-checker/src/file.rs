@@ -117,12 +117,14 @@ pub fn read(mut input: impl BufRead) -> Result<History, Error> {
         if line.trim_ascii().is_empty() {
             continue;
         }
+
         if number == 1
             && let Some(header) = parse_header(&line).map_err(line_error)?
         {
             history.header = Some(header);
             continue;
         }
+
         match serde_json::from_slice::<JsonOperation>(&line) {
             Ok(json) => history.operations.push(json.into_operation().map_err(line_error)?),
             Err(error) => match serde_json::from_slice::<Mark>(&line) {
@@ -282,46 +284,53 @@ impl<'de> Deserialize<'de> for JsonBytes {
 
 impl JsonOperation {
     fn from_operation(operation: &Operation) -> Self {
-        let blob = |text: &ByteString| Some(JsonBytes(text.clone()));
-        let nullable = |text: &Option<ByteString>| Some(text.clone().map(JsonBytes));
-        let (op, expect, value, ops) = match &operation.action {
-            Invocation::Get { .. } => (JsonAction::Get, None, None, None),
-            Invocation::Put { value, .. } => (JsonAction::Put, None, blob(value), None),
-            Invocation::Append { value, .. } => (JsonAction::Append, None, blob(value), None),
-            Invocation::Delete { .. } => (JsonAction::Delete, None, None, None),
-            Invocation::Cas { expect, value, .. } => {
-                (JsonAction::Cas, nullable(expect), blob(value), None)
-            }
-            Invocation::Txn { steps } => {
-                (JsonAction::Txn, None, None, Some(steps.iter().map(step_to_json).collect()))
-            }
-        };
-        let (outcome, result, swapped) = match &operation.outcome {
-            Completion::Ok(ReturnValue::Done) => (JsonOutcome::Ok, None, None),
-            Completion::Ok(ReturnValue::Value(observed)) => {
-                (JsonOutcome::Ok, nullable(observed), None)
-            }
-            Completion::Ok(ReturnValue::Swapped(swapped)) => {
-                (JsonOutcome::Ok, None, Some(*swapped))
-            }
-            Completion::Fail => (JsonOutcome::Fail, None, None),
-            Completion::Unknown => (JsonOutcome::Unknown, None, None),
-        };
-        Self {
+        let mut json = Self {
             id: operation.id,
             client: operation.client,
             call: operation.call_time,
             return_time: operation.return_time,
-            op,
+            op: match operation.action {
+                Invocation::Get { .. } => JsonAction::Get,
+                Invocation::Put { .. } => JsonAction::Put,
+                Invocation::Append { .. } => JsonAction::Append,
+                Invocation::Delete { .. } => JsonAction::Delete,
+                Invocation::Cas { .. } => JsonAction::Cas,
+                Invocation::Txn { .. } => JsonAction::Txn,
+            },
             key: operation.key().map(|key| JsonBytes(key.to_vec())),
-            expect,
-            value,
-            outcome,
-            result,
-            swapped,
+            expect: None,
+            value: None,
+            outcome: match operation.outcome {
+                Completion::Ok(_) => JsonOutcome::Ok,
+                Completion::Fail => JsonOutcome::Fail,
+                Completion::Unknown => JsonOutcome::Unknown,
+            },
+            result: None,
+            swapped: None,
             version: operation.version,
-            ops,
+            ops: None,
+        };
+
+        match &operation.action {
+            Invocation::Get { .. } | Invocation::Delete { .. } => {}
+            Invocation::Put { value, .. } | Invocation::Append { value, .. } => {
+                json.value = Some(JsonBytes(value.clone()));
+            }
+            Invocation::Cas { expect, value, .. } => {
+                json.expect = Some(expect.clone().map(JsonBytes));
+                json.value = Some(JsonBytes(value.clone()));
+            }
+            Invocation::Txn { steps } => json.ops = Some(steps.iter().map(step_to_json).collect()),
         }
+
+        match &operation.outcome {
+            Completion::Ok(ReturnValue::Value(observed)) => {
+                json.result = Some(observed.clone().map(JsonBytes));
+            }
+            Completion::Ok(ReturnValue::Swapped(swapped)) => json.swapped = Some(*swapped),
+            Completion::Ok(ReturnValue::Done) | Completion::Fail | Completion::Unknown => {}
+        }
+        json
     }
 
     fn into_operation(self) -> Result<Operation, String> {
@@ -332,6 +341,7 @@ impl JsonOperation {
         if self.return_time.is_some_and(|return_time| return_time < self.call) {
             return Err("\"return\" is earlier than \"call\"".into());
         }
+
         let result = match self.op {
             JsonAction::Get => {
                 self.result.map(|observed| ReturnValue::Value(observed.map(|blob| blob.0)))
@@ -349,6 +359,7 @@ impl JsonOperation {
             JsonOutcome::Fail => Completion::Fail,
             JsonOutcome::Unknown => Completion::Unknown,
         };
+
         let key = || self.key.map(|blob| blob.0).ok_or_else(|| missing_field("key"));
         let value = || self.value.map(|blob| blob.0).ok_or_else(|| missing_field("value"));
         let action = match self.op {
@@ -366,6 +377,7 @@ impl JsonOperation {
                 Invocation::Txn { steps: ops.iter().map(step_from_json).collect::<Result<_, _>>()? }
             }
         };
+
         let Self { id, client, call: call_time, return_time, version, .. } = self;
         Ok(Operation { id, client, call_time, return_time, action, outcome, version })
     }

@@ -215,6 +215,7 @@ impl fmt::Display for Summary<'_> {
             }
             Invocation::Txn { steps } => write!(f, "transaction of {} steps", steps.len())?,
         }
+
         match &self.0.outcome {
             Completion::Ok(ReturnValue::Done) => write!(f, " -> done")?,
             Completion::Ok(ReturnValue::Value(observed)) => {
@@ -225,6 +226,7 @@ impl fmt::Display for Summary<'_> {
             Completion::Fail => write!(f, " -> failed")?,
             Completion::Unknown => write!(f, " -> unknown")?,
         }
+
         match self.0.version {
             Some(version) => write!(f, " at version {version}"),
             None => Ok(()),

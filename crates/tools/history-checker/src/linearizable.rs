@@ -11,7 +11,7 @@ use std::{
 
 use crate::{
     history::{Completion, Invocation, Operation, ReturnValue, quote},
-    problem::{Effect, Entry, Problem, is_write},
+    problem::{Entry, Op, Problem, is_write},
     search::{Budget, SearchResult, search},
 };
 
@@ -120,16 +120,15 @@ pub fn check(history: &[Operation], timeout: Duration) -> CheckReport {
     let timeout = timeout.min(MAX_TIMEOUT);
     let deadline = Instant::now() + timeout;
     let shrink_timeout = (timeout / SHRINK_TIMEOUT_DIVISOR).max(MIN_SHRINK_TIMEOUT);
+
     let mut counts = count_outcomes(history);
     let keys = partition_by_key(history, &mut counts);
-    let mut out_of_time = Vec::new();
+
+    // Each round searches the keys for which the round before it had no time.
+    let mut out_of_time: Vec<_> = keys.iter().collect();
     let mut out_of_memory = 0;
     for max_choices in [FIRST_ROUND_CHOICES, u64::MAX] {
-        let round = if max_choices == FIRST_ROUND_CHOICES {
-            keys.iter().collect()
-        } else {
-            std::mem::take(&mut out_of_time)
-        };
+        let round = std::mem::take(&mut out_of_time);
         for (key, entries) in round {
             if Instant::now() >= deadline {
                 out_of_time.push((key, entries));
@@ -148,6 +147,7 @@ pub fn check(history: &[Operation], timeout: Duration) -> CheckReport {
             }
         }
     }
+
     let verdict = match (out_of_time.len(), out_of_memory) {
         (0, 0) => Verdict::Ok,
         (0, keys) => Verdict::Unknown(LimitExceeded::Memory { keys }),
@@ -189,9 +189,11 @@ fn partition_by_key<'a>(
             written_by_txns.extend(writes.map(|step| step.key.as_slice()));
         }
     }
+
     counts.keys = keys.len();
     keys.retain(|key, _| !written_by_txns.contains(key));
     counts.skipped_keys = counts.keys - keys.len();
+
     for entries in keys.values_mut() {
         entries.sort_by_key(|entry| (entry.operation.call_time, entry.operation.id));
         count_checked_reads(entries, counts);
@@ -205,47 +207,51 @@ fn count_checked_reads(entries: &[Entry<'_>], counts: &mut Counts) {
     if !problem.ops.iter().any(|op| is_write(op.effect)) {
         return;
     }
-    // First pass: find the operations that start before another client's earlier one has returned.
-    // `latest` is the latest return time so far, with its client. `latest_other` is the latest
-    // among all other clients.
-    let mut latest: Option<(u64, u64)> = None;
-    let mut latest_other = 0u64;
-    let mut overlaps = vec![false; problem.ops.len()];
+
+    // A read is contended if it starts during another client's operation, or such an operation
+    // starts during the read.
+    let client_of = |op: &Op<'_>| entries[op.entry_index].operation.client;
+    let mut returns = LatestReturns::default();
     for (index, op) in problem.ops.iter().enumerate() {
-        let client = entries[op.entry_index].operation.client;
-        let end_of_others = match latest {
-            Some((end, latest_client)) if latest_client != client => end,
-            _ => latest_other,
-        };
-        overlaps[index] = op.call_time < end_of_others;
-        match latest {
-            Some((end, latest_client)) if end >= op.return_time => {
-                if latest_client != client {
-                    latest_other = latest_other.max(op.return_time);
-                }
-            }
-            Some((end, latest_client)) => {
-                if latest_client != client {
-                    latest_other = latest_other.max(end);
-                }
-                latest = Some((op.return_time, client));
-            }
-            None => latest = Some((op.return_time, client)),
-        }
-    }
-    // Second pass: a read is also contended if another client's operation starts during it.
-    for (index, op) in problem.ops.iter().enumerate() {
-        let is_read = op.expected_state().is_some() || matches!(op.effect, Effect::FailedSwap(_));
-        if !(op.is_required && is_read) {
+        let client = client_of(op);
+        let starts_during_other = op.call_time < returns.latest_except(client);
+        returns.add(client, op.return_time);
+        if !(op.is_required && op.is_read()) {
             continue;
         }
+
         counts.checked_reads += 1;
-        let client = entries[op.entry_index].operation.client;
-        let others =
+        let mut started_during =
             problem.ops[index + 1..].iter().take_while(|next| next.call_time < op.return_time);
-        let mut others = others.map(|next| entries[next.entry_index].operation.client);
-        counts.contended_reads +=
-            usize::from(overlaps[index] || others.any(|other| other != client));
+        if starts_during_other || started_during.any(|next| client_of(next) != client) {
+            counts.contended_reads += 1;
+        }
+    }
+}
+
+/// The two latest return times so far that belong to different clients.
+#[derive(Default)]
+struct LatestReturns {
+    latest: u64,
+    /// The client of `latest`.
+    client: u64,
+    /// The latest time among all other clients.
+    latest_of_others: u64,
+}
+
+impl LatestReturns {
+    fn latest_except(&self, client: u64) -> u64 {
+        if client == self.client { self.latest_of_others } else { self.latest }
+    }
+
+    fn add(&mut self, client: u64, time: u64) {
+        if client == self.client {
+            self.latest = self.latest.max(time);
+        } else if time > self.latest {
+            *self = Self { latest: time, client, latest_of_others: self.latest };
+        } else {
+            self.latest_of_others = self.latest_of_others.max(time);
+        }
     }
 }
 
@@ -269,15 +275,19 @@ const MIN_SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
 fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Instant) -> Counterexample {
     let mut current = shortest_illegal_prefix(entries, deadline);
     let culprit = last_to_return(&current);
+
     // Try without the failed compare-and-swaps first: they rarely matter and slow the search down.
     let mut candidate = current.clone();
     for (index, entry) in candidate.iter_mut().enumerate() {
-        entry.is_trusted &= index == culprit
-            || entry.operation.outcome != Completion::Ok(ReturnValue::Swapped(false));
+        let is_failed_swap = entry.operation.outcome == Completion::Ok(ReturnValue::Swapped(false));
+        if is_failed_swap && index != culprit {
+            entry.is_trusted = false;
+        }
     }
     if is_proven_illegal(&candidate, deadline, MAX_SHRINK_CHOICES) {
         current = candidate;
     }
+
     let mut chunk_len = current.len();
     while chunk_len > 0 && Instant::now() < deadline {
         for start in (0..current.len()).step_by(chunk_len) {
@@ -295,6 +305,7 @@ fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Instant) -> Cou
         }
         chunk_len /= 2;
     }
+
     let trusted = current.iter().filter(|entry| entry.is_trusted);
     Counterexample {
         key: key.to_vec(),
@@ -305,24 +316,41 @@ fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Instant) -> Cou
 
 /// Returns the shortest prefix of the history, by return time, that is proven not linearizable.
 fn shortest_illegal_prefix<'a>(entries: &[Entry<'a>], deadline: Instant) -> Vec<Entry<'a>> {
-    let end =
-        |entry: &Entry<'_>| (entry.operation.return_time.unwrap_or(u64::MAX), entry.operation.id);
-    let mut ends: Vec<(u64, u64)> =
-        entries.iter().filter(|entry| entry.is_trusted).map(&end).collect();
+    let mut ends: Vec<End> = entries.iter().filter(|entry| entry.is_trusted).map(End::of).collect();
     ends.sort_unstable();
-    let prefix_until = |last: (u64, u64)| -> Vec<Entry<'a>> {
-        let called = entries.iter().filter(|entry| entry.operation.call_time <= last.0);
-        called
-            .map(|entry| Entry { is_trusted: entry.is_trusted && end(entry) <= last, ..*entry })
-            .collect()
-    };
+
     let shortest = ends.partition_point(|last| {
-        !is_proven_illegal(&prefix_until(*last), deadline, MAX_BISECT_CHOICES)
+        !is_proven_illegal(&prefix_until(entries, *last), deadline, MAX_BISECT_CHOICES)
     });
     match ends.get(shortest) {
-        Some(last) => prefix_until(*last),
+        Some(last) => prefix_until(entries, *last),
         None => entries.to_vec(),
     }
+}
+
+/// Orders operations by their return.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct End {
+    return_time: u64,
+    id: u64,
+}
+
+impl End {
+    fn of(entry: &Entry<'_>) -> Self {
+        Self {
+            return_time: entry.operation.return_time.unwrap_or(u64::MAX),
+            id: entry.operation.id,
+        }
+    }
+}
+
+/// Returns the history as it was at `last`: operations that return later have an unknown outcome.
+fn prefix_until<'a>(entries: &[Entry<'a>], last: End) -> Vec<Entry<'a>> {
+    entries
+        .iter()
+        .filter(|entry| entry.operation.call_time <= last.return_time)
+        .map(|entry| Entry { is_trusted: entry.is_trusted && End::of(entry) <= last, ..*entry })
+        .collect()
 }
 
 fn is_proven_illegal(entries: &[Entry<'_>], deadline: Instant, max_choices: u64) -> bool {
@@ -333,10 +361,9 @@ fn is_proven_illegal(entries: &[Entry<'_>], deadline: Instant, max_choices: u64)
 /// Returns the index of the trusted entry that returned last.
 fn last_to_return(entries: &[Entry<'_>]) -> usize {
     let trusted = (0..entries.len()).filter(|index| entries[*index].is_trusted);
-    let end = |index: &usize| {
-        (entries[*index].operation.return_time.unwrap_or(u64::MAX), entries[*index].operation.id)
-    };
-    trusted.max_by_key(end).expect("an illegal history has a trusted entry")
+    trusted
+        .max_by_key(|index| End::of(&entries[*index]))
+        .expect("an illegal history has a trusted entry")
 }
 
 impl fmt::Display for CheckReport {

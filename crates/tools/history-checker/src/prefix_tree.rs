@@ -62,6 +62,7 @@ impl<'a> PrefixTree<'a> {
                 self.add_leaf(node, value);
                 return;
             };
+
             let label = self.nodes[child as usize].label;
             let common = common_prefix_len(label, value);
             if common == value.len() {
@@ -92,6 +93,7 @@ impl<'a> PrefixTree<'a> {
             children,
             ..Node::default()
         });
+
         for (byte, child) in &mut self.nodes[parent as usize].children {
             if *byte == label[0] {
                 *child = middle;
@@ -106,6 +108,7 @@ impl<'a> PrefixTree<'a> {
     /// Numbers the nodes in preorder, so that an ancestor test takes constant time.
     fn number_nodes(&mut self) {
         let mut next = 0u32;
+        // Each entry has a node, and the number of its children that were already visited.
         let mut stack = vec![(0u32, 0usize)];
         while let Some((node, visited)) = stack.pop() {
             let current = &mut self.nodes[node as usize];
@@ -130,6 +133,7 @@ impl<'a> PrefixTree<'a> {
                 node = current.child(*first)?;
                 continue;
             }
+
             let step = remaining.min(suffix.len());
             let offset = current.label.len() - remaining;
             if current.label[offset..offset + step] != suffix[..step] {

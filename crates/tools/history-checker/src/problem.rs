@@ -68,6 +68,11 @@ impl Op<'_> {
         }
     }
 
+    /// Returns whether the operation has a result that depends on the key's value.
+    pub(crate) fn is_read(&self) -> bool {
+        self.expected_state().is_some() || matches!(self.effect, Effect::FailedSwap(_))
+    }
+
     /// Returns the new state if this operation replaces the whole value.
     fn overwrites_with(&self) -> Option<KeyState> {
         match self.effect {
@@ -117,21 +122,27 @@ impl<'a> Problem<'a> {
             entries.iter().enumerate().filter_map(|(i, entry)| to_op(&tree, i, entry)).collect();
         ops.sort_by_key(|op| (op.call_time, entries[op.entry_index].operation.id));
         add_program_order(&mut ops, entries);
+
         let mut overwrites: BTreeMap<KeyState, Vec<u32>> = BTreeMap::new();
         for (index, op) in (0..).zip(&ops) {
             if let Some(to) = op.overwrites_with() {
                 overwrites.entry(to).or_default().push(index);
             }
         }
-        let has_appends = ops.iter().any(|op| matches!(op.effect, Effect::Append(_)));
-        let has_failed_swap = ops.iter().any(|op| matches!(op.effect, Effect::FailedSwap(_)));
-        let (write_order, is_contradictory) =
-            match infer_write_order(&tree, collect_values(&ops, entries)) {
-                Inference::WriteOrder(write_order) => (Some(write_order), false),
-                Inference::Ambiguous => (None, false),
-                Inference::Contradictory => (None, true),
-            };
-        Self { ops, tree, overwrites, has_appends, has_failed_swap, write_order, is_contradictory }
+
+        let inference = infer_write_order(&tree, collect_values(&ops, entries));
+        Self {
+            has_appends: ops.iter().any(|op| matches!(op.effect, Effect::Append(_))),
+            has_failed_swap: ops.iter().any(|op| matches!(op.effect, Effect::FailedSwap(_))),
+            is_contradictory: matches!(inference, Inference::Contradictory),
+            write_order: match inference {
+                Inference::WriteOrder(write_order) => Some(write_order),
+                Inference::Ambiguous | Inference::Contradictory => None,
+            },
+            ops,
+            tree,
+            overwrites,
+        }
     }
 
     /// Returns whether no operation observes the value that operation `index` writes.
@@ -148,19 +159,19 @@ impl<'a> Problem<'a> {
 
     /// Returns the state after `op`, or `None` if `state` violates its precondition.
     pub(crate) fn apply(&self, op: &Op<'_>, state: KeyState) -> Option<KeyState> {
-        Some(match op.effect {
-            Effect::Read(expected) => (state == expected).then_some(state)?,
-            Effect::Set(to) => to,
-            Effect::Append(suffix) => match state {
+        match op.effect {
+            Effect::Read(expected) => (state == expected).then_some(state),
+            Effect::Set(to) => Some(to),
+            Effect::Append(suffix) => Some(match state {
                 KeyState::Missing => self.state_after_append(EMPTY_PREFIX, suffix),
                 KeyState::Prefix(prefix) => self.state_after_append(prefix, suffix),
                 KeyState::Unobserved => KeyState::Unobserved,
-            },
+            }),
             Effect::Swap { expect, to } | Effect::MaybeSwap { expect, to } => {
-                (state == expect).then_some(to)?
+                (state == expect).then_some(to)
             }
-            Effect::FailedSwap(expect) => (state != expect).then_some(state)?,
-        })
+            Effect::FailedSwap(expect) => (state != expect).then_some(state),
+        }
     }
 
     fn state_after_append(&self, from: Prefix, suffix: &[u8]) -> KeyState {
@@ -169,15 +180,13 @@ impl<'a> Problem<'a> {
 
     /// Returns whether appends alone might turn `state` into `expected`.
     pub(crate) fn can_reach_by_appends(&self, state: KeyState, expected: KeyState) -> bool {
-        state == expected
-            || self.has_appends
-                && match (state, expected) {
-                    (KeyState::Missing, KeyState::Prefix(_)) => true,
-                    (KeyState::Prefix(short), KeyState::Prefix(long)) => {
-                        self.tree.is_prefix(short, long)
-                    }
-                    _ => false,
-                }
+        match (state, expected) {
+            _ if state == expected => true,
+            _ if !self.has_appends => false,
+            (KeyState::Missing, KeyState::Prefix(_)) => true,
+            (KeyState::Prefix(short), KeyState::Prefix(long)) => self.tree.is_prefix(short, long),
+            _ => false,
+        }
     }
 
     /// Returns whether a pending overwrite called no later than `latest`, followed by appends,
@@ -196,14 +205,20 @@ impl<'a> Problem<'a> {
         if self.overwrites.get(&expected).is_some_and(any_pending) {
             return true;
         }
-        let KeyState::Prefix(long) = expected else { return false };
-        self.has_appends
-            && (self.overwrites.get(&KeyState::Missing).is_some_and(any_pending)
-                || self.tree.ancestor_ranges(long).any(|(short, long)| {
-                    self.overwrites
-                        .range(KeyState::Prefix(short)..=KeyState::Prefix(long))
-                        .any(|(_, indexes)| any_pending(indexes))
-                }))
+
+        // Otherwise appends must complete the value, after a delete or a write of one of its prefixes.
+        let KeyState::Prefix(value) = expected else { return false };
+        if !self.has_appends {
+            return false;
+        }
+        if self.overwrites.get(&KeyState::Missing).is_some_and(any_pending) {
+            return true;
+        }
+        self.tree.ancestor_ranges(value).any(|(short, long)| {
+            self.overwrites
+                .range(KeyState::Prefix(short)..=KeyState::Prefix(long))
+                .any(|(_, indexes)| any_pending(indexes))
+        })
     }
 }
 
@@ -228,6 +243,7 @@ fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Op
     if operation.outcome == Completion::Fail {
         return None;
     }
+
     let value = |bytes: &[u8]| {
         tree.extend(EMPTY_PREFIX, bytes).map_or(KeyState::Unobserved, KeyState::Prefix)
     };
@@ -254,6 +270,7 @@ fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Op
         }
         (Invocation::Get { .. } | Invocation::Txn { .. }, _) => return None,
     };
+
     // Check a version only if it must be that of the latest write. A delete, or a read of a missing
     // key, may report an earlier one.
     let has_exact_version = match effect {
@@ -262,17 +279,17 @@ fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Op
         Effect::Append(_) | Effect::Swap { .. } => true,
         Effect::FailedSwap(_) | Effect::MaybeSwap { .. } => false,
     };
+    let return_time = match operation.return_time {
+        Some(time) if is_trusted => time.max(operation.call_time),
+        _ => u64::MAX,
+    };
     Some(Op {
         entry_index,
         call_time: operation.call_time,
-        return_time: operation
-            .return_time
-            .filter(|_| is_trusted)
-            .unwrap_or(u64::MAX)
-            .max(operation.call_time),
+        return_time,
         is_required: is_trusted,
         effect,
-        version: operation.version.filter(|_| is_trusted && has_exact_version),
+        version: if is_trusted && has_exact_version { operation.version } else { None },
         predecessor: None,
     })
 }
@@ -290,15 +307,19 @@ struct Values<'a> {
 fn collect_values<'a>(ops: &[Op<'a>], entries: &[Entry<'a>]) -> Values<'a> {
     let mut values = Values::default();
     for (index, op) in (0..).zip(ops) {
-        let write = match &entries[op.entry_index].operation.action {
-            Invocation::Put { value, .. } | Invocation::Cas { value, .. } => Some((value, false)),
-            Invocation::Append { value, .. } => Some((value, true)),
-            _ => None,
-        };
-        if let Some((bytes, is_append)) = write.filter(|_| is_write(op.effect)) {
-            values.written.push(WrittenValue { bytes, op: index, is_append });
+        let entry = &entries[op.entry_index];
+        match &entry.operation.action {
+            _ if !is_write(op.effect) => {}
+            Invocation::Put { value, .. } | Invocation::Cas { value, .. } => {
+                values.written.push(WrittenValue { bytes: value, op: index, is_append: false });
+            }
+            Invocation::Append { value, .. } => {
+                values.written.push(WrittenValue { bytes: value, op: index, is_append: true });
+            }
+            _ => {}
         }
-        if let Some(bytes) = observed_value(&entries[op.entry_index]) {
+
+        if let Some(bytes) = observed_value(entry) {
             if op.expected_state().is_some() {
                 values.certain.push(bytes);
             } else {
@@ -371,6 +392,7 @@ fn infer_write_order<'a>(tree: &PrefixTree<'a>, values: Values<'a>) -> Inference
     if is_ambiguous || written.first().is_some_and(|write| write.bytes.is_empty()) {
         return Inference::Ambiguous;
     }
+
     let mut order = WriteOrder::default();
     let mut boundaries = BTreeSet::new();
     for bytes in maximal_values(certain.clone()) {
@@ -379,6 +401,7 @@ fn infer_write_order<'a>(tree: &PrefixTree<'a>, values: Values<'a>) -> Inference
             return Inference::Contradictory;
         }
     }
+
     // An observed value cannot end in the middle of a write.
     let ends_at_boundary = |bytes| {
         bytes == b"" || tree.extend(EMPTY_PREFIX, bytes).is_some_and(|p| boundaries.contains(&p))
@@ -386,6 +409,7 @@ fn infer_write_order<'a>(tree: &PrefixTree<'a>, values: Values<'a>) -> Inference
     if !certain.into_iter().all(ends_at_boundary) {
         return Inference::Contradictory;
     }
+
     for bytes in maximal_values(uncertain) {
         // Even if the key never had this value, another operation may expect a prefix of it.
         let (writes, _) = split_into_writes(bytes, &written);
@@ -410,6 +434,8 @@ impl WriteOrder {
             {
                 return false;
             }
+
+            // An append has only one base, and an overwrite can only be the first write of a value.
             let base =
                 if prefix == EMPTY_PREFIX { KeyState::Missing } else { KeyState::Prefix(prefix) };
             let is_consistent = if write.is_append {
@@ -417,9 +443,11 @@ impl WriteOrder {
             } else {
                 prefix == EMPTY_PREFIX
             };
-            let Some(next) = tree.extend(prefix, write.bytes).filter(|_| is_consistent) else {
+            if !is_consistent {
                 return false;
-            };
+            }
+
+            let Some(next) = tree.extend(prefix, write.bytes) else { return false };
             prefix = next;
             boundaries.insert(prefix);
         }
@@ -429,12 +457,15 @@ impl WriteOrder {
 
 /// Returns the values that are not a prefix of another.
 fn maximal_values(mut values: Vec<&[u8]>) -> Vec<&[u8]> {
+    // In sorted order, a value that is a prefix of any other value is a prefix of the next one.
     values.sort_unstable();
-    let next = |index: usize| values.get(index + 1).copied();
-    (0..values.len())
-        .filter(|index| !next(*index).is_some_and(|next| next.starts_with(values[*index])))
-        .map(|index| values[index])
-        .collect()
+    let mut maximal = Vec::new();
+    for (index, value) in values.iter().enumerate() {
+        if !values.get(index + 1).is_some_and(|next| next.starts_with(value)) {
+            maximal.push(*value);
+        }
+    }
+    maximal
 }
 
 /// Splits `bytes` into distinct writes as far as possible, and also returns the remaining bytes.

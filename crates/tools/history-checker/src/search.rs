@@ -55,6 +55,14 @@ struct Frame {
     has_optional_ops: bool,
 }
 
+/// An operation that a choice point may try. The order is that of the attempts, lowest first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    rank: u8,
+    return_time: u64,
+    index: u32,
+}
+
 /// The writes that may be linearized next.
 #[derive(Clone, Copy)]
 enum AllowedWrite {
@@ -85,10 +93,12 @@ pub(crate) fn search(problem: &Problem<'_>, budget: Budget) -> SearchResult {
     if problem.is_contradictory || has_duplicate_write_version(problem) {
         return SearchResult::NotLinearizable;
     }
+
     let eager = Search::new(problem, Mode::Eager).run(budget);
     if eager != SearchResult::NotLinearizable || !problem.has_failed_swap {
         return eager;
     }
+
     match Search::new(problem, Mode::Relaxed).run(budget) {
         SearchResult::NotLinearizable => SearchResult::NotLinearizable,
         _ => Search::new(problem, Mode::Exact).run(budget),
@@ -128,6 +138,7 @@ impl<'p, 'a> Search<'p, 'a> {
     fn run(mut self, budget: Budget) -> SearchResult {
         let mut tried = 0;
         loop {
+            // Take the steps that need no choice.
             while let Some(index) = self.find_neutral_op() {
                 self.current.linearize(index, self.current.state);
             }
@@ -137,6 +148,9 @@ impl<'p, 'a> Search<'p, 'a> {
             if self.visited.len() >= MAX_VISITED_STATES {
                 return SearchResult::OutOfMemory;
             }
+
+            // A state that is a dead end, or was explored before, gets no choice point. The next
+            // choice then comes from an earlier point, so the search backtracks.
             if self.is_feasible()
                 && self.visited.insert((self.current.linearized_hash, self.current.state))
             {
@@ -144,6 +158,7 @@ impl<'p, 'a> Search<'p, 'a> {
             }
             let Some(choice) = self.next_choice() else { return SearchResult::NotLinearizable };
             self.choose(choice);
+
             tried += 1;
             let is_past_deadline =
                 tried % CHOICES_PER_DEADLINE_CHECK == 0 && Instant::now() >= budget.deadline;
@@ -169,11 +184,9 @@ impl<'p, 'a> Search<'p, 'a> {
 
     /// Returns the writes that may be linearized next.
     fn allowed_write(&self) -> AllowedWrite {
-        let (Some(order), KeyState::Prefix(prefix)) =
-            (&self.problem.write_order, self.current.state)
-        else {
-            return AllowedWrite::Any;
-        };
+        let Some(order) = &self.problem.write_order else { return AllowedWrite::Any };
+        let KeyState::Prefix(prefix) = self.current.state else { return AllowedWrite::Any };
+
         // Written values are unique, so a replaced value never recurs.
         let waiters = self.current.waiters.get(&self.current.state).copied().unwrap_or_default();
         let next_write = order
@@ -205,9 +218,14 @@ impl<'p, 'a> Search<'p, 'a> {
             AllowedWrite::Swap => matches!(op.effect, Effect::Swap { .. }),
             AllowedWrite::Blocked => false,
         };
-        let after = self.problem.apply(op, self.current.state).filter(|_| is_allowed)?;
+        if !is_allowed {
+            return None;
+        }
+
+        let after = self.problem.apply(op, self.current.state)?;
         let is_hidden = after == KeyState::Unobserved && self.mode != Mode::Exact;
-        (op.is_required || !(is_hidden || after == self.current.state)).then_some(after)
+        let is_visible = !is_hidden && after != self.current.state;
+        (op.is_required || is_visible).then_some(after)
     }
 
     /// Returns whether the pending read with the earliest return time can still get its value.
@@ -215,6 +233,7 @@ impl<'p, 'a> Search<'p, 'a> {
         if matches!(self.allowed_write(), AllowedWrite::Blocked) {
             return false;
         }
+
         let Some(next_read) = self.current.pending_reads.first() else { return true };
         let next_read = &self.problem.ops[next_read as usize];
         let Some(expected) = next_read.expected_state() else { return true };
@@ -226,57 +245,66 @@ impl<'p, 'a> Search<'p, 'a> {
 
     /// Pushes a choice point over the minimal required operations, the most promising last.
     fn push_frame(&mut self) {
-        let first_choice = self.choices.len();
+        let mut candidates = self.rank_minimal_ops();
+        self.remove_equivalent_choices(&mut candidates);
+        candidates.sort_unstable();
+
+        self.frames.push(Frame {
+            path_len: self.current.path.len(),
+            first_choice: self.choices.len(),
+            has_optional_ops: false,
+        });
+        self.choices.extend(candidates.iter().rev().map(|candidate| candidate.index));
+    }
+
+    /// Returns the minimal required operations that are valid now, ranked by how well they serve
+    /// the pending read with the earliest return time.
+    fn rank_minimal_ops(&self) -> Vec<Candidate> {
         let allowed = self.allowed_write();
         let ops = &self.problem.ops;
         let next_read = self.current.pending_reads.first().map(|index| &ops[index as usize]);
         let expected = next_read.and_then(Op::expected_state);
         let is_reachable_now = expected
             .is_none_or(|expected| self.problem.can_reach_by_appends(self.current.state, expected));
-        // Candidates as (rank, return time, index). Lower ranks are tried first.
-        let mut ranked: Vec<(u8, u64, u32)> = self
-            .current
-            .minimal_ops()
-            .filter_map(|index| {
-                let op = &ops[index as usize];
-                let next = self.try_apply(allowed, index)?;
-                let is_reachable_after = expected
-                    .is_none_or(|expected| self.problem.can_reach_by_appends(next, expected));
-                let must_precede = next_read.is_some_and(|read| op.return_time < read.call_time);
-                // If the next read needs an overwrite anyway, first try the writes that must
-                // precede the read. Then try those that keep its value reachable.
-                let rank = match (is_reachable_now, is_reachable_after, must_precede) {
-                    (false, false, true) => 0,
-                    (_, true, _) => 1,
-                    _ => 2,
-                };
-                Some((rank, op.return_time, index))
-            })
-            .collect();
-        self.remove_equivalent_choices(&mut ranked);
-        ranked.sort_unstable_by(|a, b| b.cmp(a));
-        self.choices.extend(ranked.into_iter().map(|(_, _, index)| index));
-        self.frames.push(Frame {
-            path_len: self.current.path.len(),
-            first_choice,
-            has_optional_ops: false,
-        });
+
+        let mut candidates = Vec::new();
+        for index in self.current.minimal_ops() {
+            let op = &ops[index as usize];
+            let Some(next) = self.try_apply(allowed, index) else { continue };
+            let is_reachable_after =
+                expected.is_none_or(|expected| self.problem.can_reach_by_appends(next, expected));
+            let must_precede = next_read.is_some_and(|read| op.return_time < read.call_time);
+
+            // If the next read needs an overwrite anyway, first try the writes that must precede
+            // the read. Then try those that keep its value reachable.
+            let rank = if is_reachable_after {
+                1
+            } else if must_precede && !is_reachable_now {
+                0
+            } else {
+                2
+            };
+            candidates.push(Candidate { rank, return_time: op.return_time, index });
+        }
+        candidates
     }
 
     /// Among overwrites with the same effect, keeps the one that returns first. In any
     /// linearization that picks another, the two can be swapped.
-    fn remove_equivalent_choices(&self, ranked: &mut Vec<(u8, u64, u32)>) {
+    fn remove_equivalent_choices(&self, candidates: &mut Vec<Candidate>) {
         let mut first: BTreeMap<KeyState, u64> = BTreeMap::new();
-        for (_, return_time, index) in ranked.iter() {
-            if let Some(to) = self.unversioned_overwrite(*index) {
-                let earliest = first.entry(to).or_insert(*return_time);
-                *earliest = (*earliest).min(*return_time);
+        for candidate in candidates.iter() {
+            if let Some(to) = self.unversioned_overwrite(candidate.index) {
+                let earliest = first.entry(to).or_insert(candidate.return_time);
+                *earliest = (*earliest).min(candidate.return_time);
             }
         }
+
         // Keep all ties: any of them may be the `predecessor` of an operation called at that
         // instant.
-        ranked.retain(|(_, return_time, index)| {
-            self.unversioned_overwrite(*index).is_none_or(|to| first.get(&to) == Some(return_time))
+        candidates.retain(|candidate| {
+            self.unversioned_overwrite(candidate.index)
+                .is_none_or(|to| first[&to] == candidate.return_time)
         });
     }
 
@@ -313,19 +341,22 @@ impl<'p, 'a> Search<'p, 'a> {
     fn add_optional_choices(&mut self) {
         let ops = &self.problem.ops;
         let allowed = self.allowed_write();
+
+        // An operation that is called after this time must follow a remaining required one.
         let mut earliest_return = u64::MAX;
         let mut next = self.current.required.first();
-        while let Some(index) =
-            next.filter(|index| ops[*index as usize].call_time <= earliest_return)
+        while let Some(index) = next
+            && ops[index as usize].call_time <= earliest_return
         {
             earliest_return = earliest_return.min(ops[index as usize].return_time);
             next = self.current.required.successor(index);
         }
+
         // Among overwrites with the same effect, trying the earliest called is enough.
         let mut offered = BTreeSet::new();
         let mut next = self.current.optional.first();
-        while let Some(index) =
-            next.filter(|index| ops[*index as usize].call_time <= earliest_return)
+        while let Some(index) = next
+            && ops[index as usize].call_time <= earliest_return
         {
             let is_unblocked = ops[index as usize]
                 .predecessor
@@ -338,6 +369,7 @@ impl<'p, 'a> Search<'p, 'a> {
             }
             next = self.current.optional.successor(index);
         }
+
         if let Some(frame) = self.frames.last_mut() {
             frame.has_optional_ops = true;
         }
@@ -348,18 +380,20 @@ impl<'p, 'a> Search<'p, 'a> {
         let op = &self.problem.ops[index as usize];
         if matches!(op.effect, Effect::Set(_)) && self.mode != Mode::Exact {
             // Linearize unobserved writes first, so that this overwrite hides them.
-            let next_unobserved = |search: &Self| {
-                search
-                    .current
-                    .minimal_ops()
-                    .find(|other| *other != index && search.problem.is_unobserved_write(*other))
-            };
-            while let Some(other) = next_unobserved(self) {
+            while let Some(other) = self.find_unobserved_write(index) {
                 self.current.linearize(other, KeyState::Unobserved);
             }
         }
+
         let next = self.problem.apply(op, self.current.state);
         self.current.linearize(index, next.expect("only applicable operations are offered"));
+    }
+
+    /// Returns a minimal operation, other than `except`, whose value no operation observes.
+    fn find_unobserved_write(&self, except: u32) -> Option<u32> {
+        self.current
+            .minimal_ops()
+            .find(|index| *index != except && self.problem.is_unobserved_write(*index))
     }
 }
 
@@ -409,56 +443,52 @@ fn op_hash(op: u32) -> u128 {
     u128::from(mix(seed)) << 64 | u128::from(mix(seed ^ 0xD1B5_4A32_D192_ED03))
 }
 
-/// Returns the state that a required operation needs, and whether the operation is a swap.
-fn awaited_state(op: &Op<'_>) -> Option<(KeyState, bool)> {
-    let state = op.expected_state().filter(|_| op.is_required)?;
-    Some((state, matches!(op.effect, Effect::Swap { .. })))
+/// Returns the state that `op` needs, if the operation is required.
+fn awaited_state(op: &Op<'_>) -> Option<KeyState> {
+    if op.is_required { op.expected_state() } else { None }
 }
 
-fn adjust_waiters(waiters: &mut Waiters, is_swap: bool, delta: i32) {
-    let counter = if is_swap { &mut waiters.swaps } else { &mut waiters.reads };
+/// Adds `delta` to the count of waiters that includes `op`, if `op` waits for a state.
+fn adjust_waiters(waiters: &mut BTreeMap<KeyState, Waiters>, op: &Op<'_>, delta: i32) {
+    let Some(state) = awaited_state(op) else { return };
+    let Waiters { reads, swaps } = waiters.entry(state).or_default();
+    let counter = if matches!(op.effect, Effect::Swap { .. }) { swaps } else { reads };
     *counter = counter.wrapping_add_signed(delta);
+}
+
+/// Returns the list of those `ops` that have a `sort_key`, ordered by that key and then by index.
+fn sorted_list(ops: &[Op<'_>], sort_key: impl Fn(&Op<'_>) -> Option<u64>) -> DancingLinks {
+    let mut members: Vec<(u64, u32)> =
+        (0..).zip(ops).filter_map(|(index, op)| Some((sort_key(op)?, index))).collect();
+    members.sort_unstable();
+    DancingLinks::new(ops.len(), members.into_iter().map(|(_, index)| index))
 }
 
 impl<'p, 'a> SearchState<'p, 'a> {
     /// Creates the initial state, with nothing linearized.
     fn new(problem: &'p Problem<'a>) -> Self {
         let ops = &problem.ops;
-        let sorted = |key: &dyn Fn(u32) -> Option<u64>| {
-            let mut members: Vec<(u64, u32)> =
-                (0..ops.len() as u32).filter_map(|index| Some((key(index)?, index))).collect();
-            members.sort_unstable();
-            DancingLinks::new(ops.len(), members.into_iter().map(|(_, index)| index))
-        };
-        let op = |index: u32| &ops[index as usize];
-        let is_constrained: Vec<bool> = ops
-            .iter()
-            .map(|op| {
-                let is_read =
-                    op.expected_state().is_some() || matches!(op.effect, Effect::FailedSwap(_));
-                op.is_required && (is_read || op.version.is_some())
-            })
-            .collect();
-        let mut waiters: BTreeMap<KeyState, Waiters> = BTreeMap::new();
-        for (state, is_swap) in ops.iter().filter_map(awaited_state) {
-            adjust_waiters(waiters.entry(state).or_default(), is_swap, 1);
+        let is_constrained: Vec<bool> =
+            ops.iter().map(|op| op.is_required && (op.is_read() || op.version.is_some())).collect();
+
+        let mut waiters = BTreeMap::new();
+        for op in ops {
+            adjust_waiters(&mut waiters, op, 1);
         }
+
         Self {
             problem,
-            required: sorted(&|index| op(index).is_required.then_some(u64::from(index))),
-            optional: sorted(&|index| (!op(index).is_required).then_some(u64::from(index))),
-            pending_reads: sorted(&|index| {
-                op(index)
-                    .expected_state()
-                    .filter(|_| op(index).is_required)
-                    .map(|_| op(index).return_time)
-            }),
-            versioned_writes: sorted(&|index| {
-                op(index).version.filter(|_| is_write(op(index).effect))
-            }),
-            versioned_reads: sorted(&|index| {
-                op(index).version.filter(|_| !is_write(op(index).effect))
-            }),
+            required: sorted_list(ops, |op| op.is_required.then_some(op.call_time)),
+            optional: sorted_list(ops, |op| (!op.is_required).then_some(op.call_time)),
+            pending_reads: sorted_list(ops, |op| awaited_state(op).map(|_| op.return_time)),
+            versioned_writes: sorted_list(
+                ops,
+                |op| if is_write(op.effect) { op.version } else { None },
+            ),
+            versioned_reads: sorted_list(
+                ops,
+                |op| if is_write(op.effect) { None } else { op.version },
+            ),
             is_linearized: vec![false; ops.len()],
             state: KeyState::Missing,
             linearized_hash: 0,
@@ -495,6 +525,7 @@ impl<'p, 'a> SearchState<'p, 'a> {
         if op.predecessor.is_some_and(|predecessor| !self.is_linearized[predecessor as usize]) {
             return false;
         }
+
         let Some(version) = op.version else { return true };
         let lowest = |links: &DancingLinks| {
             links.first().and_then(|first| self.problem.ops[first as usize].version)
@@ -515,10 +546,11 @@ impl<'p, 'a> SearchState<'p, 'a> {
         self.state = next;
         self.is_linearized[index as usize] = true;
         self.linearized_hash = self.linearized_hash.wrapping_add(op_hash(index));
-        self.constrained_left -= usize::from(self.is_constrained[index as usize]);
-        if let Some((state, is_swap)) = awaited_state(&self.problem.ops[index as usize]) {
-            adjust_waiters(self.waiters.entry(state).or_default(), is_swap, -1);
+
+        if self.is_constrained[index as usize] {
+            self.constrained_left -= 1;
         }
+        adjust_waiters(&mut self.waiters, &self.problem.ops[index as usize], -1);
         for links in self.lists() {
             links.remove(index);
         }
@@ -530,10 +562,11 @@ impl<'p, 'a> SearchState<'p, 'a> {
         self.state = before;
         self.is_linearized[index as usize] = false;
         self.linearized_hash = self.linearized_hash.wrapping_sub(op_hash(index));
-        self.constrained_left += usize::from(self.is_constrained[index as usize]);
-        if let Some((state, is_swap)) = awaited_state(&self.problem.ops[index as usize]) {
-            adjust_waiters(self.waiters.entry(state).or_default(), is_swap, 1);
+
+        if self.is_constrained[index as usize] {
+            self.constrained_left += 1;
         }
+        adjust_waiters(&mut self.waiters, &self.problem.ops[index as usize], 1);
         for links in self.lists() {
             links.restore(index);
         }

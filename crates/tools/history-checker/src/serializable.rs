@@ -57,8 +57,29 @@ pub enum TxnVerdict {
 /// A violation of strict serializability.
 pub(crate) struct Anomaly {
     pub(crate) description: String,
-    /// The ids of the transactions involved. In a cycle, each has its dependency on the next.
-    pub(crate) txns: Vec<(u64, Option<Dependency>)>,
+    /// The transactions involved.
+    pub(crate) txns: Vec<InvolvedTxn>,
+}
+
+/// A transaction that is part of an [`Anomaly`].
+pub(crate) struct InvolvedTxn {
+    pub(crate) id: u64,
+    /// Why it must precede the next transaction, if the anomaly is a cycle.
+    pub(crate) dependency: Option<Dependency>,
+}
+
+/// An edge of the dependency graph, in the list of the node that must come first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Edge {
+    to: usize,
+    dependency: Dependency,
+}
+
+/// A node on a path through the graph, and the kind of edge by which the path leaves it.
+#[derive(Clone, Copy)]
+struct Hop {
+    from: usize,
+    dependency: Dependency,
 }
 
 type Key<'a> = &'a [u8];
@@ -74,6 +95,14 @@ struct Append {
     is_intermediate: bool,
 }
 
+/// A read of a committed transaction.
+struct ListRead<'a> {
+    txn: usize,
+    key: Key<'a>,
+    /// The result, without the transaction's own appends.
+    observed: Vec<Element>,
+}
+
 #[derive(Default)]
 struct Checker<'a> {
     txns: Vec<&'a Operation>,
@@ -85,8 +114,7 @@ struct Checker<'a> {
     lists: BTreeMap<Key<'a>, Vec<Element>>,
     /// The transaction that read each of `lists`, unless that list is empty.
     list_readers: BTreeMap<Key<'a>, usize>,
-    /// Each read's transaction, key and result, without that transaction's own appends.
-    reads: Vec<(usize, Key<'a>, Vec<Element>)>,
+    reads: Vec<ListRead<'a>>,
 }
 
 fn parse_list(value: &serde_json::Value) -> Option<Vec<Element>> {
@@ -128,11 +156,17 @@ fn keys_without_lists(history: &[Operation]) -> BTreeSet<Key<'_>> {
                         (StepKind::Append, Some(element)) => !elements.insert((&step.key, element)),
                         _ => may_have_applied,
                     };
-                    keys.extend(is_skipped.then_some(step.key.as_slice()));
+                    if is_skipped {
+                        keys.insert(step.key.as_slice());
+                    }
                 }
             }
             Invocation::Get { .. } => {}
-            _ => keys.extend(operation.key().filter(|_| may_have_applied)),
+            _ => {
+                if may_have_applied && let Some(key) = operation.key() {
+                    keys.insert(key);
+                }
+            }
         }
     }
     keys
@@ -150,20 +184,19 @@ pub(crate) fn try_check(history: &[Operation]) -> Result<TxnVerdict, Anomaly> {
     for txn in 0..checker.txns.len() {
         checker.record_reads(txn)?;
     }
+
     checker.check_reads()?;
-    let (edges, nodes) = checker.dependency_graph();
-    if let Some(cycle) = find_cycle(&edges, nodes, checker.txns.len()) {
+    checker.check_lists()?;
+    if let Some(cycle) = find_cycle(&checker.dependency_graph(), checker.txns.len()) {
         return Err(checker.describe_cycle(&cycle));
     }
-    let is_committed = |operation: &&&Operation| matches!(operation.outcome, Completion::Ok(_));
-    let is_incomplete = |txn: &usize| {
-        checker.txns[*txn].outcome != Completion::Fail
-            && !checker.steps(*txn).iter().all(|step| checker.can_check(step))
-    };
-    Ok(match (0..checker.txns.len()).filter(is_incomplete).count() {
-        0 => TxnVerdict::Ok(checker.txns.iter().filter(is_committed).count()),
-        count => TxnVerdict::Incomplete(count),
-    })
+
+    let txns = 0..checker.txns.len();
+    let incomplete = txns.clone().filter(|txn| checker.is_incomplete(*txn)).count();
+    if incomplete > 0 {
+        return Ok(TxnVerdict::Incomplete(incomplete));
+    }
+    Ok(TxnVerdict::Ok(txns.filter(|txn| checker.is_committed(*txn)).count()))
 }
 
 impl<'a> Checker<'a> {
@@ -176,7 +209,19 @@ impl<'a> Checker<'a> {
 
     fn anomaly(&self, txns: &[usize], description: String) -> Anomaly {
         let ids: BTreeSet<u64> = txns.iter().map(|txn| self.txns[*txn].id).collect();
-        Anomaly { description, txns: ids.into_iter().map(|id| (id, None)).collect() }
+        let txns = ids.into_iter().map(|id| InvolvedTxn { id, dependency: None }).collect();
+        Anomaly { description, txns }
+    }
+
+    /// Returns whether the client has learned that the transaction committed.
+    fn is_committed(&self, txn: usize) -> bool {
+        matches!(self.txns[txn].outcome, Completion::Ok(_))
+    }
+
+    /// Returns whether the transaction may have committed, and has a step that cannot be checked.
+    fn is_incomplete(&self, txn: usize) -> bool {
+        self.txns[txn].outcome != Completion::Fail
+            && !self.steps(txn).iter().all(|step| self.can_check(step))
     }
 
     fn can_check(&self, step: &crate::TxnStep) -> bool {
@@ -204,9 +249,10 @@ impl<'a> Checker<'a> {
     }
 
     fn record_reads(&mut self, txn: usize) -> Result<(), Anomaly> {
-        if !matches!(self.txns[txn].outcome, Completion::Ok(_)) {
+        if !self.is_committed(txn) {
             return Ok(());
         }
+
         let mut own_appends: BTreeMap<Key<'_>, Vec<Element>> = BTreeMap::new();
         for step in self.steps(txn) {
             let key = step.key.as_slice();
@@ -214,7 +260,9 @@ impl<'a> Checker<'a> {
                 _ if self.skipped_keys.contains(key) => {}
                 StepKind::Write | StepKind::Add | StepKind::Condition => {}
                 StepKind::Append => {
-                    own_appends.entry(key).or_default().extend(parse_element(&step.value));
+                    if let Some(element) = parse_element(&step.value) {
+                        own_appends.entry(key).or_default().push(element);
+                    }
                 }
                 StepKind::Read => {
                     let Some(mut observed) = parse_list(&step.value) else { continue };
@@ -223,6 +271,7 @@ impl<'a> Checker<'a> {
                         *list = observed.clone();
                         self.list_readers.insert(key, txn);
                     }
+
                     let own_suffix = own_appends.get(key).map_or(&[][..], Vec::as_slice);
                     if !observed.ends_with(own_suffix) {
                         let reader = self.txns[txn];
@@ -232,17 +281,17 @@ impl<'a> Checker<'a> {
                         return Err(self.anomaly(&[txn], text));
                     }
                     observed.truncate(observed.len() - own_suffix.len());
-                    self.reads.push((txn, key, observed));
+                    self.reads.push(ListRead { txn, key, observed });
                 }
             }
         }
         Ok(())
     }
 
-    /// Checks that each read is a prefix of the longest one, and shows no intermediate, aborted,
-    /// duplicate or unwritten element.
+    /// Checks that each read is a prefix of the longest one, and does not end with the reader's own
+    /// later append or with an intermediate one.
     fn check_reads(&self) -> Result<(), Anomaly> {
-        for (txn, key, observed) in &self.reads {
+        for ListRead { txn, key, observed } in &self.reads {
             let reader = self.txns[*txn];
             let list = &self.lists[key];
             if !list.starts_with(observed) {
@@ -253,6 +302,7 @@ impl<'a> Checker<'a> {
                 );
                 return Err(self.anomaly(&txns, text));
             }
+
             let last = observed.last().and_then(|last| self.appends.get(&(*key, last.clone())));
             // Checking the last element suffices. If the reader's own append is earlier in the
             // list, the dependency graph has a cycle.
@@ -260,11 +310,19 @@ impl<'a> Checker<'a> {
                 let text = format!("{reader} read its own later append: {observed:?}");
                 return Err(self.anomaly(&[*txn], text));
             }
-            if let Some(append) = last.filter(|append| append.is_intermediate) {
+            if let Some(append) = last
+                && append.is_intermediate
+            {
                 let text = format!("{reader} read an intermediate state: {observed:?}");
                 return Err(self.anomaly(&[append.txn, *txn], text));
             }
         }
+        Ok(())
+    }
+
+    /// Checks that the longest list of each key has no unwritten, aborted or duplicate element, and
+    /// has the appends of each transaction together and in order.
+    fn check_lists(&self) -> Result<(), Anomaly> {
         for (key, list) in &self.lists {
             for (index, element) in list.iter().enumerate() {
                 let key_name = quote(key);
@@ -273,6 +331,7 @@ impl<'a> Checker<'a> {
                     let text = format!("{key_name} has {element}, which was never appended");
                     return Err(self.anomaly(&[reader], text));
                 };
+
                 let writer = self.txns[append.txn];
                 let txns = [append.txn, reader];
                 if writer.outcome == Completion::Fail {
@@ -292,89 +351,112 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// Returns the adjacency lists and the number of nodes. The transactions come first, then one
-    /// node per return time.
-    fn dependency_graph(&self) -> (Vec<Vec<(usize, Dependency)>>, usize) {
-        let count = self.txns.len();
-        let mut edges = vec![Vec::new(); count];
-        let writer = |key: Key<'a>, element: &Element| self.appends[&(key, element.clone())].txn;
+    /// Returns the transaction that appended `element`. `check_lists` has shown that there is one.
+    fn writer(&self, key: Key<'a>, element: &Element) -> usize {
+        self.appends[&(key, element.clone())].txn
+    }
+
+    /// Returns, for each key, the committed transactions whose append to it no read has observed.
+    fn unobserved_writers(&self) -> BTreeMap<Key<'a>, Vec<usize>> {
         // A transaction of unknown outcome has committed if a read observed any of its appends.
         let mut observed_writers = BTreeSet::new();
         for (key, list) in &self.lists {
-            observed_writers.extend(list.iter().map(|element| writer(key, element)));
+            observed_writers.extend(list.iter().map(|element| self.writer(key, element)));
         }
-        // Committed appends that no read observed must follow all observed ones.
-        let mut unobserved: BTreeMap<Key<'_>, Vec<usize>> = BTreeMap::new();
+
+        let mut unobserved: BTreeMap<Key<'a>, Vec<usize>> = BTreeMap::new();
         for ((key, element), append) in &self.appends {
-            let is_committed = matches!(self.txns[append.txn].outcome, Completion::Ok(_))
-                || observed_writers.contains(&append.txn);
+            let is_committed =
+                self.is_committed(append.txn) || observed_writers.contains(&append.txn);
             if is_committed && !self.lists.get(key).is_some_and(|list| list.contains(element)) {
                 unobserved.entry(key).or_default().push(append.txn);
             }
         }
+        unobserved
+    }
+
+    /// Returns the edges that leave each node. The transactions come first, then one node per return
+    /// time.
+    fn dependency_graph(&self) -> Vec<Vec<Edge>> {
+        let mut edges = vec![Vec::new(); self.txns.len()];
+        let mut add = |from: usize, to, dependency| edges[from].push(Edge { to, dependency });
+        let unobserved = self.unobserved_writers();
+
+        // A list orders its writers. Appends that no read observed must follow all observed ones.
         for (key, list) in &self.lists {
             for pair in list.windows(2) {
-                edges[writer(key, &pair[0])].push((writer(key, &pair[1]), Dependency::WriteWrite));
+                add(self.writer(key, &pair[0]), self.writer(key, &pair[1]), Dependency::WriteWrite);
             }
             if let Some(last) = list.last() {
-                let later = unobserved.get(key).into_iter().flatten();
-                edges[writer(key, last)].extend(later.map(|txn| (*txn, Dependency::WriteWrite)));
-            }
-        }
-        for (txn, key, observed) in &self.reads {
-            if let Some(last) = observed.last() {
-                edges[writer(key, last)].push((*txn, Dependency::WriteRead));
-            }
-            match self.lists[key].get(observed.len()) {
-                Some(next) => edges[*txn].push((writer(key, next), Dependency::ReadWrite)),
-                None => {
-                    let later = unobserved.get(key).into_iter().flatten();
-                    edges[*txn].extend(later.map(|later| (*later, Dependency::ReadWrite)));
+                for later in unobserved.get(key).into_iter().flatten() {
+                    add(self.writer(key, last), *later, Dependency::WriteWrite);
                 }
             }
         }
-        let nodes = self.add_real_time_edges(&mut edges);
+
+        // A read follows the last append that it saw, and precedes the next append.
+        for ListRead { txn, key, observed } in &self.reads {
+            if let Some(last) = observed.last() {
+                add(self.writer(key, last), *txn, Dependency::WriteRead);
+            }
+            if let Some(next) = self.lists[key].get(observed.len()) {
+                add(*txn, self.writer(key, next), Dependency::ReadWrite);
+            } else {
+                for later in unobserved.get(key).into_iter().flatten() {
+                    add(*txn, *later, Dependency::ReadWrite);
+                }
+            }
+        }
+
+        self.add_real_time_edges(&mut edges);
         for (from, list) in edges.iter_mut().enumerate() {
-            list.retain(|(to, _)| *to != from);
+            list.retain(|edge| edge.to != from);
             list.sort_unstable();
             list.dedup();
         }
-        (edges, nodes)
+        edges
     }
 
-    /// Adds the real-time order and returns the number of nodes. A chain with one node per return
-    /// time avoids a quadratic number of edges.
-    fn add_real_time_edges(&self, edges: &mut Vec<Vec<(usize, Dependency)>>) -> usize {
-        let is_committed = |txn: &usize| matches!(self.txns[*txn].outcome, Completion::Ok(_));
-        let ends = (0..self.txns.len()).filter(is_committed);
-        let mut ends: Vec<_> =
-            ends.filter_map(|txn| Some((self.txns[txn].return_time?, txn))).collect();
+    /// Adds the real-time order. A chain with one node per return time avoids a quadratic number of
+    /// edges.
+    fn add_real_time_edges(&self, edges: &mut Vec<Vec<Edge>>) {
+        let edge_to = |to| Edge { to, dependency: Dependency::RealTime };
+        let mut ends: Vec<(u64, usize)> = (0..self.txns.len())
+            .filter(|txn| self.is_committed(*txn))
+            .filter_map(|txn| Some((self.txns[txn].return_time?, txn)))
+            .collect();
         ends.sort_unstable();
+
+        // A transaction precedes its return time, and each return time precedes the next one.
         let chain_start = edges.len();
         for (index, (_, txn)) in ends.iter().enumerate() {
-            edges[*txn].push((chain_start + index, Dependency::RealTime));
-            let next =
-                (index + 1 < ends.len()).then_some((chain_start + index + 1, Dependency::RealTime));
-            edges.push(next.into_iter().collect());
+            let node = chain_start + index;
+            edges[*txn].push(edge_to(node));
+            let is_last = index + 1 == ends.len();
+            edges.push(if is_last { Vec::new() } else { vec![edge_to(node + 1)] });
         }
+
+        // A transaction follows the last return time before its call.
         for (txn, operation) in self.txns.iter().enumerate() {
             let returned_earlier = ends.partition_point(|(end, _)| *end < operation.call_time);
             if returned_earlier > 0 {
-                edges[chain_start + returned_earlier - 1].push((txn, Dependency::RealTime));
+                edges[chain_start + returned_earlier - 1].push(edge_to(txn));
             }
         }
-        edges.len()
     }
 
-    fn describe_cycle(&self, cycle: &[(usize, Dependency)]) -> Anomaly {
+    fn describe_cycle(&self, cycle: &[Hop]) -> Anomaly {
         let mut txns = Vec::new();
         let mut text = String::from("no order explains these transactions:");
-        for (txn, dependency) in cycle {
-            let Some(operation) = self.txns.get(*txn) else { continue };
-            txns.push((operation.id, Some(*dependency)));
-            let relation = dependency.phrase();
-            let steps = self.steps(*txn).iter();
-            let steps: Vec<String> = steps
+        for hop in cycle {
+            // The nodes of return times are left out.
+            let Some(operation) = self.txns.get(hop.from) else { continue };
+            txns.push(InvolvedTxn { id: operation.id, dependency: Some(hop.dependency) });
+
+            let relation = hop.dependency.phrase();
+            let steps: Vec<String> = self
+                .steps(hop.from)
+                .iter()
                 .map(|step| format!("{} {:?} {}", quote(&step.key), step.kind, step.value))
                 .collect();
             text.push_str(&format!("\n    {operation}: {}\n      {relation}", steps.join("; ")));
@@ -388,24 +470,22 @@ impl<'a> Checker<'a> {
 /// not the verdict.
 const MAX_EXTRA_STARTS: usize = 64;
 
-/// Returns a short cycle, as nodes with their outgoing edges, or `None` if the graph is acyclic.
-/// The first `txns` nodes are transactions, and the rest are return times.
-fn find_cycle(
-    edges: &[Vec<(usize, Dependency)>],
-    nodes: usize,
-    txns: usize,
-) -> Option<Vec<(usize, Dependency)>> {
+/// Returns a short cycle, or `None` if the graph is acyclic. The first `txns` nodes are transactions,
+/// and the rest are return times.
+fn find_cycle(edges: &[Vec<Edge>], txns: usize) -> Option<Vec<Hop>> {
+    let nodes = edges.len();
+
     // Repeatedly remove nodes without incoming edges, which cannot be on a cycle (Kahn's
     // algorithm).
     let mut in_degree = vec![0_u32; nodes];
-    for (to, _) in edges.iter().flatten() {
+    for Edge { to, .. } in edges.iter().flatten() {
         in_degree[*to] += 1;
     }
     let mut sources: Vec<usize> = (0..nodes).filter(|node| in_degree[*node] == 0).collect();
     let mut remaining = nodes;
     while let Some(node) = sources.pop() {
         remaining -= 1;
-        for (to, _) in &edges[node] {
+        for Edge { to, .. } in &edges[node] {
             in_degree[*to] -= 1;
             if in_degree[*to] == 0 {
                 sources.push(*to);
@@ -415,6 +495,7 @@ fn find_cycle(
     if remaining == 0 {
         return None;
     }
+
     // Each remaining node is on a cycle or merely downstream of one.
     let is_remaining = |node: usize| in_degree[node] > 0;
     let extra_starts = (0..txns).filter(|txn| is_remaining(*txn)).take(MAX_EXTRA_STARTS);
@@ -425,18 +506,15 @@ fn find_cycle(
 }
 
 /// Returns a transaction on a cycle, in linear time, given the nodes that Kahn's algorithm left.
-fn txn_on_cycle(
-    edges: &[Vec<(usize, Dependency)>],
-    txns: usize,
-    is_remaining: impl Fn(usize) -> bool,
-) -> usize {
+fn txn_on_cycle(edges: &[Vec<Edge>], txns: usize, is_remaining: impl Fn(usize) -> bool) -> usize {
     let mut remaining = (0..edges.len()).filter(|node| is_remaining(*node));
     let mut predecessors = vec![None; edges.len()];
     for from in remaining.clone() {
-        for (to, _) in &edges[from] {
+        for Edge { to, .. } in &edges[from] {
             predecessors[*to] = Some(from);
         }
     }
+
     // Every remaining node has a remaining predecessor, so a backward walk is on a cycle after
     // one step per node. That cycle has a transaction, because the return times only form a chain.
     std::iter::successors(remaining.next(), |node| predecessors[*node])
@@ -447,29 +525,36 @@ fn txn_on_cycle(
 
 /// Returns the shortest cycle through `start`, by breadth-first search.
 fn shortest_cycle_through(
-    edges: &[Vec<(usize, Dependency)>],
+    edges: &[Vec<Edge>],
     start: usize,
     is_remaining: impl Fn(usize) -> bool,
-) -> Option<Vec<(usize, Dependency)>> {
-    let mut parents: BTreeMap<usize, (usize, Dependency)> = BTreeMap::new();
+) -> Option<Vec<Hop>> {
+    // The hop by which the search has first reached each node.
+    let mut parents: BTreeMap<usize, Hop> = BTreeMap::new();
     let mut queue = VecDeque::from([start]);
-    while let Some(node) = queue.pop_front() {
-        for (to, dependency) in edges[node].iter().filter(|(to, _)| is_remaining(*to)) {
-            if parents.contains_key(to) {
+    while let Some(from) = queue.pop_front() {
+        for &Edge { to, dependency } in &edges[from] {
+            if !is_remaining(to) || parents.contains_key(&to) {
                 continue;
             }
-            parents.insert(*to, (node, *dependency));
-            if *to != start {
-                queue.push_back(*to);
-                continue;
+            parents.insert(to, Hop { from, dependency });
+            if to == start {
+                return Some(trace_cycle(&parents, start));
             }
-            let mut path = vec![(node, *dependency)];
-            while let Some((index, _)) = path.last().copied().filter(|(index, _)| *index != start) {
-                path.push(parents[&index]);
-            }
-            path.reverse();
-            return Some(path);
+            queue.push_back(to);
         }
     }
     None
+}
+
+/// Follows `parents` backward from `start` to `start`, and returns the hops in forward order.
+fn trace_cycle(parents: &BTreeMap<usize, Hop>, start: usize) -> Vec<Hop> {
+    let mut hop = parents[&start];
+    let mut cycle = vec![hop];
+    while hop.from != start {
+        hop = parents[&hop.from];
+        cycle.push(hop);
+    }
+    cycle.reverse();
+    cycle
 }

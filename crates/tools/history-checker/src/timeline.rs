@@ -58,15 +58,16 @@ impl Violation {
 
     fn of_txns(Anomaly { description, txns }: &Anomaly, history: &[Operation]) -> Self {
         // The description has times in nanoseconds, so the page names each transaction by its id.
-        let ids: BTreeSet<u64> = txns.iter().map(|(id, _)| *id).collect();
+        let ids: BTreeSet<u64> = txns.iter().map(|txn| txn.id).collect();
         let mut reason = description.lines().next().unwrap_or_default().to_owned();
         for txn in history.iter().filter(|operation| ids.contains(&operation.id)) {
             reason = reason.replace(&txn.to_string(), &format!("#{}", txn.id));
         }
+
         let pairs = txns.iter().zip(txns.iter().cycle().skip(1));
-        let operations = pairs.map(|((id, dependency), (next, _))| {
-            let remark = dependency.map(|dependency| format!("{} #{next}", dependency.phrase()));
-            (*id, remark.unwrap_or_default())
+        let operations = pairs.map(|(txn, next)| match txn.dependency {
+            Some(dependency) => (txn.id, format!("{} #{}", dependency.phrase(), next.id)),
+            None => (txn.id, String::new()),
         });
         Self { reason, operations: operations.collect() }
     }
@@ -82,19 +83,26 @@ fn page_data(history: &History, report: &CheckReport) -> Value {
     if let Verdict::Illegal(violation) = &report.verdict {
         violations.push(Violation::of_key(violation));
     }
-    let txn_verdict = try_check(&history.operations).unwrap_or_else(|anomaly| {
-        violations.push(Violation::of_txns(&anomaly, &history.operations));
-        TxnVerdict::Illegal(anomaly.description)
-    });
+    let txn_verdict = match try_check(&history.operations) {
+        Ok(verdict) => verdict,
+        Err(anomaly) => {
+            violations.push(Violation::of_txns(&anomaly, &history.operations));
+            TxnVerdict::Illegal(anomaly.description)
+        }
+    };
+
     let marked = violations.iter().flat_map(|violation| &violation.operations).map(|(id, _)| *id);
     let selected = select_operations(&history.operations, &marked.collect());
     let omitted = history.operations.len() - selected.len();
+
     // Where operations are omitted, marks alone would look like an outage.
     let is_shown = |mark: &&Mark| {
-        omitted == 0
-            || selected.first().is_some_and(|op| op.call_time <= mark.until.unwrap_or(mark.at))
-                && selected.last().is_some_and(|op| mark.at <= op.call_time)
+        let end = mark.until.unwrap_or(mark.at);
+        let ends_after_first = selected.first().is_some_and(|op| op.call_time <= end);
+        let starts_before_last = selected.last().is_some_and(|op| mark.at <= op.call_time);
+        omitted == 0 || (ends_after_first && starts_before_last)
     };
+
     let keys: BTreeSet<&[u8]> = selected.iter().flat_map(|operation| keys_of(operation)).collect();
     let key_indexes = keys.iter().copied().zip(0..).collect();
     let (row_labels, rows) = assign_rows(&selected);
@@ -146,12 +154,16 @@ fn describe_checks(report: &CheckReport, txns: &TxnVerdict) -> Vec<String> {
         TxnVerdict::Illegal(_) => "not strictly serializable".to_owned(),
         TxnVerdict::Incomplete(count) => format!("{count} have steps that cannot be checked"),
     };
+
+    let mut lines = Vec::new();
     let singles = counts.operations.saturating_sub(counts.transactions);
-    [(singles, "single-key operations", keys), (counts.transactions, "transactions", txns)]
-        .into_iter()
-        .filter(|(count, ..)| *count > 0)
-        .map(|(count, name, result)| format!("{count} {name}: {result}"))
-        .collect()
+    if singles > 0 {
+        lines.push(format!("{singles} single-key operations: {keys}"));
+    }
+    if counts.transactions > 0 {
+        lines.push(format!("{} transactions: {txns}", counts.transactions));
+    }
+    lines
 }
 
 /// Returns up to [`MAX_DISPLAYED_OPERATIONS`] operations, sorted by call time.
@@ -184,25 +196,39 @@ fn assign_rows(operations: &[&Operation]) -> (Vec<String>, Vec<usize>) {
     for operation in operations {
         *counts.entry(operation.client).or_default() += 1;
     }
-    let mut ends: Vec<u64> = Vec::new();
-    let row_of = |operation: &&Operation| {
-        if operation.key().is_some() || counts[&operation.client] > 1 {
-            return Row::Client(operation.client);
-        }
-        let Some(end) = end_of(operation) else { return Row::UnknownTxns };
-        let index = ends.iter().position(|end| *end <= operation.call_time).unwrap_or(ends.len());
-        ends.resize(ends.len().max(index + 1), 0);
-        ends[index] = end;
-        Row::Txns(index)
-    };
-    let rows: Vec<Row> = operations.iter().map(row_of).collect();
-    let sorted = Vec::from_iter(BTreeSet::from_iter(&rows));
+
+    let mut ends = Vec::new();
+    let mut rows = Vec::new();
+    for operation in operations {
+        let has_own_row = operation.key().is_some() || counts[&operation.client] > 1;
+        rows.push(if has_own_row {
+            Row::Client(operation.client)
+        } else {
+            shared_row(operation, &mut ends)
+        });
+    }
+
+    let mut sorted = rows.clone();
+    sorted.sort_unstable();
+    sorted.dedup();
     let labels = sorted.iter().map(|row| match row {
         Row::Txns(_) | Row::UnknownTxns => "transactions".to_owned(),
         Row::Client(client) => format!("client {client}"),
     });
-    let indexes = rows.iter().map(|row| sorted.partition_point(|other| *other < row));
+    let indexes = rows.iter().map(|row| sorted.partition_point(|other| other < row));
     (labels.collect(), indexes.collect())
+}
+
+/// Puts `txn` into the first shared row that is free at its call, or into a new one. `ends` has the
+/// time from which each shared row is free.
+fn shared_row(txn: &Operation, ends: &mut Vec<u64>) -> Row {
+    let Some(end) = end_of(txn) else { return Row::UnknownTxns };
+    if let Some(index) = ends.iter().position(|end| *end <= txn.call_time) {
+        ends[index] = end;
+        return Row::Txns(index);
+    }
+    ends.push(end);
+    Row::Txns(ends.len() - 1)
 }
 
 /// Returns the time after which the operation cannot take effect, if there is one.
@@ -236,6 +262,7 @@ fn operation_to_json(operation: &Operation, row: usize, keys: &BTreeMap<&[u8], u
         (_, Invocation::Txn { .. }) if !steps.iter().any(|step| step.kind.is_write()) => "read",
         _ => "write",
     };
+
     let steps = steps.iter().map(|step| {
         let verb = match step.kind {
             StepKind::Read => "read",
@@ -250,6 +277,7 @@ fn operation_to_json(operation: &Operation, row: usize, keys: &BTreeMap<&[u8], u
         };
         json!([verb, keys[step.key.as_slice()], value])
     });
+
     json!([
         operation.id.to_string(),
         operation.client.to_string(),

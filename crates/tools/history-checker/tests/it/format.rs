@@ -113,7 +113,9 @@ fn corrupt_input_never_causes_panic() {
             let index = rng.below(bytes.len());
             match rng.below(3) {
                 0 => bytes[index] = rng.next() as u8,
-                1 => drop(bytes.remove(index)),
+                1 => {
+                    bytes.remove(index);
+                }
                 _ => bytes.truncate(index.max(4)),
             }
         }

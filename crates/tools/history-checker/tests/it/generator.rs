@@ -64,7 +64,13 @@ impl Workload {
 /// A client's pending request, with its result and version once the store has applied it.
 struct PendingOperation {
     operation: Operation,
-    result: Option<(ReturnValue, Option<u64>)>,
+    result: Option<Applied>,
+}
+
+/// What the store answers to a request.
+struct Applied {
+    value: ReturnValue,
+    version: Option<u64>,
 }
 
 /// The state of one key.
@@ -75,11 +81,11 @@ struct Register {
 }
 
 impl Register {
-    fn apply(&mut self, action: &Invocation) -> (ReturnValue, Option<u64>) {
+    fn apply(&mut self, action: &Invocation) -> Applied {
         match action {
             Invocation::Get { .. } => {
                 let version = self.value.as_ref().map(|_| self.version);
-                return (ReturnValue::Value(self.value.clone()), version);
+                return Applied { value: ReturnValue::Value(self.value.clone()), version };
             }
             Invocation::Put { value, .. } => self.value = Some(value.clone()),
             Invocation::Append { value, .. } => {
@@ -88,7 +94,7 @@ impl Register {
             Invocation::Delete { .. } => self.value = None,
             Invocation::Cas { expect, value, .. } => {
                 if self.value != *expect {
-                    return (ReturnValue::Swapped(false), None);
+                    return Applied { value: ReturnValue::Swapped(false), version: None };
                 }
                 self.value = Some(value.clone());
             }
@@ -97,7 +103,7 @@ impl Register {
         self.version += 1;
         let swapped = matches!(action, Invocation::Cas { .. });
         let result = if swapped { ReturnValue::Swapped(true) } else { ReturnValue::Done };
-        (result, Some(self.version))
+        Applied { value: result, version: Some(self.version) }
     }
 }
 
@@ -143,13 +149,13 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
             Some(PendingOperation { operation, result: None }) => {
                 let key = key_of(&operation.action);
                 let result = registers.entry(key).or_default().apply(&operation.action);
-                if let ReturnValue::Value(observed) = &result.0 {
+                if let ReturnValue::Value(observed) = &result.value {
                     last_read.insert(key, observed.clone());
                 }
                 clients[index] = Some(PendingOperation { operation, result: Some(result) });
             }
-            Some(PendingOperation { operation, result: Some((result, version)) }) => {
-                let finished = operation.completed(clock, result);
+            Some(PendingOperation { operation, result: Some(Applied { value, version }) }) => {
+                let finished = operation.completed(clock, value);
                 history.push(match version.filter(|_| workload.has_versions) {
                     Some(version) => finished.with_version(version),
                     None => finished,
