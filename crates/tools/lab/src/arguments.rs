@@ -1,6 +1,6 @@
 //! The arguments of one command of a run.
 
-use std::{str::FromStr, time::Duration};
+use std::{ops::RangeInclusive, str::FromStr, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use goldenscript::{ArgumentConsumer, Command};
@@ -39,10 +39,12 @@ impl<'a> Arguments<'a> {
     }
 
     /// Takes `key=NUMBER`, which must be in `range`.
-    pub(crate) fn option(&mut self, key: &str, range: (u64, u64)) -> Result<Option<u64>> {
+    pub(crate) fn option(&mut self, key: &str, range: RangeInclusive<u64>) -> Result<Option<u64>> {
         let Some(text) = self.0.take_key(key) else { return Ok(None) };
-        let number = text.parse().ok().filter(|number| (range.0..=range.1).contains(number));
-        number.map(Some).with_context(|| format!("{key} must be from {} to {}", range.0, range.1))
+        match text.parse() {
+            Ok(number) if range.contains(&number) => Ok(Some(number)),
+            _ => Err(anyhow!("{key} must be from {} to {}", range.start(), range.end())),
+        }
     }
 
     /// Fails if an argument is left.

@@ -41,9 +41,13 @@ impl Script {
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let title = text.lines().next().and_then(|line| line.strip_prefix("# "));
         let chapter = text.lines().nth(1).and_then(|line| line.strip_prefix("# Chapter: "));
-        let title = title.unwrap_or(&name).to_owned();
-        let chapter = chapter.map(String::from);
-        Ok(Self { name, title, chapter, next: None, text })
+        Ok(Self {
+            title: title.unwrap_or(&name).to_owned(),
+            chapter: chapter.map(String::from),
+            next: None,
+            name,
+            text,
+        })
     }
 
     /// Reads the `.txt` files in a folder, in the order of their names.
@@ -69,6 +73,7 @@ impl Script {
     pub fn read_course(root: &Path) -> Result<(Vec<Self>, Vec<Self>)> {
         let mut guided = Self::read_all(&root.join(RUNS))?;
         let mut broken = Self::read_all(&root.join(RUNS).join("broken"))?;
+
         for index in 1..guided.len() {
             guided[index - 1].next = Some(guided[index].name.clone());
         }

@@ -68,40 +68,56 @@ pub(crate) fn start(arguments: &mut Arguments<'_>) -> Result<Box<dyn Simulation>
     let layer = arguments.text("a layer")?;
     // The process has this mutant enabled already, or runs the commands without it.
     arguments.0.take_key("mutant");
-    let mut plan = reliable_plan(arguments.option("seed", (0, u64::MAX))?.unwrap_or(1));
-    plan.profile.delay = DELAY;
-    plan.profile.sync_latency = DELAY;
-    let mut group = GroupParams::new(arguments.option("replicas", (1, 5))?.unwrap_or(3) as u16);
-    if let "paxos" | "kvpaxos" = layer {
-        group.spares = arguments.option("spares", (0, 1))?.unwrap_or(0) as u16;
-    }
-    if let Some(bytes) = arguments.option("snapshot", (1, 1 << 30))? {
-        group.snapshot_bytes = bytes;
-        group.trailing_slots = 0;
-    }
-    let load = arguments.option("load", (0, 2))?.unwrap_or(0) as usize;
-    ensure!(load == 0 || !matches!(layer, "paxos" | "txn2pc"), "this layer has no random clients");
-    let mut workload = WorkloadParams { max_think_time: THINK_TIME, ..WorkloadParams::SCRIPTED };
-    workload.mix.keys = 2;
-    workload.mix.has_cas = false;
-    let setup = Setup { plan, group, workload, clients: CLIENTS + load };
+    let setup = Setup::parse(layer, arguments)?;
+
     Ok(match layer {
         "pbservice" => {
-            let is_durable = arguments.option("durable", (0, 1))? == Some(1);
-            ensure!(load == 0 || !is_durable, "durable servers have no random clients");
+            let is_durable = arguments.option("durable", 0..=1)? == Some(1);
+            let has_random_clients = setup.clients > CLIENTS;
+            ensure!(!(is_durable && has_random_clients), "durable servers have no random clients");
             Box::new(Servers::start(setup, is_durable))
         }
-        "paxos" => Box::new(Replicas::start(setup, false, Groups::WithPaxos)),
+        "paxos" => Box::new(Replicas::start_paxos(setup)),
         "kvpaxos" => {
-            let hides_paxos = arguments.option("paxos", (0, 1))? == Some(0);
+            let hides_paxos = arguments.option("paxos", 0..=1)? == Some(0);
             let presenter = if hides_paxos { Groups::WithoutPaxos } else { Groups::WithPaxos };
-            Box::new(Replicas::start(setup, true, presenter))
+            Box::new(Replicas::start_store(setup, presenter))
         }
         "shardkv" => Box::new(Shards::start(setup, Shardkv, arguments)?),
         "txn2pc" => Box::new(Shards::start(setup, Txn2pc, arguments)?),
         "lockmgr" => Box::new(Locks::start(setup)),
         _ => bail!("there is no such layer; use {}", LAYERS.map(|(name, _)| name).join(", ")),
     })
+}
+
+impl Setup {
+    /// Takes the options that several layers have.
+    fn parse(layer: &str, arguments: &mut Arguments<'_>) -> Result<Self> {
+        let mut plan = reliable_plan(arguments.option("seed", 0..=u64::MAX)?.unwrap_or(1));
+        plan.profile.delay = DELAY;
+        plan.profile.sync_latency = DELAY;
+
+        let mut group = GroupParams::new(arguments.option("replicas", 1..=5)?.unwrap_or(3) as u16);
+        if matches!(layer, "paxos" | "kvpaxos") {
+            group.spares = arguments.option("spares", 0..=1)?.unwrap_or(0) as u16;
+        }
+        if let Some(bytes) = arguments.option("snapshot", 1..=(1 << 30))? {
+            group.snapshot_bytes = bytes;
+            group.trailing_slots = 0;
+        }
+
+        let load = arguments.option("load", 0..=2)?.unwrap_or(0) as usize;
+        ensure!(
+            load == 0 || !matches!(layer, "paxos" | "txn2pc"),
+            "this layer has no random clients"
+        );
+        let mut workload =
+            WorkloadParams { max_think_time: THINK_TIME, ..WorkloadParams::SCRIPTED };
+        workload.mix.keys = 2;
+        workload.mix.has_cas = false;
+
+        Ok(Self { plan, group, workload, clients: CLIENTS + load })
+    }
 }
 
 /// Lets the store settle, and then starts the clients after the first two.
@@ -160,9 +176,11 @@ struct Linearizability {
 impl Linearizability {
     fn check<S: SimStore>(&mut self, cluster: &SimCluster<S>) -> CheckResult {
         let count = cluster.history().len();
-        if std::mem::replace(&mut self.checked, count) == count || count > MAX_CHECKED_OPERATIONS {
+        if count == self.checked || count > MAX_CHECKED_OPERATIONS {
             return Ok(());
         }
+        self.checked = count;
+
         let operations = cluster.world.system.workload().history.operations();
         let Verdict::Illegal(violation) =
             history_checker::check(&operations, CHECK_TIMEOUT).verdict
@@ -179,33 +197,46 @@ struct Replicas {
     history: Linearizability,
     nodes: Vec<NodeId>,
     spare: Option<NodeId>,
-    /// The member that the spare replaces, the spare, and the time of the operator's next step.
-    replacing: Option<(NodeId, NodeId, Time)>,
+    replacing: Option<Replacement>,
+}
+
+/// The operator's replacement of the member `old` by the spare `new`.
+struct Replacement {
+    old: NodeId,
+    new: NodeId,
+    next_step_at: Time,
 }
 
 impl Replicas {
-    fn start(
-        Setup { plan, group, workload, clients }: Setup,
-        has_clients: bool,
-        presenter: Groups,
-    ) -> Session<Self> {
+    /// Starts a group without clients.
+    fn start_paxos(setup: Setup) -> Session<Self> {
+        let (layer, cluster) = Self::build(setup, Groups::WithPaxos);
+        Session::new(layer, cluster, "The nodes start with empty logs, and without a leader.")
+    }
+
+    /// Starts a group with the clients of the key/value store.
+    fn start_store(setup: Setup, presenter: Groups) -> Session<Self> {
+        let client_count = setup.clients;
+        let (layer, mut cluster) = Self::build(setup, presenter);
+
+        let members = cluster.members();
+        let clients = cluster.add_clients(client_count, &members);
+        cluster.wait_for_leader(&members);
+        cluster.execute(clients[0], put("x", "0"));
+        cluster.execute(clients[1], get("x"));
+        warm_up(&mut cluster);
+        Session::new(layer, cluster, "The store has a leader and one key.")
+    }
+
+    fn build(Setup { plan, group, workload, .. }: Setup, presenter: Groups) -> (Self, KvCluster) {
         let nodes: Vec<_> = (1..=group.replicas + group.spares).map(NodeId).collect();
-        let spare = nodes.last().copied().filter(|_| group.spares > 0);
+        let spare = if group.spares > 0 { nodes.last().copied() } else { None };
+        let layer = Self { history: Linearizability::default(), nodes, spare, replacing: None };
+
         let mut cluster =
             KvCluster::new(kv::Params { group, workload, ..kv::Params::new(0) }, plan);
         cluster.world.present(Box::new(presenter), CLIENT_DELAY);
-        let mut introduction = "The nodes start with empty logs, and without a leader.";
-        if has_clients {
-            let members = cluster.members();
-            let clients = cluster.add_clients(clients, &members);
-            cluster.wait_for_leader(&members);
-            cluster.execute(clients[0], put("x", "0"));
-            cluster.execute(clients[1], get("x"));
-            warm_up(&mut cluster);
-            introduction = "The store has a leader and one key.";
-        }
-        let layer = Self { history: Linearizability::default(), nodes, spare, replacing: None };
-        Session::new(layer, cluster, introduction)
+        (layer, cluster)
     }
 }
 
@@ -238,7 +269,7 @@ impl Layer for Replicas {
                 let new = new.context("no other node is a spare; start the run with spares=1")?;
                 // The simulation takes a node that stops after its removal for a failure.
                 cluster.inject(Fault::LoseDisk(old));
-                self.replacing = Some((old, new, Time::ZERO));
+                self.replacing = Some(Replacement { old, new, next_step_at: Time::ZERO });
                 Ok(Some(format!("The operator turns {old} off for good, to replace it by {new}.")))
             }
             _ => access_key(cluster, name, arguments),
@@ -247,10 +278,12 @@ impl Layer for Replicas {
 
     fn after_step(&mut self, cluster: &mut KvCluster) -> CheckResult {
         let now = cluster.world.now();
-        if let Some((old, new, _)) = self.replacing.take_if(|(.., at)| *at <= now)
-            && !replace(cluster, &self.nodes, old, new)?
-        {
-            self.replacing = Some((old, new, now.plus(STEP_INTERVAL)));
+        if let Some(replacement) = self.replacing.take_if(|next| next.next_step_at <= now) {
+            let is_done = replace(cluster, &self.nodes, replacement.old, replacement.new)?;
+            if !is_done {
+                let next_step_at = now.plus(STEP_INTERVAL);
+                self.replacing = Some(Replacement { next_step_at, ..replacement });
+            }
         }
         self.history.check(cluster)
     }
@@ -264,9 +297,11 @@ impl Servers {
         let params = pb::Params { workload, is_durable, ..pb::Params::new(group.replicas.max(2)) };
         let mut cluster = PbCluster::paired(params, plan);
         cluster.world.present(Box::new(PrimaryBackup), CLIENT_DELAY);
+
         let clients = cluster.add_clients(clients);
         cluster.execute(clients[0], put("x", "0"));
         warm_up(&mut cluster);
+
         let mut introduction = "n1 is the primary and n2 its backup. The servers keep no log.";
         if is_durable {
             // Group commit takes three writers: two append while the sync of the first is running.
@@ -305,6 +340,7 @@ impl Locks {
         workload.timeout = Duration::from_secs(1);
         let mut cluster = SimCluster::new(locks::Params { group, workload, lease: LEASE }, plan);
         cluster.world.present(Box::new(Groups::WithoutPaxos), CLIENT_DELAY);
+
         for _ in 0..clients {
             let client = cluster.world.system.add_client();
             cluster.execute(client, get("lease"));

@@ -7,7 +7,8 @@
 //! ```
 //! let mut run = lab::Run::default();
 //! let frames = run.execute("start paxos\nuntil \"becomes the leader\"")?;
-//! assert!(frames.last().is_some_and(|last| last.observation.nodes.iter().any(|it| it.view.is_leader)));
+//! let nodes = &frames.last().expect("the election has frames").observation.nodes;
+//! assert!(nodes.iter().any(|node| node.view.is_leader));
 //! # anyhow::Ok(())
 //! ```
 //!

@@ -53,34 +53,34 @@ struct Flags {
 
 fn main() -> ExitCode {
     let flags = Flags::parse();
-    let Err(error) = (if flags.worker { lab::work() } else { run(flags) }) else {
-        return ExitCode::SUCCESS;
-    };
-    eprintln!("lab: {error:#}");
-    ExitCode::FAILURE
+    let result = if flags.worker { lab::work() } else { run(flags) };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("lab: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn run(flags: Flags) -> Result<()> {
-    let mutants = flags.mutants.as_deref().map(read_json).transpose()?;
-    let mutants = mutants.map(serde_json::from_value).transpose()?.unwrap_or_default();
+    let mutants = match &flags.mutants {
+        Some(path) => serde_json::from_value(read_json(path)?)?,
+        None => Vec::new(),
+    };
     let catalog = Catalog { root: flags.root, mutants };
-    let execute = |run: &str| Worker::new(std::env::current_exe()?).execute(run, None);
     if flags.export_broken {
-        return catalog.broken_runs()?.iter().try_for_each(|script| {
-            let page = lab::export_broken(script, execute(&script.text)?);
-            write_page(&catalog.root.join(format!("docs/lab/broken/{}.html", script.name)), &page)
-        });
+        return export_broken_runs(&catalog);
     }
-    let (guided, _) = Script::read_course(&catalog.root)?;
-    let mut layers: Vec<_> = guided.into_iter().filter_map(|script| script.chapter).collect();
-    layers.dedup();
-    ensure!(layers.contains(&flags.layer), "there is no such layer; use {}", layers.join(", "));
+    check_layer(&catalog, &flags.layer)?;
+
+    // The fragment of the page's address says what the page shows first.
     let mut fragment = format!("#layer={}", flags.layer);
     if let Some(path) = &flags.run {
         let script = Script::read(path)?;
         let mutant = catalog.mutant(&script.text)?;
-        let mut run = execute(&script.text)?;
+        let mut run = execute(&script)?;
         if let Some(path) = flags.export {
             run["mutant"] = mutant.cloned().into();
             return write_page(&path, &lab::export(&script.title, run, Assets::Inline));
@@ -88,26 +88,60 @@ async fn run(flags: Flags) -> Result<()> {
         let lines: Vec<String> = serde_json::from_value(run["lines"].take())?;
         fragment = format!("#play={}", percent_encode(&lines.join("\n")));
     }
-    let recording = flags.recording.as_deref().map(read_json).transpose()?;
-    if let Some(recording) = &recording {
+
+    let mut recording_page = None;
+    if let Some(path) = &flags.recording {
+        let recording = read_json(path)?;
         ensure!(recording["frames"][0].is_object(), "the test failed before its first event");
+        recording_page = Some(lab::export("A failed test", recording, Assets::Linked));
         fragment = "#end".into();
     }
-    let recording = recording.map(|run| lab::export("A failed test", run, Assets::Linked));
-    let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-    let listener = match bind(flags.port.unwrap_or(DEFAULT_PORT)).await {
-        Err(_) if flags.port.is_none() => bind(0).await,
-        listener => listener,
-    };
-    let listener = listener.context("cannot listen; choose another --port")?;
+
+    let listener = listen(flags.port).await?;
     let address = format!("http://{}/{fragment}", listener.local_addr()?);
     println!("The lab is at {address}\nCtrl-C stops it.");
     if std::io::stdout().is_terminal() {
-        // Without a browser, the printed address is enough.
-        let mut open = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
-        let _ = open.arg(address).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        open_browser(&address);
     }
-    lab::serve(listener, catalog, recording).await
+    lab::serve(listener, catalog, recording_page).await
+}
+
+/// Executes `script` in a new worker, and returns the run's lines and frames.
+fn execute(script: &Script) -> Result<Value> {
+    Worker::new(std::env::current_exe()?).execute(&script.text, None)
+}
+
+fn export_broken_runs(catalog: &Catalog) -> Result<()> {
+    for script in catalog.broken_runs()? {
+        let page = lab::export_broken(&script, execute(&script)?);
+        write_page(&catalog.root.join(format!("docs/lab/broken/{}.html", script.name)), &page)?;
+    }
+    Ok(())
+}
+
+/// Fails unless the chapter of `layer` has a guided run.
+fn check_layer(catalog: &Catalog, layer: &str) -> Result<()> {
+    let (guided, _) = Script::read_course(&catalog.root)?;
+    let mut layers: Vec<_> = guided.iter().filter_map(|script| script.chapter.as_deref()).collect();
+    layers.dedup();
+    ensure!(layers.contains(&layer), "there is no such layer; use {}", layers.join(", "));
+    Ok(())
+}
+
+/// Listens on `port`. Without one, tries the default port and then any free one.
+async fn listen(port: Option<u16>) -> Result<TcpListener> {
+    let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
+    let listener = match bind(port.unwrap_or(DEFAULT_PORT)).await {
+        Err(_) if port.is_none() => bind(0).await,
+        listener => listener,
+    };
+    listener.context("cannot listen; choose another --port")
+}
+
+fn open_browser(address: &str) {
+    let mut open = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
+    // Without a browser, the printed address is enough.
+    let _ = open.arg(address).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
 }
 
 fn write_page(path: &Path, page: &str) -> Result<()> {
@@ -122,12 +156,13 @@ fn read_json(path: &Path) -> Result<Value> {
 }
 
 fn percent_encode(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut encoded, byte| {
-        let _ = if byte.is_ascii_alphanumeric() {
-            write!(encoded, "{}", char::from(byte))
+    let mut encoded = String::new();
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() {
+            encoded.push(char::from(byte));
         } else {
-            write!(encoded, "%{byte:02X}")
-        };
-        encoded
-    })
+            let _ = write!(encoded, "%{byte:02X}");
+        }
+    }
+    encoded
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::{Script, session::Violation};
 
@@ -38,37 +38,62 @@ pub fn export(title: &str, mut run: Value, assets: Assets) -> String {
     if let (Some(failure), Some(last)) = (run["failure"].as_str(), frames.last_mut()) {
         last["violation"] = json!(Violation::new(failure.to_owned()));
     }
-    // Most nodes and messages are the same in many frames, which therefore refer to them by number.
-    let mut parts = Vec::new();
-    let mut numbers = BTreeMap::new();
-    let mut share = |part: &mut Value| {
-        *part = json!(*numbers.entry(part.to_string()).or_insert_with_key(|text| {
-            parts.push(text.clone());
-            parts.len() - 1
-        }));
-    };
+
+    let mut shared = SharedParts::default();
     for frame in &mut frames {
-        // Without a server, nothing but the notable messages can be looked at.
-        if let Some(pending) = frame["pending"].as_array_mut() {
-            pending.retain(|event| event["message"]["is_routine"] == false);
-        }
-        for list in ["nodes", "clients", "pending"] {
-            frame[list].as_array_mut().into_iter().flatten().for_each(&mut share);
-        }
-        share(&mut frame["event"]["rule"]);
-        frame
-            .as_object_mut()
-            .into_iter()
-            .for_each(|it: &mut Map<_, _>| it.retain(|_, v| !v.is_null()));
+        shorten(frame, &mut shared);
     }
+
+    let head = json!({
+        "title": title,
+        "mutant": run["mutant"],
+        "links": run["links"],
+        "is_alone": assets == Assets::Inline,
+    });
+    let parts = shared.texts.join(",\n");
     let frames = frames.iter().map(Value::to_string).collect::<Vec<_>>().join(",\n");
-    let is_alone = assets == Assets::Inline;
-    let mutant = &run["mutant"];
-    let links = &run["links"];
-    let parts = parts.join(",\n");
-    let head = json!({ "title": title, "mutant": mutant, "links": links, "is_alone": is_alone });
     let data = format!("{{\"run\": {head},\n\"parts\": [\n{parts}],\n\"frames\": [\n{frames}]}}");
     document(&data, assets)
+}
+
+/// The parts to which frames refer by number. Most nodes and messages are the same in many frames.
+#[derive(Default)]
+struct SharedParts {
+    /// The JSON text of each part.
+    texts: Vec<String>,
+    numbers: BTreeMap<String, usize>,
+}
+
+impl SharedParts {
+    /// Replaces `part` by its number.
+    fn share(&mut self, part: &mut Value) {
+        let number = self.numbers.entry(part.to_string()).or_insert_with_key(|text| {
+            self.texts.push(text.clone());
+            self.texts.len() - 1
+        });
+        *part = json!(*number);
+    }
+}
+
+/// Removes from `frame` what an exported page does not need, and moves its parts to `shared`.
+fn shorten(frame: &mut Value, shared: &mut SharedParts) {
+    // Without a server, nothing but the notable messages can be looked at.
+    if let Some(pending) = frame["pending"].as_array_mut() {
+        pending.retain(|event| event["message"]["is_routine"] == false);
+    }
+
+    for list in ["nodes", "clients", "pending"] {
+        if let Some(parts) = frame[list].as_array_mut() {
+            for part in parts {
+                shared.share(part);
+            }
+        }
+    }
+    shared.share(&mut frame["event"]["rule"]);
+
+    if let Some(fields) = frame.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
 }
 
 /// Returns the page in `docs/lab` for a script and its `run`. It links to the chapter and the next run.
@@ -97,6 +122,7 @@ pub(crate) fn document(data: &str, assets: Assets) -> String {
         }
         (Assets::Linked, false) => format!("<script src=\"../../crates/tools/{path}\"></script>\n"),
     };
+
     // No value can end the element that holds the data.
     let data = data.replace('<', "\\u003c");
     let files = FILES.map(tag).concat();

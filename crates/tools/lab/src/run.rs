@@ -8,7 +8,7 @@ use goldenscript::{Command, Context, Runner};
 use crate::{
     arguments::Arguments,
     layers,
-    session::{Frame, MAX_STEPS, Simulation, keep_latest},
+    session::{Executed, Frame, MAX_STEPS, Simulation, keep_latest},
 };
 
 /// The maximum number of lines of a run.
@@ -38,9 +38,11 @@ impl Run {
         for command in parse(text)? {
             frames.extend(self.execute_one(&command).with_context(|| command.to_string())?);
             keep_latest(&mut frames);
+
             // A cause follows its violation, so no branch from an earlier frame has that line.
             if command.name == "cause"
-                && let Some(violation) = frames.back_mut().and_then(|it| it.violation.as_mut())
+                && let Some(frame) = frames.back_mut()
+                && let Some(violation) = &mut frame.violation
             {
                 violation.cause = command.consume_args().next_pos().map(String::from);
             }
@@ -58,31 +60,52 @@ impl Run {
                 self.simulation.insert(layers::start(&mut arguments)?)
             }
         };
+
         if command.name == "cause" {
             arguments.text("a text in quotes")?;
             self.lines.push(command.to_string());
-            return arguments.finish().map(|()| Vec::new());
+            arguments.finish()?;
+            return Ok(Vec::new());
         }
-        let Some((mut frames, steps)) = simulation.execute(&command.name, &mut arguments)? else {
+
+        let Some(executed) = simulation.execute(&command.name, &mut arguments)? else {
             return Ok(Vec::new());
         };
         arguments.finish()?;
+        Ok(self.add_line(command, executed))
+    }
+
+    /// Adds the line of `command` to the run. Returns its frames, each with its place in the run.
+    fn add_line(&mut self, command: &Command, executed: Executed) -> Vec<Frame> {
+        let Executed { mut frames, steps } = executed;
+
         // `next` is recorded as steps, which add to those of the last line. No other command may
         // merge lines, since the page keeps frames that refer to them by number.
         let is_next = command.name == "next";
-        let earlier = self.lines.last().and_then(|line| line.strip_prefix("step ")?.parse().ok());
-        let earlier = earlier.filter(|earlier: &u64| is_next && earlier + steps <= MAX_STEPS);
-        self.lines.truncate(self.lines.len() - usize::from(earlier.is_some()));
-        for frame in &mut frames {
-            frame.lines = self.lines.len() + usize::from(frame.steps == 0);
-            frame.steps += earlier.unwrap_or(0);
+        let mut earlier_steps = 0;
+        if is_next
+            && let Some(last_steps) = self.steps_of_last_line()
+            && last_steps + steps <= MAX_STEPS
+        {
+            earlier_steps = last_steps;
+            self.lines.pop();
         }
-        self.lines.push(if is_next {
-            format!("step {}", earlier.unwrap_or(0) + steps)
-        } else {
-            command.to_string()
-        });
-        Ok(frames)
+
+        for frame in &mut frames {
+            // A frame without steps is the result of the command's own line.
+            frame.lines = if frame.steps == 0 { self.lines.len() + 1 } else { self.lines.len() };
+            frame.steps += earlier_steps;
+        }
+
+        let line =
+            if is_next { format!("step {}", earlier_steps + steps) } else { command.to_string() };
+        self.lines.push(line);
+        frames
+    }
+
+    /// Returns `N` if the last line is `step N`.
+    fn steps_of_last_line(&self) -> Option<u64> {
+        self.lines.last()?.strip_prefix("step ")?.parse().ok()
     }
 }
 
@@ -96,7 +119,9 @@ impl Runner for Run {
             if !frame.event.actor.is_empty() || frame.steps == 0 {
                 output += &format!("{}\n", frame.event.sentence);
             }
-            output.extend(frame.violation.iter().map(|it| format!("VIOLATION: {}\n", it.message)));
+            if let Some(violation) = &frame.violation {
+                output += &format!("VIOLATION: {}\n", violation.message);
+            }
         }
         Ok(output)
     }

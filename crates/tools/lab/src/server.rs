@@ -76,24 +76,32 @@ async fn page(State(lab): State<Arc<Lab>>) -> Response {
 
 /// Returns a file of the player, or the source file that a rule names.
 async fn file(State(lab): State<Arc<Lab>>, Path(path): Path<String>) -> Response {
+    if let Some((name, text)) = FILES.iter().find(|(name, _)| *name == path) {
+        let kind = if name.ends_with(".css") { "text/css" } else { "text/javascript" };
+        return ([(header::CONTENT_TYPE, kind)], *text).into_response();
+    }
+
     let is_source = path.ends_with(".rs") && !path.starts_with('/') && !path.contains("..");
-    let (kind, text) = match FILES.iter().find(|(name, _)| *name == path) {
-        Some((name, text)) if name.ends_with(".css") => ("text/css", Some((*text).to_owned())),
-        Some((_, text)) => ("text/javascript", Some((*text).to_owned())),
-        None => {
-            let path = is_source.then(|| lab.catalog.root.join("crates").join(path));
-            ("text/plain; charset=utf-8", path.and_then(|path| fs::read_to_string(path).ok()))
-        }
-    };
-    text.map(|text| ([(header::CONTENT_TYPE, kind)], text))
-        .ok_or(StatusCode::NOT_FOUND)
-        .into_response()
+    if !is_source {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    text_file(&lab.catalog.root.join("crates").join(path))
 }
 
 /// Returns the Markdown text of a chapter.
 async fn chapter(State(lab): State<Arc<Lab>>, Path(name): Path<String>) -> Response {
-    let path = (!name.contains('/')).then(|| lab.catalog.root.join("docs/layers").join(name));
-    path.and_then(|path| fs::read_to_string(path).ok()).ok_or(StatusCode::NOT_FOUND).into_response()
+    if name.contains('/') {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    text_file(&lab.catalog.root.join("docs/layers").join(name))
+}
+
+/// Responds with the file at `path` as plain text.
+fn text_file(path: &std::path::Path) -> Response {
+    match fs::read_to_string(path) {
+        Ok(text) => text.into_response(),
+        Err(_) => StatusCode::NOT_FOUND.into_response(),
+    }
 }
 
 #[derive(Deserialize)]
@@ -127,10 +135,12 @@ async fn save(
             !name.is_empty() && name.chars().all(is_plain),
             "name it with letters, digits, _ and -"
         );
-        let blocks = run.lines().map(|line| format!("\n{line}\n---\n"));
+
+        let blocks: String = run.lines().map(|line| format!("\n{line}\n---\n")).collect();
         let title = name.replace(['_', '-'], " ");
-        let script = worker.record(format!("# {title}\n{}", String::from_iter(blocks)));
+        let script = worker.record(format!("# {title}\n{blocks}"));
         let script = script.context("a test runs without mutants, and then this run fails")?;
+
         let path = format!("{SAVED}/{name}.txt");
         let file = fs::File::create_new(catalog.root.join(&path));
         file.and_then(|mut file| file.write_all(script.as_bytes()))

@@ -117,13 +117,48 @@ pub(crate) trait Layer {
 
 /// A [`Session`] of any layer.
 pub(crate) trait Simulation {
-    /// Executes a command, and returns its frames and its number of steps. Returns `None` if the run
-    /// has ended in a violation.
-    fn execute(
-        &mut self,
-        name: &str,
-        arguments: &mut Arguments<'_>,
-    ) -> Result<Option<(Vec<Frame>, u64)>>;
+    /// Executes a command. Returns `None` if the run has ended in a violation.
+    fn execute(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<Option<Executed>>;
+}
+
+/// What a command has yielded.
+pub(crate) struct Executed {
+    pub(crate) frames: Vec<Frame>,
+    /// The number of events that the command has let happen in the order of their times.
+    pub(crate) steps: u64,
+}
+
+/// The faults that a command stands for.
+struct FaultCommand {
+    faults: Vec<Fault>,
+    sentence: String,
+}
+
+/// When a command that lets time pass stops. The first limit that is reached counts.
+struct Limits<'a> {
+    steps: u64,
+    end: Time,
+    /// A text in the sentence of a new frame.
+    text: Option<&'a str>,
+}
+
+impl<'a> Limits<'a> {
+    /// Parses the command `name`, which is `step`, `run`, `next` or `until`.
+    fn parse(name: &str, arguments: &mut Arguments<'a>, now: Time) -> Result<Self> {
+        let none = Self { steps: MAX_STEPS, end: Time(u64::MAX), text: None };
+        let limits = match name {
+            "step" => Self { steps: arguments.number("a number of steps")?, ..none },
+            "run" => Self { end: now.plus(arguments.duration()?), ..none },
+            // Every sentence contains the empty text.
+            "next" => Self { end: now.plus(NEXT_TIMEOUT), text: Some(""), ..none },
+            _ => {
+                let text = arguments.text("a part of a sentence")?;
+                Self { end: now.plus(UNTIL_TIMEOUT), text: Some(text), ..none }
+            }
+        };
+        ensure!((1..=MAX_STEPS).contains(&limits.steps), "take 1 to {MAX_STEPS} steps");
+        Ok(limits)
+    }
 }
 
 pub(crate) struct Session<L: Layer> {
@@ -140,14 +175,11 @@ pub(crate) struct Session<L: Layer> {
 }
 
 impl<L: Layer> Simulation for Session<L> {
-    fn execute(
-        &mut self,
-        name: &str,
-        arguments: &mut Arguments<'_>,
-    ) -> Result<Option<(Vec<Frame>, u64)>> {
+    fn execute(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<Option<Executed>> {
         if self.has_failed {
             return Ok(None);
         }
+
         self.steps = 0;
         match name {
             "start" => {
@@ -163,7 +195,7 @@ impl<L: Layer> Simulation for Session<L> {
                 self.show_text(format!("From now on, routine events are {word}."));
             }
             _ => match self.faults(name, arguments)? {
-                Some((faults, sentence)) => {
+                Some(FaultCommand { faults, sentence }) => {
                     for fault in faults {
                         L::inject(&mut self.cluster, fault);
                     }
@@ -172,7 +204,7 @@ impl<L: Layer> Simulation for Session<L> {
                 None => self.act(name, arguments)?,
             },
         }
-        Ok(Some((std::mem::take(&mut self.frames).into(), self.steps)))
+        Ok(Some(Executed { frames: std::mem::take(&mut self.frames).into(), steps: self.steps }))
     }
 }
 
@@ -192,44 +224,38 @@ impl<L: Layer> Session<L> {
 
     /// Lets events happen in the order of their times.
     fn advance(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<()> {
-        let now = self.cluster.world.now();
-        let mut count = MAX_STEPS;
-        let mut end = Time(u64::MAX);
-        let mut text = None;
-        match name {
-            "step" => count = arguments.number("a number of steps")?,
-            "run" => end = now.plus(arguments.duration()?),
-            "next" => {
-                end = now.plus(NEXT_TIMEOUT);
-                text = Some("");
-            }
-            _ => {
-                (end, text) =
-                    (now.plus(UNTIL_TIMEOUT), Some(arguments.text("a part of a sentence")?));
-            }
-        }
-        ensure!((1..=MAX_STEPS).contains(&count), "take 1 to {MAX_STEPS} steps");
-        let skipped = if name == "step" { count.saturating_sub(EXPLAINED_STEPS) } else { 0 };
+        let limits = Limits::parse(name, arguments, self.cluster.world.now())?;
+        let skipped = if name == "step" { limits.steps.saturating_sub(EXPLAINED_STEPS) } else { 0 };
+
         let mut is_shown = false;
-        while self.steps < count && !self.has_failed {
-            let next = self.cluster.world.next_event();
-            let Some((id, _)) = next.filter(|(_, at)| *at <= end || self.steps == 0) else { break };
+        while self.steps < limits.steps && !self.has_failed {
+            // A command takes at least one step, even if the next event is after its end.
+            let Some((id, at)) = self.cluster.world.next_event() else { break };
+            if at > limits.end && self.steps > 0 {
+                break;
+            }
+
             self.steps += 1;
             if self.steps > skipped {
                 self.cluster.world.begin_explanation();
             }
             is_shown = self.perform(|world| world.perform(id), None);
+
             if self.steps == skipped && !is_shown {
                 self.show_time_passes();
             }
             // A violation can end the skipped steps early.
-            if let Some(frame) = self.frames.back_mut().filter(|_| self.steps <= skipped) {
+            if self.steps <= skipped
+                && let Some(frame) = self.frames.back_mut()
+            {
                 frame.follows_gap = true;
             }
-            if is_shown && text.is_some_and(|text| self.latest.sentence.contains(text)) {
+
+            if is_shown && limits.text.is_some_and(|text| self.latest.sentence.contains(text)) {
                 return Ok(());
             }
         }
+
         ensure!(name != "until" || self.has_failed, "no such event within {UNTIL_TIMEOUT:?}");
         ensure!(self.steps > 0, "nothing can happen any more; restart a node");
         if !is_shown {
@@ -241,15 +267,18 @@ impl<L: Layer> Session<L> {
     /// Delivers or drops the event whose name equals or else contains the argument.
     fn choose(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<()> {
         let text = arguments.text("the name of an event")?;
-        let nth = arguments.option("nth", (1, 99))?.unwrap_or(1) as usize;
+        let nth = arguments.option("nth", 1..=99)?.unwrap_or(1) as usize;
+
         let events = self.cluster.world.events();
         let is_exact = events.iter().any(|event| event.name == text);
-        let is_meant =
-            |event: &&PendingEvent| event.name == text || !is_exact && event.name.contains(text);
+        let is_meant = |event: &&PendingEvent| {
+            if is_exact { event.name == text } else { event.name.contains(text) }
+        };
         let Some(event) = events.iter().filter(is_meant).nth(nth - 1) else {
             let names: Vec<_> = events.iter().map(|event| &*event.name).collect();
             bail!("no such event is pending; these are: {}", names.join(", "));
         };
+
         if name == "drop" {
             let InFlight { from, to, label, .. } =
                 event.message.as_ref().context("only a message can be dropped")?;
@@ -285,16 +314,15 @@ impl<L: Layer> Session<L> {
         }));
         let failure = result.unwrap_or_else(|panic| Err(simulator::panic_text(&*panic))).err();
         self.has_failed = failure.is_some();
+
         let is_needed = fallback.is_some() || self.has_failed;
-        let explanation = self.cluster.world.explain();
-        let event = match explanation.filter(|it| is_needed || self.shows_routine || !it.is_routine)
-        {
-            Some(event) => event,
+        let event = match self.cluster.world.explain() {
+            Some(event) if is_needed || self.shows_routine || !event.is_routine => event,
             None if is_needed => {
                 let sentence = fallback.unwrap_or("The next event fails.".into());
                 Explanation { sentence, ..Explanation::default() }
             }
-            None => return false,
+            _ => return false,
         };
         self.show(event, failure.map(Violation::new));
         true
@@ -302,14 +330,18 @@ impl<L: Layer> Session<L> {
 
     fn guide(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<()> {
         let text = arguments.text("a text in quotes")?.to_owned();
-        let choices =
-            Vec::from_iter(std::iter::from_fn(|| arguments.0.next_pos().map(Choice::parse)));
+        let mut choices = Vec::new();
+        while let Some(choice) = arguments.0.next_pos() {
+            choices.push(Choice::parse(choice));
+        }
+
         let right = choices.iter().filter(|choice| choice.reason.is_none()).count();
         ensure!(
             name == "say" || right == 1 && choices.len() > 1,
             "add one right answer, and each wrong one as \"ANSWER | REASON\""
         );
         ensure!(name == "ask" || choices.is_empty(), "put the whole text in quotes");
+
         self.show(Explanation { delivered: None, ..self.latest.clone() }, None);
         let frame = self.frames.back_mut().expect("it was just added");
         frame.guide = Some(Guide { text, choices });
@@ -317,18 +349,15 @@ impl<L: Layer> Session<L> {
     }
 
     /// Returns the faults that a command stands for, and a sentence. `None` if it is no fault.
-    fn faults(
-        &self,
-        name: &str,
-        arguments: &mut Arguments<'_>,
-    ) -> Result<Option<(Vec<Fault>, String)>> {
+    fn faults(&self, name: &str, arguments: &mut Arguments<'_>) -> Result<Option<FaultCommand>> {
         let machines = self.cluster.world.observe().nodes;
         let nodes: Vec<_> = machines.iter().map(|node| node.id).collect();
-        let cut = |a, b| [Fault::Cut(a, b), Fault::Cut(b, a)];
+
         let fault = match name {
             "crash" | "restart" => {
                 let node = arguments.node(&nodes)?;
-                let machine = machines.iter().find(|it| it.id == node).expect("it is one of them");
+                let machine =
+                    machines.iter().find(|machine| machine.id == node).expect("it is one of them");
                 ensure!(!machine.faults.contains(&"disk lost"), "{node} is down for good");
                 let state = if machine.is_up { "running" } else { "down" };
                 ensure!(machine.is_up == (name == "crash"), "{node} is {state} already");
@@ -346,32 +375,12 @@ impl<L: Layer> Session<L> {
                 let delay = arguments.duration()?;
                 Fault::Delay(from, to, DurationRange::new(delay, delay))
             }
-            "cut" => {
-                let a = arguments.node(&nodes)?;
-                let b = arguments.node(&nodes)?;
-                ensure!(a != b, "name two different nodes");
-                return Ok(Some((
-                    cut(a, b).into(),
-                    format!("The link between {a} and {b} is cut."),
-                )));
-            }
-            "isolate" => {
-                let mut side = vec![arguments.node(&nodes)?];
-                while let Some(name) = arguments.0.next_pos() {
-                    side.push(node_named(name, &nodes)?);
-                }
-                let others = || nodes.iter().filter(|node| !side.contains(node));
-                let cuts = side.iter().flat_map(|a| others().flat_map(|b| cut(*a, *b))).collect();
-                let names = side.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" and ");
-                return Ok(Some((
-                    cuts,
-                    format!("The network cuts {names} off from the other nodes."),
-                )));
-            }
+            "cut" => return cut_link(arguments, &nodes).map(Some),
+            "isolate" => return isolate(arguments, &nodes).map(Some),
             _ => return Ok(None),
         };
         let sentence = format!("{fault}.");
-        Ok(Some((vec![fault], sentence)))
+        Ok(Some(FaultCommand { faults: vec![fault], sentence }))
     }
 
     fn show_time_passes(&mut self) {
@@ -396,6 +405,37 @@ impl<L: Layer> Session<L> {
         });
         keep_latest(&mut self.frames);
     }
+}
+
+/// Parses `cut NODE NODE`.
+fn cut_link(arguments: &mut Arguments<'_>, nodes: &[NodeId]) -> Result<FaultCommand> {
+    let a = arguments.node(nodes)?;
+    let b = arguments.node(nodes)?;
+    ensure!(a != b, "name two different nodes");
+    Ok(FaultCommand {
+        faults: vec![Fault::Cut(a, b), Fault::Cut(b, a)],
+        sentence: format!("The link between {a} and {b} is cut."),
+    })
+}
+
+/// Parses `isolate NODE...`.
+fn isolate(arguments: &mut Arguments<'_>, nodes: &[NodeId]) -> Result<FaultCommand> {
+    let mut side = vec![arguments.node(nodes)?];
+    while let Some(name) = arguments.0.next_pos() {
+        side.push(node_named(name, nodes)?);
+    }
+
+    let mut faults = Vec::new();
+    for &inside in &side {
+        for &outside in nodes.iter().filter(|node| !side.contains(node)) {
+            faults.push(Fault::Cut(inside, outside));
+            faults.push(Fault::Cut(outside, inside));
+        }
+    }
+
+    let names = side.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" and ");
+    let sentence = format!("The network cuts {names} off from the other nodes.");
+    Ok(FaultCommand { faults, sentence })
 }
 
 /// Drops the frames before the last [`MAX_FRAMES`].

@@ -43,12 +43,15 @@ pub fn work() -> Result<()> {
     let mut latest = Run::default();
     for line in std::io::stdin().lines() {
         let job = serde_json::from_str(&line?)?;
+
+        // A run is unusable after a failure, so the next job then begins with an empty one.
         let mut run = std::mem::take(&mut latest);
-        let result = panic::catch_unwind(panic::AssertUnwindSafe(|| answer(job, &mut run)));
-        let result = result.unwrap_or_else(|panic| Err(anyhow!(simulator::panic_text(&*panic))));
+        let result = panic::catch_unwind(panic::AssertUnwindSafe(|| answer(job, &mut run)))
+            .unwrap_or_else(|panic| Err(anyhow!(simulator::panic_text(&*panic))));
         if result.is_ok() {
             latest = run;
         }
+
         let reply = result.map_err(|error| format!("{error:#}"));
         writeln!(std::io::stdout(), "{}", serde_json::to_string(&reply)?)?;
     }
@@ -66,7 +69,10 @@ fn answer(job: Job, run: &mut Run) -> Result<Value> {
         Job::Execute { run: text, command } => {
             *run = Run::default();
             let frames = run.execute(&text)?;
-            command.map_or(Ok(frames), |command| run.execute(&command))?
+            match command {
+                Some(command) => run.execute(&command)?,
+                None => frames,
+            }
         }
     };
     Ok(json!({ "lines": run.lines(), "frames": frames }))
@@ -112,10 +118,13 @@ impl Worker {
             Some(process) => process,
             None => Process::start(&self.program, mutant).context("cannot start the simulator")?,
         };
+
+        // After an error, the process is dropped here, which kills it.
         writeln!(process.input, "{}", serde_json::to_string(job)?)?;
-        let reply = process.replies.recv_timeout(REPLY_TIMEOUT);
-        let reply =
-            reply.context("the simulator hangs or has crashed; go on from an earlier event")?;
+        let reply = process
+            .replies
+            .recv_timeout(REPLY_TIMEOUT)
+            .context("the simulator hangs or has crashed; go on from an earlier event")?;
         self.process = Some(process);
         serde_json::from_str::<Result<Value, String>>(&reply)?.map_err(|error| anyhow!(error))
     }
@@ -132,10 +141,18 @@ impl Process {
         let mut command = Command::new(program);
         command.arg("--worker").env(MUTANT, mutant).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn()?;
-        let (input, output) = child.stdin.take().zip(child.stdout.take()).expect("pipes");
+        let input = child.stdin.take().expect("pipes");
+        let output = child.stdout.take().expect("pipes");
+
+        // A thread reads the replies, because a read from a pipe has no timeout.
         let (sender, replies) = crossbeam_channel::bounded(1);
-        let mut lines = BufReader::new(output).lines().map_while(Result::ok);
-        thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
+        thread::spawn(move || {
+            for line in BufReader::new(output).lines().map_while(Result::ok) {
+                if sender.send(line).is_err() {
+                    break;
+                }
+            }
+        });
         Ok(Self { mutant: mutant.into(), child, input, replies })
     }
 }

@@ -36,8 +36,17 @@ const SHARDS_PER_GROUP: u16 = 2;
 /// A shardmaster and its groups, whose clients use either single keys or transactions.
 pub(super) struct Shards {
     history: Linearizability,
-    /// The store's index of each client that runs transactions, and the id of its latest one.
-    coordinators: Vec<(usize, u64)>,
+    /// The clients that run transactions.
+    coordinators: Vec<Coordinator>,
+}
+
+/// A client that runs transactions.
+struct Coordinator {
+    /// The store's index of the client.
+    client: usize,
+    /// The id of the latest transaction that a command has begun.
+    latest_txn: Option<u64>,
+    is_down: bool,
 }
 
 impl Shards {
@@ -46,7 +55,7 @@ impl Shards {
         layer: layer_suites::Layer,
         arguments: &mut Arguments<'_>,
     ) -> Result<Session<Self>> {
-        let groups = if layer == Txn2pc { None } else { arguments.option("groups", (2, 3))? };
+        let groups = if layer == Txn2pc { None } else { arguments.option("groups", 2..=3)? };
         let groups = groups.unwrap_or(2) as u16;
         let defaults = shard::Params::new(groups.into(), 0, groups * SHARDS_PER_GROUP);
         let keys = &KEYS[..defaults.shards.into()];
@@ -54,6 +63,7 @@ impl Shards {
             shard::Params { layer, group, workload, scheme: Scheme::FirstByte, ..defaults };
         let mut cluster = ShardedCluster::new(params, plan);
         cluster.world.present(Box::new(Groups::WithoutPaxos), CLIENT_DELAY);
+
         let introduction = if groups == 2 {
             cluster.join(&[1, 2]);
             "Two groups serve four shards, each with one key."
@@ -64,31 +74,19 @@ impl Shards {
             "Two groups serve six shards. Group 3 runs, but has not joined."
         };
         cluster.wait_until_installed();
-        let mut coordinators = Vec::new();
-        if layer == Txn2pc {
+
+        let coordinators = if layer == Txn2pc {
             let ack_at = match arguments.0.take_key("commit") {
                 None | Some("votes") => AckAt::Votes,
                 Some("classic") => AckAt::DecisionLogged,
                 Some(_) => bail!("commit must be votes or classic"),
             };
-            // Each client writes within one group, which leaves no votes. Its read finds both leaders.
-            let clients = cluster.add_txn_clients(CLIENTS);
-            for (client, written) in clients.into_iter().zip([["a", "c"], ["b", "d"]]) {
-                let zeros = written.map(|key| (key, txn_script::put_op("0")));
-                cluster.commit(client, &txn_script::txn_of(&zeros));
-                cluster.snapshot_read(client, keys);
-                cluster.set_ack_at(client, ack_at);
-                coordinators.push((client, 0));
-            }
-            cluster.world.system.txns.scripted.begun.clear();
+            add_coordinators(&mut cluster, keys, ack_at)
         } else {
-            // Only A writes, so that each shard begins with one session.
-            for (index, client) in cluster.add_clients(clients).into_iter().enumerate() {
-                for key in keys.iter().rev() {
-                    cluster.execute(client, if index == 0 { put(key, "0") } else { get(key) });
-                }
-            }
-        }
+            add_key_clients(&mut cluster, keys, clients);
+            Vec::new()
+        };
+
         warm_up(&mut cluster);
         let layer = Self { history: Linearizability::default(), coordinators };
         Ok(Session::new(layer, cluster, introduction))
@@ -101,9 +99,11 @@ impl Shards {
         arguments: &mut Arguments<'_>,
     ) -> Result<()> {
         let index = client(arguments, self.coordinators.len())?;
-        let (client, latest) = &mut self.coordinators[index];
-        let is_idle = *latest == 0 || cluster.has_outcome(*latest);
+        let coordinator = &mut self.coordinators[index];
+        let is_idle =
+            !coordinator.is_down && coordinator.latest_txn.is_none_or(|id| cluster.has_outcome(id));
         ensure!(is_idle, "this client is down, or still waits for an outcome");
+
         let mut txn = MiniTransaction::default();
         while let Some((key, value)) = arguments.0.next_key() {
             match key.strip_prefix("if.") {
@@ -111,11 +111,45 @@ impl Shards {
                 None => txn.ops.push((b(key), Op::Put(b(value)))),
             }
         }
-        txn.ops.extend(std::iter::from_fn(|| arguments.0.next_pos()).map(|key| (b(key), Op::Get)));
+        while let Some(key) = arguments.0.next_pos() {
+            txn.ops.push((b(key), Op::Get));
+        }
         ensure!(!txn.ops.is_empty(), "add a write, such as a=1, or a key to read");
-        *latest = cluster.submit_txn(*client, txn);
+
+        coordinator.latest_txn = Some(cluster.submit_txn(coordinator.client, txn));
         cluster.world.with_io(ShardedStore::begin_scripted_txns);
         Ok(())
+    }
+}
+
+/// Adds the clients that run transactions, and lets them write and read `keys`.
+fn add_coordinators(
+    cluster: &mut ShardedCluster,
+    keys: &[&str],
+    ack_at: AckAt,
+) -> Vec<Coordinator> {
+    // Each client writes within one group, which leaves no votes. Its read finds both leaders.
+    let mut coordinators = Vec::new();
+    let clients = cluster.add_txn_clients(CLIENTS);
+    for (client, written) in clients.into_iter().zip([["a", "c"], ["b", "d"]]) {
+        let zeros = written.map(|key| (key, txn_script::put_op("0")));
+        cluster.commit(client, &txn_script::txn_of(&zeros));
+        cluster.snapshot_read(client, keys);
+        cluster.set_ack_at(client, ack_at);
+        coordinators.push(Coordinator { client, latest_txn: None, is_down: false });
+    }
+
+    cluster.world.system.txns.scripted.begun.clear();
+    coordinators
+}
+
+/// Adds `count` clients that use single keys, and lets each of them access all `keys`.
+fn add_key_clients(cluster: &mut ShardedCluster, keys: &[&str], count: usize) {
+    // Only A writes, so that each shard begins with one session.
+    for (index, client) in cluster.add_clients(count).into_iter().enumerate() {
+        for key in keys.iter().rev() {
+            cluster.execute(client, if index == 0 { put(key, "0") } else { get(key) });
+        }
     }
 }
 
@@ -140,7 +174,7 @@ impl Layer for Shards {
                 let gid = Gid(arguments.number("a group's number")?);
                 let params = &cluster.world.system.params;
                 ensure!(
-                    params.gids().any(|it| it == gid),
+                    params.gids().any(|running| running == gid),
                     "{gid} does not run; `start shardkv groups=3` runs a third group"
                 );
                 cluster.submit_change(join_change(params, &[gid]));
@@ -149,12 +183,14 @@ impl Layer for Shards {
             }
             _ if self.coordinators.is_empty() => return access_key(cluster, name, arguments),
             "txn" => {
-                self.begin_txn(cluster, arguments).map(|()| "The transaction waits.".into())?
+                self.begin_txn(cluster, arguments)?;
+                "The transaction waits.".into()
             }
             "kill" => {
                 let index = client(arguments, self.coordinators.len())?;
-                cluster.world.system.kill_client(self.coordinators[index].0, |_| false);
-                self.coordinators[index].1 = u64::MAX;
+                let coordinator = &mut self.coordinators[index];
+                cluster.world.system.kill_client(coordinator.client, |_| false);
+                coordinator.is_down = true;
                 format!("{} crashes, and never comes back.", client_name(index))
             }
             _ => return Ok(None),
@@ -171,16 +207,18 @@ impl Layer for Shards {
         for (id, (.., txn)) in latest {
             let participants =
                 view.cores().filter_map(|(_, core)| core.machine::<Machine>()?.participant());
-            let shards = participants.flat_map(|it| it.group().owned());
+            let is_expired = false;
+            let shards = participants.flat_map(|participant| participant.group().owned());
             let mut known: Vec<_> =
-                shards.map(|(_, it)| it.shard.attachment.status(*txn, false)).collect();
-            known.extend(match cluster.outcome(*id) {
-                Some(Outcome::Committed(_)) => Some(TxnStatus::Committed),
-                Some(Outcome::Aborted(_)) => Some(TxnStatus::Aborted),
-                _ => None,
-            });
+                shards.map(|(_, owned)| owned.shard.attachment.status(*txn, is_expired)).collect();
+            match cluster.outcome(*id) {
+                Some(Outcome::Committed(_)) => known.push(TxnStatus::Committed),
+                Some(Outcome::Aborted(_)) => known.push(TxnStatus::Aborted),
+                _ => {}
+            }
+
             if known.contains(&TxnStatus::Committed) && known.contains(&TxnStatus::Aborted) {
-                return Err(format!("atomicity: T{} is both committed and aborted", txn));
+                return Err(format!("atomicity: T{txn} is both committed and aborted"));
             }
         }
         self.history.check(cluster)

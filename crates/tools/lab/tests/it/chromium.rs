@@ -54,13 +54,24 @@ impl Browser {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let input = child.stdin.take().unwrap();
         let (sender, output) = mpsc::channel();
-        let mut messages =
-            BufReader::new(child.stdout.take().unwrap()).split(0).map_while(Result::ok);
+        let messages = BufReader::new(child.stdout.take().unwrap()).split(0).map_while(Result::ok);
         thread::spawn(move || {
-            messages.try_for_each(|bytes| sender.send(serde_json::from_slice(&bytes).unwrap()))
+            for bytes in messages {
+                if sender.send(serde_json::from_slice(&bytes).unwrap()).is_err() {
+                    break;
+                }
+            }
         });
-        let (last_id, session, errors, requests) = Default::default();
-        Some(Self { child, input, output, last_id, session, errors, requests, _profile: profile })
+        Some(Self {
+            child,
+            input,
+            output,
+            last_id: 0,
+            session: Value::Null,
+            errors: Vec::new(),
+            requests: Vec::new(),
+            _profile: profile,
+        })
     }
 
     /// Returns the result of a call that must succeed.

@@ -48,9 +48,13 @@ fn recording_ends_with_the_event_that_fails() {
     );
     let recording: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     let frames = recording["frames"].as_array().unwrap().iter();
-    let sentences: Vec<_> = frames.map(|it| it["event"]["sentence"].as_str().unwrap()).collect();
-    let restart = sentences.iter().position(|it| *it == "n1 is restarted.").unwrap();
-    assert!(sentences[..restart].iter().any(|it| it.contains("“put x 1”")), "{sentences:?}");
+    let sentences: Vec<_> =
+        frames.map(|frame| frame["event"]["sentence"].as_str().unwrap()).collect();
+    let restart = sentences.iter().position(|sentence| *sentence == "n1 is restarted.").unwrap();
+    assert!(
+        sentences[..restart].iter().any(|sentence| sentence.contains("“put x 1”")),
+        "{sentences:?}"
+    );
     assert!(sentences[sentences.len() - 1].starts_with("n1 finishes a sync"), "{sentences:?}");
     let page = lab::export("failed", recording, Assets::Inline);
     assert!(page.contains(r#""invariant":["agreement","all nodes decide"#));
@@ -68,7 +72,8 @@ fn recording_does_not_change_a_run() {
     let hashes = |variable| {
         let printed =
             simulator::run_test("recording::hashes_are_printed", variable, "/dev/null").printed;
-        printed.split_once("hashes [").expect(&printed).1.lines().next().unwrap().to_owned()
+        let (_, hashes) = printed.split_once("hashes [").expect(&printed);
+        hashes.lines().next().unwrap().to_owned()
     };
     assert_eq!(hashes("SYNOD_RECORDING"), hashes("UNUSED"));
 }

@@ -24,7 +24,10 @@ pub(crate) fn course() -> (Vec<Script>, Vec<Script>) {
 
 fn check_all(folder: &str, scripts: Vec<Script>) -> Vec<(Vec<Frame>, Script)> {
     assert!(!scripts.is_empty());
-    scripts.into_iter().map(|it| (check_script(&format!("{folder}/{}.txt", it.name)), it)).collect()
+    scripts
+        .into_iter()
+        .map(|script| (check_script(&format!("{folder}/{}.txt", script.name)), script))
+        .collect()
 }
 
 /// The guided runs, which are executed once for all tests of a process.
@@ -41,19 +44,23 @@ fn guided_runs_match_and_ask_questions() {
     let scripts: Vec<_> = GUIDED.iter().map(|(_, script)| script).collect();
     assert!(scripts.iter().all(|script| script.text.contains("\nask ")));
     for (layer, _) in lab::LAYERS {
-        assert!(scripts.iter().any(|it| it.text.contains(&format!("\nstart {layer}"))), "{layer}");
+        assert!(
+            scripts.iter().any(|script| script.text.contains(&format!("\nstart {layer}"))),
+            "{layer}"
+        );
     }
 }
 
 #[test]
 fn neither_position_nor_length_gives_the_right_answer_away() {
-    let guides = GUIDED.iter().flat_map(|(frames, _)| frames).filter_map(|it| it.guide.as_ref());
+    let guides =
+        GUIDED.iter().flat_map(|(frames, _)| frames).filter_map(|frame| frame.guide.as_ref());
     let mut by_position = [0; 3];
     let mut by_length = [0; 3];
     for choices in guides.map(|guide| &guide.choices).filter(|choices| !choices.is_empty()) {
         assert_eq!(choices.len(), 3, "{choices:?}");
         let right = choices.iter().position(|choice| choice.reason.is_none()).unwrap();
-        let shorter = choices.iter().filter(|it| it.text.len() < choices[right].text.len());
+        let shorter = choices.iter().filter(|choice| choice.text.len() < choices[right].text.len());
         by_position[right] += 1;
         by_length[shorter.count()] += 1;
     }
@@ -107,7 +114,7 @@ fn each_rule_names_a_file_that_exists() {
 /// Returns a node as the page gets it, at the first question of a guided run.
 fn node_at_question(run: &str, id: u16) -> Value {
     let frames = check_script(&format!("runs/{run}.txt"));
-    let asks = |frame: &&Frame| frame.guide.as_ref().is_some_and(|it| !it.choices.is_empty());
+    let asks = |frame: &&Frame| frame.guide.as_ref().is_some_and(|guide| !guide.choices.is_empty());
     json!(frames.iter().find(asks).unwrap().observation.nodes.iter().find(|node| node.id.0 == id))
 }
 

@@ -59,7 +59,8 @@ impl Lab {
             .unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
-        (response[9..12].to_owned(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        (head[9..12].to_owned(), body.to_owned())
     }
 
     fn post(&self, path: &str, body: &Value) -> Value {

@@ -12,8 +12,9 @@ fn frames(run: &str) -> Vec<Frame> {
 /// Returns a shard of the node that acts in the first event whose sentence contains `text`.
 fn shard_after(frames: &[Frame], text: &str, shard: u16) -> Value {
     let frame = frames.iter().find(|frame| frame.event.sentence.contains(text)).expect(text);
-    let actor = frame.observation.nodes.iter().find(|it| it.id.to_string() == frame.event.actor);
-    json!(actor.unwrap().view.shards.iter().find(|it| it.id == shard).expect(text))
+    let actor =
+        frame.observation.nodes.iter().find(|node| node.id.to_string() == frame.event.actor);
+    json!(actor.unwrap().view.shards.iter().find(|view| view.id == shard).expect(text))
 }
 
 #[test]
