@@ -332,7 +332,7 @@
 //!
 //! [`agreement`] explains the rules of the protocol and holds their code. The [`core`] decides when
 //! to apply them. Programs need neither. Between the two, read the example `multi_paxos`: a whole
-//! node in about 300 lines.
+//! node in one file.
 //!
 //! The source has three more folders. `production/` has [`founding`], [`replace`] and [`snapshot`],
 //! which `paxosrsm` uses too. `library/` has [`Node`] and the other interfaces of this page, which

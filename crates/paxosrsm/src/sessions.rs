@@ -358,8 +358,7 @@ impl<S: Service> StateMachine for Sessions<S> {
     }
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
-        let table = read_serde(FORMAT_VERSION, input)?;
-        let (sessions, next_client_id) = read_table(&table)?;
+        let (sessions, next_client_id) = read_table(&read_serde(FORMAT_VERSION, input)?)?;
         let response_bytes = sessions.iter().map(|(_, session)| session.response_bytes).sum();
         Some(Self { service: S::read_snapshot(input)?, sessions, next_client_id, response_bytes })
     }

@@ -88,9 +88,9 @@ impl Candidate {
                 self.highest.insert(vote.slot, vote);
             }
         }
-
-        // A part that begins above `unreported` follows a missing part, and so does not count.
         self.start = self.start.max(committed);
+
+        // A part that begins above `unreported` follows a missing part, so it cannot extend the report.
         let unreported = self.first_unreported(origin.from());
         if slots.start <= unreported {
             self.reported.insert(origin.from(), unreported.max(slots.end));

@@ -176,11 +176,7 @@ impl Paxos {
         // The peer may have truncated slots that this node's log lacks. If the application's state
         // covers those slots, the node can do without their values.
         self.catch_up.skippable = self.catch_up.skippable.max(committed);
-        let has_skipped = if self.chosen_log.committed() < floor {
-            self.skip_applied(committed, fx)
-        } else {
-            false
-        };
+        let has_skipped = self.chosen_log.committed() < floor && self.skip_applied(committed, fx);
 
         let is_new =
             |slot: Slot| slot >= self.next_needed() && self.chosen_log.value(slot).is_none();

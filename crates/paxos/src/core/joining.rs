@@ -108,7 +108,8 @@ impl Paxos {
             return;
         }
 
-        // The stamp of each probe carries the membership, and the reply says whether it is durable.
+        // A probe's stamp carries the membership to each voter that may lack it, and the reply says
+        // whether the membership is durable there.
         self.election.timeout_at = now.plus(self.config.tuning.heartbeat_interval);
         for voter in self.other_voters() {
             self.send(voter, Probe::default(), fx);

@@ -56,7 +56,7 @@ impl Paxos {
         }
     }
 
-    /// Starts a transfer, and sends heartbeats at once, because only their replies advance it.
+    /// Starts a transfer. Only the replies to heartbeats advance it, so the next ones are not delayed.
     pub(super) fn start_transfer(&mut self, now: Time, to: Option<NodeId>) {
         self.replication.transfer = Some(self.new_transfer(now, to));
         self.replication.heartbeat_at = now;

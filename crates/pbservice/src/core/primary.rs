@@ -99,7 +99,7 @@ impl Replica {
                 let value = self.state.get(&get.key).cloned();
                 self.probe_and_reply(now, responder, Ok(ClientReply::Value(value)), fx);
             }
-            // `on_request` handles the requests that do not come from a client.
+            // `on_request` passes no other request here.
             _ => {}
         }
     }

@@ -114,7 +114,7 @@ impl<A: Attachment> Group<A> {
     fn on_reassigned(&mut self, shard: ShardId, assignment: ShardAssignment) {
         let ShardAssignment { gid: to, since: config, previous_owner } = assignment;
 
-        // A copy that was kept for lack of an owner is complete, so this group still holds the shard.
+        // This group still has a shard that it has kept for lack of an owner.
         if let Some(retired) = self.take_unassigned(shard) {
             self.owned.insert(shard, OwnedShard { phase: Phase::Serving, shard: retired.shard });
         }

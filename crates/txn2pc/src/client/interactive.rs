@@ -397,9 +397,15 @@ impl OpenTxn {
     /// [`Error::Aborted`] if a read is outdated. See also [`Error`].
     pub fn commit(self) -> BoxFuture<'static, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
-            self.state().discard_writes_if_asked();
+            // One lock covers both steps, so that a concurrent write cannot follow the discarding.
+            let is_read_only = {
+                let mut state = self.state();
+                state.discard_writes_if_asked();
+                state.ops.is_empty()
+            };
             let is_large = self.state().bytes() > MAX_BYTES_PER_GROUP / 2;
-            if self.needs_only_validation().await? {
+
+            if is_read_only && self.needs_only_validation().await? {
                 self.validate_reads().await?;
                 return Ok(Vec::new());
             }
@@ -410,15 +416,11 @@ impl OpenTxn {
         })
     }
 
-    /// Returns whether the commit only has to validate the reads, which needs no log entry.
+    /// Returns whether a read-only transaction only has to validate its reads, without a log entry.
     ///
-    /// That is the normal case for a transaction that writes nothing. But after repeated failures, such
-    /// a transaction commits like a writer, so that it waits for locks on its keys and does not starve.
+    /// That is the normal case. But after repeated failures, the transaction commits like a writer, so
+    /// that it waits for locks on its keys and does not starve.
     async fn needs_only_validation(&self) -> Result<bool, Error> {
-        if !self.state().ops.is_empty() {
-            return Ok(false);
-        }
-
         let keys: Vec<Bytes> = self.state().read_set.keys().cloned().collect();
         let commits_like_writer = self.inner.read_kind == ReadKind::Locking
             && keys.len() > 1

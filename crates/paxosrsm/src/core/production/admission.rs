@@ -113,7 +113,7 @@ impl Admission {
         let memory = &self.reserves[Priority::Read as usize];
         let fits = memory.has_room_for(growth);
 
-        // Every command tries the headroom first. Only without headroom does its kind matter.
+        // The kind of a command matters only if the headroom does not pay for the command.
         let is_paid = fits && self.headroom.bytes.try_spend(charge);
         if !is_paid {
             match needed_space() {
