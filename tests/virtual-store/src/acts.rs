@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use crate::{
     disk::Condition,
     event_log::tell,
-    faults::{OUTAGES, Outage, within},
+    faults::{Cut, OUTAGES, Outage, within},
     machine::Machine,
     world::{DOWN_AFTER, World, names},
 };
@@ -87,13 +87,10 @@ impl World {
             self.add_node(&[]);
             self.wait_up_to(1000).await;
         }
+
         // Enough spares form a set after this time, which the faults should meet.
-        self.wait_up_to(if self.machines_of(None).len() >= self.placement.replicas {
-            12_000
-        } else {
-            0
-        })
-        .await;
+        let has_enough_spares = self.machines_of(None).len() >= self.placement.replicas;
+        self.wait_up_to(if has_enough_spares { 12_000 } else { 0 }).await;
     }
 
     /// Removes up to three nodes without waiting, dead or alive, and may have second thoughts.
@@ -107,6 +104,7 @@ impl World {
                 self.discard(machine).await;
                 self.wait_up_to(3000).await;
             }
+
             tell(&format!("the operator removes {machine}: {:?}", admin.remove(node).await));
             self.wait_up_to(500).await;
             if self.chance(300) {
@@ -120,11 +118,15 @@ impl World {
         let count = self.pick(&[1, usize::MAX]).min(self.machines().len());
         let old = self.some_of(self.machines(), count, count);
         join_all(old.iter().map(|machine| self.discard(machine))).await;
+
         let new: Vec<_> = old
             .iter()
-            .map(|it| self.add_machine(it.zone.get(), it.volume.borrow().cut_power()))
+            .map(|machine| {
+                self.add_machine(machine.zone.get(), machine.volume.borrow().cut_power())
+            })
             .collect();
         tell(&format!("the operator moves {} to {}", names(&old), names(&new)));
+
         self.update_join();
         for machine in &new {
             self.start(machine);
@@ -142,18 +144,22 @@ impl World {
     async fn replace_disks(&self) {
         for machine in self.machines_of(Some(self.random_set())) {
             self.wipe(&machine).await;
+
             let are_ready = async || {
                 // The new node is asked last, so that the operator goes on the moment that it is ready.
-                let others = self.machines().into_iter().filter(|it| !Rc::ptr_eq(it, &machine));
-                let others = join_all(others.map(async |it| it.obstacles().await)).await;
+                let others =
+                    self.machines().into_iter().filter(|other| !Rc::ptr_eq(other, &machine));
+                let others = join_all(others.map(async |other| other.obstacles().await)).await;
                 others.concat().is_empty() && machine.obstacles().await.is_empty()
             };
+
             let is_rebuilt = tokio::select! {
                 is_rebuilt = within(REBUILD_TIME, are_ready) => is_rebuilt,
                 never = machine.check_votes_when_ready() => match never {},
             };
             if !is_rebuilt {
-                return tell(&format!("the operator gives up: {:?}", machine.obstacles().await));
+                tell(&format!("the operator gives up: {:?}", machine.obstacles().await));
+                return;
             }
         }
     }
@@ -169,16 +175,20 @@ impl World {
         } else {
             self.some_of(self.machines_of(Some(self.random_set())), 1, 2)
         };
+
         tell(&format!("{} start without their volumes", names(&late)));
-        let volumes = join_all(late.iter().map(|it| it.swap_volume(self.empty_volume()))).await;
+        let volumes =
+            join_all(late.iter().map(|machine| machine.swap_volume(self.empty_volume()))).await;
         for machine in &late {
             self.start(machine);
         }
         // Empty nodes that nobody calls found a cluster after 3.5 s.
         sleep(Duration::from_millis(4500)).await;
         self.wait_up_to(1500).await;
+
         tell(&format!("the operator mounts the volumes of {}", names(&late)));
-        join_all(late.iter().zip(volumes).map(|(it, volume)| it.swap_volume(volume))).await;
+        join_all(late.iter().zip(volumes).map(|(machine, volume)| machine.swap_volume(volume)))
+            .await;
         for machine in &late {
             self.start(machine);
             self.wait_up_to(1000).await;
@@ -194,6 +204,7 @@ impl World {
                 self.add_node(&[]);
             }
         }
+
         let machine = self.pick(&self.machines_of(Some(self.random_set())));
         let node = machine.node().expect("a node of a set has an id");
         let is_replaced = async || {
@@ -207,6 +218,7 @@ impl World {
                 "repair: no spare replaces {machine}"
             );
         };
+
         // A node with a hung disk is the hardest to notice, because it answers every call.
         let outage = self.pick(&[Outage::Disk(Condition::Hung), self.pick(&OUTAGES)]);
         self.outage(&machine, outage, check).await;
@@ -216,24 +228,25 @@ impl World {
     async fn cut_links(&self) {
         let set = self.random_set();
         let view = self.admin().await.expect("a node").overview().await;
-        let leader = view.leader(GroupId::Shards(set)).and_then(|it| self.machine_of(it.node));
+        let leader =
+            view.leader(GroupId::Shards(set)).and_then(|leader| self.machine_of(leader.node));
         let machine = leader.unwrap_or_else(|| self.pick(&self.machines()));
+
         let mut others = self.machines();
         others.retain(|other| !Rc::ptr_eq(other, &machine));
-        others = if others.iter().any(|other| other.set().is_some_and(|it| it != set))
-            && self.chance(700)
-        {
-            others.into_iter().filter(|other| other.set() != Some(set)).collect()
+        if others.iter().any(|other| other.is_in_other_set(set)) && self.chance(700) {
+            others.retain(|other| other.set() != Some(set));
         } else {
-            self.some_of(others, 1, 6)
-        };
+            others = self.some_of(others, 1, 6);
+        }
+
         let check = async {
             // This transaction locks keys on one side of the cut, and cannot finish.
             let client = machine.client.borrow().clone();
-            let touch = join_all(client.iter().map(|it| self.workload.touch_accounts(it)));
+            let touch = join_all(client.iter().map(|client| self.workload.touch_accounts(client)));
             tokio::join!(touch, self.check_ready_nodes_serve(&machine, &others));
         };
-        self.partition(&machine, &others, (true, true), check).await;
+        self.partition(&machine, &others, Cut::Both, check).await;
     }
 
     /// Destroys the majority of the disks of a set, or all of a later set. The survivor may have been down for a while.
@@ -245,19 +258,20 @@ impl World {
         if count == 5 && self.chance(500) {
             lost.pop();
         }
+
         if set != FIRST_SET && self.chance(250) {
             lost.push(survivor);
         } else if self.chance(500) {
             tell(&format!("{survivor} is down"));
             survivor.crash().await;
             // The repair of another set makes configurations that the survivor misses.
-            let others =
-                self.machines().into_iter().filter(|it| it.set().is_some_and(|it| it != set));
+            let others = self.machines().into_iter().filter(|other| other.is_in_other_set(set));
             for machine in self.some_of(others.collect(), 1, 1) {
                 self.wipe(&machine).await;
                 sleep(DOWN_AFTER * 2 / 3).await;
             }
         }
+
         self.workload.end_history();
         tell(&format!("{} lose their disks", names(&lost)));
         self.lost_set.set(Some(set));

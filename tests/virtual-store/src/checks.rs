@@ -51,15 +51,20 @@ pub async fn retry<T, E>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> Resu
 impl World {
     /// Starts a client that is given one or two addresses.
     pub async fn remote_client(&self) -> RemoteClient {
-        let addrs: Vec<_> =
-            self.some_of(self.machines(), 1, 2).iter().map(|it| it.addr.clone()).collect();
+        let addrs: Vec<_> = self
+            .some_of(self.machines(), 1, 2)
+            .iter()
+            .map(|machine| machine.addr.clone())
+            .collect();
         let list = addrs.iter().map(Addr::as_str).collect::<Vec<_>>().join(",");
         let network = self.add_host(&format!("client{}", self.hosts().len()));
         let client = retry(async || Client::connect_over(Arc::clone(&network), &list).await).await;
         let client = client.expect("a healthy store admits a client");
+
         let workload = Rc::clone(&self.workload);
-        let clone = client.clone();
-        RemoteClient { addrs, client, task: spawn_local(async move { workload.run(clone).await }) }
+        let worker = client.clone();
+        let task = spawn_local(async move { workload.run(worker).await });
+        RemoteClient { addrs, client, task }
     }
 
     pub async fn write_constant_keys(&self, client: &Client, value_bytes: usize) {
@@ -76,6 +81,7 @@ impl World {
             remote.task.abort();
             *remote = self.remote_client().await;
         }
+
         let check = async |name: String, client: Client| {
             if let Err(error) = retry(async || self.workload.try_client(&client).await).await {
                 panic!("convergence: the client of {name} does not work: {error}");
@@ -93,6 +99,7 @@ impl World {
             let client = machine.client.borrow().clone().expect("a ready node has a client");
             check(machine.to_string(), client).await;
         };
+
         join_all(self.machines().into_iter().map(check_node)).await;
         check(format!("a program that knows {:?}", remote.addrs), remote.client.clone()).await;
     }
@@ -104,6 +111,7 @@ impl World {
         let lost_names = names(&victims);
         tell(&format!("the store must survive the crash of {lost_names}"));
         join_all(victims.iter().map(|victim| victim.crash())).await;
+
         let read = async || {
             self.workload.check(&client).await?;
             join_all(constant_keys().map(|key| client.get(key))).await.into_iter().collect()
@@ -113,6 +121,7 @@ impl World {
         });
         let lost = values.iter().filter(|value| value.is_none()).count();
         assert!(lost == 0 || self.has_lost_keys.get(), "{lost} constant keys are lost");
+
         self.check_safe_to_stop().await;
         for victim in &victims {
             self.start(victim);
@@ -123,14 +132,17 @@ impl World {
     async fn check_safe_to_stop(&self) {
         let admin = self.admin().await.expect("a node");
         let report = self.status().await;
-        let replies = report.groups.iter().flat_map(|(_, group)| &group.nodes);
-        for (node, status) in replies.filter_map(|(node, it)| Some((*node, it.as_ref().ok()?))) {
-            let remains =
-                |other| other != node && self.machine_of(other).is_some_and(|it| it.is_running());
+
+        for (node, reply) in report.groups.iter().flat_map(|(_, group)| &group.nodes) {
+            let Ok(status) = reply else { continue };
+            let remains = |other| {
+                other != *node && self.machine_of(other).is_some_and(|machine| machine.is_running())
+            };
             let consensus = &status.replica.consensus;
-            let is_safe = consensus.membership.iter().all(|it| it.is_quorum(remains));
+            let is_safe =
+                consensus.membership.iter().all(|membership| membership.is_quorum(remains));
             assert!(
-                is_safe || check_stop(admin.registry(), &report, node).is_err(),
+                is_safe || check_stop(admin.registry(), &report, *node).is_err(),
                 "truth: node {} is called safe to stop, but its group needs it",
                 node.0
             );
@@ -145,10 +157,11 @@ impl World {
     /// Requires each node that stays ready to serve the keys of each working group that it reaches, while
     /// `machine` is cut off from `others`. The keys are the accounts, which transactions lock.
     pub async fn check_ready_nodes_serve(&self, machine: &Rc<Machine>, others: &[Rc<Machine>]) {
-        let has = |all: &[Rc<Machine>], one: &Rc<Machine>| all.iter().any(|it| Rc::ptr_eq(it, one));
+        let is_other = |node: &Rc<Machine>| others.iter().any(|other| Rc::ptr_eq(other, node));
         let is_cut = |a: &Rc<Machine>, b: &Rc<Machine>| {
-            Rc::ptr_eq(a, machine) && has(others, b) || Rc::ptr_eq(b, machine) && has(others, a)
+            (Rc::ptr_eq(a, machine) && is_other(b)) || (Rc::ptr_eq(b, machine) && is_other(a))
         };
+
         sleep(SETTLE_TIME).await;
         let map = &self.shardmaster().await.map(None).await.expect("the first set has a majority");
         let check = async |node: Rc<Machine>| {
@@ -160,6 +173,7 @@ impl World {
             if !node.obstacles().await.is_empty() {
                 return;
             }
+
             let keys = self.workload.accounts().into_iter().filter(is_reached);
             let reads =
                 join_all(keys.map(async |key| retry(async || client.get(key.clone()).await).await));

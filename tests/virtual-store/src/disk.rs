@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
+    ops::Range,
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -25,11 +26,10 @@ use wal::{
 
 use crate::log::{Stream, VirtualLog};
 
-/// The range of the time for a sync, on a normal disk and on a slow one.
-const SYNC_LATENCY: [(Duration, Duration); 2] = [
-    (Duration::from_millis(1), Duration::from_millis(5)),
-    (Duration::from_millis(5), Duration::from_millis(40)),
-];
+/// The time for a sync on a normal disk.
+const NORMAL_LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(5);
+/// The time for a sync on a slow disk.
+const SLOW_LATENCY: Range<Duration> = Duration::from_millis(5)..Duration::from_millis(40);
 /// The share of disks that are slow, per mille.
 const SLOW_DISK_RATE: u64 = 250;
 /// The space of each subdirectory, unless the disk is full.
@@ -41,7 +41,7 @@ pub static INTERRUPTED_SYNCS: AtomicU64 = AtomicU64::new(0);
 /// The timing of a disk.
 pub struct Device {
     rng: Mutex<Rng>,
-    latency: (Duration, Duration),
+    latency: Range<Duration>,
     is_hung: watch::Sender<bool>,
 }
 
@@ -53,7 +53,7 @@ impl Device {
 
     /// Takes as long as one sync does.
     pub fn sync(&self) -> BoxFuture<'static, ()> {
-        let latency = sleep(self.rng.lock().unwrap().between(self.latency.0, self.latency.1));
+        let latency = sleep(self.rng.lock().unwrap().between(self.latency.start, self.latency.end));
         let mut is_hung = self.is_hung.subscribe();
         Box::pin(async move {
             latency.await;
@@ -84,7 +84,7 @@ pub struct Volume {
 
 impl Volume {
     pub fn empty(mut rng: Rng) -> Arc<Self> {
-        let latency = SYNC_LATENCY[usize::from(rng.chance(SLOW_DISK_RATE))];
+        let latency = if rng.chance(SLOW_DISK_RATE) { SLOW_LATENCY } else { NORMAL_LATENCY };
         let device = Device { rng: rng.into(), latency, is_hung: watch::Sender::new(false) };
         Self::new(Arc::new(device), BTreeMap::new(), Condition::Sound)
     }
@@ -98,8 +98,8 @@ impl Volume {
             device,
             condition: condition.into(),
             disks: disks.into(),
-            removed: <_>::default(),
-            streams: <_>::default(),
+            removed: Mutex::default(),
+            streams: Mutex::default(),
         };
         volume.set(condition);
         Arc::new(volume)
@@ -121,6 +121,7 @@ impl Volume {
         for disk in disks.values() {
             fail(disk, DiskOp::Sync);
         }
+
         for stream in self.streams.lock().unwrap().iter().filter_map(Weak::upgrade) {
             let mut stream = stream.lock().unwrap();
             if stream.has_batch {
@@ -128,9 +129,13 @@ impl Volume {
                 stream.log.submit();
             }
         }
+
         let seed = || self.device.rng.lock().unwrap().next_u64();
         let is_picked = || self.device.below(2) == 0;
-        for (name, disk) in self.removed.lock().unwrap().iter().filter(|_| is_picked()) {
+        for (name, disk) in self.removed.lock().unwrap().iter() {
+            if !is_picked() {
+                continue;
+            }
             let rest = disk.synced_copy();
             // The crash undoes some of these removals, because they are not synced.
             for file in &rest.list().unwrap() {
@@ -138,8 +143,11 @@ impl Volume {
             }
             disks.entry(name.clone()).or_insert(rest);
         }
-        for disk in disks.values().filter(|_| is_picked()) {
-            disk.garble_unsynced(seed());
+
+        for disk in disks.values() {
+            if is_picked() {
+                disk.garble_unsynced(seed());
+            }
         }
         let images = disks.into_iter().map(|(name, disk)| (name, disk.crash_image(seed())));
         Self::new(Arc::clone(&self.device), images.collect(), *self.condition.lock().unwrap())
@@ -169,7 +177,9 @@ fn apply(condition: Condition, disk: &SimDisk) {
     disk.clear_faults();
     disk.set_quota(Some(DIRECTORY_BYTES));
     match condition {
-        Condition::Full => disk.set_quota(disk.usage().map(|it| DIRECTORY_BYTES - it.free_bytes)),
+        Condition::Full => {
+            disk.set_quota(disk.usage().map(|usage| DIRECTORY_BYTES - usage.free_bytes));
+        }
         Condition::Unwritable => fail(disk, DiskOp::Write),
         Condition::Sound | Condition::Hung => {}
     }
@@ -191,18 +201,26 @@ impl Storage for Volume {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.removed.lock().unwrap().extend(self.disks.lock().unwrap().remove_entry(name));
+        if let Some(disk) = self.disks.lock().unwrap().remove(name) {
+            self.removed.lock().unwrap().insert(name.to_owned(), disk);
+        }
         Ok(())
     }
 
     /// The segments are small, so that they are reused.
     fn log_config(&self, _: GroupId) -> wal::Config {
-        wal::Config { inline: true, segment_bytes: 32 << 10, max_segments: 4, ..<_>::default() }
+        wal::Config {
+            inline: true,
+            segment_bytes: 32 << 10,
+            max_segments: 4,
+            ..wal::Config::default()
+        }
     }
 
     fn adapt(&self, replica: NodeStorage) -> NodeStorage {
         let stream = Arc::new(Mutex::new(Stream { log: replica.log, has_batch: false }));
         self.streams.lock().unwrap().push(Arc::downgrade(&stream));
+
         let wal = replica.wal.clone().expect("a log on disk");
         let device = Arc::clone(&self.device);
         let next = replica.recovered.0.0 + replica.recovered.1.len() as u64;
@@ -213,6 +231,7 @@ impl Storage for Volume {
             timer: None,
             unreported: next..next,
         });
+
         let snapshot_executor = SnapshotExecutor::Task(Arc::new(move || device.sync()));
         NodeStorage { log, snapshot_executor, ..replica }
     }

@@ -1,6 +1,6 @@
 //! Faults of links, processes, disks and clocks. Each lasts for a given time, and loses no disk.
 
-use std::{rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{ops::Range, rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use cluster::{Client, registry::FIRST_SET};
 use futures_util::future::join_all;
@@ -35,8 +35,36 @@ pub const OUTAGES: [Outage; 6] = [
     Outage::Disk(Condition::Unwritable),
 ];
 
+/// The directions in which a machine's links are cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cut {
+    Both,
+    /// The machine cannot send.
+    Outward,
+    /// The machine hears nothing.
+    Inward,
+}
+
+impl Cut {
+    /// Returns the links between `machine` and `hosts` that are cut, as pairs of sender and
+    /// receiver.
+    fn links<'a>(self, machine: &'a Machine, hosts: &'a [String]) -> Vec<(&'a str, &'a str)> {
+        let me = machine.addr.as_str();
+        let mut links = Vec::new();
+        for host in hosts.iter().filter(|host| *host != me) {
+            if self != Self::Inward {
+                links.push((me, host.as_str()));
+            }
+            if self != Self::Outward {
+                links.push((host.as_str(), me));
+            }
+        }
+        links
+    }
+}
+
 /// The range of the length of a whole set's outage. Every coordinator gives up before its end.
-const LONG_OUTAGE: (Duration, Duration) = (Duration::from_secs(21), Duration::from_secs(30));
+const LONG_OUTAGE: Range<Duration> = Duration::from_secs(21)..Duration::from_secs(30);
 /// The number of calls that one client starts just before such an outage.
 const CALLS_BEFORE_OUTAGE: usize = 12;
 
@@ -64,11 +92,14 @@ impl World {
         let victim = VICTIMS[variant % VICTIMS.len()];
         let outage = SET_OUTAGES[(variant + variant / VICTIMS.len()) % SET_OUTAGES.len()];
         let last_set = self.machines().iter().filter_map(|machine| machine.set()).max();
-        let set = last_set.filter(|_| victim != Victim::First).unwrap_or(FIRST_SET);
+        let set = match victim {
+            Victim::First => FIRST_SET,
+            Victim::Later | Victim::Leaving => last_set.unwrap_or(FIRST_SET),
+        };
         let victims = self.machines_of(Some(set));
         let mut users = self.outage_users(set).await;
 
-        let time = self.rng().between(LONG_OUTAGE.0, LONG_OUTAGE.1);
+        let time = self.rng().between(LONG_OUTAGE.start, LONG_OUTAGE.end);
         let fault = async {
             self.wait_up_to(100).await;
             let outages = victims.iter().map(|machine| self.outage(machine, outage, sleep(time)));
@@ -108,8 +139,8 @@ impl World {
             }
             _ => {
                 let others = self.some_of(self.machines(), 1, 6);
-                let (outward, inward) = self.pick(&[(true, true), (true, false), (false, true)]);
-                self.partition(&machine, &others, (outward, inward), end).await;
+                let cut = self.pick(&[Cut::Both, Cut::Outward, Cut::Inward]);
+                self.partition(&machine, &others, cut, end).await;
             }
         }
     }
@@ -125,7 +156,7 @@ impl World {
         let set_disk = |condition| machine.volume.borrow().set(condition);
         let is_cut = matches!(outage, Outage::Pause | Outage::Isolation);
         let hosts = if is_cut { self.hosts() } else { Vec::new() };
-        self.set_links(machine, &hosts, (true, true), true);
+        self.cut(machine, &hosts, Cut::Both);
         // An act of the operator may have stopped the process, and then also starts it.
         let must_restart =
             matches!(outage, Outage::PowerCut | Outage::CrashLoop) && machine.is_running();
@@ -135,12 +166,14 @@ impl World {
             Outage::Disk(condition) => set_disk(condition),
             _ => {}
         }
+
         tokio::select! {
             () = end => {}
             () = self.crash_loop(machine), if must_restart && matches!(outage, Outage::CrashLoop) => {}
         }
+
         tell(&format!("end of {outage:?} of {machine}"));
-        self.set_links(machine, &hosts, (true, true), false);
+        self.heal(machine, &hosts, Cut::Both);
         set_disk(Condition::Sound);
         if must_restart {
             sleep(Duration::from_millis(1)).await;
@@ -162,35 +195,33 @@ impl World {
         &self,
         machine: &Machine,
         others: &[Rc<Machine>],
-        directions: (bool, bool),
+        cut: Cut,
         end: impl Future<Output = ()>,
     ) {
-        let verb = match directions {
-            (true, true) => "is cut off from",
-            (true, false) => "cannot send to",
-            _ => "hears nothing from",
+        let verb = match cut {
+            Cut::Both => "is cut off from",
+            Cut::Outward => "cannot send to",
+            Cut::Inward => "hears nothing from",
         };
         tell(&format!("fault: {machine} {verb} {}", names(others)));
         let hosts: Vec<_> = others.iter().map(|other| other.addr.to_string()).collect();
-        self.set_links(machine, &hosts, directions, true);
+        self.cut(machine, &hosts, cut);
+
         end.await;
+
         tell(&format!("end of the partition of {machine}"));
-        self.set_links(machine, &hosts, directions, false);
+        self.heal(machine, &hosts, cut);
     }
 
-    fn set_links(
-        &self,
-        machine: &Machine,
-        hosts: &[String],
-        (outward, inward): (bool, bool),
-        is_cut: bool,
-    ) {
-        let me = machine.addr.as_str();
-        for host in hosts.iter().filter(|host| *host != me) {
-            let links = [outward.then_some((me, &**host)), inward.then_some((&**host, me))];
-            for (from, to) in links.into_iter().flatten() {
-                if is_cut { self.links.cut(from, to) } else { self.links.heal(from, to) }
-            }
+    fn cut(&self, machine: &Machine, hosts: &[String], cut: Cut) {
+        for (from, to) in cut.links(machine, hosts) {
+            self.links.cut(from, to);
+        }
+    }
+
+    fn heal(&self, machine: &Machine, hosts: &[String], cut: Cut) {
+        for (from, to) in cut.links(machine, hosts) {
+            self.links.heal(from, to);
         }
     }
 

@@ -46,7 +46,9 @@ impl Log for VirtualLog {
     }
 
     fn submit(&mut self) {
-        if !std::mem::replace(&mut self.stream.lock().unwrap().has_batch, true) {
+        let mut stream = self.stream.lock().unwrap();
+        if !stream.has_batch {
+            stream.has_batch = true;
             self.timer = Some(self.device.sync());
         }
     }
@@ -54,16 +56,19 @@ impl Log for VirtualLog {
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         let mut stream = self.stream.lock().unwrap();
         while self.timer.take_if(|timer| timer.poll_unpin(cx).is_ready()).is_some() {
-            if std::mem::take(&mut stream.has_batch) {
+            if stream.has_batch {
+                stream.has_batch = false;
                 stream.log.submit();
                 self.timer = Some(Box::pin(sleep(Duration::from_millis(IDLE_MARK_DELAY_MS))));
             } else {
                 self.wal.flush_mark();
             }
         }
+
         if self.unreported.is_empty() {
             self.unreported.end = ready!(stream.log.poll_durable(cx))?.0 + 1;
         }
+        // Report a random part of the durable records, and at least one.
         self.unreported.start += 1 + self.device.below(self.unreported.end - self.unreported.start);
         Poll::Ready(Ok(Lsn(self.unreported.start - 1)))
     }

@@ -47,8 +47,13 @@ pub struct Machine {
     pub client: RefCell<Option<Client>>,
     /// Whether the process has exited because its cluster has removed it.
     pub is_removed: Cell<bool>,
-    /// The process, and the sender of its SIGTERM.
-    process: RefCell<Option<(JoinHandle<()>, oneshot::Sender<()>)>>,
+    process: RefCell<Option<Process>>,
+}
+
+struct Process {
+    task: JoinHandle<()>,
+    /// Dropping this sends SIGTERM.
+    terminate: oneshot::Sender<()>,
 }
 
 impl Machine {
@@ -58,21 +63,20 @@ impl Machine {
         network: Arc<dyn Network>,
         volume: Arc<Volume>,
     ) -> Rc<Self> {
-        let (clock_error, client, is_removed, process) = <_>::default();
         Rc::new(Self {
             addr,
             zone: zone.into(),
             network,
             volume: volume.into(),
-            clock_error,
-            client,
-            is_removed,
-            process,
+            clock_error: Arc::new(AtomicI64::new(0)),
+            client: RefCell::new(None),
+            is_removed: Cell::new(false),
+            process: RefCell::new(None),
         })
     }
 
     pub fn is_running(&self) -> bool {
-        self.process.borrow().as_ref().is_some_and(|(task, _)| !task.is_finished())
+        self.process.borrow().as_ref().is_some_and(|process| !process.task.is_finished())
     }
 
     /// Returns whether the machine is in `zone`, or nobody has said where it is.
@@ -90,11 +94,17 @@ impl Machine {
         Some(self.volume.borrow().node_file()?.replicas.first()?.set())
     }
 
+    /// Returns whether the directory has replicas, but of another set than `set`.
+    pub fn is_in_other_set(&self, set: Gid) -> bool {
+        self.set().is_some_and(|own| own != set)
+    }
+
     /// Starts the process with `options`, unless it runs.
     pub fn start(self: &Rc<Self>, options: Config, workload: Rc<Workload>) {
         if self.is_running() {
             return;
         }
+
         let error = Arc::clone(&self.clock_error);
         let clock = move || match error.load(Relaxed) {
             ahead @ 0.. => SystemTime::now() + Duration::from_secs(ahead.unsigned_abs()),
@@ -108,10 +118,11 @@ impl Machine {
             clock: Arc::new(clock),
             ..options
         };
+
         self.is_removed.set(false);
         let (terminate, signal) = oneshot::channel();
         let task = spawn_local(Rc::clone(self).manage(config, workload, signal));
-        self.process.replace(Some((task, terminate)));
+        self.process.replace(Some(Process { task, terminate }));
     }
 
     async fn manage(
@@ -123,23 +134,29 @@ impl Machine {
         loop {
             let result = match Node::start(config.clone()).await {
                 Ok(mut node) => tokio::select! {
-                    result = node.wait() => result,
-                    () = self.serve(&workload) => unreachable!("a client works until it is stopped"),
-                    _ = &mut signal => return drop(node.shutdown().await),
-                },
+                                    result = node.wait() => result,
+                                    () = self.serve(&workload) => unreachable!("a client works until it is stopped"),
+                _ = &mut signal => {
+                                        let _ = node.shutdown().await;
+                                        return;
+                                    }
+                                },
                 Err(error) => Err(error),
             };
+
             self.client.take();
             match result {
                 Ok(()) | Err(NodeError::Retired(_) | NodeError::Displaced(_)) => {
                     self.is_removed.set(true);
-                    return tell(&format!("{self} exits, because it was removed"));
+                    tell(&format!("{self} exits, because it was removed"));
+                    return;
                 }
                 Err(error @ (NodeError::Disk(..) | NodeError::Open(_))) => {
                     trace(&format!("{self} exits: {error}"));
                 }
                 Err(error) => panic!("{self} exits: {error}"),
             }
+
             tokio::select! {
                 () = sleep(RESTART_DELAY) => {}
                 _ = &mut signal => return,
@@ -161,7 +178,7 @@ impl Machine {
 
     /// Stops the process with SIGTERM.
     pub async fn stop(&self) {
-        let Some((task, terminate)) = self.process.take() else { return };
+        let Some(Process { task, terminate }) = self.process.take() else { return };
         drop(terminate);
         drop(task.await);
         self.client.take();
@@ -185,8 +202,8 @@ impl Machine {
         self.volume.replace(next_volume);
         self.client.take();
         let process = self.process.take();
-        for (task, _) in &process {
-            task.abort();
+        if let Some(process) = &process {
+            process.task.abort();
         }
         sleep(Duration::from_millis(1)).await;
     }
@@ -198,11 +215,12 @@ impl Machine {
             sleep(PROBE_INTERVAL).await;
             let probe = Probe::ask(&self.network, &self.addr, &Hosted::ByRegistry).await;
             let Ok(probe @ Probe { registry: Some(registry), id, .. }) = &probe else { continue };
+
             let is_odd =
-                registry.set_of(*id).is_some_and(|it| registry.staying(it).count() % 2 == 1);
+                registry.set_of(*id).is_some_and(|set| registry.staying(set).count() % 2 == 1);
             let statuses = probe.replicas.iter().flat_map(|replica| &replica.status);
-            let mut memberships = statuses.flat_map(|it| &it.replica.consensus.membership);
-            if is_odd && memberships.any(|it| !it.is_voter(*id)) {
+            let mut memberships = statuses.flat_map(|status| &status.replica.consensus.membership);
+            if is_odd && memberships.any(|membership| !membership.is_voter(*id)) {
                 assert!(!probe.obstacles().await.is_empty(), "truth: {self} is a ready learner");
             }
         }
@@ -217,7 +235,9 @@ impl Machine {
             Ok(probe) => probe.obstacles().await,
             Err(cause) => vec![cause],
         };
-        obstacles.extend(client_obstacle(&client).await);
+        if let Some(obstacle) = client_obstacle(&client).await {
+            obstacles.push(obstacle);
+        }
         obstacles
     }
 }

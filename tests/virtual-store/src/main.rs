@@ -38,6 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         eprintln!("{}at {:.3} s: {panic}", event_log::story(), event_log::now().as_secs_f64());
         process::exit(1);
     }));
+
     let arguments: Vec<String> = env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["--seed", seed] | ["--seed", seed, "--trace"] => {

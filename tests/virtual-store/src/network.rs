@@ -21,24 +21,28 @@ use crate::event_log::hash;
 const UNUSUAL_RATE: u64 = 30;
 
 /// The network as one host sees it.
-pub struct HashedNetwork(pub FaultyNetwork, pub Mutex<Rng>);
+pub struct HashedNetwork {
+    pub inner: FaultyNetwork,
+    pub rng: Mutex<Rng>,
+}
 
 impl HashedNetwork {
     fn rng(&self) -> Rng {
-        Rng::new(self.1.lock().unwrap().next_u64())
+        Rng::new(self.rng.lock().unwrap().next_u64())
     }
 }
 
 impl Network for HashedNetwork {
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async {
-            Ok(Box::new(HashedListener(self.0.listen(addr).await?, self.rng())) as _)
+            let inner = self.inner.listen(addr).await?;
+            Ok(Box::new(HashedListener { inner, rng: self.rng() }) as Box<dyn Listener>)
         })
     }
 
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
         Box::pin(async {
-            match self.0.connect(addr).await {
+            match self.inner.connect(addr).await {
                 // The name of a host may be unknown while the host is down.
                 Err(_) if self.rng().chance(UNUSUAL_RATE) => Err(ErrorKind::NotFound.into()),
                 result => Ok(HashedStream::wrap(result?, self.rng())),
@@ -47,19 +51,22 @@ impl Network for HashedNetwork {
     }
 }
 
-struct HashedListener(Box<dyn Listener>, Rng);
+struct HashedListener {
+    inner: Box<dyn Listener>,
+    rng: Rng,
+}
 
 impl Listener for HashedListener {
     fn addr(&self) -> Addr {
-        self.0.addr()
+        self.inner.addr()
     }
 
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Connection>> {
         Box::pin(async {
-            if self.1.chance(UNUSUAL_RATE) {
+            if self.rng.chance(UNUSUAL_RATE) {
                 return Err(ErrorKind::ConnectionAborted.into());
             }
-            Ok(HashedStream::wrap(self.0.accept().await?, self.1.fork(1)))
+            Ok(HashedStream::wrap(self.inner.accept().await?, self.rng.fork(1)))
         })
     }
 }
@@ -104,6 +111,7 @@ impl AsyncRead for HashedStream {
         let limit = ready!(self.poll_limit(cx, buf.remaining()));
         let mut part = ReadBuf::new(buf.initialize_unfilled_to(limit));
         ready!(Pin::new(&mut self.inner).poll_read(cx, &mut part))?;
+
         hash(part.filled());
         let count = part.filled().len();
         self.has_read |= count > 0;

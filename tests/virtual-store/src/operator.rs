@@ -54,44 +54,40 @@ impl World {
                 last = report.summary();
                 tell(&format!("status: {last}"));
             }
+
             let (advice, others): (Vec<&str>, Vec<&str>) = last
                 .split("; ")
-                .partition(|it| PLACEMENT_ADVICE.iter().any(|key| it.contains(key)));
+                .partition(|sentence| PLACEMENT_ADVICE.iter().any(|key| sentence.contains(key)));
             let repair = self.named_step(&others);
             let mending = self.named_step(&advice);
-            // Enough spares are about to form a set.
-            let is_at_rest = !report.is_changing
-                && report.idle.len() < self.placement.replicas
-                && repair.is_none();
-            let members = report.groups.iter().flat_map(|(_, it)| &it.nodes).map(|(node, _)| *node);
-            let listed: Vec<_> = members.chain(report.idle.iter().map(|it| it.node)).collect();
-            // A process that is not listed is about to register, or to learn of its removal.
-            let is_listed = |it: &Rc<Machine>| it.node().is_some_and(|node| listed.contains(&node));
-            let is_settled = report.health.0 == HealthLevel::Healthy
-                && is_at_rest
-                && self.machines().iter().all(is_listed);
-            if is_settled {
+            let is_settled = repair.is_none() && self.is_at_rest(&report);
+            let step = if is_settled {
                 self.check_placement(&report, mending.is_some());
-            }
-            // Even a careless operator wants to survive one failure.
-            let is_fragile = report.tolerance.is_some_and(|it| it.nodes == 0);
-            let mending =
-                mending.filter(|_| is_settled && (self.placement.is_mended || is_fragile));
-            if is_settled && mending.is_none() {
-                return report;
-            }
-            let step = repair.or(mending);
+                // Even a careless operator wants to survive one failure.
+                let is_fragile = report.tolerance.is_some_and(|tolerance| tolerance.nodes == 0);
+                let wants_to_mend = self.placement.is_mended || is_fragile;
+                if mending.is_none() || !wants_to_mend {
+                    return report;
+                }
+                mending
+            } else {
+                repair
+            };
             assert!(start.elapsed() < CONVERGENCE_TIME, "convergence: the store stays {last}");
-            named_since = step.as_ref().map(|_| named_since.unwrap_or_else(Instant::now));
+
+            if step.is_none() {
+                named_since = None;
+            }
             if let Some(step) = step
-                && named_since.take_if(|since| since.elapsed() >= PATIENCE).is_some()
+                && named_since.get_or_insert_with(Instant::now).elapsed() >= PATIENCE
             {
+                named_since = None;
                 self.take_step(step).await;
                 // A poor placement can take many steps, and each is a change of its own.
                 if is_settled {
                     self.placement.mending_steps.update(|count| count + 1);
                     start = Instant::now();
-                    mending_steps = mending_steps + 1;
+                    mending_steps += 1;
                     let limit = MENDING_STEPS_PER_MACHINE * self.machines().len();
                     assert!(mending_steps <= limit, "placement: the steps do not mend it: {last}");
                 }
@@ -100,37 +96,62 @@ impl World {
         }
     }
 
+    /// Returns whether the store is healthy, and is not about to change by itself.
+    fn is_at_rest(&self, report: &Report) -> bool {
+        // Enough spares are about to form a set.
+        let has_enough_spares = report.idle.len() >= self.placement.replicas;
+        if report.health.0 != HealthLevel::Healthy || report.is_changing || has_enough_spares {
+            return false;
+        }
+
+        // A process that is not listed is about to register, or to learn of its removal.
+        let members =
+            report.groups.iter().flat_map(|(_, group)| &group.nodes).map(|(node, _)| *node);
+        let listed: Vec<_> = members.chain(report.idle.iter().map(|idle| idle.node)).collect();
+        self.machines()
+            .iter()
+            .all(|machine| machine.node().is_some_and(|node| listed.contains(&node)))
+    }
+
     /// Returns the first step in `sentences` that is possible.
     fn named_step(&self, sentences: &[&str]) -> Option<Step> {
-        let stopped = |node| self.machine_of(node).filter(|machine| !machine.is_running());
         // A store that cannot be reached at all needs no advice.
-        if sentences.iter().any(|it| it.contains("cannot reach a node")) {
-            return self.machines().into_iter().find(|it| !it.is_running()).map(Step::Start);
+        if sentences.iter().any(|sentence| sentence.contains("cannot reach a node")) {
+            return self
+                .machines()
+                .into_iter()
+                .find(|machine| !machine.is_running())
+                .map(Step::Start);
         }
-        sentences.iter().find_map(|sentence| {
-            let to_start = match sentence.split_once(": start ") {
-                Some((subject, rest)) if rest.starts_with("it again") => {
-                    numbers(subject).last().copied().into_iter().collect()
-                }
-                Some((_, rest)) => numbers(rest),
-                None => Vec::new(),
-            };
-            if let Some(machine) = to_start.into_iter().map(NodeId).find_map(stopped) {
-                Some(Step::Start(machine))
-            } else if sentence.contains("if the disks are lost") {
-                let set = Gid(numbers(sentence)[0].into());
-                (self.lost_set.get() == Some(set)).then_some(Step::Recover(set))
-            } else if sentence.contains("add a node") || sentence.contains("add nodes") {
-                let zones = sentence.split_once("other than ").unwrap_or_default().1;
-                let zones = zones.split(',').next()?.split(" and ");
-                Some(Step::AddNode(zones.map(str::to_owned).collect()))
-            } else if let Some(text) = sentence.strip_suffix(" with --zone") {
-                self.machine_of(NodeId(*numbers(text).last()?)).map(Step::GiveZone)
-            } else {
-                let (_, rest) = sentence.split_once("`synod node remove ")?;
-                Some(Step::Remove(NodeId(numbers(rest)[0])))
+        sentences.iter().find_map(|sentence| self.step_in(sentence))
+    }
+
+    /// Returns the step that `sentence` names, if that step is possible.
+    fn step_in(&self, sentence: &str) -> Option<Step> {
+        let to_start = match sentence.split_once(": start ") {
+            Some((subject, rest)) if rest.starts_with("it again") => {
+                numbers(subject).last().copied().into_iter().collect()
             }
-        })
+            Some((_, rest)) => numbers(rest),
+            None => Vec::new(),
+        };
+        let stopped = |node| self.machine_of(node).filter(|machine| !machine.is_running());
+
+        if let Some(machine) = to_start.into_iter().map(NodeId).find_map(stopped) {
+            Some(Step::Start(machine))
+        } else if sentence.contains("if the disks are lost") {
+            let set = Gid(numbers(sentence)[0].into());
+            (self.lost_set.get() == Some(set)).then_some(Step::Recover(set))
+        } else if sentence.contains("add a node") || sentence.contains("add nodes") {
+            let (_, rest) = sentence.split_once("other than ").unwrap_or_default();
+            let zones = rest.split(',').next()?.split(" and ");
+            Some(Step::AddNode(zones.map(str::to_owned).collect()))
+        } else if let Some(text) = sentence.strip_suffix(" with --zone") {
+            self.machine_of(NodeId(*numbers(text).last()?)).map(Step::GiveZone)
+        } else {
+            let (_, rest) = sentence.split_once("`synod node remove ")?;
+            Some(Step::Remove(NodeId(numbers(rest)[0])))
+        }
     }
 
     async fn take_step(&self, step: Step) {
@@ -153,22 +174,29 @@ impl World {
                 let result = self.admin().await.expect("a node").remove(node).await;
                 tell(&format!("the operator removes node {}: {result:?}", node.0));
             }
-            Step::Recover(set) => {
-                self.lost_set.set(None);
-                let has_data = |it: &Machine| StoppedNode::open(it.volume.borrow().clone()).is_ok();
-                let machines = self.machines_of(Some(set));
-                for machine in &machines {
-                    machine.stop().await;
-                    machine.crash().await;
-                }
-                match machines.iter().find(|machine| has_data(machine)) {
-                    Some(survivor) => self.recover(survivor).await,
-                    None => self.give_up(set).await,
-                }
-                for machine in &machines {
-                    self.start(machine);
-                }
-            }
+            Step::Recover(set) => self.recover_set(set).await,
+        }
+    }
+
+    /// Stops the machines of a set that has lost its majority, and recovers the set from a
+    /// survivor. Gives the set up if there is no survivor.
+    async fn recover_set(&self, set: Gid) {
+        self.lost_set.set(None);
+        let machines = self.machines_of(Some(set));
+        for machine in &machines {
+            machine.stop().await;
+            machine.crash().await;
+        }
+
+        let has_data =
+            |machine: &Machine| StoppedNode::open(machine.volume.borrow().clone()).is_ok();
+        match machines.iter().find(|machine| has_data(machine)) {
+            Some(survivor) => self.recover(survivor).await,
+            None => self.give_up(set).await,
+        }
+
+        for machine in &machines {
+            self.start(machine);
         }
     }
 
@@ -202,5 +230,7 @@ impl World {
 }
 
 fn numbers(text: &str) -> Vec<u16> {
-    text.split(|letter: char| !letter.is_ascii_digit()).filter_map(|it| it.parse().ok()).collect()
+    text.split(|letter: char| !letter.is_ascii_digit())
+        .filter_map(|digits| digits.parse().ok())
+        .collect()
 }

@@ -21,8 +21,10 @@ pub struct Placement {
     pub is_mended: bool,
     /// How often the operator has followed that advice.
     pub mending_steps: Cell<u64>,
-    /// How often a check has crashed a whole zone, and how often two nodes of one set.
-    pub losses: Cell<(u64, u64)>,
+    /// How often a check has crashed a whole zone.
+    pub zone_losses: Cell<u64>,
+    /// How often a check has crashed two nodes of one set.
+    pub double_losses: Cell<u64>,
 }
 
 impl Placement {
@@ -32,6 +34,7 @@ impl Placement {
             5 => [3, 4, 5, 5, 6, 6, 6, 10][rng.below(8) as usize],
             _ => nodes,
         };
+
         let kind = rng.below(3);
         let mut first_zones: Vec<_> = (0..nodes)
             .map(|index| match kind {
@@ -41,10 +44,16 @@ impl Placement {
             })
             .collect();
         first_zones.sort_by_cached_key(|_| rng.next_u64());
-        let is_balanced = kind == 1 && nodes >= replicas;
-        let is_mended = rng.chance(700);
-        let (mending_steps, losses) = <_>::default();
-        Self { replicas, first_zones, is_balanced, is_mended, mending_steps, losses }
+
+        Self {
+            replicas,
+            first_zones,
+            is_balanced: kind == 1 && nodes >= replicas,
+            is_mended: rng.chance(700),
+            mending_steps: Cell::new(0),
+            zone_losses: Cell::new(0),
+            double_losses: Cell::new(0),
+        }
     }
 
     fn has_zones(&self) -> bool {
@@ -67,25 +76,31 @@ impl World {
         let replies = report.groups.iter().flat_map(|(_, group)| &group.nodes);
         let statuses = replies.flat_map(|(_, status)| status);
         let memberships = statuses.flat_map(|status| &status.replica.consensus.membership);
-        let groups: Vec<_> =
-            memberships.map(|it| it.voters.keys().copied().collect::<Vec<_>>()).collect();
+        let groups: Vec<_> = memberships
+            .map(|membership| membership.voters.keys().copied().collect::<Vec<_>>())
+            .collect();
+
         let survives = |zone: &str| {
-            let is_outside =
-                |node: &&NodeId| self.machine_of(**node).is_some_and(|it| !it.may_be_in(zone));
+            let is_outside = |node: &&NodeId| {
+                self.machine_of(**node).is_some_and(|machine| !machine.may_be_in(zone))
+            };
             groups.iter().all(|voters| 2 * voters.iter().filter(is_outside).count() > voters.len())
         };
         let nodes = groups.iter().map(|voters| (voters.len() - 1) / 2).min().expect("a group");
         let survives_zone = ZONES.into_iter().all(survives);
+
         let summary = report.summary();
         let claim = claim(report);
         assert!(
             claim.nodes <= nodes && (claim.zones == 0 || survives_zone),
             "truth: the voters are {groups:?}, but the store is {summary}"
         );
-        let wants_zone = self.machines().iter().any(|it| !it.zone.get().is_empty());
+
+        let wants_zone = self.machines().iter().any(|machine| !machine.zone.get().is_empty());
+        let is_as_asked =
+            claim.nodes == self.placement.replicas / 2 && (claim.zones > 0 || !wants_zone);
         assert!(
-            has_advice
-                || claim.nodes == self.placement.replicas / 2 && (claim.zones > 0 || !wants_zone),
+            has_advice || is_as_asked,
             "placement: the voters are {groups:?}, but no step is named: {summary}"
         );
     }
@@ -95,22 +110,25 @@ impl World {
     pub fn tolerated_victims(&self, report: &Report) -> Vec<Rc<Machine>> {
         let claim = claim(report);
         let count = self.machines().len();
-        let (zone_losses, double_losses) = self.placement.losses.get();
         let mut machines = self.some_of(self.machines(), count, count);
         machines.retain(|machine| machine.set().is_some());
+
         if claim.zones > 0 && self.chance(500) {
-            let mut zones = machines.iter().map(|it| it.zone.get());
+            let mut zones = machines.iter().map(|machine| machine.zone.get());
             let zone = zones.find(|zone| !zone.is_empty()).expect("a node has a zone");
-            self.placement.losses.set((zone_losses + 1, double_losses));
-            return self.machines().into_iter().filter(|it| it.may_be_in(zone)).collect();
+            self.placement.zone_losses.update(|count| count + 1);
+            return self.machines().into_iter().filter(|machine| machine.may_be_in(zone)).collect();
         }
+
         // If any loss is fatal, it is one in the smallest set.
         let sets = machines.iter().map(|machine| machine.set());
         let set = sets.min_by_key(|set| self.machines_of(*set).len()).expect("a set");
         machines.retain(|machine| machine.set() == set);
         // A healthy store of three nodes or more survives one, whatever else it claims.
         machines.truncate(claim.nodes.max(1));
-        self.placement.losses.set((zone_losses, double_losses + u64::from(machines.len() > 1)));
+        if machines.len() > 1 {
+            self.placement.double_losses.update(|count| count + 1);
+        }
         machines
     }
 }

@@ -52,6 +52,7 @@ pub fn run(seed: u64) -> Result<(), Box<dyn Error>> {
             |out| write!(out, "{:>8.3}", now().as_secs_f64());
         tracing_subscriber::fmt().with_ansi(false).with_timer(time).init();
     }
+
     // One host runs everything, so time jumps from event to event. It only provides the time of day.
     let mut sim = turmoil::Builder::new()
         .epoch(UNIX_EPOCH)
@@ -70,46 +71,10 @@ pub fn run(seed: u64) -> Result<(), Box<dyn Error>> {
 }
 
 async fn run_episodes(seed: u64) {
-    let mut rng = Rng::new(seed).fork(0x51_0D);
+    let rng = Rng::new(seed).fork(0x51_0D);
     // Successive seeds begin with different acts, each in a store in which most can go wrong.
     let first = ACTS[seed as usize % ACTS.len()];
-    let nodes = match first {
-        Act::Remove | Act::CutLinks | Act::MountLate | Act::LoseMajority => 6,
-        Act::MoveAddresses => 4,
-        _ => [3, 3, 4, 4, 6, 7][rng.below(6) as usize],
-    };
-    // With five replicas there is mostly one set, and it would survive a disk that is replaced too early.
-    let mut draws = rng.fork(3);
-    let has_five = draws.chance(if nodes == 6 { 150 } else { 500 }) && first != Act::ReplaceDisks;
-    let replicas = if has_five { 5 } else { 3 };
-    let placement = Placement::draw(&mut draws, nodes, replicas);
-    let zones = placement.first_zones.clone();
-    tell(&format!("{replicas} replicas, on machines in the zones {zones:?}"));
-    // The keys of a large store do not fit into one group.
-    let is_large =
-        zones.len() >= 2 * replicas && rng.chance(if first == Act::Remove { 800 } else { 150 });
-    let options = Config {
-        replicas: Some(replicas),
-        down_after: DOWN_AFTER,
-        leader_lease: rng.chance(250),
-        quota_bytes: QUOTA_BYTES as u64,
-        snapshot_bytes: if is_large { 256 << 10 } else { 16 << 10 },
-        ..Config::new("")
-    };
-    let world = World::new(options, placement, rng);
-    let machines: Vec<_> =
-        zones.iter().map(|zone| world.add_machine(zone, world.empty_volume())).collect();
-    world.update_join();
-    for machine in &machines {
-        world.start(machine);
-    }
-    let report = world.converge().await;
-    let Placement { is_balanced, mending_steps, .. } = &world.placement;
-    let is_spread = mending_steps.get() == 0 && report.tolerance.is_some_and(|it| it.zones > 0);
-    assert!(is_spread || !is_balanced, "placement: the founding has not used the zones");
-    world.update_join();
-    let value_bytes = if is_large { QUOTA_BYTES * 11 / 10 / CONSTANT_KEYS } else { 10 };
-    world.write_constant_keys(&world.operator_client().await, value_bytes).await;
+    let world = found_store(first, rng).await;
     let mut remote = world.remote_client().await;
     let mut users = world.random_users().await;
 
@@ -124,23 +89,76 @@ async fn run_episodes(seed: u64) {
         }
         end_episode(&world, &mut remote, &mut users).await;
     }
+
     // With one set, no group would be left to wait for the other.
     let has_long_outage = (seed + 1).is_multiple_of(SEEDS_PER_LONG_OUTAGE)
-        && world.machines().iter().any(|it| it.set() > Some(FIRST_SET));
+        && world.machines().iter().any(|machine| machine.set().is_some_and(|set| set > FIRST_SET));
     if has_long_outage {
         tell("last episode: a long outage");
         world.check_gateway_rules().await;
         world.long_outage(&remote.client, (seed / SEEDS_PER_LONG_OUTAGE) as usize).await;
         end_episode(&world, &mut remote, &mut users).await;
     }
+
     world.workload.end_history();
     print_summary(seed, &world, has_long_outage);
 }
 
+/// Draws a store that suits the `first` act, starts it, and writes its constant keys.
+async fn found_store(first: Act, mut rng: Rng) -> World {
+    let nodes = match first {
+        Act::Remove | Act::CutLinks | Act::MountLate | Act::LoseMajority => 6,
+        Act::MoveAddresses => 4,
+        _ => [3, 3, 4, 4, 6, 7][rng.below(6) as usize],
+    };
+    // With five replicas there is mostly one set, and it would survive a disk that is replaced too
+    // early.
+    let mut draws = rng.fork(3);
+    let has_five = draws.chance(if nodes == 6 { 150 } else { 500 }) && first != Act::ReplaceDisks;
+    let replicas = if has_five { 5 } else { 3 };
+    let placement = Placement::draw(&mut draws, nodes, replicas);
+    let zones = placement.first_zones.clone();
+    tell(&format!("{replicas} replicas, on machines in the zones {zones:?}"));
+
+    // The keys of a large store do not fit into one group.
+    let is_large =
+        zones.len() >= 2 * replicas && rng.chance(if first == Act::Remove { 800 } else { 150 });
+    let options = Config {
+        replicas: Some(replicas),
+        down_after: DOWN_AFTER,
+        leader_lease: rng.chance(250),
+        quota_bytes: QUOTA_BYTES as u64,
+        snapshot_bytes: if is_large { 256 << 10 } else { 16 << 10 },
+        ..Config::new("")
+    };
+
+    let world = World::new(options, placement, rng);
+    let machines: Vec<_> =
+        zones.iter().map(|zone| world.add_machine(zone, world.empty_volume())).collect();
+    world.update_join();
+    for machine in &machines {
+        world.start(machine);
+    }
+
+    let report = world.converge().await;
+    let survives_zone = report.tolerance.is_some_and(|tolerance| tolerance.zones > 0);
+    let is_spread = world.placement.mending_steps.get() == 0 && survives_zone;
+    assert!(
+        is_spread || !world.placement.is_balanced,
+        "placement: the founding has not used the zones"
+    );
+    world.update_join();
+
+    let value_bytes = if is_large { QUOTA_BYTES * 11 / 10 / CONSTANT_KEYS } else { 10 };
+    world.write_constant_keys(&world.operator_client().await, value_bytes).await;
+    world
+}
+
 /// Prints the hash of a run, and how often it has reached each rare state.
 fn print_summary(seed: u64, world: &World, has_long_outage: bool) {
-    let Placement { mending_steps, losses, .. } = &world.placement;
-    let (acknowledged, unknown) = world.workload.counts.get();
+    let Placement { mending_steps, zone_losses, double_losses, .. } = &world.placement;
+    let acknowledged = world.workload.acknowledged.get();
+    let unknown = world.workload.unknown.get();
     println!(
         "seed {seed} hash {:016x} seconds {} acknowledged {acknowledged} unknown {unknown} gateway_commits {} interrupted_syncs {} long_outages {} mending_steps {} zone_losses {} double_losses {}",
         HASH.load(Relaxed),
@@ -149,8 +167,8 @@ fn print_summary(seed: u64, world: &World, has_long_outage: bool) {
         INTERRUPTED_SYNCS.load(Relaxed),
         u8::from(has_long_outage),
         mending_steps.get(),
-        losses.get().0,
-        losses.get().1,
+        zone_losses.get(),
+        double_losses.get(),
     );
 }
 
@@ -172,6 +190,7 @@ async fn disturb(world: &World, act: Act) {
         _ if act.allows_faults() => world.pick(&[0, 0, 1, 2]),
         _ => 0,
     };
+
     let loses_disk = matches!(act, Act::Remove | Act::Wipe | Act::ReplaceDisks | Act::MountLate);
     let fault = async |_| {
         world.wait_up_to(if act == Act::Add { 14_000 } else { 4000 }).await;
@@ -186,12 +205,18 @@ async fn disturb(world: &World, act: Act) {
 ///
 /// A dependency update could break either override and make runs nondeterministic.
 async fn check_overrides() -> Result<(), Box<dyn Error>> {
-    let start = (Instant::now(), tokio::time::Instant::now().into_std());
-    sleep(Duration::from_millis(7)).await;
-    let elapsed = (start.0.elapsed(), start.1.elapsed());
-    if start.0 != start.1 || elapsed.0 != elapsed.1 || elapsed.0 != Duration::from_millis(7) {
+    const PAUSE: Duration = Duration::from_millis(7);
+    let real_start = Instant::now();
+    let simulated_start = tokio::time::Instant::now().into_std();
+    sleep(PAUSE).await;
+    let real_time = real_start.elapsed();
+    let simulated_time = simulated_start.elapsed();
+    if real_start != simulated_start || real_time != simulated_time || real_time != PAUSE {
+        let start = (real_start, simulated_start);
+        let elapsed = (real_time, simulated_time);
         return Err(format!("the clock is not simulated: {start:?}, {elapsed:?}").into());
     }
+
     hash(std::hash::RandomState::new().hash_one(0_u64));
     Ok(())
 }

@@ -43,8 +43,10 @@ const CLOCK_SLACK: Duration = Duration::from_secs(5);
 pub struct Workload {
     epoch: RefCell<Rc<Epoch>>,
     rng: RefCell<Rng>,
-    /// The operations of all checked histories: those that were acknowledged, and those of unknown outcome.
-    pub counts: Cell<(u64, u64)>,
+    /// The acknowledged operations in all checked histories.
+    pub acknowledged: Cell<u64>,
+    /// The operations of unknown outcome in all checked histories.
+    pub unknown: Cell<u64>,
     /// The committed transactions in all checked histories of the gateways' users.
     pub gateway_commits: Cell<u64>,
 }
@@ -56,10 +58,16 @@ struct Epoch {
     is_checked: Cell<bool>,
     history: RefCell<History>,
     lists: Rc<Lists>,
-    /// The transfers that were acknowledged, and those that were begun and have not failed.
-    transfers: Cell<(i64, i64)>,
-    /// The keys that expire, each with the time before it was written.
-    expiring: RefCell<Vec<(Bytes, Duration)>>,
+    acknowledged_transfers: Cell<i64>,
+    /// The transfers that were begun and have not failed.
+    begun_transfers: Cell<i64>,
+    expiring: RefCell<Vec<ExpiringKey>>,
+}
+
+struct ExpiringKey {
+    key: Bytes,
+    /// The time just before the key was written.
+    written_at: Duration,
 }
 
 impl Workload {
@@ -67,7 +75,8 @@ impl Workload {
         Self {
             epoch: Epoch::new(0).into(),
             rng: rng.into(),
-            counts: Cell::default(),
+            acknowledged: Cell::default(),
+            unknown: Cell::default(),
             gateway_commits: Cell::default(),
         }
     }
@@ -92,11 +101,15 @@ impl Workload {
                 match rng.below(10) {
                     0..5 => {
                         let action = epoch.history.borrow().random_action(id, &MIX, &mut rng);
-                        drop(epoch.execute(id, &client, action).await);
+                        let _ = epoch.execute(id, &client, action).await;
                     }
-                    5..7 => drop(epoch.transfer(&client, &mut rng).await),
+                    5..7 => {
+                        let _ = epoch.transfer(&client, &mut rng).await;
+                    }
                     7 => self.run_concurrently(&client, 2).await,
-                    8 => drop(epoch.audit(&client).await),
+                    8 => {
+                        let _ = epoch.audit(&client).await;
+                    }
                     _ => epoch.try_expiry(&client, &mut rng).await,
                 }
                 sleep(rng.between(Duration::ZERO, MAX_PAUSE)).await;
@@ -114,9 +127,15 @@ impl Workload {
             match rng.below(8) {
                 0..2 => epoch.exceed_size_limit(client, delay, rng).await,
                 // A dropped transfer stays counted as begun, like one whose outcome is unknown.
-                2..4 => drop(timeout(delay, epoch.transfer(client, rng)).await),
-                4 => drop(timeout(delay / 8, client.put(scratch_key(rng), "value")).await),
-                _ => drop(epoch.transfer(client, rng).await),
+                2..4 => {
+                    let _ = timeout(delay, epoch.transfer(client, rng)).await;
+                }
+                4 => {
+                    let _ = timeout(delay / 8, client.put(scratch_key(rng), "value")).await;
+                }
+                _ => {
+                    let _ = epoch.transfer(client, rng).await;
+                }
             }
         };
         join_all((0..count).map(call)).await;
@@ -157,12 +176,15 @@ impl Workload {
         }
         epoch.audit(client).await?;
         epoch.lists.read_and_check(client).await?;
+
         let history = epoch.history.borrow();
         let mut operations = history.operations();
         assert_linearizable(&operations);
+
         // The reads may lack what was acknowledged meanwhile.
-        for operation in operations.iter_mut().filter(|it| it.return_time >= Some(before)) {
-            if matches!(operation.outcome, Completion::Ok(_)) {
+        for operation in &mut operations {
+            let is_late = operation.return_time.is_some_and(|time| time >= before);
+            if is_late && matches!(operation.outcome, Completion::Ok(_)) {
                 operation.outcome = Completion::Unknown;
                 operation.return_time = None;
             }
@@ -178,8 +200,10 @@ impl Workload {
         if epoch.is_checked.replace(false) {
             let operations = epoch.history.borrow().operations();
             assert_linearizable(&operations);
-            let unknown = operations.iter().filter(|it| it.return_time.is_none()).count() as u64;
-            self.counts.update(|sum| (sum.0 + count_acknowledged(&operations), sum.1 + unknown));
+            let unknown =
+                operations.iter().filter(|operation| operation.return_time.is_none()).count();
+            self.acknowledged.update(|sum| sum + count_acknowledged(&operations));
+            self.unknown.update(|sum| sum + unknown as u64);
             self.gateway_commits.update(|sum| sum + epoch.lists.finish());
         }
     }
@@ -211,8 +235,11 @@ impl Epoch {
         trace(&format!("client {id} begins {action:?}"));
         self.history.borrow_mut().begin(id, now().as_nanos() as u64, action.clone());
         let result = self.perform(client, action).await;
+
         let outcome: OperationResult = match &result {
-            Ok((value, version)) => (Completion::Ok(value.clone()), version.map(|it| it.0)),
+            Ok((value, version)) => {
+                (Completion::Ok(value.clone()), version.map(|version| version.0))
+            }
             Err(error) if error.is_outcome_unknown() => (Completion::Unknown, None),
             Err(_) => (Completion::Fail, None),
         };
@@ -251,8 +278,9 @@ impl Epoch {
 
     /// Moves money between two accounts, and counts that in the same transaction. All balances start at 0.
     async fn transfer(&self, client: &Client, rng: &mut Rng) -> Result<(), Error> {
-        let accounts = Vec::from_iter(self.accounts());
-        let [from, to] = [(); 2].map(|()| &accounts[rng.below(ACCOUNTS) as usize]);
+        let accounts: Vec<_> = self.accounts().collect();
+        let from = &accounts[rng.below(ACCOUNTS) as usize];
+        let to = &accounts[rng.below(ACCOUNTS) as usize];
         let should_lock = rng.chance(500);
         let body = |txn: Txn| async move {
             let balance = number(if should_lock {
@@ -265,12 +293,14 @@ impl Epoch {
             txn.add(self.key("transfers"), 1, ANY_BALANCE);
             Ok(())
         };
-        self.transfers.update(|(acknowledged, begun)| (acknowledged, begun + 1));
+
+        self.begun_transfers.update(|count| count + 1);
         let result = client.transaction(body).await;
-        self.transfers.update(|(acknowledged, begun)| match &result {
-            Ok(()) => (acknowledged + 1, begun),
-            Err(error) => (acknowledged, begun - i64::from(!error.is_outcome_unknown())),
-        });
+        match &result {
+            Ok(()) => self.acknowledged_transfers.update(|count| count + 1),
+            Err(error) if error.is_outcome_unknown() => {}
+            Err(_) => self.begun_transfers.update(|count| count - 1),
+        }
         result
     }
 
@@ -295,11 +325,12 @@ impl Epoch {
 
     /// Checks that the balances add up to 0, and that each transfer has counted once.
     async fn audit(&self, client: &Client) -> Result<(), Error> {
-        let (least, _) = self.transfers.get();
+        let least = self.acknowledged_transfers.get();
         let values =
             client.get_many([self.key("transfers")].into_iter().chain(self.accounts())).await?;
         let numbers = values.into_iter().map(number).collect::<Vec<_>>();
-        let (_, most) = self.transfers.get();
+        let most = self.begun_transfers.get();
+
         if self.is_checked.get() {
             assert_eq!(
                 numbers[1..].iter().sum::<i64>(),
@@ -318,7 +349,7 @@ impl Epoch {
     /// Checks that the last key with a deadline has not gone early, and writes another.
     async fn try_expiry(&self, client: &Client, rng: &mut Rng) {
         let last = self.expiring.borrow_mut().pop();
-        if let Some((key, written_at)) = last
+        if let Some(ExpiringKey { key, written_at }) = last
             && let Ok(None) = client.get(key).await
         {
             let age = now() - written_at;
@@ -327,10 +358,11 @@ impl Epoch {
                 "a key has expired after {age:?} of {TTL:?}"
             );
         }
+
         let key = self.key(format!("expiring {}", rng.next_u64()));
-        let before = now();
+        let written_at = now();
         if client.put_expiring(key.clone(), "value", Expiry::In(TTL)).await.is_ok() {
-            self.expiring.borrow_mut().push((key, before));
+            self.expiring.borrow_mut().push(ExpiringKey { key, written_at });
         }
     }
 }

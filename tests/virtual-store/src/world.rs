@@ -2,6 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    ops::Range,
     rc::Rc,
     sync::Arc,
     time::Duration,
@@ -22,7 +23,7 @@ pub const DOWN_AFTER: Duration = Duration::from_secs(10);
 /// The `--timeout` of the operator's commands.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// The range of the latency of a link.
-const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(4));
+const LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(4);
 
 pub type Machines = Vec<Rc<Machine>>;
 
@@ -54,9 +55,9 @@ impl World {
             network: Arc::new(MemoryNetwork::new()),
             lost_set: Cell::new(None),
             has_lost_keys: Cell::new(false),
-            machines: <_>::default(),
+            machines: RefCell::default(),
             rng: rng.into(),
-            hosts: <_>::default(),
+            hosts: RefCell::default(),
             last_machine: Cell::new(0),
         }
     }
@@ -89,13 +90,15 @@ impl World {
     /// Connects a new host to all others, and returns its network.
     pub fn add_host(&self, name: &str) -> Arc<dyn Network> {
         for other in self.hosts() {
-            let latency = self.rng().between(LATENCY.0, LATENCY.1);
+            let latency = self.rng().between(LATENCY.start, LATENCY.end);
             self.links.delay(name, &other, latency);
             self.links.delay(&other, name, latency);
         }
         self.hosts.borrow_mut().push(name.to_owned());
+
         let rng = self.rng.borrow().fork(2);
-        Arc::new(HashedNetwork(self.links.wrap(Arc::clone(&self.network), name), rng.into()))
+        let inner = self.links.wrap(Arc::clone(&self.network), name);
+        Arc::new(HashedNetwork { inner, rng: rng.into() })
     }
 
     /// Returns the names of all machines and clients that there have ever been.
@@ -131,7 +134,7 @@ impl World {
 
     /// Returns the machines whose nodes have not been removed.
     pub fn machines(&self) -> Machines {
-        self.machines.borrow().iter().filter(|it| !it.is_removed.get()).cloned().collect()
+        self.machines.borrow().iter().filter(|machine| !machine.is_removed.get()).cloned().collect()
     }
 
     pub fn machines_of(&self, set: Option<Gid>) -> Machines {

@@ -106,7 +106,7 @@ impl Lists {
                 if let Step::Read { key: read_key, list: Some(list) } = later
                     && read_key == key
                 {
-                    let is_seen = list.split_inclusive(',').any(|it| it == element);
+                    let is_seen = list.split_inclusive(',').any(|seen| seen == element);
                     assert!(
                         is_seen || self.has_ended.get(),
                         "command order: a pipeline did {steps:?}"
@@ -119,7 +119,7 @@ impl Lists {
     /// Reads all lists with `client`, so that a lost write shows, and checks the history.
     pub async fn read_and_check(&self, client: &Client) -> Result<(), Error> {
         let keys: Vec<String> =
-            (0..self.first_live() + LIVE_LISTS).map(|it| self.key(it)).collect();
+            (0..self.first_live() + LIVE_LISTS).map(|number| self.key(number)).collect();
         let index = self.begin(&[]);
         let values = client.get_many(keys.clone()).await?;
 

@@ -141,7 +141,10 @@ impl Lasting {
         let expected = [format!("{WATCHED}{up} 2"), format!("{WATCHED}{down} 3")];
         assert_eq!(changes, expected, "watched changes: a change is repeated or skipped");
 
-        let repeat = async || (self.restore().await == self.saved.len()).then_some(()).ok_or(());
+        let repeat = async || {
+            let restored = self.restore().await;
+            if restored == self.saved.len() { Ok(()) } else { Err(()) }
+        };
         retry(repeat).await.expect("repeated restore: it cannot be repeated");
         let after = take_backup(&self.client).await;
         for (key, saved) in &self.saved {

@@ -3,7 +3,7 @@
 //! They work at two gateways, and all begin their requests at about the same moments. So commands at
 //! one gateway share a commit, and those at different gateways conflict and run again.
 
-use std::{rc::Rc, time::Duration};
+use std::{ops::Range, rc::Rc, time::Duration};
 
 use futures_util::future::{join, join_all};
 use gateway::{InProcess, users::Users};
@@ -34,7 +34,7 @@ const MAX_LATENESS: Duration = Duration::from_millis(30);
 /// The longest time between two faults of a gateway's links.
 const MAX_CALM: Duration = Duration::from_secs(12);
 /// The range of the length of such a fault. Most outlast the 5 s for which a request is retried.
-const ISOLATION: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(8));
+const ISOLATION: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(8);
 
 /// Two gateways with their users, who work until this is dropped.
 pub struct RandomUsers {
@@ -91,7 +91,7 @@ async fn isolate_at_times(links: &FaultInjector, hosts: &[String], mut rng: Rng)
         let host = &hosts[rng.below(hosts.len() as u64) as usize];
         tell(&format!("fault: Isolation of {host}"));
         links.isolate(host);
-        sleep(rng.between(ISOLATION.0, ISOLATION.1)).await;
+        sleep(rng.between(ISOLATION.start, ISOLATION.end)).await;
         tell(&format!("end of Isolation of {host}"));
         links.rejoin(host);
     }
@@ -106,6 +106,15 @@ struct User<'a> {
     gateway: &'a InProcess,
     redis: Redis,
     rng: Rng,
+}
+
+/// One transaction of a pipeline: a command, or a `MULTI` block.
+struct Block {
+    /// The transaction's index in the history.
+    index: usize,
+    steps: Vec<Step>,
+    /// The position in the pipeline of the command whose reply has the outcome.
+    last_command: usize,
 }
 
 impl User<'_> {
@@ -148,6 +157,7 @@ impl User<'_> {
             Step::Read { key, .. } => format!("GET {key}"),
             Step::Append { key, element } => format!("APPEND {key} {element}"),
         };
+
         let mut commands = Vec::new();
         let mut blocks = Vec::new();
         for _ in 0..=self.rng.below(3) {
@@ -159,12 +169,16 @@ impl User<'_> {
                 commands.extend(steps.iter().map(command));
                 commands.push("EXEC".to_owned());
             }
-            blocks.push((lists.begin(&steps), steps, commands.len() - 1));
+            blocks.push(Block {
+                index: lists.begin(&steps),
+                steps,
+                last_command: commands.len() - 1,
+            });
         }
 
         let replies = self.redis.pipeline(&commands).await;
         let mut committed = Vec::new();
-        for (index, mut steps, last_command) in blocks {
+        for Block { index, mut steps, last_command } in blocks {
             let reply = &replies[last_command];
             let outcome = redis_outcome(reply);
             if outcome == Outcome::Committed {

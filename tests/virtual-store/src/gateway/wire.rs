@@ -109,7 +109,8 @@ impl Response {
 
 /// Sends one HTTP request on a new connection. `line` is its method and its path.
 pub async fn http(gateway: &InProcess, line: &str, headers: &[&str], body: &str) -> Response {
-    open_http(gateway, line, headers, body).await.0
+    let (response, _) = open_http(gateway, line, headers, body).await;
+    response
 }
 
 async fn open_http(
@@ -167,7 +168,10 @@ impl Events {
         let line = format!("GET /v1/watch?prefix={prefix}");
         let header = format!("Last-Event-ID: {}", last.unwrap_or_default());
         let (response, stream) = open_http(gateway, &line, &[&header], "").await;
-        if response.status == 200 { Ok(Self(stream)) } else { Err(response) }
+        if response.status != 200 {
+            return Err(response);
+        }
+        Ok(Self(stream))
     }
 
     /// Waits for the next event. The gateway sends each one as a chunk of its own.

@@ -7,23 +7,27 @@ use std::{
     process::{Child, Command},
 };
 
-/// A running seed, and the file with its output. Dropping it ends the process.
-struct Run(Child, std::fs::File);
+/// A running seed. Dropping it ends the process.
+struct Run {
+    process: Child,
+    output: std::fs::File,
+}
 
 fn start(seed: u64, configure: fn(&mut Command)) -> Run {
     let mut command = Command::new(simulator::binary_path("virtual-store"));
     let file = tempfile::tempfile().unwrap();
     configure(command.args(["--seed", &seed.to_string()]));
     command.stdout(file.try_clone().unwrap()).stderr(file.try_clone().unwrap());
-    Run(command.spawn().expect("the program starts"), file)
+    Run { process: command.spawn().expect("the program starts"), output: file }
 }
 
 impl Run {
     /// Waits for the run to pass, and returns its last line: `seed N hash H`, then counts with their names.
     fn summary(mut self) -> String {
-        let status = self.0.wait().unwrap();
+        let status = self.process.wait().unwrap();
         let mut printed = String::new();
-        self.1.rewind().and_then(|()| self.1.read_to_string(&mut printed)).unwrap();
+        self.output.rewind().unwrap();
+        self.output.read_to_string(&mut printed).unwrap();
         if simulator::is_tracing() || !status.success() {
             print!("{printed}");
         }
@@ -35,7 +39,9 @@ impl Run {
 
 impl Drop for Run {
     fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
+        if self.process.kill().is_ok() {
+            let _ = self.process.wait();
+        }
     }
 }
 
@@ -48,15 +54,23 @@ fn store_tells_the_truth_and_gets_healthy_again() {
     let mut ahead = None;
     let summaries = simulator::seeds(count, |seed| {
         let begin = |seed| {
-            start(seed, |command| _ = command.args(simulator::is_tracing().then_some("--trace")))
+            start(seed, |command| {
+                if simulator::is_tracing() {
+                    command.arg("--trace");
+                }
+            })
         };
         // The next seed runs at the same time.
         let this = ahead.take().unwrap_or_else(|| begin(seed));
-        ahead = (seed + 1 < end).then(|| begin(seed + 1));
+        if seed + 1 < end {
+            ahead = Some(begin(seed + 1));
+        }
         this.summary()
     });
+
     let hashes: BTreeSet<_> = summaries.iter().map(|line| line.split(' ').nth(3)).collect();
     assert_eq!(hashes.len(), summaries.len(), "the hash must depend on the run");
+
     let of_faults =
         ["acknowledged", "unknown", "gateway_commits", "interrupted_syncs", "long_outages"];
     let rare: &[&str] = if simulator::is_shallow() {
