@@ -33,6 +33,7 @@ use paxosrsm::{
         Consensus, Level, Membership, Output, RequestError, Role, Slot, Status, Stop,
         founding::Founding,
     },
+    paxos::agreement::GroupIdentity,
     server::RecoveredRecords,
 };
 use protocol::{Core, Effects, Input, NodeId, Responder, Rng, Time, codec};
@@ -72,9 +73,13 @@ impl RaftEngine {
     /// Returns the default options for node `me`.
     #[must_use]
     pub fn new(me: NodeId, members: &[NodeId]) -> Self {
-        let members = members.to_vec();
-        let tick = Duration::from_millis(25);
-        Self { me, members, tick, heartbeat_ticks: 3, election_ticks: 20 }
+        Self {
+            me,
+            members: members.to_vec(),
+            tick: Duration::from_millis(25),
+            heartbeat_ticks: 3,
+            election_ticks: 20,
+        }
     }
 }
 
@@ -90,6 +95,7 @@ impl ConsensusEngine for RaftEngine {
         if !self.members.contains(&self.me) || self.tick.is_zero() {
             return Err(format!("{} must be a member, and a tick must not be zero", self.me));
         }
+
         let voters = self.members.iter().copied().map(raft_id).collect();
         let store = Store::recover(voters, applied.0, records)?;
         let config = raft::Config {
@@ -107,6 +113,7 @@ impl ConsensusEngine for RaftEngine {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let founding = self.founding(seed, store.roster.clone());
         let node = RawNode::new(&config, store, &logger).map_err(|error| error.to_string())?;
+
         Ok(RaftCore {
             node,
             founding: Some(founding),
@@ -151,14 +158,21 @@ pub struct RaftCore {
     next: Slot,
     commands: Queue,
     queries: Queue,
-    /// The index, term and responders of each entry that this leader waits for.
-    proposals: VecDeque<(u64, u64, Vec<Responder>)>,
+    proposals: VecDeque<Proposal>,
     reads: VecDeque<ReadBatch>,
     read_count: u64,
     /// The latest `MsgSnapshot` that waits for its download.
     offer: Option<Message>,
     is_paused: bool,
     is_stopped: bool,
+}
+
+/// An entry that this leader has proposed, and waits for.
+struct Proposal {
+    index: u64,
+    term: u64,
+    /// One for each command in the entry.
+    responders: Vec<Responder>,
 }
 
 /// Reads that share one `read_index`.
@@ -207,7 +221,10 @@ impl Consensus for RaftCore {
     }
 
     fn leader(&self) -> Option<NodeId> {
-        Some(self.node.raft.leader_id).filter(|id| *id != INVALID_ID).map(node_id)
+        match self.node.raft.leader_id {
+            INVALID_ID => None,
+            id => Some(node_id(id)),
+        }
     }
 
     fn status(&self) -> Status {
@@ -242,51 +259,39 @@ impl Core for RaftCore {
     type Output = Output;
 
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        if self.is_stopped {
+            return;
+        }
         match input {
-            _ if self.is_stopped => {}
             Input::Request { responder, request: RaftRequest::Founding(roster) } => {
-                self.on_founder(responder, &roster, fx)
+                self.on_founder(responder, &roster, fx);
             }
             _ if self.founding.is_some() => self.step_founding(now, input, fx),
             Input::Request { responder, request: RaftRequest::Raft(group, request) } => {
-                let me = self.options.me;
-                let peer = responder.peer().filter(|peer| self.options.members.contains(peer));
-                fx.reply_immediately(responder, Received);
-                if let Some(peer) = peer.filter(|peer| *peer != me && group == self.group())
-                    && let Some(message) = request.into_raft(peer, me, &self.node.store().voters)
-                {
-                    self.on_message(message, fx);
-                }
+                self.on_request(responder, group, request, fx);
             }
             Input::Reply(reply) if reply.from() == self.options.me => {
                 let RaftReply::Persisted(number) = *reply.reply() else { return };
                 let before = self.node.raft.raft_log.persisted;
                 self.node.on_persist_ready(number);
-                self.has_work |= self.node.raft.raft_log.persisted != before;
+                if self.node.raft.raft_log.persisted != before {
+                    self.has_work = true;
+                }
             }
             Input::CallFailed { to, .. } => self.node.report_unreachable(raft_id(to)),
             Input::Reply(_) | Input::DiskHealthy(_) => {}
-            Input::Wake => {
-                self.has_work = false;
-                self.tick(now);
-                self.output_committed(fx);
-                if self.node.raft.state == StateRole::Leader {
-                    self.propose_queued();
-                    self.serve_reads(fx);
-                } else {
-                    self.fail_requests(fx);
-                }
-                self.handle_ready(fx);
-                let applied = self.node.raft.raft_log.applied;
-                self.node.mut_store().compact(applied, fx);
-            }
+            Input::Wake => self.on_wake(now, fx),
         }
     }
 
     fn deadline(&self) -> Option<Time> {
+        if self.is_stopped {
+            return None;
+        }
+        if self.has_work {
+            return Some(Time::ZERO);
+        }
         match &self.founding {
-            _ if self.is_stopped => None,
-            _ if self.has_work => Some(Time::ZERO),
             Some(founding) => founding.deadline(),
             None => Some(self.next_tick),
         }
@@ -294,6 +299,46 @@ impl Core for RaftCore {
 }
 
 impl RaftCore {
+    /// Handles all inputs since the last wake-up with one `Ready`.
+    fn on_wake(&mut self, now: Time, fx: &mut Effects<Self>) {
+        self.has_work = false;
+        self.tick(now);
+        self.output_committed(fx);
+
+        if self.node.raft.state == StateRole::Leader {
+            self.propose_queued();
+            self.serve_reads(fx);
+        } else {
+            self.fail_requests(fx);
+        }
+
+        self.handle_ready(fx);
+        let applied = self.node.raft.raft_log.applied;
+        self.node.mut_store().compact(applied, fx);
+    }
+
+    /// Ends the call, and handles its message if that comes from another member of this group.
+    fn on_request(
+        &mut self,
+        responder: Responder,
+        group: GroupIdentity,
+        request: RaftMessage,
+        fx: &mut Effects<Self>,
+    ) {
+        let peer = responder.peer();
+        fx.reply_immediately(responder, Received);
+
+        let me = self.options.me;
+        if let Some(peer) = peer
+            && peer != me
+            && self.options.members.contains(&peer)
+            && group == self.group()
+            && let Some(message) = request.into_raft(peer, me, &self.node.store().voters)
+        {
+            self.on_message(message, fx);
+        }
+    }
+
     fn on_message(&mut self, message: Message, fx: &mut Effects<Self>) {
         let log = &self.node.raft.raft_log;
         let snapshot = message.get_snapshot().get_metadata();
@@ -308,15 +353,18 @@ impl RaftCore {
                 let from = node_id(message.from);
                 let upto = Slot(snapshot.index);
                 self.offer = Some(message);
-                return fx.output_immediately(Output::NeedSnapshot { from, upto });
+                fx.output_immediately(Output::NeedSnapshot { from, upto });
+                return;
             }
             // A heartbeat commits only entries that this member has acknowledged.
             MessageType::MsgHeartbeat if message.commit > log.last_index() => {
                 self.is_stopped = true;
-                return fx.output_immediately(Output::Stopped(Stop::VotesLost));
+                fx.output_immediately(Output::Stopped(Stop::VotesLost));
+                return;
             }
             _ => {}
         }
+
         // A message that raft refuses counts as lost.
         let _ = self.node.step(message);
         self.has_work = true;
@@ -328,6 +376,7 @@ impl RaftCore {
             return;
         }
         self.next_tick = now.plus(self.options.tick);
+
         let raft = &mut self.node.raft;
         if raft.election_elapsed == 0 {
             let shortest = self.options.election_ticks as u64;
@@ -335,6 +384,7 @@ impl RaftCore {
         }
         // raft-rs draws this from a global generator, which a simulation cannot replay.
         raft.set_randomized_election_timeout(self.election_timeout);
+
         // raft-rs panics if it campaigns before a restored snapshot is persisted and applied.
         if self.is_paused || raft.raft_log.applied < raft.store().floor() {
             // Time must still pass, or this member would refuse to vote against a dead leader.
@@ -350,13 +400,16 @@ impl RaftCore {
         let log = &self.node.raft.raft_log;
         let applied = log.committed.min(log.persisted);
         self.node.advance_apply_to(applied);
+
         while !self.is_paused && self.next.0 < applied {
             let entry = self.node.store().entry(self.next.0 + 1).expect("the entry is persisted");
             // The empty entry of a new leader does not decode.
             let commands = codec::decode(&entry.data, u64::MAX).unwrap_or_default();
-            let responders = (self.proposals)
-                .pop_front_if(|(index, term, _)| (*index, *term) == (entry.index, entry.term))
-                .map_or(Vec::new(), |(.., responders)| responders);
+            let proposal = self.proposals.pop_front_if(|proposal| {
+                proposal.index == entry.index && proposal.term == entry.term
+            });
+            let responders = proposal.map_or(Vec::new(), |proposal| proposal.responders);
+
             fx.output_immediately(Output::Committed { index: self.next, commands, responders });
             self.next = self.next.next();
         }
@@ -370,7 +423,11 @@ impl RaftCore {
             let data = codec::encode(&commands, u64::MAX).expect("there is no limit");
             self.node.propose(Vec::new(), data).expect("a leader without limits accepts");
             let raft = &self.node.raft;
-            self.proposals.push_back((raft.raft_log.last_index(), raft.term, responders));
+            self.proposals.push_back(Proposal {
+                index: raft.raft_log.last_index(),
+                term: raft.term,
+                responders,
+            });
         }
     }
 
@@ -380,21 +437,25 @@ impl RaftCore {
             // Taken ahead of `Ready`, so that the next batch can start in this wake-up.
             for state in mem::take(&mut self.node.raft.read_states) {
                 let batch = self.reads.iter_mut().find(|batch| batch.context == state.request_ctx);
-                for batch in batch.into_iter() {
+                if let Some(batch) = batch {
                     batch.index = Some(state.index);
                 }
             }
-            let is_ready = |batch: &mut ReadBatch| batch.index.is_some_and(|i| i <= self.next.0);
+
+            let is_ready =
+                |batch: &mut ReadBatch| batch.index.is_some_and(|index| index <= self.next.0);
             while let Some(batch) = self.reads.pop_front_if(is_ready) {
                 for (query, responder) in batch.reads {
                     fx.output_immediately(Output::ReadReady { responder, query });
                 }
             }
+
             // raft-rs silently drops a read until the leader has committed in its term.
             if self.reads.len() == MAX_PENDING_BATCHES || !self.node.raft.commit_to_current_term() {
                 return;
             }
             let Some(reads) = self.queries.pop_batch() else { return };
+
             // A late reply must not confirm a newer batch. No term is led again after a restart.
             self.read_count += 1;
             let context = [self.node.raft.term, self.read_count].map(u64::to_le_bytes).concat();
@@ -410,7 +471,8 @@ impl RaftCore {
         for (_, responder) in reads.chain(self.queries.take_all()).chain(self.commands.take_all()) {
             fx.output_immediately(Output::Failed { responder, error });
         }
-        for responder in self.proposals.drain(..).flat_map(|(.., responders)| responders) {
+
+        for responder in self.proposals.drain(..).flat_map(|proposal| proposal.responders) {
             let error = RequestError::OutcomeUnknown;
             fx.output_immediately(Output::Failed { responder, error });
         }
@@ -425,11 +487,13 @@ impl RaftCore {
             let Status { role, term, .. } = self.status();
             fx.output_immediately(Output::Notice(Level::INFO, format!("{role} in term {term}")));
         }
+
         self.node.mut_store().save_ready(&ready, fx);
         fx.reply_to_self(RaftReply::Persisted(ready.number()));
         for message in ready.take_persisted_messages() {
             fx.send(node_id(message.to), RaftRequest::Raft(self.group(), message.into()));
         }
+
         let messages = ready.take_messages();
         self.node.advance_append_async(ready);
         for message in messages {
@@ -437,7 +501,7 @@ impl RaftCore {
                 // A download may fail, so repeat the offer after each heartbeat until it is taken.
                 self.node.report_snapshot(message.to, SnapshotStatus::Failure);
             }
-            fx.send_immediately(node_id(message.to), FromLeader(self.group(), message));
+            fx.send_immediately(node_id(message.to), FromLeader { group: self.group(), message });
         }
     }
 }

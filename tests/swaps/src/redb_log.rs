@@ -69,6 +69,7 @@ impl RedbLog {
         let database = open_database(&*disk, &name).map_err(io::Error::other)?;
         let (first, records) = recover(&database).map_err(io::Error::other)?;
         let writer = Writer { database, disk, first, next: first + records.len() as u64 };
+
         let (commands, queue) = mpsc::channel();
         let progress = Arc::default();
         let shared = Arc::clone(&progress);
@@ -104,7 +105,10 @@ impl Log for RedbLog {
             return Poll::Ready(Err(io::Error::other(error.clone())));
         }
         progress.waker = Some(cx.waker().clone());
-        progress.unreported.take().map_or(Poll::Pending, |lsn| Poll::Ready(Ok(lsn)))
+        match progress.unreported.take() {
+            Some(lsn) => Poll::Ready(Ok(lsn)),
+            None => Poll::Pending,
+        }
     }
 
     fn truncate_prefix(&mut self, first_needed: Lsn) {
@@ -130,6 +134,7 @@ impl Writer {
             let batch = iter::once(command).chain(queue.try_iter()).take(MAX_COMMANDS);
             let old_next = self.next;
             let result = panic::catch_unwind(AssertUnwindSafe(|| self.commit(batch)));
+
             let mut progress = lock(progress);
             match result.unwrap_or_else(|_| Err("redb has panicked".into())) {
                 Ok(()) if self.next == old_next => continue,
@@ -163,6 +168,7 @@ impl Writer {
                 }
             }
         }
+
         drop(table);
         transaction.commit()?;
         // A write to a removed file succeeds too.
@@ -176,7 +182,8 @@ fn recover(database: &Database) -> Result<(u64, Vec<Vec<u8>>)> {
     let first = transaction.open_table(FIRST)?.get(())?.map_or(1, |first| first.value());
     let mut records = Vec::new();
     for entry in transaction.open_table(RECORDS)?.iter()? {
-        records.push(entry?.1.value().to_vec());
+        let (_, record) = entry?;
+        records.push(record.value().to_vec());
     }
     // If the last process died during a commit, its records may not be synced yet.
     transaction.commit()?;
@@ -235,12 +242,14 @@ impl StorageBackend for Backend {
         const ZEROS: [u8; 4096] = [0; 4096];
         let mut len = lock(&self.len);
         let size = self.file.size()?;
+
         // redb expects new bytes to be zero, also those that the file has had before.
         let reused_end = new_len.min(size);
         for offset in (*len..reused_end).step_by(ZEROS.len()) {
             let count = ZEROS.len().min((reused_end - offset) as usize);
             self.file.write_at(offset, &ZEROS[..count])?;
         }
+
         if new_len > size {
             self.file.write_at(new_len - 1, &[0])?;
         }
@@ -260,7 +269,9 @@ struct JoinOnDrop(Option<JoinHandle<()>>);
 
 impl Drop for JoinOnDrop {
     fn drop(&mut self) {
-        let _ = self.0.take().map(JoinHandle::join);
+        if let Some(thread) = self.0.take() {
+            let _ = thread.join();
+        }
     }
 }
 

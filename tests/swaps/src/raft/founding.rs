@@ -30,7 +30,8 @@ impl RaftCore {
             Input::Wake => {
                 if let Some(membership) = recovered {
                     self.start(membership, fx);
-                    return self.step(now, Input::Wake, fx);
+                    self.step(now, Input::Wake, fx);
+                    return;
                 }
                 founding.tick(now, fx);
                 self.has_work = false;
@@ -45,11 +46,11 @@ impl RaftCore {
                         self.start(membership, fx);
                     }
                     Some(Outcome::Refused(refusal)) => {
-                        fx.output_immediately(Output::Stopped(Stop::Refused(refusal)))
+                        fx.output_immediately(Output::Stopped(Stop::Refused(refusal)));
                     }
                     Some(Outcome::Differs(peer, reason)) => {
                         let text = format!("cannot found the group with {peer}: {reason}");
-                        fx.output_immediately(Output::Notice(Level::WARN, text))
+                        fx.output_immediately(Output::Notice(Level::WARN, text));
                     }
                     None => {}
                 }
@@ -71,7 +72,7 @@ impl RaftCore {
         match (self.membership(), &self.founding) {
             (None, Some(founding)) => founding.on_request(responder, other, fx),
             (Some(membership), _) => {
-                fx.reply(responder, Answer::Founded(membership.clone()).into())
+                fx.reply(responder, Answer::Founded(membership.clone()).into());
             }
             (None, None) => unreachable!("raft starts with a membership"),
         }

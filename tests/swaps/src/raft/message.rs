@@ -104,6 +104,7 @@ impl RaftMessage {
         if term == 0 || lacks_log_term || index.max(term) > Slot::MAX.0 {
             return None;
         }
+
         let entries = (index + 1..).zip(self.entries);
         let mut message = Message {
             msg_type,
@@ -156,7 +157,10 @@ impl From<Received> for RaftReply {
     }
 }
 
-pub(super) struct FromLeader(pub(super) GroupIdentity, pub(super) Message);
+pub(super) struct FromLeader {
+    pub(super) group: GroupIdentity,
+    pub(super) message: Message,
+}
 
 impl Immediate for FromLeader {
     const SAFE_BECAUSE: &'static str =
@@ -164,7 +168,7 @@ impl Immediate for FromLeader {
 }
 
 impl From<FromLeader> for RaftRequest {
-    fn from(FromLeader(group, message): FromLeader) -> Self {
+    fn from(FromLeader { group, message }: FromLeader) -> Self {
         Self::Raft(group, message.into())
     }
 }

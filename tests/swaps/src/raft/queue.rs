@@ -25,22 +25,29 @@ impl Queue {
     pub(super) fn push(&mut self, data: Bytes, responder: Responder, fx: &mut Effects<RaftCore>) {
         if self.requests.len() == MAX_QUEUED_REQUESTS || self.bytes + data.len() > MAX_QUEUED_BYTES
         {
-            return fx.output_immediately(Output::Failed { responder, error: RequestError::Busy });
+            fx.output_immediately(Output::Failed { responder, error: RequestError::Busy });
+            return;
         }
         self.bytes += data.len();
         self.requests.push_back((data, responder));
     }
 
     pub(super) fn pop_batch(&mut self) -> Option<Vec<(Bytes, Responder)>> {
+        if self.requests.is_empty() {
+            return None;
+        }
+
         let mut bytes = 0;
         let fitting = self.requests.iter().take(MAX_BATCH_REQUESTS).take_while(|(data, _)| {
             bytes += data.len();
             bytes <= MAX_BATCH_BYTES
         });
-        let count = fitting.count().max(1).min(self.requests.len());
+        // A request that is larger than a batch goes alone.
+        let count = fitting.count().max(1);
+
         let batch: Vec<_> = self.requests.drain(..count).collect();
         self.bytes -= batch.iter().map(|(data, _)| data.len()).sum::<usize>();
-        (count > 0).then_some(batch)
+        Some(batch)
     }
 
     pub(super) fn take_all(&mut self) -> VecDeque<(Bytes, Responder)> {

@@ -23,13 +23,35 @@ const ENTRY_OVERHEAD_BYTES: u64 = 16;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum RaftRecord {
     /// The current term, and the vote in it.
-    Vote(u64, u64),
-    /// The index, term and data of an entry. It replaces all entries from that index on.
-    Entry(u64, u64, Bytes),
-    /// A snapshot with this index and term replaces the entries up to it.
-    Compacted(u64, u64),
-    /// A snapshot with this index and term replaces all entries.
-    Restored(u64, u64),
+    Vote {
+        /// The current term.
+        term: u64,
+        /// Raft's id of the candidate, or 0 if this member has not voted.
+        vote: u64,
+    },
+    /// An entry. It replaces all entries from its index on.
+    Entry {
+        /// Its place in the log, from 1.
+        index: u64,
+        /// The term of the leader that proposed it.
+        term: u64,
+        /// The encoded commands.
+        data: Bytes,
+    },
+    /// A snapshot replaces the entries up to its last one.
+    Compacted {
+        /// The index of the snapshot's last entry.
+        index: u64,
+        /// The term of that entry.
+        term: u64,
+    },
+    /// A snapshot replaces all entries.
+    Restored {
+        /// The index of the snapshot's last entry.
+        index: u64,
+        /// The term of that entry.
+        term: u64,
+    },
     /// A step of founding.
     Roster(Box<Roster>),
     /// The result of founding. It replaces the roster.
@@ -50,8 +72,10 @@ pub(super) struct Store {
     pub(super) membership: Option<Arc<Membership>>,
     term: u64,
     vote: u64,
-    /// The index and term of the entry before the first one.
-    floor: (u64, u64),
+    /// The index of the entry before the first one.
+    floor: u64,
+    /// The term of the entry at `floor`.
+    floor_term: u64,
     entries: VecDeque<(Lsn, Entry)>,
     /// The index of the replica's latest snapshot, which is the only one to offer.
     snapshot: u64,
@@ -66,9 +90,10 @@ impl Store {
         let mut store = Self::default();
         voters.sort_unstable();
         store.voters.set_voters(voters);
-        for (lsn, record) in records.into_iter() {
+        for (lsn, record) in records {
             store.apply(lsn, record);
         }
+
         let floor = store.floor();
         if floor > applied {
             return Err(format!(
@@ -79,13 +104,14 @@ impl Store {
         if let Some((slot, _)) = slots.find(|(slot, (_, entry))| entry.index != slot + 1) {
             return Err(format!("entry {slot} is missing from the log"));
         }
+
         // A node without peers keeps its log back to the previous snapshot.
         store.snapshot = if store.voters.voters.len() > 1 { applied } else { floor };
         Ok(store)
     }
 
     pub(super) fn floor(&self) -> u64 {
-        self.floor.0
+        self.floor
     }
 
     pub(super) fn entry(&self, index: u64) -> Option<&Entry> {
@@ -94,16 +120,18 @@ impl Store {
     }
 
     pub(super) fn save_ready(&mut self, ready: &Ready, fx: &mut Effects<RaftCore>) {
-        if let Some(state) = ready.hs().filter(|new| (new.term, new.vote) != (self.term, self.vote))
+        if let Some(state) = ready.hs()
+            && (state.term != self.term || state.vote != self.vote)
         {
-            self.save(RaftRecord::Vote(state.term, state.vote), fx);
+            self.save(RaftRecord::Vote { term: state.term, vote: state.vote }, fx);
         }
         if !ready.snapshot().is_empty() {
             let snapshot = ready.snapshot().get_metadata();
-            self.truncate(RaftRecord::Restored(snapshot.index, snapshot.term), fx);
+            self.truncate(RaftRecord::Restored { index: snapshot.index, term: snapshot.term }, fx);
         }
         for entry in ready.entries() {
-            self.save(RaftRecord::Entry(entry.index, entry.term, entry.data.clone()), fx);
+            let data = entry.data.clone();
+            self.save(RaftRecord::Entry { index: entry.index, term: entry.term, data }, fx);
         }
     }
 
@@ -114,14 +142,16 @@ impl Store {
     /// Drops the entries of the latest snapshot, once raft has `applied` them. Until then, the log
     /// may lack its last entry or hold another, so that its term is unknown.
     pub(super) fn compact(&mut self, applied: u64, fx: &mut Effects<RaftCore>) {
-        if let Some(last) = self.entry(self.snapshot).filter(|last| last.index <= applied) {
-            self.truncate(RaftRecord::Compacted(last.index, last.term), fx);
+        if let Some(last) = self.entry(self.snapshot)
+            && last.index <= applied
+        {
+            self.truncate(RaftRecord::Compacted { index: last.index, term: last.term }, fx);
         }
     }
 
     fn truncate(&mut self, floor: RaftRecord, fx: &mut Effects<RaftCore>) {
         // The last records of the vote and the membership may be among those that are dropped.
-        let vote = self.save(RaftRecord::Vote(self.term, self.vote), fx);
+        let vote = self.save(RaftRecord::Vote { term: self.term, vote: self.vote }, fx);
         if let Some(membership) = self.membership.clone() {
             self.save(RaftRecord::Founded(membership), fx);
         }
@@ -138,23 +168,25 @@ impl Store {
     /// Applies a record. A replay can begin with entries whose `floor` comes only later.
     fn apply(&mut self, lsn: Lsn, record: RaftRecord) {
         match record {
-            RaftRecord::Vote(term, vote) => {
+            RaftRecord::Vote { term, vote } => {
                 self.term = term;
                 self.vote = vote;
             }
             RaftRecord::Roster(roster) => self.roster = Some(*roster),
             RaftRecord::Founded(membership) => self.membership = Some(membership),
-            RaftRecord::Entry(index, term, data) => {
+            RaftRecord::Entry { index, term, data } => {
                 while self.entries.pop_back_if(|(_, entry)| entry.index >= index).is_some() {}
                 self.entries.push_back((lsn, entry(index, term, data)));
             }
-            RaftRecord::Compacted(index, term) => {
+            RaftRecord::Compacted { index, term } => {
                 while self.entries.pop_front_if(|(_, entry)| entry.index <= index).is_some() {}
-                self.floor = (index, term);
+                self.floor = index;
+                self.floor_term = term;
             }
-            RaftRecord::Restored(index, term) => {
+            RaftRecord::Restored { index, term } => {
                 self.entries.clear();
-                self.floor = (index, term);
+                self.floor = index;
+                self.floor_term = term;
             }
         }
     }
@@ -162,8 +194,12 @@ impl Store {
 
 impl Storage for Store {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let Self { term, vote, floor: (commit, _), .. } = *self;
-        let state = HardState { term, vote, commit, ..HardState::default() };
+        let state = HardState {
+            term: self.term,
+            vote: self.vote,
+            commit: self.floor,
+            ..HardState::default()
+        };
         Ok(RaftState::new(state, self.voters.clone()))
     }
 
@@ -174,11 +210,13 @@ impl Storage for Store {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        let max_size = max_size.into().unwrap_or(u64::MAX);
-        let mut size = 0;
         if low <= self.floor() {
             return Err(StorageError::Compacted.into());
         }
+
+        // The first entry is returned whatever its size.
+        let max_size = max_size.into().unwrap_or(u64::MAX);
+        let mut size = 0;
         let entries = (low..high).map_while(|index| self.entry(index)).take_while(|entry| {
             size += entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES;
             size <= max_size || entry.index == low
@@ -189,7 +227,7 @@ impl Storage for Store {
     fn term(&self, index: u64) -> raft::Result<u64> {
         match self.entry(index) {
             Some(entry) => Ok(entry.term),
-            None if index == self.floor() => Ok(self.floor.1),
+            None if index == self.floor() => Ok(self.floor_term),
             None if index < self.floor() => Err(StorageError::Compacted.into()),
             None => Err(StorageError::Unavailable.into()),
         }
