@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use charts::CHARTS;
 use serde_json::{Value, json};
-use topics::{ROUNDS, SIMULATION, TOPICS, Topic, WITHOUT};
+use topics::{ROUNDS, SIMULATION, Side, TOPICS, Topic, WITHOUT};
 
 use crate::{
     Workspace,
@@ -37,8 +37,7 @@ type Case<'a> = Vec<(&'a str, &'a str)>;
 /// The part of a topic (one table) that the command line selects.
 struct Plan<'a> {
     topic: &'a Topic,
-    /// The name and the arguments of each compared system.
-    sides: Vec<(&'a str, &'a str)>,
+    sides: Vec<Side>,
     cases: Vec<Case<'a>>,
     writes_page: bool,
 }
@@ -50,6 +49,7 @@ pub(crate) fn run(workspace: &Workspace, arguments: &[String]) -> Result<bool> {
     if plans.is_empty() {
         return workspace.synod("bench", arguments);
     }
+
     build(workspace, &plans)?;
     let mut has_passed = true;
     for plan in plans {
@@ -66,7 +66,8 @@ pub(crate) fn run(workspace: &Workspace, arguments: &[String]) -> Result<bool> {
 fn plans<'a>(words: &[&'a str]) -> Result<Vec<Plan<'a>>> {
     let [name, flags @ ..] = words else { return Ok(Vec::new()) };
     let is_named = |topic: &&Topic| {
-        ["all", topic.name].contains(name) || topic.program.is_some_and(|it| it.0 == *name)
+        ["all", topic.name].contains(name)
+            || topic.program.is_some_and(|program| program.name == *name)
     };
     TOPICS.iter().filter(is_named).map(|topic| Plan::parse(topic, flags)).collect()
 }
@@ -75,15 +76,17 @@ fn build(workspace: &Workspace, plans: &[Plan<'_>]) -> Result<()> {
     let build = |root: &Path, target: &Path, arguments: &[&str]| {
         let mut cargo = cargo(root);
         cargo.args(["build", "--target-dir"]).arg(target).args(arguments);
-        run_inherited(&mut cargo)?.then_some(()).context("the build failed")
+        ensure!(run_inherited(&mut cargo)?, "the build failed");
+        Ok(())
     };
     let Workspace { root, target } = workspace;
-    let features = plans.iter().map(|plan| plan.topic.program.map(|(_, feature)| feature));
-    let features = BTreeSet::from_iter(features);
+    let features: BTreeSet<_> =
+        plans.iter().map(|plan| plan.topic.program.map(|program| program.feature)).collect();
+
     if features.contains(&None) || features.contains(&Some("stack")) {
         build(root, target, &["--release", "--package", "synod", "--bin", "synod"])?;
     }
-    if plans.iter().flat_map(|plan| &plan.sides).any(|side| side.1 == SIMULATION) {
+    if plans.iter().flat_map(|plan| &plan.sides).any(|side| side.arguments == SIMULATION) {
         // Virtual time is the same in every profile, so use the build of the tests.
         build(root, target, &["--workspace", "--example", "scale"])?;
     }
@@ -101,24 +104,27 @@ fn build(workspace: &Workspace, plans: &[Plan<'_>]) -> Result<()> {
 /// Makes one measurement, with the data of its servers in `folder`.
 fn measure_once(target: &Path, folder: &Path, topic: &Topic, arguments: &[&str]) -> Result<Value> {
     let synod = target.join("release/synod");
-    let peer = topic.program.map(|(name, _)| target.join("peers/release").join(name));
-    let mut program = isolated(peer.as_ref().unwrap_or(&synod));
-    match (arguments, peer) {
-        ([SIMULATION, flags @ ..], _) => {
-            program = isolated(&target.join("debug/examples/scale"));
-            program.args(flags)
-        }
-        (_, Some(_)) => program.arg("--synod").arg(synod).args(arguments),
-        (_, None) => program.args(["bench", "--output", "json"]).args(arguments),
-    };
+    let mut program;
+    if let [SIMULATION, flags @ ..] = arguments {
+        program = isolated(&target.join("debug/examples/scale"));
+        program.args(flags);
+    } else if let Some(peer) = topic.program {
+        program = isolated(&target.join("peers/release").join(peer.name));
+        program.arg("--synod").arg(synod).args(arguments);
+    } else {
+        program = isolated(&synod);
+        program.args(["bench", "--output", "json"]).args(arguments);
+    }
+
     // The system's temporary folder may be in memory.
     let output = program.env("TMPDIR", folder).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     let report: Value = serde_json::from_slice(&output.stdout)?;
+
     let figures = topic.columns.iter().map(|field| {
         format!("{field} {}", report[field].as_f64().map_or("?".into(), report::three_digits))
     });
-    eprintln!("{}: {}", arguments.join(" "), Vec::from_iter(figures).join(", "));
+    eprintln!("{}: {}", arguments.join(" "), figures.collect::<Vec<_>>().join(", "));
     Ok(report)
 }
 
@@ -131,26 +137,20 @@ impl<'a> Plan<'a> {
         while let Some(flag) = words.next() {
             let is_grid_flag = topic.grids[0].split(' ').step_by(2).any(|name| name == flag);
             match (flag, words.next()) {
-                ("--only", Some(side)) => sides.retain(|(name, _)| *name == side),
+                ("--only", Some(name)) => sides.retain(|side| side.name == name),
                 (_, Some(values)) if is_grid_flag => overrides.push((flag, values)),
                 _ => bail!("{} takes: --write --only SIDE {}", topic.name, topic.grids[0]),
             }
             let keeps_whole_table = matches!(flag, ROUNDS | "--duration");
             ensure!(keeps_whole_table || !writes_page, "--write needs whole tables: omit {flag}");
         }
-        let names: Vec<_> = topic.sides.iter().map(|(name, _)| name).collect();
+        let names: Vec<_> = topic.sides.iter().map(|side| side.name).collect();
         ensure!(!sides.is_empty(), "--only takes one of {names:?}");
-        // A value that some grids already have selects these grids.
-        let mut grids = topic.grids.to_vec();
-        let mut cases = Vec::new();
-        for pair in overrides.iter().filter(|(flag, _)| *flag != ROUNDS) {
-            let has_value = |grid: &&str| combinations(grid, &[]).concat().contains(pair);
-            if grids.iter().any(has_value) {
-                grids.retain(has_value);
-            }
-        }
+
         // A simulation is deterministic, and nothing disturbs its virtual time.
-        let is_simulated = topic.sides.iter().all(|side| side.1 == SIMULATION);
+        let is_simulated = topic.sides.iter().all(|side| side.arguments == SIMULATION);
+        let grids = select_grids(topic, &overrides);
+        let mut cases = Vec::new();
         for case in grids.iter().flat_map(|grid| combinations(grid, &overrides)) {
             let duration = humantime::parse_duration(value_of(&case, "--duration")?);
             let duration = duration.context("--duration")?;
@@ -174,18 +174,22 @@ impl<'a> Plan<'a> {
         fs::create_dir_all(&folder)?;
         let rows =
             self.measure(&mut |words| measure_once(&workspace.target, &folder, topic, words))?;
+
         let measured = report::environment(workspace)?;
         let file = folder.join(topic.name).with_extension("json");
         let reports = json!({ "topic": topic.name, "measured": measured, "rows": rows });
         fs::write(&file, reports.to_string())?;
+
         let section = format!("{measured} {}", report::table(self, &rows)?);
         println!("{section}\n");
         let seconds = started.elapsed().as_secs();
         eprintln!("{} took {seconds} s; every round's report: {}", topic.name, file.display());
+
         if self.writes_page {
             let page = workspace.root.join(PAGE);
             fs::write(&page, report::replace(&fs::read_to_string(&page)?, topic.name, &section)?)?;
         }
+
         for chart in CHARTS.iter().filter(|chart| chart.topic == topic.name) {
             let svg = chart.render(&rows);
             if self.writes_page {
@@ -205,19 +209,25 @@ impl<'a> Plan<'a> {
             let mut row: Value =
                 case.iter().map(|(flag, value)| (flag.trim_start_matches('-'), *value)).collect();
             let mut sides = self.sides.clone();
-            sides.retain(|(side, _)| !case.contains(&(WITHOUT, side)));
-            for (side, _) in &sides {
-                row[side] = vec![Value::Null; rounds(case)?].into();
+            sides.retain(|side| !case.contains(&(WITHOUT, side.name)));
+            for side in &sides {
+                row[side.name] = vec![Value::Null; rounds(case)?].into();
             }
+
             for round in 0..rounds(case)? {
                 // Each round starts with a different side.
-                for (side, side_arguments) in sides.iter().cycle().skip(round).take(sides.len()) {
+                for side in sides.iter().cycle().skip(round).take(sides.len()) {
                     let flags = case.iter().filter(|(flag, _)| ![ROUNDS, WITHOUT].contains(flag));
                     let flags = flags.flat_map(|(flag, value)| [*flag, *value]);
-                    let arguments: Vec<_> = side_arguments.split(' ').chain(flags).collect();
-                    row[side][round] = run(&arguments).or_else(|error| {
-                        run(&arguments).inspect(|_| eprintln!("repeated after: {error:#}"))
-                    })?;
+                    let arguments: Vec<_> = side.arguments.split(' ').chain(flags).collect();
+                    row[side.name][round] = match run(&arguments) {
+                        Ok(report) => report,
+                        Err(error) => {
+                            let report = run(&arguments)?;
+                            eprintln!("repeated after: {error:#}");
+                            report
+                        }
+                    };
                 }
             }
             rows.push(row);
@@ -226,8 +236,23 @@ impl<'a> Plan<'a> {
     }
 }
 
+/// Returns the grids of `topic` to measure. A value that some grids already have selects these
+/// grids.
+fn select_grids(topic: &Topic, overrides: &[(&str, &str)]) -> Vec<&'static str> {
+    let mut grids = topic.grids.to_vec();
+    for pair in overrides.iter().filter(|(flag, _)| *flag != ROUNDS) {
+        let has_value = |grid: &&str| combinations(grid, &[]).concat().contains(pair);
+        if grids.iter().any(has_value) {
+            grids.retain(has_value);
+        }
+    }
+    grids
+}
+
 fn value_of<'a>(case: &Case<'a>, flag: &str) -> Result<&'a str> {
-    Ok(case.iter().find(|(name, _)| *name == flag).context(format!("a grid lacks {flag}"))?.1)
+    let (_, value) =
+        case.iter().find(|(name, _)| *name == flag).context(format!("a grid lacks {flag}"))?;
+    Ok(value)
 }
 
 fn rounds(case: &Case<'_>) -> Result<usize> {
@@ -267,7 +292,7 @@ mod tests {
         assert_eq!(parse("all --write")?.len(), TOPICS.len());
         let peers = parse("peers --write --duration 9s")?;
         assert_eq!(
-            peers.iter().map(|it| it.topic.name).collect::<Vec<_>>(),
+            peers.iter().map(|plan| plan.topic.name).collect::<Vec<_>>(),
             ["etcd", "postgres", "redis"]
         );
         assert_eq!(plan("txn --clients 8 --rounds 1")?.cases.len(), 2);

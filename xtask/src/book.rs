@@ -24,11 +24,22 @@ const CONTENTS: &str = "docs/README.md";
 /// The extensions of the files that a browser shows or loads as they are.
 const WEB_FILES: [&str; 5] = [".html", ".css", ".js", ".svg", ".png"];
 
-/// The lab's links to source files and chapters: a file, a text in it, and that text in the book.
-const LAB_LINKS: [(&str, &str, &str); 3] = [
-    (LAB_SCRIPT, r#"${path.split(":")[0]}"#, r#"${path.split(":")[0]}.html"#),
-    (LAB_SCRIPT, "${chapter}.md", "${chapter}.html"),
-    (LAB_INDEX, ".md\"", ".html\""),
+/// A text in a file that the book replaces.
+struct Replacement {
+    path: &'static str,
+    old: &'static str,
+    new: &'static str,
+}
+
+/// The lab's links to source files and chapters.
+const LAB_LINKS: [Replacement; 3] = [
+    Replacement {
+        path: LAB_SCRIPT,
+        old: r#"${path.split(":")[0]}"#,
+        new: r#"${path.split(":")[0]}.html"#,
+    },
+    Replacement { path: LAB_SCRIPT, old: "${chapter}.md", new: "${chapter}.html" },
+    Replacement { path: LAB_INDEX, old: ".md\"", new: ".html\"" },
 ];
 const LAB_SCRIPT: &str = "crates/tools/lab/page/panels.js";
 const LAB_INDEX: &str = "docs/lab/index.html";
@@ -39,6 +50,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         stdout(Command::new("mdbook").arg("--version")).is_ok(),
         "cannot run mdbook; install it with `cargo install mdbook --locked --version 0.5.2`"
     );
+
     let input = workspace.target.join("book-input");
     let book = workspace.target.join("book");
     if input.exists() {
@@ -48,6 +60,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     write(&input.join("book.css"), include_str!("book/book.css"))?;
     write_pages(workspace, &input.join("src"))?;
     write_api_docs(workspace, &input.join("src/api"))?;
+
     let mut mdbook = Command::new("mdbook");
     mdbook.arg("build").arg(&input).arg("--dest-dir").arg(&book);
     ensure!(run_inherited(&mut mdbook)?, "mdbook failed");
@@ -63,20 +76,34 @@ fn write_pages(workspace: &Workspace, folder: &Path) -> Result<()> {
     let files = workspace.files()?;
     let (summary, pages) = summary(&read(CONTENTS)?);
     write(&folder.join("SUMMARY.md"), summary)?;
+
     let mut linked = BTreeSet::new();
     for page in &pages {
         write(&folder.join(page), rewrite_links(page, &read(page)?, &mut linked))?;
     }
+
     for path in files.iter().filter(|path| path.starts_with("docs/")).chain(&linked) {
         let is_missing = path.ends_with(".md") && !pages.contains(path);
         ensure!(!is_missing, "{path} is not in the contents; add a row to {CONTENTS}");
     }
-    for path in &files {
+
+    write_linked_files(workspace, folder, &files, &linked)?;
+    rewrite_lab_links(folder)
+}
+
+/// Copies the web files, and writes a page for each source file and folder that can be linked to.
+fn write_linked_files(
+    workspace: &Workspace,
+    folder: &Path,
+    files: &[String],
+    linked: &BTreeSet<String>,
+) -> Result<()> {
+    for path in files {
         // The lab loads its scripts from the crates, and may link to any of their files.
         let is_in_crate = path.starts_with("crates/");
         let bytes = || fs::read(workspace.root.join(path));
         if is_web_file(path)
-            && (path.starts_with("docs/") || is_in_crate && !path.ends_with(".html"))
+            && (path.starts_with("docs/") || (is_in_crate && !path.ends_with(".html")))
         {
             write(&folder.join(path), bytes()?)?;
         }
@@ -85,10 +112,15 @@ fn write_pages(workspace: &Workspace, folder: &Path) -> Result<()> {
             write(&folder.join(format!("{path}.html")), file_page(path, &text))?;
         }
     }
+
     for path in linked.iter().filter(|path| workspace.root.join(path).is_dir()) {
-        write(&folder.join(format!("{path}.html")), folder_page(path, &files))?;
+        write(&folder.join(format!("{path}.html")), folder_page(path, files))?;
     }
-    for (path, old, new) in LAB_LINKS {
+    Ok(())
+}
+
+fn rewrite_lab_links(folder: &Path) -> Result<()> {
+    for Replacement { path, old, new } in LAB_LINKS {
         let text = fs::read_to_string(folder.join(path)).context(format!("cannot read {path}"))?;
         ensure!(text.contains(old), "{path} has changed; update LAB_LINKS in {}", file!());
         write(&folder.join(path), text.replace(old, new))?;
@@ -100,13 +132,16 @@ fn write_pages(workspace: &Workspace, folder: &Path) -> Result<()> {
 fn write_api_docs(workspace: &Workspace, folder: &Path) -> Result<()> {
     let run = |arguments: &str| stdout(cargo(&workspace.root).args(arguments.split(' ')));
     let metadata: Value = serde_json::from_str(&run("metadata --format-version 1 --no-deps")?)?;
+
     // The search index would keep the crates of earlier runs.
     run("clean --doc")?;
     let output = workspace.target.join("doc");
+
     let mut arguments = vec!["--lib", "--all-features"];
     let mut rows = BTreeSet::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
-        let [name, purpose] = ["name", "description"].map(|it| package[it].as_str().unwrap_or(""));
+        let name = package["name"].as_str().unwrap_or("");
+        let purpose = package["description"].as_str().unwrap_or("");
         if workspace.root.join(crate_folder(name)).is_dir() {
             let library = name.replace('-', "_");
             arguments.extend(["--package", name]);
@@ -115,14 +150,16 @@ fn write_api_docs(workspace: &Workspace, folder: &Path) -> Result<()> {
             fs::create_dir_all(output.join(library))?;
         }
     }
+
     // cargo removes that folder while it documents the crate, so only the check runs in parallel.
     for step in ["check", "doc --no-deps --jobs 1"] {
         let mut command = cargo(&workspace.root);
         command.args(step.split(' ')).args(&arguments);
         ensure!(run_inherited(&mut command)?, "`cargo {step}` failed");
     }
+
     fs::rename(output, folder)?;
-    let rows = String::from_iter(rows);
+    let rows: String = rows.into_iter().collect();
     write(&folder.join("index.md"), format!("# API docs\n\n| crate | purpose |\n|---|---|\n{rows}"))
 }
 
@@ -163,7 +200,9 @@ fn rewrite_links(page: &str, text: &str, linked: &mut BTreeSet<String>) -> Strin
         } else {
             result += part;
         }
-        is_in_block ^= part.matches("```").count() % 2 == 1;
+        if part.matches("```").count() % 2 == 1 {
+            is_in_block = !is_in_block;
+        }
     }
     result
 }
@@ -199,7 +238,7 @@ fn folder_page(path: &str, files: &[String]) -> String {
     let name = path.rsplit('/').next().unwrap_or(path);
     let files = files.iter().filter_map(|file| file.strip_prefix(path)?.strip_prefix('/'));
     let links = files.map(|file| format!("<a href=\"{name}/{file}.html\">{file}</a>\n"));
-    source_page(path, &format!("<pre>{}</pre>", String::from_iter(links)))
+    source_page(path, &format!("<pre>{}</pre>", links.collect::<String>()))
 }
 
 fn source_page(path: &str, body: &str) -> String {
@@ -208,7 +247,9 @@ fn source_page(path: &str, body: &str) -> String {
 }
 
 fn write(path: &Path, contents: impl AsRef<[u8]>) -> Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if let Some(folder) = path.parent() {
+        fs::create_dir_all(folder)?;
+    }
     fs::write(path, contents).context(format!("cannot write {path:?}"))
 }
 
@@ -221,7 +262,7 @@ mod tests {
     /// Writes the pages of a small repository with these files into its folder `target`.
     fn pages_of(files: &[(&str, &str)]) -> Result<TempDir> {
         let root = tempfile::tempdir()?;
-        let links = LAB_LINKS.map(|(_, old, _)| old).concat();
+        let links = LAB_LINKS.map(|link| link.old).concat();
         let required =
             [("README.md", ""), (CONTENTS, ""), (LAB_SCRIPT, &links), (LAB_INDEX, &links)];
         for (path, text) in required.iter().chain(files) {
@@ -246,7 +287,7 @@ mod tests {
         let mut linked = BTreeSet::new();
         let text = rewrite_links("docs/page.md", &text, &mut linked);
         assert_eq!(text, format!("{kept}[h](../h.rs.html) [i](i.html)"));
-        assert_eq!(Vec::from_iter(linked), ["docs/a.md", "docs/i", "h.rs"]);
+        assert_eq!(linked.into_iter().collect::<Vec<_>>(), ["docs/a.md", "docs/i", "h.rs"]);
     }
 
     #[test]

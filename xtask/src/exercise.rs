@@ -64,6 +64,15 @@ struct Exercise {
     is_handout: bool,
 }
 
+/// A source file in which an exercise has functions.
+struct ExerciseFile<'a> {
+    path: String,
+    /// The functions whose bodies the reader writes.
+    write: &'a [String],
+    /// The helpers that only those bodies call.
+    remove: &'a [String],
+}
+
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let all = load(&workspace.root)?;
     if options.layers.is_empty() {
@@ -73,7 +82,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if let Some(folder) = &options.handout {
         return handout::export(workspace, &all, &options.layers, folder);
     }
-    for exercise in all.iter().filter(|it| options.layers.iter().any(|name| name == it.layer)) {
+
+    for exercise in
+        all.iter().filter(|exercise| options.layers.iter().any(|name| name == exercise.layer))
+    {
         if options.solution {
             print!("{}", exercise.functions(&exercise.solved()?, |function| function.whole)?);
         } else if options.restore {
@@ -96,7 +108,8 @@ pub(crate) fn unwritten_layers(workspace: &Workspace) -> Result<Vec<&'static str
 
 /// Writes the handout of `layer` below the build folder.
 pub(crate) fn build_copy(workspace: &Workspace, layer: &str) -> Result<Workspace> {
-    let [root, target] = ["tree", "target"].map(|it| workspace.target.join("exercises").join(it));
+    let root = workspace.target.join("exercises").join("tree");
+    let target = workspace.target.join("exercises").join("target");
     write_tree(&root, &handout::derive(workspace, &load(&workspace.root)?, &[layer.into()])?)?;
     Ok(Workspace { root, target })
 }
@@ -104,8 +117,8 @@ pub(crate) fn build_copy(workspace: &Workspace, layer: &str) -> Result<Workspace
 /// Finds exercises that no longer apply to the source, and what their handouts would give away.
 pub(crate) fn findings(workspace: &Workspace) -> Result<Vec<String>> {
     let all = load(&workspace.root)?;
-    let mut findings =
-        handout::leaks(workspace, &all).unwrap_or_else(|it| vec![format!("{MANIFEST}: {it:#}")]);
+    let mut findings = handout::leaks(workspace, &all)
+        .unwrap_or_else(|error| vec![format!("{MANIFEST}: {error:#}")]);
     let files = all.iter().flat_map(Exercise::files_to_read);
     let missing = files.filter(|path| !workspace.root.join(path).is_file());
     findings.extend(missing.map(|path| format!("{MANIFEST}: there is no {path} to read")));
@@ -126,7 +139,7 @@ fn load(root: &Path) -> Result<Vec<Exercise>> {
 fn list(all: &[Exercise]) {
     println!("    layer        lines  you write");
     for (number, exercise @ Exercise { layer, title, .. }) in (1..).zip(all) {
-        let lines = exercise.removed_lines().map_or(String::new(), |it| it.len().to_string());
+        let lines = exercise.removed_lines().map_or(String::new(), |lines| lines.len().to_string());
         let state = if exercise.is_started() { " (set up)" } else { "" };
         println!("{number:2}  {layer:13}{lines:>5}  {title}{state}");
     }
@@ -139,12 +152,14 @@ impl Exercise {
         if self.is_started() {
             return Ok(false);
         }
+
         let blanked = self.blanked()?;
         if self.copies("solution").exists() {
             fs::rename(self.copies("solution"), self.new_copies("earlier"))?;
         }
         write_files(&self.copies("solution"), &self.current())?;
-        write_files(&self.root, &blanked).map(|()| true)
+        write_files(&self.root, &blanked)?;
+        Ok(true)
     }
 
     /// Saves the files and puts the solution back. Returns the folder of the saved files.
@@ -154,6 +169,7 @@ impl Exercise {
             "the exercise of {} is not set up, so nothing has changed",
             self.layer
         );
+
         let solved = self.solved()?;
         let folder = self.new_copies("attempt");
         write_files(&folder, &read_files(&self.root, solved.keys().cloned()))?;
@@ -169,8 +185,9 @@ impl Exercise {
     }
 
     fn is_unwritten(&self) -> bool {
-        let read = |(path, ..): (String, _, _)| fs::read_to_string(self.root.join(path)).ok();
-        let has_todo = |text: String| text.lines().any(|it| it.trim_start().starts_with("todo!("));
+        let read = |file: ExerciseFile<'_>| fs::read_to_string(self.root.join(file.path)).ok();
+        let has_todo =
+            |text: String| text.lines().any(|line| line.trim_start().starts_with("todo!("));
         self.files().filter_map(read).any(has_todo)
     }
 
@@ -183,7 +200,7 @@ impl Exercise {
     /// Returns the files without the solution.
     fn blanked(&self) -> Result<Tree> {
         let mut files = self.solved()?;
-        for (path, write, remove) in self.files() {
+        for ExerciseFile { path, write, remove } in self.files() {
             let blanked =
                 source::blank(text(&files, &path)?, write, remove).context(path.clone())?;
             files.insert(path, blanked.into_bytes());
@@ -194,7 +211,7 @@ impl Exercise {
     /// Returns one `part` of each function of the exercise, with an empty line after it.
     fn functions(&self, files: &Tree, part: fn(Function) -> Range<usize>) -> Result<String> {
         let mut parts = String::new();
-        for (path, write, remove) in self.files() {
+        for ExerciseFile { path, write, remove } in self.files() {
             let text = text(files, &path)?;
             for name in write.iter().chain(remove) {
                 parts += &format!("{}\n", &text[part(source::find(text, name)?)]);
@@ -206,8 +223,10 @@ impl Exercise {
     /// Returns the lines of code in the bodies of the solution, without their indentation.
     fn removed_lines(&self) -> Result<Vec<String>> {
         let bodies = self.functions(&self.solved()?, |function| function.body)?;
-        let lines =
-            bodies.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with("//"));
+        let lines = bodies
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with("//"));
         Ok(lines.map(str::to_owned).collect())
     }
 
@@ -218,10 +237,12 @@ impl Exercise {
         for path in self.files_to_read() {
             println!("  {path}");
         }
+
         println!("\nThen read these files, and write these functions as their docs say:\n");
-        for (path, write, _) in self.files() {
+        for ExerciseFile { path, write, .. } in self.files() {
             println!("  {path}\n      {}", write.join(", "));
         }
+
         println!("\nGet a verdict:      cargo xtask test {layer} --only");
         println!("With those above:   cargo xtask test {layer}");
         if !self.is_handout {
@@ -240,16 +261,16 @@ impl Exercise {
         })
     }
 
-    /// Returns the path of each file, the functions to write in it, and the helpers to remove.
-    fn files(&self) -> impl Iterator<Item = (String, &[String], &[String])> {
-        self.write.iter().map(|(file, write)| {
-            let remove = self.remove.get(file).map_or(&[][..], Vec::as_slice);
-            (format!("crates/{}/src/{file}", self.layer), &write[..], remove)
+    fn files(&self) -> impl Iterator<Item = ExerciseFile<'_>> {
+        self.write.iter().map(|(file, write)| ExerciseFile {
+            path: format!("crates/{}/src/{file}", self.layer),
+            write,
+            remove: self.remove.get(file).map_or(&[], Vec::as_slice),
         })
     }
 
     fn current(&self) -> Tree {
-        read_files(&self.root, self.files().map(|(path, ..)| path))
+        read_files(&self.root, self.files().map(|file| file.path))
     }
 
     /// Returns the files as they were at the start. The manifest may have named others then.

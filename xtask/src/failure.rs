@@ -84,7 +84,9 @@ impl<'a> TestRun<'a> {
     pub(crate) fn command(&self) -> Command {
         let mut command = self.program.test_command(self.name);
         self.depth.apply(&mut command);
-        command.envs(self.seed.map(|seed| ("SYNOD_SEED", seed.to_string())));
+        if let Some(seed) = self.seed {
+            command.env("SYNOD_SEED", seed.to_string());
+        }
         match self.mutant {
             // A golden script catches some mutants.
             Some(name) => command.env(mutants::ENV_VAR, name),
@@ -99,6 +101,7 @@ impl<'a> TestRun<'a> {
         if !failure.events.is_empty() || output.was_cut_off() {
             return Ok(failure);
         }
+
         let mut command = Self { seed: failed_seed(output).or(self.seed), ..*self }.command();
         // A recorded simulation tells its events in the words of the lab.
         command.env("SYNOD_TRACE", "1").env("SYNOD_RECORDING", "/dev/null");
@@ -111,7 +114,8 @@ impl<'a> TestRun<'a> {
             failure.doubt = Some(Doubt::TimedOut);
         } else if traced.has_reached_cpu_limit() {
             // The run is too long to record.
-            failure = Failure { replay: failure.replay + " --trace", lab: None, ..failure };
+            failure.replay += " --trace";
+            failure.lab = None;
         } else {
             failure = Failure { lab: failure.lab, ..self.describe(&traced) };
         }
@@ -129,33 +133,50 @@ impl<'a> TestRun<'a> {
             }
             None => (format!("{}.", behavior(self.name)), self.source(place)),
         };
-        let mut replay = format!("cargo xtask replay -p {} {}", self.program.package, self.name);
-        replay.extend(failed_seed(output).or(self.seed).map(|seed| format!(" --seed {seed}")));
-        replay += &self.depth.replay_option();
-        replay.extend(self.mutant.map(|name| format!(" --mutant {name}")));
-        // Otherwise a replay prints nothing before the test ends.
-        replay.extend(output.was_cut_off().then_some(" --trace"));
+
+        let replay = self.replay_command(output);
         let lab = output.stderr.contains(LAB).then(|| format!("{replay} --lab"));
         let doubt = output.status.is_none().then_some(Doubt::TimedOut);
         Failure { rule, message, source, earlier_events: 0, events, replay, lab, doubt }
     }
 
+    /// Returns the command that repeats the run which has printed `output`.
+    fn replay_command(&self, output: &ProcessOutput) -> String {
+        let mut replay = format!("cargo xtask replay -p {} {}", self.program.package, self.name);
+        if let Some(seed) = failed_seed(output).or(self.seed) {
+            replay += &format!(" --seed {seed}");
+        }
+        replay += &self.depth.replay_option();
+        if let Some(name) = self.mutant {
+            replay += &format!(" --mutant {name}");
+        }
+        // Otherwise a replay prints nothing before the test ends.
+        if output.was_cut_off() {
+            replay += " --trace";
+        }
+        replay
+    }
+
     /// Quotes the test as far as it has run, and the statement at `place` if that is elsewhere.
-    fn source(&self, mut place: Option<(&str, usize)>) -> String {
+    fn source(&self, place: Option<Place<'_>>) -> String {
         let root = self.program.root();
         let mut text = String::new();
-        if let Some(test) = self.program.outline().into_iter().find(|it| it.name == self.name) {
+        if let Some(test) = self.program.outline().into_iter().find(|test| test.name == self.name) {
             let file = File::read(root, &test.file);
-            let comments = file.lines[..test.line - 1].iter().rev();
-            let first = test.line - comments.take_while(|it| it.starts_with(['/', '#'])).count();
+            let above = file.lines[..test.line - 1].iter().rev();
+            let first = test.line - above.take_while(|line| line.starts_with(['/', '#'])).count();
             let last = file.find(test.line, |line| line == "}");
-            let failed =
-                place.take_if(|(path, at)| *path == test.file && (first..last).contains(at));
-            let failed = failed.map(|(_, line)| line);
-            text = file.quote(first, failed.map_or(last, |it| file.statement_end(it)), failed);
+            if let Some(Place { path, line }) = place
+                && path == test.file
+                && (first..last).contains(&line)
+            {
+                return file.quote(first, file.statement_end(line), Some(line));
+            }
+            text = file.quote(first, last, None);
         }
-        if let Some((path, line)) =
-            place.filter(|(path, _)| !path.starts_with("crates/tools/simulator/"))
+
+        if let Some(Place { path, line }) = place
+            && !path.starts_with("crates/tools/simulator/")
         {
             let file = File::read(root, path);
             text += &file.quote(line, file.statement_end(line), Some(line));
@@ -175,7 +196,8 @@ pub(crate) fn behavior(test: &str) -> String {
 }
 
 fn failed_seed(output: &ProcessOutput) -> Option<u64> {
-    output.stderr.rsplit_once(" --seed ")?.1.split_whitespace().next()?.parse().ok()
+    let (_, rest) = output.stderr.rsplit_once(" --seed ")?;
+    rest.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns the invariant whose name starts `message`, as a sentence, and the rest of the message.
@@ -191,8 +213,23 @@ struct Printed<'a> {
     events: Vec<String>,
     /// The message of the first panic, and how the test ended if not by that.
     message: String,
-    /// The file and line of that panic.
-    place: Option<(&'a str, usize)>,
+    /// The place of that panic.
+    place: Option<Place<'a>>,
+}
+
+/// A line of a source file.
+#[derive(Clone, Copy)]
+struct Place<'a> {
+    path: &'a str,
+    line: usize,
+}
+
+impl<'a> Place<'a> {
+    /// Parses `path:line:column`.
+    fn parse(text: &'a str) -> Option<Self> {
+        let mut parts = text.split(':');
+        Some(Self { path: parts.next()?, line: parts.next()?.parse().ok()? })
+    }
 }
 
 impl<'a> Printed<'a> {
@@ -203,6 +240,7 @@ impl<'a> Printed<'a> {
             Some((_, rest)) => rest.split_once('\n').unwrap_or((rest, "")),
             None => ("", run),
         };
+
         // A test in a process of its own repeats the output of that process.
         let is_nested = text.trim_start().starts_with("running 1 test");
         let is_message = |line: &&str| {
@@ -211,6 +249,7 @@ impl<'a> Printed<'a> {
         };
         let lines = text.lines().take_while(|line| is_nested || !line.contains(" panicked at "));
         let mut lines: Vec<_> = lines.filter(is_message).map(abbreviate).collect();
+
         match output.status {
             None => lines.push(format!(
                 "The test was killed after {} s. Look for a deadlock, a request without a reply, or \
@@ -232,9 +271,12 @@ impl<'a> Printed<'a> {
                 "The replay has no limit. Read its last events, and end it with Ctrl-C.".into(),
             );
         }
-        let mut place = place.split(':');
-        let place = place.next().zip(place.next().and_then(|line| line.parse().ok()));
-        Self { events: events.map(str::to_owned).collect(), message: lines.join("\n"), place }
+
+        Self {
+            events: events.map(str::to_owned).collect(),
+            message: lines.join("\n"),
+            place: Place::parse(place),
+        }
     }
 }
 
@@ -245,7 +287,10 @@ fn abbreviate(line: &str) -> String {
     while let Some(first) = rest.chars().next() {
         let pieces = rest.char_indices().skip(1).take(MAX_PIECE_CHARS).map(|(at, _)| &rest[..at]);
         let count = |piece: &str| {
-            rest.as_bytes().chunks(piece.len()).take_while(|it| *it == piece.as_bytes()).count()
+            rest.as_bytes()
+                .chunks(piece.len())
+                .take_while(|chunk| *chunk == piece.as_bytes())
+                .count()
         };
         match pieces.map(|piece| (piece, count(piece))).find(|(_, count)| *count >= MIN_REPEATS) {
             Some((piece, count)) => {
@@ -294,7 +339,8 @@ impl Failure {
     /// Keeps only the latest events.
     pub(crate) fn shortened(mut self) -> Self {
         self.earlier_events = self.events.len().saturating_sub(SHOWN_EVENTS);
-        self.events = self.events[self.earlier_events..].iter().map(|it| abbreviate(it)).collect();
+        self.events =
+            self.events[self.earlier_events..].iter().map(|event| abbreviate(event)).collect();
         self
     }
 }
@@ -316,13 +362,17 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let label = if self.doubt.is_some() { "Unconfirmed rule" } else { "Broken rule" };
         writeln!(f, "{label}: {}", self.rule)?;
-        self.message.lines().try_for_each(|line| writeln!(f, "  {line}"))?;
+        for line in self.message.lines() {
+            writeln!(f, "  {line}")?;
+        }
+
         if let Some(doubt) = self.doubt {
             writeln!(f, "  {doubt}")?;
         }
         if !self.source.is_empty() {
             write!(f, "\n{}", self.source)?;
         }
+
         match self.earlier_events {
             _ if self.events.is_empty() => {}
             0 => writeln!(f, "\nEvents:")?,
@@ -330,9 +380,15 @@ impl fmt::Display for Failure {
                 writeln!(f, "\nEvents, after {count} earlier ones that the replay prints too:")?;
             }
         }
-        self.events.iter().try_for_each(|event| writeln!(f, "  {}", abbreviate(event)))?;
+        for event in &self.events {
+            writeln!(f, "  {}", abbreviate(event))?;
+        }
+
         writeln!(f, "\nReplay it: {}", self.replay)?;
-        self.lab.iter().try_for_each(|command| writeln!(f, "Watch it:  {command}"))
+        if let Some(command) = &self.lab {
+            writeln!(f, "Watch it:  {command}")?;
+        }
+        Ok(())
     }
 }
 

@@ -70,7 +70,9 @@ fn draw_all(tree: &Tree) -> (Tree, Vec<String>) {
     for page in tree.keys().filter(|path| path.starts_with("docs/layers/")) {
         for declaration in text(tree, page).unwrap_or_default().split("<!-- figure\n").skip(1) {
             match draw(declaration, tree) {
-                Ok((path, image)) => _ = images.insert(path, image.into_bytes()),
+                Ok((path, image)) => {
+                    images.insert(path, image.into_bytes());
+                }
                 Err(error) => errors.push(format!("{page}: {error:#}")),
             }
         }
@@ -85,6 +87,7 @@ fn draw(declaration: &str, tree: &Tree) -> Result<(String, String)> {
     let link = rest.split("](").nth(1).and_then(|rest| rest.split(')').next()).unwrap_or_default();
     let path = link.replacen("../", "docs/", 1);
     ensure!(Path::new(&path).parent() == Some(FOLDER.as_ref()), "{link} is not in {FOLDER}");
+
     let figure: Figure = toml::from_str(settings).context(path.clone())?;
     let source = text(tree, &figure.source)?;
     let image = if figure.source.ends_with(".html") {

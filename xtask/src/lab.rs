@@ -39,6 +39,7 @@ pub(crate) fn replay(workspace: &Workspace, test: &TestRun<'_>) -> Result<bool> 
 fn record(test: &TestRun<'_>, recording: &Path, timeout: Duration) -> Result<()> {
     fs::write(recording, "")?;
     let output = run_with_timeout(test.command().env("SYNOD_RECORDING", recording), timeout)?;
+
     let test = test.name;
     ensure!(!is_interrupted(), "interrupted");
     ensure!(
@@ -46,6 +47,7 @@ fn record(test: &TestRun<'_>, recording: &Path, timeout: Duration) -> Result<()>
         "{test} still runs after {timeout:?}, which is too long for the lab; \
          use --trace in place of --lab to print its events"
     );
+
     print!("{}", output.combined());
     ensure!(!output.succeeded(), "{test} passes, so there is no failure to show");
     ensure!(

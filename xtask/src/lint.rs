@@ -28,7 +28,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     for (name, arguments) in CHECKS {
         let mut command = cargo(&workspace.root);
         command.args(arguments.split(' ')).env("RUSTDOCFLAGS", "-D warnings");
-        has_passed &= report(name, run_inherited(&mut command)?);
+        if !report(name, run_inherited(&mut command)?) {
+            has_passed = false;
+        }
     }
     Ok(has_passed)
 }

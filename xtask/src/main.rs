@@ -149,23 +149,27 @@ impl Workspace {
     fn containing(folder: &Path) -> Result<Self> {
         let root = folder.ancestors().find(|root| root.join("xtask/Cargo.toml").is_file());
         let root = root.context("this folder is not in a copy of Synod; run xtask inside one")?;
-        let root = root.to_owned();
-        let target = std::env::var_os("CARGO_TARGET_DIR");
-        let target = target.map_or_else(|| root.join("target"), |folder| root.join(folder));
-        Ok(Self { root, target })
+        let target = match std::env::var_os("CARGO_TARGET_DIR") {
+            Some(folder) => root.join(folder),
+            None => root.join("target"),
+        };
+        Ok(Self { root: root.to_owned(), target })
     }
 
     /// Lists the files outside the build folder and the folders that `.gitignore` names. It does not
     /// ask git, which knows nothing of a source archive.
     fn files(&self) -> Result<Vec<String>> {
-        let ignored = fs::read_to_string(self.root.join(".gitignore")).unwrap_or_default();
-        let ignored = ignored.lines().filter_map(|line| line.strip_suffix('/')).chain([".git"]);
-        let ignored = Vec::from_iter(ignored);
+        let gitignore = fs::read_to_string(self.root.join(".gitignore")).unwrap_or_default();
+        let ignored: Vec<_> =
+            gitignore.lines().filter_map(|line| line.strip_suffix('/')).chain([".git"]).collect();
+
         let mut files = Vec::new();
         let mut folders = vec![self.root.clone()];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(&folder).context(format!("cannot list {folder:?}"))? {
-                let (kind, path) = entry.and_then(|it| Ok((it.file_type()?, it.path())))?;
+                let entry = entry?;
+                let kind = entry.file_type()?;
+                let path = entry.path();
                 if path == self.target || ignored.iter().any(|name| path.ends_with(name)) {
                     continue;
                 }
@@ -240,8 +244,11 @@ fn run(command: Command) -> Result<bool> {
         Command::Package => package::run(&workspace),
         Command::Fix => fix(&workspace),
         Command::Golden { name } => golden(&workspace, name),
-        Command::Soak { hours, crates } => Ok(test_layer::check_exercises(&workspace, &crates)?
-            & programs::soak(&workspace, hours, &crates)?),
+        Command::Soak { hours, crates } => {
+            let exercises_pass = test_layer::check_exercises(&workspace, &crates)?;
+            let tests_pass = programs::soak(&workspace, hours, &crates)?;
+            Ok(exercises_pass && tests_pass)
+        }
         Command::Replay(options) => replay::run(&workspace, &options),
         Command::Lab(rest) => lab::run(&workspace, &rest.arguments),
         Command::Mutants(options) => mutants::run(&workspace, &options),
@@ -256,7 +263,8 @@ fn fix(workspace: &Workspace) -> Result<bool> {
     clippy.args(["clippy", "--workspace", "--all-targets", "--fix"]);
     let fixed = run_inherited(clippy.args(["--allow-dirty", "--allow-staged"]))?;
     // Format last, since clippy's fixes may need formatting.
-    Ok(fixed & run_inherited(cargo(&workspace.root).args(["fmt", "--all"]))?)
+    let formatted = run_inherited(cargo(&workspace.root).args(["fmt", "--all"]))?;
+    Ok(fixed && formatted)
 }
 
 fn golden(workspace: &Workspace, name: Option<String>) -> Result<bool> {

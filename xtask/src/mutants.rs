@@ -22,7 +22,7 @@ use crate::{
     failure::TestRun,
     parallel::{self, Threads},
     process::{ProcessOutput, run_inherited, run_with_timeout},
-    programs::{self, Program},
+    programs::{self, Program, Warnings},
     tree::{Tree, read_tree, text, write_tree},
 };
 
@@ -50,23 +50,32 @@ pub(crate) struct Options {
 /// Runs the command. Returns false if a mutant was not caught.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     let (tree, all) = load(workspace)?;
-    let mut selected = select(&all, options.name.as_deref())?;
+    let is_required = options.strict || options.name.is_some();
+    let mut selected = Vec::new();
     let mut failed = 0;
-    selected.retain(|mutant| {
-        let Err(error) = mutant.locate(&tree) else { return true };
-        let is_required = options.strict || options.name.is_some();
-        println!("{} {}: {error}", if is_required { "FAILED " } else { "skipped" }, mutant.name);
-        failed += usize::from(is_required);
-        false
-    });
+    for mutant in select(&all, options.name.as_deref())? {
+        match mutant.locate(&tree) {
+            Ok(_) => selected.push(mutant),
+            Err(error) if is_required => {
+                println!("FAILED  {}: {error}", mutant.name);
+                failed += 1;
+            }
+            Err(error) => println!("skipped {}: {error}", mutant.name),
+        }
+    }
     if options.name.is_some() {
         for mutant in &selected {
             println!("{}: {}\n\n{}", mutant.name, mutant.why, mutant.diff(&tree)?);
         }
     }
+
     let mutated = entry::apply(tree, &all)?;
-    let further = selected.iter().flat_map(|mutant| [mutant.for_suite(), mutant.for_lab(&mutated)]);
-    let further: Vec<_> = further.flatten().collect();
+    // Some mutants must also be caught by a public suite, or by their run in the lab.
+    let further: Vec<_> = selected
+        .iter()
+        .flat_map(|mutant| [mutant.for_suite(), mutant.for_lab(&mutated)])
+        .flatten()
+        .collect();
     let mut passed = selected.len();
     if options.list {
         for mutant in &selected {
@@ -81,18 +90,22 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
         let programs = build(workspace, &mutated, &selected)?;
         passed = count_caught(&programs, &selected)?;
         if options.name.is_some() && passed == selected.len() {
-            let Mutant { name, caught_by, .. } = selected[0];
-            let program = find_program(&programs, selected[0])?;
-            let run = TestRun { mutant: Some(name), ..TestRun::new(program, caught_by) };
-            println!(
-                "\n{}",
-                run.explain(&run_with_timeout(&mut run.command(), TIMEOUT)?)?.shortened()
-            );
+            print_failure(&programs, selected[0])?;
         }
     }
+
     failed += selected.len() - passed;
     println!("{passed} passed, {failed} failed");
     Ok(failed == 0)
+}
+
+/// Runs the test that catches `mutant`, and explains its failure.
+fn print_failure(programs: &[Program], mutant: &Mutant) -> Result<()> {
+    let program = find_program(programs, mutant)?;
+    let run = TestRun { mutant: Some(&mutant.name), ..TestRun::new(program, &mutant.caught_by) };
+    let output = run_with_timeout(&mut run.command(), TIMEOUT)?;
+    println!("\n{}", run.explain(&output)?.shortened());
+    Ok(())
 }
 
 /// Builds the test programs of the package that catches the mutant `name`. [`ENV_VAR`] enables it.
@@ -118,7 +131,8 @@ fn load(workspace: &Workspace) -> Result<(Tree, Vec<Mutant>)> {
 }
 
 fn select<'a>(all: &'a [Mutant], name: Option<&str>) -> Result<Vec<&'a Mutant>> {
-    let selected: Vec<_> = all.iter().filter(|m| name.is_none_or(|name| m.name == name)).collect();
+    let selected: Vec<_> =
+        all.iter().filter(|mutant| name.is_none_or(|name| mutant.name == name)).collect();
     ensure!(
         !selected.is_empty(),
         "there is no such mutant, or this handout leaves it out; see `cargo xtask mutants --list`"
@@ -152,6 +166,7 @@ pub(crate) fn build_lab(workspace: &Workspace) -> Result<(PathBuf, Value)> {
         Some(json!({ "name": name, "layer": layer, "why": why, "diff": mutant.diff(&tree).ok()? }))
     };
     let mutants = all.iter().filter_map(describe).collect();
+
     let mut build = cargo_in_copy(workspace, &entry::apply(tree, &all)?, "build")?;
     build.args(["--package", LAB_PACKAGE, "--bin", LAB_PACKAGE]);
     ensure!(run_inherited(&mut build)?, "the lab does not compile");
@@ -164,18 +179,21 @@ fn build(workspace: &Workspace, tree: &Tree, mutants: &[&Mutant]) -> Result<Vec<
     for package in mutants.iter().map(|mutant| &mutant.package).collect::<BTreeSet<_>>() {
         test.args(["--package", package]);
     }
-    programs::build_with(test, true)
+    programs::build_with(test, Warnings::Shown)
 }
 
 /// Writes the mutated tree below `target`, and returns a cargo command that runs there.
 fn cargo_in_copy(workspace: &Workspace, tree: &Tree, subcommand: &str) -> Result<Command> {
-    let [root, target] = ["tree", "target"].map(|name| workspace.target.join("mutants").join(name));
+    let root = workspace.target.join("mutants").join("tree");
+    let target = workspace.target.join("mutants").join("target");
+
     // A mutant may cause any warning.
     let manifest = text(tree, "Cargo.toml")?
         .replace("[workspace.lints.rust]", "[workspace.lints.rust]\nwarnings = 'allow'");
     let mut tree = tree.clone();
     tree.insert("Cargo.toml".to_owned(), manifest.into_bytes());
     write_tree(&root, &tree).with_context(|| format!("cannot write {}", root.display()))?;
+
     // Both trees keep their intermediate files in one folder, and so share the crates from the
     // registry. Their own crates have the same names, but are not mixed up: cargo hashes the name of
     // a wrapper into their file names, and puts the binaries of the copy into its own `target`. The
@@ -192,35 +210,39 @@ fn count_caught(programs: &[Program], mutants: &[&Mutant]) -> Result<usize> {
         by_test.entry((&mutant.package, &mutant.caught_by)).or_default().push(mutant);
     }
     let groups: Vec<_> = by_test.into_values().collect();
-    let count_in_group = |group: &Vec<&Mutant>| {
-        if let Err(error) = check_passes(programs, group[0]) {
-            let names: Vec<_> = group.iter().map(|mutant| &*mutant.name).collect();
-            println!("FAILED  {}: {error:#}", names.join(", "));
-            return 0;
-        }
-        let mut caught = 0;
-        for mutant in group {
-            match check_fails(programs, mutant) {
-                Ok(output) => {
-                    print_catch(mutant, &output);
-                    caught += 1;
-                }
-                Err(error) => println!("FAILED  {}: {error:#}", mutant.name),
-            }
-        }
-        caught
-    };
+
     let mut total = 0;
     parallel::in_order(
         &groups,
         Threads::from_front(parallel::cores()),
-        count_in_group,
+        |group| count_caught_by_one_test(programs, group),
         |_, caught| {
             total += caught;
             Ok(())
         },
     )?;
     Ok(total)
+}
+
+/// Like [`count_caught`], for `mutants` that all name the same test.
+fn count_caught_by_one_test(programs: &[Program], mutants: &[&Mutant]) -> usize {
+    if let Err(error) = check_passes(programs, mutants[0]) {
+        let names: Vec<_> = mutants.iter().map(|mutant| &*mutant.name).collect();
+        println!("FAILED  {}: {error:#}", names.join(", "));
+        return 0;
+    }
+
+    let mut caught = 0;
+    for mutant in mutants {
+        match check_fails(programs, mutant) {
+            Ok(output) => {
+                print_catch(mutant, &output);
+                caught += 1;
+            }
+            Err(error) => println!("FAILED  {}: {error:#}", mutant.name),
+        }
+    }
+    caught
 }
 
 fn find_program<'a>(programs: &'a [Program], mutant: &Mutant) -> Result<&'a Program> {

@@ -34,11 +34,13 @@ impl Outline<'_> {
     fn add_module(&mut self, file: &Path, folder: &Path, prefix: &str) {
         // A module with a `path` attribute is not found. Its tests, if any, run last.
         let text = fs::read_to_string(self.root.join(file)).unwrap_or_default();
-        let mut title = None;
+        let mut title: Option<&str> = None;
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.starts_with("#[")) {
             let item = line.trim_start_matches("pub(crate) ").trim_start_matches("pub ");
             if let Some(name) = item.strip_prefix("mod ").and_then(|rest| rest.strip_suffix(';')) {
-                self.stage = title.unwrap_or(&*self.stage).to_owned();
+                if let Some(title) = title {
+                    self.stage = title.to_owned();
+                }
                 let child = folder.join(name);
                 self.add_module(&child.with_extension("rs"), &child, &format!("{prefix}{name}::"));
             } else if let Some(rest) = item.trim_start_matches("async ").strip_prefix("fn ")
@@ -81,7 +83,7 @@ mod tests {
             "Last a::c it/a.rs:1",
             "Last a::b it/a.rs:2",
         ];
-        assert_eq!(Vec::from_iter(lines), expected);
+        assert_eq!(lines.collect::<Vec<_>>(), expected);
         Ok(())
     }
 }

@@ -62,6 +62,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     for name in tree.lines().filter_map(|line| line.split(' ').next()) {
         ensure!(!EXCLUDED.contains(&name), "the default features of paxos build {name}");
     }
+
     for check in CHECKS {
         let mut cargo = cargo(&copy);
         cargo.env("CARGO_TARGET_DIR", copy.join("target")).env("RUSTDOCFLAGS", "-D warnings");
@@ -78,6 +79,7 @@ fn make_copy(workspace: &Workspace, copy: &Path) -> Result<Vec<String>> {
         fs::create_dir_all(copy.join(path).with_file_name(""))?;
         fs::write(copy.join(path), text)
     };
+
     if copy.join("crates").exists() {
         fs::remove_dir_all(copy.join("crates"))?;
     }
@@ -89,10 +91,13 @@ fn make_copy(workspace: &Workspace, copy: &Path) -> Result<Vec<String>> {
     let crates = files.iter().filter_map(|path| path.strip_prefix("crates/"));
     let crates = crates.filter_map(|path| path.strip_suffix("/Cargo.toml")?.rsplit('/').next());
     let others: Vec<_> = crates.filter(|name| !PACKAGED.contains(name)).collect();
+
     for name in PACKAGED {
         let folder = format!("{}/", crate_folder(name));
         let mut others = others.clone();
-        others.retain(|other| *other != "synod" || !OF_THE_STORE.contains(&name));
+        if OF_THE_STORE.contains(&name) {
+            others.retain(|other| *other != "synod");
+        }
         for license in ["LICENSE-APACHE", "LICENSE-MIT"] {
             write(&format!("{folder}{license}"), &read(license)?)?;
         }
@@ -128,8 +133,11 @@ fn workspace_manifest(original: &str) -> Result<String> {
 /// Renames the package, and drops what only its tests use: itself, and the crates in `others`.
 fn crate_manifest(name: &str, original: &str, others: &[&str]) -> String {
     let is_for_tests = |key: &str| key == name || others.contains(&key);
-    let lines = original.lines().filter(|line| !line.split([' ', '.']).take(1).any(is_for_tests));
-    let kept = Vec::from_iter(lines).join("\n").replace("[lib]\ntest = false", "");
+    let lines: Vec<_> = original
+        .lines()
+        .filter(|line| !line.split([' ', '.']).next().is_some_and(is_for_tests))
+        .collect();
+    let kept = lines.join("\n").replace("[lib]\ntest = false", "");
     let kept = kept.replacen(&format!("name = \"{name}\""), &format!("name = \"synod-{name}\""), 1);
     format!("{kept}\n\n[lib]\nname = \"{name}\"\ntest = false\n")
 }
@@ -139,12 +147,17 @@ fn outside_references(path: &str, text: &str, others: &[&str]) -> Vec<String> {
     let names = others.iter().flat_map(|name| ["`", "::", " "].map(|end| format!("`{name}{end}")));
     let paths = ["docs/", "tests/", "crates/", "../", "xtask"].map(str::to_owned);
     let outside: Vec<_> = names.chain(paths).collect();
-    let is_doc = |line: &str| path.ends_with(".md") || line.trim_start().starts_with("//");
-    let finding = |(number, line): (usize, &str)| {
-        let found = outside.iter().find(|word| is_doc(line) && line.contains(*word))?;
-        Some(format!("{path}:{number}: {found} is not in the package; explain it here, or omit it"))
-    };
-    (1..).zip(text.lines()).filter_map(finding).collect()
+
+    let mut findings = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        let is_doc = path.ends_with(".md") || line.trim_start().starts_with("//");
+        if is_doc && let Some(found) = outside.iter().find(|word| line.contains(*word)) {
+            findings.push(format!(
+                "{path}:{number}: {found} is not in the package; explain it here, or omit it"
+            ));
+        }
+    }
+    findings
 }
 
 #[cfg(test)]

@@ -70,7 +70,10 @@ pub(crate) fn in_order<'a, J: Sync, R: Send>(
         for _ in 0..threads.from_back {
             scope.spawn(|| run_jobs(&take_last));
         }
-        jobs.iter().zip(receivers).try_for_each(|(job, receiver)| report(job, receiver.recv()?))
+        for (job, receiver) in jobs.iter().zip(receivers) {
+            report(job, receiver.recv()?)?;
+        }
+        Ok(())
     })
 }
 

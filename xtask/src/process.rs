@@ -44,7 +44,7 @@ pub(crate) fn is_interrupted() -> bool {
 /// Raises the limit of open files that children inherit, as far as the system allows.
 pub(crate) fn raise_open_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let current = current.map(|it| it.max(OPEN_FILES).min(maximum.unwrap_or(u64::MAX)));
+    let current = current.map(|limit| limit.max(OPEN_FILES).min(maximum.unwrap_or(u64::MAX)));
     let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
 }
 
@@ -173,10 +173,11 @@ pub(crate) fn run_until(
     let mut child = command.spawn().with_context(|| format!("cannot run {command:?}"))?;
     let stdout = spawn_reader(child.stdout.take());
     let stderr = spawn_reader(child.stderr.take());
+
     let status = loop {
         if let Some(status) = child.try_wait()? {
             // A test that aborts leaves its servers running, and they may hold its pipes open.
-            _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+            let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
             break Some(status);
         }
         if must_stop(started.elapsed()) || is_interrupted() {
@@ -185,6 +186,7 @@ pub(crate) fn run_until(
         }
         thread::sleep(POLL_INTERVAL);
     };
+
     let elapsed = started.elapsed();
     Ok(ProcessOutput { status, stdout: join_reader(stdout), stderr: join_reader(stderr), elapsed })
 }

@@ -27,6 +27,13 @@ pub(crate) const LONG: &str = "long";
 /// The timeout of one test program in `soak`.
 const TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 
+/// What a build does with the compiler's warnings.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Warnings {
+    Shown,
+    Hidden,
+}
+
 /// The test program of one package.
 #[derive(Debug)]
 pub(crate) struct Program {
@@ -79,7 +86,10 @@ impl Program {
 
     /// Returns the repository, or the copy of it, from which the program was built.
     pub(crate) fn root(&self) -> &Path {
-        self.folder.ancestors().find(|it| it.join("Cargo.lock").exists()).unwrap_or(&self.folder)
+        self.folder
+            .ancestors()
+            .find(|folder| folder.join("Cargo.lock").exists())
+            .unwrap_or(&self.folder)
     }
 
     /// Returns the functions of the package's integration tests, in source order.
@@ -101,8 +111,8 @@ pub(crate) fn packages_with_tests(workspace: &Workspace) -> Result<Vec<String>> 
     let is_tested =
         |target: &Value| target["test"] == true && target["required-features"].is_null();
     let packages = metadata["packages"].as_array().into_iter().flatten();
-    let tested =
-        packages.filter(|it| it["targets"].as_array().into_iter().flatten().any(is_tested));
+    let tested = packages
+        .filter(|package| package["targets"].as_array().into_iter().flatten().any(is_tested));
     Ok(tested.filter_map(|package| package["name"].as_str()).map(str::to_owned).collect())
 }
 
@@ -110,51 +120,70 @@ pub(crate) fn packages_with_tests(workspace: &Workspace) -> Result<Vec<String>> 
 pub(crate) fn build(workspace: &Workspace) -> Result<Vec<Program>> {
     let mut build = workspace.cargo("test");
     build.arg("--workspace");
-    build_with(build, true)
+    build_with(build, Warnings::Shown)
 }
 
 /// Builds the test programs of `packages`.
 pub(crate) fn build_packages(
     workspace: &Workspace,
     packages: &[&str],
-    shows_warnings: bool,
+    warnings: Warnings,
 ) -> Result<Vec<Program>> {
     let mut build = workspace.cargo("test");
     build.args(packages.iter().flat_map(|package| ["--package", package]));
-    build_with(build, shows_warnings)
+    build_with(build, warnings)
 }
 
 /// Builds the test programs of the packages that a `cargo test` command selects.
-pub(crate) fn build_with(mut build: Command, shows_warnings: bool) -> Result<Vec<Program>> {
+pub(crate) fn build_with(mut build: Command, warnings: Warnings) -> Result<Vec<Program>> {
     build.args(["--tests", "--no-run"]);
     build.args(["--message-format", "json"]).stderr(Stdio::inherit());
     let output = build.output().context("cannot run cargo")?;
     let lines = output.stdout.split(|byte| *byte == b'\n');
-    let messages: Vec<_> =
-        lines.filter_map(|it| serde_json::from_slice::<Value>(it).ok()).collect();
-    let diagnostics = messages.iter().map(|message| &message["message"]);
-    let diagnostics = diagnostics.filter(|it| shows_warnings || it["level"] != "warning");
-    // A library is compiled once more for its unit tests.
-    let mut shown = BTreeSet::new();
-    let texts = diagnostics.filter_map(|it| it["rendered"].as_str());
-    for text in texts.filter(|text| shown.insert(*text)) {
-        eprint!("{text}");
-    }
+    let messages: Vec<Value> = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
+
+    print_diagnostics(&messages, warnings);
     ensure!(output.status.success(), "the tests could not be built");
 
     let tests = messages.iter().filter(|message| message["profile"]["test"] == true);
-    let program = |message: &Value| {
-        let path = PathBuf::from(message["executable"].as_str()?);
-        let folder = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
-        let name = folder.file_name()?.to_str()?.to_owned();
-        // The id ends with `#NAME@VERSION`, or with `#VERSION` if the folder has the package's name.
-        let (_, id) = message["package_id"].as_str()?.rsplit_once('#')?;
-        let package = id.split_once('@').map_or(&*name, |(package, _)| package).to_owned();
-        let is_library = message["target"]["kind"][0] == "lib";
-        let binaries = binaries_of(&message["package_id"], &messages);
-        Some(Program { name, package, path, folder, is_library, binaries })
-    };
-    Ok(tests.filter_map(program).collect())
+    Ok(tests.filter_map(|message| program_of(message, &messages)).collect())
+}
+
+/// Prints the errors and warnings in the messages of a build.
+fn print_diagnostics(messages: &[Value], warnings: Warnings) {
+    // A library is compiled once more for its unit tests, so a diagnostic may come twice.
+    let mut shown = BTreeSet::new();
+    for message in messages {
+        let diagnostic = &message["message"];
+        if warnings == Warnings::Hidden && diagnostic["level"] == "warning" {
+            continue;
+        }
+        if let Some(text) = diagnostic["rendered"].as_str()
+            && shown.insert(text)
+        {
+            eprint!("{text}");
+        }
+    }
+}
+
+/// Returns the test program that `message` announces, which is one of the `messages` of a build.
+fn program_of(message: &Value, messages: &[Value]) -> Option<Program> {
+    let path = PathBuf::from(message["executable"].as_str()?);
+    let folder = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
+    let name = folder.file_name()?.to_str()?.to_owned();
+
+    // The id ends with `#NAME@VERSION`, or with `#VERSION` if the folder has the package's name.
+    let (_, id) = message["package_id"].as_str()?.rsplit_once('#')?;
+    let package = id.split_once('@').map_or(&*name, |(package, _)| package).to_owned();
+
+    Some(Program {
+        name,
+        package,
+        path,
+        folder,
+        is_library: message["target"]["kind"][0] == "lib",
+        binaries: binaries_of(&message["package_id"], messages),
+    })
 }
 
 /// Finds the binaries of one package in the messages of a build.
@@ -179,19 +208,13 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
     ensure!(!programs.is_empty(), "no crate is called {}; name its folder", only.join(" or "));
     let logs = workspace.target.join("soak");
     fs::create_dir_all(&logs)?;
+
     let started = Instant::now();
     let mut failures = 0;
     // The round number selects the seeds. Starting at the current minute gives each soak new seeds.
     for round in SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / 60.. {
         for program in &programs {
-            let mut failure_output = String::new();
-            for filter in [["--skip", TIMING_PREFIX], [TIMING_PREFIX, "--test-threads=1"]] {
-                let mut command = program.command();
-                command.arg("--include-ignored").args(filter);
-                Depth::apply_soak_round(round, &mut command);
-                let result = run_with_timeout(&mut command, TIMEOUT)?;
-                failure_output.extend((!result.succeeded()).then(|| result.combined()));
-            }
+            let failure_output = soak_once(program, round)?;
             let verdict = if failure_output.is_empty() { "ok    " } else { "FAILED" };
             println!(
                 "{verdict} {:>6} s  round {round}  {}",
@@ -210,8 +233,24 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
             break;
         }
     }
+
     println!("{failures} failed");
     Ok(failures == 0)
+}
+
+/// Runs all tests of `program` with the seeds of `round`. Returns the output of the failed runs.
+fn soak_once(program: &Program, round: u64) -> Result<String> {
+    let mut failure_output = String::new();
+    for filter in [["--skip", TIMING_PREFIX], [TIMING_PREFIX, "--test-threads=1"]] {
+        let mut command = program.command();
+        command.arg("--include-ignored").args(filter);
+        Depth::apply_soak_round(round, &mut command);
+        let result = run_with_timeout(&mut command, TIMEOUT)?;
+        if !result.succeeded() {
+            failure_output += &result.combined();
+        }
+    }
+    Ok(failure_output)
 }
 
 /// Prints the lines that begin with `prefix`.

@@ -8,7 +8,7 @@ use crate::{
     failure::TestRun,
     lab, mutants,
     process::{catch_interrupt, run_inherited, run_until},
-    programs,
+    programs::{self, Warnings},
 };
 
 #[derive(Debug, clap::Args)]
@@ -40,18 +40,22 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     let Options { test, package, seed, depth, mutant, .. } = options;
     let programs = match (mutant, package) {
         (Some(name), _) => mutants::build_one(workspace, name)?,
-        (None, Some(package)) => programs::build_packages(workspace, &[package], false)?,
+        (None, Some(package)) => programs::build_packages(workspace, &[package], Warnings::Hidden)?,
         (None, None) => programs::build(workspace)?,
     };
+
     let mut results = Vec::new();
     for program in programs.iter().filter(|program| program.has_test(test).unwrap_or(false)) {
         let run =
             TestRun { program, name: test, seed: *seed, depth: *depth, mutant: mutant.as_deref() };
-        results.push(match options {
-            Options { lab: true, .. } => lab::replay(workspace, &run)?,
-            Options { trace: true, .. } => run_inherited(run.command().env("SYNOD_TRACE", "1"))?,
-            _ => explain(&run)?,
-        });
+        let has_passed = if options.lab {
+            lab::replay(workspace, &run)?
+        } else if options.trace {
+            run_inherited(run.command().env("SYNOD_TRACE", "1"))?
+        } else {
+            explain(&run)?
+        };
+        results.push(has_passed);
     }
     ensure!(!results.is_empty(), "there is no test {test}; give its full name, as MODULE::NAME");
     Ok(!results.contains(&false))
@@ -60,10 +64,11 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
 fn explain(run: &TestRun<'_>) -> Result<bool> {
     catch_interrupt()?;
     let output = run_until(&mut run.command(), |_| false)?;
-    match output.succeeded() {
-        true => print!("{}", output.combined()),
+    if output.succeeded() {
+        print!("{}", output.combined());
+    } else {
         // A random run prints the fewest faults that cause its failure.
-        false => print!("{}{}", output.stdout, run.explain(&output)?),
+        print!("{}{}", output.stdout, run.explain(&output)?);
     }
     Ok(output.succeeded())
 }

@@ -27,7 +27,7 @@ use crate::{
     depth::Depth,
     parallel::{self, Threads},
     process::{ProcessOutput, catch_interrupt, is_interrupted, isolate, run_with_timeout},
-    programs::{self, LONG, Program, TIMING_PREFIX},
+    programs::{self, LONG, Program, TIMING_PREFIX, Warnings},
 };
 
 /// The timeout of one test.
@@ -77,6 +77,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     catch_interrupt()?;
     let started = Instant::now();
     let rows = test_workspace(workspace, options)?;
+
     println!("\n{}", verdict::slowest(&rows));
     println!(
         "The verdict, after {} s (a row sums the seconds of its tests):",
@@ -103,6 +104,7 @@ fn test_workspace(workspace: &Workspace, options: &Options) -> Result<Vec<Row>> 
     // keep a core busy, and the last wait for real servers. Starting at both ends lets them overlap.
     let from_front = count / TESTS_PER_CORE;
     let from_both_ends = Threads { from_front, from_back: count - from_front };
+
     for (title, rows, threads) in [
         ("the layers", layers, Threads::from_front(count)),
         ("the other crates", others, from_both_ends),
@@ -119,15 +121,16 @@ fn test_workspace(workspace: &Workspace, options: &Options) -> Result<Vec<Row>> 
 fn build(workspace: &Workspace, rows: &mut [Row]) -> Result<Vec<Program>> {
     let rows: Vec<_> = rows.iter_mut().filter(|row| row.name != DOCTESTS).collect();
     let packages: Vec<_> = rows.iter().map(|row| &*row.name).collect();
-    if let Ok(programs) = programs::build_packages(workspace, &packages, true) {
+    if let Ok(programs) = programs::build_packages(workspace, &packages, Warnings::Shown) {
         return Ok(programs);
     }
+
     // Alone, a package builds only what lies below it, so it may still get its verdict.
     let mut programs = Vec::new();
     for row in rows {
         ensure!(!is_interrupted(), "interrupted");
         println!("Building the tests of {} alone", row.name);
-        match programs::build_packages(workspace, &[&row.name], false) {
+        match programs::build_packages(workspace, &[&row.name], Warnings::Hidden) {
             Ok(built) => programs.extend(built),
             Err(error) => row.fail(format!("{error:#}")),
         }
@@ -198,7 +201,10 @@ fn list_jobs<'a>(
         if row.name == DOCTESTS {
             jobs.push(job(None, "the examples in all docs".to_owned()));
         }
-        for program in programs.iter().filter(|it| it.package == row.name).collect::<Vec<_>>() {
+        for program in programs {
+            if program.package != row.name {
+                continue;
+            }
             let names = program.list(&[])?;
             if options.changed && stamps::is_unchanged(workspace, program).unwrap_or(false) {
                 row.skip("unchanged since they passed", names.len());
@@ -209,6 +215,7 @@ fn list_jobs<'a>(
             }
         }
     }
+
     for job in &jobs {
         rows[job.row].pending += 1;
     }
@@ -223,6 +230,7 @@ fn run_job(workspace: &Workspace, options: &Options, job: &Job<'_>) -> Result<Pr
     command.args(arguments).env_remove("RUST_TEST_NOCAPTURE");
     options.depth().apply(&mut command);
     let output = run_with_timeout(&mut command, TIMEOUT)?;
+
     // A test program tells why it ignores a test only when it is asked to run it.
     if options.long && output.stdout.contains(&format!("{} ... ignored, {LONG}\n", job.name)) {
         return run_with_timeout(command.arg("--ignored"), TIMEOUT);
@@ -235,8 +243,12 @@ fn add_result(row: &mut Row, job: &Job<'_>, depth: Depth, output: Result<Process
     row.pending -= 1;
     let output = match output {
         Ok(output) => output,
-        Err(error) => return row.fail(format!("{error:#}")),
+        Err(error) => {
+            row.fail(format!("{error:#}"));
+            return;
+        }
     };
+
     row.add(&job.name, &output);
     if !output.succeeded() {
         let output = output.combined();

@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use report::{Outcome, Report, Verdict};
+use report::{Format, Outcome, Report, Verdict};
 use serde_json::Value;
 
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
     failure::{DIFFERS, Doubt, TestRun, has_passed},
     parallel::{self, Threads},
     process::{ProcessOutput, catch_interrupt, is_interrupted, run_until, with_cpu_limit},
-    programs::{self, Program, TIMING_PREFIX},
+    programs::{self, Program, TIMING_PREFIX, Warnings},
 };
 
 /// Returns the crates that get a verdict: the layers, the map below them and the store above.
@@ -86,6 +86,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     let layer = &*options.layer;
     let known = judged_crates();
     ensure!(known.contains(&layer), "there is no layer {layer}; use one of {}", known.join(", "));
+
     catch_interrupt()?;
     let report = judge_layer(workspace, options)?;
     if options.json {
@@ -100,18 +101,23 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
 /// empty, checks only the layers in it.
 pub(crate) fn check_exercises(workspace: &Workspace, only: &[String]) -> Result<bool> {
     let mut has_passed = true;
-    for layer in
-        LAYERS.map(String::from).into_iter().filter(|it| only.is_empty() || only.contains(it))
-    {
+    for layer in LAYERS.map(String::from) {
+        if !only.is_empty() && !only.contains(&layer) {
+            continue;
+        }
+
         let copy = exercise::build_copy(workspace, &layer)?;
         let cpu_limit = humantime::parse_duration(CPU_LIMIT)?;
         let timeout = humantime::parse_duration(TIMEOUT)?;
         let options =
             Options { layer, only: true, fail_fast: true, json: true, cpu_limit, timeout };
         let Report { layer, verdict, reason, .. } = judge_layer(&copy, &options)?;
+
         let result = if verdict == Verdict::Wrong { "ok    " } else { "FAILED" };
         println!("{result} the unsolved exercise of {layer} is {verdict}: {reason}");
-        has_passed &= verdict == Verdict::Wrong;
+        if verdict != Verdict::Wrong {
+            has_passed = false;
+        }
     }
     Ok(has_passed)
 }
@@ -119,38 +125,53 @@ pub(crate) fn check_exercises(workspace: &Workspace, only: &[String]) -> Result<
 fn judge_layer(workspace: &Workspace, options: &Options) -> Result<Report> {
     let layer = &*options.layer;
     let unwritten = exercise::unwritten_layers(workspace)?;
-    let mut report = Report::new(layer, options.json);
-    let mut test_packages = |packages: &[&str]| -> Result<bool> {
-        // Missing bodies cause pages of warnings about unused code.
-        let Ok(programs) = programs::build_packages(workspace, packages, unwritten.is_empty())
-        else {
-            report.uncompiled = packages.iter().map(|it| (*it).to_owned()).collect();
-            return Ok(false);
-        };
-        for package in packages {
-            let tests = ordered_tests(programs.iter().filter(|it| it.package == *package))?;
-            ensure!(!tests.is_empty(), "{package} has no tests");
-            // The layers above a failure or a deadlock would only repeat it.
-            let is_skipped = report.has_failed() || report.has_timed_out();
-            for test in &tests {
-                test.is_skipped.store(is_skipped, SeqCst);
-            }
-            run_tests(&tests, options, &mut report)?;
-        }
-        Ok(!report.has_failed() && !report.has_timed_out() && !is_interrupted())
-    };
+    // Missing bodies cause pages of warnings about unused code.
+    let warnings = if unwritten.is_empty() { Warnings::Shown } else { Warnings::Hidden };
+
+    // An unwritten layer would fail its tests, and so would the packages above it.
     let metadata = workspace.metadata()?;
-    let blocked =
-        unwritten.iter().flat_map(|it| [vec![*it], packages_above(it, &metadata)].concat());
-    let blocked = Vec::from_iter(blocked);
+    let mut blocked = unwritten.clone();
+    for layer in &unwritten {
+        blocked.extend(packages_above(layer, &metadata));
+    }
     let all_above = packages_above(layer, &metadata);
-    let above: Vec<_> = all_above.iter().copied().filter(|it| !blocked.contains(it)).collect();
-    if test_packages(&[layer])? && !options.only && !above.is_empty() {
+    let above: Vec<_> =
+        all_above.iter().copied().filter(|package| !blocked.contains(package)).collect();
+
+    let mut report = Report::new(layer, if options.json { Format::Json } else { Format::Text });
+    let has_passed = test_packages(workspace, options, &[layer], warnings, &mut report)?;
+    if has_passed && !options.only && !above.is_empty() {
         eprintln!("\n{layer} passes its own tests. The layers above: {}", above.join(", "));
-        test_packages(&above)?;
+        test_packages(workspace, options, &above, warnings, &mut report)?;
     }
     report.conclude(&all_above, &unwritten);
     Ok(report)
+}
+
+/// Builds and runs the tests of `packages`. Returns whether it is worth testing those above them.
+fn test_packages(
+    workspace: &Workspace,
+    options: &Options,
+    packages: &[&str],
+    warnings: Warnings,
+    report: &mut Report,
+) -> Result<bool> {
+    let Ok(programs) = programs::build_packages(workspace, packages, warnings) else {
+        report.uncompiled = packages.iter().map(ToString::to_string).collect();
+        return Ok(false);
+    };
+
+    for package in packages {
+        let tests = ordered_tests(programs.iter().filter(|program| program.package == *package))?;
+        ensure!(!tests.is_empty(), "{package} has no tests");
+        // The layers above a failure or a deadlock would only repeat it.
+        let is_skipped = report.has_failed() || report.has_timed_out();
+        for test in &tests {
+            test.is_skipped.store(is_skipped, SeqCst);
+        }
+        run_tests(&tests, options, report)?;
+    }
+    Ok(!report.has_failed() && !report.has_timed_out() && !is_interrupted())
 }
 
 /// Returns the layers that are built on `layer`, then the test packages that use any of them.
@@ -159,6 +180,7 @@ fn packages_above<'a>(layer: &'a str, metadata: &'a Value) -> Vec<&'a str> {
     let by_name = |name: &str| packages().find(|found| found["name"] == name);
     let layers = judged_crates().into_iter().filter_map(by_name);
     let simulations = TEST_PACKAGES.into_iter().filter_map(by_name);
+
     let mut found = vec![layer];
     for package in layers.chain(simulations) {
         let name = package["name"].as_str().unwrap_or_default();
@@ -176,16 +198,7 @@ fn packages_above<'a>(layer: &'a str, metadata: &'a Value) -> Vec<&'a str> {
 
 /// Runs `tests` on all cores and reports them in order.
 fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Result<()> {
-    let skip = |test: &Test<'_>| test.is_skipped.store(true, SeqCst);
-    let work = |test: &Test<'_>| {
-        let is_skipped = || test.is_skipped.load(SeqCst) || is_interrupted();
-        let factor = if test.program.package == options.layer { 1 } else { FACTOR_ABOVE };
-        let must_stop = |elapsed| elapsed / factor >= options.timeout || is_skipped();
-        let command = TestRun::new(test.program, &test.name).command();
-        let mut command = with_cpu_limit(&command, options.cpu_limit.saturating_mul(factor));
-        let output = (!is_skipped()).then(|| run_until(&mut command, must_stop));
-        output.filter(|_| !is_skipped()).transpose()
-    };
+    let work = |test: &Test<'_>| run_test(test, options);
     parallel::in_order(tests, Threads::from_front(parallel::cores()), work, |test, output| {
         let run = TestRun::new(test.program, &test.name);
         let outcome = match output? {
@@ -200,15 +213,7 @@ fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Resu
             Some(output) => {
                 let is_first = !report.has_failed();
                 let failure = if is_first { run.explain(&output)? } else { run.describe(&output) };
-                // The other tests of the stage would probably hang too.
-                let may_hang = |it: &Test<'_>| output.was_cut_off() && it.stage == test.stage;
-                let must_stop = match failure.doubt {
-                    None => options.fail_fast,
-                    Some(Doubt::PassedAgain) => false,
-                    // A deadlock would cost a whole timeout in each further stage.
-                    Some(Doubt::TimedOut) => true,
-                };
-                tests.iter().filter(|it| must_stop || may_hang(it)).for_each(skip);
+                skip_after_failure(tests, test, &output, failure.doubt, options);
                 if is_interrupted() {
                     Outcome::NotRun
                 } else {
@@ -219,6 +224,48 @@ fn run_tests(tests: &[Test<'_>], options: &Options, report: &mut Report) -> Resu
         report.add(&test.program.package, &test.stage, &test.name, outcome);
         Ok(())
     })
+}
+
+/// Runs one test. Returns `None` if the test is skipped before or while it runs.
+fn run_test(test: &Test<'_>, options: &Options) -> Result<Option<ProcessOutput>> {
+    let is_skipped = || test.is_skipped.load(SeqCst) || is_interrupted();
+    if is_skipped() {
+        return Ok(None);
+    }
+
+    let factor = if test.program.package == options.layer { 1 } else { FACTOR_ABOVE };
+    let command = TestRun::new(test.program, &test.name).command();
+    let mut command = with_cpu_limit(&command, options.cpu_limit.saturating_mul(factor));
+    let output =
+        run_until(&mut command, |elapsed| elapsed / factor >= options.timeout || is_skipped());
+
+    if is_skipped() {
+        return Ok(None);
+    }
+    output.map(Some)
+}
+
+/// Skips the `tests` that are not worth running after `failed` has ended with `output`.
+fn skip_after_failure(
+    tests: &[Test<'_>],
+    failed: &Test<'_>,
+    output: &ProcessOutput,
+    doubt: Option<Doubt>,
+    options: &Options,
+) {
+    let must_stop = match doubt {
+        None => options.fail_fast,
+        Some(Doubt::PassedAgain) => false,
+        // A deadlock would cost a whole timeout in each further stage.
+        Some(Doubt::TimedOut) => true,
+    };
+    for test in tests {
+        // The other tests of the stage would probably hang too.
+        let may_hang = output.was_cut_off() && test.stage == failed.stage;
+        if must_stop || may_hang {
+            test.is_skipped.store(true, SeqCst);
+        }
+    }
 }
 
 /// Lists the tests of one package: its unit tests, then the others in the order of the outline.
@@ -250,11 +297,16 @@ fn ordered_tests<'a>(programs: impl Iterator<Item = &'a Program>) -> Result<Vec<
 
 /// Returns the outcome of a single test, or `None` if it has failed.
 fn unless_failed(output: &ProcessOutput) -> Option<Outcome> {
-    let differences = output.stderr.lines().filter_map(|line| line.strip_prefix(DIFFERS));
-    let differences: BTreeSet<_> = differences.map(str::to_owned).collect();
-    let outcome =
-        if differences.is_empty() { Outcome::Passed } else { Outcome::Differs { differences } };
-    has_passed(output).then_some(outcome)
+    if !has_passed(output) {
+        return None;
+    }
+    let differences: BTreeSet<_> = output
+        .stderr
+        .lines()
+        .filter_map(|line| line.strip_prefix(DIFFERS))
+        .map(str::to_owned)
+        .collect();
+    Some(if differences.is_empty() { Outcome::Passed } else { Outcome::Differs { differences } })
 }
 
 #[cfg(test)]

@@ -40,22 +40,10 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     for path in &workspace.files()? {
         // Binary files are skipped.
         let Ok(text) = fs::read_to_string(workspace.root.join(path)) else { continue };
-        if path.ends_with(".rs") && text.lines().count() > MAX_LINES {
-            findings.push(format!("{path}: more than {MAX_LINES} lines"));
-        }
-        for machine in MACHINE_PATHS.iter().filter(|known| mentions_path(&text, known)) {
-            findings.push(format!("{path}: {machine} is a machine-specific path"));
-        }
-        if path.ends_with(".rs") && compiles_path_in(&text) {
-            findings.push(format!(
-                "{path}: a copy of the built tree would keep this tree's path from `env!`; \
-                 use a relative path, or `simulator::binary_path`"
-            ));
-        }
-        findings.extend(packed_lets::check(path, &text));
-        findings.extend(prose::check(path, &text));
+        findings.extend(check_file(path, &text));
         files.push((path.to_owned(), text));
     }
+
     findings.extend(imports::mutual_imports(&files));
     findings.extend(exercise::findings(workspace)?);
     findings.extend(pages::check(&workspace.root, &files));
@@ -66,10 +54,31 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     findings.extend(undeclared_dependencies(&page, &workspace.metadata()?));
     findings.extend(test_builds::check(&workspace.root, &page)?);
     findings.extend(features::check(&workspace.root)?);
+
     for finding in &findings {
         println!("{finding}");
     }
     Ok(findings.is_empty())
+}
+
+/// Makes the checks that need only one file.
+fn check_file(path: &str, text: &str) -> Vec<String> {
+    let mut findings = Vec::new();
+    if path.ends_with(".rs") && text.lines().count() > MAX_LINES {
+        findings.push(format!("{path}: more than {MAX_LINES} lines"));
+    }
+    for machine in MACHINE_PATHS.iter().filter(|known| mentions_path(text, known)) {
+        findings.push(format!("{path}: {machine} is a machine-specific path"));
+    }
+    if path.ends_with(".rs") && compiles_path_in(text) {
+        findings.push(format!(
+            "{path}: a copy of the built tree would keep this tree's path from `env!`; \
+             use a relative path, or `simulator::binary_path`"
+        ));
+    }
+    findings.extend(packed_lets::check(path, text));
+    findings.extend(prose::check(path, text));
+    findings
 }
 
 /// The path and the text of each file.
@@ -128,9 +137,11 @@ fn undeclared_dependencies(page: &str, metadata: &Value) -> Vec<String> {
     let packages = || metadata["packages"].as_array().into_iter().flatten();
     let workspace_crates: Vec<&str> =
         packages().filter_map(|package| package["name"].as_str()).collect();
+
     for package in packages() {
         let name = package["name"].as_str().unwrap_or_default();
-        let in_crates = package["manifest_path"].as_str().is_some_and(|p| p.contains("/crates/"));
+        let in_crates =
+            package["manifest_path"].as_str().is_some_and(|path| path.contains("/crates/"));
         if !in_crates {
             continue;
         }
@@ -138,6 +149,7 @@ fn undeclared_dependencies(page: &str, metadata: &Value) -> Vec<String> {
             findings.push(format!("{ARCHITECTURE}: no row says what {name} may depend on"));
             continue;
         };
+
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
             let used = dependency["name"].as_str().unwrap_or_default();
             // A crate lists itself to turn on its feature `testing` for its own tests.
@@ -159,9 +171,10 @@ fn undeclared_dependencies(page: &str, metadata: &Value) -> Vec<String> {
 fn allowed<'a>(page: &'a str, name: &str) -> Option<Vec<&'a str>> {
     let quoted = |cell: &'a str| cell.split('`').skip(1).step_by(2).collect::<Vec<_>>();
     let rows = page.lines().skip_while(|line| !line.starts_with("| crate | may")).skip(2);
-    let cells = rows.take_while(|line| line.starts_with('|')).map(|row| row.split('|'));
-    let mut cells = cells.filter_map(|mut row| Some((row.nth(1)?, row.next()?)));
-    let (_, cell) = cells.find(|(crates, _)| quoted(crates).contains(&name))?;
+    let rows = rows.take_while(|line| line.starts_with('|')).map(|row| row.split('|'));
+    let (_, cell) = rows
+        .filter_map(|mut cells| Some((cells.nth(1)?, cells.next()?)))
+        .find(|(crates, _)| quoted(crates).contains(&name))?;
     Some(if cell.trim() == "all" { vec!["all"] } else { quoted(cell) })
 }
 

@@ -32,6 +32,8 @@ pub(crate) fn write_tree(folder: &Path, tree: &Tree) -> Result<()> {
     fs::create_dir_all(folder)?;
     let files: BTreeMap<PathBuf, _> =
         tree.iter().map(|(path, bytes)| (folder.join(path), bytes)).collect();
+
+    // Remove the files that the tree does not have.
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder)? {
@@ -43,6 +45,7 @@ pub(crate) fn write_tree(folder: &Path, tree: &Tree) -> Result<()> {
             }
         }
     }
+
     for (path, bytes) in files {
         if fs::read(&path).ok().as_ref() != Some(bytes) {
             fs::create_dir_all(path.parent().unwrap_or(folder))?;

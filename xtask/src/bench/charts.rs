@@ -22,15 +22,27 @@ enum Meaning {
 }
 
 impl Meaning {
-    /// Returns a color that is legible on white and on black, and the corners of a marker.
-    fn style(self) -> (RGBColor, &'static [(i32, i32)]) {
+    /// Returns a color that is legible on white and on black.
+    fn color(self) -> RGBColor {
         match self {
-            Self::OneGroup => (RGBColor(30, 130, 220), &[(-4, -4), (4, -4), (4, 4), (-4, 4)]),
-            Self::TwoGroups => (RGBColor(220, 100, 0), &[(0, -6), (6, 4), (-6, 4)]),
-            Self::Mixed => (RGBColor(0, 158, 115), &[(-5, -2), (0, -6), (5, -2), (3, 5), (-3, 5)]),
-            Self::Ideal => (RGBColor(0, 0, 0), &[]),
-            Self::Classic => (RGBColor(204, 121, 167), &[(0, -6), (5, 0), (0, 6), (-5, 0)]),
-            Self::Peer => (RGBColor(135, 135, 135), &[(0, 6), (6, -4), (-6, -4)]),
+            Self::OneGroup => RGBColor(30, 130, 220),
+            Self::TwoGroups => RGBColor(220, 100, 0),
+            Self::Mixed => RGBColor(0, 158, 115),
+            Self::Ideal => RGBColor(0, 0, 0),
+            Self::Classic => RGBColor(204, 121, 167),
+            Self::Peer => RGBColor(135, 135, 135),
+        }
+    }
+
+    /// Returns the corners of a marker, in pixels from its center.
+    fn corners(self) -> &'static [(i32, i32)] {
+        match self {
+            Self::OneGroup => &[(-4, -4), (4, -4), (4, 4), (-4, 4)],
+            Self::TwoGroups => &[(0, -6), (6, 4), (-6, 4)],
+            Self::Mixed => &[(-5, -2), (0, -6), (5, -2), (3, 5), (-3, 5)],
+            Self::Ideal => &[],
+            Self::Classic => &[(0, -6), (5, 0), (0, 6), (-5, 0)],
+            Self::Peer => &[(0, 6), (6, -4), (-6, -4)],
         }
     }
 }
@@ -42,9 +54,14 @@ pub(super) struct Chart {
     pub(super) file: &'static str,
     title: &'static str,
     kind: Kind,
-    /// A title, and the filter that selects its rows: `flag=value` pairs, separated by spaces.
-    panels: &'static [(&'static str, &'static str)],
+    panels: &'static [Panel],
     series: &'static [Series],
+}
+
+struct Panel {
+    title: &'static str,
+    /// Selects the panel's rows: `flag=value` pairs, separated by spaces.
+    filter: &'static str,
 }
 
 /// One line or bar in each panel.
@@ -79,7 +96,10 @@ const CLASSIC: Series = Series {
 };
 const BY_GROUPS: Kind =
     Kind::Lines { flag: "groups", x_label: "groups", y_label: "transactions per second" };
-const BY_KEYS: &[(&str, &str)] = &[("uniform keys", "zipf=0"), ("Zipf 0.99", "zipf=0.99")];
+const BY_KEYS: &[Panel] = &[
+    Panel { title: "uniform keys", filter: "zipf=0" },
+    Panel { title: "Zipf 0.99", filter: "zipf=0.99" },
+];
 
 /// Returns a series for each share of transactions across groups, and the ideal line.
 const fn by_cross(side: &'static str) -> [Series; 4] {
@@ -98,8 +118,8 @@ pub(super) const CHARTS: &[Chart] = &[
         title: "Synod and etcd: requests per second, 64 clients",
         kind: Kind::Bars,
         panels: &[
-            ("durable puts", "workload=put clients=64"),
-            ("linearizable gets", "workload=get clients=64"),
+            Panel { title: "durable puts", filter: "workload=put clients=64" },
+            Panel { title: "linearizable gets", filter: "workload=get clients=64" },
         ],
         series: &[
             Series { side: "synod", label: "Synod, one group", ..ONE_GROUP },
@@ -112,8 +132,11 @@ pub(super) const CHARTS: &[Chart] = &[
         title: "Synod and PostgreSQL: transactions per second, 64 clients",
         kind: Kind::Bars,
         panels: &[
-            ("write two keys", "workload=txn clients=64"),
-            ("read and write two contended keys", "workload=contended clients=64"),
+            Panel { title: "write two keys", filter: "workload=txn clients=64" },
+            Panel {
+                title: "read and write two contended keys",
+                filter: "workload=contended clients=64",
+            },
         ],
         series: &[
             Series { label: "Synod, one group", ..ONE_GROUP },
@@ -127,10 +150,10 @@ pub(super) const CHARTS: &[Chart] = &[
         title: "Latency of a transaction with two puts",
         kind: Kind::Latency,
         panels: &[
-            ("one client, loopback", "clients=1 round-trip=0ms"),
-            ("64 clients, loopback", "clients=64 round-trip=0ms"),
-            ("one client, 2 ms round trip", "clients=1 round-trip=2ms"),
-            ("64 clients, 2 ms round trip", "clients=64 round-trip=2ms"),
+            Panel { title: "one client, loopback", filter: "clients=1 round-trip=0ms" },
+            Panel { title: "64 clients, loopback", filter: "clients=64 round-trip=0ms" },
+            Panel { title: "one client, 2 ms round trip", filter: "clients=1 round-trip=2ms" },
+            Panel { title: "64 clients, 2 ms round trip", filter: "clients=64 round-trip=2ms" },
         ],
         series: &[ONE_GROUP, TWO_GROUPS, CLASSIC],
     },
@@ -140,8 +163,8 @@ pub(super) const CHARTS: &[Chart] = &[
         title: "Transactions with two puts per second, 64 clients",
         kind: Kind::Bars,
         panels: &[
-            ("loopback", "clients=64 round-trip=0ms"),
-            ("2 ms round trip", "clients=64 round-trip=2ms"),
+            Panel { title: "loopback", filter: "clients=64 round-trip=0ms" },
+            Panel { title: "2 ms round trip", filter: "clients=64 round-trip=2ms" },
         ],
         series: &[ONE_GROUP, TWO_GROUPS, CLASSIC],
     },
@@ -166,7 +189,10 @@ pub(super) const CHARTS: &[Chart] = &[
         file: "contention.svg",
         title: "Throughput under contention, 64 clients",
         kind: Kind::Lines { flag: "keys", x_label: "keys", y_label: "transactions per second" },
-        panels: &[("each transaction reads and writes two keys, Zipf 0.99", "")],
+        panels: &[Panel {
+            title: "each transaction reads and writes two keys, Zipf 0.99",
+            filter: "",
+        }],
         series: &[ONE_GROUP, TWO_GROUPS],
     },
 ];

@@ -3,11 +3,9 @@
 /// One table.
 pub(super) struct Topic {
     pub(super) name: &'static str,
-    /// The program of `xtask/peers` that makes one measurement, and the cargo feature that it
-    /// needs. If `None`, the topic runs `synod bench` instead.
-    pub(super) program: Option<(&'static str, &'static str)>,
-    /// The name and the arguments of each compared system.
-    pub(super) sides: &'static [(&'static str, &'static str)],
+    /// The program that makes one measurement. If `None`, the topic runs `synod bench` instead.
+    pub(super) program: Option<Program>,
+    pub(super) sides: &'static [Side],
     /// Flags with lists of values. Each combination within one grid is a case, which is measured
     /// on all sides. The program gets all flags but [`ROUNDS`] and [`WITHOUT`].
     pub(super) grids: &'static [&'static str],
@@ -17,6 +15,22 @@ pub(super) struct Topic {
     pub(super) ratios: &'static [&'static str],
 }
 
+/// A program of `xtask/peers`.
+#[derive(Clone, Copy)]
+pub(super) struct Program {
+    pub(super) name: &'static str,
+    /// The cargo feature that the program needs.
+    pub(super) feature: &'static str,
+}
+
+/// A compared system.
+#[derive(Clone, Copy)]
+pub(super) struct Side {
+    pub(super) name: &'static str,
+    /// The arguments that make the topic's program measure this system.
+    pub(super) arguments: &'static str,
+}
+
 /// The flag for the number of rounds, which every grid has.
 pub(super) const ROUNDS: &str = "--rounds";
 /// The flag for a side that a grid leaves out.
@@ -24,9 +38,9 @@ pub(super) const WITHOUT: &str = "--without";
 /// The arguments of a side that runs the example `scale` of `layer-suites` instead of the topic's program.
 pub(super) const SIMULATION: &str = "simulation";
 
-const PEERS: Option<(&str, &str)> = Some(("peers", "stack"));
-const FAULTS: Option<(&str, &str)> = Some(("faults", "stack"));
-const EMBED: Option<(&str, &str)> = Some(("embed", "embed"));
+const PEERS: Option<Program> = Some(Program { name: "peers", feature: "stack" });
+const FAULTS: Option<Program> = Some(Program { name: "faults", feature: "stack" });
+const EMBED: Option<Program> = Some(Program { name: "embed", feature: "embed" });
 const RATE: &[&str] = &["per_second"];
 const RATE_AND_LATENCY: &[&str] = &["per_second", "p50_ms", "p99_ms"];
 const WITH_CPU: &[&str] = &["per_second", "p50_ms", "p99_ms", "server_cpu_us_per_op"];
@@ -35,7 +49,10 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "etcd",
         program: PEERS,
-        sides: &[("synod", "--side synod --groups 1"), ("etcd", "--side etcd")],
+        sides: &[
+            Side { name: "synod", arguments: "--side synod --groups 1" },
+            Side { name: "etcd", arguments: "--side etcd" },
+        ],
         grids: &[
             "--workload put --clients 1,64 --size 256B --keys 10000 \
              --warmup 0.5s --duration 5s --rounds 3",
@@ -49,9 +66,9 @@ pub(super) const TOPICS: &[Topic] = &[
         name: "postgres",
         program: PEERS,
         sides: &[
-            ("one-group", "--side synod --groups 1"),
-            ("two-groups", "--side synod --groups 2"),
-            ("postgres", "--side postgres"),
+            Side { name: "one-group", arguments: "--side synod --groups 1" },
+            Side { name: "two-groups", arguments: "--side synod --groups 2" },
+            Side { name: "postgres", arguments: "--side postgres" },
         ],
         grids: &[
             "--workload txn --keys 10000 --clients 1 --size 256B \
@@ -68,9 +85,9 @@ pub(super) const TOPICS: &[Topic] = &[
         name: "redis",
         program: PEERS,
         sides: &[
-            ("rust-client", "--side synod --groups 1"),
-            ("redis-port", "--side redis-port"),
-            ("redis", "--side redis"),
+            Side { name: "rust-client", arguments: "--side synod --groups 1" },
+            Side { name: "redis-port", arguments: "--side redis-port" },
+            Side { name: "redis", arguments: "--side redis" },
         ],
         grids: &[
             "--workload put,get --keys 100000 --pipeline 1 --nodes 1 --clients 64 --size 256B \
@@ -87,9 +104,9 @@ pub(super) const TOPICS: &[Topic] = &[
         name: "txn",
         program: None,
         sides: &[
-            ("two-groups", "txn --cross 100"),
-            ("classic", "txn --cross 100 --commit classic"),
-            ("one-group", "txn --cross 0"),
+            Side { name: "two-groups", arguments: "txn --cross 100" },
+            Side { name: "classic", arguments: "txn --cross 100 --commit classic" },
+            Side { name: "one-group", arguments: "txn --cross 0" },
         ],
         grids: &[
             "--round-trip 0ms --clients 1 --groups 2 \
@@ -104,7 +121,10 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "span",
         program: None,
-        sides: &[("synod", "txn --groups 8 --cross 100 --writes 8 --keys 1000000")],
+        sides: &[Side {
+            name: "synod",
+            arguments: "txn --groups 8 --cross 100 --writes 8 --keys 1000000",
+        }],
         grids: &[
             "--round-trip 2ms --clients 1 --span 1,2,4,8 --warmup 0.5s --duration 5s --rounds 3",
             "--round-trip 0ms --clients 64 --span 1,2,4,8 --warmup 0.5s --duration 5s --rounds 3",
@@ -117,7 +137,10 @@ pub(super) const TOPICS: &[Topic] = &[
         program: None,
         // With `--shards` the nodes run `synod serve`, so the narrow links carry only the groups' traffic,
         // as in the simulation.
-        sides: &[("real", "txn --shards 256"), ("simulated", SIMULATION)],
+        sides: &[
+            Side { name: "real", arguments: "txn --shards 256" },
+            Side { name: "simulated", arguments: SIMULATION },
+        ],
         grids: &[
             "--zipf 0,0.99 --cross 0 --groups 1,2,4,8 --bandwidth 128KiB --clients-per-group 16 \
              --keys 1000000 --warmup 1s --duration 5s --rounds 3",
@@ -132,7 +155,7 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "scale-sim",
         program: None,
-        sides: &[("simulated", SIMULATION)],
+        sides: &[Side { name: "simulated", arguments: SIMULATION }],
         grids: &[
             "--zipf 0,0.99 --cross 0 --groups 1,2,4,8,16,32,64 --clients-per-group 128 \
              --keys 1000000 --warmup 100ms --duration 100ms --rounds 1",
@@ -153,7 +176,10 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "contention",
         program: None,
-        sides: &[("two-groups", "contended --groups 2"), ("one-group", "contended --groups 1")],
+        sides: &[
+            Side { name: "two-groups", arguments: "contended --groups 2" },
+            Side { name: "one-group", arguments: "contended --groups 1" },
+        ],
         grids: &["--keys 10,1000,100000 --clients 64 --warmup 0.5s --duration 5s --rounds 3"],
         columns: RATE_AND_LATENCY,
         ratios: RATE,
@@ -161,7 +187,10 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "sharding",
         program: None,
-        sides: &[("sharded", "put --groups 1"), ("kvpaxos", "put --store kv")],
+        sides: &[
+            Side { name: "sharded", arguments: "put --groups 1" },
+            Side { name: "kvpaxos", arguments: "put --store kv" },
+        ],
         // The warm-up covers the first snapshot, until which the nodes' memory grows.
         grids: &["--clients 256 --warmup 6s --duration 5s --rounds 5"],
         columns: WITH_CPU,
@@ -170,7 +199,10 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "shards",
         program: None,
-        sides: &[("4096-shards", "txn --shards 4096"), ("2-shards", "txn --shards 2")],
+        sides: &[
+            Side { name: "4096-shards", arguments: "txn --shards 4096" },
+            Side { name: "2-shards", arguments: "txn --shards 2" },
+        ],
         grids: &["--groups 2 --clients 64 --warmup 0.5s --duration 5s --rounds 3"],
         columns: WITH_CPU,
         ratios: RATE,
@@ -178,7 +210,10 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "failover",
         program: FAULTS,
-        sides: &[("sharded", "--store shard"), ("kvpaxos", "--store kv")],
+        sides: &[
+            Side { name: "sharded", arguments: "--store shard" },
+            Side { name: "kvpaxos", arguments: "--store kv" },
+        ],
         grids: &[
             "--event kill --keys 0 --size 256B --duration 5s --rounds 5",
             "--event pause --keys 0 --size 256B --duration 15s --rounds 5",
@@ -189,7 +224,10 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "transfers",
         program: FAULTS,
-        sides: &[("during", "--side during"), ("without", "--side without")],
+        sides: &[
+            Side { name: "during", arguments: "--side during" },
+            Side { name: "without", arguments: "--side without" },
+        ],
         grids: &["--event move,rebuild --keys 100000 --size 256B --clients 64 \
                   --warmup 0.5s --duration 5s --rounds 3"],
         columns: &["events", "per_second", "p50_ms", "p99_ms"],
@@ -198,7 +236,7 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "growth",
         program: FAULTS,
-        sides: &[("synod", "--event growth")],
+        sides: &[Side { name: "synod", arguments: "--event growth" }],
         grids: &["--keys 100000,1000000,10000000 --size 100B --clients 16 \
                   --warmup 3s --duration 10s --rounds 3"],
         columns: &[
@@ -216,9 +254,9 @@ pub(super) const TOPICS: &[Topic] = &[
         name: "ezraft",
         program: EMBED,
         sides: &[
-            ("ezraft", "--side ezraft"),
-            ("ezraft-memory", "--side ezraft-memory"),
-            ("paxosrsm", "--side paxosrsm"),
+            Side { name: "ezraft", arguments: "--side ezraft" },
+            Side { name: "ezraft-memory", arguments: "--side ezraft-memory" },
+            Side { name: "paxosrsm", arguments: "--side paxosrsm" },
         ],
         grids: &[
             "--workload write --clients 1,64 --size 64B --warmup 0.5s --duration 5s --rounds 3",
@@ -231,18 +269,21 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "paxos-failover",
         program: EMBED,
-        sides: &[("paxos", "--side paxos"), ("paxosrsm", "--side paxosrsm")],
+        sides: &[
+            Side { name: "paxos", arguments: "--side paxos" },
+            Side { name: "paxosrsm", arguments: "--side paxosrsm" },
+        ],
         grids: &["--workload failover --duration 10s --rounds 3"],
         columns: &["events", "min_ms", "p50_ms", "max_ms"],
         ratios: &["p50_ms"],
     },
     Topic {
         name: "core",
-        program: Some(("core", "core")),
+        program: Some(Program { name: "core", feature: "core" }),
         sides: &[
-            ("synod", "--side synod"),
-            ("raft-rs", "--side raft-rs"),
-            ("omnipaxos", "--side omnipaxos"),
+            Side { name: "synod", arguments: "--side synod" },
+            Side { name: "raft-rs", arguments: "--side raft-rs" },
+            Side { name: "omnipaxos", arguments: "--side omnipaxos" },
         ],
         grids: &["--replicas 3 --window 1,100 --batch 1 --size 64B --duration 5s --rounds 3"],
         columns: &["per_second", "messages_per_entry"],

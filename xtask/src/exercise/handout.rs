@@ -23,7 +23,8 @@ pub(super) fn export(
 ) -> Result<()> {
     let name = folder.display();
     ensure!(!folder.exists(), "{name} exists; name a new folder");
-    let parent = std::path::absolute(folder)?.ancestors().find_map(|it| it.canonicalize().ok());
+    let parent =
+        std::path::absolute(folder)?.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
     let root = workspace.root.canonicalize()?;
     // The next handout would contain this one, with the solutions of the other layers.
     let is_inside = parent.is_some_and(|parent| parent.starts_with(&root));
@@ -31,6 +32,7 @@ pub(super) fn export(
         !is_inside,
         "{name} is inside the repository; name a folder outside, such as ../handout"
     );
+
     let mut tree = derive(workspace, all, layers)?;
     // An editor's backup file has the solution too.
     if root.join(".git").exists() {
@@ -38,6 +40,7 @@ pub(super) fn export(
         let tracked: BTreeSet<_> = tracked.split('\0').collect();
         tree.retain(|path, _| tracked.contains(&**path));
     }
+
     write_files(folder, &tree)?;
     for path in tree.keys() {
         fs::set_permissions(folder.join(path), fs::metadata(root.join(path))?.permissions())?;
@@ -63,18 +66,21 @@ pub(super) fn derive(workspace: &Workspace, all: &[Exercise], layers: &[String])
         }
     }
     tree.insert(MANIFEST.into(), manifest.into_bytes());
+
     // What no longer matches the source has quoted a removed line.
     let mutants = mutants::unmatched(&tree)?;
     for path in tree.keys().cloned().collect::<Vec<_>>() {
         let edited = if path.starts_with("tests/mutants/") {
             without_mutants(text(&tree, &path)?, &mutants)
         } else if path.starts_with("docs/") && path.ends_with(".md") {
-            mutants.iter().fold(without_quotes(text(&tree, &path)?, &tree), |page, name| {
-                page.replace(
+            let mut page = without_quotes(text(&tree, &path)?, &tree);
+            for name in &mutants {
+                page = page.replace(
                     &format!("xtask mutants {name}\n"),
                     "xtask mutants NAME # if `mutants --list` has it in this handout\n",
-                )
-            })
+                );
+            }
+            page
         } else {
             continue;
         };
@@ -85,15 +91,18 @@ pub(super) fn derive(workspace: &Workspace, all: &[Exercise], layers: &[String])
 
 /// Removes the tables of these mutants.
 fn without_mutants(file: &str, names: &[String]) -> String {
+    let mut kept = String::new();
     let mut is_removed = false;
-    let keeps = |line: &&str| {
+    for line in file.split_inclusive('\n') {
         if line.starts_with('[') {
             let name = line.trim_matches(['[', ']', '\n']).trim_end_matches(".also");
             is_removed = names.iter().any(|removed| removed == name);
         }
-        !is_removed
-    };
-    file.split_inclusive('\n').filter(keeps).collect()
+        if !is_removed {
+            kept += line;
+        }
+    }
+    kept
 }
 
 /// Replaces the quotes and the excerpts in a page that are not in `tree`.
@@ -104,8 +113,12 @@ fn without_quotes(page: &str, tree: &Tree) -> String {
             edited = edited.replace(&format!("[`{quote}`]"), "[yours to write]");
         }
     }
+
     for excerpt in quotes::excerpts(page) {
-        if excerpt.path.is_some_and(|path| text(tree, path).is_ok_and(|it| !excerpt.is_in(it))) {
+        if let Some(path) = excerpt.path
+            && let Ok(source) = text(tree, path)
+            && !excerpt.is_in(source)
+        {
             let remark = "// ...\n```\n\n*This code is yours to write. The text below may use the names \
                           in Synod's solution.*";
             edited = edited.replace(&format!("{}```", excerpt.code), remark);
@@ -117,19 +130,21 @@ fn without_quotes(page: &str, tree: &Tree) -> String {
 /// Finds the lines of solutions that a handout would still have in its pages and mutants.
 pub(super) fn leaks(workspace: &Workspace, all: &[Exercise]) -> Result<Vec<String>> {
     let solved = || all.iter().filter(|exercise| !exercise.is_handout);
-    let tree = derive(workspace, all, &solved().map(|it| it.layer.to_owned()).collect::<Vec<_>>())?;
+    let layers: Vec<_> = solved().map(|exercise| exercise.layer.to_owned()).collect();
+    let tree = derive(workspace, all, &layers)?;
     let files = tree.iter().filter(|(path, _)| path.ends_with(".md") || path.ends_with(".toml"));
     let files: Vec<_> = files.map(|(path, bytes)| (path, String::from_utf8_lossy(bytes))).collect();
+
     let mut findings = Vec::new();
     for exercise in solved() {
-        for line in exercise.removed_lines()?.iter().filter(|it| it.len() >= MIN_TELLING_BYTES) {
-            let paths = files.iter().filter(|(_, text)| text.contains(line));
-            let layer = exercise.layer;
-            findings.extend(
-                paths.map(|(path, _)| {
-                    format!("{path}: `{line}` gives away the exercise of {layer}")
-                }),
-            );
+        let layer = exercise.layer;
+        for line in exercise.removed_lines()?.iter().filter(|line| line.len() >= MIN_TELLING_BYTES)
+        {
+            for (path, text) in &files {
+                if text.contains(line) {
+                    findings.push(format!("{path}: `{line}` gives away the exercise of {layer}"));
+                }
+            }
         }
     }
     Ok(findings)

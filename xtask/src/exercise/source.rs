@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail, ensure};
 
 /// The place of a function, as byte offsets of whole lines.
 pub(super) struct Function {
@@ -20,16 +20,26 @@ pub(super) fn find(text: &str, name: &str) -> Result<Function> {
     let starts: Vec<_> =
         starts.filter(|at| text[at + head.len()..].starts_with(['(', '<'])).collect();
     ensure!(starts.len() == 1, "`{head}` occurs {} times; undo that change first", starts.len());
-    let line = text[..starts[0]].rfind('\n').map_or(0, |at| at + 1);
-    let indent = text[line..].len() - text[line..].trim_start().len();
-    let above = text[..line].split_inclusive('\n').rev();
+
+    // The comments and attributes above the signature belong to the function.
+    let start = text[..starts[0]].rfind('\n').map_or(0, |at| at + 1);
+    let above = text[..start].split_inclusive('\n').rev();
     let docs = above.take_while(|line| line.trim_start().starts_with(['/', '#']));
+    let docs_bytes: usize = docs.map(str::len).sum();
+
+    // The function ends at the first brace that has the indentation of its signature.
+    let rest = &text[start..];
+    let indent = rest.len() - rest.trim_start().len();
     let closing = format!("\n{:indent$}}}\n", "");
-    let ends = text[line..].find("{\n").zip(text[line..].find(&closing));
-    let (open, close) =
-        ends.with_context(|| format!("`{head}` is not formatted; run `cargo fmt`"))?;
-    let whole = line - docs.map(str::len).sum::<usize>()..line + close + closing.len();
-    Ok(Function { whole, body: line + open + 2..line + close + 1, indent })
+    let (Some(open), Some(close)) = (rest.find("{\n"), rest.find(&closing)) else {
+        bail!("`{head}` is not formatted; run `cargo fmt`");
+    };
+
+    Ok(Function {
+        whole: start - docs_bytes..start + close + closing.len(),
+        body: start + open + 2..start + close + 1,
+        indent,
+    })
 }
 
 /// Replaces the bodies of the functions in `write` by `todo!`, and deletes those in `remove`.
@@ -46,10 +56,14 @@ pub(super) fn blank(text: &str, write: &[String], remove: &[String]) -> Result<S
         let cast = if head.contains("-> impl Iterator") { " as std::iter::Empty<_>" } else { "" };
         text.replace_range(body, &format!("{:indent$}    todo!(\"write `{name}`\"){cast}\n", ""));
     }
+
     for name in remove {
-        let Range { start, end } = find(&text, name)?.whole;
-        let empty_line = usize::from(text[..start].ends_with("\n\n"));
-        text.replace_range(start - empty_line..end, "");
+        let mut whole = find(&text, name)?.whole;
+        // The empty line before the function goes too.
+        if text[..whole.start].ends_with("\n\n") {
+            whole.start -= 1;
+        }
+        text.replace_range(whole, "");
     }
     Ok(text)
 }

@@ -38,12 +38,20 @@ const BLANK: &str = "impl A {
 }
 ";
 
+struct Repository {
+    /// The temporary folder around the workspace.
+    folder: TempDir,
+    workspace: Workspace,
+    all: Vec<Exercise>,
+}
+
 /// Returns a repository in which only the first layer has something to write.
-fn repository() -> Result<(TempDir, Workspace, Vec<Exercise>)> {
+fn repository() -> Result<Repository> {
     let mut manifest: String =
-        LAYERS[1..].iter().map(|it| format!("[{it}]\ntitle = ''\nwrite = {{}}\n")).collect();
+        LAYERS[1..].iter().map(|layer| format!("[{layer}]\ntitle = ''\nwrite = {{}}\n")).collect();
     manifest +=
         "[viewservice]\ntitle = ''\nwrite.'lib.rs' = ['idea']\nremove.'lib.rs' = ['helper']\n";
+
     let mutant = |find| {
         format!(
             "[{find}]\nwhy = ''\nfile = 'src/lib.rs'\nfind = '{find}'\nreplace = 'MUTANT'\ncaught_by = ''\n"
@@ -61,16 +69,17 @@ fn repository() -> Result<(TempDir, Workspace, Vec<Exercise>)> {
         ),
         ("docs/excerpts.md", excerpt(SOLVED) + &excerpt("kept\n")),
     ];
+
     let folder = tempfile::tempdir()?;
     let root = folder.path().join("repository");
     write_files(&root, &files.map(|(path, text)| (path.into(), text.into())).into())?;
     let all = load(&root)?;
-    Ok((folder, Workspace { target: root.join("target"), root }, all))
+    Ok(Repository { folder, workspace: Workspace { target: root.join("target"), root }, all })
 }
 
 #[test]
 fn no_command_destroys_an_edit() -> Result<()> {
-    let (_folder, Workspace { root, .. }, all) = repository()?;
+    let Repository { folder: _folder, workspace: Workspace { root, .. }, all } = repository()?;
     let read = |folder: &Path| fs::read_to_string(folder.join(FILE));
     let mut saved = Vec::new();
     for attempt in ["first", "second"] {
@@ -90,7 +99,7 @@ fn no_command_destroys_an_edit() -> Result<()> {
 
 #[test]
 fn solution_survives_a_change_of_the_manifest_and_yields_to_a_newer_one() -> Result<()> {
-    let (_folder, Workspace { root, .. }, mut all) = repository()?;
+    let Repository { folder: _folder, workspace: Workspace { root, .. }, mut all } = repository()?;
     all[0].start()?;
     fs::write(root.join("crates/viewservice/src/more.rs"), SOLVED)?;
     all[0].write.insert("more.rs".into(), vec!["idea".into()]);
@@ -106,7 +115,7 @@ fn solution_survives_a_change_of_the_manifest_and_yields_to_a_newer_one() -> Res
 
 #[test]
 fn handout_has_no_trace_of_the_solution_and_keeps_the_readers_work() -> Result<()> {
-    let (folder, workspace, all) = repository()?;
+    let Repository { folder, workspace, all } = repository()?;
     all[0].start()?;
     let root = folder.path().join("handout");
     let layers = ["viewservice".to_owned()];
@@ -116,7 +125,7 @@ fn handout_has_no_trace_of_the_solution_and_keeps_the_readers_work() -> Result<(
     let texts = String::from_utf8(read_tree(&handout)?.into_values().flatten().collect())?;
     assert!(!texts.contains("is_the_solution"), "{texts}");
     assert!(
-        [BLANK, "[kept]", "[`kept`]", "kept\n```"].iter().all(|it| texts.contains(it)),
+        [BLANK, "[kept]", "[`kept`]", "kept\n```"].iter().all(|part| texts.contains(part)),
         "{texts}"
     );
     assert_eq!(unwritten_layers(&handout)?, layers);
@@ -133,7 +142,7 @@ fn handout_has_no_trace_of_the_solution_and_keeps_the_readers_work() -> Result<(
 
 #[test]
 fn renamed_function_and_quoted_solution_are_found() -> Result<()> {
-    let (_folder, workspace, all) = repository()?;
+    let Repository { folder: _folder, workspace, all } = repository()?;
     assert!(findings(&workspace)?.is_empty());
     fs::write(workspace.root.join("README.md"), SOLVED)?;
     assert!(findings(&workspace)?[0].contains("gives away"));
@@ -145,7 +154,7 @@ fn renamed_function_and_quoted_solution_are_found() -> Result<()> {
 
 #[test]
 fn missing_file_to_read_is_found() -> Result<()> {
-    let (_folder, workspace, _) = repository()?;
+    let Repository { folder: _folder, workspace, .. } = repository()?;
     let manifest = workspace.root.join(MANIFEST);
     fs::write(&manifest, fs::read_to_string(&manifest)? + "read = ['lib.rs', 'gone.rs']\n")?;
     assert!(matches!(&findings(&workspace)?[..], [only] if only.contains("src/gone.rs")));

@@ -30,14 +30,18 @@ pub(super) fn draw(rows: &[Row], figure: &Figure) -> Result<String> {
     ensure!((1..=6).contains(&figure.lanes.len()), "name one to six lanes");
     let room = WIDTH / figure.lanes.len();
     let places = (room / 2..).step_by(room);
-    let lanes: Vec<_> = figure.lanes.iter().zip(places).map(|(it, x)| Lane::new(it, x)).collect();
+    let lanes: Vec<_> =
+        figure.lanes.iter().zip(places).map(|(text, x)| Lane::new(text, x)).collect();
     let x_of = |name: &str| Some(lanes.iter().find(|lane| lane.members.contains(&name))?.x);
+
+    // The titles and the rows lie in front of the lanes, whose length is known only at the end.
     let mut front = Svg::default();
     let mut top = 0;
     for lane in &lanes {
         let (lines, width) = wrap(lane.title, room - 3 * GAP);
         top = top.max(front.boxed("title", (lane.x, GAP), width + 2 * GAP, &lines) + 2 * GAP);
     }
+
     let mut y = top;
     for row in rows {
         let (Row::Message(Message { text, .. }) | Row::Change { text, .. } | Row::Fault(text)) =
@@ -57,12 +61,14 @@ pub(super) fn draw(rows: &[Row], figure: &Figure) -> Result<String> {
             }
             Row::Fault(_) => {
                 let width = WIDTH - 2 * GAP;
-                front.boxed("no dashed", (WIDTH / 2, y), width, &wrap(text, width).0)
+                let (lines, _) = wrap(text, width);
+                front.boxed("no dashed", (WIDTH / 2, y), width, &lines)
             }
         };
         y += height + GAP;
     }
     ensure!(y > top, "nothing happens in these lanes");
+
     let mut image = Svg::default();
     for lane in &lanes {
         image.path("plain", &format!("M{} {GAP}V{y}", lane.x));
@@ -79,6 +85,7 @@ fn arrow(svg: &mut Svg, message: &Message, from: usize, to: usize, top: usize) -
     // This keeps the lanes between the two from crossing the text.
     svg.rect("back", place, width, lines.len() * LINE);
     let y = top + svg.text(tone, place, &lines) + 3;
+
     let (direction, short) = if from < to { (1, to - 2 * GAP) } else { (-1, to + 2 * GAP) };
     if message.is_lost {
         svg.path(&format!("{tone} dashed"), &format!("M{from} {y}H{short}"));

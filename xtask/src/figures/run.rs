@@ -70,6 +70,7 @@ pub(super) fn rows(html: &str, figure: &Figure) -> Result<Vec<Row>> {
     let page = Page::deserialize(&mut serde_json::Deserializer::from_str(data))?;
     let first = figure.from.as_ref().map_or(Ok(0), |text| page.find(text, 0))?;
     let last = figure.to.as_ref().map_or(Ok(usize::MAX), |text| page.find(text, first + 1))?;
+
     let mut rows = Vec::new();
     let mut in_flight = BTreeMap::new();
     let mut seen = BTreeSet::new();
@@ -78,7 +79,11 @@ pub(super) fn rows(html: &str, figure: &Figure) -> Result<Vec<Row>> {
         if index > 0 && frame.guide.is_null() {
             rows.extend(page.rows_of(frame, &mut in_flight));
         }
-        in_flight.extend(page.pending(frame).filter(|(id, _)| seen.insert(*id)));
+        for (id, message) in page.pending(frame) {
+            if seen.insert(id) {
+                in_flight.insert(id, message);
+            }
+        }
         if index < first {
             rows.clear();
         }
@@ -99,29 +104,36 @@ impl Page {
     /// Returns the rows of one event, and removes the messages among them from `in_flight`.
     fn rows_of(&self, frame: &Frame, in_flight: &mut BTreeMap<u64, Message>) -> Vec<Row> {
         let Event { sentence, actor, changes, delivered, is_routine } = &frame.event;
-        let is_dropped = |it: &Message| {
-            *sentence == format!("The network loses “{}” from {} to {}.", it.text, it.from, it.to)
+        let is_dropped = |Message { text, from, to, .. }: &Message| {
+            *sentence == format!("The network loses “{text}” from {from} to {to}.")
         };
-        let has_ended = |id: &u64, it: &mut Message| {
-            Some(*id) == *delivered || is_dropped(it) || self.is_down(frame, &it.from)
+        let has_ended = |id: &u64, message: &mut Message| {
+            Some(*id) == *delivered || is_dropped(message) || self.is_down(frame, &message.from)
         };
+
         let mut rows = Vec::new();
         let mut is_fault = actor.is_empty() && !is_routine;
         for (_, message) in in_flight.extract_if(.., has_ended) {
-            is_fault &= !is_dropped(&message);
+            // The row of a dropped message shows that fault already.
+            if is_dropped(&message) {
+                is_fault = false;
+            }
             let is_lost = is_dropped(&message) || self.is_down(frame, &message.to);
             rows.push(Row::Message(Message { is_lost, ..message }));
         }
+
         if is_fault {
             rows.push(Row::Fault(sentence.clone()));
         }
         if !changes.is_empty() {
             rows.push(Row::Change { node: actor.clone(), text: changes.join(", ") });
         }
+
         // Two kinds of messages are never in flight: those over a cut link, and a wrong reply at
         // which the run ends.
         let invariant = frame.violation["invariant"][0].as_str();
-        let sent = sent(&frame.event).into_iter().filter(|it| it.is_lost || invariant.is_some());
+        let sent =
+            sent(&frame.event).into_iter().filter(|message| message.is_lost || invariant.is_some());
         rows.extend(sent.map(Row::Message));
         if let Some(invariant) = invariant {
             rows.push(Row::Fault(format!("The check of “{invariant}” fails.")));
@@ -134,13 +146,17 @@ impl Page {
     }
 
     fn pending(&self, frame: &Frame) -> impl Iterator<Item = (u64, Message)> {
-        self.parts(&frame.pending)
-            .filter_map(|it| Some((it["id"].as_u64()?, Message::deserialize(&it["message"]).ok()?)))
+        self.parts(&frame.pending).filter_map(|part| {
+            Some((part["id"].as_u64()?, Message::deserialize(&part["message"]).ok()?))
+        })
     }
 
     fn is_down(&self, frame: &Frame, name: &str) -> bool {
-        self.parts(&frame.nodes).any(|it| format!("n{}", it["id"]) == name && it["is_up"] == false)
-            || self.parts(&frame.clients).any(|it| it["name"] == name && it["is_down"] == true)
+        self.parts(&frame.nodes)
+            .any(|node| format!("n{}", node["id"]) == name && node["is_up"] == false)
+            || self
+                .parts(&frame.clients)
+                .any(|client| client["name"] == name && client["is_down"] == true)
     }
 }
 
@@ -154,8 +170,13 @@ fn sent(event: &Event) -> Vec<Message> {
             let to = receiver.trim_end_matches(" (cut off)");
             let is_lost = to != receiver;
             let tone = if is_lost { "request" } else { "no" };
-            let [from, to, text, tone] = [&event.actor, to, text, tone].map(String::from);
-            messages.push(Message { from, to, text, tone, is_lost });
+            messages.push(Message {
+                from: event.actor.clone(),
+                to: to.to_owned(),
+                text: text.to_owned(),
+                tone: tone.to_owned(),
+                is_lost,
+            });
         }
     }
     messages

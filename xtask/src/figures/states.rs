@@ -8,19 +8,32 @@ use super::svg::{Svg, wrap};
 const BOX_WIDTH: usize = 100;
 const CAPTION_WIDTH: usize = 170;
 
-/// The class and the lines of each box of a row.
-type Boxes = Vec<(&'static str, Vec<String>)>;
+/// One state.
+#[derive(Clone)]
+struct Row {
+    caption: String,
+    cells: Vec<Cell>,
+}
+
+/// A box with lines of text.
+#[derive(Clone)]
+struct Cell {
+    class: &'static str,
+    lines: Vec<String>,
+}
 
 pub(super) fn draw(script: &str) -> Result<String> {
     let rows = [logs(script), configurations(script)].concat();
     ensure!(!rows.is_empty(), "the script prints neither a log nor a configuration");
+
     let mut svg = Svg::default();
     let mut y = 16;
     let mut width = 0;
-    for (caption, boxes) in rows {
-        let caption = wrap(&caption, CAPTION_WIDTH - 20).0;
+    for Row { caption, cells } in rows {
+        let (caption, _) = wrap(&caption, CAPTION_WIDTH - 20);
         let mut height = svg.text("title", (CAPTION_WIDTH / 2, y + 4), &caption);
-        for ((class, lines), left) in boxes.iter().zip((CAPTION_WIDTH..).step_by(BOX_WIDTH)) {
+        for (Cell { class, lines }, left) in cells.iter().zip((CAPTION_WIDTH..).step_by(BOX_WIDTH))
+        {
             height = height.max(svg.boxed(class, (left + BOX_WIDTH / 2, y), BOX_WIDTH - 6, lines));
             width = width.max(left + BOX_WIDTH + 10);
         }
@@ -30,9 +43,9 @@ pub(super) fn draw(script: &str) -> Result<String> {
 }
 
 /// Returns the last dump of the log before each restart in a script of `wal`, with the result.
-fn logs(script: &str) -> Vec<(String, Boxes)> {
+fn logs(script: &str) -> Vec<Row> {
     let mut rows = Vec::new();
-    let mut records = Boxes::new();
+    let mut records = Vec::<Cell>::new();
     let mut damaged = None;
     for line in script.lines() {
         if let Some((_, record)) = line.split_once(": position=")
@@ -43,36 +56,36 @@ fn logs(script: &str) -> Vec<(String, Boxes)> {
                 records.clear();
             }
             let data = if data.starts_with('(') { "no data" } else { data };
-            records.push((
-                "plain",
-                vec![format!("position {position}"), data.into(), format!("mark {mark}")],
-            ));
+            let lines = vec![format!("position {position}"), data.into(), format!("mark {mark}")];
+            records.push(Cell { class: "plain", lines });
         } else if let Some(position) = line.strip_prefix("flip_bit ") {
             damaged = Some(format!("position {position}"));
         } else if line.starts_with("recovered ") || line.starts_with("corruption ") {
-            for (class, lines) in records.iter_mut().filter(|it| it.1.first() == damaged.as_ref()) {
-                *class = "no dashed";
-                lines[1] += ", damaged";
+            for record in &mut records {
+                if record.lines.first() == damaged.as_ref() {
+                    record.class = "no dashed";
+                    record.lines[1] += ", damaged";
+                }
             }
             let result = line.split(':').next().unwrap_or(line);
-            rows.push((result.to_owned(), std::mem::take(&mut records)));
+            rows.push(Row { caption: result.to_owned(), cells: std::mem::take(&mut records) });
         }
     }
     rows
 }
 
 /// Returns the owners in each configuration in a script of `shardmaster`, and marks the new ones.
-fn configurations(script: &str) -> Vec<(String, Boxes)> {
+fn configurations(script: &str) -> Vec<Row> {
     let mut rows = Vec::new();
     let mut previous = Vec::new();
     for (name, rest) in script.lines().filter_map(|line| line.split_once(": owners [")) {
         let owners: Vec<_> = rest.split(']').next().unwrap_or(rest).split(", ").collect();
-        let boxes = owners.iter().enumerate().map(|(shard, owner)| {
+        let cells = owners.iter().enumerate().map(|(shard, owner)| {
             let has_moved = previous.get(shard).is_some_and(|previous| previous != owner);
             let class = if has_moved { "request title" } else { "plain" };
-            (class, vec![format!("shard {shard}"), format!("group {owner}")])
+            Cell { class, lines: vec![format!("shard {shard}"), format!("group {owner}")] }
         });
-        rows.push((name.to_owned(), boxes.collect()));
+        rows.push(Row { caption: name.to_owned(), cells: cells.collect() });
         previous = owners;
     }
     rows

@@ -5,8 +5,8 @@ fn rows(page: &str, from: &str, to: &str) -> Result<Vec<String>> {
     let html = fs::read_to_string(format!("../docs/lab/{page}.html"))?;
     let figure = Figure { from: Some(from.into()), to: Some(to.into()), ..Figure::default() };
     let describe = |row| match row {
-        Row::Message(it) => {
-            format!("{} {} {}", it.from, if it.is_lost { "-x" } else { "->" }, it.to)
+        Row::Message(message) => {
+            format!("{} {} {}", message.from, if message.is_lost { "-x" } else { "->" }, message.to)
         }
         Row::Change { node, .. } => node,
         Row::Fault(_) => "fault".into(),

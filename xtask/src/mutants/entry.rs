@@ -73,6 +73,7 @@ pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
     for (path, bytes) in tree {
         let file = path.strip_prefix("tests/mutants/");
         let Some(owner) = file.and_then(|file| file.strip_suffix(".toml")) else { continue };
+
         let entries: BTreeMap<String, Entry> = toml::from_slice(bytes).context(path.clone())?;
         for (name, Entry { why, file, find, replace, also, caught_by, package, suite }) in entries {
             ensure!(mutants.iter().all(|other| other.name != name), "{path}: {name} exists twice");
@@ -83,6 +84,7 @@ pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
                 ensure!(edit.replace.contains(SWITCH), "{path}: {name} must use {SWITCH}");
                 edit.file = format!("{}/{}", crate_folder(owner), edit.file);
             }
+
             let package = package.unwrap_or_else(|| owner.to_owned());
             let layer = owner.to_owned();
             mutants.push(Mutant { name, why, layer, caught_by, package, suite, edits });
@@ -99,9 +101,12 @@ impl Mutant {
 
     /// Returns this mutant with the test of its run in the lab, if it has such a run.
     pub(super) fn for_lab(&self, tree: &Tree) -> Option<Self> {
+        let run = format!("{}/runs/broken/{}.txt", crate_folder(LAB_PACKAGE), self.name);
+        if !tree.contains_key(&run) {
+            return None;
+        }
         let caught_by = format!("broken_rules::{}", self.name.replace('-', "_"));
-        tree.contains_key(&format!("{}/runs/broken/{}.txt", crate_folder(LAB_PACKAGE), self.name))
-            .then(|| Self { caught_by, package: LAB_PACKAGE.into(), ..self.clone() })
+        Some(Self { caught_by, package: LAB_PACKAGE.into(), ..self.clone() })
     }
 
     /// Finds the place of each edit. Fails unless each matches exactly once.
@@ -123,10 +128,13 @@ impl Mutant {
             let mutated = [&source[..range.start], &edit.replace, &source[range.end..]].concat();
             let old = source.lines().collect::<Vec<_>>();
             let new = mutated.lines().collect::<Vec<_>>();
+
+            // Leave out the lines that are the same at the start and at the end.
             let start = old.iter().zip(&new).take_while(|(old, new)| old == new).count();
             let from_end = old[start..].iter().rev().zip(new[start..].iter().rev());
             let same = from_end.take_while(|(old, new)| old == new).count();
             let end = old.len() - same;
+
             diff += &format!("{}:{}\n", edit.file, start + 1);
             for (mark, lines) in [
                 (' ', &old[start.saturating_sub(3)..start]),
@@ -156,6 +164,8 @@ pub(super) fn apply(mut tree: Tree, mutants: &[Mutant]) -> Result<Tree> {
             first.edit.file
         );
     }
+
+    // Going backward keeps the ranges of the remaining sites valid.
     for Site { mutant, edit, range } in sites.into_iter().rev() {
         let switch = format!(
             "({{ static ON: ::std::sync::OnceLock<bool> = ::std::sync::OnceLock::new(); \
@@ -195,7 +205,10 @@ mod tests {
     fn test_is_in_the_mutated_crate_unless_another_is_named() -> Result<()> {
         let entries = [entry("a", "x", "MUTANT"), entry("b", "y", "MUTANT") + "in = 'other'"];
         let mutants = parse(&tree("", &entries))?;
-        assert_eq!(mutants.iter().map(|m| &m.package).collect::<Vec<_>>(), ["c", "other"]);
+        assert_eq!(
+            mutants.iter().map(|mutant| &mutant.package).collect::<Vec<_>>(),
+            ["c", "other"]
+        );
         Ok(())
     }
 

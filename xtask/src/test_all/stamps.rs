@@ -33,8 +33,8 @@ pub(super) fn remove(workspace: &Workspace, program: &Program) {
 pub(super) fn is_unchanged(workspace: &Workspace, program: &Program) -> Result<bool> {
     let pages = last_modified(&workspace.root.join("README.md"))?
         .max(last_modified(&workspace.root.join("docs"))?);
-    Ok(last_modified(&program.path)?.max(last_modified(&program.folder)?).max(pages)
-        < last_modified(&stamp(workspace, program))?)
+    let code = last_modified(&program.path)?.max(last_modified(&program.folder)?);
+    Ok(code.max(pages) < last_modified(&stamp(workspace, program))?)
 }
 
 /// Returns the latest modification time of a file or of anything in a folder.

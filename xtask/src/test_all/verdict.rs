@@ -49,6 +49,7 @@ impl Row {
         // The harness takes a test for passed that calls `simulator::report_skipped` and returns.
         let reports = output.stderr.lines().filter_map(|line| line.strip_prefix("skipped: "));
         let reasons: BTreeMap<_, _> = reports.filter_map(|line| line.split_once(": ")).collect();
+
         // Two such lines enclose the output of the failed tests, which may have run others.
         let lines = output.stdout.split("\nfailures:\n").step_by(2).flat_map(str::lines);
         let results = lines.filter_map(|line| line.strip_prefix("test "));
@@ -64,6 +65,7 @@ impl Row {
                 _ => {}
             }
         }
+
         // A test that exits its process with status 0 has not passed.
         let is_complete = output.succeeded() && output.stdout.contains("test result: ");
         if !is_complete && self.failed.len() == earlier_failures {
@@ -99,7 +101,10 @@ pub(super) fn table(rows: &[Row], layers: usize, depth: Depth) -> String {
         for (total, count) in totals.iter_mut().zip(row.counts()) {
             *total += count;
         }
-        text += &format!("{}{row}", if index == layers { "\n" } else { "" });
+        if index == layers {
+            text += "\n";
+        }
+        text += &row.to_string();
     }
 
     if depth == Depth::Shallow {
@@ -113,6 +118,7 @@ pub(super) fn table(rows: &[Row], layers: usize, depth: Depth) -> String {
         text +=
             "\nFor a quick, shallow run: cargo xtask test-all. For more seeds: cargo xtask soak";
     }
+
     let [passed, failed, skipped] = totals;
     format!("{text}\n{passed} passed, {failed} failed, {skipped} skipped\n")
 }

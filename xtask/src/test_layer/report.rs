@@ -12,6 +12,15 @@ use crate::{
 /// The number of failed tests that the text names in each stage.
 const NAMED_FAILURES: usize = 2;
 
+/// How the report is printed at the end.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Format {
+    #[default]
+    Text,
+    /// Standard output has only the JSON, so the progress goes to standard error.
+    Json,
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Verdict {
@@ -69,12 +78,12 @@ pub(super) struct Report {
     /// The layers whose exercises have functions without bodies.
     unwritten: Vec<String>,
     #[serde(skip)]
-    is_json: bool,
+    format: Format,
 }
 
 impl Report {
-    pub(super) fn new(layer: &str, is_json: bool) -> Self {
-        Self { layer: layer.to_owned(), is_json, ..Self::default() }
+    pub(super) fn new(layer: &str, format: Format) -> Self {
+        Self { layer: layer.to_owned(), format, ..Self::default() }
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -107,19 +116,20 @@ impl Report {
             }
             self.stages.push(Stage { package: package.to_owned(), title, ..Stage::default() });
         }
+
         text += &self.describe(package, test, &outcome);
-        if self.is_json {
-            eprint!("{text}");
-        } else {
-            print!("{text}");
+        match self.format {
+            Format::Text => print!("{text}"),
+            Format::Json => eprint!("{text}"),
         }
+
         let stage = self.stages.last_mut().expect("the stage was added");
-        *match outcome {
-            Outcome::Passed => &mut stage.passed,
-            Outcome::Differs { .. } => &mut stage.differ,
-            Outcome::Failed(_) => &mut stage.failed,
-            Outcome::NotRun => &mut stage.not_run,
-        } += 1;
+        match outcome {
+            Outcome::Passed => stage.passed += 1,
+            Outcome::Differs { .. } => stage.differ += 1,
+            Outcome::Failed(_) => stage.failed += 1,
+            Outcome::NotRun => stage.not_run += 1,
+        }
         stage.tests.push(TestResult { name: test.to_owned(), outcome });
     }
 
@@ -130,38 +140,48 @@ impl Report {
             Outcome::Passed | Outcome::Differs { .. } if self.has_failed() => return String::new(),
             Outcome::Failed(_)
                 if self.has_failed()
-                    && self.stages.last().is_some_and(|it| it.failed >= NAMED_FAILURES) =>
+                    && self.stages.last().is_some_and(|stage| stage.failed >= NAMED_FAILURES) =>
             {
                 return String::new();
             }
             Outcome::Passed if package == self.layer => ("Passed", String::new()),
             Outcome::Passed | Outcome::NotRun => return String::new(),
-            Outcome::Differs { differences } => {
-                ("Passed, but differs", differences.iter().map(|it| format!("{it}\n")).collect())
-            }
+            Outcome::Differs { differences } => (
+                "Passed, but differs",
+                differences.iter().map(|text| format!("{text}\n")).collect(),
+            ),
             Outcome::Failed(failure) if self.has_failed() => ("FAILED", failure.replay.clone()),
             Outcome::Failed(failure) => ("FAILED", format!("\n{failure}\n")),
         };
+
         let details =
             details.lines().map(|line| format!("    {line}").trim_end().to_owned() + "\n");
-        format!("Test: {} ... {word}\n{}", behavior(test), String::from_iter(details))
+        format!("Test: {} ... {word}\n{}", behavior(test), details.collect::<String>())
     }
 
     /// Decides the verdict. `above` are all packages above the layer.
     pub(super) fn conclude(&mut self, above: &[&str], unwritten: &[&str]) {
-        let untested = above.iter().filter(|it| self.stages.iter().all(|run| run.package != **it));
-        self.untested = untested.map(|it| (*it).to_owned()).collect();
-        self.unwritten = unwritten.iter().map(|it| (*it).to_owned()).collect();
+        let untested = above
+            .iter()
+            .filter(|package| self.stages.iter().all(|stage| stage.package != **package));
+        self.untested = untested.map(ToString::to_string).collect();
+        self.unwritten = unwritten.iter().map(ToString::to_string).collect();
+        (self.verdict, self.reason) = self.judge();
+    }
+
+    /// Returns the verdict on the results so far, and its reason.
+    fn judge(&self) -> (Verdict, String) {
         let sum = |count: fn(&Stage) -> usize| self.stages.iter().map(count).sum::<usize>();
-        let passed = sum(|it| it.passed + it.differ);
-        let all = sum(|it| it.tests.len());
-        let count = match sum(|it| it.not_run) {
+        let passed = sum(|stage| stage.passed + stage.differ);
+        let differ = sum(|stage| stage.differ);
+        let failed = sum(|stage| stage.failed);
+        let all = sum(|stage| stage.tests.len());
+        let count = match sum(|stage| stage.not_run) {
             0 => format!("{passed} of {all} tests pass"),
             not_run => format!("{passed} of {all} tests pass, and {not_run} have not run"),
         };
-        (self.verdict, self.reason) = if let Some(Failure { rule, message, .. }) =
-            self.first_failure()
-        {
+
+        if let Some(Failure { rule, message, .. }) = self.first_failure() {
             let first = match message.lines().next() {
                 Some(line) if line.starts_with("not yet implemented") => line.to_owned(),
                 _ => format!("the first broken rule: {rule}"),
@@ -173,7 +193,7 @@ impl Report {
             let advice =
                 "look for a deadlock, or try on an idle machine or with a longer --timeout";
             (Verdict::Incomplete, format!("{count}; a test has timed out, so {advice}"))
-        } else if sum(|it| it.failed) > 0 {
+        } else if failed > 0 {
             (
                 Verdict::Incomplete,
                 format!("{count}; no failure has repeated, so try on an idle machine"),
@@ -182,14 +202,14 @@ impl Report {
             (Verdict::Incomplete, format!("{count}; the run was interrupted"))
         } else if self.unwritten.contains(&self.layer) {
             (Verdict::Incomplete, format!("{count}, but a `todo!` is left"))
-        } else if let differ @ 1.. = sum(|it| it.differ) {
+        } else if differ > 0 {
             (
                 Verdict::Correct,
                 format!("{count}; in {differ} of them, a choice differs from Synod's"),
             )
         } else {
             (Verdict::Correct, count)
-        };
+        }
     }
 }
 
@@ -200,6 +220,7 @@ impl fmt::Display for Report {
             writeln!(f, "{passed:6}{differ:8}{failed:8}{not_run:9}  {title}")?;
         }
         writeln!(f)?;
+
         if !self.untested.is_empty() {
             writeln!(f, "Not tested above {}: {}", self.layer, self.untested.join(", "))?;
         }

@@ -53,7 +53,7 @@ fn verdict(tests: &[(&str, &str)], timeout_ms: u64) -> Result<Value> {
         cpu_limit: Duration::from_secs(1),
         timeout: Duration::from_millis(timeout_ms),
     };
-    let mut report = Report::new("wal", true);
+    let mut report = Report::new("wal", Format::Json);
     run_tests(&tests.iter().map(test).collect::<Vec<_>>(), &options, &mut report)?;
     report.conclude(&[], &[]);
     Ok(serde_json::to_value(report)?)
@@ -62,8 +62,8 @@ fn verdict(tests: &[(&str, &str)], timeout_ms: u64) -> Result<Value> {
 #[test]
 fn stages_after_a_failure_are_counted() -> Result<()> {
     let found = verdict(&[("a", "sum_is_kept"), ("a", "passes"), ("b", "differs")], 60_000)?;
-    let counts =
-        [0, 1].map(|stage| ["passed", "differ", "failed"].map(|it| &found["stages"][stage][it]));
+    let counts = [0, 1]
+        .map(|stage| ["passed", "differ", "failed"].map(|count| &found["stages"][stage][count]));
     assert_eq!(json!(counts), json!([[1, 0, 1], [0, 1, 0]]));
     assert_eq!(found["verdict"], "wrong");
     assert_eq!(found["reason"], "2 of 3 tests pass; the first broken rule: sum is kept.");

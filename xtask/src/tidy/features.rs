@@ -23,12 +23,14 @@ pub(super) fn check(root: &Path) -> Result<BTreeSet<String>> {
     // Cargo builds xtask before that can select a further package.
     let mut findings =
         differences(&resolve(root, "--edges no-dev --package xtask")?, &all, "xtask");
+
     let demo = "--edges no-dev --package synod".to_owned();
     for (name, features) in resolve(root, &demo)? {
         if features.split(',').any(|feature| TEST_FEATURES.contains(&feature)) {
             findings.insert(format!("a release binary has a test feature of {name}: {features}"));
         }
     }
+
     for selection in judged_crates().iter().map(|name| format!("--package {name}")).chain([demo]) {
         let build = resolve(root, &format!("{selection} --package {SHARED_FEATURES}"))?;
         findings.extend(differences(&build, &all, "xtask/features"));
@@ -54,7 +56,7 @@ fn parse(tree: &str) -> Build {
 fn differences(build: &Build, all: &Build, folder: &str) -> BTreeSet<String> {
     let describe = |(name, features): &(String, String)| {
         let wanted = all.iter().filter(|(other, _)| other == name).map(|(_, wanted)| &**wanted);
-        let wanted = Vec::from_iter(wanted).join("] or [");
+        let wanted = wanted.collect::<Vec<_>>().join("] or [");
         format!(
             "{name} is built twice, with [{features}] and with [{wanted}]; \
              add the missing features to {folder}/Cargo.toml"

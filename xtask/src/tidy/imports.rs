@@ -10,35 +10,72 @@ type ItemPath<'a> = Vec<&'a str>;
 /// The number of re-exports that are followed from an import to the item's own module.
 const MAX_REEXPORTS: usize = 4;
 
+/// A source file of a crate.
+struct Module<'a> {
+    file: &'a str,
+    imports: Vec<ItemPath<'a>>,
+}
+
+type Modules<'a> = BTreeMap<ItemPath<'a>, Module<'a>>;
+
 pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
-    let mut modules = BTreeMap::new();
-    for (path, text) in files {
-        let source = path.strip_prefix("crates/").and_then(|path| path.strip_suffix(".rs"));
-        let Some((name, file)) = source.and_then(|path| path.split_once("/src/")) else { continue };
-        let name = name.rsplit('/').next().unwrap_or(name);
-        let parts = file.split('/').filter(|part| !["lib", "mod"].contains(part));
-        let module: Vec<_> = [name].into_iter().chain(parts).collect();
-        modules.insert(module.clone(), (path, imports(&module, text)));
-    }
+    let modules = read_modules(files);
     let mut edges = BTreeSet::new();
-    for (from, (_, items)) in &modules {
-        for mut item in items {
-            for hop in 0..=MAX_REEXPORTS {
-                let found = (1..=item.len()).rev().find_map(|n| modules.get_key_value(&item[..n]));
-                let Some((to, (_, reexports))) = found else { break };
-                match reexports.iter().find(|other| other.last() == item.get(to.len())) {
-                    Some(original) if hop < MAX_REEXPORTS => item = original,
-                    _ => drop(edges.insert((from, to))),
-                }
+    for (from, module) in &modules {
+        for item in &module.imports {
+            if let Some(to) = defining_module(&modules, item) {
+                edges.insert((from, to));
             }
         }
     }
-    let mutual =
-        edges.iter().filter(|&&(a, b)| !b.starts_with(a) && a < b && edges.contains(&(b, a)));
-    let mutual =
-        mutual.map(|(a, b)| format!("{} and {} import each other", modules[*a].0, modules[*b].0));
-    let cyclic = modules.iter().filter(|(it, _)| it[0] == "synod" && is_in_cycle(it, &edges));
-    mutual.chain(cyclic.map(|(_, (path, _))| format!("{path} is in an import cycle"))).collect()
+
+    let mut findings = Vec::new();
+    for &(a, b) in &edges {
+        // `a < b` reports each pair once, and a module sorts before its children.
+        if a < b && !b.starts_with(a) && edges.contains(&(b, a)) {
+            findings.push(format!("{} and {} import each other", modules[a].file, modules[b].file));
+        }
+    }
+    for (path, module) in &modules {
+        if path[0] == "synod" && is_in_cycle(path, &edges) {
+            findings.push(format!("{} is in an import cycle", module.file));
+        }
+    }
+    findings
+}
+
+/// Returns the modules in the `src` folders of all crates.
+fn read_modules(files: &[(String, String)]) -> Modules<'_> {
+    let mut modules = BTreeMap::new();
+    for (path, text) in files {
+        let source = path.strip_prefix("crates/").and_then(|path| path.strip_suffix(".rs"));
+        let Some((folder, file)) = source.and_then(|path| path.split_once("/src/")) else {
+            continue;
+        };
+        let name = folder.rsplit('/').next().unwrap_or(folder);
+        let parts = file.split('/').filter(|part| !["lib", "mod"].contains(part));
+        let module: Vec<_> = [name].into_iter().chain(parts).collect();
+        modules.insert(module.clone(), Module { file: path, imports: imports(&module, text) });
+    }
+    modules
+}
+
+/// Returns the module that defines `item`, after following its re-exports.
+fn defining_module<'m, 'a>(
+    modules: &'m Modules<'a>,
+    mut item: &'m ItemPath<'a>,
+) -> Option<&'m ItemPath<'a>> {
+    let mut hops = 0;
+    loop {
+        // The longest start of the item's path that names a module.
+        let (path, module) =
+            (1..=item.len()).rev().find_map(|length| modules.get_key_value(&item[..length]))?;
+        match module.imports.iter().find(|import| import.last() == item.get(path.len())) {
+            Some(original) if hops < MAX_REEXPORTS => item = original,
+            _ => return Some(path),
+        }
+        hops += 1;
+    }
 }
 
 fn is_in_cycle<'a>(start: &ItemPath<'a>, edges: &BTreeSet<(&ItemPath<'a>, &ItemPath<'a>)>) -> bool {
@@ -46,7 +83,11 @@ fn is_in_cycle<'a>(start: &ItemPath<'a>, edges: &BTreeSet<(&ItemPath<'a>, &ItemP
     let mut pending = vec![start];
     while let Some(module) = pending.pop() {
         let imported = edges.iter().filter(|(from, to)| *from == module && from != to);
-        pending.extend(imported.map(|(_, to)| *to).filter(|to| reached.insert(*to)));
+        for (_, to) in imported {
+            if reached.insert(*to) {
+                pending.push(*to);
+            }
+        }
     }
     reached.contains(start)
 }
@@ -56,6 +97,7 @@ fn imports<'a>(module: &[&'a str], text: &'a str) -> Vec<ItemPath<'a>> {
     let starts = ["\nuse ", "\npub use ", "\npub(crate) use ", "\npub(super) use "];
     let mut items = Vec::new();
     for rest in starts.iter().flat_map(|start| text.split(start).skip(1)) {
+        // The path before each brace that is still open.
         let mut prefixes = vec![module.to_vec()];
         let tree = rest.split_inclusive(';').next().unwrap_or_default();
         for piece in tree.split_inclusive(['{', '}', ',', ';']) {
@@ -64,17 +106,22 @@ fn imports<'a>(module: &[&'a str], text: &'a str) -> Vec<ItemPath<'a>> {
             for name in names.unwrap_or_default().split("::") {
                 match name {
                     "crate" => path.truncate(1),
-                    "super" => drop(path.pop()),
+                    "super" => {
+                        path.pop();
+                    }
                     "self" | "" => {}
                     _ => path.push(name),
                 }
             }
+
             if piece.ends_with('{') {
                 prefixes.push(path);
             } else if names.is_some() {
                 items.push(path);
             }
-            prefixes.pop_if(|_| piece.ends_with('}'));
+            if piece.ends_with('}') {
+                prefixes.pop();
+            }
         }
     }
     items

@@ -22,12 +22,13 @@ pub(super) fn check(root: &Path, files: &Files) -> Vec<String> {
         let read = |link: &str| fs::read_to_string(root.join(page).with_file_name(link));
         findings.extend(broken_links(root, page, text));
         findings.extend(stale_quotes(page, text, |link| read(link).unwrap_or_default()));
+
         let is_layer = LAYERS.iter().any(|layer| *page == format!("docs/layers/{layer}.md"));
         if is_layer || OTHER_PAGES_WITH_EXCERPTS.contains(&&**page) {
             findings.extend(stale_excerpts(page, text, files));
         }
-        if is_layer {
-            findings.extend(long_chapter(page, text));
+        if is_layer && let Some(finding) = long_chapter(page, text) {
+            findings.push(finding);
         }
         if COURSE_PAGES.contains(&&**page) && !is_in_order_of_study(text) {
             findings
@@ -46,8 +47,10 @@ fn broken_links(root: &Path, page: &str, text: &str) -> Vec<String> {
         if heading.is_empty() || path.extension().is_none_or(|extension| extension != "md") {
             return path.exists();
         }
-        fs::read_to_string(path).is_ok_and(|target| anchors(&target).any(|it| it == heading))
+        fs::read_to_string(path)
+            .is_ok_and(|target| anchors(&target).any(|anchor| anchor == heading))
     };
+
     let links = outside_code(text).flat_map(|part| part.split("](").skip(1));
     let links = links.filter_map(|rest| rest.split([')', ' ']).next());
     let broken = links.filter(|link| !link.contains(':') && !exists(link));
@@ -69,42 +72,48 @@ fn outside_code(text: &str) -> impl Iterator<Item = &str> {
 
 /// Finds blocks of Rust that are not in the file that they name or, if they name none, in any file.
 fn stale_excerpts(page: &str, text: &str, files: &Files) -> Vec<String> {
-    let is_current = |excerpt: &quotes::Excerpt<'_>| {
-        let is_source = |path: &str| excerpt.path.map_or(path.ends_with(".rs"), |it| it == path);
-        files.iter().any(|(path, source)| is_source(path) && excerpt.is_in(source))
-    };
-    let stale = quotes::excerpts(text).filter(|excerpt| !is_current(excerpt));
-    stale
-        .map(|it| {
-            format!("{page}: {} lacks the excerpt {:?}", it.path.unwrap_or("the source"), it.code)
-        })
-        .collect()
+    let mut findings = Vec::new();
+    for excerpt in quotes::excerpts(text) {
+        let is_source =
+            |path: &str| excerpt.path.map_or(path.ends_with(".rs"), |named| named == path);
+        if !files.iter().any(|(path, source)| is_source(path) && excerpt.is_in(source)) {
+            let source = excerpt.path.unwrap_or("the source");
+            findings.push(format!("{page}: {source} lacks the excerpt {:?}", excerpt.code));
+        }
+    }
+    findings
 }
 
 /// Finds blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.
 fn stale_scripts(files: &Files) -> Vec<String> {
-    let stale = |(page, rest): (&str, &str)| {
-        let (line, rest) = rest.split_once('\n')?;
-        let name = line.trim_end().strip_suffix(" -->")?;
-        let Some(rest) = rest.trim_start().strip_prefix("```text\n") else {
-            return Some(format!("{page}: no text block follows the marker of {name}"));
+    let mut findings = Vec::new();
+    for (page, rest) in text_after(files, ".md", "<!-- script: ") {
+        let Some((line, rest)) = rest.split_once('\n') else { continue };
+        let Some(name) = line.trim_end().strip_suffix(" -->") else { continue };
+        let Some(block) = rest.trim_start().strip_prefix("```text\n") else {
+            findings.push(format!("{page}: no text block follows the marker of {name}"));
+            continue;
         };
-        let shown = rest.split("```").next()?.trim_end();
+
+        let shown = block.split("```").next().unwrap_or_default().trim_end();
         let mut scripts = files.iter().filter(|(path, _)| path.ends_with(&format!("/{name}.txt")));
-        (!scripts.any(|(_, script)| script.contains(shown)))
-            .then(|| format!("{page}: {name}.txt has changed"))
-    };
-    text_after(files, ".md", "<!-- script: ").into_iter().filter_map(stale).collect()
+        if !scripts.any(|(_, script)| script.contains(shown)) {
+            findings.push(format!("{page}: {name}.txt has changed"));
+        }
+    }
+    findings
 }
 
 /// Finds links in tables marked `<!-- quotes -->` whose text is not in the linked file exactly once.
 fn stale_quotes(page: &str, text: &str, read: impl Fn(&str) -> String) -> Vec<String> {
-    let stale = |(quote, link): (&str, &str)| {
+    let mut findings = Vec::new();
+    for (quote, link) in quotes::find(text) {
         let count = read(link).matches(quote).count();
-        (count != 1)
-            .then(|| format!("{page}: {link} has `{quote}` {count} times; update the quote"))
-    };
-    quotes::find(text).filter_map(stale).collect()
+        if count != 1 {
+            findings.push(format!("{page}: {link} has `{quote}` {count} times; update the quote"));
+        }
+    }
+    findings
 }
 
 fn long_chapter(page: &str, text: &str) -> Option<String> {

@@ -11,10 +11,14 @@ const HELP_VERBS: &str = "Acquire Add Admit Advertise Allow Append Build Change 
 
 /// Returns the findings for one file, each with its path and line number.
 pub(super) fn check(path: &str, text: &str) -> Vec<String> {
+    if !path.ends_with(".rs") {
+        return Vec::new();
+    }
+
     let mut findings = Vec::new();
     let mut report = |index: usize, text| findings.push(format!("{path}:{}: {text}", index + 1));
     let lines: Vec<&str> = text.lines().collect();
-    for doc in doc_comments(&lines).iter().filter(|_| path.ends_with(".rs")) {
+    for doc in doc_comments(&lines) {
         if first_sentence_words(&doc.summary) > MAX_SUMMARY_WORDS {
             report(doc.index, format!("shorten the first sentence to {MAX_SUMMARY_WORDS} words"));
         }
@@ -48,9 +52,11 @@ fn doc_comments(lines: &[&str]) -> Vec<DocComment> {
             is_in_clap_type =
                 ["Parser", "Args", "Subcommand"].iter().any(|name| line.contains(name));
         }
+
         if doc_text(line).is_none() || (index > 0 && doc_text(lines[index - 1]).is_some()) {
             continue;
         }
+
         let comment: Vec<_> = lines[index..].iter().map_while(|line| doc_text(line)).collect();
         let summary = comment.split(|line| line.is_empty()).next().unwrap_or_default().join(" ");
         let next = lines.get(index + comment.len()).map_or("", |line| line.trim());

@@ -10,7 +10,7 @@ use plotters::{
 };
 use serde_json::Value;
 
-use super::{Chart, Kind, Meaning, Series};
+use super::{Chart, Kind, Meaning, Panel, Series};
 use crate::bench::report::{median, range, rounds, three_digits};
 
 /// The width of a chart, and the heights of its parts, in pixels.
@@ -52,9 +52,9 @@ impl<'a> Axis<'a> {
     fn covering(label: &'a str, values: impl IntoIterator<Item = f64>) -> Self {
         let (min, max) = range(values);
         let ticks = |digits: &[f64]| {
-            let all =
-                (-3..9).flat_map(|power| digits.iter().map(move |it| it * 10_f64.powi(power)));
-            let all = Vec::from_iter(all);
+            let all: Vec<_> = (-3..9)
+                .flat_map(|power| digits.iter().map(move |digit| digit * 10_f64.powi(power)))
+                .collect();
             let first = all.partition_point(|tick| *tick <= min).saturating_sub(1);
             let last = all.partition_point(|tick| *tick < max).max(first + 1);
             all.into_iter().take(last + 1).skip(first).collect::<Vec<_>>()
@@ -87,22 +87,24 @@ impl Chart {
             Kind::Bars => (BAR_HEIGHT * self.series.len() as u32 + 10, 0),
             _ => (PLOT_HEIGHT, LEGEND_HEIGHT),
         };
-        let grid = (self.panels.len().div_ceil(2), self.panels.len().min(2));
-        let panels_height = grid.0 as u32 * (PANEL_TITLE_HEIGHT + plot_height);
-        let mut svg = String::new();
+        let panel_rows = self.panels.len().div_ceil(2);
+        let panel_columns = self.panels.len().min(2);
+        let panels_height = panel_rows as u32 * (PANEL_TITLE_HEIGHT + plot_height);
         let size = (WIDTH, TITLE_HEIGHT + legend_height + panels_height);
+
+        let mut svg = String::new();
         {
             let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
             area.fill(&WHITE)?;
             area.draw(&Text::new(self.title, (16, 14), ("sans-serif", 21, FontStyle::Bold)))?;
-            let legend = area.margin(TITLE_HEIGHT, 0, 16, 0).split_evenly((1, 4));
-            for (area, series) in legend.iter().zip(self.series).filter(|_| legend_height > 0) {
-                line(area, [(0, 14), (30, 14)], stroke(series.meaning))?;
-                marker(area, (15, 14), series.meaning)?;
-                text(area, series.label, (38, 14), HPos::Left)?;
+            if legend_height > 0 {
+                self.draw_legend(&area.margin(TITLE_HEIGHT, 0, 16, 0))?;
             }
-            let panels = area.margin(TITLE_HEIGHT + legend_height, 0, 0, 0).split_evenly(grid);
-            for (area, (title, filter)) in panels.iter().zip(self.panels) {
+
+            let panels = area
+                .margin(TITLE_HEIGHT + legend_height, 0, 0, 0)
+                .split_evenly((panel_rows, panel_columns));
+            for (area, Panel { title, filter }) in panels.iter().zip(self.panels) {
                 area.draw(&Text::new(*title, (16, 9), ("sans-serif", 17, FontStyle::Bold)))?;
                 let rows: Vec<_> = rows.iter().filter(|row| matches(row, filter)).collect();
                 ensure!(!rows.is_empty(), "{}: no row for {title}", self.file);
@@ -110,13 +112,23 @@ impl Chart {
             }
             area.present()?;
         }
+
         // Insert the title and the style after the opening `<svg>` tag.
         Ok(svg.replacen('>', &format!("><title>{}</title>\n{DARK_MODE}", self.title), 1))
     }
 
+    fn draw_legend(&self, area: &Area<'_>) -> Result<()> {
+        for (area, series) in area.split_evenly((1, 4)).iter().zip(self.series) {
+            line(area, [(0, 14), (30, 14)], stroke(series.meaning))?;
+            marker(area, (15, 14), series.meaning)?;
+            text(area, series.label, (38, 14), HPos::Left)?;
+        }
+        Ok(())
+    }
+
     fn draw_panel(&self, area: &Area<'_>, rows: &[&Value]) -> Result<()> {
         let series: Vec<_> =
-            self.series.iter().filter(|it| rows[0]["without"] != it.side).collect();
+            self.series.iter().filter(|series| rows[0]["without"] != series.side).collect();
         let sides = series.iter().map(|series| series.side);
         match self.kind {
             Kind::Bars => {
@@ -131,7 +143,9 @@ impl Chart {
             }
             Kind::Latency => {
                 let curves = sides.map(|side| tail(&rows[0][side])).collect::<Result<Vec<_>>>()?;
-                let ticks = PERCENTILES.map(|it| (rarity(it), it.to_string())).into();
+                let ticks = PERCENTILES
+                    .map(|percentile| (rarity(percentile), percentile.to_string()))
+                    .into();
                 Self::draw_plot(area, &series, &Axis { label: "percentile", ticks }, "ms", &curves)
             }
         }
@@ -140,14 +154,16 @@ impl Chart {
     /// Draws a labeled bar for the rates of each series.
     fn draw_bars(area: &Area<'_>, series: &[&Series], rates: &[Vec<f64>]) -> Result<()> {
         let left = 186;
-        let right = area.dim_in_pixel().0 as i32 - 70;
+        let (width, _) = area.dim_in_pixel();
+        let right = width as i32 - 70;
         let (_, greatest) = range(rates.concat());
         let x = |rate: f64| left + (rate / greatest * f64::from(right - left)) as i32;
+
         for ((series, rates), row) in series.iter().zip(rates).zip(0..) {
             let y = BAR_HEIGHT as i32 * row + 14;
             let (min, max) = range(rates.iter().copied());
             let corners = [(left, y - 10), (x(median(rates)), y + 10)];
-            area.draw(&Rectangle::new(corners, series.meaning.style().0.filled()))?;
+            area.draw(&Rectangle::new(corners, series.meaning.color().filled()))?;
             line(area, [(x(min), y), (x(max), y)], BLACK.into())?;
             text(area, series.label, (left - 8, y), HPos::Right)?;
             text(area, &three_digits(median(rates)), (x(max) + 8, y), HPos::Left)?;
@@ -170,7 +186,9 @@ impl Chart {
         let right = width as i32 - 30;
         let bottom = height as i32 - 48;
         let top = 8;
-        let pixel = |at: (f64, f64)| (x.pixel(at.0, (left, right)), y.pixel(at.1, (bottom, top)));
+        let pixel =
+            |(x_value, y_value)| (x.pixel(x_value, (left, right)), y.pixel(y_value, (bottom, top)));
+
         for (tick, label) in &x.ticks {
             let at = x.pixel(*tick, (left, right));
             line(area, [(at, top), (at, bottom)], BLACK.mix(0.2).into())?;
@@ -181,9 +199,11 @@ impl Chart {
             line(area, [(left, at), (right, at)], BLACK.mix(0.2).into())?;
             text(area, label, (left - 10, at), HPos::Right)?;
         }
+
         text(area, x.label, ((left + right) / 2, bottom + 34), HPos::Center)?;
         let upward = font(HPos::Center).transform(FontTransform::Rotate270);
         area.draw(&Text::new(y.label, (22, (top + bottom) / 2), upward))?;
+
         for (curve, series) in curves.iter().zip(series) {
             line(area, curve.line.iter().copied().map(pixel), stroke(series.meaning))?;
             for (at, rounds) in &curve.markers {
@@ -209,18 +229,17 @@ fn line(
     at: impl IntoIterator<Item = (i32, i32)>,
     style: ShapeStyle,
 ) -> Result<()> {
-    Ok(area.draw(&PathElement::new(Vec::from_iter(at), style))?)
+    Ok(area.draw(&PathElement::new(at.into_iter().collect::<Vec<_>>(), style))?)
 }
 
 /// Returns the style of a line. The ideal one is thin, so that it hides no line that follows it.
 fn stroke(meaning: Meaning) -> ShapeStyle {
-    meaning.style().0.stroke_width(if meaning == Meaning::Ideal { 1 } else { 2 })
+    meaning.color().stroke_width(if meaning == Meaning::Ideal { 1 } else { 2 })
 }
 
 fn marker(area: &Area<'_>, (x, y): (i32, i32), meaning: Meaning) -> Result<()> {
-    let (color, corners) = meaning.style();
-    let corners: Vec<_> = corners.iter().map(|corner| (x + corner.0, y + corner.1)).collect();
-    Ok(area.draw(&Polygon::new(corners, color.filled()))?)
+    let corners: Vec<_> = meaning.corners().iter().map(|(dx, dy)| (x + dx, y + dy)).collect();
+    Ok(area.draw(&Polygon::new(corners, meaning.color().filled()))?)
 }
 
 fn matches(row: &Value, filter: &str) -> bool {
@@ -263,6 +282,7 @@ fn tail(rounds: &Value) -> Result<Curve> {
         }
     }
     ensure!(!counts.is_empty(), "the histogram is empty");
+
     let total: f64 = counts.values().sum();
     let latency = |rarity: f64| {
         let mut slower = 0.0;
@@ -272,6 +292,7 @@ fn tail(rounds: &Value) -> Result<Curve> {
         });
         bucket.map_or(0.0, |(micros, _)| *micros as f64 / 1e3)
     };
+
     let marked = PERCENTILES.map(rarity);
     let xs = marked.windows(2).flat_map(|ends| {
         (0..=STEPS)
