@@ -29,12 +29,14 @@ pub fn parts(mut input: &[u8]) -> Vec<&[u8]> {
 pub fn mutate(data: &mut [u8], size: usize, max_size: usize, seed: u32) -> usize {
     const ONE_IN: usize = 4;
     const EXTREMES: [u64; 8] = [0, 1, 2, 0xffff, 0xffff_ffff, 1 << 63, u64::MAX - 1, u64::MAX];
+
     let mut rng = protocol::Rng::new(seed.into());
     let mut below = |end: usize| rng.next_u64() as usize % end;
     let (before, mut after) = data[..size].split_at(below(size + 1));
     if below(ONE_IN) > 0 || protocol::codec::decode_prefix::<u64>(&mut after).is_err() {
         return libfuzzer_sys::fuzzer_mutate(data, size, max_size);
     }
+
     let mutated = [before, &EXTREMES[below(EXTREMES.len())].to_bytes(), after].concat();
     let size = mutated.len().min(max_size);
     data[..size].copy_from_slice(&mutated[..size]);
@@ -58,13 +60,19 @@ pub fn golden(layer: &str, name: &str) -> Vec<Vec<u8>> {
     let mut files: Vec<_> = dir.map(|entry| entry.unwrap().path()).collect();
     files.sort();
     let text: String = files.iter().flat_map(fs::read_to_string).collect();
+
     let decode = |word: &str| {
         let (digits, count) = word.split_once('*').unwrap_or((word, "1"));
         hex::decode(digits).unwrap().repeat(count.parse().unwrap())
     };
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    let found = lines.filter_map(|line| line.rsplit_once(": ")).filter(|it| it.0.contains(name));
-    let found: Vec<_> = found.map(|it| it.1.split(' ').flat_map(decode).collect()).collect();
+    let mut found = Vec::new();
+    for line in text.lines().filter(|line| !line.starts_with('#')) {
+        if let Some((label, words)) = line.rsplit_once(": ")
+            && label.contains(name)
+        {
+            found.push(words.split(' ').flat_map(decode).collect());
+        }
+    }
     assert!(!found.is_empty(), "{layer} has no golden bytes named `{name}`");
     found
 }
@@ -73,7 +81,12 @@ pub fn golden(layer: &str, name: &str) -> Vec<Vec<u8>> {
 pub fn round_trip<T: Codec>(bytes: &Bytes) -> Option<T> {
     let value = T::decode(bytes)?;
     let encoded = value.to_bytes();
-    assert_eq!(T::decode(&encoded).map(|it| it.to_bytes()), Some(encoded), "{}", type_name::<T>());
+    assert_eq!(
+        T::decode(&encoded).map(|again| again.to_bytes()),
+        Some(encoded),
+        "{}",
+        type_name::<T>()
+    );
     Some(value)
 }
 

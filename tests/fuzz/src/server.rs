@@ -28,6 +28,7 @@ impl Server {
     pub fn start() -> Self {
         // Unlike Rust's `main`, that of libFuzzer lets this signal end the process.
         signal_hook::flag::register(signal_hook::consts::SIGPIPE, Arc::default()).unwrap();
+
         let network = Arc::new(MemoryNetwork::new());
         let config = cluster::Config {
             storage: Arc::new(MemoryStorage::default()),
@@ -39,12 +40,13 @@ impl Server {
         let store = Store::new(network, node.addr());
         thread::spawn(move || runtime.block_on(node.wait()).expect("the node keeps running"));
 
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [redis, http] = listeners.each_ref().map(|it| it.local_addr().unwrap());
-        let [redis_listener, http_listener] = listeners.map(Some);
+        let redis_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let http_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let redis = redis_listener.local_addr().unwrap();
+        let http = http_listener.local_addr().unwrap();
         let config = gateway::Config {
-            redis: redis_listener,
-            http: http_listener,
+            redis: Some(redis_listener),
+            http: Some(http_listener),
             store: Some(store),
             certificates: None,
             users: Users::everybody(),

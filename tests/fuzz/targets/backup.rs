@@ -9,11 +9,15 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
     let Ok((header, puts)) = read(input).or_else(|_| read(&[input, &checksum].concat())) else {
         return;
     };
+
     let mut file = Vec::new();
     let mut writer = Writer::new(&mut file, header).unwrap();
-    for put in puts.iter() {writer.add(put).unwrap();}
+    for put in &puts {
+        writer.add(put).unwrap();
+    }
     writer.finish().unwrap();
-    assert_eq!(read(&file).unwrap().1, puts);
+    let (_, read_again) = read(&file).unwrap();
+    assert_eq!(read_again, puts);
 });
 
 fn read(file: &[u8]) -> Result<(Header, Vec<Put>), ReadError> {

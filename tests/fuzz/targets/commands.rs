@@ -41,7 +41,7 @@ static MACHINES: LazyLock<Vec<(Run, Vec<Vec<u8>>)>> = LazyLock::new(|| {
         service(golden("kvpaxos", ""), kvpaxos::Store::default()),
         service(golden("shardmaster", ""), master),
         service(changes(0), Registry::default()),
-        (Box::new(|it| run(lockmgr::LockStateMachine::default(), it)), golden("lockmgr", "")),
+        (Box::new(|parts| run(lockmgr::LockStateMachine::default(), parts)), golden("lockmgr", "")),
         (Box::new(run_pbservice), golden("pbservice", "")),
         service(changes(1), registry),
     ];
@@ -67,9 +67,12 @@ fn run<M: StateMachine>(machine: M, parts: &[&[u8]]) {
     let mut replica = DurableCore::new(ME, replica, Lsn(0));
     let mut now = Time::ZERO;
     replica.wake(now);
+
     for part in parts {
         let bytes = Bytes::copy_from_slice(part);
-        _ = (round_trip::<M::Command>(&bytes), round_trip::<M::Query>(&bytes));
+        round_trip::<M::Command>(&bytes);
+        round_trip::<M::Query>(&bytes);
+
         let mut requests = Vec::from([false, true].map(|is_command| {
             let caller = net::Caller { node: Some(ME), role: net::Role::Node };
             let request = ClientRequest { is_command, bytes: bytes.clone(), membership: None };
@@ -81,6 +84,7 @@ fn run<M: StateMachine>(machine: M, parts: &[&[u8]]) {
         if is_chunk {
             requests.push(Request::command(bytes));
         }
+
         now = now.plus(INTERVAL);
         replica.wake(now);
         requests.push(Request::WallClock(now.since(Time::ZERO)));
@@ -111,6 +115,7 @@ fn run_pbservice(parts: &[&[u8]]) {
     for item in items.filter(StreamItem::is_within_limits) {
         primary.apply(&item);
     }
+
     backup.apply(&primary.begin_transfer());
     while !backup.is_complete() {
         backup.apply(&primary.next_chunk(backup.progress()).0);

@@ -34,6 +34,7 @@ libfuzzer_sys::fuzz_target!(init: init(), |input: &[u8]| {
         assert_eq!(NodeFile::read(&*disk).unwrap().encode(), file.encode());
     }
     _ = wal::internals::verify(&*disk);
+
     let Ok(mut storage) = NodeStorage::open_on(disk.clone(), ME, CONFIG) else { return };
     let (first, mut records) = storage.recovered.clone();
     append(&mut storage, Lsn(first.0 + records.len() as u64));
@@ -87,9 +88,12 @@ fn segment(short: &[u8], chain: &mut u32) -> Vec<u8> {
     set(&mut file, 72, |_| *chain);
     set(&mut file, 12, |file| crc32c_append(crc32c(&file[..12]), &file[16..]));
     file.extend([records, &[0; MIN_SEGMENT_BYTES as usize - SEGMENT_HEADER_LEN]].concat());
+
     let mut rest = &mut file[SEGMENT_HEADER_LEN..];
     // Byte 12 is the kind of a record, which is never 0.
-    while let Some(header) = rest.split_off_mut(..RECORD_HEADER_LEN).filter(|it| it[12] != 0) {
+    while let Some(header) = rest.split_off_mut(..RECORD_HEADER_LEN)
+        && header[12] != 0
+    {
         let len = u32::from_le_bytes(header[8..12].try_into().unwrap()) as usize;
         let payload = rest.split_off_mut(..len.next_multiple_of(8)).unwrap_or_default();
         set(header, 4, |_| crc32c(payload));
@@ -115,12 +119,13 @@ fn to_input(disk: &dyn Disk) -> Vec<u8> {
         }
         Some([vec![tag], file].concat())
     });
-    Vec::from_iter(files).join(fuzz::SEPARATOR)
+    files.collect::<Vec<_>>().join(fuzz::SEPARATOR)
 }
 
 fn init() {
     let node = [vec![b'n'], fuzz::golden("cluster", "node").pop().unwrap()].concat();
     NodeFile::read(&*directory(&node)).expect("the seed is valid");
+
     let disk = Arc::new(SimDisk::new());
     let mut seeds = vec![node];
     wal::init(&*disk, DiskId(1), ME, &CONFIG).unwrap();

@@ -47,12 +47,14 @@ fn replay<R: DeserializeOwned + Debug, T>(
 
 fn init() {
     let mut lines =
-        ["paxos", "paxosrsm", "viewservice", "pbservice"].map(|it| golden(it, "")).concat();
-    for item in golden("pbservice", "").iter().filter_map(|it| paxosrsm::state_machine::decode(it))
+        ["paxos", "paxosrsm", "viewservice", "pbservice"].map(|layer| golden(layer, "")).concat();
+    for item in
+        golden("pbservice", "").iter().filter_map(|line| paxosrsm::state_machine::decode(line))
     {
         record::encode(&pbservice::Record::Items(vec![item]), lines.push_mut(Vec::new()));
     }
     lines.retain(|line| !matches!(record::decode::<()>(line), Err(RecordError::Version(_))));
+
     let runs = (1..=MAX_SEED_RECORDS).flat_map(|count| lines.windows(count));
     let pairs = lines.iter().flat_map(|a| lines.iter().map(move |b| [a, SEPARATOR, b].concat()));
     fuzz::seed("records", runs.map(|records| records.join(SEPARATOR)).chain(pairs));

@@ -57,7 +57,9 @@ fn read_file(file: &[u8]) {
 }
 
 fn restore<M: StateMachine>(input: &Bytes) {
-    paxosrsm::state_machine::restore::<M>(input).inspect(fuzz::snapshot_round_trip);
+    if let Some(machine) = paxosrsm::state_machine::restore::<M>(input) {
+        fuzz::snapshot_round_trip(&machine);
+    }
 }
 
 fn init() {
@@ -67,8 +69,10 @@ fn init() {
     let all = kv.snapshot();
     let service = paxosrsm::Service::snapshot(kv.service());
     let sessions = all.into_bytes().strip_suffix(&*service.into_bytes()).unwrap().to_vec();
+
     let services = ["kvpaxos", "shardmaster", "cluster"].map(|layer| golden(layer, "snapshot"));
-    let mut seeds: Vec<_> = services.concat().iter().map(|it| [&*sessions, it].concat()).collect();
+    let mut seeds: Vec<_> =
+        services.concat().iter().map(|service| [&*sessions, service].concat()).collect();
     seeds.extend(golden("lockmgr", "snapshot"));
     seeds.extend(["shardkv", "txn2pc", "datastore"].map(|layer| golden(layer, " owner")).concat());
     let file = paxosrsm::snapshot::to_file(paxos::Slot(0), Restored::initial(kv).to_payload());

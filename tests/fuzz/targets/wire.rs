@@ -85,5 +85,8 @@ fn init() {
     // The tags with which `paxosrsm` wraps the messages of a core and the responses of a service.
     let prefixes: [&[u8]; 5] = [&[], &[0], &[1], &[0, 0], &[0; 6]];
     let messages = LAYERS.split(' ').flat_map(|layer| golden(layer, ""));
-    fuzz::seed("wire", messages.flat_map(|it| prefixes.map(|prefix| [prefix, &it].concat())));
+    fuzz::seed(
+        "wire",
+        messages.flat_map(|message| prefixes.map(|prefix| [prefix, &message].concat())),
+    );
 }

@@ -44,7 +44,7 @@ impl ErraticPaxos {
         let map =
             MessageMap { request: |r| r, reply: |r| r, record: |r| r, output: |_| unreachable!() };
         let outputs = fx.nest(map, |fx| call(&mut self.paxos, fx));
-        self.outputs.extend(outputs.into_iter().filter_map(|it| Output::try_from(it).ok()));
+        self.outputs.extend(outputs.into_iter().filter_map(|output| Output::try_from(output).ok()));
         if !self.outputs.is_empty() || self.leader != self.paxos.leader() {
             self.schedule();
         }
@@ -62,8 +62,8 @@ impl ErraticPaxos {
         for output in self.outputs.extract_if(.., |_| !self.is_paused) {
             match output {
                 Output::Committed { index, responders, .. } if index < self.installed => {
-                    for it in responders {
-                        fail(it, RequestError::OutcomeUnknown, fx);
+                    for responder in responders {
+                        fail(responder, RequestError::OutcomeUnknown, fx);
                     }
                 }
                 output => fx.output_immediately(output),

@@ -154,7 +154,8 @@ async fn smallest_of_nearly_full_disks_limits_group_until_its_node_stops() {
         let mut disk_bytes = [SMALL_DISK_BYTES + 50_000; 3];
         disk_bytes[small] = SMALL_DISK_BYTES;
         let (mut nodes, mut client) = start(&new_disks(disk_bytes), UNLIMITED_BYTES).await;
-        assert_eq!(fill(&mut client).await.1, NodeId(small as u16 + 1));
+        let (_, full_node) = fill(&mut client).await;
+        assert_eq!(full_node, NodeId(small as u16 + 1));
         nodes.remove(small).stop().await.expect("the log has not failed");
         tokio::time::sleep(Duration::from_secs(2)).await;
         client.put(key(0), VALUE).await.expect("the other nodes have space");
@@ -189,7 +190,8 @@ async fn full_node_keeps_its_reserve_if_majority_needs_it() {
     let (mut nodes, mut client) = start(&disks, UNLIMITED_BYTES).await;
     client.get(key(0)).await.unwrap();
     nodes.remove(2).stop().await.unwrap();
-    assert_eq!(fill(&mut client).await.1, NodeId(2));
+    let (_, full_node) = fill(&mut client).await;
+    assert_eq!(full_node, NodeId(2));
     assert_eq!(client.delete(key(0)).await, Ok(true));
 }
 

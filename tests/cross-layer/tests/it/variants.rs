@@ -14,23 +14,32 @@ const CRATES: &str = "base/protocol base/net wal base/table paxos paxosrsm kvpax
 /// Adds the enums that derive `Deserialize` in the files below `path`.
 fn add_enums(golden: &mut Golden, package: &str, path: &Path) {
     if path.is_dir() {
-        let paths: BTreeSet<_> = fs::read_dir(path).unwrap().map(|it| it.unwrap().path()).collect();
-        return paths.iter().for_each(|path| add_enums(golden, package, path));
+        let paths: BTreeSet<_> =
+            fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()).collect();
+        for path in &paths {
+            add_enums(golden, package, path);
+        }
+        return;
     }
     if path.extension().is_none_or(|extension| extension != "rs") {
         return;
     }
+
     let module = path.with_extension("");
     let (_, module) = module.to_str().unwrap().split_once("/src/").unwrap();
     for item in fs::read_to_string(path).unwrap().split("\n#[derive(").skip(1) {
         let (traits, item) = item.split_once(")]").unwrap();
         let mut lines = item.lines().skip_while(|line| !line.starts_with(char::is_lowercase));
-        let name = lines.next().unwrap().split_once("enum ").filter(|it| it.1.ends_with('{'));
-        let Some((_, name)) = name.filter(|_| traits.contains("Deserialize")) else { continue };
+        let Some((_, name)) = lines.next().unwrap().split_once("enum ") else { continue };
+        if !name.ends_with('{') || !traits.contains("Deserialize") {
+            continue;
+        }
+
         // Variants that are never encoded come last.
         let lines = lines.take_while(|line| !["}", "    #[serde(skip)]"].contains(line));
         let lines = lines.filter_map(|line| line.strip_prefix("    "));
-        for (number, variant) in (0..).zip(lines.filter(|it| it.starts_with(char::is_uppercase))) {
+        let variants = lines.filter(|line| line.starts_with(char::is_uppercase));
+        for (number, variant) in (0..).zip(variants) {
             golden.add(
                 &format!("{package}/{module} {}.{}", first_word(name), first_word(variant)),
                 &[number],
@@ -40,7 +49,7 @@ fn add_enums(golden: &mut Golden, package: &str, path: &Path) {
 }
 
 fn first_word(text: &str) -> &str {
-    text.split(|it: char| !it.is_alphanumeric()).next().unwrap()
+    text.split(|letter: char| !letter.is_alphanumeric()).next().unwrap()
 }
 
 #[test]
