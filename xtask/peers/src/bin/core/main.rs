@@ -29,6 +29,7 @@ fn main() -> Result<()> {
         let mut again = Command::new(std::env::current_exe()?);
         return Err(again.args(std::env::args_os().skip(1)).envs(MALLOC_SETTINGS).exec().into());
     }
+
     let time = duration("--duration")?;
     let params = Params {
         replicas: flag("--replicas")?,
@@ -45,12 +46,14 @@ fn main() -> Result<()> {
         "raft-rs" => run::<raft_rs::Replicas>,
         _ => run::<omni::Replicas>,
     };
+
     // The first group warms up caches and the allocator, so it runs to its full size.
     run(&params, Duration::MAX, &mut Totals::default());
     let mut totals = Totals::default();
     while totals.cpu < time {
         run(&params, time - totals.cpu, &mut totals);
     }
+
     let report = serde_json::json!({
         "per_second": totals.entries as f64 / totals.cpu.as_secs_f64(),
         "messages_per_entry": totals.messages as f64 / totals.entries as f64,
@@ -79,6 +82,7 @@ fn run<G: Group>(params: &Params, time: Duration, totals: &mut Totals) {
     let messages_before = group.messages();
     let started = Instant::now();
     let cpu_before = thread_cpu();
+
     let mut proposed = 0;
     let mut next_check = CLOCK_INTERVAL;
     while proposed < max_entries {
@@ -92,6 +96,7 @@ fn run<G: Group>(params: &Params, time: Duration, totals: &mut Totals) {
             }
         }
     }
+
     group.quiesce();
     totals.cpu += thread_cpu() - cpu_before;
     assert_eq!(group.decided(), proposed, "a replica has not learned every entry");

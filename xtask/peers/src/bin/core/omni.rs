@@ -52,6 +52,7 @@ impl Group for Replicas {
             outbox: Vec::new(),
             messages: 0,
         };
+
         group.leader = loop {
             for node in &mut group.nodes {
                 node.tick();
@@ -85,6 +86,7 @@ impl Group for Replicas {
                 self.messages += 1;
             }
         }
+
         for (node, read) in self.nodes.iter().zip(&mut self.read) {
             *read += black_box(node.read_decided_suffix(*read)).map_or(0, |entries| entries.len());
         }

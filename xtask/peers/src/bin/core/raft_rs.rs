@@ -29,12 +29,14 @@ impl Replicas {
         let mut ready = self.nodes[node].ready();
         self.send(ready.take_messages());
         self.read(node, ready.take_committed_entries());
+
         let mut storage = self.nodes[node].store().wl();
         storage.append(ready.entries()).expect("memory does not fail");
         if let Some(state) = ready.hs() {
             storage.set_hardstate(state.clone());
         }
         drop(storage);
+
         self.send(ready.take_persisted_messages());
         let mut rest = self.nodes[node].advance(ready);
         self.send(rest.take_messages());
@@ -74,6 +76,7 @@ impl Group for Replicas {
             run_queue: RunQueue::default(),
             messages: 0,
         };
+
         group.nodes[LEADER].campaign().expect("a voter may campaign");
         group.run_queue.push(LEADER);
         group.deliver_all();

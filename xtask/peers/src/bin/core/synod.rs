@@ -41,6 +41,7 @@ impl Group for Replicas {
             run_queue: RunQueue::default(),
             messages: 0,
         };
+
         group.leader = loop {
             group.quiesce();
             // A majority can elect a leader while the others are still founding the group.

@@ -59,7 +59,7 @@ impl Group {
         timeout(TIMEOUT, polling).await.with_context(|| {
             let lines =
                 (0..NODES).flat_map(|node| self.output(node).lines().last().map(String::from));
-            format!("waiting for {what}; the servers printed {:?}", Vec::from_iter(lines))
+            format!("waiting for {what}; the servers printed {:?}", lines.collect::<Vec<_>>())
         })
     }
 }

@@ -35,6 +35,7 @@ pub(crate) async fn measure<C: Client>(
     let client = connect(&group).await?;
     let start = Instant::now() + duration("--warmup")?;
     let measured = duration("--duration")?;
+
     let mut clients = JoinSet::new();
     let mut all = History::default();
     for number in 0..flag("--clients")? {
@@ -46,10 +47,12 @@ pub(crate) async fn measure<C: Client>(
         all.popped.extend(popped);
         all.latencies.extend(latencies);
     }
+
     let mut found = [all.popped, client.oldest(usize::MAX).await?].concat();
     found.sort_unstable();
     all.pushed.sort_unstable();
     ensure!(found == all.pushed, "the popped and remaining jobs differ from those pushed");
+
     let per_second = all.latencies.len() as f64 / measured.as_secs_f64();
     let mut report = crate::distribution(all.latencies);
     report["per_second"] = per_second.into();

@@ -55,7 +55,9 @@ impl EzStorage<Queue> for Memory {
         match change {
             Persist::Meta(meta) => self.meta = meta,
             Persist::Snapshot(snapshot) => self.snapshot = Some(snapshot),
-            Persist::LogEntry(entry) => _ = self.log.insert(entry.log_id.1, entry),
+            Persist::LogEntry(entry) => {
+                self.log.insert(entry.log_id.1, entry);
+            }
             Persist::DeleteLogs { from, to } => self.log.retain(|at, _| !(from..to).contains(at)),
         }
         Ok(())
@@ -88,7 +90,9 @@ pub(crate) async fn serve(
 /// Returns a client of the leader, once all nodes vote. A follower would add a hop to each write.
 pub(crate) async fn connect(group: &Group) -> Result<Client> {
     let client = Client::new(&group.addrs[0])?;
-    group.wait_for("all voters", async |_| client.voters().await.filter(|it| *it == NODES)).await?;
+    group
+        .wait_for("all voters", async |_| client.voters().await.filter(|voters| *voters == NODES))
+        .await?;
     Ok(client)
 }
 

@@ -50,7 +50,9 @@ pub(crate) async fn serve(
 /// Returns the node that reports itself as the leader.
 pub(crate) async fn leader(group: &Group) -> Option<usize> {
     let statuses = Client::<Queue>::new(members(&group.addrs)).status().await;
-    statuses.into_iter().position(|(id, it)| it.is_ok_and(|it| it.consensus.leader == Some(id)))
+    statuses
+        .into_iter()
+        .position(|(id, status)| status.is_ok_and(|status| status.consensus.leader == Some(id)))
 }
 
 /// Returns a client, once the group has a leader.

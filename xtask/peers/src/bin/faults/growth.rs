@@ -24,15 +24,20 @@ pub(crate) async fn run(testbed: &mut Testbed, keys: Vec<Bytes>, dir: &Path) -> 
         memory = memory.max(resident_mib(testbed.nodes.pid(node).context("a node has ended")?)?);
         disk = disk.max(mib(Command::new("du").arg("-sk").arg(testbed.nodes.data_dir(node)))?);
     }
+
     let redis = redis_mib(&keys, dir).await?;
     let restart = restart(testbed).await?;
     let slowest_put = slowest_put_ms(testbed, keys).await?;
+
     let started = Instant::now();
     if let Err(error) = rebuild(testbed).await {
         // On a slow machine, the largest store needs longer than one wait of the testbed.
-        let settled = cluster::settle(&mut testbed.nodes, "a rebuild", |it| !it.retired.is_empty());
+        let settled = cluster::settle(&mut testbed.nodes, "a rebuild", |registry| {
+            !registry.retired.is_empty()
+        });
         settled.await.context(error)?;
     }
+
     Ok(json!({
         "memory_mib": memory,
         "redis_mib": redis,
@@ -48,16 +53,20 @@ pub(crate) async fn run(testbed: &mut Testbed, keys: Vec<Bytes>, dir: &Path) -> 
 async fn slowest_put_ms(testbed: &Testbed, keys: Vec<Bytes>) -> Result<Value> {
     let Connections::Shard(store) = &testbed.connections else { bail!("not sharded") };
     let group = store.shardkv().group(Gid(1), &cluster::shard_map(store.shardkv()).await?);
-    let times = (duration("--warmup")?, duration("--duration")?);
+    let warmup = duration("--warmup")?;
+    let times = (warmup, duration("--duration")?);
+
     let snapshot = async {
-        tokio::time::sleep(times.0).await;
+        tokio::time::sleep(warmup).await;
         let leader = testbed.wait_for_leader(Gid(1), None).await?;
         let applied = group.status(leader).await?.replica.applied;
         let poll = async || group.snapshot(leader, applied).await.ok()?;
         anyhow::Ok(cluster::wait_for("a snapshot", poll).await?)
     };
     let (report, snapshot) = tokio::join!(measure(writers(testbed, keys)?, times, &[]), snapshot);
-    let (report, _) = (report?, snapshot?);
+    let report = report?;
+    snapshot?;
+
     ensure!(report["errors"] == 0, "a put has failed: {}", report["first_error"]);
     Ok(report["max_ms"].clone())
 }
@@ -75,6 +84,7 @@ async fn redis_mib(keys: &[Bytes], dir: &Path) -> Result<f64> {
         let reply = (&mut stream).lines().next().context("Redis has ended")??;
         ensure!(reply == "+OK", "Redis has answered {reply}");
     }
+
     let memory = resident_mib(server.pid(0));
     server.kill(0)?;
     memory

@@ -36,6 +36,23 @@ const TIME_BETWEEN_KILLS: Duration = Duration::from_millis(300);
 const SHARDS: u16 = 4;
 const MOVING_SHARD: ShardId = ShardId(0);
 
+/// How a leader fails.
+#[derive(Clone, Copy)]
+enum Fault {
+    Kill,
+    /// The process stops, and its connections stay open.
+    Pause,
+}
+
+/// Why data is copied between nodes.
+#[derive(Clone, Copy, PartialEq)]
+enum Transfer {
+    /// A shard moves to the other group.
+    Move,
+    /// A follower has lost its disk.
+    Rebuild,
+}
+
 fn main() -> Result<()> {
     peers::run(async |dir| {
         let event: String = flag("--event")?;
@@ -46,21 +63,25 @@ fn main() -> Result<()> {
             "move" => Topology::Sharded(vec![vec![1], vec![2]]),
             _ => bail!("--event takes kill, pause, growth, move or rebuild"),
         };
+
         let mut testbed = peers::testbed(topology, dir)?;
         let groups = if event == "move" { 2 } else { 1 };
         cluster::start(&mut testbed.nodes, groups, Some(SHARDS)).await?;
         testbed.reconnect();
+
         let key = |number| Bytes::from(format!("key-{number:012}"));
         let keys: Vec<_> = (0..flag::<u64>("--keys")?).map(key).collect();
         fill(&testbed, &keys).await?;
+
         match &event[..] {
             "kill" | "pause" => {
                 let mut client = client(&testbed, 0);
-                measure_waits(async || fail_over(&mut testbed, &mut client, event == "pause").await)
-                    .await
+                let fault = if event == "pause" { Fault::Pause } else { Fault::Kill };
+                measure_waits(async || fail_over(&mut testbed, &mut client, fault).await).await
             }
             "growth" => growth::run(&mut testbed, keys, dir).await,
-            _ => measure_other_clients(&mut testbed, keys, event == "move").await,
+            "move" => measure_other_clients(&mut testbed, keys, Transfer::Move).await,
+            _ => measure_other_clients(&mut testbed, keys, Transfer::Rebuild).await,
         }
     })
 }
@@ -98,30 +119,26 @@ async fn measure_waits(mut event: impl AsyncFnMut() -> Result<Duration>) -> Resu
 }
 
 /// Kills or pauses the leader under a client that writes, and returns the time until its next put is done.
-async fn fail_over(
-    testbed: &mut Testbed,
-    client: &mut Client,
-    is_silent: bool,
-) -> Result<Duration> {
+async fn fail_over(testbed: &mut Testbed, client: &mut Client, fault: Fault) -> Result<Duration> {
     let started = Instant::now();
     while started.elapsed() < TIME_BETWEEN_KILLS {
         client.put("probe".into(), VALUE.clone()).await?;
     }
+
     let leader = testbed.wait_for_leader(Gid(1), None).await?;
     let pid = testbed.nodes.pid(leader).and_then(|pid| Pid::from_raw(pid as i32));
     let pid = pid.context("the leader has ended")?;
     let failed_at = Instant::now();
-    if is_silent {
-        kill_process(pid, Signal::STOP)?
-    } else {
-        testbed.nodes.kill(leader)?
+    match fault {
+        Fault::Kill => testbed.nodes.kill(leader)?,
+        Fault::Pause => kill_process(pid, Signal::STOP)?,
     }
     client.put("probe".into(), VALUE.clone()).await?;
     let wait = failed_at.elapsed();
-    if is_silent {
-        kill_process(pid, Signal::CONT)?
-    } else {
-        testbed.nodes.start(leader)?
+
+    match fault {
+        Fault::Kill => testbed.nodes.start(leader)?,
+        Fault::Pause => kill_process(pid, Signal::CONT)?,
     }
     cluster::check_replicas_equal(&testbed.connections).await?;
     Ok(wait)
@@ -129,7 +146,10 @@ async fn fail_over(
 
 /// Kills all nodes, and returns the time from their start until a new client's put is done.
 async fn restart(testbed: &mut Testbed) -> Result<Duration> {
-    testbed.nodes.running().into_iter().try_for_each(|node| testbed.nodes.kill(node))?;
+    for node in testbed.nodes.running() {
+        testbed.nodes.kill(node)?;
+    }
+
     let started = Instant::now();
     testbed.nodes.start_all()?;
     cluster::wait_until_up(&mut testbed.nodes).await?;
@@ -170,18 +190,21 @@ fn writers(
 async fn measure_other_clients(
     testbed: &mut Testbed,
     mut keys: Vec<Bytes>,
-    is_move: bool,
+    transfer: Transfer,
 ) -> Result<Value> {
     let Connections::Shard(store) = testbed.connections.clone() else { bail!("not sharded") };
     let map = cluster::shard_map(store.shardkv()).await?;
-    keys.retain(|key| !is_move || map.shard_of(key) != MOVING_SHARD);
+    if transfer == Transfer::Move {
+        keys.retain(|key| map.shard_of(key) != MOVING_SHARD);
+    }
     let times = (duration("--warmup")?, duration("--duration")?);
     let measuring = measure(writers(testbed, keys)?, times, &[]);
+
     let has_events = flag::<String>("--side")? == "during";
     let events = Cell::new(0);
     let repeat = async {
         loop {
-            if is_move {
+            if transfer == Transfer::Move {
                 let owner = cluster::shard_map(store.shardkv()).await?.owner(MOVING_SHARD);
                 let other = if owner == Gid(1) { Gid(2) } else { Gid(1) };
                 cluster::reconfigure(store.shardkv(), Change::Move(MOVING_SHARD, other)).await?;
@@ -191,6 +214,7 @@ async fn measure_other_clients(
             events.set(events.get() + 1);
         }
     };
+
     let mut report = tokio::select! {
         report = measuring => report?,
         error = repeat, if has_events => return error,

@@ -28,6 +28,7 @@ pub(crate) async fn measure(dir: &Path) -> Result<Value> {
     let urls: Vec<_> = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     let (peer, client) = urls.split_at(NODES);
     let _servers = start(dir, peer, client)?;
+
     let mut candidates = client.iter().cycle();
     let poll = async || {
         let url = candidates.next()?;
@@ -61,24 +62,29 @@ async fn load(leader: &str) -> Result<Value> {
     let keys = flag::<u64>("--keys")?;
     let is_put = workload == "put";
     ensure!(is_put || workload == "get", "the workloads of etcd are put and get");
+
     let mut connections = Vec::new();
     for _ in 0..clients.div_ceil(CLIENTS_PER_CONNECTION).max(1) {
         connections.push(Connection::open(leader).await?);
     }
+
     let key = |number: u64| Bytes::from(format!("synod-bench/0/{number}"));
     let value = Bytes::from(vec![b'v'; size]);
-    let mut fillers = JoinSet::new();
-    for filler in (0..FILLERS).filter(|_| !is_put) {
-        let mut client = connections[0].clone();
-        let value = value.clone();
-        fillers.spawn_local(async move {
-            for number in (filler..keys).step_by(FILLERS as usize) {
-                client.put(key(number), value.clone()).await?;
-            }
-            Ok(())
-        });
+    if !is_put {
+        let mut fillers = JoinSet::new();
+        for filler in 0..FILLERS {
+            let mut client = connections[0].clone();
+            let value = value.clone();
+            fillers.spawn_local(async move {
+                for number in (filler..keys).step_by(FILLERS as usize) {
+                    client.put(key(number), value.clone()).await?;
+                }
+                Ok(())
+            });
+        }
+        fillers.join_all().await.into_iter().collect::<Result<()>>()?;
     }
-    fillers.join_all().await.into_iter().collect::<Result<()>>()?;
+
     let clients =
         connections.into_iter().cycle().take(clients).zip(0..).map(|(mut client, seed)| {
             let mut rng = Rng::new(seed);

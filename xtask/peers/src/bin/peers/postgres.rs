@@ -47,9 +47,11 @@ pub(crate) async fn measure(dir: &Path) -> Result<Value> {
     }
     let version = servers::version(program("postgres"))
         .context("PostgreSQL is not on the PATH: install it (Debian: postgresql)")?;
+
     let keys = flag::<u64>("--keys")?;
     let value = "v".repeat(peers::size()?);
     fs::write(dir.join("script.sql"), script(&flag::<String>("--workload")?, keys, &value)?)?;
+
     let _servers = postgres.start().await?;
     postgres.sql(&format!(
         "CREATE TABLE kv (k bigint PRIMARY KEY, v text);
@@ -65,7 +67,7 @@ pub(crate) async fn measure(dir: &Path) -> Result<Value> {
 fn program(name: &str) -> Command {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let paths = versions.map(|version| version.path().join("bin").join(name));
-    let mut command = Command::new(paths.filter(|it| it.exists()).max().unwrap_or(name.into()));
+    let mut command = Command::new(paths.filter(|path| path.exists()).max().unwrap_or(name.into()));
     if rustix::process::geteuid().is_root() {
         command.uid(NOBODY).gid(NOBODY);
     }
@@ -103,7 +105,7 @@ impl Postgres {
         command
             .current_dir(&self.dir)
             .env_clear()
-            .envs(std::env::vars().filter(|it| it.0 == "PATH"));
+            .envs(std::env::vars().filter(|(name, _)| name == "PATH"));
         command.envs([("PGHOST", "127.0.0.1"), ("PGUSER", "postgres")]);
         command.env("PGPORT", self.ports[0].to_string());
         command
@@ -124,6 +126,7 @@ impl Postgres {
         }
         // Otherwise the kernel writes the new files back during the measurement.
         stdout(self.command("sync").args(["--file-system", "."]))?;
+
         let mut servers = Servers::default();
         for (number, port) in self.ports.iter().enumerate() {
             let mut server = self.command("postgres");
@@ -148,6 +151,7 @@ impl Postgres {
         stdout(
             pgbench.arg(format!("--time={}", (CONNECT_TIME + warmup + time).as_secs_f64().ceil())),
         )?;
+
         let mut files = fs::read_dir(&self.dir)?.flatten();
         let log = files.find(|file| file.file_name().to_string_lossy().starts_with("times."));
         // The time at which each transaction ended, and its latency.
@@ -161,14 +165,17 @@ impl Postgres {
             let end = Duration::from_secs(seconds) + Duration::from_micros(micros);
             samples.push((end, Duration::from_micros(latency)));
         }
+
         // The end of the run is when the last transaction began.
         let begins = samples.iter().map(|(end, latency)| end.saturating_sub(*latency));
         let (first, stop) = begins.clone().min().zip(begins.max()).context("no transaction")?;
         let start = stop.saturating_sub(time).max(first);
         samples.retain(|(end, _)| *end >= start);
+
         // As in `process_cluster::measure`, transactions that end late count toward latency only.
         let completed = samples.iter().filter(|(end, _)| *end < stop).count();
-        let mut report = Latencies::new(samples.iter().map(|sample| sample.1).collect()).to_json();
+        let mut report =
+            Latencies::new(samples.iter().map(|(_, latency)| *latency).collect()).to_json();
         report["per_second"] = (completed as f64 / (stop - start).as_secs_f64()).into();
         Ok(report)
     }

@@ -18,7 +18,8 @@ const FILL_FACTOR: f64 = 4.0;
 pub(crate) fn measure_port(testbed: &Testbed) -> Result<Value> {
     let announced = |node| {
         let log = testbed.nodes.log(node);
-        log.rsplit_once("Redis is at redis://")?.1.lines().next()?.parse().ok()
+        let (_, rest) = log.rsplit_once("Redis is at redis://")?;
+        rest.lines().next()?.parse().ok()
     };
     let addrs: Option<Vec<_>> = testbed.nodes.running().into_iter().map(announced).collect();
     measure(&addrs.context("a node has no Redis port")?)
@@ -38,9 +39,10 @@ pub(crate) async fn measure_server(dir: &Path) -> Result<Value> {
 }
 
 fn measure(addrs: &[SocketAddr]) -> Result<Value> {
-    let addrs = addrs.get(..flag("--nodes")?).filter(|it| !it.is_empty());
+    let addrs = addrs.get(..flag("--nodes")?).filter(|addrs| !addrs.is_empty());
     let addrs = addrs.context("--nodes takes 1 to 3")?;
     let pipeline = flag("--pipeline")?;
+
     let key = "key:__rand_int__";
     let value = "v".repeat(peers::size()?);
     let put = vec!["set", key, &value];
@@ -54,6 +56,7 @@ fn measure(addrs: &[SocketAddr]) -> Result<Value> {
         "script" => vec!["eval", SCRIPT, "1", key],
         _ => bail!("the workloads of Redis are put, get, incr and script"),
     };
+
     let mut rate = run(addrs, &command, pipeline, FIRST_REQUESTS)?;
     for name in ["--warmup", "--duration"] {
         rate = run(addrs, &command, pipeline, rate * peers::duration(name)?.as_secs_f64())?;
@@ -73,17 +76,20 @@ fn run(addrs: &[SocketAddr], command: &[&str], pipeline: usize, requests: f64) -
         ("-r", flag("--keys")?),
         ("-P", pipeline),
     ];
+
     let rate = |addr: &SocketAddr| -> Result<f64> {
         let mut program = Command::new("redis-benchmark");
         program.args(["--csv", "-h", &addr.ip().to_string(), "-p", &addr.port().to_string()]);
-        program.args(numbers.iter().flat_map(|(name, it)| [name.to_string(), it.to_string()]));
+        program
+            .args(numbers.iter().flat_map(|(name, number)| [name.to_string(), number.to_string()]));
         let table = servers::stdout(program.args(command))?;
         let rate = table.lines().last().and_then(|row| row.split("\",\"").nth(1)?.parse().ok());
         rate.with_context(|| format!("redis-benchmark has printed no rate: {table}"))
     };
+
     let slowest = thread::scope(|scope| {
         let threads: Vec<_> = addrs.iter().map(|addr| scope.spawn(|| rate(addr))).collect();
-        let mut rates = threads.into_iter().map(|it| it.join().expect("it does not panic"));
+        let mut rates = threads.into_iter().map(|thread| thread.join().expect("it does not panic"));
         rates.try_fold(f64::MAX, |min, rate| rate.map(|rate| rate.min(min)))
     })?;
     Ok(slowest * addrs.len() as f64)
