@@ -342,7 +342,6 @@ struct Recovered<E: ConsensusEngine> {
 }
 
 impl<E: ConsensusEngine> Host<E> {
-    /// Recovers the replica of each group.
     fn recover_all(&self, groups: Vec<GroupSetup<E>>) -> Result<Recovered<E>, OpenError> {
         let mut all = Recovered {
             replicas: Vec::new(),

@@ -223,7 +223,6 @@ impl Clerk {
         }
     }
 
-    /// Handles the view that the view service has returned.
     fn on_view(&mut self, view: View) -> NextStep {
         if view.number > self.view.number {
             self.adopt(view);

@@ -282,7 +282,6 @@ impl Clerk {
         if pending.may_have_applied { Step::OutcomeUnknown } else { Step::Refused(reason) }
     }
 
-    /// Ends a request with `step`.
     fn finish<T>(&mut self, pending: &mut PendingRequest<impl Request>, step: Step<T>) -> Step<T> {
         self.abandon(pending);
         step

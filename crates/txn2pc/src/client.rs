@@ -9,7 +9,7 @@
 //!
 //! | file | its methods |
 //! |---|---|
-//! | this one | `txn` and its retries, `get_many`, and the queries `status` and `resolve` |
+//! | this one | `txn` and its retries, `get_many`, `status` and `resolve` |
 //! | `client/unfinished.rs` | run the coordinator of an attempt in the background, and close its id |
 //! | `client/interactive.rs` | `begin` and `run`, which read first and commit later |
 //! | `client/calls.rs` | send one request to one group |
@@ -571,9 +571,9 @@ impl Client {
 #[derive(Clone, Copy)]
 enum Fencing {
     Never,
-    /// Only if a shard has a record of the transaction, or this client has begun it.
+    /// Only if a shard has a record of the transaction, or this client has its id still open.
     IfKnown,
-    /// Also if this store has issued the transaction's client id.
+    /// Also if this store has issued the transaction's client id, and that id has not expired.
     IfOfThisStore,
 }
 

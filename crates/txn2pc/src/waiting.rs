@@ -387,7 +387,6 @@ impl TxnScheduler {
             self.sweep(cx);
         }
 
-        // Check each prepared transaction whose timer has expired.
         while let Some((id, age)) = self.stuck.next_due(cx.now) {
             if age >= PROPOSAL_TIMEOUT && cx.participant.intents(id).next().is_none() {
                 // The prepare was lost, or its shard has migrated away.
@@ -399,7 +398,6 @@ impl TxnScheduler {
             }
         }
 
-        // End the waits that have lasted too long.
         self.queue.expire(cx);
         self.reads.expire(cx);
     }

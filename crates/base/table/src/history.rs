@@ -109,7 +109,6 @@ impl History {
         self.changes.range((Excluded(version), Unbounded)).map(|(_, change)| change)
     }
 
-    /// Adds the change that `write` has made to `key`.
     pub(super) fn record(&mut self, key: &[u8], version: Version, write: &Write) {
         let write = match write {
             Write::Set(value, deadline) => Write::Set(detach(value), *deadline),

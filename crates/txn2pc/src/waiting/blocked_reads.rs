@@ -82,7 +82,8 @@ impl BlockedReads {
             return;
         }
 
-        // `EvaluateNow` runs the read before the next command is applied, which could lock the key again.
+        // `EvaluateNow` normally runs the read before the next command is applied, which could lock
+        // the key again.
         for read in mem::take(&mut self.reads) {
             if read.blocker == id {
                 self.bytes -= read.request.bytes.len();

@@ -230,7 +230,6 @@ impl LockQueue {
         self.table.state().entry_count() == 0
     }
 
-    /// Returns whether a request of transaction `id` is in the queue.
     pub(super) fn is_waiting(&self, id: TxnId) -> bool {
         self.waiters.contains_key(&lock_owner(id))
     }

@@ -81,7 +81,8 @@ impl Decisions {
         self.in_flight.get(&id).is_some_and(|decision| decision.lost_at > now.local)
     }
 
-    /// Returns whether a commit of the transaction has arrived, and is not yet applied.
+    /// Returns whether a commit of the transaction has released its locks in the queue, and is not
+    /// yet applied.
     pub(super) fn is_committing(&self, id: TxnId) -> bool {
         self.in_flight.get(&id).is_some_and(|decision| decision.is_commit)
     }

@@ -24,7 +24,7 @@ impl TxnScheduler {
     /// Adds to each prepared transaction the requests that wait for it.
     fn list_waiters(&self, txns: &mut [PreparedTxn]) {
         let mut waiters: Vec<_> = self.queue.waiters().take(MAX_LISTED_WAITERS).collect();
-        // A read has no id, and waits for one transaction at a time.
+        // A read is listed without an id, and waits for one transaction at a time.
         for blocker in self.reads.blockers().take(MAX_LISTED_WAITERS) {
             waiters.push((TxnId::NONE, vec![lock_owner(blocker)]));
         }
