@@ -183,7 +183,10 @@ To judge a change, with all seeds and 1 long tests: cargo xtask test-all --long
         }
         let text = slowest(&rows);
         let lines: Vec<_> = text.lines().skip(1).collect();
-        assert_eq!(lines[..2], ["  20.0 s  even           t20", "  19.0 s  odd            t19"]);
+        assert_eq!(
+            lines[..2],
+            ["  20.0 s  even              t20", "  19.0 s  odd               t19"]
+        );
         assert_eq!(lines.len(), SLOWEST_TESTS);
     }
 

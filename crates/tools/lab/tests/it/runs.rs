@@ -107,7 +107,7 @@ fn runs_and_index_follow_the_order_of_the_chapters() {
 #[test]
 fn each_rule_names_a_file_that_exists() {
     for rule in rules::ALL {
-        assert!(Path::new("..").join(rule.file).is_file(), "{rule:?}");
+        assert!(Path::new("../..").join(rule.file).is_file(), "{rule:?}");
     }
 }
 
