@@ -8,7 +8,7 @@ use paxosrsm::{Service, StateMachine};
 use protocol::Rng;
 use shardmaster::Change;
 
-use layer_suites::direct::{joining, trace::describe_command};
+use layer_suites::direct::{Restarts, joining, trace::describe_command};
 use shardkv::{
     Command, ConfigNum, Expect, Gid, Group, MigratorCommand, Query, QueryResult, Response, ShardId,
     Version, WrongGroup,
@@ -64,9 +64,9 @@ impl Writers {
     }
 }
 
-fn random_migration(seed: u64, snapshots: bool) -> impl PartialEq + std::fmt::Debug {
+fn random_migration(seed: u64, restarts: Restarts) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
-    layer_suites::direct::random_migration(seed, snapshots, move |harness| writers.write(harness))
+    layer_suites::direct::random_migration(seed, restarts, move |harness| writers.write(harness))
 }
 
 #[test]
@@ -469,15 +469,15 @@ fn copy_is_exact_despite_chunks_read_at_different_versions() {
 #[test]
 fn shard_arrives_intact_despite_writes_and_reordering() {
     simulator::seeds(25, |seed| {
-        let snapshots = false;
-        random_migration(seed, snapshots);
+        random_migration(seed, Restarts::Never);
     });
 }
 
 #[test]
 fn restoring_snapshot_during_migration_changes_nothing() {
     simulator::seeds(3, |seed| {
-        let [found, expected] = [true, false].map(|snapshots| random_migration(seed, snapshots));
+        let found = random_migration(seed, Restarts::FromSnapshots);
+        let expected = random_migration(seed, Restarts::Never);
         simulator::assert_same!(
             found,
             expected,

@@ -31,7 +31,7 @@ use crate::GroupMachine;
 #[cfg(feature = "datastore")]
 pub use backup::deliver_backup;
 pub use migration::pending_migrations;
-pub use random_migration::random_migration;
+pub use random_migration::{Restarts, random_migration};
 #[cfg(feature = "txn2pc")]
 pub use routing::{deliver, describe_request, describe_result, shards_of};
 
@@ -141,6 +141,7 @@ impl<M: GroupMachine> Harness<M> {
         let apply = |group: &mut M, command: shardkv::Command| {
             group.apply_as(&command).map_or(MigratorReply::Timeout, MigratorReply::Response)
         };
+
         match request {
             MigratorRequest::Leadership => panic!("the test says who leads, with `tick`"),
             MigratorRequest::LocalQuery(query) => {

@@ -3,7 +3,7 @@
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
 use bytes::Bytes;
-use layer_suites::b;
+use layer_suites::{b, direct::Restarts};
 use paxosrsm::{Service, StateMachine, state_machine::encode};
 use protocol::Rng;
 use shardkv::{
@@ -96,16 +96,9 @@ impl Writers {
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Snapshots {
-    Restored,
-    Never,
-}
-
-fn random_migration(seed: u64, snapshots: Snapshots) -> impl PartialEq + std::fmt::Debug {
+fn random_migration(seed: u64, restarts: Restarts) -> impl PartialEq + std::fmt::Debug {
     let mut writers = Writers::new(seed);
-    let restores = snapshots == Snapshots::Restored;
-    layer_suites::direct::random_migration(seed, restores, move |harness| writers.write(harness))
+    layer_suites::direct::random_migration(seed, restarts, move |harness| writers.write(harness))
 }
 
 #[test]
@@ -205,15 +198,15 @@ fn only_a_valid_intent_is_installed_and_takes_its_locks() {
 #[test]
 fn shard_arrives_intact_despite_writes_and_reordering() {
     simulator::seeds(25, |seed| {
-        random_migration(seed, Snapshots::Never);
+        random_migration(seed, Restarts::Never);
     });
 }
 
 #[test]
 fn restoring_snapshot_during_migration_changes_nothing() {
     simulator::seeds(3, |seed| {
-        let found = random_migration(seed, Snapshots::Restored);
-        let expected = random_migration(seed, Snapshots::Never);
+        let found = random_migration(seed, Restarts::FromSnapshots);
+        let expected = random_migration(seed, Restarts::Never);
         simulator::assert_same!(
             found,
             expected,

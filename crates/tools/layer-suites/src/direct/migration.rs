@@ -53,10 +53,15 @@ impl<M: GroupMachine> Harness<M> {
             identity,
             membership: 0,
         });
+
         let shardmaster::QueryResult::NextConfig(map, _) = next else {
             panic!("expected NextConfig")
         };
-        let Some(map) = map.filter(|_| can_reconfigure) else { return false };
+        let Some(map) = map else { return false };
+        if !can_reconfigure {
+            return false;
+        }
+
         assert_eq!(
             group.apply_shardkv(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map)))),
             Response::Ok,
@@ -69,14 +74,17 @@ impl<M: GroupMachine> Harness<M> {
     /// no such shard or no old owner offers it.
     pub fn fetch(&self, to: Gid) -> Option<(IncomingShard, TransferChunk)> {
         let migrations = pending_migrations(&self.groups[&to]);
-        migrations.incoming.into_iter().find_map(|incoming| {
-            let IncomingShard { shard, config, ref cursor, .. } = incoming;
-            let from = cursor.clone();
-            match self.groups[&incoming.from].query_shardkv(Query::Chunk { shard, config, from }) {
-                QueryResult::Chunk(chunk) => Some((incoming, chunk)),
-                _ => None,
+        for incoming in migrations.incoming {
+            let query = Query::Chunk {
+                shard: incoming.shard,
+                config: incoming.config,
+                from: incoming.cursor.clone(),
+            };
+            if let QueryResult::Chunk(chunk) = self.groups[&incoming.from].query_shardkv(query) {
+                return Some((incoming, chunk));
             }
-        })
+        }
+        None
     }
 
     pub fn install(
@@ -86,13 +94,9 @@ impl<M: GroupMachine> Harness<M> {
         chunk: &TransferChunk,
     ) -> Response {
         let IncomingShard { shard, config, cursor, .. } = incoming.clone();
-        let chunk = chunk.clone();
-        self.group(to.0).apply_shardkv(Command::Migrator(MigratorCommand::Install {
-            shard,
-            config,
-            from: cursor,
-            chunk,
-        }))
+        let install =
+            MigratorCommand::Install { shard, config, from: cursor, chunk: chunk.clone() };
+        self.group(to.0).apply_shardkv(Command::Migrator(install))
     }
 
     /// Copies one chunk and returns whether there was one. Freezes the old owner when the copy
@@ -101,6 +105,7 @@ impl<M: GroupMachine> Harness<M> {
     pub fn step_migration(&mut self, to: Gid) -> bool {
         let Some((incoming, chunk)) = self.fetch(to) else { return false };
         assert_eq!(self.install(to, &incoming, &chunk), Response::Ok, "the next chunk");
+
         let IncomingShard { shard, config, from, .. } = incoming;
         if chunk.is_caught_up {
             let response = self
@@ -108,6 +113,7 @@ impl<M: GroupMachine> Harness<M> {
                 .apply_shardkv(Command::Migrator(MigratorCommand::Freeze { shard, config }));
             assert_eq!(response, Response::Ok, "{from} gets the freeze of {shard}");
         }
+
         let is_complete = chunk.next == TransferCursor::End;
         let is_serving = self.groups[&to].group().is_serving(shard);
         assert_eq!(
@@ -124,15 +130,17 @@ impl<M: GroupMachine> Harness<M> {
     /// only expired clients needed.
     #[track_caller]
     pub(super) fn assert_exact_transfer(&self, to: Gid, incoming: &IncomingShard) {
-        let key = (incoming.shard, incoming.config);
         let mut retired = self.groups[&incoming.from].group().retired();
-        let (.., old) = retired
-            .find(|(shard, config, _)| (*shard, *config) == key)
+        let (.., frozen) = retired
+            .find(|(shard, config, _)| *shard == incoming.shard && *config == incoming.config)
             .expect("exact transfer: the old owner must have a frozen copy when the copy ends");
         let mut owned = self.groups[&to].group().owned();
-        let (_, new) = owned.find(|(shard, _)| *shard == incoming.shard).expect("the new copy");
+        let (_, installed) =
+            owned.find(|(shard, _)| *shard == incoming.shard).expect("the new copy");
+
         let expired = pending_migrations(&self.groups[&to]).expired;
-        let [old, new] = [&old.shard, &new.shard].map(|shard| shard.debug_dump(expired));
+        let old = frozen.shard.debug_dump(expired);
+        let new = installed.shard.debug_dump(expired);
         assert!(
             new == old,
             "exact transfer: {} changed on its way to {to}\n{}",
@@ -148,8 +156,11 @@ impl<M: GroupMachine> Harness<M> {
         for _ in 0..MAX_STEPS {
             let mut made_progress = false;
             for gid in &gids {
-                made_progress |= self.reconfigure(*gid);
-                made_progress |= self.step_migration(*gid);
+                let has_reconfigured = self.reconfigure(*gid);
+                let has_copied = self.step_migration(*gid);
+                if has_reconfigured || has_copied {
+                    made_progress = true;
+                }
             }
             if !made_progress {
                 return;
@@ -178,6 +189,7 @@ impl<M: GroupMachine> Harness<M> {
             let mut running = overview.draining_groups();
             running.extend(overview.map.groups.keys());
             running.retain(|gid| !dead.contains(&gid.0));
+
             for gid in &running {
                 drive(&mut self.migrator(*gid), |request| match request {
                     MigratorRequest::RemoteQuery { gid: to, .. } if !running.contains(&to) => {
@@ -186,6 +198,7 @@ impl<M: GroupMachine> Harness<M> {
                     request => self.run(*gid, request),
                 });
             }
+
             if self.master == before.master && self.groups == before.groups {
                 return;
             }

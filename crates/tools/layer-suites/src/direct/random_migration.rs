@@ -11,14 +11,22 @@ use simulator::event;
 use super::{Harness, pending_migrations};
 use crate::{GroupMachine, saved_state::SavedState};
 
+/// Whether the groups restart during a [`random_migration`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Restarts {
+    Never,
+    /// Both groups are regularly restored from a snapshot.
+    FromSnapshots,
+}
+
 /// Migrates a shard from group 1 to group 2 between calls of `write`, and asserts that it arrives
 /// intact. Returns the final snapshots of the groups.
 ///
 /// As with competing migrators, chunks are duplicated, delayed or lost, and the freeze comes at any
-/// time. With `snapshots`, both groups are regularly restored from a snapshot.
+/// time.
 pub fn random_migration<M: GroupMachine>(
     seed: u64,
-    snapshots: bool,
+    restarts: Restarts,
     mut write: impl FnMut(&mut Harness<M>),
 ) -> impl PartialEq + std::fmt::Debug {
     simulator::begin_run();
@@ -28,14 +36,18 @@ pub fn random_migration<M: GroupMachine>(
     }
     harness.begin_migration(0);
     event!("both groups adopt configuration 2, which assigns the shard to group 2");
+
     let mut rng = Rng::new(seed).fork(1);
     let mut fetched: Vec<(IncomingShard, TransferChunk)> = Vec::new();
     for round in 0..5_000 {
         match rng.below(8) {
             0..=2 => write(&mut harness),
-            3 | 4 => fetched.extend(harness.fetch(Gid(2)).inspect(|(incoming, chunk)| {
-                event!("group 1 offers a chunk from {:?} to {:?}", incoming.cursor, chunk.next);
-            })),
+            3 | 4 => {
+                if let Some((incoming, chunk)) = harness.fetch(Gid(2)) {
+                    event!("group 1 offers a chunk from {:?} to {:?}", incoming.cursor, chunk.next);
+                    fetched.push((incoming, chunk));
+                }
+            }
             5 | 6 => {
                 let random = fetched.get(rng.below(fetched.len() as u64) as usize);
                 let chosen = if rng.chance(300) { random } else { fetched.last() };
@@ -43,31 +55,21 @@ pub fn random_migration<M: GroupMachine>(
                     install(&mut harness, incoming, chunk);
                 }
             }
-            _ if rng.chance(400) => {
-                let freeze = Command::Migrator(MigratorCommand::Freeze {
-                    shard: ShardId(0),
-                    config: ConfigNum(2),
-                });
-                let response = harness.group(1).apply_shardkv(freeze);
-                event!("group 1 gets the freeze: {response:?}");
-                assert!(response == Response::Ok, "complete migration: the freeze has failed");
-            }
+            _ if rng.chance(400) => freeze(&mut harness),
             _ => {}
         }
-        if snapshots && round % 5 == 0 {
-            event!("both groups restart from a snapshot");
-            for group in harness.groups.values_mut() {
-                let snapshot = Bytes::from(group.snapshot().into_bytes());
-                *group =
-                    paxosrsm::state_machine::restore::<M>(&snapshot).expect("a valid snapshot");
-            }
+
+        if restarts == Restarts::FromSnapshots && round % 5 == 0 {
+            restart_groups(&mut harness);
         }
         if harness.group(2).group().is_serving(ShardId(0)) {
             break;
         }
     }
+
     assert!(harness.group(2).group().is_serving(ShardId(0)), "complete migration: group 2 waits");
-    harness.assert_exact_transfer(Gid(2), &fetched[0].0);
+    let (first_incoming, _) = &fetched[0];
+    harness.assert_exact_transfer(Gid(2), first_incoming);
     for (incoming, chunk) in &fetched {
         let is_refused = install(&mut harness, incoming, chunk) == Response::Refused;
         simulator::assert_choice(
@@ -76,6 +78,21 @@ pub fn random_migration<M: GroupMachine>(
         );
     }
     harness.groups.values().map(SavedState::of).collect::<Vec<_>>()
+}
+
+fn freeze(harness: &mut Harness<impl GroupMachine>) {
+    let freeze = MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) };
+    let response = harness.group(1).apply_shardkv(Command::Migrator(freeze));
+    event!("group 1 gets the freeze: {response:?}");
+    assert!(response == Response::Ok, "complete migration: the freeze has failed");
+}
+
+fn restart_groups<M: GroupMachine>(harness: &mut Harness<M>) {
+    event!("both groups restart from a snapshot");
+    for group in harness.groups.values_mut() {
+        let snapshot = Bytes::from(group.snapshot().into_bytes());
+        *group = paxosrsm::state_machine::restore::<M>(&snapshot).expect("a valid snapshot");
+    }
 }
 
 /// Sends group 2 a chunk. One with the wrong cursor must change nothing.
@@ -89,6 +106,7 @@ fn install(
         .incoming
         .iter()
         .any(|current| current.cursor == incoming.cursor);
+
     let response = harness.install(Gid(2), incoming, chunk);
     event!("group 2 gets a chunk from {:?} to {:?}: {response:?}", incoming.cursor, chunk.next);
     if is_at_cursor {

@@ -125,15 +125,23 @@ pub fn group_of(request: &ShardRequest) -> usize {
 impl<M: GroupMachine> World<M> {
     pub fn new(ack_at: AckAt, limits: Limits) -> Self {
         let Harness { master, groups, .. } = Harness::new(2, &[1, 2]);
-        let groups = groups.into_values().map(Rc::new).collect();
-        let (coordinator, resolver, sent, committed, aborted, finished) = Default::default();
-        let mut world =
-            Self { groups, coordinator, resolver, sent, limits, committed, aborted, finished };
+        let mut world = Self {
+            groups: groups.into_values().map(Rc::new).collect(),
+            coordinator: None,
+            resolver: None,
+            sent: BTreeMap::new(),
+            limits,
+            committed: false,
+            aborted: false,
+            finished: false,
+        };
+
         let mut body = on_each_key(&KEYS, Op::Append(b("x")));
         if limits.votes_no {
             body.compares.push((b(GUARD), Compare::Exists));
             world.send_exec(1, id(2, 1), on_each_key(&[GUARD], Op::Put(b(""))));
         }
+
         let mut coordinator =
             Coordinator::new(ID, StartTimestamp(1), body, master.latest(), ack_at);
         let pending = coordinator.start(&one_group_per_shard);
@@ -173,8 +181,12 @@ impl<M: GroupMachine> World<M> {
             driver.is_finished() || !pending.is_empty(),
             "resolution: the sender has not finished, but waits for no reply"
         );
+
+        if driver.is_finished() {
+            return None;
+        }
         let hash = fingerprint(0, format!("{driver:?}").as_bytes());
-        (!driver.is_finished()).then(|| Rc::new(Active { driver, pending, hash }))
+        Some(Rc::new(Active { driver, pending, hash }))
     }
 
     fn deliver(&mut self, request: ShardRequest) -> RequestResult {
@@ -184,9 +196,12 @@ impl<M: GroupMachine> World<M> {
         let name = describe_request(&request);
         let result = deliver(group, request);
         event!("  {name} at {shard}: {}", describe_result(&result));
-        let status = group.query_as(&Query::TxnStatus(ID, shard));
-        self.committed |= status == Some(QueryResult::TxnStatus(TxnStatus::Committed));
-        self.aborted |= status == Some(QueryResult::TxnStatus(TxnStatus::Aborted));
+
+        match group.query_as(&Query::TxnStatus(ID, shard)) {
+            Some(QueryResult::TxnStatus(TxnStatus::Committed)) => self.committed = true,
+            Some(QueryResult::TxnStatus(TxnStatus::Aborted)) => self.aborted = true,
+            _ => {}
+        }
         result
     }
 
@@ -210,22 +225,37 @@ impl<M: GroupMachine> World<M> {
         let Call { id: request_id, request, .. } = pending.remove(index);
         self.rule_out_unreachable(&request);
         let result = failure.unwrap_or_else(|| self.deliver(request));
-        if sender == Sender::Resolver {
-            let mut resolver = self.resolver.take().expect("a resolver").driver.clone();
-            pending.extend(resolver.on_result(request_id, result, &one_group_per_shard));
-            self.record_status(&resolver);
-            self.resolver = self.activate(resolver, pending);
-            return;
+
+        match sender {
+            Sender::Resolver => {
+                let mut resolver = self.resolver.take().expect("a resolver").driver.clone();
+                pending.extend(resolver.on_result(request_id, result, &one_group_per_shard));
+                self.record_status(&resolver);
+                self.resolver = self.activate(resolver, pending);
+            }
+            Sender::Coordinator => {
+                let mut coordinator =
+                    self.coordinator.take().expect("a coordinator").driver.clone();
+                pending.extend(coordinator.on_result(request_id, result, &one_group_per_shard));
+                self.record_outcome(&coordinator);
+                self.coordinator = self.activate(coordinator, pending);
+            }
         }
-        let mut coordinator = self.coordinator.take().expect("a coordinator").driver.clone();
-        pending.extend(coordinator.on_result(request_id, result, &one_group_per_shard));
-        let outcome = coordinator.outcome();
-        outcome.inspect(|outcome| event!("  the coordinator's outcome is {outcome:?}"));
-        self.committed |= matches!(outcome, Some(Ok(Outcome::Committed(_))));
-        self.aborted |= matches!(
-            outcome,
-            Some(Ok(Outcome::Aborted(_)) | Err(ClientExpired { is_forgotten: false }))
-        );
+    }
+
+    /// Notes what the coordinator has told its client, and whether the coordinator has finished.
+    fn record_outcome(&mut self, coordinator: &Coordinator) {
+        if let Some(outcome) = coordinator.outcome() {
+            event!("  the coordinator's outcome is {outcome:?}");
+            match outcome {
+                Ok(Outcome::Committed(_)) => self.committed = true,
+                Ok(Outcome::Aborted(_)) | Err(ClientExpired { is_forgotten: false }) => {
+                    self.aborted = true;
+                }
+                _ => {}
+            }
+        }
+
         if coordinator.is_finished() {
             // The client's next requests declare this one finished, so the shards forget it.
             for (shard, key) in (0..).zip(KEYS) {
@@ -233,13 +263,17 @@ impl<M: GroupMachine> World<M> {
             }
             self.finished = true;
         }
-        self.coordinator = self.activate(coordinator, pending);
     }
 
+    /// Notes what a resolver has found out.
     fn record_status(&mut self, resolver: &Resolver) {
-        resolver.status().inspect(|status| event!("  the resolver's result is {status:?}"));
-        self.committed |= resolver.status() == Some(GlobalTxnStatus::Committed);
-        self.aborted |= resolver.status() == Some(GlobalTxnStatus::Aborted);
+        let Some(status) = resolver.status() else { return };
+        event!("  the resolver's result is {status:?}");
+        if status == GlobalTxnStatus::Committed {
+            self.committed = true;
+        } else if status == GlobalTxnStatus::Aborted {
+            self.aborted = true;
+        }
     }
 
     fn resolve(&mut self, mut resolver: Resolver) {
@@ -251,13 +285,11 @@ impl<M: GroupMachine> World<M> {
             if matches!(request, ShardRequest::Command(_, Command::Forget(_))) {
                 self.send(&request); // Each group forgets in a separate step.
             } else {
-                pending.extend(resolver.on_result(
-                    request_id,
-                    self.deliver(request),
-                    &one_group_per_shard,
-                ));
+                let result = self.deliver(request);
+                pending.extend(resolver.on_result(request_id, result, &one_group_per_shard));
             }
         }
+
         assert!(pending.is_empty(), "resolution: the resolver's requests never end");
         self.record_status(&resolver);
         self.finished = true;
@@ -268,13 +300,11 @@ impl<M: GroupMachine> World<M> {
         self.groups[group] = Rc::new(
             paxosrsm::state_machine::restore::<M>(&snapshot.into()).expect("its own snapshot"),
         );
+
         for sender in [Sender::Coordinator, Sender::Resolver] {
             for index in (0..self.pending(sender).len()).rev() {
-                if self
-                    .pending(sender)
-                    .get(index)
-                    .is_some_and(|outgoing| group_of(&outgoing.request) == group)
-                {
+                let call = self.pending(sender).get(index);
+                if call.is_some_and(|call| group_of(&call.request) == group) {
                     self.complete(sender, index, Some(RequestResult::Timeout));
                 }
             }
@@ -285,9 +315,10 @@ impl<M: GroupMachine> World<M> {
         if self.committed && self.aborted {
             return Err("atomicity: the transaction is both committed and aborted".into());
         }
+
         for (group, key) in self.groups.iter().zip(KEYS) {
             let times = value(&**group, key).map_or(0, |value| value.len());
-            let expected = usize::from(self.committed);
+            let expected = if self.committed { 1 } else { 0 };
             if times > expected || (self.finished && times < expected) {
                 return Err(format!("resolution: key {key} has {times} writes, not {expected}"));
             }
@@ -310,9 +341,12 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
         for sender in [Sender::Coordinator, Sender::Resolver] {
             for index in 0..self.pending(sender).len() {
                 actions.push(Action::Deliver(sender, index));
-                actions.extend((losses > 0).then_some(Action::Lose(sender, index)));
+                if losses > 0 {
+                    actions.push(Action::Lose(sender, index));
+                }
             }
         }
+
         for (index, outgoing) in self.pending(Sender::Coordinator).iter().enumerate() {
             let ShardRequest::Command(_, Command::Prepare { .. }) = outgoing.request else {
                 continue;
@@ -328,14 +362,19 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
         let mut candidates =
             vec![Resolver::new(ID, vec![ShardId(0), ShardId(1)], OnMissingVote::Fence)];
         for (index, group) in self.groups.iter().enumerate() {
-            actions.extend((crashes > 0).then_some(Action::Crash(index)));
-            actions.extend(expiry.then_some(Action::Expire(index)));
+            if crashes > 0 {
+                actions.push(Action::Crash(index));
+            }
+            if expiry {
+                actions.push(Action::Expire(index));
+            }
             if let Some(QueryResult::OrphanedTxns(orphans)) =
                 group.query_as(&Query::OrphanedTxns(None))
             {
                 candidates.extend(orphans.into_iter().map(Resolver::for_expired_client));
             }
         }
+
         for resolver in candidates.into_iter().map(Rc::new) {
             if resolvers > 0 && self.resolver.is_none() {
                 actions.push(Action::StartResolver(Rc::clone(&resolver)));
@@ -363,7 +402,9 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
                 next.sent.retain(|_, sent| **sent != *unsent);
                 next.complete(Sender::Coordinator, *index, Some(RequestResult::Unreachable));
             }
-            Action::Redeliver(request) => drop(next.deliver(ShardRequest::clone(request))),
+            Action::Redeliver(request) => {
+                next.deliver(ShardRequest::clone(request));
+            }
             Action::Crash(group) => {
                 next.limits.crashes -= 1;
                 next.crash(*group);
@@ -386,11 +427,14 @@ impl<M: GroupMachine + Serialize> Model for World<M> {
     }
 
     fn describe(&self, action: &Action) -> String {
-        let name = |it: &ShardRequest| format!("{} for {}", describe_request(it), shards_of(it)[0]);
+        let name = |request: &ShardRequest| {
+            format!("{} for {}", describe_request(request), shards_of(request)[0])
+        };
         let pending = |sender, index: &usize| {
             format!("the {sender:?}'s {}", name(&self.pending(sender)[*index].request))
                 .to_lowercase()
         };
+
         match action {
             Action::Deliver(sender, index) => format!("{} arrives", pending(*sender, index)),
             Action::Lose(sender, index) => format!("{} times out", pending(*sender, index)),
