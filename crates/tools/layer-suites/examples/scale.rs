@@ -41,11 +41,18 @@ struct Flags {
 }
 
 fn main() {
-    let Flags { groups, clients_per_group, cross, keys, zipf, bandwidth, warmup, duration, seed } =
-        Flags::parse();
-    let mix = TxnMix { keys, zipf, writes: 2, cross: Some(cross), span: 2 };
-    let bandwidth = bandwidth.0;
-    let benchmark = Benchmark { groups, clients_per_group, mix, bandwidth, warmup, duration, seed };
+    let flags = Flags::parse();
+    let mix =
+        TxnMix { keys: flags.keys, zipf: flags.zipf, writes: 2, cross: Some(flags.cross), span: 2 };
+    let benchmark = Benchmark {
+        groups: flags.groups,
+        clients_per_group: flags.clients_per_group,
+        mix,
+        bandwidth: flags.bandwidth.0,
+        warmup: flags.warmup,
+        duration: flags.duration,
+        seed: flags.seed,
+    };
     println!("{}", benchmark.run());
 }
 

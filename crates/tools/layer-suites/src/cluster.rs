@@ -71,10 +71,14 @@ impl TestCluster {
     #[must_use]
     pub fn new(parts: Parts) -> Self {
         net::raise_open_file_limit();
-        let (running, hosts, power_cuts) = Default::default();
-        let faults = FaultInjector::new();
-        let dir = TempDir::new().expect("a directory");
-        Self { parts, faults, running, hosts, dir, power_cuts }
+        Self {
+            parts,
+            faults: FaultInjector::new(),
+            running: BTreeMap::new(),
+            power_cuts: 0,
+            hosts: BTreeMap::new(),
+            dir: TempDir::new().expect("a directory"),
+        }
     }
 
     /// Starts one group of `service`, whose nodes are numbered from 1.
@@ -94,8 +98,11 @@ impl TestCluster {
     }
 
     fn add_hosts(&mut self, service: &Service, addrs: BTreeMap<NodeId, Addr>) {
-        let host = || Host { service: service.clone(), addrs: addrs.clone(), disk: SimDisk::new() };
-        self.hosts.extend(addrs.keys().map(|node| (*node, host())));
+        for node in addrs.keys() {
+            let host =
+                Host { service: service.clone(), addrs: addrs.clone(), disk: SimDisk::new() };
+            self.hosts.insert(*node, host);
+        }
     }
 
     /// Returns all nodes, running or not.
@@ -146,12 +153,16 @@ impl TestCluster {
         label: &str,
         storages: Vec<NodeStorage>,
     ) -> Result<Server, OpenError> {
-        let Host { service, addrs, .. } = &self.hosts[&me];
-        let service = service.clone();
-        let addrs = addrs.clone();
-        let network = self.network(label);
-        let directory = self.addrs();
-        self.parts.open(Launch { service, storages, network, me, addrs, directory }).await
+        let host = &self.hosts[&me];
+        let launch = Launch {
+            service: host.service.clone(),
+            storages,
+            network: self.network(label),
+            me,
+            addrs: host.addrs.clone(),
+            directory: self.addrs(),
+        };
+        self.parts.open(launch).await
     }
 
     /// Starts a node's server from its storage.
@@ -192,7 +203,8 @@ impl TestCluster {
 
     /// Stops a server without waiting.
     pub fn kill(&mut self, node: NodeId) {
-        drop(self.running.remove(&node).expect("the node is running"));
+        let server = self.running.remove(&node).expect("the node is running");
+        drop(server);
     }
 
     /// Returns a node's simulated disk.
@@ -210,13 +222,14 @@ impl TestCluster {
     /// Stops these servers at one moment. A simulated disk may lose whatever was not synced.
     pub async fn cut_power(&mut self, nodes: &[NodeId]) {
         // Nothing here waits, so no server can acknowledge a write that its disk's image lacks.
-        let stop = |node: &NodeId| {
+        let mut shutdowns = Vec::new();
+        for &node in nodes {
             self.power_cuts += 1;
             let seed = self.power_cuts;
-            *self.disk(*node) = self.disk(*node).crash_image(seed);
-            self.running.remove(node).expect("the node is running").stop()
-        };
-        let shutdowns: Vec<_> = nodes.iter().map(stop).collect();
+            *self.disk(node) = self.disk(node).crash_image(seed);
+            shutdowns.push(self.running.remove(&node).expect("the node is running").stop());
+        }
+
         for result in futures_util::future::join_all(shutdowns).await {
             result.expect("no server has failed");
         }

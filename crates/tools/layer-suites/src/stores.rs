@@ -45,8 +45,10 @@ async fn check_kv(parts: Parts) -> Vec<Check> {
     let group = run.cluster.kv_connections("client");
     let connections = Connections::Kv(group.clone());
     let workload = Workload::start(&run.recorder, &connections, SEED, CLIENTS);
+
     run.fail_leaders(&group).await;
     run.cut_all_power().await;
+
     workload.stop().await;
     let checks = run_checks(&run.recorder, &connections, CLIENTS).await;
     run.cluster.stop_all().await;
@@ -57,18 +59,22 @@ async fn check_sharded(parts: Parts) -> Vec<Check> {
     let cluster = TestCluster::sharded_on(parts, Layer::Datastore, &[&[1, 2], &[3]]).await;
     cluster.join(1).await;
     cluster.join(2).await;
+
     let store = cluster.txn_connections(SEED);
     let recorder = Recorder::new();
     let connections = Connections::Shard(store.clone());
-    let bank = Bank::start(&recorder, &store, SEED, ACCOUNTS, CLIENTS).await;
-    let mut bank = bank.expect("progress: the accounts are opened");
+    let mut bank = Bank::start(&recorder, &store, SEED, ACCOUNTS, CLIENTS)
+        .await
+        .expect("progress: the accounts are opened");
     let workload = Workload::start(&recorder, &connections, SEED, CLIENTS);
+
     let mut run = Run { cluster, recorder };
     run.cluster.join(3).await;
     let map = run.cluster.master().map(None).await.expect("progress: the shardmaster answers");
     run.fail_leaders(&store.shardkv().group(Gid(1), &map)).await;
     run.cluster.leave(2).await;
     run.cut_all_power().await;
+
     workload.stop().await;
     let mut checks = bank.stop_and_check().await;
     checks.extend(run_checks(&run.recorder, &connections, CLIENTS).await);
@@ -92,12 +98,15 @@ impl Run {
         let leader = async |except| -> NodeId {
             wait_for_leader(group, except).await.unwrap_or_else(|error| panic!("progress: {error}"))
         };
+
         let first = leader(None).await;
         self.cluster.faults.isolate(&first.to_string());
         self.serve("while a leader is cut off").await;
         self.cluster.faults.clear();
+
         self.cluster.cut_power(&[leader(Some(first)).await]).await;
         self.serve("after a leader has lost power").await;
+
         self.cluster.start_all().await;
         self.serve("after a restart").await;
     }

@@ -46,6 +46,8 @@ impl TestCluster {
             wait_until("a node leads", leads).await;
             node
         };
-        select_all(self.running.keys().map(|node| Box::pin(elected(*node)))).await.0
+        let waits = self.running.keys().map(|node| Box::pin(elected(*node)));
+        let (leader, ..) = select_all(waits).await;
+        leader
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use net::NodeAddrs;
 use paxos::Tuning;
-use paxosrsm::{Builder, ConsensusEngine, MultiPaxos};
+use paxosrsm::{ConsensusEngine, MultiPaxos};
 use protocol::NodeId;
 
 use super::{Launch, Opened, Parts, SHARDS, Server, Service, erase};
@@ -45,9 +45,14 @@ async fn open<E: ConsensusEngine>(
     Launch { service, storages, network, me, addrs, directory }: Launch,
     snapshot_bytes: u64,
 ) -> Opened<Server> {
-    let builder = paxosrsm::Server::builder(me, NodeAddrs(addrs));
-    let builder = builder.consensus(new_engine).network(network).snapshot_bytes(snapshot_bytes);
-    let builder = storages.into_iter().fold(builder, Builder::storage);
+    let mut builder = paxosrsm::Server::builder(me, NodeAddrs(addrs))
+        .consensus(new_engine)
+        .network(network)
+        .snapshot_bytes(snapshot_bytes);
+    for storage in storages {
+        builder = builder.storage(storage);
+    }
+
     Ok(match service {
         #[cfg(feature = "kvpaxos")]
         Service::Kv => erase(builder.start(kvpaxos::Store::default()).await?.into_node()),
